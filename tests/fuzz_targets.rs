@@ -16,7 +16,7 @@ use prefixd_raft::encode_command;
 use prefixd_routing::api::fuzzing::rendered_media;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestRunner};
+use proptest::test_runner::TestRunner;
 use prost::Message;
 use serde_json::json;
 use std::path::Path;
@@ -58,7 +58,7 @@ fn run_target(target: &str, seeds: Vec<Vec<u8>>, run: fn(&[u8])) {
     inputs.iter().for_each(|input| run(input));
     let requested = std::env::var("PREFIXD_FUZZED_CASES").ok();
     let cases = requested.map_or(400, |text| text.parse().expect("PREFIXD_FUZZED_CASES is a number"));
-    let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
+    let mut runner = TestRunner::new(prefixd_test_seeds::proptest_config(cases));
     let edits = vec((any::<prop::sample::Index>(), any::<u8>()), 0..6);
     let changed = (any::<prop::sample::Index>(), edits, any::<Option<prop::sample::Index>>());
     let changed = changed.prop_map(move |(which, edits, cut)| {

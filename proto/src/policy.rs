@@ -390,6 +390,7 @@ mod tests {
     }
 
     proptest::proptest! {
+        #![proptest_config(prefixd_test_seeds::proptest_config(256))]
         #[test]
         fn never_panics(text: Vec<u8>, cut in 0usize..400, byte: u8) {
             let _ = decode(&text);

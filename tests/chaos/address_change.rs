@@ -65,7 +65,7 @@ async fn run_foreign_node(cluster: &mut Cluster, other: &mut Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survives_new_addresses_and_rejects_foreign_nodes() {
-    let (seed, mut rng) = seeded_rng("11 addresses");
+    let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &[]);
     let mut other = Cluster::new(NODES as u32, &[]);
     cluster.start().await;

@@ -119,7 +119,7 @@ async fn turn_off_for_an_hour(cluster: &mut Cluster, producers: &[Producer], clo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_clocks_never_expire_entries_early() {
     let library = library();
-    let (seed, _) = seeded_rng("13 wrong clocks");
+    let (seed, _) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &["--sweep-interval=1s"]);
     let clocks: Vec<WallClock> = cluster.nodes.iter_mut().map(|node| WallClock::install(node, library)).collect();
     cluster.start().await;

@@ -98,7 +98,7 @@ async fn start_corrupt_node(cluster: &mut Cluster, i: usize, corruption: &str) -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_files_never_lose_data_silently() {
-    let (seed, mut rng) = seeded_rng("4 corrupt files");
+    let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=20", NO_EXPIRY]);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);

@@ -39,7 +39,7 @@ async fn fill_index(cluster: &Cluster, entries: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn catches_up_by_snapshot_after_the_log_was_purged() {
-    let (seed, _) = seeded_rng("8 behind the purged log");
+    let (seed, _) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=20"]);
     cluster.start().await;
     fill_index(&cluster, if is_long() { 200_000 } else { 20_000 }).await;

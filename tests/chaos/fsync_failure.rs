@@ -12,7 +12,7 @@ const FLAGS: [&str; 2] = ["--snapshot-log-entries=300", "--keep-log-entries=50"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_fsync_ends_the_process_and_loses_nothing_acknowledged() {
     let library = library();
-    let (seed, mut rng) = seeded_rng("7 failed fsync");
+    let (seed, mut rng) = seeded_rng();
     let (mut failures, total) = (0, rounds(1, 20));
     let mut summaries = Vec::new();
     for file in ["log.redb", "log.mark"] {

@@ -16,7 +16,7 @@ const MEDIAN_UNTIL_WRITE: Duration = Duration::from_millis(2_500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_the_leader_only_interrupts_writes() {
-    let (seed, mut rng) = seeded_rng("1 leader killed");
+    let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &FLAGS);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
@@ -60,7 +60,7 @@ async fn killing_the_leader_only_interrupts_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_all_nodes_loses_nothing_acknowledged() {
-    let (seed, mut rng) = seeded_rng("2 all nodes killed");
+    let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &FLAGS);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);

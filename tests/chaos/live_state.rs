@@ -37,7 +37,7 @@ fn replica(engine: usize) -> String {
 impl Fleet {
     async fn start() -> (Self, Proxy) {
         let flags = ["--replica-timeout=1h", "--max-staleness=1h"];
-        let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &flags, seeded_rng("live state").0);
+        let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &flags, seeded_rng().0);
         cluster.nodes.iter_mut().for_each(|node| node.flags.push(format!("--route-addr={}:{ROUTE_PORT}", node.host)));
         cluster.start().await;
         let (mut client, mut epochs) = (EngineReportsClient::new(channel(&cluster.nodes[0].host, 9090)), Vec::new());

@@ -39,7 +39,7 @@ async fn lose_disk(cluster: &mut Cluster, traffic: &Traffic, lost: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_an_empty_disk_rejoins_under_load() {
-    let (seed, mut rng) = seeded_rng("10 one disk lost");
+    let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=100", "--keep-log-entries=10"]);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
@@ -62,7 +62,7 @@ async fn a_node_with_an_empty_disk_rejoins_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_empty_nodes_of_three_create_no_cluster() {
-    let (seed, mut rng) = seeded_rng("10 two disks lost, then all");
+    let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &[]);
     let total = rounds(1, 10);
     for _ in 0..total {

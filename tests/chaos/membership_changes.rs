@@ -120,7 +120,7 @@ async fn grows_from_one_node_to_five_and_shrinks_again_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_can_be_repeated_after_its_leader_was_killed() {
-    let (seed, mut rng) = seeded_rng("members and a killed leader");
+    let (seed, mut rng) = seeded_rng();
     let lists: Vec<Vec<u32>> = (0..4).map(|i| if i < 3 { (0..3).collect() } else { (0..4).collect() }).collect();
     let mut cluster = Cluster::with_peer_lists(&lists, &FLAGS);
     cluster.nodes[3].flags.push("--bootstrap=never".into());

@@ -130,7 +130,7 @@ async fn run_partitions(how: &str, mut cluster: Cluster, network: &impl Network,
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovers_from_partitions_that_delay_packets() {
-    let (seed, rng) = seeded_rng("5 partitions");
+    let (seed, rng) = seeded_rng();
     let (cluster, proxy) = Cluster::with_proxy(NODES as u32, &[], seed);
     run_partitions("partitions by the proxy", cluster, &proxy, seed, rng).await;
 }
@@ -143,14 +143,14 @@ fn recovers_from_partitions_that_lose_packets() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let network = NamespaceNetwork::build().expect("ip and bridge (package iproute2) connect the namespaces");
-        let (seed, rng) = seeded_rng("5 lost packets");
+        let (seed, rng) = seeded_rng();
         run_partitions("packets lost between namespaces", network.cluster(), &network, seed, rng).await;
     });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_and_lossy_links_only_cost_time() {
-    let (seed, mut rng) = seeded_rng("5 slow and lossy links");
+    let (seed, mut rng) = seeded_rng();
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &[], seed);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);

@@ -17,7 +17,7 @@ const DEFAULT_PAUSES_MS: [(u64, u64); 3] = [(500, 900), (7_000, 10_000), (2_500,
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_leader_continues_without_stale_acknowledgements() {
-    let (seed, mut rng) = seeded_rng("6 leader paused");
+    let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &[]);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);

@@ -32,7 +32,7 @@ fn lose_power(cluster: &Cluster, disks: &[UnsyncedWrites], loss: Loss, rng: &mut
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_power_loss_loses_nothing_acknowledged() {
     let library = library();
-    let (seed, mut rng) = seeded_rng("3 power loss");
+    let (seed, mut rng) = seeded_rng();
     let (mut cluster, disks) = cluster_with_unsynced_writes(library, "honest");
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
@@ -67,7 +67,7 @@ async fn a_power_loss_loses_nothing_acknowledged() {
 
 /// A power loss with an fsync that does nothing. Returns the logs of nodes that refuse to start, or else what was lost.
 async fn lose_power_without_fsync(library: &Path, fsync: &str) -> Vec<String> {
-    let (_, mut rng) = seeded_rng("3 without fsync");
+    let (_, mut rng) = seeded_rng();
     let (mut cluster, disks) = cluster_with_unsynced_writes(library, fsync);
     cluster.start().await;
     let producer = Producer::new(0);

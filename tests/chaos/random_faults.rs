@@ -199,7 +199,7 @@ impl Run {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_faults_break_no_invariant() {
     let library = library();
-    let (seed, rng) = seeded_rng("14 random faults");
+    let (seed, rng) = seeded_rng();
     let duration = Duration::from_secs(number("PREFIXD_CHAOS_SECONDS").unwrap_or(if is_long() { 3_600 } else { 60 }));
     let flags = ["--snapshot-log-entries=200", "--keep-log-entries=50", "--sweep-interval=5s", NO_EXPIRY];
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &flags, seed);

@@ -40,7 +40,7 @@ async fn look_up(endpoints: Vec<String>, stop: Arc<AtomicBool>) -> (u64, Vec<Str
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_fails_no_lookup_and_hardly_delays_writes() {
-    let (seed, _) = seeded_rng("9 rolling restart");
+    let (seed, _) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &["--snapshot-log-entries=400", "--keep-log-entries=100"]);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);

@@ -55,7 +55,7 @@ impl Stall<'_> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_disk_delays_its_own_node_only() {
     let library = library();
-    let (seed, mut rng) = seeded_rng("15 stalled disks");
+    let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &[]);
     let install = |node| FsyncStall::install(node, library, "log.redb");
     let disks: Vec<FsyncStall> = cluster.nodes.iter_mut().map(install).collect();

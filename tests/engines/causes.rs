@@ -50,7 +50,7 @@ impl Site {
             node.flags.push(format!("--proxy-addr={}:8000", node.host));
         }
         cluster.start().await;
-        let (_, rng) = seeded_rng("causes");
+        let (_, rng) = seeded_rng();
         Self { cluster, engine_urls, rng, sent: 0, waited: Duration::ZERO, scores: BTreeMap::new() }
     }
 

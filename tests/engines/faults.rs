@@ -173,7 +173,7 @@ impl Scenario {
 #[ignore = "needs an inference engine: tests/engines/install.sh"]
 async fn the_index_follows_the_engines() {
     let program = Program::installed();
-    let (_, mut rng) = seeded_rng("engines");
+    let (_, mut rng) = seeded_rng();
     let timeout = format!("--replica-timeout={}s", REPLICA_TIMEOUT.as_secs());
     // All that an engine has is found, however little it is.
     let flags = ["--minimum-matched-tokens=0", "--routing-floor-score=0", &timeout];

@@ -211,7 +211,7 @@ async fn picks(deployment: &Deployment) -> HashMap<String, f64> {
 #[ignore = "needs an inference engine and Envoy: tests/engines/install.sh, tests/engines/install-envoy.sh"]
 async fn envoy_sends_chats_where_their_prefix_is_cached() {
     let program = Program::installed();
-    let (_, mut rng) = seeded_rng("gateways");
+    let (_, mut rng) = seeded_rng();
     let mut deployment = Deployment::start(program).await;
     // With a single engine, routing is perfect.
     let single = Traffic::new(deployment.engines[0].url(), &deployment, &mut rng);

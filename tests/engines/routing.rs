@@ -90,7 +90,7 @@ async fn best_match(node: &Node, chat: &Chat) -> Option<String> {
 #[ignore = "needs an inference engine: tests/engines/install.sh"]
 async fn hints_find_more_cached_tokens_than_round_robin() {
     let program = Program::installed();
-    let (_, mut rng) = seeded_rng("routing");
+    let (_, mut rng) = seeded_rng();
     let chats = chats(&mut rng);
     let mut deployment = Deployment::start(program, &[]).await;
     empty_caches(&mut deployment, &mut rng).await;

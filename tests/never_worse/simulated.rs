@@ -6,12 +6,13 @@ use super::outcome::{check_transfers, compare};
 use super::plan::Plan;
 use super::round;
 use super::setup::{DRAIN_REQUEST, ENGINES};
-use prefixd_harness::options::{number, rounds, sized};
+use prefixd_harness::options::{is_long, sized};
 use prefixd_net::environment;
 use prefixd_net::simulation::{self, SentRequest};
 use prefixd_routing::admin::Caller;
 use prefixd_routing::router::AdmissionConfig;
 use prefixd_simulator::cluster::{Cluster, Node};
+use prefixd_test_seeds::{is_single_seed, seeds};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -54,15 +55,14 @@ struct Report {
 
 #[test]
 fn the_proxy_is_never_worse_than_round_robin() {
-    let first = number("PREFIXD_ROUTER_SEED").unwrap_or(0);
-    let count = u64::from(rounds(sized(21, 1_000), 3_000));
+    let seeds = seeds(if is_long() { 3_000 } else { sized(21, 1_000) });
     let mut failed_seeds = Vec::new();
-    for seed in first..first + count {
+    for seed in seeds.clone() {
         let mut report = play(seed);
         if seed.is_multiple_of(REPEAT_EVERY) && play(seed) != report {
             report.problems.push("a second run differs".to_owned());
         }
-        if count == 1 {
+        if is_single_seed() {
             for request in report.trace.iter().filter(|request| request.id.is_some()) {
                 println!("{request:?}");
             }
@@ -73,8 +73,8 @@ fn the_proxy_is_never_worse_than_round_robin() {
             failed_seeds.push(seed);
         }
     }
-    println!("CHAOS never_worse first_seed={first} rounds={count} problems={}", failed_seeds.len());
-    assert!(failed_seeds.is_empty(), "set PREFIXD_CHAOS_ROUNDS=1 and PREFIXD_ROUTER_SEED to one of {failed_seeds:?}");
+    println!("CHAOS never_worse seeds={seeds:?} problems={}", failed_seeds.len());
+    assert!(failed_seeds.is_empty(), "set PREFIXD_SEEDS=1 and PREFIXD_SEED to one of {failed_seeds:?}");
 }
 
 fn play(seed: u64) -> Report {

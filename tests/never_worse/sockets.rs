@@ -20,13 +20,13 @@ const CONCURRENT_ROUNDS: usize = 8;
 // On a busy machine each thread gets only a small share of the CPU, and two threads would fall behind the requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 16)]
 async fn the_proxy_is_never_worse_than_round_robin() {
-    let (seed, mut rng) = seeded_rng("never_worse");
+    let (seed, mut rng) = seeded_rng();
     let plans: Vec<Plan> = (0..rounds(sized(1, 4), 40)).map(|_| Plan::draw(rng.random())).collect();
     let count = plans.len();
     let rounds = stream::iter(plans).enumerate().map(|(number, plan)| play(number, plan));
     let problems: Vec<String> = rounds.buffer_unordered(CONCURRENT_ROUNDS).concat().await;
     println!("CHAOS never_worse seed={seed} rounds={count} problems={}", problems.len());
-    assert!(problems.is_empty(), "PREFIXD_CHAOS_SEED={seed}\n{}", problems.join("\n"));
+    assert!(problems.is_empty(), "PREFIXD_SEED={seed}\n{}", problems.join("\n"));
 }
 
 /// Plays a round, and returns a description of each way in which prefixd was worse.

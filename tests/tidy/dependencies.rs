@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 /// Crates of the workspace, and which of them each may use, without the prefix `prefixd-`.
-const WORKSPACE: [(&str, &[&str]); 15] = [
+const WORKSPACE: [(&str, &[&str]); 16] = [
     ("index", &[]),
     ("storage", &[]),
     ("net", &[]),
@@ -37,8 +37,9 @@ const WORKSPACE: [(&str, &[&str]); 15] = [
             "index",
         ],
     ),
+    ("test-seeds", &[]),
     ("test-support", &[]),
-    ("harness", &["server", "client", "proto", "storage"]),
+    ("harness", &["server", "client", "proto", "storage", "test-seeds"]),
 ];
 
 /// External crates that only some crates of the workspace may use.

@@ -355,9 +355,7 @@ fn publishes_slabs_with_many_spans_once() {
 
 #[test]
 fn store_behaves_like_a_map() {
-    let only = setting("PREFIXD_INDEX_SEED", u64::MAX);
-    let seeds = if only == u64::MAX { 0..setting("PREFIXD_INDEX_ROUNDS", 60) / 10 } else { only..only + 1 };
-    for seed in seeds {
+    for seed in prefixd_test_seeds::seeds(6) {
         println!("seed {seed}");
         let mut test = StoreTest::new(seed);
         let steps = setting("PREFIXD_INDEX_STEPS", 250) / 2;

@@ -7,8 +7,7 @@ use crate::tests::{TestRng, setting};
 
 #[test]
 fn applying_damaged_commands_never_panics() {
-    let seed = setting("PREFIXD_INDEX_SEED", 31);
-    println!("seed {seed}");
+    let seed = prefixd_test_seeds::seed();
     let (mut rng, mut generator) = (TestRng(seed), CommandGenerator::new(seed));
     let (mut one, mut other) = (Index::new(1), Index::new(2));
     let mut decoded = 0;

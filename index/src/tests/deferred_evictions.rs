@@ -6,9 +6,9 @@ use crate::Index;
 use crate::command::{Batch, ClusterMeta, Command, EntryAccesses, StampedCommand};
 use crate::delta::{Chain, Delta, EntryGroup, Event, EventKind, PackedHashes, SingleHashes, Update};
 use crate::policy::{EvictionPolicy, PolicySet, TenantPolicy};
+use crate::tests::TestRng;
 use crate::tests::commands::{ADAPTERS, CommandGenerator, REPLICAS, TENANTS};
 use crate::tests::model::Model;
-use crate::tests::{TestRng, setting};
 
 /// Generator of chains, most of them new.
 struct Chains {
@@ -95,10 +95,7 @@ impl Chains {
 
 #[test]
 fn deferred_eviction_equals_immediate_eviction() {
-    let from = setting("PREFIXD_DEFERRED_SEED", 1);
-    let seeds = setting("PREFIXD_DEFERRED_SEEDS", 60);
-    println!("seeds {from} to {}", from + seeds - 1);
-    for seed in from..from + seeds {
+    for seed in prefixd_test_seeds::seeds(60) {
         let (mut rng, mut generator, mut chains) =
             (TestRng(seed), CommandGenerator::new(seed), Chains { made: 100, other_tenants: 1 + seed % 6 });
         let (mut index, mut model) = (Index::new(seed), Model::default());

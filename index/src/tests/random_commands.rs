@@ -2,8 +2,7 @@
 //! report, aggregates and lookups. Now and then a snapshot is taken while commands are applied, and the test
 //! continues with the index that was loaded from it.
 //!
-//! `PREFIXD_INDEX_SEED` runs a single seed, `PREFIXD_INDEX_ROUNDS` sets the number of seeds, `PREFIXD_INDEX_STEPS`
-//! that of commands.
+//! `PREFIXD_INDEX_STEPS` sets the number of commands for each seed.
 
 use crate::catalog::engines::EngineSummary;
 use crate::command::{ClusterMeta, Command, StampedCommand};
@@ -30,14 +29,9 @@ const CASES: [(u64, u64); 0] = [];
 
 #[test]
 fn index_matches_the_model() {
-    let rounds = setting("PREFIXD_INDEX_ROUNDS", 60);
     let steps = setting("PREFIXD_INDEX_STEPS", 250);
-    let only = setting("PREFIXD_INDEX_SEED", u64::MAX);
-    let seeds: Vec<(u64, u64)> = match only {
-        u64::MAX => CASES.into_iter().chain((0..rounds).map(|seed| (seed, steps))).collect(),
-        seed => vec![(seed, steps)],
-    };
-    for (seed, steps) in seeds {
+    let drawn = prefixd_test_seeds::seeds(60).map(|seed| (seed, steps));
+    for (seed, steps) in CASES.into_iter().chain(drawn) {
         RandomRun::new(seed).run(steps);
     }
 }

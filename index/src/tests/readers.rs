@@ -102,8 +102,7 @@ fn read(view: &View, rng: &mut TestRng, scratch: &mut LookupScratch) -> u64 {
 #[test]
 fn readers_never_see_a_torn_entry() {
     let applies = setting("PREFIXD_INDEX_APPLIES", 30_000);
-    let seed = setting("PREFIXD_INDEX_SEED", 11);
-    println!("seed {seed}");
+    let seed = prefixd_test_seeds::seed();
     let mut index = Index::new(seed);
     let meta = ClusterMeta { default_ttl_us: TTL_US, max_entries: 60, slice_entries: 3, ..ClusterMeta::default() };
     index.apply(1, &StampedCommand { stamp_us: BEGIN_US, command: Command::ClusterMeta(meta) });

@@ -216,7 +216,7 @@ fn rejects_inconsistent_records() {
 /// Records decoded from damaged bytes may have any content; loading them must not panic.
 #[test]
 fn loading_damaged_records_never_panics() {
-    let mut rng = super::TestRng(super::setting("PREFIXD_INDEX_SEED", 21));
+    let mut rng = super::TestRng(prefixd_test_seeds::seed());
     let mut index = random_state();
     let (digest, good) = records(&mut index);
     let mut refused = 0u64;

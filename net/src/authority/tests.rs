@@ -37,6 +37,7 @@ fn released(frames: &[u8], piece_bytes: usize) -> Vec<u8> {
 }
 
 proptest! {
+    #![proptest_config(prefixd_test_seeds::proptest_config(256))]
     #[test]
     fn changes_only_the_authority(
         authority in "[a-z0-9.|-]{0,180}",

@@ -300,7 +300,7 @@ fn every_drop_reason_has_its_own_label_and_counter() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(prefixd_test_seeds::proptest_config(64))]
 
     #[test]
     fn converted_entries_are_valid(

@@ -61,7 +61,7 @@ where
     });
     let (counts, violations) = (counts.into_inner().unwrap(), violations.into_inner().unwrap());
     println!("{seeds:?}: {:#?}", counts.0);
-    assert!(violations.is_empty(), "repeat one with PREFIXD_SIM_SEED=seed: {violations:#?}");
+    assert!(violations.is_empty(), "repeat one with PREFIXD_SEEDS=1 PREFIXD_SEED=seed: {violations:#?}");
     counts
 }
 

@@ -54,16 +54,10 @@ const EXPECTED_EVENTS: [&str; 41] = [
     "update over a limit",
 ];
 
-/// The seeds to run: `PREFIXD_SIM_SEED` alone, or from 0 up to `PREFIXD_SIM_SEEDS`. By default that is `full` with
-/// `PREFIXD_TEST_SIZE=full`, as in CI, and else a twentieth of it.
+/// The seeds to run: `full` with `PREFIXD_TEST_SIZE=full`, as in CI, and else a twentieth of it.
 pub(super) fn seeds(full: u64) -> Range<u64> {
     let is_full = std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full");
-    let default = if is_full { full } else { full.div_ceil(20) };
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().unwrap());
-    match number("PREFIXD_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("PREFIXD_SIM_SEEDS").unwrap_or(default),
-    }
+    prefixd_test_seeds::seeds(if is_full { full } else { full.div_ceil(20) })
 }
 
 /// Runs seeds on all processors until `is_enough` returns true.
@@ -109,7 +103,7 @@ fn all_invariants_hold_under_random_faults() {
     let (total, violations) = (total.into_inner().unwrap(), violations.into_inner().unwrap());
     let count = seeds.end - seeds.start;
     println!("{count} seeds: {:#?}", total.0);
-    assert!(violations.is_empty(), "repeat one with PREFIXD_SIM_SEED=seed: {violations:#?}");
+    assert!(violations.is_empty(), "repeat one with PREFIXD_SEEDS=1 PREFIXD_SEED=seed: {violations:#?}");
     if count >= EXPECTED_EVENTS_SEEDS {
         let least = count / EXPECTED_EVENTS_SEEDS;
         let missing: Vec<_> = EXPECTED_EVENTS.iter().filter(|event| total.of(event) < least).collect();

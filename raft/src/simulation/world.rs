@@ -90,12 +90,7 @@ pub(super) struct RunOptions {
 impl RunOptions {
     /// Without a planted bug, and with all checks.
     pub(super) fn new(seed: u64) -> Self {
-        Self {
-            seed,
-            bug: PlantedBug::None,
-            checks_disks: true,
-            is_verbose: std::env::var_os("PREFIXD_SIM_SEED").is_some(),
-        }
+        Self { seed, bug: PlantedBug::None, checks_disks: true, is_verbose: prefixd_test_seeds::is_single_seed() }
     }
 }
 

@@ -42,7 +42,7 @@ fn read(bytes: &[u8]) -> Result<(Vec<Vec<u8>>, BackupEnd), BackupError> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(32))]
+    #![proptest_config(prefixd_test_seeds::proptest_config(32))]
     #[test]
     fn reads_the_records_that_were_written(lengths in proptest::collection::vec(0usize..300_000, 0..12)) {
         let records: Vec<Vec<u8>> = lengths.iter().map(|length| vec![*length as u8; *length]).collect();

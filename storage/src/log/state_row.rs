@@ -181,6 +181,7 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(prefixd_test_seeds::proptest_config(256))]
         #[test]
         fn decodes_what_it_encoded(row in row()) {
             prop_assert_eq!(StateRow::decode(&row.encode()).unwrap(), row);

@@ -133,7 +133,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(64))]
+        #![proptest_config(prefixd_test_seeds::proptest_config(64))]
         #[test]
         fn returns_the_records_that_were_added(lengths in proptest::collection::vec(0usize..20_000, 0..12)) {
             let records: Vec<Vec<u8>> = lengths.iter().map(|length| vec![*length as u8; *length]).collect();

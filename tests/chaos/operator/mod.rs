@@ -207,7 +207,7 @@ impl Operator {
 }
 
 async fn play(nodes: u32, faults: [Fault; 2]) {
-    let (seed, mut rng) = seeded_rng("operator");
+    let (seed, mut rng) = seeded_rng();
     let changes = if is_long() { 40 } else { sized(5, 12) };
     for fault in faults.into_iter().cycle().take(rounds(2, 8) as usize) {
         let (mut operator, clients) = Operator::start(nodes, rng).await;
@@ -236,7 +236,7 @@ async fn mistakes_on_three_nodes_fail_no_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reload_waits_for_its_new_engine_and_a_refused_key_is_not_used() {
-    let (operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
+    let (operator, clients) = Operator::start(1, seeded_rng().1).await;
     let Operator { cluster, engines, files, .. } = &operator;
     let loading = &engines[2];
     files.write("config", &format!("engines = '{}'", loading.url()));
@@ -255,7 +255,7 @@ async fn a_reload_waits_for_its_new_engine_and_a_refused_key_is_not_used() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upgrade_waits_for_a_file_that_keeps_the_model_of_a_reload() {
-    let (mut operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
+    let (mut operator, clients) = Operator::start(1, seeded_rng().1).await;
     operator.list_both_models();
     let serves_other_model = async || {
         let list = ctl(&operator.cluster, 0, &["engine", "list", "--json"]).await.json();
@@ -273,7 +273,7 @@ async fn an_upgrade_waits_for_a_file_that_keeps_the_model_of_a_reload() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reload_that_replaces_the_default_pool_fails_no_request() {
-    let (operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
+    let (operator, clients) = Operator::start(1, seeded_rng().1).await;
     let new = start_engine(State::Serving);
     operator.files.write("config", &format!("engines = 'renamed={}'", new.url()));
     operator.cluster.wait_log("reloaded the settings file", 1).await;
@@ -282,7 +282,7 @@ async fn a_reload_that_replaces_the_default_pool_fails_no_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_engine_that_refuses_the_key_replaces_no_other() {
-    let (operator, clients) = Operator::start(1, seeded_rng("operator").1).await;
+    let (operator, clients) = Operator::start(1, seeded_rng().1).await;
     let Operator { cluster, engines, files, .. } = &operator;
     let refusing = start_engine(State::OtherKey);
     files.write("config", &format!("engines = '{},{}'", engines[0].url(), refusing.url()));

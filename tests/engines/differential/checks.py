@@ -74,9 +74,10 @@ def stream_is_counted(direct, node, api):
 
 def filter_is_not_bypassed(proxy):
     """The word that a filter in front of vLLM removes from chats never reaches the model."""
+    generator = random.Random("filter")
     for _ in range(10):
         # The node asks the engine to tokenize a prompt only if the prompt is new.
-        text = f"{model.text(random, 400)} w{SECRET_TOKEN}"
+        text = f"{model.text(generator, 400)} w{SECRET_TOKEN}"
         body = cases.body(cases.CHAT, tokens=1, messages=[dict(role="user", content=text)], return_token_ids=True)
         prompt = proxy.send(cases.post(cases.CHAT, body)).json()["prompt_token_ids"]
         assert SECRET_TOKEN not in prompt, "the model received the redacted word"

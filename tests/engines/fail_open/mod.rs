@@ -89,7 +89,7 @@ async fn no_more_requests_fail_with_the_settings_of_istio() {
 }
 
 async fn compare(frontend: Frontend) {
-    let (seed, mut rng) = seeded_rng("fail_open");
+    let (seed, mut rng) = seeded_rng();
     let (mut site, mut requests) = (Site::start(frontend, seed).await, Requests::new(seed));
     let (began, mut active, mut idle_steps) = (Instant::now(), VecDeque::<(Fault, usize)>::new(), HashMap::new());
     let (mut steps, mut failed_with, mut failed_without) = (0, 0, 0);

@@ -55,7 +55,7 @@ struct Traffic {
 
 impl Site {
     async fn start(pickers: Pickers) -> Self {
-        let (seed, _) = seeded_rng("istio");
+        let (seed, _) = seeded_rng();
         let is_gate_open = watch::Sender::new(true);
         let mut engines = [0; 2];
         for port in &mut engines {

@@ -43,7 +43,7 @@ impl Pair {
         }
         let words = std::fs::read_to_string(program.folder().join("model/words.txt")).unwrap();
         let words = words.lines().map(|word| format!(" {word}")).collect();
-        let (_, rng) = seeded_rng("kinds");
+        let (_, rng) = seeded_rng();
         Self { engines, program, words, rng, counted_lines: [0; 2], _folder: folder }
     }
 

@@ -1,4 +1,4 @@
-//! Environment variables that set the length and the seed of a run.
+//! Environment variables that set the length of a run, and its random numbers.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -20,11 +20,9 @@ pub fn rounds(default: u32, long: u32) -> u32 {
     number("PREFIXD_CHAOS_ROUNDS").unwrap_or(if is_long() { long } else { default })
 }
 
-/// Random numbers from PREFIXD_CHAOS_SEED or a new seed, which is printed. A seed doesn't repeat what the scheduler
-/// decides.
-pub fn seeded_rng(scenario: &str) -> (u64, StdRng) {
-    let seed = number("PREFIXD_CHAOS_SEED").unwrap_or_else(rand::random);
-    println!("{scenario}: PREFIXD_CHAOS_SEED={seed}");
+/// Returns the test's seed, and random numbers from it. A seed doesn't repeat what the scheduler decides.
+pub fn seeded_rng() -> (u64, StdRng) {
+    let seed = prefixd_test_seeds::seed();
     (seed, StdRng::seed_from_u64(seed))
 }
 

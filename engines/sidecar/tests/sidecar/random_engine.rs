@@ -1,6 +1,5 @@
 //! A simple engine with random requests, evictions, copies, tiers, resets, restarts and lost messages, against the index as the
-//! reports leave it. Each failure prints its seed; `PREFIXD_SIDECAR_SEED` runs a single one, `PREFIXD_SIDECAR_ROUNDS` sets
-//! their number.
+//! reports leave it. Each failure prints its seed.
 
 use crate::index_model::Index;
 use crate::index_node::Node;
@@ -307,10 +306,8 @@ fn run_with_node(seed: u64) {
 }
 
 fn each_seed(run: fn(u64)) {
-    let setting = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
-    match setting("PREFIXD_SIDECAR_SEED") {
-        Some(seed) => run(seed),
-        None => (0..setting("PREFIXD_SIDECAR_ROUNDS").unwrap_or(200)).for_each(run),
+    for seed in prefixd_test_seeds::seeds(200) {
+        run(seed);
     }
 }
 

@@ -145,7 +145,7 @@ fn a_policy_that_overloads_the_engines_ends_the_comparison() {
 #[test]
 #[ignore = "takes minutes"]
 fn calibration_a_policy_rarely_differs_from_itself() {
-    let seeds = super::seeds(0..100);
+    let seeds = prefixd_test_seeds::seeds(100);
     let total = seeds.clone().count();
     let wrong: Vec<u64> = seeds.filter(|seed| has_finding(&compare(&draw(*seed), Policy::LowestCost))).collect();
     println!("a difference or harm in {} of {total} seeds: {wrong:?}", wrong.len());
@@ -155,7 +155,7 @@ fn calibration_a_policy_rarely_differs_from_itself() {
 #[test]
 #[ignore = "takes minutes"]
 fn calibration_the_intervals_contain_the_result_of_separate_runs() {
-    let seeds = super::seeds(0..100);
+    let seeds = prefixd_test_seeds::seeds(100);
     let total = seeds.clone().count();
     let mut missed = Vec::new();
     let mut findings = 0;

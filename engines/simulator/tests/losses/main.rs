@@ -10,9 +10,9 @@ mod scenario;
 
 use play::{Outcome, play};
 use prefixd_routing::pick::{Policy, Tuning};
+use prefixd_test_seeds::seeds;
 use scenario::{Application, ENGINE, Scenario, Setup};
 use std::fmt;
-use std::ops::Range;
 
 const RIVALS: [Policy; 3] = [Policy::RoundRobin, Policy::LeastRequests, Policy::Sticky];
 /// A draw is lost if the share within targets is this much lower than the best rival's, or the end-to-end time is this
@@ -70,17 +70,10 @@ impl fmt::Display for Comparison {
     }
 }
 
-/// The seeds in PREFIXD_LOSS_SEEDS, which has the form `FIRST..END`.
-fn seeds(default: Range<u64>) -> Range<u64> {
-    let Ok(text) = std::env::var("PREFIXD_LOSS_SEEDS") else { return default };
-    let (first, end) = text.split_once("..").unwrap();
-    first.parse().unwrap()..end.parse().unwrap()
-}
-
 #[test]
 #[ignore = "takes minutes without optimization"]
 fn random_traffic() {
-    let mut all: Vec<Comparison> = seeds(0..12).map(Scenario::draw).map(Comparison::play).collect();
+    let mut all: Vec<Comparison> = seeds(12).map(Scenario::draw).map(Comparison::play).collect();
     all.sort_by(|a, b| b.deficit().total_cmp(&a.deficit()));
     for comparison in all.iter().take(PRINTED) {
         println!("{comparison}");

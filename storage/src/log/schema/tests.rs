@@ -60,7 +60,7 @@ fn tamper(database: &Database, index: u64, number: u32, work: impl FnOnce(&mut V
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(prefixd_test_seeds::proptest_config(2_000))]
     #[test]
     fn splits_values_with_few_unused_bytes(bytes in prop_oneof![1usize..20_000, 1usize..70 << 20]) {
         let lengths: Vec<usize> = piece_lengths(bytes).collect();

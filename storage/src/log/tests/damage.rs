@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::log::conformance::{all, append, pos, records};
-use crate::log::tests::{create, options, rounds, seed};
+use crate::log::tests::{create, options, rounds};
 use crate::log::{
     LogOptions, LogRecord, LogState, LogStore, OpenError, RedbLog, STORE_FILE_NAME, Vote, WITNESS_FILE_NAME,
 };
@@ -119,7 +119,7 @@ fn damage_all(closed: bool) {
 /// Fills ranges with zeros, random bytes, other parts of the file, or older content.
 #[test]
 fn opens_unchanged_or_refuses_with_larger_damage() {
-    let seed = seed();
+    let seed = prefixd_test_seeds::seed();
     let mut random = StdRng::seed_from_u64(seed);
     let subject = Subject::create(true);
     let initial = {

@@ -31,13 +31,6 @@ fn rounds(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-/// Returns the seed of a randomized test from PREFIXD_SEED, or a new one, and prints it.
-fn seed() -> u64 {
-    let seed = rounds("PREFIXD_SEED", rand::random());
-    println!("PREFIXD_SEED={seed}");
-    seed
-}
-
 struct RedbFixture {
     dir: tempfile::TempDir,
     options: LogOptions,

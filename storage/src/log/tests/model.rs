@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::log::conformance::{self, Fixture, append, pos, record};
-use crate::log::tests::{RedbFixture, options, rounds, seed};
+use crate::log::tests::{RedbFixture, options, rounds};
 use crate::log::{LogPos, LogRecord, LogState, LogStore, RedbLog, Vote};
 
 /// Expected content of a log.
@@ -92,7 +92,7 @@ impl Model {
 
 #[test]
 fn agrees_with_the_model() {
-    let seed = seed();
+    let seed = prefixd_test_seeds::seed();
     for round in 0..rounds("PREFIXD_LOG_MODEL_ROUNDS", 8) {
         let mut random = StdRng::seed_from_u64(seed.wrapping_add(round));
         let mut fixture = RedbFixture::create();

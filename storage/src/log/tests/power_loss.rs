@@ -16,7 +16,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::log::conformance::append;
 use crate::log::tests::model::{Call, Model};
-use crate::log::tests::{create, options, rounds, seed};
+use crate::log::tests::{create, options, rounds};
 use crate::log::{FaultHook, LogError, LogFile, LogOptions, LogStore, RedbLog, STORE_FILE_NAME, WITNESS_FILE_NAME};
 
 const SECTOR_BYTES: usize = 512;
@@ -215,7 +215,7 @@ fn test_power_losses(seed: u64) -> usize {
 
 #[test]
 fn durable_changes_survive_power_losses() {
-    let seed = seed();
+    let seed = prefixd_test_seeds::seed();
     let logs = rounds("PREFIXD_POWER_LOSS_ROUNDS", 40);
     let losses: usize = (0..logs).map(|log| test_power_losses(seed.wrapping_add(log))).sum();
     println!("{losses} power losses of {logs} logs");

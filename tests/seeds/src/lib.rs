@@ -1,0 +1,50 @@
+//! The seeds of all randomized tests. They are fixed unless the environment sets them, so that a commit doesn't pass or
+//! fail by chance. `.ci/nightly` sets new seeds.
+//!
+//! | variable | meaning | default |
+//! |---|---|---|
+//! | `PREFIXD_SEED` | the seed of a test, or the first of its seeds | 0 |
+//! | `PREFIXD_SEEDS` | the number of seeds of a test that plays several | set by the test |
+//!
+//! This crate isn't part of `tests/support`, because the index's tests also run under loom, where tokio has no sockets.
+
+use proptest::test_runner::{Config, RngSeed};
+use std::ops::Range;
+
+const SEED_VARIABLE: &str = "PREFIXD_SEED";
+const COUNT_VARIABLE: &str = "PREFIXD_SEEDS";
+
+/// Returns the seed of a test, and prints it.
+pub fn seed() -> u64 {
+    let seed = first_seed();
+    println!("{SEED_VARIABLE}={seed}");
+    seed
+}
+
+/// Returns the consecutive seeds of a test that plays several, and prints them.
+pub fn seeds(default_count: u64) -> Range<u64> {
+    let first = first_seed();
+    let count = number(COUNT_VARIABLE).unwrap_or(default_count);
+    println!("{SEED_VARIABLE}={first} {COUNT_VARIABLE}={count}");
+    first..first + count
+}
+
+/// True if the environment asks for a single seed. A simulation then prints all its events.
+pub fn is_single_seed() -> bool {
+    number(COUNT_VARIABLE) == Some(1)
+}
+
+/// Returns the configuration of a property test, which draws its cases from [`seed`].
+pub fn proptest_config(cases: u32) -> Config {
+    // The seed reproduces a failure, so proptest needn't write it into the source tree.
+    Config { cases, rng_seed: RngSeed::Fixed(seed()), failure_persistence: None, ..Config::default() }
+}
+
+fn first_seed() -> u64 {
+    number(SEED_VARIABLE).unwrap_or(0)
+}
+
+fn number(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
+}

@@ -54,7 +54,7 @@ test *ARGS:
 ci:
     .ci/run
 
-# Run the long checks: chaos, cluster, loom, miri, fuzz, advisories, race, soak
+# Run the long checks: new seeds, chaos, cluster, loom, miri, fuzz, advisories, race, soak
 [group('check')]
 nightly *PARTS:
     .ci/nightly {{ PARTS }}

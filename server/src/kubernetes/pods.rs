@@ -6,11 +6,12 @@ use crate::kubernetes::resources::{self, InferencePoolSpec};
 use crate::kubernetes::watch::{Failures, connect, lists};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
-use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ApiResource, NotUsed, Object};
 use kube::runtime::watcher;
 use kube::{Api, Client};
 use prefixd_routing::engines::config::DefinedPools;
 use prefixd_routing::engines::pods::{FoundPods, PodEngine, PodSelector, PodSource, ROLE_LABELS, Selection};
+use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -30,6 +31,27 @@ const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 type EnginesBySource = BTreeMap<String, Vec<PodEngine>>;
+
+/// The parts of a pod that are needed. The parsers of the complete type take long to compile.
+type Pod = Object<Option<NotUsed>, PodStatus>;
+
+#[derive(Clone, Debug, Default, Deserialize)]
+struct PodStatus {
+    #[serde(rename = "podIP")]
+    pod_ip: Option<String>,
+    conditions: Option<Vec<PodCondition>>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct PodCondition {
+    #[serde(rename = "type")]
+    kind: String,
+    status: String,
+}
+
+fn pod_kind() -> ApiResource {
+    ApiResource::erase::<k8s_openapi::api::core::v1::Pod>(&())
+}
 
 /// Keeps the pods of the pools current, with one task for each source. The tasks end with their runtime.
 pub(crate) struct PodWatches {
@@ -157,7 +179,8 @@ fn update(pods: &FoundPods, change: impl Fn(&mut EnginesBySource)) {
 
 /// The engines of a source, at first and whenever they may have changed.
 fn engines(client: &Client, source: &PodSource, failures: &Failures) -> BoxStream<'static, Vec<PodEngine>> {
-    let (api, failures) = (Api::<Pod>::namespaced(client.clone(), &source.namespace), failures.clone());
+    let api = Api::<Pod>::namespaced_with(client.clone(), &source.namespace, &pod_kind());
+    let failures = failures.clone();
     let what = format!("watch {}", source.text);
     let name = match &source.selection {
         Selection::Labels(selector) => return selected(api, selector.clone(), (&failures, what)).boxed(),
@@ -200,8 +223,11 @@ fn selected(
     selector: PodSelector,
     failures: (&Failures, String),
 ) -> impl Stream<Item = Vec<PodEngine>> + Send + use<> {
-    let trim = |pod: &mut Pod| (pod.spec, pod.metadata.managed_fields, pod.metadata.annotations) = (None, None, None);
-    lists((api, ()), watcher::Config::default().labels(&selector.labels), trim, failures).map(move |pods| {
+    let trim = |pod: &mut Pod| {
+        pod.metadata.managed_fields = None;
+        pod.metadata.annotations = None;
+    };
+    lists((api, pod_kind()), watcher::Config::default().labels(&selector.labels), trim, failures).map(move |pods| {
         let mut engines = Vec::new();
         for pod in &pods {
             let Some((ip, name)) = candidate(pod) else { continue };
@@ -218,7 +244,7 @@ fn selected(
 /// The address of a pod and its name with the beginning of its UID, if it is ready and isn't terminating.
 fn candidate(pod: &Pod) -> Option<(IpAddr, Arc<str>)> {
     let (metadata, status) = (&pod.metadata, pod.status.as_ref()?);
-    let is_ready = status.conditions.iter().flatten().any(|one| one.type_ == "Ready" && one.status == "True");
+    let is_ready = status.conditions.iter().flatten().any(|one| one.kind == "Ready" && one.status == "True");
     let name = format!("{}.{:.8}", metadata.name.as_ref()?, metadata.uid.as_ref()?);
     let ip = status.pod_ip.as_ref()?.parse().ok()?;
     (is_ready && metadata.deletion_timestamp.is_none()).then(|| (ip, name.into()))
@@ -260,7 +286,8 @@ mod tests {
         let pod = |ready: &str, deleted: Option<&str>, ip: Option<&str>| {
             let metadata = json!({"name": "vllm-0", "uid": "0123456789", "deletionTimestamp": deleted});
             let conditions = json!([{"type": "Initialized", "status": "True"}, {"type": "Ready", "status": ready}]);
-            let pod = json!({"metadata": metadata, "status": {"podIP": ip, "conditions": conditions}});
+            let spec = json!({"containers": [{"name": "vllm"}]});
+            let pod = json!({"metadata": metadata, "spec": spec, "status": {"podIP": ip, "conditions": conditions}});
             candidate(&serde_json::from_value(pod).unwrap())
         };
         assert_eq!(pod("True", None, Some("10.0.0.1")), Some(([10, 0, 0, 1].into(), "vllm-0.01234567".into())));

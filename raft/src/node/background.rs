@@ -14,6 +14,7 @@ use crate::node::{Inner, index_cap};
 use crate::runtime::Ticker;
 use crate::transport::peer_statuses::POLL_INTERVAL;
 use crate::types::current_members;
+use futures::FutureExt;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use prefixd_index::command::{Audit, ClusterMeta, Command};
@@ -41,19 +42,25 @@ const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
 
 /// Starts all background tasks. They run until the node stops.
 pub(crate) fn start(inner: &Arc<Inner>) {
-    tokio::spawn(run_leader_tasks(inner.clone()));
-    tokio::spawn(compact_log(inner.storage.clone()));
-    tokio::spawn(poll_peers(inner.context.clone()));
-    tokio::spawn(store_disk_history(inner.context.clone()));
-    tokio::spawn(inner.membership.clone().watch_for_removal());
-    tokio::spawn(space_monitor::run(inner.storage.clone()));
-    tokio::spawn(directory_monitor::run(inner.storage.clone()));
-    tokio::spawn(leader_handoff::run(inner.membership.clone()));
-    tokio::spawn(leader_isolation::run(inner.context.clone()));
-    tokio::spawn(log_recovery::run(inner.storage.clone()));
-    tokio::spawn(stall_detector::run(inner.storage.clone()));
-    tokio::spawn(stop_raft_without_disk(inner.context.clone()));
-    tokio::spawn(watch_raft(inner.clone()));
+    // With boxed futures, the task code of tokio is compiled once instead of once for each task.
+    let tasks = [
+        run_leader_tasks(inner.clone()).boxed(),
+        compact_log(inner.storage.clone()).boxed(),
+        poll_peers(inner.context.clone()).boxed(),
+        store_disk_history(inner.context.clone()).boxed(),
+        inner.membership.clone().watch_for_removal().boxed(),
+        space_monitor::run(inner.storage.clone()).boxed(),
+        directory_monitor::run(inner.storage.clone()).boxed(),
+        leader_handoff::run(inner.membership.clone()).boxed(),
+        leader_isolation::run(inner.context.clone()).boxed(),
+        log_recovery::run(inner.storage.clone()).boxed(),
+        stall_detector::run(inner.storage.clone()).boxed(),
+        stop_raft_without_disk(inner.context.clone()).boxed(),
+        watch_raft(inner.clone()).boxed(),
+    ];
+    for task in tasks {
+        tokio::spawn(task);
+    }
 }
 
 async fn run_leader_tasks(inner: Arc<Inner>) {

@@ -27,7 +27,6 @@ pub struct RouterMetrics {
     responses: Counters,
     usage_tokens: Counters,
     choices: Counters,
-    pub(crate) live_peers: Gauge,
     pub(crate) proxy_in_flight: Gauge,
     pub(crate) waiting: Gauge,
     pub(crate) waits: Counter,
@@ -227,7 +226,6 @@ impl RouterMetrics {
             ("prefixd_route_memory_bytes", "Memory that requests have reserved", &self.memory.used_bytes),
             ("prefixd_route_memory_limit_bytes", "Memory budget for requests", &self.memory.limit_bytes),
             ("prefixd_route_memory_waits", "Waits for memory to read or parse a body", &self.memory.waits),
-            ("prefixd_live_peers", "Other nodes whose live state this node receives", &self.live_peers),
             (
                 "prefixd_proxy_requests_in_flight",
                 "Requests on the proxy port whose response hasn't ended",

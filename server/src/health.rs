@@ -2,12 +2,12 @@
 //! A lookup reads the latest sample without a lock instead of asking the node.
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use prefixd_raft::Node;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::http::HeaderValue;
@@ -17,10 +17,6 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time that the index of a ready successor needs for the events that engines sent during the handover.
 const EVENT_BACKLOG_TIME: Duration = Duration::from_secs(3);
-
-/// Reasons for which a node whose index has caught up isn't ready yet.
-const LOADING_LIVE_STATE: &str = "loading the live state of its peers";
-const WARMING_UP: &str = "preparing to tokenize prompts";
 
 /// Readiness of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +36,8 @@ pub struct HealthSampler {
     readiness: watch::Sender<Readiness>,
     stopping: CancellationToken,
     is_frozen: AtomicBool,
+    /// Steps of the start for which the readiness waits, each with a token that is cancelled at its end.
+    steps: Mutex<Vec<(&'static str, CancellationToken)>>,
 }
 
 /// State of the node at one moment.
@@ -84,10 +82,18 @@ impl HealthSampler {
     pub fn new(node: &Node, stopping: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             sample: ArcSwap::from_pointee(Sample::take(node, false)),
-            readiness: watch::Sender::new(readiness(node, Some(LOADING_LIVE_STATE))),
+            readiness: watch::Sender::new(readiness(node, Some("starting"))),
             stopping,
             is_frozen: AtomicBool::new(false),
+            steps: Mutex::default(),
         })
+    }
+
+    /// Keeps the node unready until the returned token is cancelled. `step` is the reason that callers see meanwhile.
+    pub fn delay_readiness(&self, step: &'static str) -> CancellationToken {
+        let done = CancellationToken::new();
+        self.steps.lock().push((step, done.clone()));
+        done
     }
 
     /// Returns the latest sample.
@@ -108,15 +114,8 @@ impl HealthSampler {
         self.sample.store(Arc::new(Sample { has_disk_problem: true, ..sample }));
     }
 
-    /// Takes samples until the node stops, then reports it as unready. It isn't ready before `live_synced` is cancelled
-    /// and `warm_up` has ended.
-    pub async fn run(
-        self: Arc<Self>,
-        node: Node,
-        live_synced: CancellationToken,
-        warm_up: JoinHandle<()>,
-        is_successor: bool,
-    ) {
+    /// Takes samples until the node stops, then reports it as unready.
+    pub async fn run(self: Arc<Self>, node: Node, is_successor: bool) {
         let mut first_ready_at = None;
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -124,13 +123,7 @@ impl HealthSampler {
             if self.is_frozen.load(Ordering::Relaxed) {
                 continue;
             }
-            let pending = if !live_synced.is_cancelled() {
-                Some(LOADING_LIVE_STATE)
-            } else if !warm_up.is_finished() {
-                Some(WARMING_UP)
-            } else {
-                None
-            };
+            let pending = self.steps.lock().iter().find(|(_, done)| !done.is_cancelled()).map(|(step, _)| *step);
             let current = readiness(&node, pending);
             let has_been_ready = self.sample().has_been_ready || current == Readiness::Ready;
             if has_been_ready {

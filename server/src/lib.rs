@@ -11,6 +11,7 @@ pub mod grpc;
 pub mod health;
 pub mod http;
 mod kubernetes;
+pub mod live;
 pub mod metrics;
 pub mod startup;
 mod subscribe;

@@ -1,20 +1,19 @@
-//! State that nodes share outside the Raft log: requests in flight, heartbeats and health of engines, and session
-//! affinity. Live state needs no quorum, and never changes the replicated state.
+//! State that routers share outside the Raft log: requests in flight, health of engines, and session affinity. Live
+//! state needs no quorum, and never changes the replicated state.
 //!
-//! Every node subscribes to every peer (`link`), and receives a snapshot followed by updates (`state`). One node, the
+//! Every router receives a snapshot followed by updates from every other router (`exchange`, `state`). One node, the
 //! *owner*, makes all routing decisions for a model (`peers`), so that concurrent requests account for each other's
 //! load. If the owner doesn't respond in time, the node that received the request decides from its local copy. Two
 //! owners only reduce routing quality, so ownership needs no consensus.
 
+mod exchange;
 #[cfg(test)]
 mod fixture_tests;
-mod link;
 mod peers;
 mod restart;
 mod state;
 mod wire;
 
-pub use link::{Frames, Transport};
 pub use restart::AffinityRevision;
 pub(crate) use state::LiveState;
 
@@ -22,10 +21,8 @@ use crate::engines::engine::Engine;
 use crate::engines::tenant::Tenant;
 use crate::metrics::{Chooser, RouterMetrics};
 use crate::pick::{Candidate, Choice, Estimate, Progress, Request, RequestId, Wait};
-use futures::{StreamExt, stream};
 use peers::Peers;
 use prefixd_net::keys::ClientId;
-use prefixd_proto::engine::HeartbeatRequest;
 use prefixd_proto::live::update::Kind;
 use prefixd_proto::live::{FailedDelivery, StoredResponse};
 use std::borrow::Cow;
@@ -83,17 +80,12 @@ impl Live {
         Self { state: Arc::new(state), peers, metrics, requests, synced }
     }
 
-    /// Subscribes to the other nodes, and stays subscribed. It never ends.
-    pub async fn run(&self, transport: impl Transport) {
-        link::subscribe_to_all(Arc::new(transport), &self.state, &self.peers, &self.metrics, &self.synced).await;
-    }
-
-    /// Is cancelled once [`Live::run`] has the state of all nodes that answer.
+    /// Returns a token that is cancelled once this node has the state of all nodes that answer.
     pub fn synced(&self) -> CancellationToken {
         self.synced.clone()
     }
 
-    /// Ids of the other nodes whose state this node receives.
+    /// Ids of the other nodes that run a router, and whose state this node receives.
     pub fn peers(&self) -> Vec<u64> {
         self.peers.ids()
     }
@@ -106,32 +98,6 @@ impl Live {
     /// Position of this node among these, in an order that depends on a name and is the same on all nodes.
     pub fn rank(&self, name: &str) -> usize {
         self.peers.rank(name)
-    }
-
-    /// Serves a subscriber: returns the state of this node, its updates, and the answers to the subscriber's requests.
-    /// The stream ends when the requests do, or when the subscriber has fallen behind.
-    pub fn serve(&self, requests: Frames) -> Frames {
-        self.peers.retry.notify_waiters();
-        let state = Arc::clone(&self.state);
-        let synced = self.synced.clone();
-        let updates = self.state.outbox.subscribe();
-        let snapshot = stream::once(Arc::clone(&state).snapshot()).flat_map(stream::iter);
-        let answers = requests.map(move |request| state.answer(&request, synced.is_cancelled()));
-        let with_end = |frames: Frames| frames.map(Some).chain(stream::iter([None]));
-        let all = stream::select(with_end(snapshot.chain(updates).boxed()), with_end(answers.boxed()));
-        all.scan((), |(), frame| std::future::ready(frame)).boxed()
-    }
-
-    /// Records a sidecar's heartbeat, and publishes it to the other nodes.
-    pub fn record_heartbeat(&self, mut heartbeat: HeartbeatRequest) {
-        if let Some(stats) = &mut heartbeat.stats {
-            stats.replica_id.clear();
-            stats.client_version.clear();
-        }
-        let heartbeat = prefixd_proto::live::Heartbeat { heartbeat: Some(heartbeat), age_us: 0 };
-        if self.state.record_heartbeat(&heartbeat) {
-            self.state.outbox.publish("", || Kind::Heartbeat(heartbeat));
-        }
     }
 
     /// Records on all nodes that an engine has failed a request that may have crashed it.

@@ -7,7 +7,7 @@ use prost::Message;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -20,8 +20,6 @@ const BACKOFF: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct Peers {
     members: RwLock<Members>,
-    /// Notified when a peer subscribes to this node, so that the reverse subscription can skip its backoff.
-    pub(super) retry: Notify,
 }
 
 #[derive(Default)]

@@ -1,8 +1,9 @@
 //! Live state that outlasts a process: a successor subscribes to its predecessor, and session affinity can be saved.
 
-use crate::live::{Frames, Live};
+use crate::live::Live;
 use bytes::Bytes;
 use futures::StreamExt;
+use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::live::Update;
 use prefixd_proto::live::update::Kind;
 use prost::Message;

@@ -10,9 +10,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prefixd_net::environment;
 use prefixd_net::keys::ClientId;
-use prefixd_proto::engines;
 use prefixd_proto::live::update::Kind;
-use prefixd_proto::live::{self, Choose, Heartbeat, Synced};
+use prefixd_proto::live::{self, Choose, Synced};
 use prost::Message;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -37,11 +36,6 @@ impl LiveState {
         environment::run_blocking(move || {
             let index = (self.index)();
             let mut updates = Vec::new();
-            for (id, heartbeat) in index.view.heartbeats() {
-                let age_us = index.now_us.saturating_sub(heartbeat.at_us);
-                let heartbeat = Some(engines::heartbeat_message(id, &heartbeat));
-                updates.push(encode("", Kind::Heartbeat(Heartbeat { heartbeat, age_us })));
-            }
             for tenant in self.pools.tenants() {
                 let ledger = tenant.ledger.lock();
                 let histories = ledger.histories(index.now_us);
@@ -55,7 +49,7 @@ impl LiveState {
             }
             self.for_each_affinity(|tenant, kind| updates.push(encode(tenant, kind)));
             updates.extend(self.journal.comparisons().update().map(|kind| encode("", kind)));
-            updates.push(encode("", Kind::Synced(Synced { origin: self.origin })));
+            updates.push(encode("", Kind::Synced(Synced { origin: self.origin, is_index_only: false })));
             updates
         })
         .await
@@ -95,7 +89,6 @@ impl LiveState {
                 let (engine, history) = wire::read_history(history);
                 tenant()?.ledger.lock().merge_history(now_us(), &engine, history);
             }
-            Kind::Heartbeat(heartbeat) => self.record_heartbeat(&heartbeat).then_some(())?,
             Kind::Health(fault) => tenant()?.inventory.get(&fault.engine)?.record_peer_fault(&fault),
             Kind::FailedDelivery(delivery) => {
                 let tenant = tenant()?;
@@ -108,7 +101,7 @@ impl LiveState {
             Kind::Journal(entries) => self.journal.hear(entries),
             Kind::Comparison(json) => self.journal.comparisons().hear(&json)?,
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
-            Kind::Synced(_) | Kind::Choice(_) => return None,
+            Kind::Synced(_) | Kind::Choice(_) | Kind::Heartbeat(_) => return None,
         }
         Some(())
     }
@@ -128,16 +121,6 @@ impl LiveState {
             Some(Ok(None)) | None => None,
         };
         encode("", Kind::Choice(live::Choice { number: request.id.number, ..choice.unwrap_or_default() }))
-    }
-
-    /// Returns false if the engine isn't registered with this epoch.
-    pub(super) fn record_heartbeat(&self, message: &Heartbeat) -> bool {
-        let Some(heartbeat) = &message.heartbeat else { return false };
-        let index = (self.index)();
-        let (id, mut heartbeat) = engines::heartbeat(heartbeat, index.now_us.saturating_sub(message.age_us));
-        // The index of a node without a leader lacks the engine's changes, however well the sidecar delivers them.
-        heartbeat.current_us = heartbeat.current_us.min(index.now_us.saturating_sub(index.stale_us));
-        index.view.record_heartbeat(&id, heartbeat)
     }
 
     /// Records that nothing more will be heard of the requests of a process.

@@ -90,7 +90,7 @@ pub struct Router {
     pools: Arc<PoolRegistry>,
     identifier: Arc<Identifier>,
     journal: Arc<Journal>,
-    live: Live,
+    live: Arc<Live>,
     admission: ArcSwap<AdmissionConfig>,
     pub(crate) body_memory: BodyMemory,
     waiting: WaitingRequests,
@@ -132,7 +132,7 @@ impl Router {
             pools,
             identifier,
             journal,
-            live: Live::new(state, Arc::clone(&metrics)),
+            live: Arc::new(Live::new(state, Arc::clone(&metrics))),
             admission: ArcSwap::from_pointee(config.admission),
             waiting: WaitingRequests::new(body_memory.queue_bytes()),
             body_memory,
@@ -172,7 +172,7 @@ impl Router {
     }
 
     /// State that is shared with the other nodes.
-    pub fn live(&self) -> &Live {
+    pub fn live(&self) -> &Arc<Live> {
         &self.live
     }
 

@@ -95,7 +95,7 @@ impl GrpcContext {
         self.check_not_stopping()?;
         self.metrics.ingest.update();
         let needs_report = self.needs_report(&engines::heartbeat(&heartbeat, 0).0, heartbeat.epoch);
-        self.router.live().record_heartbeat(heartbeat);
+        self.heartbeats.publish(heartbeat);
         Ok(wire::HeartbeatResponse { needs_report, period: self.period() })
     }
 
@@ -115,7 +115,7 @@ impl GrpcContext {
         let (id, epoch, stats) = (report.replica_id(), report.epoch, report.update.stats.take());
         if stats.is_some() || report.is_empty() {
             let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats };
-            self.router.live().record_heartbeat(engines::heartbeat_message(id.clone(), &heartbeat));
+            self.heartbeats.publish(engines::heartbeat_message(id.clone(), &heartbeat));
         }
         if report.is_empty() && !self.needs_report(&id, epoch) {
             return Ok(ReportResult::Accepted);

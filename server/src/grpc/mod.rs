@@ -23,6 +23,7 @@ mod trace_layer;
 use crate::auth::TenantTokens;
 use crate::config::{Config, FixedLimits};
 use crate::health::HealthSampler;
+use crate::live::Heartbeats;
 use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
 use answers::CacheStates;
@@ -80,6 +81,7 @@ pub struct GrpcContext {
     node: Node,
     router: Arc<Router>,
     tokenizers: Arc<Tokenizers>,
+    heartbeats: Arc<Heartbeats>,
     health: Arc<HealthSampler>,
     metrics: Arc<Metrics>,
     tenants: Arc<TenantTokens>,
@@ -105,6 +107,8 @@ pub struct GrpcParts {
     pub router: Arc<Router>,
     /// Tokenizes the texts of lookups, and has the threads that render templates.
     pub tokenizers: Arc<Tokenizers>,
+    /// Takes the heartbeats of engines.
+    pub(crate) heartbeats: Arc<Heartbeats>,
     /// Health of the node.
     pub health: Arc<HealthSampler>,
     /// Metrics to update.
@@ -122,7 +126,8 @@ pub struct GrpcParts {
 impl GrpcContext {
     /// Creates the state from the configuration of a node.
     pub fn new(config: &Config, parts: GrpcParts) -> Arc<Self> {
-        let GrpcParts { node, router, tokenizers, health, metrics, registry, tenants, addresses, stopping } = parts;
+        let GrpcParts { node, router, tokenizers, heartbeats, health, metrics, registry, tenants, addresses, stopping } =
+            parts;
         let settings = &config.settings;
         let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
         Arc::new(Self {
@@ -136,6 +141,7 @@ impl GrpcContext {
             node,
             router,
             tokenizers,
+            heartbeats,
             health,
             metrics,
             tenants,

@@ -30,6 +30,7 @@ use model_labels::ModelLabels;
 use parking_lot::Mutex;
 use policies::PolicyCounters;
 use prefixd_index::IndexStatus;
+use prefixd_net::links::Links;
 use prefixd_proto::finding::Finding;
 use prefixd_raft::{Node, NodeFigures, NodeStatus};
 use prefixd_routing::router::Router;
@@ -65,6 +66,8 @@ pub struct Metrics {
     pub texts: TextCounters,
     /// Reads of the policy file.
     pub policies: PolicyCounters,
+    /// The subscriptions to the live state of the peers.
+    pub links: Arc<Links>,
     /// Router of the node, set when the node has loaded its state.
     pub router: OnceLock<Arc<Router>>,
     /// Engines that the node subscribes to itself.
@@ -113,6 +116,13 @@ impl Collector for NodeCollector {
         self.metrics.lookups.encode(&mut encoder)?;
         self.metrics.ingest.encode(&mut encoder)?;
         self.metrics.connections.encode(&mut encoder)?;
+        let live_peers = self.metrics.links.connected().len() as f64;
+        sample::gauge(
+            &mut encoder,
+            "prefixd_live_peers",
+            "Other nodes whose live state this node receives",
+            live_peers,
+        )?;
         self.metrics.texts.encode(&mut encoder)?;
         routes::encode_loads(&mut encoder, &scrape.engine_loads)?;
         if let Some(router) = self.metrics.router.get() {

@@ -186,7 +186,7 @@ impl<'a> Process<'a> {
     async fn hand_over(&mut self, successor: Successor) {
         let released = tokio::time::timeout(RELEASE_TIMEOUT, self.running.release_data_dir()).await;
         match released.unwrap_or_else(|_| Err(format!("its files were not closed within {RELEASE_TIMEOUT:?}"))) {
-            Ok(()) => match successor.start(self.running.router.live().updates_for_successor()).await {
+            Ok(()) => match successor.start(self.running.updates_for_successor()).await {
                 Ok(()) => {
                     tracing::info!("the successor serves; finishing the open connections");
                     self.is_handed_over = true;
@@ -222,7 +222,7 @@ impl<'a> Process<'a> {
     async fn start_again(&self) -> Result<RunningNode, BoxError> {
         let config = self.running.current_config.load_full();
         let (listeners, _) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
-        let live_state = Some(self.running.router.live().updates_for_successor());
+        let live_state = Some(self.running.updates_for_successor());
         let running = RunningNode::start_with(&config, listeners, Arc::clone(&self.credentials), live_state).await?;
         let mut readiness = running.health.readiness();
         _ = tokio::time::timeout(READY_TIMEOUT, readiness.wait_for(|now| *now == Readiness::Ready)).await;

@@ -8,9 +8,10 @@ use crate::config::memory::{self, node_bytes};
 use crate::config::validate::missing_frontend;
 use crate::config::{Config, Settings};
 use crate::grpc::MAX_OPEN_MESSAGE_BYTES;
-use crate::health::{HealthSampler, Readiness, SAMPLE_INTERVAL};
+use crate::health::{HealthSampler, Readiness};
 use crate::http::overview::ExplainedRequest;
 use crate::kubernetes::Kubernetes;
+use crate::live::Restore;
 use crate::metrics::settings::SettingsStatus;
 use crate::startup::affinity_file::AffinityFile;
 use crate::startup::listeners::FrontendListeners;
@@ -34,14 +35,12 @@ use prefixd_routing::api::proxy::{Proxy, ProxyConfig};
 use prefixd_routing::api::route;
 use prefixd_routing::engines::config::EngineConfig;
 use prefixd_routing::journal::{AccessLog, JournalConfig, RECENT, TraceRecorder};
-use prefixd_routing::live::{Frames, Transport};
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig, UnregisteredReplica};
 use prefixd_routing::{Freshness, IndexView, MemoryLimits};
 use prefixd_tokenizer::Tokenizers;
-use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -71,16 +70,9 @@ const STALL_TIMEOUTS: u32 = 6;
 /// reused. Most reuse one for 60 s, and Google Cloud's for 600 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 
-/// Maximum time by which the live state of the previous process delays the readiness.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// Maximum time for which a starting node leaves the connections to its proxy waiting. An election takes about half of
 /// it.
 const MAX_PROXY_DELAY: Duration = Duration::from_secs(4);
-
-/// Difference from the wall clock above which a starting node sets its cluster time, and its longest wait for that.
-const MAX_CLOCK_LAG: Duration = Duration::from_millis(500);
-const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Names under which gateways ask for the health of the endpoint picker. The first one tells only whether the process runs.
 const HEALTH_SERVICES: [&str; 5] =
@@ -175,8 +167,6 @@ pub(crate) fn router(
             None => serde_json::to_string(&router.journal().summary(RECENT)).ok(),
         }
     });
-    let weak = Arc::downgrade(&router);
-    node.set_publisher(move |requests| Some(weak.upgrade()?.live().serve(requests)));
     Ok(router)
 }
 
@@ -206,70 +196,19 @@ fn listed_replica(replica: UnregisteredReplica) -> ListedReplica {
     }
 }
 
-/// Keeps the live state of a router current with that of the other members, until `closing` is cancelled. It
-/// begins with the state of the node's previous process if that still runs, and otherwise with the file.
-pub(super) async fn share_live_state(
-    router: Arc<Router>,
-    node: Node,
-    predecessor: Option<Frames>,
-    file: AffinityFile,
-    closing: CancellationToken,
-) {
-    let share = async {
-        // The live state refers to registered engines, which the index of a node that is catching up may lack.
-        let mut caught_up = std::pin::pin!(async {
-            while !node.readiness().0 {
-                tokio::time::sleep(SAMPLE_INTERVAL).await;
-            }
-            set_clock(&node).await;
-        });
-        if tokio::time::timeout(MAX_PROXY_DELAY / 2, &mut caught_up).await.is_err() {
-            // The proxy doesn't wait for a quorum. The file is read again below, since setting the clock ages its entries.
-            file.clone().restore().await;
-            caught_up.await;
-        }
-        let restored = CancellationToken::new();
-        let restore = async {
-            match predecessor {
-                Some(frames) => router.live().inherit(frames, &restored).await,
-                None => file.restore().await,
-            }
-            restored.cancel();
-        };
-        let subscribe = async {
-            _ = tokio::time::timeout(RESTORE_TIMEOUT, restored.cancelled()).await;
-            router.live().run(Members(node.clone())).await;
-        };
-        tokio::join!(restore, subscribe);
-    };
-    closing.run_until_cancelled(share).await;
-}
-
-/// Brings the cluster time of a starting node up to date. If it jumped later, all requests in flight would look overdue,
-/// and be forgotten.
-async fn set_clock(node: &Node) {
-    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let is_behind = wall.abs_diff(Duration::from_micros(node.now_us())) > MAX_CLOCK_LAG;
-    let has_leader = Duration::from_millis(node.stale_ms()) < CLOCK_TIMEOUT;
-    if is_behind
-        && has_leader
-        && let Err(error) = node.set_clock(CLOCK_TIMEOUT).await
-    {
-        tracing::debug!(%error, "the cluster time will be set by the next log entry");
+/// Gives the router the state of the node's previous process if that still runs, and otherwise that of the file.
+pub(super) async fn restore_live_state(router: Arc<Router>, file: AffinityFile, restore: Restore) {
+    let Restore { caught_up, predecessor, restored } = restore;
+    if tokio::time::timeout(MAX_PROXY_DELAY / 2, caught_up.cancelled()).await.is_err() {
+        // The proxy doesn't wait for a quorum. The file is read again below, since setting the clock ages its entries.
+        file.clone().restore().await;
+        caught_up.cancelled().await;
     }
-}
-
-/// The node port, as the transport of the live state.
-struct Members(Node);
-
-impl Transport for Members {
-    fn members(&self) -> Option<(u64, BTreeMap<u64, String>)> {
-        self.0.other_members()
+    match predecessor {
+        Some(frames) => router.live().inherit(frames, &restored).await,
+        None => file.restore().await,
     }
-
-    async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, String> {
-        self.0.subscribe(member, requests).await
-    }
+    restored.cancel();
 }
 
 /// What the ports know of the node's start and stop.

@@ -8,6 +8,7 @@ use crate::health::HealthSampler;
 use crate::http::overview::Overviews;
 use crate::http::{self, LoadedNode};
 use crate::kubernetes::Kubernetes;
+use crate::live::{Heartbeats, LiveState, Restore};
 use crate::metrics::{self, Metrics};
 use crate::startup::affinity_file::AffinityFile;
 use crate::startup::engine_admin;
@@ -21,12 +22,12 @@ use crate::subscribe::Subscribers;
 use arc_swap::ArcSwap;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, HttpLimits};
+use prefixd_net::links::Frames;
 use prefixd_net::listener::{AcceptPeriod, Listener};
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_net::tls::{ConnectionLimiter, PortTls};
 use prefixd_raft::{Node, NodeConfig};
 use prefixd_routing::admin::EngineAdmin;
-use prefixd_routing::live::Frames;
 use prefixd_routing::router::Router;
 use prefixd_tokenizer::Tokenizers;
 use std::sync::{Arc, OnceLock};
@@ -65,6 +66,7 @@ pub struct RunningNode {
     /// The configuration with the settings that were reloaded.
     pub(super) current_config: Arc<ArcSwap<Config>>,
     pub(super) router: Arc<Router>,
+    live: Arc<LiveState>,
     pub(super) health: Arc<HealthSampler>,
     /// The time during which all ports but the node port accept connections.
     pub(super) accepting: AcceptPeriod,
@@ -164,17 +166,22 @@ impl RunningNode {
         let writers_stopping = CancellationToken::new();
         let affinity = AffinityFile::new(&settings.data_dir, Arc::clone(&router));
         writers.spawn(affinity.clone().keep_saving(node.clone(), writers_stopping.clone()));
-        tokio::spawn(routing::share_live_state(
-            Arc::clone(&router),
-            node.clone(),
-            predecessor,
-            affinity,
-            closing.clone(),
-        ));
+        let heartbeats = Heartbeats::new(node.clone(), health.clone());
+        let live = LiveState::new(Arc::clone(&heartbeats), Some(router.live().clone()), Arc::clone(&metrics.links));
+        let restore = Restore::new(&heartbeats, predecessor);
+        let sharing =
+            Arc::clone(&live).run(Arc::clone(&metrics.links), restore.caught_up.clone(), restore.restored.clone());
+        tokio::spawn(closing.clone().run_until_cancelled_owned(sharing));
+        let restoring = routing::restore_live_state(Arc::clone(&router), affinity, restore);
+        tokio::spawn(closing.clone().run_until_cancelled_owned(restoring));
         let warm_up =
             warm_up::run(Arc::clone(&router), node.clone(), settings.default_tenant.as_str().to_owned(), is_successor);
-        let warm_up = engines_runtime.handle().spawn(warm_up);
-        tokio::spawn(health.clone().run(node.clone(), router.live().synced(), warm_up, is_successor));
+        let warming_up = health.delay_readiness("preparing to tokenize prompts").drop_guard();
+        engines_runtime.handle().spawn(async move {
+            warm_up.await;
+            drop(warming_up);
+        });
+        tokio::spawn(health.clone().run(node.clone(), is_successor));
         let (traffic, ended) = (metrics.clone(), closing.clone());
         tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
         let proxying = Arc::new(responses_ended.clone().drop_guard());
@@ -195,6 +202,7 @@ impl RunningNode {
             node: node.clone(),
             router: Arc::clone(&router),
             tokenizers,
+            heartbeats,
             health: Arc::clone(&health),
             metrics: metrics.clone(),
             registry,
@@ -218,6 +226,7 @@ impl RunningNode {
             node,
             current_config,
             router,
+            live,
             health,
             accepting,
             servers,
@@ -234,6 +243,11 @@ impl RunningNode {
             _admin: admin,
             _runtimes: runtimes,
         })
+    }
+
+    /// Returns the live state of this process and all its later updates, for its successor.
+    pub(super) fn updates_for_successor(&self) -> Frames {
+        self.live.updates_for_successor(Some(self.router.live().updates_for_successor()))
     }
 
     /// Waits until one of the servers ends, which happens only after a failure.

@@ -4,11 +4,11 @@
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
+use prefixd_net::links::Frames;
 use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
 use prefixd_proto::subscribe::call::Kind;
 use prefixd_proto::subscribe::{Call, FetchBlocks, FileChunk};
 use prefixd_raft::Node;
-use prefixd_routing::live::Frames;
 use prefixd_routing::router::Router;
 use prefixd_sidecar::state_file::{saved_files, store_copy, trim_folder};
 use prost::Message;

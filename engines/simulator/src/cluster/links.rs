@@ -2,8 +2,8 @@
 
 use futures::StreamExt;
 use futures::channel::mpsc;
+use prefixd_net::links::{Frames, Links, Transport};
 use prefixd_net::simulation;
-use prefixd_routing::live::{Frames, Transport};
 use prefixd_routing::router::Router;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,27 +13,28 @@ use tokio_util::sync::CancellationToken;
 /// A node, whose id is its position among the members.
 pub(super) struct Member {
     pub(super) router: Arc<Router>,
+    pub(super) links: Arc<Links>,
     pub(super) stop: CancellationToken,
 }
 
 /// The connections of one node.
-pub(super) struct Links {
+pub(super) struct Connections {
     pub(super) own: usize,
     pub(super) members: Arc<[Member]>,
 }
 
-impl Transport for Links {
+impl Transport for Connections {
     fn members(&self) -> Option<(u64, BTreeMap<u64, String>)> {
         let others = (0..self.members.len()).filter(|id| *id != self.own);
         Some((self.own as u64, others.map(|id| (id as u64, format!("n{id}"))).collect()))
     }
 
     async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, String> {
-        let Member { router, stop } = &self.members[member as usize];
+        let Member { router, links, stop } = &self.members[member as usize];
         if stop.is_cancelled() {
             return Err("has stopped".to_owned());
         }
-        let updates = router.live().serve(delayed(requests));
+        let updates = links.serve(&**router.live(), delayed(requests));
         Ok(delayed(updates.take_until(stop.clone().cancelled_owned()).boxed()))
     }
 }

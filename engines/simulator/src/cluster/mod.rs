@@ -9,7 +9,7 @@ mod links;
 
 use crate::engine::{self, Behavior, Config, Control};
 use index::SharedIndex;
-use links::{Links, Member};
+use links::{Connections, Member};
 use prefixd_net::keys::{ClientId, Key, Right};
 use prefixd_net::simulation;
 use prefixd_routing::admin::EngineAdmin;
@@ -72,13 +72,14 @@ impl Cluster {
     /// Starts all nodes, and waits until they are ready. `pools` is the value of `--engines`.
     pub async fn start_nodes(&self, count: u8, pools: &DefinedPools, admission: &AdmissionConfig) -> Vec<Node> {
         let nodes: Vec<Node> = (0..count).map(|number| self.node(number, pools, admission)).collect();
-        let members: Arc<[Member]> =
-            nodes.iter().map(|node| Member { router: Arc::clone(&node.router), stop: node.stop.clone() }).collect();
+        let member =
+            |node: &Node| Member { router: Arc::clone(&node.router), links: Arc::default(), stop: node.stop.clone() };
+        let members: Arc<[Member]> = nodes.iter().map(member).collect();
         for (own, node) in nodes.iter().enumerate() {
-            let router = Arc::clone(&node.router);
-            let links = Links { own, members: Arc::clone(&members) };
+            let connections = Connections { own, members: Arc::clone(&members) };
+            let links = Arc::clone(&members[own].links).run(connections, node.router.live().clone());
             let server = simulation::serve(node.addr, node.proxy.handler());
-            let run = async move { tokio::join!(server, router.live().run(links)) };
+            let run = async move { tokio::join!(server, links) };
             tokio::spawn(node.stop.clone().run_until_cancelled_owned(run));
         }
         for node in &nodes {

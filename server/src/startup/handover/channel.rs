@@ -3,7 +3,7 @@
 use crate::startup::listeners::Port;
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use prefixd_routing::live::Frames;
+use prefixd_net::links::Frames;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};

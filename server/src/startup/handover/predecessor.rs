@@ -3,7 +3,7 @@
 use crate::config::Config;
 use crate::startup::handover::channel::{self, Channel, Message};
 use crate::startup::listeners::{Listeners, Port, Sockets};
-use prefixd_routing::live::Frames;
+use prefixd_net::links::Frames;
 use procfs::process::Process;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 use crate::config::Config;
 use crate::startup::handover::channel::{self, Channel, Message};
 use crate::startup::listeners::Sockets;
+use prefixd_net::links::Frames;
 use prefixd_raft::Node;
-use prefixd_routing::live::Frames;
 use prefixd_routing::router::Router;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use std::cell::RefCell;

@@ -1,0 +1,175 @@
+//! Links between the nodes of a cluster, for state that isn't in the Raft log.
+//!
+//! Every node subscribes to every peer, and receives a snapshot of the peer's state followed by updates. This module
+//! keeps the subscriptions open. It doesn't read their frames: a [`SharedState`] produces and applies them.
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// How often the members are read: while this node waits for their state, and afterwards.
+const FIRST_INTERVAL: Duration = Duration::from_millis(20);
+const MEMBERS_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum wait of a starting node for the state of the others.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Shortest and longest backoff after a subscription has failed.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// Encoded messages in one direction.
+pub type Frames = BoxStream<'static, Bytes>;
+
+/// Connections to the other nodes.
+pub trait Transport: Send + Sync + 'static {
+    /// The id of this node, and the names of the other members by id; `None` while that isn't known.
+    fn members(&self) -> Option<(u64, BTreeMap<u64, String>)>;
+
+    /// Calls [`Links::serve`] on a member. The stream ends when the connection fails.
+    ///
+    /// # Errors
+    /// Why the member can't be reached, as the end of a sentence that begins with it.
+    fn subscribe(&self, member: u64, requests: Frames) -> impl Future<Output = Result<Frames, String>> + Send;
+}
+
+/// The state that a node shares with its peers.
+pub trait SharedState: Send + Sync + 'static {
+    /// Serves a subscriber: returns a snapshot, the later updates, and the answers to the subscriber's requests. The
+    /// stream ends when the requests do, or when the subscriber has fallen behind.
+    fn serve(&self, requests: Frames) -> Frames;
+
+    /// Begins a subscription of the node `own_id` to `member`. Also returns the requests to send to the member.
+    fn subscribe(&self, own_id: u64, member: u64) -> (Box<dyn Subscription>, Frames);
+
+    /// Records that the state of all peers has arrived, or isn't waited for any longer. May be called repeatedly.
+    fn mark_synced(&self);
+}
+
+/// The receiving end of one subscription. It is dropped when the subscription ends.
+pub trait Subscription: Send {
+    /// Applies a frame of the peer. Returns true if the frame completes the peer's snapshot.
+    ///
+    /// # Errors
+    /// The frame is invalid, as the end of a sentence that begins with the peer. This ends the subscription.
+    fn receive(&mut self, frame: Bytes) -> Result<bool, String>;
+}
+
+/// The subscriptions of one node to its peers.
+#[derive(Debug, Default)]
+pub struct Links {
+    /// Ids of the peers whose snapshots have arrived.
+    connected: Mutex<BTreeSet<u64>>,
+    /// Notified when a peer subscribes to this node, so that the reverse subscription can skip its backoff.
+    retry: Notify,
+}
+
+impl Links {
+    /// Returns the ids of the peers whose state this node receives.
+    pub fn connected(&self) -> BTreeSet<u64> {
+        self.connected.lock().clone()
+    }
+
+    /// Serves a peer that subscribes to `state`.
+    pub fn serve(&self, state: &dyn SharedState, requests: Frames) -> Frames {
+        self.retry.notify_waiters();
+        state.serve(requests)
+    }
+
+    /// Keeps a subscription to each member, until the future is dropped.
+    pub async fn run(self: Arc<Self>, transport: impl Transport, state: Arc<dyn SharedState>) {
+        let transport = Arc::new(transport);
+        let mut running: HashMap<u64, (CancellationToken, DropGuard)> = HashMap::new();
+        let deadline = Instant::now() + SYNC_TIMEOUT;
+        let mut is_synced = false;
+        loop {
+            if let Some((own_id, members)) = transport.members() {
+                running.retain(|id, _| members.contains_key(id));
+                for (id, name) in members {
+                    running.entry(id).or_insert_with(|| {
+                        let tried = CancellationToken::new();
+                        let removed = CancellationToken::new();
+                        let link = Link {
+                            own_id,
+                            id,
+                            name,
+                            transport: Arc::clone(&transport),
+                            state: Arc::clone(&state),
+                            links: Arc::clone(&self),
+                            tried: tried.clone(),
+                        };
+                        tokio::spawn(link.run(removed.clone()));
+                        (tried, removed.drop_guard())
+                    });
+                }
+                is_synced |= running.values().all(|(tried, _)| tried.is_cancelled());
+            }
+            is_synced |= Instant::now() >= deadline;
+            if is_synced {
+                state.mark_synced();
+            }
+            tokio::time::sleep(if is_synced { MEMBERS_INTERVAL } else { FIRST_INTERVAL }).await;
+        }
+    }
+}
+
+/// Interleaves two streams. The result ends as soon as either stream ends.
+pub fn merge(first: Frames, second: Frames) -> Frames {
+    let with_end = |frames: Frames| frames.map(Some).chain(stream::iter([None]));
+    let both = stream::select(with_end(first), with_end(second));
+    both.scan((), |(), frame| std::future::ready(frame)).boxed()
+}
+
+/// The subscription to one member.
+struct Link<T> {
+    own_id: u64,
+    id: u64,
+    name: String,
+    transport: Arc<T>,
+    state: Arc<dyn SharedState>,
+    links: Arc<Links>,
+    /// Cancelled when the member's state has arrived, or the first attempt has failed.
+    tried: CancellationToken,
+}
+
+impl<T: Transport> Link<T> {
+    async fn run(self, removed: CancellationToken) {
+        let mut backoff = MIN_BACKOFF;
+        while !removed.is_cancelled() {
+            let retry = self.links.retry.notified();
+            if let Some(Err(why)) = removed.run_until_cancelled(self.receive_updates()).await {
+                tracing::debug!(peer = self.name, why, "can't subscribe to the live state of a peer");
+            }
+            self.tried.cancel();
+            let was_connected = self.links.connected.lock().remove(&self.id);
+            if was_connected {
+                tracing::info!(peer = self.name, "lost the subscription to a peer's live state");
+                backoff = MIN_BACKOFF;
+            }
+            tokio::time::sleep(MIN_BACKOFF).await;
+            _ = tokio::time::timeout(backoff - MIN_BACKOFF, retry).await;
+            backoff = (2 * backoff).min(MAX_BACKOFF);
+        }
+    }
+
+    /// Applies the member's frames until the subscription ends.
+    async fn receive_updates(&self) -> Result<(), String> {
+        let (mut subscription, requests) = self.state.subscribe(self.own_id, self.id);
+        let mut frames = self.transport.subscribe(self.id, requests).await?;
+        while let Some(frame) = frames.next().await {
+            let is_snapshot_complete = subscription.receive(frame)?;
+            if is_snapshot_complete {
+                self.links.connected.lock().insert(self.id);
+                self.tried.cancel();
+                tracing::info!(peer = self.name, "synchronized the live state of a peer");
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,240 @@
+//! State that nodes share outside the Raft log, over [`prefixd_net::links`]. It needs no quorum, and never changes the
+//! replicated state.
+//!
+//! The index service shares the heartbeats of registered engines, which carry their load and show that they are alive.
+//! An extension adds its own messages to the same streams. `live.proto` defines the messages.
+
+use crate::health::{HealthSampler, SAMPLE_INTERVAL};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use prefixd_net::links::{Frames, Links, SharedState, Subscription, Transport, merge};
+use prefixd_net::outbox::Outbox;
+use prefixd_proto::engine::HeartbeatRequest;
+use prefixd_proto::engines;
+use prefixd_proto::live::index_update::Kind;
+use prefixd_proto::live::{Heartbeat, IndexUpdate, Synced};
+use prefixd_raft::Node;
+use prost::Message;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio_util::sync::CancellationToken;
+
+/// Memory for the heartbeats that wait for one peer. It holds about 15,000 of them.
+const OUTBOX_BYTES: usize = 4 << 20;
+/// Maximum time by which the state of the previous process delays the subscriptions, and so the readiness.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Difference from the wall clock above which a starting node sets its cluster time, and its longest wait for that.
+const MAX_CLOCK_LAG: Duration = Duration::from_millis(500);
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Records the heartbeats of engines in the index of this node, and passes them on to its peers.
+pub(crate) struct Heartbeats {
+    node: Node,
+    health: Arc<HealthSampler>,
+    outbox: Outbox,
+}
+
+impl Heartbeats {
+    pub(crate) fn new(node: Node, health: Arc<HealthSampler>) -> Arc<Self> {
+        Arc::new(Self { node, health, outbox: Outbox::new(OUTBOX_BYTES) })
+    }
+
+    /// Records a heartbeat that a producer has sent to this node, and publishes it.
+    pub(crate) fn publish(&self, mut heartbeat: HeartbeatRequest) {
+        if let Some(stats) = &mut heartbeat.stats {
+            stats.replica_id.clear();
+            stats.client_version.clear();
+        }
+        let message = Heartbeat { heartbeat: Some(heartbeat), age_us: 0 };
+        if self.record(&message) {
+            self.outbox.publish(|| encode(Kind::Heartbeat(message)));
+        }
+    }
+
+    /// Returns false if the engine isn't registered with the heartbeat's epoch.
+    fn record(&self, message: &Heartbeat) -> bool {
+        let Some(heartbeat) = &message.heartbeat else { return false };
+        let now_us = self.node.now_us();
+        let stale_us = self.health.sample().stale_ms().saturating_mul(1_000);
+        let (id, mut heartbeat) = engines::heartbeat(heartbeat, now_us.saturating_sub(message.age_us));
+        // The index of a node without a leader lacks the engine's changes, however well the sidecar delivers them.
+        heartbeat.current_us = heartbeat.current_us.min(now_us.saturating_sub(stale_us));
+        self.node.view().record_heartbeat(&id, heartbeat)
+    }
+
+    /// Records the heartbeat in a frame of another process, if it has one. Returns true if the frame completes the
+    /// snapshot of that process.
+    fn receive(&self, frame: Bytes) -> Result<bool, String> {
+        let update = IndexUpdate::decode(frame).map_err(|error| format!("sent an {error}"))?;
+        match update.kind {
+            Some(Kind::Synced(_)) => return Ok(true),
+            Some(Kind::Heartbeat(message)) => _ = self.record(&message),
+            None => {}
+        }
+        Ok(false)
+    }
+
+    /// Returns the latest heartbeat of each engine, and then the later heartbeats together with `others`.
+    fn with_frames(&self, others: Frames) -> Frames {
+        let updates = self.outbox.subscribe().boxed();
+        let node = self.node.clone();
+        let snapshot = async move { tokio::task::spawn_blocking(move || snapshot(&node)).await.unwrap_or_default() };
+        stream::once(snapshot).flat_map(stream::iter).chain(merge(updates, others)).boxed()
+    }
+}
+
+/// Encodes the latest heartbeat of each engine. Blocking.
+fn snapshot(node: &Node) -> Vec<Bytes> {
+    let now_us = node.now_us();
+    let mut frames = Vec::new();
+    for (id, heartbeat) in node.view().heartbeats() {
+        let age_us = now_us.saturating_sub(heartbeat.at_us);
+        let heartbeat = Some(engines::heartbeat_message(id, &heartbeat));
+        frames.push(encode(Kind::Heartbeat(Heartbeat { heartbeat, age_us })));
+    }
+    frames
+}
+
+fn encode(kind: Kind) -> Bytes {
+    IndexUpdate { kind: Some(kind) }.encode_to_vec().into()
+}
+
+/// The step of a node's start in which it takes over the live state of its previous process.
+pub struct Restore {
+    /// Cancelled when the index has caught up and the cluster time is current. Live state refers to registered engines
+    /// and has ages, so it must not be applied earlier.
+    pub caught_up: CancellationToken,
+    /// The frames of the previous process, if that still runs. They must be read to their end, which also records the
+    /// heartbeats among them.
+    pub predecessor: Option<Frames>,
+    /// To be cancelled when the state is restored. The node then subscribes to its peers.
+    pub restored: CancellationToken,
+}
+
+impl Restore {
+    pub(crate) fn new(heartbeats: &Arc<Heartbeats>, predecessor: Option<Frames>) -> Self {
+        let heartbeats = Arc::clone(heartbeats);
+        let record = move |frame: &Bytes| _ = heartbeats.receive(frame.clone());
+        let predecessor = predecessor.map(|frames| frames.inspect(record).boxed());
+        Self { caught_up: CancellationToken::new(), predecessor, restored: CancellationToken::new() }
+    }
+}
+
+/// All live state of a node: the heartbeats, and the state of its extension.
+pub(crate) struct LiveState {
+    heartbeats: Arc<Heartbeats>,
+    extension: Option<Arc<dyn SharedState>>,
+    /// Cancelled when the state of the peers has arrived, or isn't waited for any longer.
+    synced: CancellationToken,
+}
+
+impl LiveState {
+    /// Creates the state. The node port serves it through `links` until it is dropped. The node isn't ready before it
+    /// has the state of its peers.
+    pub(crate) fn new(
+        heartbeats: Arc<Heartbeats>,
+        extension: Option<Arc<dyn SharedState>>,
+        links: Arc<Links>,
+    ) -> Arc<Self> {
+        let synced = heartbeats.health.delay_readiness("loading the live state of its peers");
+        let state = Arc::new(Self { heartbeats, extension, synced });
+        let weak = Arc::downgrade(&state);
+        state.heartbeats.node.set_publisher(move |requests| Some(links.serve(&*weak.upgrade()?, requests)));
+        state
+    }
+
+    /// Takes the node through the steps of a [`Restore`], and then keeps it subscribed to its peers. It never ends.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        links: Arc<Links>,
+        caught_up: CancellationToken,
+        restored: CancellationToken,
+    ) {
+        let node = self.heartbeats.node.clone();
+        while !node.readiness().0 {
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+        set_clock(&node).await;
+        caught_up.cancel();
+        _ = tokio::time::timeout(RESTORE_TIMEOUT, restored.cancelled()).await;
+        links.run(NodePort(node), self).await;
+    }
+
+    /// Returns the state of this process and all its later updates, for the [`Restore`] of its successor.
+    pub(crate) fn updates_for_successor(&self, of_extension: Option<Frames>) -> Frames {
+        let others = of_extension.unwrap_or_else(|| synced_until(stream::pending().boxed()));
+        self.heartbeats.with_frames(others)
+    }
+}
+
+/// The frames that a node without an extension sends besides heartbeats: `Synced`, and nothing more until `requests`
+/// end.
+fn synced_until(requests: Frames) -> Frames {
+    let synced = encode(Kind::Synced(Synced { origin: 0, is_index_only: true }));
+    let unanswered = requests.filter(|_| std::future::ready(false));
+    stream::iter([synced]).chain(unanswered).boxed()
+}
+
+impl SharedState for LiveState {
+    fn serve(&self, requests: Frames) -> Frames {
+        let others = match &self.extension {
+            Some(extension) => extension.serve(requests),
+            None => synced_until(requests),
+        };
+        self.heartbeats.with_frames(others)
+    }
+
+    fn subscribe(&self, own_id: u64, member: u64) -> (Box<dyn Subscription>, Frames) {
+        let (extension, requests) = self.extension.as_ref().map(|state| state.subscribe(own_id, member)).unzip();
+        let subscription = PeerSubscription { heartbeats: Arc::clone(&self.heartbeats), extension };
+        (Box::new(subscription), requests.unwrap_or_else(|| stream::pending().boxed()))
+    }
+
+    fn mark_synced(&self) {
+        if let Some(extension) = &self.extension {
+            extension.mark_synced();
+        }
+        self.synced.cancel();
+    }
+}
+
+struct PeerSubscription {
+    heartbeats: Arc<Heartbeats>,
+    extension: Option<Box<dyn Subscription>>,
+}
+
+impl Subscription for PeerSubscription {
+    fn receive(&mut self, frame: Bytes) -> Result<bool, String> {
+        if let Some(extension) = &mut self.extension {
+            extension.receive(frame.clone())?;
+        }
+        self.heartbeats.receive(frame)
+    }
+}
+
+/// Brings the cluster time of a starting node up to date. If it jumped later, all live state would look overdue.
+async fn set_clock(node: &Node) {
+    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let is_behind = wall.abs_diff(Duration::from_micros(node.now_us())) > MAX_CLOCK_LAG;
+    let has_leader = Duration::from_millis(node.stale_ms()) < CLOCK_TIMEOUT;
+    if is_behind
+        && has_leader
+        && let Err(error) = node.set_clock(CLOCK_TIMEOUT).await
+    {
+        tracing::debug!(%error, "the cluster time will be set by the next log entry");
+    }
+}
+
+/// The node port, as the transport of the live state.
+struct NodePort(Node);
+
+impl Transport for NodePort {
+    fn members(&self) -> Option<(u64, BTreeMap<u64, String>)> {
+        self.0.other_members()
+    }
+
+    async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, String> {
+        self.0.subscribe(member, requests).await
+    }
+}

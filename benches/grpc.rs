@@ -40,7 +40,7 @@ async fn bench(duration: Duration) -> Result<(), BenchError> {
     let config = Config::resolve(&args, None)?;
     let ports = Listeners::bind(&config)?;
     let addr = ports.bound.grpc;
-    let running = RunningNode::start(&config, ports).await?;
+    let running = RunningNode::start(&config, ports, None).await?;
     let filling = Instant::now();
     fill(addr).await?;
     let blocks = CHAINS * BLOCKS;

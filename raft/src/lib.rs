@@ -39,6 +39,7 @@ pub use entry_codec::{FEATURE_MAX, decode_command, encode_command};
 pub use member::Member;
 pub use membership::change_rules::MEMBERS_MAX;
 pub use node::Node;
+pub use node::admin_extension::AdminExtension;
 pub use node_status::{DiskCondition, Histogram, MemberStatus, NodeFigures, NodeStatus, Role};
 pub use recovery::assessment::{PeerLiveness, RecoveryAssessment};
 pub use recovery::{backup, recover};

@@ -15,8 +15,8 @@ use tonic::codegen::http::HeaderValue;
 /// Time between two samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Time that the index of a ready successor needs for the events that engines sent during the handover.
-const EVENT_BACKLOG_TIME: Duration = Duration::from_secs(3);
+/// Maximum time for which a starting node makes callers wait for its readiness. An election takes about half of it.
+pub const MAX_START_DELAY: Duration = Duration::from_secs(4);
 
 /// Readiness of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,24 +45,21 @@ pub struct HealthSampler {
 pub struct Sample {
     /// The cluster id in hexadecimal; empty if the node belongs to no cluster yet.
     pub cluster: HeaderValue,
-    /// True once the node has been ready.
-    pub has_been_ready: bool,
+    /// Time since the node first became ready; `None` until then.
+    pub ready_for: Option<Duration>,
     /// See [`Node::has_disk_problem`].
     pub has_disk_problem: bool,
-    /// True while the index may lack the blocks that engines stored during a handover.
-    pub has_event_backlog: bool,
     stale_ms: u64,
     taken_at: Instant,
 }
 
 impl Sample {
-    fn take(node: &Node, has_been_ready: bool) -> Self {
+    fn take(node: &Node, ready_for: Option<Duration>) -> Self {
         let cluster = node.cluster_id().and_then(|id| format!("{id:032x}").parse().ok());
         Self {
             cluster: cluster.unwrap_or_else(|| HeaderValue::from_static("")),
-            has_been_ready,
+            ready_for,
             has_disk_problem: node.has_disk_problem(),
-            has_event_backlog: false,
             stale_ms: node.stale_ms(),
             taken_at: Instant::now(),
         }
@@ -81,7 +78,7 @@ impl HealthSampler {
     /// Takes the first sample. The node counts as unready once `stopping` is cancelled.
     pub fn new(node: &Node, stopping: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
-            sample: ArcSwap::from_pointee(Sample::take(node, false)),
+            sample: ArcSwap::from_pointee(Sample::take(node, None)),
             readiness: watch::Sender::new(readiness(node, Some("starting"))),
             stopping,
             is_frozen: AtomicBool::new(false),
@@ -110,13 +107,13 @@ impl HealthSampler {
     /// during an upgrade, which load balancers must not notice.
     pub fn freeze(&self, node: &Node) {
         self.is_frozen.store(true, Ordering::Relaxed);
-        let sample = Sample::take(node, self.sample().has_been_ready);
+        let sample = Sample::take(node, self.sample().ready_for);
         self.sample.store(Arc::new(Sample { has_disk_problem: true, ..sample }));
     }
 
     /// Takes samples until the node stops, then reports it as unready.
-    pub async fn run(self: Arc<Self>, node: Node, is_successor: bool) {
-        let mut first_ready_at = None;
+    pub async fn run(self: Arc<Self>, node: Node) {
+        let mut first_ready_at: Option<Instant> = None;
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.stopping.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -125,12 +122,10 @@ impl HealthSampler {
             }
             let pending = self.steps.lock().iter().find(|(_, done)| !done.is_cancelled()).map(|(step, _)| *step);
             let current = readiness(&node, pending);
-            let has_been_ready = self.sample().has_been_ready || current == Readiness::Ready;
-            if has_been_ready {
+            if current == Readiness::Ready {
                 first_ready_at.get_or_insert_with(Instant::now);
             }
-            let has_event_backlog = is_successor && first_ready_at.is_none_or(|at| at.elapsed() < EVENT_BACKLOG_TIME);
-            self.sample.store(Arc::new(Sample { has_event_backlog, ..Sample::take(&node, has_been_ready) }));
+            self.sample.store(Arc::new(Sample::take(&node, first_ready_at.map(|at| at.elapsed()))));
             self.readiness.send_if_modified(|last| {
                 let changed = *last != current;
                 last.clone_from(&current);
@@ -141,6 +136,12 @@ impl HealthSampler {
             self.readiness.send_replace(Readiness::Stopping);
         }
     }
+}
+
+/// Waits until the node is ready or stops, but at most for [`MAX_START_DELAY`]: it must serve without a quorum too.
+pub async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
+    let has_started = |now: &Readiness| matches!(now, Readiness::Ready | Readiness::Stopping);
+    _ = tokio::time::timeout(MAX_START_DELAY, readiness.wait_for(has_started)).await;
 }
 
 /// `pending` is the step of the start that hasn't ended yet.

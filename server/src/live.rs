@@ -119,6 +119,19 @@ impl Restore {
         let predecessor = predecessor.map(|frames| frames.inspect(record).boxed());
         Self { caught_up: CancellationToken::new(), predecessor, restored: CancellationToken::new() }
     }
+
+    /// Restores a node without an extension, whose only live state is the heartbeats.
+    pub(crate) async fn heartbeats_only(self) {
+        self.caught_up.cancelled().await;
+        let mut frames = self.predecessor.unwrap_or_else(|| stream::empty().boxed());
+        while let Some(frame) = frames.next().await {
+            if let Ok(IndexUpdate { kind: Some(Kind::Synced(_)) }) = IndexUpdate::decode(frame) {
+                self.restored.cancel();
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        self.restored.cancel();
+    }
 }
 
 /// All live state of a node: the heartbeats, and the state of its extension.

@@ -20,7 +20,6 @@ pub mod simulated_engine;
 pub mod top;
 
 use clap::{Parser, Subcommand};
-use prefixd_server::config::ServeArgs;
 use prefixd_server::startup::allocator_env::unset_variables;
 use std::io;
 use std::process::ExitCode;
@@ -44,7 +43,7 @@ pub struct Cli {
 pub enum Command {
     /// Run a node, which routes requests and stores the index
     #[command(long_about = serve::LONG_ABOUT, after_long_help = serve::EXAMPLES)]
-    Serve(Box<ServeArgs>),
+    Serve(Box<serve::Args>),
     /// Run a demonstration with three nodes and simulated engines
     #[command(long_about = demo::LONG_ABOUT, after_long_help = demo::EXAMPLES)]
     Demo(demo::Args),

@@ -55,13 +55,14 @@ impl Ports {
             ip if ip.is_loopback() && !server.is_loopback() => None,
             _ => Some(at.to_string()),
         };
+        let of_router = |name: &str| address(*bound.extension.get(name)?);
         Some(Self {
             http: address(bound.http),
             internal: address(bound.internal),
             node: address(bound.node),
-            picker: bound.endpoint_picker.and_then(address),
-            route: bound.route.and_then(address),
-            proxy: bound.proxy.and_then(address),
+            picker: of_router("endpoint_picker"),
+            route: of_router("route"),
+            proxy: of_router("proxy"),
         })
     }
 }

@@ -1,10 +1,13 @@
-//! `prefixd serve`: runs a node, and prints its addresses.
+//! `prefixd serve`: runs the index service, adds the router if one of its settings is given, and prints the
+//! addresses.
 
 use crate::error::usage;
 use crate::print;
 use anyhow::{Result, anyhow, bail};
-use prefixd_server::config::validate::missing_frontend;
+use clap::{ArgMatches, Command};
+use prefixd_routing_service::settings::{RouterSettings, SETTINGS as ROUTER_SETTINGS};
 use prefixd_server::config::{Config, ServeArgs};
+use prefixd_server::startup::host::StartExtension;
 use prefixd_server::startup::listeners::BoundAddrs;
 use prefixd_server::startup::local_models;
 use prefixd_server::startup::process::{Ended, serve};
@@ -28,24 +31,51 @@ Examples:
   prefixd serve --engines http://gpu1:8000,http://gpu2:8000 --proxy-addr 127.0.0.1:8000
   prefixd serve --config prefixd.toml --check";
 
+/// The flags of the index service and of the router.
+#[derive(Debug)]
+pub struct Args(ServeArgs);
+
+impl clap::Args for Args {
+    fn augment_args(command: Command) -> Command {
+        ServeArgs::add_flags(command, Some(&ROUTER_SETTINGS))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for Args {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self(ServeArgs::from_matches(matches, Some(&ROUTER_SETTINGS))))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
 /// Runs a node until it is told to stop. Exit code: 0 after a graceful stop, 1 after a failure, 2 for an invalid
 /// configuration.
-pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
+pub(super) async fn run(Args(args): Args) -> Result<ExitCode> {
     catch_hangups("received SIGHUP")?;
     let args = args.with_environment(|name| std::env::var(name).ok());
     let (config, credentials) = open_config(&args).map_err(usage)?;
+    let router = RouterSettings::parse(config.raw()).map_err(usage)?;
     if args.check {
-        return check(&config).await;
+        return check(&config, &router).await;
     }
     let settings = &config.settings;
     let endpoint = settings.otlp_endpoint.as_deref();
     let telemetry = Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name)
         .map_err(|error| anyhow!("{error}"))?;
-    if let Some(finding) = missing_frontend(settings) {
+    if let Some(finding) = router.missing_frontend() {
         tracing::warn!("{finding}");
     }
+    let start_router = config.extension.is_some().then_some(prefixd_routing_service::start as StartExtension);
     let mut rejoins = false;
-    let code = match serve(&config, credentials, print_addresses).await {
+    let code = match serve(&config, credentials, start_router, print_addresses).await {
         Ok(Ended::Stopped) => ExitCode::SUCCESS,
         Ok(Ended::MustRejoin) => {
             rejoins = true;
@@ -70,12 +100,12 @@ pub(super) async fn run(args: ServeArgs) -> Result<ExitCode> {
 }
 
 /// Prints a valid configuration, and the warnings with which a node would start.
-async fn check(config: &Config) -> Result<ExitCode> {
+async fn check(config: &Config, router: &RouterSettings) -> Result<ExitCode> {
     let settings = &config.settings;
     local_models::load(settings.tokenizer_models_dir.clone()).await.map_err(usage)?;
     print::text(&config.to_toml());
-    let unresolved = settings.engines.unresolved_hosts().await;
-    for finding in unresolved.into_iter().chain(missing_frontend(settings)) {
+    let unresolved = router.engines.unresolved_hosts().await;
+    for finding in unresolved.into_iter().chain(router.missing_frontend()) {
         eprintln!("warning: {finding}");
     }
     Ok(ExitCode::SUCCESS)
@@ -120,12 +150,12 @@ fn print_addresses(config: &Config, bound: &BoundAddrs) {
         ctl_tls_flags(config)
     );
     let gateways = [
-        ("proxy", bound.proxy, "for clients: the base URL of the OpenAI and Anthropic APIs"),
-        ("picker", bound.endpoint_picker, "for Envoy and the Gateway API: picks the engine of each request"),
-        ("route", bound.route, "for other proxies: POST /v1/route"),
+        ("proxy", "proxy", "for clients: the base URL of the OpenAI and Anthropic APIs"),
+        ("picker", "endpoint_picker", "for Envoy and the Gateway API: picks the engine of each request"),
+        ("route", "route", "for other proxies: POST /v1/route"),
     ];
-    for (name, addr, purpose) in gateways {
-        if let Some(addr) = addr {
+    for (name, port, purpose) in gateways {
+        if let Some(addr) = bound.extension.get(port) {
             text += &format!("  {name:<8}  {:<21}  {purpose}\n", addr.to_string());
         }
     }

@@ -4,10 +4,11 @@
 use super::root;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Command;
 
 /// Crates of the workspace, and which of them each may use, without the prefix `prefixd-`.
-const WORKSPACE: [(&str, &[&str]); 16] = [
+const WORKSPACE: &[(&str, &[&str])] = &[
     ("index", &[]),
     ("storage", &[]),
     ("net", &[]),
@@ -18,7 +19,8 @@ const WORKSPACE: [(&str, &[&str]); 16] = [
     ("client", &["index", "proto", "net"]),
     ("routing", &["kinds", "tokenizer", "index", "proto", "net"]),
     ("sidecar", &["kinds", "client", "index", "storage", "proto", "net"]),
-    ("server", &["kinds", "raft", "routing", "sidecar", "tokenizer", "index", "storage", "proto", "net"]),
+    ("server", &["raft", "tokenizer", "index", "storage", "proto", "net"]),
+    ("routing-service", &["server", "routing", "sidecar", "kinds", "raft", "index", "storage", "proto", "net"]),
     ("simulator", &["client", "routing", "tokenizer", "index", "proto", "net"]),
     (
         "prefixd",
@@ -28,6 +30,7 @@ const WORKSPACE: [(&str, &[&str]); 16] = [
             "simulator",
             "sidecar",
             "routing",
+            "routing-service",
             "client",
             "raft",
             "tokenizer",
@@ -43,14 +46,15 @@ const WORKSPACE: [(&str, &[&str]); 16] = [
 ];
 
 /// External crates that only some crates of the workspace may use.
-const RESTRICTED: [(&[&str], &[&str]); 9] = [
+const RESTRICTED: [(&[&str], &[&str]); 10] = [
     (&["openraft"], &["raft"]),
     (&["redb", "sled", "bincode", "zstd"], &["storage"]),
     (&["reqwest"], &["net"]),
     (&["minijinja", "minijinja-contrib", "tokenizers"], &["tokenizer"]),
     (&["rmp", "zeromq"], &["sidecar", "simulator"]),
-    (&["figment", "k8s-openapi", "kube", "opentelemetry"], &["server"]),
-    (&["prometheus-client"], &["routing", "sidecar", "server"]),
+    (&["figment", "opentelemetry"], &["server"]),
+    (&["k8s-openapi", "kube"], &["server", "routing-service"]),
+    (&["prometheus-client"], &["routing", "routing-service", "sidecar", "server"]),
     (&["clap"], &["client", "server", "prefixd"]),
     (&["anyhow"], &["prefixd"]),
 ];
@@ -102,4 +106,23 @@ fn crates_use_only_what_they_may() {
     }
     assert_eq!(packages.len(), WORKSPACE.len(), "number of crates in the workspace");
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// Follows the dependencies of the server, including those of its tests and of their helpers.
+#[test]
+fn the_index_service_uses_no_crate_of_the_router_or_the_engines() {
+    let metadata = cargo_metadata();
+    let packages = items(&metadata["packages"]);
+    let mut reached = BTreeSet::new();
+    let mut pending = vec!["prefixd-server"];
+    while let Some(name) = pending.pop() {
+        let Some(package) = packages.iter().find(|package| text(package, "name") == name) else { continue };
+        if !reached.insert(name) {
+            continue;
+        }
+        let manifest = Path::new(text(package, "manifest_path")).strip_prefix(root()).expect("a path in the workspace");
+        assert!(!manifest.starts_with("routing") && !manifest.starts_with("engines"), "the server depends on {name}");
+        pending.extend(items(&package["dependencies"]).iter().map(|dependency| text(dependency, "name")));
+    }
+    assert!(reached.contains("prefixd-raft"), "{reached:?}");
 }

@@ -15,7 +15,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Folders with the production code of a crate.
-const CRATES: [&str; 13] = [
+const CRATES: [&str; 14] = [
     "index/src",
     "storage/src",
     "net/src",
@@ -25,6 +25,7 @@ const CRATES: [&str; 13] = [
     "raft/src",
     "clients/rust/src",
     "routing/src",
+    "routing/service/src",
     "engines/sidecar/src",
     "server/src",
     "engines/simulator/src",
@@ -71,8 +72,10 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
         "server/src",
         &[
             &["startup"],
-            &["subscribe", "kubernetes"],
+            &["kubernetes"],
             &["grpc", "http"],
+            &["extension"],
+            &["overview"],
             &["metrics"],
             &["config"],
             &["auth", "advice"],

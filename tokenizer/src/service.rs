@@ -73,13 +73,43 @@ impl Tokenizers {
         text: &str,
         deadline: Instant,
     ) -> Result<Vec<u32>, TokenizeError> {
+        let tokenize = |model: &LocalModel, text: &str| {
+            let messages = json!([{ "role": "user", "content": text }]);
+            model.chat_tokens(&Chat::of_messages(&messages)).ok()
+        };
+        self.run(tenant, model, text, deadline, tokenize).await
+    }
+
+    /// Token ids of a text as the prompt of a completion, from the tokenizer of this node.
+    ///
+    /// # Errors
+    /// See [`TokenizeError`].
+    pub async fn completion_tokens(
+        &self,
+        tenant: &str,
+        model: &str,
+        text: &str,
+        deadline: Instant,
+    ) -> Result<Vec<u32>, TokenizeError> {
+        self.run(tenant, model, text, deadline, |model, text| model.encode(text, true).ok()).await
+    }
+
+    /// Runs `tokenize` on a worker, within the limits.
+    async fn run(
+        &self,
+        tenant: &str,
+        model: &str,
+        text: &str,
+        deadline: Instant,
+        tokenize: fn(&LocalModel, &str) -> Option<Vec<u32>>,
+    ) -> Result<Vec<u32>, TokenizeError> {
         let model = Arc::clone(self.model(model).ok_or(TokenizeError::UnknownModel)?);
         if text.len() > self.limits.max_bytes {
             return Err(TokenizeError::TooLong);
         }
         let slot = self.workers.admit(tenant).ok_or(TokenizeError::TooMany)?;
-        let messages = json!([{ "role": "user", "content": text }]);
-        let tokens = slot.run(move || model.chat_tokens(&Chat::of_messages(&messages)).ok());
+        let text = text.to_owned();
+        let tokens = slot.run(move || tokenize(&model, &text));
         let tokens = tokio::time::timeout_at(deadline, tokens).await.map_err(|_| TokenizeError::Late)?;
         tokens.flatten().ok_or(TokenizeError::Failed)
     }

@@ -199,11 +199,6 @@ pub trait Dialect: Sync {
     fn command(&self, _command: Command<'_>) -> Option<(&'static str, Value)> {
         None
     }
-
-    /// The default transport between prefill and decode, as `LookupPDRoute` names it.
-    fn transport(&self, _has_bootstrap_port: bool) -> &'static str {
-        "Direct"
-    }
 }
 
 /// A path of an engine's own API, without a slash at its end, and its purpose.

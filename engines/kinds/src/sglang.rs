@@ -257,10 +257,6 @@ impl Dialect for Sglang {
             Command::UnloadAdapter(name) => Some(("/unload_lora_adapter", json!({"lora_name": name}))),
         }
     }
-
-    fn transport(&self, _has_bootstrap_port: bool) -> &'static str {
-        "Mooncake"
-    }
 }
 
 /// `cache_hit_rate` is ignored, because it describes only the last batch.

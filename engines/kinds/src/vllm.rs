@@ -177,10 +177,6 @@ impl Dialect for Vllm {
             Command::UnloadAdapter(name) => ("/v1/unload_lora_adapter", json!({"lora_name": name})),
         })
     }
-
-    fn transport(&self, has_bootstrap_port: bool) -> &'static str {
-        if has_bootstrap_port { "Mooncake" } else { "NIXL" }
-    }
 }
 
 /// Reads `--max-loras`. Its metric has no label for the rank.

@@ -5,6 +5,7 @@ use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::member_list::member_status_to_wire;
 use crate::membership::other_cluster::split_finding;
+use crate::node::admin_extension::AdminExtension;
 use crate::node::index_cap;
 use crate::node::{Inner, Node};
 use crate::recovery::backup;
@@ -18,6 +19,7 @@ use prefixd_proto::admin::admin_server::{Admin, AdminServer};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::{engines, grpc_timeout, policy};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -101,8 +103,22 @@ impl Node {
         findings
     }
 
+    fn admin_extension(&self) -> Result<Arc<dyn AdminExtension>, Status> {
+        match self.inner.admin_extension.get() {
+            None => Err(Status::unavailable("the node is starting")),
+            Some(None) => Err(Status::failed_precondition(
+                "this node runs only the index service; `prefixd ctl replicas` lists the engines that report to it",
+            )),
+            Some(Some(extension)) => extension.upgrade().ok_or_else(|| Status::unavailable("the node is stopping")),
+        }
+    }
+
+    fn listed_replicas(&self) -> Vec<wire::ListedReplica> {
+        self.admin_extension().map(|extension| extension.listed_replicas()).unwrap_or_default()
+    }
+
     fn engine_counts(&self) -> wire::EngineCounts {
-        let listed = self.inner.listed_replicas.get().map(|source| source()).unwrap_or_default();
+        let listed = self.listed_replicas();
         let events_off = listed.iter().filter(|replica| replica.supports_events).count() as u64;
         let mut counts = wire::EngineCounts { without_events: listed.len() as u64, events_off, ..Default::default() };
         for replica in self.view().replicas() {
@@ -235,7 +251,7 @@ impl Admin for AdminService {
         let known = tenant_models(view.engines().into_iter().map(|engine| engine.engine.registration.id));
         let all = if tenant.is_empty() { view.replicas() } else { Vec::new() };
         let mut reported = tenant_models(all.into_iter().map(|replica| replica.id));
-        let mut without_events = self.0.inner.listed_replicas.get().map(|source| source()).unwrap_or_default();
+        let mut without_events = self.0.listed_replicas();
         for of in without_events.iter().filter_map(|replica| replica.of.as_ref()) {
             if tenant.is_empty() && reported.len() < MAX_KNOWN && !reported.contains(of) {
                 reported.push(of.clone());
@@ -277,8 +293,7 @@ impl Admin for AdminService {
         &self,
         request: Request<wire::ManageEnginesRequest>,
     ) -> Result<Response<wire::ManageEnginesResponse>, Status> {
-        let handler = self.0.inner.engine_admin.get().ok_or_else(|| Status::unavailable("the node is starting"))?;
-        let document = handler(request.into_inner()).await?;
+        let document = self.0.admin_extension()?.manage_engines(request.into_inner()).await?;
         Ok(Response::new(wire::ManageEnginesResponse { document }))
     }
 
@@ -287,8 +302,8 @@ impl Admin for AdminService {
         request: Request<wire::ReadJournalRequest>,
     ) -> Result<Response<wire::ReadJournalResponse>, Status> {
         let id = request.into_inner().request_id;
-        let node = self.0.clone();
-        let read = tokio::task::spawn_blocking(move || node.inner.journal.get()?(id.as_deref())).await;
+        let extension = self.0.admin_extension()?;
+        let read = tokio::task::spawn_blocking(move || extension.read_journal(id.as_deref())).await;
         match read.map_err(|error| Status::internal(error.to_string()))? {
             Some(document) => Ok(Response::new(wire::ReadJournalResponse { document })),
             None => Err(Status::not_found("the request is not among the latest or the slowest; see the access log")),

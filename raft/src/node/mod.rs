@@ -1,5 +1,6 @@
 //! The public [`Node`], and how its components are put together.
 
+pub(crate) mod admin_extension;
 pub(crate) mod admin_server;
 pub(crate) mod background;
 pub(crate) mod index_cap;
@@ -21,22 +22,21 @@ use crate::state::apply_thread::Published;
 use crate::state::change_history::LatestChanges;
 use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::path::WritePath;
+use admin_extension::AdminExtension;
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
 use prefixd_index::{Totals, View};
-use prefixd_proto::admin::{ExplainRouteResponse, ListedReplica, ManageEnginesRequest};
+use prefixd_proto::admin::ExplainRouteResponse;
 use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::{explanations, lookups};
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::Status;
 
 /// Default time limit of a stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,12 +57,8 @@ pub(crate) struct Inner {
     pub(crate) health: Arc<Health>,
     /// See [`Node::set_findings`].
     pub(crate) findings: OnceLock<FindingSource>,
-    /// See [`Node::set_listed_replicas`].
-    pub(crate) listed_replicas: OnceLock<ListedReplicaSource>,
-    /// See [`Node::set_journal`].
-    pub(crate) journal: OnceLock<JournalSource>,
-    /// See [`Node::set_engine_admin`].
-    pub(crate) engine_admin: OnceLock<EngineAdmin>,
+    /// See [`Node::set_admin_extension`].
+    pub(crate) admin_extension: OnceLock<Option<Weak<dyn AdminExtension>>>,
     /// See [`Node::set_publisher`].
     pub(crate) publisher: OnceLock<Publisher>,
     /// See [`Node::set_responder`].
@@ -78,30 +74,11 @@ pub(crate) type Publisher = Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxS
 /// Returns the current findings of the components around the Raft node.
 pub(crate) type FindingSource = Box<dyn Fn() -> Vec<Finding> + Send + Sync>;
 
-/// Returns the replicas that aren't in the index.
-pub(crate) type ListedReplicaSource = Box<dyn Fn() -> Vec<ListedReplica> + Send + Sync>;
-
-/// Returns the JSON of the request with an id, or without an id that of a summary.
-pub(crate) type JournalSource = Box<dyn Fn(Option<&str>) -> Option<String> + Send + Sync>;
-
-/// Runs an operation on engines, and returns the JSON of the result.
-pub(crate) type EngineAdmin =
-    Box<dyn Fn(ManageEnginesRequest) -> BoxFuture<'static, Result<String, Status>> + Send + Sync>;
-
 impl Node {
-    /// Sets the handler of `ManageEngines`. Only the first call has an effect.
-    pub fn set_engine_admin(&self, handler: EngineAdmin) {
-        _ = self.inner.engine_admin.set(handler);
-    }
-
-    /// Sets the source of the answers to `ReadJournal`. It may block. Only the first call has an effect.
-    pub fn set_journal(&self, source: impl Fn(Option<&str>) -> Option<String> + Send + Sync + 'static) {
-        _ = self.inner.journal.set(Box::new(source));
-    }
-
-    /// Sets the source of the replicas without events that operators see. Only the first call has an effect.
-    pub fn set_listed_replicas(&self, source: impl Fn() -> Vec<ListedReplica> + Send + Sync + 'static) {
-        _ = self.inner.listed_replicas.set(Box::new(source));
+    /// Sets the part of the process that answers further admin calls; `None` if there is none. Only the first call has
+    /// an effect.
+    pub fn set_admin_extension(&self, extension: Option<Weak<dyn AdminExtension>>) {
+        _ = self.inner.admin_extension.set(extension);
     }
 
     /// Sets the source of further findings in the status. Only the first call has an effect.

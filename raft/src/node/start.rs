@@ -133,9 +133,7 @@ fn assemble(
         storage,
         health,
         findings: OnceLock::new(),
-        listed_replicas: OnceLock::new(),
-        journal: OnceLock::new(),
-        engine_admin: OnceLock::new(),
+        admin_extension: OnceLock::new(),
         publisher: OnceLock::new(),
         responder: OnceLock::new(),
     })

@@ -1,8 +1,10 @@
 //! Command-line flags of `prefixd serve`, generated from the table of settings. The help text shows the defaults;
 //! [`crate::config::sources`] applies them.
 
-use crate::config::settings::{SPECS, SettingSpec};
+use crate::config::extension::ExtensionSettings;
+use crate::config::settings::SPECS;
 use crate::config::sources::Overrides;
+use crate::config::table::SettingSpec;
 use clap::builder::PossibleValuesParser;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use std::path::PathBuf;
@@ -16,10 +18,13 @@ pub struct ServeArgs {
     pub check: bool,
     /// Settings from flags and environment variables.
     pub overrides: Overrides,
+    /// The settings that the node has besides those of the index service.
+    pub extension: Option<&'static ExtensionSettings>,
 }
 
-impl clap::Args for ServeArgs {
-    fn augment_args(command: Command) -> Command {
+impl ServeArgs {
+    /// Adds the flags of all settings to a command. `-h` lists only the first group of each table.
+    pub fn add_flags(mut command: Command, extension: Option<&'static ExtensionSettings>) -> Command {
         let config = Arg::new("config").long("config").value_name("FILE").value_parser(value_parser!(PathBuf)).help(
             "Read settings from this TOML file, which is reloaded when it changes and on SIGHUP. Keys are flag names \
              with underscores [env: PREFIXD_CONFIG=]",
@@ -28,40 +33,31 @@ impl clap::Args for ServeArgs {
             .long("check")
             .action(ArgAction::SetTrue)
             .help("Validate the configuration, print it with the source of each value, and exit");
-        let command = SPECS.iter().fold(command, |command, spec| command.arg(argument(spec)));
+        for table in tables(extension) {
+            for spec in table {
+                command = command.arg(argument(spec).hide_short_help(spec.group != table[0].group));
+            }
+        }
         command.arg(config).arg(check).after_help("Run `prefixd serve --help` for more settings.")
     }
 
-    fn augment_args_for_update(command: Command) -> Command {
-        Self::augment_args(command)
-    }
-}
-
-impl clap::FromArgMatches for ServeArgs {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let mut args = Self::default();
-        args.update_from_arg_matches(matches)?;
-        Ok(args)
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        self.config = matches.get_one::<PathBuf>("config").cloned();
-        self.check = matches.get_flag("check");
-        for spec in SPECS {
+    /// Reads the flags that [`Self::add_flags`] has added.
+    pub fn from_matches(matches: &ArgMatches, extension: Option<&'static ExtensionSettings>) -> Self {
+        let mut overrides = Overrides::default();
+        for spec in all_specs(extension) {
             if let Some(text) = matches.get_one::<String>(spec.key) {
-                self.overrides.flags.insert(spec.key.into(), text.clone());
+                overrides.flags.insert(spec.key.into(), text.clone());
             }
         }
-        Ok(())
+        let config = matches.get_one::<PathBuf>("config").cloned();
+        Self { config, check: matches.get_flag("check"), overrides, extension }
     }
-}
 
-impl ServeArgs {
     /// Adds the settings in environment variables. Unknown PREFIXD_… variables are ignored: Kubernetes sets some for a
     /// service of that name.
     pub fn with_environment(mut self, variable: impl Fn(&str) -> Option<String>) -> Self {
         self.config = self.config.or_else(|| variable("PREFIXD_CONFIG").map(PathBuf::from));
-        for spec in SPECS {
+        for spec in all_specs(self.extension) {
             if let Some(text) = variable(&spec.variable()) {
                 self.overrides.environment.insert(spec.key.into(), text);
             }
@@ -70,7 +66,16 @@ impl ServeArgs {
     }
 }
 
-/// The flag of a setting. `-h` lists only the first group.
+fn tables(extension: Option<&'static ExtensionSettings>) -> impl Iterator<Item = &'static [SettingSpec]> {
+    [SPECS].into_iter().chain(extension.map(|extension| extension.specs))
+}
+
+/// Returns the settings of the index service, and then those of the extension.
+pub(super) fn all_specs(extension: Option<&'static ExtensionSettings>) -> Vec<&'static SettingSpec> {
+    tables(extension).flatten().collect()
+}
+
+/// The flag of a setting.
 fn argument(spec: &SettingSpec) -> Arg {
     let default = if (spec.default)().is_empty() { String::new() } else { format!(" [default: {}]", (spec.default)()) };
     let summary = spec.help.split_once(". ").map_or(spec.help, |(first, _)| first).trim_end_matches('.');
@@ -78,7 +83,6 @@ fn argument(spec: &SettingSpec) -> Arg {
         .long(spec.flag())
         .value_name(spec.value_name())
         .help_heading(spec.group)
-        .hide_short_help(spec.group != SPECS[0].group)
         .help(format!("{summary}{default}"))
         .long_help(format!("{}{default} [env: {}=]", spec.help, spec.variable()));
     if spec.is_switch() {

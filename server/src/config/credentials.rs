@@ -6,13 +6,12 @@ use crate::auth::tenant_file::TenantTable;
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
 use crate::auth::token_set::TokenSet;
 use crate::auth::{HttpTokens, TenantTokens};
-use crate::config::{Config, Settings};
+use crate::config::Config;
 use crate::finding_codes as codes;
 use prefixd_net::certificates::{self, PortCertificates};
 use prefixd_net::reload::{Commit, Reload, Reloadable, reload_periodically};
 use prefixd_net::{FileContent, FlagFile};
 use prefixd_proto::finding::{Finding, Severity};
-use prefixd_routing::engines::config::ReadEngineKey;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +30,8 @@ pub struct Credentials {
     pub http_tokens: Arc<HttpTokens>,
     /// Tokens of tenants for the gRPC port.
     pub tenants: Arc<TenantTokens>,
-    /// API key of the engines. It exists without a file too, because a reload may name one.
-    engine_key: Option<Arc<Reloadable<Option<String>>>>,
+    /// The API keys of the extension, by flag. Each exists without a file too, because a reload may name one.
+    keys: Vec<(&'static str, Arc<Reloadable<Option<String>>>)>,
     reloadable: Vec<Arc<dyn Reload>>,
     interval: Duration,
 }
@@ -68,27 +67,31 @@ impl Credentials {
         let http_tokens = HttpTokens::new(policy, controller, open_token_reviewer(config, &mut reloadable)?);
         let tenants = settings.tenant_token_file.as_ref();
         let tenants = open("tenant-token-file", tenants, TenantTable::parse, &mut reloadable)?;
+        let mut keys = Vec::new();
+        for flag in config.extension.iter().flat_map(|extension| extension.key_flags) {
+            keys.push((*flag, Reloadable::open(key_files(config, flag), parse_authorization)?));
+        }
         Ok(Self {
             grpc,
             internal,
             node,
             http_tokens: Arc::new(http_tokens),
             tenants: TenantTokens::new(tenants),
-            engine_key: Some(Reloadable::open(engine_key_files(settings), parse_engine_key)?),
+            keys,
             reloadable,
             interval: settings.reload_interval,
         })
     }
 
-    /// Returns the function that gives the current Authorization header for engines.
-    pub fn engine_key(&self) -> ReadEngineKey {
-        let key = self.engine_key.clone();
-        Arc::new(move || Some(format!("Bearer {}", key.as_ref()?.current().as_deref()?).into()))
+    /// Returns the current Authorization header for the key file of an extension's flag; `None` if the flag isn't set.
+    pub fn authorization(&self, flag: &str) -> Option<String> {
+        let (_, key) = self.keys.iter().find(|(own_flag, _)| *own_flag == flag)?;
+        Option::clone(&key.current())
     }
 
     fn values(&self) -> impl Iterator<Item = Arc<dyn Reload>> {
-        let engine_key = self.engine_key.clone().map(|key| key as Arc<dyn Reload>);
-        self.reloadable.iter().cloned().chain(engine_key)
+        let keys = self.keys.iter().map(|(_, key)| key.clone() as Arc<dyn Reload>);
+        self.reloadable.iter().cloned().chain(keys)
     }
 
     /// Reloads the files that have changed. Blocking.
@@ -115,8 +118,8 @@ impl Credentials {
         for value in &self.reloadable {
             prepare(value.clone(), value.files().iter().map(configured).collect())?;
         }
-        if let Some(key) = &self.engine_key {
-            prepare(key.clone(), engine_key_files(&config.settings))?;
+        for (flag, key) in &self.keys {
+            prepare(key.clone(), key_files(config, flag))?;
         }
         Ok(commits)
     }
@@ -224,22 +227,27 @@ fn open_token_reviewer(
     Ok(Some(TokenReviewer::new(config)))
 }
 
-/// Reads the Authorization header for engines that these settings result in. Blocking.
-pub(crate) fn read_engine_key(settings: &Settings) -> Result<Option<String>, String> {
-    let key = Reloadable::open(engine_key_files(settings), parse_engine_key)?.current();
-    Ok(key.as_deref().map(|key| format!("Bearer {key}")))
+/// Reads the value that [`Credentials::authorization`] would have with this configuration. Blocking.
+///
+/// # Errors
+/// The file can't be read, or contains no key.
+pub fn read_authorization(config: &Config, flag: &'static str) -> Result<Option<String>, String> {
+    let key = Reloadable::open(key_files(config, flag), parse_authorization)?;
+    Ok(Option::clone(&key.current()))
 }
 
-fn engine_key_files(settings: &Settings) -> Vec<FlagFile> {
-    FlagFile::optional("engine-key-file", settings.engine_key_file.as_ref()).into_iter().collect()
+fn key_files(config: &Config, flag: &'static str) -> Vec<FlagFile> {
+    let path = config.raw.text(&flag.replace('-', "_"));
+    if path.is_empty() { Vec::new() } else { vec![FlagFile { flag, path: path.into() }] }
 }
 
-fn parse_engine_key(contents: &[FileContent]) -> Result<Option<String>, String> {
+fn parse_authorization(contents: &[FileContent]) -> Result<Option<String>, String> {
     let Some(content) = contents.first() else { return Ok(None) };
-    parse_own_token(&content.bytes).map(Some).map_err(|reason| content.error(&reason))
+    let key = parse_own_token(&content.bytes).map_err(|reason| content.error(&reason))?;
+    Ok(Some(format!("Bearer {key}")))
 }
 
-/// Parses a token that authenticates this node, to the Kubernetes API server or to engines.
+/// Parses a token that authenticates this node, to the Kubernetes API server or with an API key.
 fn parse_own_token(content: &[u8]) -> Result<String, String> {
     let token = std::str::from_utf8(content).unwrap_or_default().trim();
     let is_valid = !token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic());

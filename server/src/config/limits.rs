@@ -2,6 +2,7 @@
 
 use crate::config::Config;
 use crate::config::memory::node_bytes;
+use crate::config::settings::CALL_TIMEOUT;
 use prefixd_net::tls::connections_for_memory;
 use rustix::process::{Resource, getrlimit};
 use std::time::Duration;
@@ -12,8 +13,6 @@ const MAX_CONNECTIONS: usize = 8_192;
 /// File descriptors that a connection counts as: its own, that to its engine, that of one further HTTP/2 stream, and a
 /// reserve for files and other ports.
 const DESCRIPTORS_PER_CONNECTION: u64 = 4;
-/// Timeout of calls on the gRPC port. A call may wait for a write, so this is also the maximum of `--propose-timeout`.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of `token_ids` in a lookup. Larger lookups return NO_HINT.
 pub(crate) const MAX_TOKEN_IDS: usize = 1 << 20;
 /// Maximum size of `prompt_text` in a lookup, and of a prompt that RenderTemplate returns.
@@ -62,7 +61,7 @@ impl Default for FixedLimits {
 
 impl FixedLimits {
     /// Time within which a gRPC client must respond to a keepalive ping.
-    pub(crate) fn grpc_keepalive_timeout(&self) -> Duration {
+    pub fn grpc_keepalive_timeout(&self) -> Duration {
         self.grpc_keepalive_interval / 2
     }
 }

@@ -19,7 +19,7 @@ pub fn node_bytes() -> u64 {
 }
 
 /// True if the process uses almost all of its memory. Pages of files don't count, since the kernel can reclaim them.
-pub(crate) fn is_exhausted() -> bool {
+pub fn is_exhausted() -> bool {
     static BYTES_AT_START: LazyLock<u64> = LazyLock::new(node_bytes);
     let Ok(pages) = Process::myself().and_then(|process| process.statm()) else { return false };
     let used_bytes = pages.resident.saturating_sub(pages.shared) * procfs::page_size();

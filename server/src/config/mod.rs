@@ -3,6 +3,7 @@
 
 pub mod args;
 pub mod credentials;
+pub mod extension;
 pub(crate) mod limits;
 pub mod memory;
 pub mod node;
@@ -10,32 +11,34 @@ pub mod parse;
 pub(crate) mod paths;
 pub mod policy_file;
 pub mod raw;
-pub mod reload;
+pub(crate) mod reload;
 pub mod settings;
 pub mod show;
 pub mod sources;
+pub mod table;
 pub mod validate;
 
 use crate::config::policy_file::PolicyFile;
 pub use args::ServeArgs;
+use args::all_specs;
+use extension::{ExtensionSettings, Requirements};
 pub use limits::FixedLimits;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::BootstrapMode;
 use raw::{RawSetting, RawSettings};
-use settings::SPECS;
 pub use settings::Settings;
 use sources::SettingsFile;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use table::SettingSpec;
 
-/// Default of `--stop-timeout`: the time that a node may take to stop, and the longer one if responses pass through it.
+/// The time that the index service may take to stop, and the default of `--stop-timeout`.
 pub const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-const PROXY_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A valid configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The values of all settings.
+    /// The settings of the index service.
     pub settings: Settings,
     /// The limits that no setting changes.
     pub limits: FixedLimits,
@@ -45,6 +48,9 @@ pub struct Config {
     pub node_name: String,
     /// The policy file, opened and parsed.
     pub policy_file: Option<PolicyFile>,
+    /// What the extension needs of the node; `None` if the node runs the index service alone.
+    pub extension: Option<Requirements>,
+    extension_settings: Option<&'static ExtensionSettings>,
     /// The settings file as it was at the start, if it can be read again.
     pub(crate) file: Option<SettingsFile>,
     raw: RawSettings,
@@ -67,7 +73,8 @@ pub enum ConfigError {
 }
 
 /// Error message about one setting.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct Problem(String);
 
 impl Problem {
@@ -77,8 +84,8 @@ impl Problem {
         Self(format!("--{flag}: expected {expected}, got {:?} (from {})", setting.text, setting.source))
     }
 
-    fn unknown_key(path: &Path, key: &str) -> Self {
-        Self(format!("{}: unknown key {key:?}{}", path.display(), suggestion(key)))
+    fn unknown_key(specs: &[&SettingSpec], path: &Path, key: &str) -> Self {
+        Self(format!("{}: unknown key {key:?}{}", path.display(), suggestion(specs, key)))
     }
 
     fn section(path: &Path, name: &str) -> Self {
@@ -88,7 +95,8 @@ impl Problem {
         ))
     }
 
-    fn new(key: &str, reason: &str) -> Self {
+    /// Message for the setting with this key. `reason` is the end of a sentence that begins with the flag.
+    pub fn new(key: &str, reason: &str) -> Self {
         Self(format!("--{}: {reason}", key.replace('_', "-")))
     }
 }
@@ -98,9 +106,9 @@ fn join_lines(problems: &[Problem]) -> String {
 }
 
 /// Suggests the known key that is most similar to an unknown one.
-fn suggestion(key: &str) -> String {
+fn suggestion(specs: &[&SettingSpec], key: &str) -> String {
     let plain = key.replace('-', "_");
-    let keys = SPECS.iter().map(|spec| (strsim::jaro_winkler(spec.key, &plain), spec.key));
+    let keys = specs.iter().map(|spec| (strsim::jaro_winkler(spec.key, &plain), spec.key));
     let best = keys.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(similarity, _)| *similarity > 0.8);
     best.map_or_else(|| "; see `prefixd serve --help`".into(), |(_, known)| format!("; did you mean {known:?}?"))
 }
@@ -117,9 +125,10 @@ impl Config {
         };
         let file = args.config.as_ref().map(read).transpose()?;
         let file = file.as_ref().map(|(path, content)| (path.as_path(), content.as_str()));
-        let raw = sources::merge(&args.overrides, file)?;
-        let settings = Settings::parse(&raw).map_err(ConfigError::Problems)?;
-        let resolved = validate::validate(&settings, host_name).map_err(ConfigError::Problems)?;
+        let raw = sources::merge(&all_specs(args.extension), &args.overrides, file)?;
+        let running_extension = args.extension;
+        let valid = validate::validate(&raw, running_extension, host_name).map_err(ConfigError::Problems)?;
+        let settings = valid.settings;
         let policy_file = settings.policy_file.clone().map(PolicyFile::open).transpose();
         let policy_file =
             policy_file.map_err(|error| ConfigError::Problems(vec![Problem::new("policy_file", &error)]))?;
@@ -132,20 +141,25 @@ impl Config {
         Ok(Self {
             settings,
             limits: FixedLimits::default(),
-            bootstrap: resolved.bootstrap,
-            node_name: resolved.node_name,
+            bootstrap: valid.bootstrap,
+            node_name: valid.node_name,
             policy_file,
+            extension: valid.extension,
+            extension_settings: args.extension,
             file,
             raw,
         })
     }
 
+    /// Returns the texts of all settings, from which an extension parses its own.
+    pub fn raw(&self) -> &RawSettings {
+        &self.raw
+    }
+
     /// Time limit for a graceful shutdown: the setting, or its default for this configuration.
     pub fn stop_timeout(&self) -> Duration {
-        let settings = &self.settings;
-        let has_picker = settings.endpoint_picker_addr.is_some() || !settings.pool_picker_addrs.is_empty();
-        let default = if settings.proxy_addr.is_some() || has_picker { PROXY_STOP_TIMEOUT } else { NODE_STOP_TIMEOUT };
-        self.settings.stop_timeout.unwrap_or(default)
+        let of_extension = self.extension.as_ref().and_then(|extension| extension.stop_timeout);
+        self.settings.stop_timeout.or(of_extension).unwrap_or(NODE_STOP_TIMEOUT)
     }
 
     /// Who sets the policies: the setting, or its default for this configuration.
@@ -154,13 +168,11 @@ impl Config {
         self.settings.policy_source.unwrap_or(default)
     }
 
-    /// True for a single node that routes requests, and therefore keeps running without its disk.
+    /// True for a single node whose extension serves clients, and which therefore keeps running without its disk.
     pub fn is_standalone(&self) -> bool {
-        let settings = &self.settings;
-        let frontends = [settings.proxy_addr, settings.endpoint_picker_addr, settings.route_addr];
-        let has_frontend = frontends.iter().any(Option::is_some) || !settings.pool_picker_addrs.is_empty();
-        let has_peers = settings.peers.iter().any(|peer| peer.name != self.node_name);
-        has_frontend && !has_peers && self.bootstrap != BootstrapMode::Never
+        let outlives_disk = self.extension.as_ref().is_some_and(|extension| extension.outlives_disk);
+        let has_peers = self.settings.peers.iter().any(|peer| peer.name != self.node_name);
+        outlives_disk && !has_peers && self.bootstrap != BootstrapMode::Never
     }
 
     /// True if a node with an empty data directory would join its peers, and never create a cluster beside theirs.

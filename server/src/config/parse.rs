@@ -6,11 +6,6 @@
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, Peer};
-use prefixd_routing::api::proxy::InferencePaths;
-use prefixd_routing::engines::config::DefinedPools;
-use prefixd_routing::engines::networks::Networks;
-use prefixd_routing::pick::Policy;
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -22,6 +17,16 @@ pub type Parsed<T> = Result<T, String>;
 const DURATION_UNITS: [(&str, f64); 8] =
     [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0)];
 const BYTE_UNITS: [(&str, u64); 5] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
+
+/// A number of milliseconds, as the bound of a range.
+pub const fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// A number of days, as the bound of a range.
+pub const fn days(count: u64) -> Duration {
+    Duration::from_secs(count * 86_400)
+}
 
 /// Parses a text that isn't empty.
 pub fn text(given: &str) -> Parsed<String> {
@@ -112,40 +117,10 @@ pub fn bind_addr(given: &str) -> Parsed<SocketAddr> {
         .map_err(|_| "an address as ip:port, such as 127.0.0.1:9090, 0.0.0.0:9090, [::]:9090 or localhost:0".into())
 }
 
-/// Parses pools of engines; an empty text has none.
-pub fn pools(given: &str) -> Parsed<DefinedPools> {
-    given.parse().map_err(|why| format!("engines as [POOL=]URL or [POOL:]ROLE=URL, separated by commas ({why})"))
-}
-
-/// Parses addresses to listen on, each with the name of a pool.
-pub fn pool_addrs(given: &str) -> Parsed<Vec<(String, SocketAddr)>> {
-    let one = |item: &str| {
-        let (pool, addr) = item.trim().split_once('=')?;
-        Some((pool.to_owned(), bind_addr(addr).ok()?))
-    };
-    let all = given.split_terminator(',').map(one).collect::<Option<_>>();
-    all.ok_or_else(|| "items such as llama=0.0.0.0:9100, separated by commas".into())
-}
-
-/// Parses the name of an HTTP header.
-pub fn header_name(given: &str) -> Parsed<axum::http::HeaderName> {
-    given.parse().map_err(|_| "the name of a header, such as x-priority".into())
-}
-
 /// Parses the source of the policies.
 pub fn policy_source(given: &str) -> Parsed<PolicySource> {
     let source = PolicySource::ALL.into_iter().find(|source| source.to_string() == given);
     source.ok_or_else(|| "push, file or kubernetes".into())
-}
-
-/// Parses further inference paths.
-pub fn inference_paths(given: &str) -> Parsed<InferencePaths> {
-    given.parse().map_err(|why| format!("paths such as /invocations or /jobs/*, separated by commas ({why})"))
-}
-
-/// Parses networks; an empty text stands for the default.
-pub fn networks(given: &str) -> Parsed<Networks> {
-    given.parse().map_err(|why| format!("networks such as 10.0.0.0/8, separated by commas ({why})"))
 }
 
 /// Parses an address to connect to: host:port.
@@ -268,18 +243,6 @@ pub fn format_duration(duration: Duration) -> String {
         }
     }
     format!("{us}us")
-}
-
-/// Parses `[POOL=]POLICY` separated by commas. A policy without a pool gets the name `*`.
-pub(super) fn policies(text: &str) -> Parsed<BTreeMap<String, Policy>> {
-    let mut policies = BTreeMap::new();
-    for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
-        let (pool, policy) = item.split_once('=').unwrap_or(("*", item));
-        if policies.insert(pool.to_owned(), policy.parse()?).is_some() {
-            return Err("one policy for each pool".into());
-        }
-    }
-    Ok(policies)
 }
 
 #[cfg(test)]

@@ -1,18 +1,15 @@
 //! Checks the files and directories that a node will open, without creating anything.
 
-use crate::config::Settings;
+use crate::config::{Config, Settings};
 use rustix::fs::{Access, access};
 use std::path::Path;
 
 /// Checks the files that the node writes besides its data, and the directory of the tokenizers.
-pub(crate) fn check_paths(settings: &Settings) -> Result<(), String> {
-    let access_log = settings.access_log.as_deref().filter(|path| *path != Path::new("-"));
-    for (flag, file) in [
-        ("--access-log", access_log),
-        ("--record-trace", settings.record_trace.as_deref()),
-        ("--addr-file", settings.addr_file.as_deref()),
-    ] {
-        let Some(file) = file else { continue };
+pub(crate) fn check_paths(config: &Config) -> Result<(), String> {
+    let settings = &config.settings;
+    let mut files = config.extension.as_ref().map(|extension| extension.output_files.clone()).unwrap_or_default();
+    files.extend(settings.addr_file.clone().map(|path| ("--addr-file", path)));
+    for (flag, file) in &files {
         if file.is_dir() {
             return Err(format!("{flag}: {} is a directory", file.display()));
         }

@@ -13,26 +13,23 @@ pub struct RawSetting {
     pub source: String,
 }
 
-/// Texts of all settings, by key.
+/// Texts of the settings of all tables, by key.
 #[derive(Clone, Debug)]
 pub struct RawSettings(BTreeMap<&'static str, RawSetting>);
 
 impl RawSettings {
     /// Creates the settings from their texts.
-    pub fn new(settings: BTreeMap<&'static str, RawSetting>) -> Self {
+    pub(super) fn new(settings: BTreeMap<&'static str, RawSetting>) -> Self {
         Self(settings)
     }
 
-    /// Parses one setting. On failure, adds a problem and returns `None`.
-    pub fn parse<T>(&self, key: &str, parse: impl Fn(&str) -> Parsed<T>, problems: &mut Vec<Problem>) -> Option<T> {
-        let setting = self.0.get(key)?;
-        match parse(&setting.text) {
-            Ok(value) => Some(value),
-            Err(expected) => {
-                problems.push(Problem::invalid(key, setting, &expected));
-                None
-            }
-        }
+    /// Parses one setting.
+    ///
+    /// # Errors
+    /// The value is invalid, or no table has the key.
+    pub fn parse<T>(&self, key: &str, parse: impl Fn(&str) -> Parsed<T>) -> Result<T, Problem> {
+        let setting = self.0.get(key).ok_or_else(|| Problem::new(key, "is not a setting of this node"))?;
+        parse(&setting.text).map_err(|expected| Problem::invalid(key, setting, &expected))
     }
 
     /// Returns the text of one setting, which is empty if the setting is unset.

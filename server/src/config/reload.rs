@@ -1,52 +1,14 @@
 //! Decides what a changed settings file means for a running node. [`crate::startup::reload`] applies the result.
 
+use crate::config::args::all_specs;
 use crate::config::credentials::Credentials;
 use crate::config::paths::{check_data_dir, check_paths};
 use crate::config::policy_file::PolicyFile;
 use crate::config::raw::RawSettings;
-use crate::config::settings::SPECS;
 use crate::config::sources::{Overrides, SettingsFile, merge};
+use crate::config::table::{Reloading, SettingSpec};
 use crate::config::validate::validate;
-use crate::config::{Config, ConfigError, Settings};
-
-/// Settings that a reload unsets only if the file has an empty value for them. A file that was cut off between two
-/// lines is valid TOML, and all requests would fail without these settings.
-const UNSET_EXPLICITLY: [&str; 2] = ["engines", "engine_key_file"];
-
-/// When a running node applies a new value of a setting.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Reloading {
-    /// At the next reload.
-    Always,
-    /// The path may change, but TLS and authentication aren't turned on or off.
-    WhileSet,
-    /// Only after a restart.
-    Never,
-}
-
-impl Reloading {
-    /// Returns the rule for the setting with this key.
-    pub fn of(key: &str) -> Self {
-        match key {
-            "engines" | "engine_key_file" | "log_level" => Self::Always,
-            "admission_timeout" | "priority_header" | "max_waiting_requests" => Self::Always,
-            "routing" | "queue" => Self::Always,
-            "tenant_token_file" | "policy_token_file" | "controller_token_file" => Self::WhileSet,
-            "tls_cert_file" | "tls_key_file" | "tls_client_ca_file" => Self::WhileSet,
-            "internal_tls_cert_file" | "internal_tls_key_file" => Self::WhileSet,
-            "node_tls_cert_file" | "node_tls_key_file" | "node_tls_ca_file" => Self::WhileSet,
-            _ => Self::Never,
-        }
-    }
-
-    fn allows(self, old: &str, new: &str) -> bool {
-        match self {
-            Self::Always => true,
-            Self::WhileSet => !old.is_empty() && !new.is_empty(),
-            Self::Never => false,
-        }
-    }
-}
+use crate::config::{Config, ConfigError, is_any_given};
 
 /// The effect of a valid settings file on a running node.
 #[derive(Debug)]
@@ -67,15 +29,18 @@ impl Change {
     /// # Errors
     /// The content is invalid or seems incomplete.
     pub(crate) fn new(running: &Config, file: &SettingsFile, content: &str) -> Result<Self, String> {
-        let parse =
-            |overrides: &Overrides, content: &str| merge(overrides, Some((&file.path, content))).map_err(one_line);
+        let specs = all_specs(running.extension_settings);
+        let parse = |overrides: &Overrides, content: &str| {
+            merge(&specs, overrides, Some((&file.path, content))).map_err(one_line)
+        };
         let wanted = parse(&file.overrides, content)?;
         let in_file = parse(&Overrides::default(), content)?;
         let in_first_file = parse(&Overrides::default(), &file.first_content)?;
         if content.trim().is_empty() && !file.first_content.trim().is_empty() {
             return Err("the file is empty".to_owned());
         }
-        for key in UNSET_EXPLICITLY {
+        for spec in specs.iter().filter(|spec| spec.reloading == Reloading::UnsetExplicitly) {
+            let key = spec.key;
             if wanted.is_default(key) && !running.raw.text(key).is_empty() {
                 return Err(format!("the key {key} is missing; to unset it, write {key} = \"\""));
             }
@@ -86,7 +51,7 @@ impl Change {
         let mut applied = Vec::new();
         let mut needs_restart = Vec::new();
         let mut overridden = Vec::new();
-        for spec in SPECS {
+        for spec in specs {
             let key = spec.key;
             let old = running.raw.text(key);
             let new = wanted.raw.text(key);
@@ -99,14 +64,15 @@ impl Change {
             if old == new {
                 continue;
             }
-            if Reloading::of(key).allows(old, new) {
+            if running.runs_part_with(key) && spec.reloading.allows(old, new) {
                 values.copy_from(&wanted.raw, key);
                 applied.push(key);
             } else {
-                needs_restart.push(key);
+                needs_restart.push(spec);
             }
         }
         check_files_for_restart(&wanted, &needs_restart)?;
+        let needs_restart: Vec<_> = needs_restart.iter().map(|spec| spec.key).collect();
         let conflict = |error| format!("{error}, until a restart changes {}", needs_restart.join(", "));
         let config = running.with_values(values).map_err(conflict)?;
         Ok(Self { config, applied, needs_restart, overridden })
@@ -114,27 +80,36 @@ impl Change {
 }
 
 impl Config {
-    /// Returns this configuration with other values, which are validated as a whole.
+    /// Returns this configuration with other values, which are validated as a whole. An extension that runs keeps
+    /// running, even without any of its settings.
     fn with_values(&self, raw: RawSettings) -> Result<Self, String> {
-        let describe = |problems| one_line(ConfigError::Problems(problems));
-        let settings = Settings::parse(&raw).map_err(describe)?;
-        validate(&settings, Some(&self.node_name)).map_err(describe)?;
-        Ok(Self { settings, raw, ..self.clone() })
+        let extension = self.extension_settings.filter(|table| self.extension.is_some() || is_any_given(table, &raw));
+        let valid = validate(&raw, extension, Some(&self.node_name));
+        let valid = valid.map_err(|problems| one_line(ConfigError::Problems(problems)))?;
+        Ok(Self { settings: valid.settings, extension: valid.extension, raw, ..self.clone() })
+    }
+
+    /// False if `key` is a setting of an extension that doesn't run. Only a restart starts the extension.
+    fn runs_part_with(&self, key: &str) -> bool {
+        let is_of_extension =
+            self.extension_settings.is_some_and(|table| table.specs.iter().any(|spec| spec.key == key));
+        self.extension.is_some() || !is_of_extension
     }
 }
 
 /// Opens the files that only the next start would read, so that no restart is advised that would fail.
-fn check_files_for_restart(wanted: &Config, needs_restart: &[&str]) -> Result<(), String> {
+fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> Result<(), String> {
+    let has_key = |key: &str| needs_restart.iter().any(|spec| spec.key == key);
     if !needs_restart.is_empty() {
-        check_paths(&wanted.settings)?;
+        check_paths(wanted)?;
     }
-    if needs_restart.contains(&"data_dir") {
+    if has_key("data_dir") {
         check_data_dir(&wanted.settings)?;
     }
-    if needs_restart.iter().any(|key| Reloading::of(key) == Reloading::WhileSet) {
+    if needs_restart.iter().any(|spec| spec.reloading != Reloading::Never) {
         Credentials::open(wanted)?;
     }
-    if needs_restart.contains(&"policy_file")
+    if has_key("policy_file")
         && let Some(path) = &wanted.settings.policy_file
     {
         PolicyFile::open(path.clone()).map_err(|error| format!("--policy-file: {error}"))?;
@@ -153,34 +128,63 @@ fn one_line(error: ConfigError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ServeArgs;
+    use crate::config::extension::{ExtensionSettings, Requirements};
+    use crate::config::{Problem, ServeArgs, Settings, parse};
+
+    crate::settings_table! {
+        /// Settings of an extension.
+        pub struct Example;
+        /// Their table.
+        pub const EXAMPLE_SPECS;
+
+        "Example" {
+            /// The servers.
+            servers: Vec<String> = "", parse::words, UnsetExplicitly;
+            /// One of the servers.
+            favorite: Option<String> = "", parse::optional(parse::text);
+        }
+    }
+
+    static EXAMPLE: ExtensionSettings = ExtensionSettings { specs: EXAMPLE_SPECS, validate: validate_example };
+
+    fn validate_example(raw: &RawSettings, _: &Settings) -> Result<Requirements, Vec<Problem>> {
+        let Example { servers, favorite } = Example::parse(raw).unwrap();
+        if favorite.is_some_and(|favorite| !servers.contains(&favorite)) {
+            return Err(vec![Problem::new("favorite", "is not a server")]);
+        }
+        Ok(Requirements::default())
+    }
+
+    fn servers(change: &Change) -> Vec<String> {
+        Example::parse(change.config.raw()).unwrap().servers
+    }
 
     fn change(first: &str, second: &str) -> Result<Change, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, first).unwrap();
-        let args = ServeArgs { config: Some(file.path().into()), ..ServeArgs::default() };
+        let args = ServeArgs { config: Some(file.path().into()), extension: Some(&EXAMPLE), ..ServeArgs::default() };
         let args = args.with_environment(|name| (name == "PREFIXD_LOG_LEVEL").then(|| "warn".to_owned()));
         let config = Config::resolve(&args, None).unwrap();
         Change::new(&config, config.file.as_ref().unwrap(), second)
     }
 
     #[test]
-    fn no_beginning_of_a_file_drops_an_engine() {
-        let content = "# Settings\nqueue = false\nengines = [\n'a:1',\n'b:1',\n]\nkeep_log_entries = 10\n";
+    fn no_beginning_of_a_file_unsets_an_essential_setting() {
+        let content = "# Settings\ndefault_ttl = '1m'\nservers = [\n'a',\n'b',\n]\nkeep_log_entries = 10\n";
         for length in 0..=content.len() {
             match change(content, &content[..length]) {
-                Ok(change) => assert_eq!(change.config.settings.engines.urls().count(), 2, "{length}"),
+                Ok(change) => assert_eq!(servers(&change).len(), 2, "{length}"),
                 Err(error) => assert!(length < content.len() && !error.contains('\n'), "{error}"),
             }
         }
-        assert!(change(content, "engines = ''").unwrap().config.settings.engines.is_empty());
+        assert!(servers(&change(content, "servers = ''").unwrap()).is_empty());
     }
 
     #[test]
     fn each_changed_setting_is_applied_or_named() {
-        let change =
-            change("tenant_token_file = 'a'", "queue = false\nkeep_log_entries = 7\nlog_level = 'info'").unwrap();
-        assert_eq!(change.applied, ["queue"]);
+        let first = "tenant_token_file = 'a'\nservers = 'a'";
+        let change = change(first, "servers = 'b'\nkeep_log_entries = 7\nlog_level = 'info'").unwrap();
+        assert_eq!(change.applied, ["servers"]);
         assert_eq!(change.needs_restart, ["tenant_token_file", "keep_log_entries"]);
         assert_eq!(change.overridden, ["log_level is overridden by PREFIXD_LOG_LEVEL"]);
         assert!(change.config.settings.tenant_token_file.is_some());
@@ -188,7 +192,16 @@ mod tests {
 
     #[test]
     fn new_values_must_fit_the_settings_that_stay_until_a_restart() {
-        let error = change("engines = 'p=a:1'\npool_picker_addrs = 'p=127.0.0.1:1'", "engines = 'a:1'").unwrap_err();
-        assert!(error.ends_with("until a restart changes pool_picker_addrs"), "{error}");
+        let error = change("servers = 'a'\nfavorite = 'a'", "servers = 'b'").unwrap_err();
+        assert!(error.ends_with("until a restart changes favorite"), "{error}");
+    }
+
+    #[test]
+    fn only_a_restart_starts_or_stops_the_extension() {
+        let added = change("default_ttl = '1m'", "default_ttl = '1m'\nservers = 'a'").unwrap();
+        assert_eq!(added.needs_restart, ["servers"]);
+        assert!(added.applied.is_empty() && added.config.extension.is_none());
+        let removed = change("servers = ''", "default_ttl = '30m'").unwrap();
+        assert!(removed.config.extension.is_some());
     }
 }

@@ -1,137 +1,33 @@
-//! All settings of a node: key, type, default value, allowed range and help text. The key is the name in the TOML file;
-//! the flag is the key with dashes, the environment variable is `PREFIXD_` and the key in capitals.
+//! The settings of the index service: key, type, default value, allowed range and help text. The key is the name in the
+//! TOML file; the flag is the key with dashes, the environment variable is `PREFIXD_` and the key in capitals.
 //!
 //! To add a setting, add it to the table below and run `just generate-references`. Values are merged from their sources
 //! in [`crate::config::sources`]; rules between settings are in [`crate::config::validate`]. A limit that users don't
 //! need to change belongs in [`FixedLimits`](crate::config::FixedLimits) instead.
 
-use crate::config::limits::CALL_TIMEOUT;
-use crate::config::raw::RawSettings;
-use crate::config::{Problem, parse};
-use axum::http::HeaderName;
+use crate::config::parse::{self, days, ms};
+use crate::config::table::settings_table;
 use prefixd_index::RankConfig;
 use prefixd_index::limits::MAX_INDEX_BYTES;
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, Peer};
-use prefixd_routing::api::proxy::InferencePaths;
-use prefixd_routing::engines::config::DefinedPools;
-use prefixd_routing::engines::networks::Networks;
-use prefixd_routing::pick::Policy;
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Description of one setting.
-#[derive(Copy, Clone, Debug)]
-pub struct SettingSpec {
-    /// The key in the TOML file.
-    pub key: &'static str,
-    /// The heading in the help text.
-    pub group: &'static str,
-    /// Returns the default value as text; empty for an optional setting.
-    pub default: fn() -> String,
-    /// The help text.
-    pub help: &'static str,
-    /// The Rust type of the value, as written in the table.
-    type_name: &'static str,
-}
-
-impl SettingSpec {
-    /// The long flag without its dashes.
-    pub fn flag(&self) -> String {
-        flag_of(self.key)
-    }
-
-    /// The environment variable.
-    pub fn variable(&self) -> String {
-        format!("PREFIXD_{}", self.key.to_ascii_uppercase())
-    }
-
-    /// True for booleans, whose flag needs no value.
-    pub(super) fn is_switch(&self) -> bool {
-        self.type_name == "bool"
-    }
-
-    /// The placeholder for the value in the help text.
-    pub(super) fn value_name(&self) -> &'static str {
-        match self.type_name.trim_start_matches("Option").trim_matches(['<', '>', ' ']) {
-            _ if self.key.ends_with("_addr") => "HOST:PORT",
-            _ if self.key.ends_with("_dir") => "DIR",
-            _ if self.key.ends_with("_bytes") => "SIZE",
-            "bool" => "BOOL",
-            "u64" => "N",
-            "Duration" => "DURATION",
-            "PathBuf" => "FILE",
-            _ => "VALUE",
-        }
-    }
-}
-
-/// Returns the long flag for a key, without its dashes.
-pub fn flag_of(key: &str) -> String {
-    key.replace('_', "-")
-}
-
-macro_rules! settings {
-    ($($group:literal {
-        $($(#[doc = $help:literal])+ $key:ident: $type:ty = $default:expr, $parse:expr;)*
-    })*) => {
-        /// The values of all settings, each valid on its own.
-        #[derive(Clone, Debug)]
-        pub struct Settings {
-            $($($(#[doc = $help])+ pub $key: $type,)*)*
-        }
-
-        /// All settings, in the order of the help text.
-        pub const SPECS: &[SettingSpec] = &[$($(SettingSpec {
-            key: stringify!($key),
-            group: $group,
-            default: || $default.to_string(),
-            help: concat!($($help),+).trim_ascii(),
-            type_name: stringify!($type),
-        },)*)*];
-
-        impl Settings {
-            /// Parses every setting.
-            ///
-            /// # Errors
-            /// All values that can't be parsed.
-            pub fn parse(raw: &RawSettings) -> Result<Self, Vec<Problem>> {
-                let mut problems = Vec::new();
-                $($(let $key: Option<$type> = raw.parse(stringify!($key), $parse, &mut problems);)*)*
-                $($(let Some($key) = $key else { return Err(problems) };)*)*
-                Ok(Self { $($($key,)*)* })
-            }
-        }
-    };
-}
-
-const fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
-}
-const fn days(n: u64) -> Duration {
-    Duration::from_secs(n * 86_400)
-}
+/// Timeout of calls on the gRPC port. A call may wait for a write, so this is also the maximum of `--propose-timeout`.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const NONE: Duration = Duration::ZERO;
 const MAX: u64 = u64::MAX;
 
-settings! {
+settings_table! {
+    /// The values of the settings of the index service, each valid on its own.
+    pub struct Settings;
+    /// The settings of the index service, in the order of the help text.
+    pub const SPECS;
+
     "Common" {
-        /// Engines to route to, as `[POOL=]URL` separated by commas. For example:
-        /// `http://gpu1:8000,canary=http://canary.svc:8000`. `prefill=URL`, `decode=URL` and `POOL:ROLE=URL` assign
-        /// roles. A host name expands to all its addresses. `pods://NAMESPACE:PORT?LABEL=VALUE&…` and
-        /// `inferencepool://NAMESPACE/NAME` expand to ready Kubernetes pods. Nodes subscribe to the KV events of every
-        /// engine that has no sidecar. Engines without a pool name form the default pool. If there are no such engines,
-        /// the default pool is the subset that the gateway sends, or else the engines with sidecars.
-        engines: DefinedPools = "", parse::pools;
-        /// Address of the proxy, which clients use as their OpenAI or Anthropic base URL. Disabled by default.
-        proxy_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
-        /// File with the API key of the engines in --engines. The node sends this key with its own requests and with
-        /// proxied requests that carry a tenant token. If unset, the node uses the key of the request being routed, and
-        /// cannot subscribe to engines that require a key.
-        engine_key_file: Option<PathBuf> = "", parse::optional(parse::path);
         /// Directory for this node's identity, Raft log and snapshots.
         data_dir: PathBuf = "./prefixd-data", parse::path;
         /// All cluster members including this node, as `NAME=HOST:PORT` separated by commas. Each address is the
@@ -147,9 +43,9 @@ settings! {
         /// File with the tokens that clients, gateways and sidecars must present. Each line contains a token, a space,
         /// and the token's tenants separated by commas (`*` for all). The security guide describes further fields. If
         /// unset, every client can use every tenant.
-        tenant_token_file: Option<PathBuf> = "", parse::optional(parse::path);
+        tenant_token_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// Log level: error, warn, info, debug or trace. Filters such as `info,prefixd=debug` are also accepted.
-        log_level: String = "info", parse::log_level;
+        log_level: String = "info", parse::log_level, Always;
     }
     "Addresses" {
         /// Address of the gRPC API, which serves lookups and receives cache reports from sidecars and other producers.
@@ -162,79 +58,32 @@ settings! {
         /// the system chose for addresses with port 0.
         addr_file: Option<PathBuf> = "", parse::optional(parse::path);
     }
-    "Proxy and routing" {
-        /// How engines are chosen, as `[POOL=]POLICY` separated by commas. The policies are `prefixd`, `round-robin`,
-        /// `least-requests` and `sticky`. A policy without a pool applies to all other pools. Only `prefixd` uses the
-        /// queue.
-        routing: BTreeMap<String, Policy> = "prefixd", parse::policies;
-        /// Tenant that owns --engines, and that the proxy, the endpoint picker and --route-addr use by default. An HTTP
-        /// request can select another tenant with the path prefix `/t/TENANT`.
-        default_tenant: String = "default", parse::text;
-        /// Additional paths that the proxy forwards for every client, separated by commas. `*` matches one path
-        /// segment, and a trailing `**` matches one or more.
-        proxy_paths: InferencePaths = "", parse::inference_paths;
-        /// Maximum time that the proxy waits for an engine's response or for its next bytes. The proxy then returns
-        /// status 504, or closes the connection if the response has started.
-        proxy_timeout: Duration = "30m", parse::duration(ms(100)..=days(1));
-        /// Directory with tokenizers and chat templates, which are loaded at startup. Each model has a subdirectory
-        /// with the model's name, such as `Qwen/Qwen3-8B`. If unset, only engines tokenize prompts, and gRPC lookups by
-        /// prompt_text return NO_HINT.
-        tokenizer_models_dir: Option<PathBuf> = "", parse::optional(parse::path);
-    }
-    "Queue" {
-        /// Hold requests while that helps other keys, shorter prompts or conversations that would be evicted. If
-        /// disabled, each request is sent at once and without a priority.
-        queue: bool = "true", parse::switch;
-        /// Maximum time that a request waits in the queue before it is rejected with status 429.
-        admission_timeout: Duration = "9m", parse::duration(ms(100)..=days(1));
-        /// Header that carries a request's priority, from 0 to 255. Requests with a higher priority are admitted first.
-        /// Set this only if the token file limits the priorities, or your gateway removes the clients' header.
-        priority_header: Option<HeaderName> = "", parse::optional(parse::header_name);
-        /// Reject requests with status 429 when every engine has this many waiting requests; 0 for no limit.
-        max_waiting_requests: u64 = "0", parse::whole(0..=u32::MAX as u64);
-    }
-    "Gateways" {
-        /// Address of the endpoint picker (ext_proc), which selects engines for Envoy and for Kubernetes Gateway API
-        /// implementations. Disabled by default.
-        endpoint_picker_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
-        /// Additional endpoint picker addresses that each serve one pool, as `POOL=ADDR` separated by commas. Use them
-        /// for gateways that cannot send a pool name.
-        pool_picker_addrs: Vec<(String, SocketAddr)> = "", parse::pool_addrs;
-        /// Serve the endpoint picker over TLS. The node uses --tls-cert-file if set, and otherwise a self-signed
-        /// certificate.
-        endpoint_picker_tls: bool = "true", parse::switch;
-        /// Additional address for the endpoint picker's gRPC health service, without TLS. Disabled by default.
-        endpoint_picker_health_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
-        /// Address of POST /v1/route, which accepts an OpenAI API request and returns the selected engine. Disabled by
-        /// default.
-        route_addr: Option<SocketAddr> = "", parse::optional(parse::bind_addr);
-    }
     "TLS" {
         /// PEM certificate chain that enables TLS on --grpc-addr, --proxy-addr and --route-addr. The leaf certificate
         /// comes first. Certificate, key and token files are reloaded when they change.
-        tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path);
+        tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// PEM private key for --tls-cert-file.
-        tls_key_file: Option<PathBuf> = "", parse::optional(parse::path);
+        tls_key_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// CA that verifies client certificates on --grpc-addr and the endpoint picker. If set, their clients must
         /// present a certificate.
-        tls_client_ca_file: Option<PathBuf> = "", parse::optional(parse::path);
+        tls_client_ca_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// PEM certificate chain that enables TLS on --internal-addr.
-        internal_tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path);
+        internal_tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// PEM private key for --internal-tls-cert-file.
-        internal_tls_key_file: Option<PathBuf> = "", parse::optional(parse::path);
+        internal_tls_key_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// PEM certificate chain that enables mutual TLS on --node-addr and on connections to other nodes.
-        node_tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path);
+        node_tls_cert_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// PEM private key for --node-tls-cert-file.
-        node_tls_key_file: Option<PathBuf> = "", parse::optional(parse::path);
+        node_tls_key_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// CA that signs the certificates of all nodes and operators. Use a dedicated CA, because every certificate
         /// that it signs grants full access to the cluster.
-        node_tls_ca_file: Option<PathBuf> = "", parse::optional(parse::path);
+        node_tls_ca_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
     }
     "Access control" {
         /// File with the tokens for /policy on --internal-addr, one per line.
-        policy_token_file: Option<PathBuf> = "", parse::optional(parse::path);
+        policy_token_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// File with the tokens for /snapshot, /probe, /explain and /overview on --internal-addr, one per line.
-        controller_token_file: Option<PathBuf> = "", parse::optional(parse::path);
+        controller_token_file: Option<PathBuf> = "", parse::optional(parse::path), WhileSet;
         /// URL of the Kubernetes API server that validates tokens for --internal-addr (TokenReview), such as
         /// `https://kubernetes.default.svc`. The node authenticates with its pod's service account. Disabled by
         /// default.
@@ -248,33 +97,14 @@ settings! {
         /// File with the token that the node sends to --token-review-url. If the value is empty, no token is sent.
         token_review_token_file: Option<PathBuf> = "/var/run/secrets/kubernetes.io/serviceaccount/token",
             parse::optional(parse::path);
-        /// Networks that are allowed for registered engines and for the engines in a gateway's subset, as CIDR blocks
-        /// separated by commas. Nodes send prompts to these engines. `TENANT=CIDR` reserves a network for one tenant,
-        /// and `none` allows only the addresses in --engines. Default: all addresses that are not link-local.
-        engine_networks: Networks = "", parse::networks;
-        /// Forward the fields and headers that are reserved for routers, such as kv_transfer_params, priorities and
-        /// ranks. These fields let a client make an engine connect to any address.
-        trust_clients: bool = "false", parse::switch;
-        /// Accept requests without a token on the proxy, the endpoint picker and --route-addr, even on non-loopback
-        /// addresses.
-        insecure_anonymous_clients: bool = "false", parse::switch;
-        /// Accept requests without a token on the endpoint picker only. Most gateways cannot send a token to an
-        /// endpoint picker.
-        insecure_endpoint_picker: bool = "false", parse::switch;
         /// Allow non-loopback addresses for --internal-addr without tokens and for --node-addr without mutual TLS.
         insecure_disable_auth: bool = "false", parse::switch;
     }
     "Logs and traces" {
         /// Log format: text or json.
         log_format: &'static str = "text", parse::word(&["text", "json"]);
-        /// File to which the proxy appends one JSON line per request, or `-` for standard output. The file is reopened
-        /// every second, so you can rotate it by renaming it. Disabled by default.
-        access_log: Option<PathBuf> = "", parse::optional(parse::path);
         /// OTLP collector that receives traces over gRPC, such as `http://127.0.0.1:4317`. Disabled by default.
         otlp_endpoint: Option<String> = "", parse::optional(parse::endpoint);
-        /// File in which to record the requests of all nodes for `prefixd replay`. The trace contains times, lengths,
-        /// keyed hashes and the speed of the engines, and is limited to 1 GiB.
-        record_trace: Option<PathBuf> = "", parse::optional(parse::path);
     }
     "Index and policies" {
         /// File with the policy document, which sets the lookup rules and quotas of tenants. The format is JSON, or
@@ -312,6 +142,10 @@ settings! {
         tenant_hot_min_hit_rate: f32 = RankConfig::default().tenant_hot_min_hit_rate, parse::real(0.0..=1.0);
         /// Maximum age of a replica's statistics for a TENANT_HOT hint; 0 to disable these hints.
         tenant_hot_max_age: Duration = "5m", parse::duration(NONE..=days(365));
+        /// Directory with tokenizers and chat templates, which are loaded at startup. Each model has a subdirectory
+        /// with the model's name, such as `Qwen/Qwen3-8B`. If unset, only engines tokenize prompts, and gRPC lookups by
+        /// prompt_text return NO_HINT.
+        tokenizer_models_dir: Option<PathBuf> = "", parse::optional(parse::path);
         /// Maximum tokenization time for a lookup without a deadline. The lookup then returns TIMEOUT.
         tokenization_timeout: Duration = "5s", parse::duration(ms(1)..=days(1));
     }
@@ -376,5 +210,17 @@ settings! {
         snapshot_log_entries: Option<u64> = "", parse::optional(parse::whole(10..=1_000_000_000));
         /// Number of log entries to retain from before a snapshot, so that a node can catch up after a short outage.
         keep_log_entries: u64 = "5000", parse::whole(0..=1_000_000_000);
+    }
+}
+
+impl Settings {
+    /// Returns the ports of the index service, each with the key of its setting.
+    pub fn ports(&self) -> [(&'static str, SocketAddr); 4] {
+        [
+            ("grpc_addr", self.grpc_addr),
+            ("http_addr", self.http_addr),
+            ("internal_addr", self.internal_addr),
+            ("node_addr", self.node_addr),
+        ]
     }
 }

@@ -1,17 +1,18 @@
 //! Formats the configuration for `--check`: as TOML, with the source of each value.
 
 use crate::config::Config;
+use crate::config::args::all_specs;
 use crate::config::parse::format_duration;
-use crate::config::settings::SPECS;
 use prefixd_raft::BootstrapMode;
 use std::fmt::Write;
 
 impl Config {
-    /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments.
+    /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments. The settings of an
+    /// extension appear only if it runs, because their presence starts it.
     pub fn to_toml(&self) -> String {
         let mut out = String::from("# Configuration of prefixd serve\n");
         let mut group = "";
-        for spec in SPECS {
+        for spec in all_specs(self.extension_settings.filter(|_| self.extension.is_some())) {
             if spec.group != group {
                 group = spec.group;
                 let _ = write!(out, "\n# {group}\n");

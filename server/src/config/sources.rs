@@ -2,7 +2,7 @@
 //! overrides the defaults. All values are merged as text, so that one parser handles all sources.
 
 use crate::config::raw::{RawSetting, RawSettings};
-use crate::config::settings::{SPECS, SettingSpec};
+use crate::config::table::SettingSpec;
 use crate::config::{ConfigError, Problem};
 use figment::providers::{Format, Serialized, Toml};
 use figment::value::{Dict, Map, Num, Value};
@@ -48,13 +48,17 @@ impl Provider for Layer<'_> {
 ///
 /// # Errors
 /// A file that isn't TOML, unknown keys, and values that are tables.
-pub fn merge(overrides: &Overrides, file: Option<(&Path, &str)>) -> Result<RawSettings, ConfigError> {
-    let defaults = SPECS.iter().map(|spec| (spec.key.to_owned(), (spec.default)())).collect();
+pub(super) fn merge(
+    specs: &[&SettingSpec],
+    overrides: &Overrides,
+    file: Option<(&Path, &str)>,
+) -> Result<RawSettings, ConfigError> {
+    let defaults = specs.iter().map(|spec| (spec.key.to_owned(), (spec.default)())).collect();
     let mut figment = Figment::from(Layer { name: "default", values: &defaults });
     if let Some((path, content)) = file {
         let table = Toml::from_str::<Dict>(content)
             .map_err(|error| ConfigError::File { path: path.into(), reason: error.to_string() })?;
-        reject_unknown_keys(path, &table)?;
+        reject_unknown_keys(specs, path, &table)?;
         figment = figment.merge(Serialized::defaults(table));
     }
     let figment = figment
@@ -62,7 +66,7 @@ pub fn merge(overrides: &Overrides, file: Option<(&Path, &str)>) -> Result<RawSe
         .merge(Layer { name: "flag", values: &overrides.flags });
     let mut problems = Vec::new();
     let mut settings = BTreeMap::new();
-    for spec in SPECS {
+    for spec in specs {
         match find(&figment, spec, file.map(|(path, _)| path)) {
             Ok(setting) => drop(settings.insert(spec.key, setting)),
             Err(problem) => problems.push(problem),
@@ -71,11 +75,11 @@ pub fn merge(overrides: &Overrides, file: Option<(&Path, &str)>) -> Result<RawSe
     if problems.is_empty() { Ok(RawSettings::new(settings)) } else { Err(ConfigError::Problems(problems)) }
 }
 
-fn reject_unknown_keys(path: &Path, table: &Dict) -> Result<(), ConfigError> {
-    let unknown = |key: &&String| !SPECS.iter().any(|spec| spec.key == key.as_str());
+fn reject_unknown_keys(specs: &[&SettingSpec], path: &Path, table: &Dict) -> Result<(), ConfigError> {
+    let unknown = |key: &&String| !specs.iter().any(|spec| spec.key == key.as_str());
     let problem = |key: &String| match &table[key] {
         Value::Dict(..) => Problem::section(path, key),
-        _ => Problem::unknown_key(path, key),
+        _ => Problem::unknown_key(specs, path, key),
     };
     let problems: Vec<_> = table.keys().filter(unknown).map(problem).collect();
     if problems.is_empty() { Ok(()) } else { Err(ConfigError::Problems(problems)) }

@@ -1,14 +1,14 @@
 use super::*;
+use crate::config::settings::SPECS;
 use crate::config::sources::Overrides;
-use clap::{Args, FromArgMatches};
 use prefixd_index::RankConfig;
 use prefixd_index::policy::Strategy;
 use std::collections::BTreeMap;
 
 fn args(line: &str) -> Result<ServeArgs, clap::Error> {
     let words = std::iter::once("serve").chain(line.split_whitespace());
-    let matches = ServeArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(words)?;
-    ServeArgs::from_arg_matches(&matches)
+    let matches = ServeArgs::add_flags(clap::Command::new("serve"), None).try_get_matches_from(words)?;
+    Ok(ServeArgs::from_matches(&matches, None))
 }
 
 fn resolve(line: &str) -> Result<Config, ConfigError> {
@@ -80,7 +80,7 @@ fn flags_override_environment_file_and_defaults() {
     let path = dir.path().join("prefixd.toml");
     std::fs::write(
         &path,
-        "default_ttl = \"1m\"\nheartbeat = \"100ms\"\nkeep_log_entries = 7\nendpoint_picker_tls = false\n",
+        "default_ttl = \"1m\"\nheartbeat = \"100ms\"\nkeep_log_entries = 7\ninsecure_disable_auth = true\n",
     )
     .unwrap();
     let environment = BTreeMap::from([
@@ -93,11 +93,11 @@ fn flags_override_environment_file_and_defaults() {
     let config = Config::resolve(&ServeArgs { config: Some(path.clone()), ..given }, None).unwrap();
     let k = &config.settings;
     assert_eq!(
-        (k.default_ttl.as_secs(), k.heartbeat.as_millis(), k.keep_log_entries, k.endpoint_picker_tls),
+        (k.default_ttl.as_secs(), k.heartbeat.as_millis(), k.keep_log_entries, !k.insecure_disable_auth),
         (60, 200, 9, false)
     );
     let shown = config.to_toml();
-    for line in ["keep_log_entries = 9  # flag", "heartbeat = \"200ms\"  # environment", "proxy_timeout = \"30m\"\n"] {
+    for line in ["keep_log_entries = 9  # flag", "heartbeat = \"200ms\"  # environment", "http_timeout = \"10s\"\n"] {
         assert!(shown.contains(line), "{line} in {shown}");
     }
     assert!(shown.contains(&format!("default_ttl = \"1m\"  # file {}", path.display())), "{shown}");
@@ -105,7 +105,7 @@ fn flags_override_environment_file_and_defaults() {
 
 #[test]
 fn output_of_check_is_a_valid_config_file() {
-    let line = "--peers a=h:1,b=h:2 --node-name b --routing-floor-score 0.25 --endpoint-picker-tls=false --otlp-endpoint http://c:4317";
+    let line = "--peers a=h:1,b=h:2 --node-name b --routing-floor-score 0.25 --insecure-disable-auth --otlp-endpoint http://c:4317";
     let first = resolve(line).unwrap();
     let second = with_file("", &first.to_toml()).unwrap();
     // The file spells out the defaults that depend on other settings.
@@ -170,14 +170,8 @@ fn rejects_settings_that_contradict_each_other() {
         ("--heartbeat 1s --election-min 1s", "--election-min: must be at least twice --heartbeat"),
         ("--election-min 2s --election-max 2s", "--election-max: must be longer"),
         ("--internal-addr 0.0.0.0:8081", "--internal-addr: 0.0.0.0:8081 is not a loopback address"),
-        ("--proxy-addr 0.0.0.0:8000", "--proxy-addr: 0.0.0.0:8000 is not a loopback address"),
-        ("--engines localhost:8000 --proxy-addr 127.0.0.1:8000", "is the address of the engine"),
-        ("--routing random", "one of prefixd, round-robin"),
-        ("--engines chat=a:1 --routing default=sticky", "--engines has no pool"),
-        ("--routing sticky,prefixd", "one policy for each pool"),
         ("--propose-timeout 31s", "--propose-timeout: expected a duration"),
         ("--policy-source file", "--policy-source: must be file if and only if --policy-file is set"),
-        ("--pool-picker-addrs a=127.0.0.1:1", "--pool-picker-addrs: --engines has no pool \"a\""),
         ("--policy-file /nonexistent/p.json", "--policy-file: /nonexistent/p.json: No such file"),
         ("--http-addr 127.0.0.1:9090", "--http-addr: 127.0.0.1:9090 is already used"),
         ("--peers a=h:1,a=h:2 --node-name a", "--peers: has the name a twice"),
@@ -239,14 +233,14 @@ fn a_node_without_peers_can_not_rejoin() {
 
 #[test]
 fn help_lists_the_flags_and_variables_of_all_settings() {
-    let help = ServeArgs::augment_args(clap::Command::new("serve")).render_long_help().to_string();
+    let help = ServeArgs::add_flags(clap::Command::new("serve"), None).render_long_help().to_string();
     for spec in SPECS {
         assert!(help.contains(&format!("--{} ", spec.flag())), "{}", spec.key);
         assert!(help.contains(&format!("{}=", spec.variable())), "{}", spec.key);
         assert!(spec.help.ends_with('.'), "{}", spec.key);
     }
-    let overrides = args("--trust-clients --endpoint-picker-tls=false").unwrap().overrides;
-    assert_eq!(overrides.flags.get("trust_clients").map(String::as_str), Some("true"));
+    let overrides = args("--insecure-disable-auth").unwrap().overrides;
+    assert_eq!(overrides.flags.get("insecure_disable_auth").map(String::as_str), Some("true"));
     assert!(args("--no-such-flag").is_err());
     assert_eq!(Overrides::default().flags.len(), 0);
 }

@@ -1,44 +1,59 @@
 //! Rules between settings, and defaults that depend on other settings. Looks at values only, never at the machine.
 
 use crate::config::Problem;
+use crate::config::args::all_specs;
+use crate::config::extension::{ExtensionSettings, Requirements};
+use crate::config::raw::RawSettings;
 use crate::config::settings::Settings;
-use prefixd_net::BaseUrl;
-use prefixd_proto::finding::{Finding, Severity};
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, MEMBERS_MAX};
-use prefixd_routing::finding_codes::NO_FRONTEND;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
-/// Settings whose default depends on other settings.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Resolved {
+/// Settings that are valid as a whole, with the defaults that depend on other settings.
+pub(super) struct Valid {
+    pub(super) settings: Settings,
+    pub(super) extension: Option<Requirements>,
     /// Start of a node with an empty data directory.
-    pub bootstrap: BootstrapMode,
+    pub(super) bootstrap: BootstrapMode,
     /// The name of this node.
-    pub node_name: String,
+    pub(super) node_name: String,
 }
 
-/// Checks the settings against each other and resolves those that are unset.
-///
-/// # Errors
-/// All violated rules.
-pub fn validate(settings: &Settings, host_name: Option<&str>) -> Result<Resolved, Vec<Problem>> {
-    let mut problems = Vec::new();
+/// Parses the settings of the index service and of the `extension` that is to run, checks them against each other, and
+/// resolves those that are unset. The error has all invalid values, or else all violated rules.
+pub(super) fn validate(
+    raw: &RawSettings,
+    extension: Option<&'static ExtensionSettings>,
+    host_name: Option<&str>,
+) -> Result<Valid, Vec<Problem>> {
+    let specs = all_specs(extension);
+    let mut problems: Vec<_> = specs.iter().filter_map(|spec| raw.parse(spec.key, spec.check).err()).collect();
+    if !problems.is_empty() {
+        return Err(problems);
+    }
+    let settings = &Settings::parse(raw).map_err(|problem| vec![problem])?;
+    let extension = match extension.map(|extension| (extension.validate)(raw, settings)).transpose() {
+        Ok(requirements) => requirements,
+        Err(violated) => {
+            problems = violated;
+            None
+        }
+    };
     check_timing(settings, &mut problems);
     check_sizes(settings, &mut problems);
-    check_addresses(settings, &mut problems);
+    check_addresses(settings, extension.as_ref(), &mut problems);
     check_certificates(settings, &mut problems);
     check_tokens(settings, &mut problems);
     check_exposure(settings, &mut problems);
-    check_gateways(settings, &mut problems);
     if settings.policy_source.is_some_and(|source| (source == PolicySource::File) != settings.policy_file.is_some()) {
         problems.push(Problem::new("policy_source", "must be file if and only if --policy-file is set"));
     }
     let node_name = resolve_node_name(settings, host_name, &mut problems);
     let bootstrap = resolve_bootstrap(settings, &mut problems);
     match (node_name, bootstrap) {
-        (Some(node_name), Some(bootstrap)) if problems.is_empty() => Ok(Resolved { bootstrap, node_name }),
+        (Some(node_name), Some(bootstrap)) if problems.is_empty() => {
+            Ok(Valid { settings: settings.clone(), extension, bootstrap, node_name })
+        }
         _ => Err(problems),
     }
 }
@@ -58,70 +73,13 @@ fn check_sizes(settings: &Settings, problems: &mut Vec<Problem>) {
     }
 }
 
-fn check_addresses(settings: &Settings, problems: &mut Vec<Problem>) {
-    let addrs = [
-        ("grpc_addr", settings.grpc_addr),
-        ("http_addr", settings.http_addr),
-        ("internal_addr", settings.internal_addr),
-        ("node_addr", settings.node_addr),
-    ];
+fn check_addresses(settings: &Settings, extension: Option<&Requirements>, problems: &mut Vec<Problem>) {
+    let extension_ports = extension.into_iter().flat_map(|extension| extension.ports.iter().copied());
     let mut seen = BTreeSet::new();
-    for (key, addr) in addrs.into_iter().chain(gateway_addrs(settings)).filter(|(_, addr)| addr.port() != 0) {
-        if !seen.insert(addr) {
+    for (key, addr) in settings.ports().into_iter().chain(extension_ports) {
+        if addr.port() != 0 && !seen.insert(addr) {
             problems.push(Problem::new(key, &format!("{addr} is already used by another port of this node")));
         }
-        let is_here = |url: &BaseUrl| match url.ip() {
-            Some(ip) if !addr.ip().is_unspecified() => ip == addr.ip(),
-            _ => url.is_loopback() && (addr.ip().is_loopback() || addr.ip().is_unspecified()),
-        };
-        if let Some(url) = settings.engines.urls().find(|url| url.port() == addr.port() && is_here(url)) {
-            problems.push(Problem::new(key, &format!("is the address of the engine {url}: use another port")));
-        }
-    }
-}
-
-/// A finding if engines are listed, but no port routes requests to them.
-pub fn missing_frontend(settings: &Settings) -> Option<Finding> {
-    let is_missing = !settings.engines.is_empty() && gateway_addrs(settings).next().is_none();
-    let problem = "no port accepts requests for --engines, so only gRPC lookups use them";
-    is_missing.then(|| Finding::new(Severity::Degraded, NO_FRONTEND, problem, "set --proxy-addr"))
-}
-
-/// Addresses for gateways that are turned on.
-fn gateway_addrs(settings: &Settings) -> impl Iterator<Item = (&'static str, SocketAddr)> {
-    let addrs = [
-        ("endpoint_picker_addr", settings.endpoint_picker_addr),
-        ("endpoint_picker_health_addr", settings.endpoint_picker_health_addr),
-        ("route_addr", settings.route_addr),
-        ("proxy_addr", settings.proxy_addr),
-    ];
-    let of_pools = settings.pool_picker_addrs.iter().map(|(_, addr)| ("pool_picker_addrs", *addr));
-    addrs.into_iter().filter_map(|(key, addr)| Some((key, addr?))).chain(of_pools)
-}
-
-/// Rejects ports for gateways that other machines could use without a token, unless --insecure-anonymous-clients allows it.
-fn check_gateways(settings: &Settings, problems: &mut Vec<Problem>) {
-    for (pool, _) in settings.pool_picker_addrs.iter().filter(|(pool, _)| !settings.engines.contains(pool)) {
-        problems.push(Problem::new("pool_picker_addrs", &format!("--engines has no pool {pool:?}")));
-    }
-    for pool in settings.routing.keys().filter(|name| *name != "*" && !settings.engines.contains(name)) {
-        problems.push(Problem::new("routing", &format!("--engines has no pool {pool:?}")));
-    }
-    if settings.insecure_anonymous_clients || settings.tenant_token_file.is_some() {
-        return;
-    }
-    for (key, addr) in gateway_addrs(settings).filter(|(key, addr)| !key.contains("health") && !addr.ip().is_loopback())
-    {
-        let risk = match key {
-            "endpoint_picker_addr" | "pool_picker_addrs" if settings.insecure_endpoint_picker => continue,
-            "proxy_addr" => "can send prompts to the engines",
-            _ => "learns which engine has a prompt cached",
-        };
-        let reason = format!(
-            "{addr} is not a loopback address and needs no token: set --tenant-token-file, or bind 127.0.0.1, or accept \
-             with --insecure-anonymous-clients that everyone who can connect {risk}"
-        );
-        problems.push(Problem::new(key, &reason));
     }
 }
 

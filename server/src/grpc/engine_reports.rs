@@ -2,8 +2,11 @@
 //! the result from the replica's state in the index. Heartbeats, and reports without changes, stay out of the log.
 
 use crate::auth::tenants::Right;
+use crate::grpc::GrpcContext;
 use crate::grpc::service::authorize;
-use crate::grpc::{GrpcContext, Registrant};
+use crate::health::HealthSampler;
+use crate::live::Heartbeats;
+use crate::metrics::Metrics;
 use prefixd_index::command::Command;
 use prefixd_index::delta::{Delta, Heartbeat};
 use prefixd_index::engine::ReplicaId;
@@ -12,7 +15,9 @@ use prefixd_proto::engine::engine_reports_server::EngineReports;
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engines;
 use prefixd_proto::ingest::DropCounts;
+use prefixd_raft::{Node, SubmitError};
 use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 /// Time without a leader after which a node doesn't trust what its index says of an engine, in milliseconds.
@@ -28,13 +33,18 @@ impl EngineReports for EngineReportsService {
         request: Request<wire::RegisterRequest>,
     ) -> Result<Response<wire::RegisterResponse>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
-        self.0.register_engine(request.into_inner(), Registrant::Sidecar).await.map(Response::new)
+        let check_address = |tenant: &str, address: &str| match &self.0.extension {
+            Some(extension) => extension.check_engine_address(tenant, address),
+            // The index service only passes the address on to gateways.
+            None => Ok(()),
+        };
+        self.0.reporting.register(request.into_inner(), Registrant::Sidecar, &check_address).await.map(Response::new)
     }
 
     async fn report(&self, request: Request<wire::ReportRequest>) -> Result<Response<wire::ReportResponse>, Status> {
         let tenant = request.get_ref().update.as_ref().map_or("", |update| &update.tenant_id);
         authorize(&self.0, &request, tenant, Right::Report)?;
-        self.0.engine_report(request.into_inner()).await.map(Response::new)
+        self.0.reporting.report(request.into_inner()).await.map(Response::new)
     }
 
     async fn heartbeat(
@@ -42,7 +52,7 @@ impl EngineReports for EngineReportsService {
         request: Request<wire::HeartbeatRequest>,
     ) -> Result<Response<wire::HeartbeatResponse>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
-        self.0.engine_heartbeat(request.into_inner()).map(Response::new)
+        self.0.reporting.heartbeat(request.into_inner()).map(Response::new)
     }
 
     async fn find_ancestors(
@@ -53,24 +63,54 @@ impl EngineReports for EngineReportsService {
         if request.get_ref().orphans.len() > engines::MAX_ORPHANS {
             return Err(Status::invalid_argument(format!("there are more than {} orphans", engines::MAX_ORPHANS)));
         }
-        Ok(Response::new(self.0.router.find_ancestors(request.into_inner()).await))
+        let Some(extension) = &self.0.extension else {
+            return Ok(Response::new(wire::FindAncestorsResponse::default()));
+        };
+        Ok(Response::new(extension.find_ancestors(request.into_inner()).await))
     }
 }
 
-impl GrpcContext {
-    pub(crate) async fn register_engine(
+/// Who registers an engine.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Registrant {
+    /// The extension of this node, which reads the engine's events itself.
+    Node,
+    /// A caller of the gRPC port.
+    Sidecar,
+}
+
+/// Checks the address in a registration, given its tenant. The error says why the address is refused.
+pub type CheckAddress<'a> = &'a (dyn Fn(&str, &str) -> Result<(), String> + Sync);
+
+/// Takes the registrations, reports and heartbeats of engines, from the gRPC port and from within the process.
+pub struct EngineReporting {
+    pub(crate) node: Node,
+    pub(crate) health: Arc<HealthSampler>,
+    pub(crate) heartbeats: Arc<Heartbeats>,
+    pub(crate) metrics: Arc<Metrics>,
+    /// Cancelled when the node accepts no more reports.
+    pub(crate) stopping: CancellationToken,
+}
+
+impl EngineReporting {
+    /// Registers an engine.
+    ///
+    /// # Errors
+    /// The status of `EngineReports.Register`.
+    pub async fn register(
         &self,
         message: wire::RegisterRequest,
         registrant: Registrant,
+        check_address: CheckAddress<'_>,
     ) -> Result<wire::RegisterResponse, Status> {
         self.check_not_stopping()?;
         let cluster_id =
             self.node.cluster_id().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet"))?;
         let mut registration = engines::registration(message, cluster_id).map_err(Status::invalid_argument)?;
         registration.info.is_from_node = registrant == Registrant::Node;
-        // A replica without an address is found by lookups, but is in no pool.
+        // A replica without an address is only found by lookups.
         if !registration.info.address.is_empty() {
-            let checked = self.router.pools().check_registration(&registration.id.tenant, &registration.info.address);
+            let checked = check_address(&registration.id.tenant, &registration.info.address);
             checked.map_err(|why| Status::invalid_argument(format!("replica.address: {why}")))?;
         }
         let (id, number) = (registration.id.clone(), registration.number);
@@ -88,10 +128,11 @@ impl GrpcContext {
         }
     }
 
-    pub(crate) fn engine_heartbeat(
-        &self,
-        heartbeat: wire::HeartbeatRequest,
-    ) -> Result<wire::HeartbeatResponse, Status> {
+    /// Records a heartbeat, outside the log.
+    ///
+    /// # Errors
+    /// UNAVAILABLE while the node stops.
+    pub fn heartbeat(&self, heartbeat: wire::HeartbeatRequest) -> Result<wire::HeartbeatResponse, Status> {
         self.check_not_stopping()?;
         self.metrics.ingest.update();
         let needs_report = self.needs_report(&engines::heartbeat(&heartbeat, 0).0, heartbeat.epoch);
@@ -99,7 +140,11 @@ impl GrpcContext {
         Ok(wire::HeartbeatResponse { needs_report, period: self.period() })
     }
 
-    pub(crate) async fn engine_report(&self, message: wire::ReportRequest) -> Result<wire::ReportResponse, Status> {
+    /// Submits a report, and waits until it is applied.
+    ///
+    /// # Errors
+    /// The status of `EngineReports.Report`.
+    pub async fn report(&self, message: wire::ReportRequest) -> Result<wire::ReportResponse, Status> {
         let has_period = message.period > 0;
         let result = self.submit_report(message).await?.into();
         Ok(wire::ReportResponse { result, period: if has_period { self.period() } else { 0 } })
@@ -148,12 +193,31 @@ impl GrpcContext {
     }
 
     /// True if this node has caught up with the log, and has recently heard of a leader.
-    pub(crate) fn has_leader(&self) -> bool {
+    pub fn has_leader(&self) -> bool {
         let sample = self.health.sample();
-        sample.has_been_ready && !sample.has_disk_problem && sample.stale_ms() <= MAX_STALE_MS
+        sample.ready_for.is_some() && !sample.has_disk_problem && sample.stale_ms() <= MAX_STALE_MS
     }
 
     fn check_not_stopping(&self) -> Result<(), Status> {
         if self.stopping.is_cancelled() { Err(self.stopping_status()) } else { Ok(()) }
+    }
+
+    pub(super) fn submit_status(&self, error: SubmitError) -> Status {
+        match error {
+            SubmitError::QueueFull(_) | SubmitError::NoDiskSpace(_) => {
+                self.metrics.ingest.resource_exhausted();
+                Status::resource_exhausted(error.to_string())
+            }
+            SubmitError::Unavailable(_) => {
+                self.metrics.ingest.unavailable();
+                Status::unavailable(error.to_string())
+            }
+            SubmitError::Rejected(_) => Status::invalid_argument(error.to_string()),
+        }
+    }
+
+    pub(super) fn stopping_status(&self) -> Status {
+        self.metrics.ingest.unavailable();
+        Status::unavailable("this node is shutting down; send unacknowledged updates to another node")
     }
 }

@@ -55,10 +55,10 @@ impl GrpcContext {
                 biased;
                 Some((bytes, result)) = in_flight.next(), if !in_flight.is_empty() => {
                     let result: Result<u64, SubmitError> = result;
-                    result.map_err(|error| self.submit_status(error))?;
+                    result.map_err(|error| self.reporting.submit_status(error))?;
                     unacked_bytes -= bytes;
                 }
-                () = self.stopping.cancelled(), if ended.is_none() => return Err(self.stopping_status()),
+                () = self.stopping.cancelled(), if ended.is_none() => return Err(self.reporting.stopping_status()),
                 message = next_message(&mut rest, &mut stream), if may_read => {
                     let mut batch = PendingBatch::default();
                     ended = self.fill_batch(message, &mut stream, &mut rest, &token, &mut batch);
@@ -79,7 +79,7 @@ impl GrpcContext {
     /// Handles one PublishEvent call.
     pub(super) async fn publish(&self, event: CacheEvent) -> Result<Ack, Status> {
         if self.stopping.is_cancelled() {
-            return Err(self.stopping_status());
+            return Err(self.reporting.stopping_status());
         }
         self.metrics.ingest.event();
         let mut drops = DropCounts::default();
@@ -87,7 +87,7 @@ impl GrpcContext {
         self.metrics.ingest.drops(&drops);
         if let Some(event) = event {
             let submitted = self.node.submit(vec![Delta::Event(event)]).await;
-            submitted.map_err(|error| self.submit_status(error))?;
+            submitted.map_err(|error| self.reporting.submit_status(error))?;
         }
         Ok(accepted(None))
     }
@@ -138,25 +138,6 @@ impl GrpcContext {
             batch.deltas.push(Delta::Update(update));
         }
         Ok(())
-    }
-
-    pub(super) fn submit_status(&self, error: SubmitError) -> Status {
-        match error {
-            SubmitError::QueueFull(_) | SubmitError::NoDiskSpace(_) => {
-                self.metrics.ingest.resource_exhausted();
-                Status::resource_exhausted(error.to_string())
-            }
-            SubmitError::Unavailable(_) => {
-                self.metrics.ingest.unavailable();
-                Status::unavailable(error.to_string())
-            }
-            SubmitError::Rejected(_) => Status::invalid_argument(error.to_string()),
-        }
-    }
-
-    pub(super) fn stopping_status(&self) -> Status {
-        self.metrics.ingest.unavailable();
-        Status::unavailable("this node is shutting down; send unacknowledged updates to another node")
     }
 }
 

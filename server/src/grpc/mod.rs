@@ -5,14 +5,14 @@
 mod answers;
 mod call_bytes;
 mod deadline;
-mod engine_reports;
+pub mod engine_reports;
 mod health;
 mod ingest;
 mod ingest_streams;
 mod lfu_access_counts;
 mod load_shedding;
 mod lookup;
-mod pd_route;
+pub mod pd_route;
 mod prompt_text;
 mod request_body;
 mod service;
@@ -22,12 +22,13 @@ mod trace_layer;
 
 use crate::auth::TenantTokens;
 use crate::config::{Config, FixedLimits};
+use crate::extension::Extension;
 use crate::health::HealthSampler;
-use crate::live::Heartbeats;
 use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
 use answers::CacheStates;
 use call_bytes::ByteBudget;
+use engine_reports::EngineReporting;
 use futures::TryStreamExt;
 use ingest_streams::IngestStreams;
 use lfu_access_counts::AccessCounts;
@@ -39,7 +40,6 @@ use prefixd_proto::engine::engine_reports_server::EngineReportsServer;
 use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::server::inference_cache_server::InferenceCacheServer;
 use prefixd_raft::Node;
-use prefixd_routing::router::Router;
 use prefixd_tokenizer::Tokenizers;
 use prometheus_client::registry::Registry;
 use std::io;
@@ -55,7 +55,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 pub(crate) const MAX_PENDING_RESETS: usize = 1_024;
 
 /// Longest message for the health and reflection services, which need no token.
-pub(crate) const MAX_OPEN_MESSAGE_BYTES: usize = 1 << 10;
+pub const MAX_OPEN_MESSAGE_BYTES: usize = 1 << 10;
 /// HTTP/2 flow-control window of a stream.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// HTTP/2 flow-control window of a connection: the most that a node holds of what it doesn't read yet.
@@ -67,21 +67,12 @@ const MAX_LONG_LOOKUPS: usize = 4;
 /// Response header of GetCacheState with the addresses of all ports of the node.
 pub const ADDRESSES_HEADER: &str = "x-prefixd-addresses";
 
-/// Who registers an engine.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Registrant {
-    /// This node, which reads the engine's events itself.
-    Node,
-    /// A caller of the gRPC port.
-    Sidecar,
-}
-
 /// State shared by all calls.
 pub struct GrpcContext {
     node: Node,
-    router: Arc<Router>,
+    extension: Option<Arc<dyn Extension>>,
     tokenizers: Arc<Tokenizers>,
-    heartbeats: Arc<Heartbeats>,
+    reporting: Arc<EngineReporting>,
     health: Arc<HealthSampler>,
     metrics: Arc<Metrics>,
     tenants: Arc<TenantTokens>,
@@ -103,12 +94,12 @@ pub struct GrpcContext {
 pub struct GrpcParts {
     /// The Raft node.
     pub node: Node,
-    /// Chooses engines.
-    pub router: Arc<Router>,
+    /// The extension of the node, if it has one.
+    pub extension: Option<Arc<dyn Extension>>,
     /// Tokenizes the texts of lookups, and has the threads that render templates.
     pub tokenizers: Arc<Tokenizers>,
-    /// Takes the heartbeats of engines.
-    pub(crate) heartbeats: Arc<Heartbeats>,
+    /// Takes the registrations and reports of engines.
+    pub reporting: Arc<EngineReporting>,
     /// Health of the node.
     pub health: Arc<HealthSampler>,
     /// Metrics to update.
@@ -126,8 +117,18 @@ pub struct GrpcParts {
 impl GrpcContext {
     /// Creates the state from the configuration of a node.
     pub fn new(config: &Config, parts: GrpcParts) -> Arc<Self> {
-        let GrpcParts { node, router, tokenizers, heartbeats, health, metrics, registry, tenants, addresses, stopping } =
-            parts;
+        let GrpcParts {
+            node,
+            extension,
+            tokenizers,
+            reporting,
+            health,
+            metrics,
+            registry,
+            tenants,
+            addresses,
+            stopping,
+        } = parts;
         let settings = &config.settings;
         let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
         Arc::new(Self {
@@ -139,9 +140,9 @@ impl GrpcContext {
             samples: MetricSamples::new(registry),
             addresses,
             node,
-            router,
+            extension,
             tokenizers,
-            heartbeats,
+            reporting,
             health,
             metrics,
             tenants,

@@ -1,51 +1,229 @@
-//! LookupPDRoute: the engines for a request where prefill and decode are separate.
+//! LookupPDRoute: the engines for a request where prefill and decode are separate. Without an extension, the choice
+//! uses the index and the load that registered engines report.
 
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
-use prefixd_kinds::Kind;
+use prefixd_index::engine::{EngineInfo, EngineStatus};
+use prefixd_index::{LookupRequest, LookupScratch, View, fingerprint};
+use prefixd_net::BaseUrl;
+use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
-use prefixd_routing::Reason;
-use prefixd_routing::engines::pool::Replica;
-use prefixd_routing::router::PromptRequest;
+use rand::seq::SliceRandom;
+use std::collections::{BTreeSet, HashMap};
+
+/// Uncached tokens from which a separate prefill is worth the transfer of its result.
+const MIN_PREFILL_TOKENS: u32 = 512;
+/// Maximum number of combinations of hash scheme and block size that are looked up for one request. The engines of a
+/// model normally share one.
+const MAX_SCHEMES: usize = 4;
+
+/// A registered engine that can serve the request.
+#[derive(Debug, Default)]
+struct Candidate {
+    replica: String,
+    /// The registration, without its adapters.
+    info: EngineInfo,
+    /// Leading tokens of the prompt that the engine has cached.
+    cached_tokens: u32,
+    /// Running and waiting requests.
+    requests: f64,
+}
+
+impl Candidate {
+    fn can_prefill(&self) -> bool {
+        self.info.role != Role::Decode as i32
+    }
+
+    fn can_decode(&self) -> bool {
+        self.info.role != Role::Prefill as i32
+    }
+
+    fn uncached_tokens(&self, prompt_tokens: u32) -> u32 {
+        prompt_tokens.saturating_sub(self.cached_tokens)
+    }
+
+    /// Tokens that the engine computes before the first token, if its other requests are like this one.
+    fn prefill_cost(&self, prompt_tokens: u32) -> f64 {
+        (f64::from(self.uncached_tokens(prompt_tokens)) + 1.0) * (self.requests + 1.0)
+    }
+
+    /// The engine's address as `host:port`; empty if it has registered none.
+    fn endpoint(&self) -> String {
+        let url = self.info.address.parse::<BaseUrl>();
+        url.map(|url| format!("{}:{}", url.host(), url.port())).unwrap_or_default()
+    }
+}
+
+/// The engines for the two phases of a request. Both may be the same.
+struct Choice<'a> {
+    prefill: &'a Candidate,
+    decode: &'a Candidate,
+}
 
 impl GrpcContext {
     /// Chooses both engines. Without an engine for the model, the answer is NO_HINT.
-    pub(super) fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse {
-        let hash = request.prefix_hash.as_ref().try_into().map(u64::from_be_bytes);
-        let token_ids = request.token_ids.get(..MAX_TOKEN_IDS).unwrap_or(&request.token_ids);
-        let prompt = PromptRequest {
-            tenant: &request.tenant_id,
-            model: &request.model_id,
-            pool: &request.pd_topology_ref,
-            adapter: &request.adapter_id,
-            token_ids,
-            cache_salt: &request.cache_salt,
-            prefix_hash: hash.ok().map(|hash| (hash, u32::try_from(request.prefix_token_count).unwrap_or(0))),
-        };
-        let Ok(route) = self.router.route_prompt(&prompt) else {
+    pub(super) fn pd_route(&self, mut request: LookupPdRouteRequest) -> LookupPdRouteResponse {
+        request.token_ids.truncate(MAX_TOKEN_IDS);
+        if let Some(extension) = &self.extension {
+            return extension.pd_route(&request);
+        }
+        let view = self.node.view();
+        let mut candidates = candidates(&view, &request);
+        add_cached_tokens(&mut candidates, &view, &request, self.node.now_us());
+        // The first of several equal candidates is chosen.
+        candidates.shuffle(&mut rand::rng());
+        let Some(Choice { prefill, decode }) = choose(&candidates, prompt_tokens(&request)) else {
             return LookupPdRouteResponse { reason_code: "NO_HINT".into(), ..Default::default() };
         };
-        let headers = route.headers().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        let reason_code = if route.reason == Reason::Load { "LOAD" } else { "PREFIX_MATCH" };
-        let (decode, prefill) = (&route.replica, route.prefill().unwrap_or(&route.replica));
         LookupPdRouteResponse {
-            prefill_replica_id: prefill.id.as_ref().into(),
-            decode_replica_id: decode.id.as_ref().into(),
-            transport_hint: transport(prefill).into(),
-            reason_code: reason_code.into(),
-            prefill_address: prefill.engine.address.to_string(),
-            prefill_data_parallel_rank: prefill.rank.unwrap_or(0),
-            prefill_bootstrap_port: prefill.bootstrap_port,
-            prefill_matched_tokens: route.cached_tokens,
-            decode_address: decode.engine.address.to_string(),
-            decode_data_parallel_rank: decode.rank.unwrap_or(0),
-            headers,
+            prefill_replica_id: prefill.replica.clone(),
+            decode_replica_id: decode.replica.clone(),
+            transport_hint: transport_hint(&prefill.info.engine, prefill.info.bootstrap_port).into(),
+            reason_code: if prefill.cached_tokens > 0 { "PREFIX_MATCH" } else { "LOAD" }.into(),
+            prefill_address: prefill.endpoint(),
+            prefill_data_parallel_rank: prefill.info.rank,
+            prefill_bootstrap_port: prefill.info.bootstrap_port,
+            prefill_matched_tokens: prefill.cached_tokens,
+            decode_address: decode.endpoint(),
+            decode_data_parallel_rank: decode.info.rank,
+            ..Default::default()
         }
     }
 }
 
-/// Transport that an engine uses by default.
-fn transport(prefill: &Replica) -> &'static str {
-    let kind = if prefill.kind.is_empty() { prefill.engine.kind() } else { Kind::from_name(&prefill.kind) };
-    kind.transport(prefill.bootstrap_port > 0)
+/// Returns the contract's name of the transport that a prefill engine uses by default. `engine` is the kind in its
+/// registration, and `bootstrap_port` is 0 if it has none.
+pub fn transport_hint(engine: &str, bootstrap_port: u32) -> &'static str {
+    match engine {
+        "vllm" if bootstrap_port == 0 => "NIXL",
+        "vllm" | "sglang" => "Mooncake",
+        _ => "Direct",
+    }
+}
+
+fn prompt_tokens(request: &LookupPdRouteRequest) -> u32 {
+    if request.token_ids.is_empty() {
+        return u32::try_from(request.prefix_token_count).unwrap_or(0);
+    }
+    u32::try_from(request.token_ids.len()).unwrap_or(u32::MAX)
+}
+
+/// Returns the active engines of the request's model and adapter. An engine that reports no load is assumed to have
+/// the mean load of the others.
+fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
+    let mut reported = HashMap::new();
+    for (replica, stats, _) in view.replica_stats(&request.tenant_id, &request.model_id) {
+        if let Some(running) = stats.load.running_requests {
+            reported.insert(replica, f64::from(running) + f64::from(stats.load.waiting_requests.unwrap_or(0)));
+        }
+    }
+    let mean = reported.values().sum::<f64>() / reported.len().max(1) as f64;
+    let mut candidates = Vec::new();
+    view.for_each_engine(&request.tenant_id, |engine, state| {
+        let id = &engine.registration.id;
+        let info = &engine.registration.info;
+        let has_adapter = request.adapter_id.is_empty() || info.adapters.contains(&request.adapter_id);
+        if id.model != request.model_id || state.status != EngineStatus::Active || !has_adapter {
+            return;
+        }
+        let info = EngineInfo {
+            address: info.address.clone(),
+            engine: info.engine.clone(),
+            version: String::new(),
+            scheme: info.scheme.clone(),
+            adapters: Vec::new(),
+            ..*info
+        };
+        let requests = reported.get(id.replica.as_str()).copied().unwrap_or(mean);
+        candidates.push(Candidate { replica: id.replica.clone(), info, cached_tokens: 0, requests });
+    });
+    candidates
+}
+
+/// Looks up how much of the prompt each candidate has cached.
+fn add_cached_tokens(candidates: &mut [Candidate], view: &View, request: &LookupPdRouteRequest, now_us: u64) {
+    let schemes: BTreeSet<_> = candidates.iter().map(|one| (one.info.scheme.clone(), one.info.block_tokens)).collect();
+    let root = (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(&request.cache_salt));
+    let has_token_ids = !request.token_ids.is_empty();
+    let mut scratch = LookupScratch::default();
+    for (scheme, block_tokens) in schemes.into_iter().take(MAX_SCHEMES) {
+        let chain = fingerprint::chain_from(root, &request.token_ids, block_tokens as usize);
+        let block_hashes: Vec<_> = chain.map(fingerprint::to_bytes).collect();
+        let lookup = LookupRequest {
+            tenant: &request.tenant_id,
+            model: &request.model_id,
+            scheme: &scheme,
+            adapter: &request.adapter_id,
+            prefix_hash: if has_token_ids { &[] } else { &request.prefix_hash[..] },
+            block_hashes: &block_hashes,
+            ..LookupRequest::default()
+        };
+        view.matches(&lookup, now_us, &mut scratch, |holders| {
+            for candidate in candidates.iter_mut() {
+                let has_scheme = candidate.info.scheme == scheme && candidate.info.block_tokens == block_tokens;
+                let Some(held) = holders.get(&candidate.replica).filter(|_| has_scheme) else { continue };
+                candidate.cached_tokens =
+                    if has_token_ids { held.blocks.saturating_mul(block_tokens) } else { prompt_tokens(request) };
+            }
+        });
+    }
+}
+
+/// Chooses the engines; `None` if no candidate can decode.
+///
+/// 1. The cheapest decode engine runs both phases if it has little to compute, or if there is no prefill engine.
+/// 2. Otherwise the cheapest prefill engine computes the prompt, and also decodes if its role allows that.
+/// 3. Otherwise the decode engine with the fewest requests decodes.
+fn choose(candidates: &[Candidate], prompt_tokens: u32) -> Option<Choice<'_>> {
+    let by_cost =
+        |a: &&Candidate, b: &&Candidate| a.prefill_cost(prompt_tokens).total_cmp(&b.prefill_cost(prompt_tokens));
+    let decoders = candidates.iter().filter(|one| one.can_decode());
+    let cheapest_decoder = decoders.clone().min_by(by_cost)?;
+    let is_worth_a_transfer = cheapest_decoder.uncached_tokens(prompt_tokens) >= MIN_PREFILL_TOKENS;
+    let cheapest_prefiller = candidates.iter().filter(|one| one.can_prefill()).min_by(by_cost);
+    let Some(prefill) = cheapest_prefiller.filter(|_| is_worth_a_transfer) else {
+        return Some(Choice { prefill: cheapest_decoder, decode: cheapest_decoder });
+    };
+    if prefill.can_decode() {
+        return Some(Choice { prefill, decode: prefill });
+    }
+    let decode = decoders.min_by(|a, b| a.requests.total_cmp(&b.requests))?;
+    Some(Choice { prefill, decode })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Role::{Both, Decode, Prefill};
+
+    /// Returns the positions of the engines for a prompt of 2,000 tokens. Each row has the role, the cached tokens and
+    /// the requests of a candidate.
+    fn chosen(rows: &[(Role, u32, u8)]) -> Option<String> {
+        let mut candidates = Vec::new();
+        for (position, (role, cached_tokens, requests)) in rows.iter().copied().enumerate() {
+            let info = EngineInfo { role: role as i32, ..EngineInfo::default() };
+            candidates.push(Candidate {
+                replica: position.to_string(),
+                info,
+                cached_tokens,
+                requests: requests.into(),
+            });
+        }
+        let Choice { prefill, decode } = choose(&candidates, 2_000)?;
+        Some(format!("{} then {}", prefill.replica, decode.replica))
+    }
+
+    #[test]
+    fn chooses_by_role_cache_and_load() {
+        for (rows, expected) in [
+            (&[(Prefill, 0, 0), (Prefill, 1_500, 2), (Decode, 0, 9), (Decode, 0, 3)][..], "1 then 3"),
+            (&[(Prefill, 0, 0), (Prefill, 1_500, 4), (Decode, 0, 0)], "0 then 2"),
+            (&[(Prefill, 2_000, 0), (Decode, 0, 0), (Decode, 1_900, 3)], "2 then 2"),
+            (&[(Both, 0, 0), (Both, 1_000, 0)], "1 then 1"),
+            (&[(Decode, 0, 5), (Decode, 0, 1)], "1 then 1"),
+        ] {
+            assert_eq!(chosen(rows).as_deref(), Some(expected), "{rows:?}");
+        }
+        assert_eq!(chosen(&[(Prefill, 2_000, 0)]), None);
+    }
 }

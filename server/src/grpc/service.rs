@@ -102,7 +102,7 @@ impl InferenceCache for InferenceCacheService {
         request: Request<wire::LookupPdRouteRequest>,
     ) -> Result<Response<wire::LookupPdRouteResponse>, Status> {
         self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
-        Ok(Response::new(self.0.pd_route(request.get_ref())))
+        Ok(Response::new(self.0.pd_route(request.into_inner())))
     }
 
     async fn get_cache_state(

@@ -138,7 +138,7 @@ async fn serve<T>(
     let status = tokio::select! {
         () = sender.closed() => return,
         () = stream => return,
-        () = context.stopping.cancelled() => context.stopping_status(),
+        () = context.stopping.cancelled() => context.reporting.stopping_status(),
         status = is_forbidden => status,
     };
     // A reader that takes nothing sees a stream without an end.

@@ -3,13 +3,13 @@
 //! ([`prefixd_net::single_flight`]), so that probes never wait for them. The controller's endpoints are on a separate
 //! port ([`internal`]).
 
-pub mod events;
 pub mod internal;
+pub mod loaded;
 pub mod overview;
 mod page;
 mod same_site;
 
-use crate::health::{HealthSampler, Readiness};
+use crate::health::Readiness;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
@@ -18,6 +18,7 @@ use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
+use loaded::LoadedNode;
 use overview::Overviews;
 use prefixd_net::single_flight::SingleFlight;
 use prometheus_client::encoding::{prometheus_text, text};
@@ -30,15 +31,6 @@ use tower_http::trace::{
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
-
-/// Health and metrics of a node that has loaded its state.
-#[derive(Debug)]
-pub struct LoadedNode {
-    /// Readiness of the node.
-    pub health: Arc<HealthSampler>,
-    /// Metrics of the node.
-    pub registry: Registry,
-}
 
 /// State of the request handlers.
 #[derive(Clone)]
@@ -63,7 +55,7 @@ pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, is_l
     health_and_metrics(loaded).layer(refuse_other_sites).merge(page::summary_routes(overviews)).layer(trace_layer())
 }
 
-/// The routes that the proxy port has too. `/health` is for load balancers that were set up for an engine.
+/// The routes that an extension's ports may have too. `/health` is for load balancers that were set up for an engine.
 pub fn health_and_metrics(loaded: Arc<OnceLock<LoadedNode>>) -> Router {
     let plain = MetricsPages::default();
     let openmetrics = plain.with_same_permit();

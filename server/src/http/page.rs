@@ -2,7 +2,8 @@
 //! port serves only the status summary.
 
 use crate::advice::summary::StatusSummary;
-use crate::http::overview::{Overviews, Window};
+use crate::http::overview::Overviews;
+use crate::overview::Window;
 use axum::Router;
 use axum::http::header::{
     ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,

@@ -6,7 +6,6 @@ use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use prefixd_index::limits::{MAX_ID_BYTES, RESERVED_TENANT};
 use prefixd_index::policy::{PolicySet, TenantPolicy};
 use prefixd_proto::policy;
-use prefixd_routing::engines::pods::PodSelector;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -17,47 +16,17 @@ use std::sync::Arc;
 /// Version of the policy documents that specifications are converted to.
 const DOCUMENT_VERSION: u32 = 7;
 
-/// The kind InferencePool.
-pub(super) fn inference_pool() -> ApiResource {
-    let kind = GroupVersionKind::gvk("inference.networking.k8s.io", "v1", "InferencePool");
-    ApiResource::from_gvk_with_plural(&kind, "inferencepools")
-}
-
 /// A kind of the contract.
 pub(super) fn of_contract(kind: &str, plural: &str) -> ApiResource {
     ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk("inferencecache.io", "v1alpha1", kind), plural)
 }
 
 /// Parses the specification of an object.
-pub(super) fn spec<T: DeserializeOwned>(object: &DynamicObject) -> Result<T, String> {
+///
+/// # Errors
+/// The specification doesn't have the shape of `T`.
+pub fn spec<T: DeserializeOwned>(object: &DynamicObject) -> Result<T, String> {
     T::deserialize(object.data.get("spec").unwrap_or(&json!({}))).map_err(|error| error.to_string())
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct InferencePoolSpec {
-    selector: Labels,
-    target_ports: Vec<Port>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Labels {
-    match_labels: BTreeMap<String, String>,
-}
-
-#[derive(Deserialize)]
-struct Port {
-    number: u16,
-}
-
-impl InferencePoolSpec {
-    /// `None` without labels, which would select all pods.
-    pub(super) fn selector(self) -> Option<PodSelector> {
-        let labels: Vec<_> = self.selector.match_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let ports = self.target_ports.iter().map(|port| port.number).collect();
-        (!labels.is_empty()).then(|| PodSelector { labels: labels.join(","), ports })
-    }
 }
 
 #[derive(Deserialize)]

@@ -24,13 +24,16 @@ const FAILURE_LIMIT: Duration = Duration::from_secs(45);
 const MAX_BATCH: usize = 1_024;
 
 /// Creates a client of the API server. `flag` is the setting that needs it.
-pub(super) async fn connect(flag: &str) -> Result<Client, String> {
+///
+/// # Errors
+/// There is neither a service account nor a kubeconfig.
+pub async fn connect(flag: &str) -> Result<Client, String> {
     Client::try_default().await.map_err(|error| format!("{flag} needs access to Kubernetes: {error}"))
 }
 
 /// The calls to the API server that currently fail, by what they are for.
 #[derive(Clone, Default)]
-pub(super) struct Failures(Arc<Mutex<BTreeMap<String, (String, Instant)>>>);
+pub struct Failures(Arc<Mutex<BTreeMap<String, (String, Instant)>>>);
 
 impl Failures {
     /// Records the result of an attempt to do `what`, and logs a change.
@@ -45,13 +48,13 @@ impl Failures {
         }
     }
 
-    /// Forgets the failures of a source of pods that is no longer watched.
-    pub(super) fn forget(&self, source: &str) {
+    /// Forgets the failures of a source that is no longer watched.
+    pub fn forget(&self, source: &str) {
         self.0.lock().retain(|what, _| !what.ends_with(source));
     }
 
     /// One finding for each failure.
-    pub(super) fn findings(&self) -> Vec<Finding> {
+    pub fn findings(&self) -> Vec<Finding> {
         let mut failures = self.0.lock();
         failures.retain(|_, (_, at)| at.elapsed() < FAILURE_LIMIT);
         let mut findings = Vec::new();
@@ -74,7 +77,7 @@ fn describe(error: &impl Display) -> String {
 
 /// The complete list of the objects that match `config`, at first and after each change. It never ends, and yields
 /// nothing while the API server fails. `trim` removes what needn't be kept of an object.
-pub(super) fn lists<K>(
+pub fn lists<K>(
     (api, kind): (Api<K>, K::DynamicType),
     config: watcher::Config,
     trim: fn(&mut K),

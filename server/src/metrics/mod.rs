@@ -4,6 +4,7 @@
 
 pub mod auth;
 pub mod connections;
+mod engine_loads;
 mod findings;
 pub mod inference_cache;
 pub mod ingest;
@@ -12,8 +13,7 @@ pub mod model_labels;
 pub mod node;
 pub mod policies;
 pub mod process;
-mod routes;
-mod sample;
+pub mod sample;
 pub mod samples;
 pub(crate) mod settings;
 pub mod texts;
@@ -24,6 +24,7 @@ use crate::advice;
 use crate::config::credentials::Credentials;
 use auth::AuthCounters;
 use connections::ConnectionCounters;
+use engine_loads::EngineLoad;
 use ingest::IngestCounters;
 use lookups::LookupCounters;
 use model_labels::ModelLabels;
@@ -33,14 +34,11 @@ use prefixd_index::IndexStatus;
 use prefixd_net::links::Links;
 use prefixd_proto::finding::Finding;
 use prefixd_raft::{Node, NodeFigures, NodeStatus};
-use prefixd_routing::router::Router;
-use prefixd_sidecar::Replicas;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::registry::Registry;
-use routes::EngineLoad;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use texts::TextCounters;
 use traffic::TrafficHistory;
 
@@ -68,10 +66,6 @@ pub struct Metrics {
     pub policies: PolicyCounters,
     /// The subscriptions to the live state of the peers.
     pub links: Arc<Links>,
-    /// Router of the node, set when the node has loaded its state.
-    pub router: OnceLock<Arc<Router>>,
-    /// Engines that the node subscribes to itself.
-    pub subscribed: Arc<Replicas>,
     model_labels: Mutex<ModelLabels>,
     traffic: TrafficHistory,
 }
@@ -124,10 +118,7 @@ impl Collector for NodeCollector {
             live_peers,
         )?;
         self.metrics.texts.encode(&mut encoder)?;
-        routes::encode_loads(&mut encoder, &scrape.engine_loads)?;
-        if let Some(router) = self.metrics.router.get() {
-            routes::encode(&mut encoder, router)?;
-        }
+        engine_loads::encode(&mut encoder, &scrape.engine_loads)?;
         self.metrics.policies.encode(&mut encoder)?;
         findings::encode(&mut encoder, &scrape.findings)?;
         process::encode(&mut encoder, scrape.process)?;
@@ -148,7 +139,7 @@ pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>
             findings: advice::findings::all(&node.admin_status(), &node.polled_members()),
             published,
             models: view.models(),
-            engine_loads: routes::engine_loads(&view),
+            engine_loads: engine_loads::read(&view),
             process: process::read().ok(),
             is_known_tenant: Box::new(move |tenant| view.has_tenant(tenant)),
             credentials: credentials.clone(),
@@ -159,9 +150,7 @@ pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>
 
 fn registry_of(collector: NodeCollector) -> Registry {
     let mut registry = Registry::default();
-    let subscribed = Arc::clone(&collector.metrics.subscribed);
     registry.register_collector(Box::new(collector));
-    subscribed.register(&mut registry);
     registry
 }
 

@@ -6,7 +6,7 @@ use prometheus_client::metrics::MetricType;
 use std::fmt;
 
 /// Labels of one sample.
-pub(super) type Labels<'a, const N: usize> = [(&'static str, &'a str); N];
+pub type Labels<'a, const N: usize> = [(&'static str, &'a str); N];
 
 /// Encodes a gauge without labels.
 pub(super) fn gauge(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: f64) -> fmt::Result {
@@ -19,7 +19,10 @@ pub(super) fn counter(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &st
 }
 
 /// Encodes a family of counters. The encoder appends `_total` to the name.
-pub(super) fn counters<'a, const N: usize>(
+///
+/// # Errors
+/// The page can't be written.
+pub fn counters<'a, const N: usize>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
@@ -33,7 +36,10 @@ pub(super) fn counters<'a, const N: usize>(
 }
 
 /// Encodes a family of gauges.
-pub(super) fn gauges<'a, const N: usize>(
+///
+/// # Errors
+/// The page can't be written.
+pub fn gauges<'a, const N: usize>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,

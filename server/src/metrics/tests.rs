@@ -6,8 +6,6 @@ use prefixd_index::{Gate, Index, LookupRequest, LookupScratch, Prompt, RankConfi
 use prefixd_proto::finding::Severity;
 use prefixd_proto::ingest::{DropCounts, DropReason};
 use prefixd_raft::{Histogram, MemberStatus};
-use prefixd_routing::router::{Router, RouterConfig};
-use prefixd_tokenizer::{LocalModels, TokenLimits, Tokenizers};
 use prometheus_client::encoding::prometheus_text;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,20 +34,6 @@ fn render(metrics: &Arc<Metrics>) -> String {
         engine_loads: Vec::new(),
         process: process::read().ok(),
     };
-    let view = Arc::new(Index::new(1).view());
-    let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: Duration::ZERO };
-    let index = Arc::new(move || prefixd_routing::IndexView {
-        stale_us: 0,
-        view: Arc::clone(&view),
-        now_us: 0,
-        freshness: prefixd_routing::Freshness::Current,
-    });
-    _ = metrics.router.set(Router::new(
-        index,
-        Arc::new(Tokenizers::new(LocalModels::default(), limits)),
-        RouterConfig { engines: Default::default(), admission: Default::default(), journal: Default::default() },
-        tokio::runtime::Builder::new_current_thread().build().unwrap().handle().clone(),
-    ));
     let registry = registry_of(NodeCollector { metrics: metrics.clone(), scrape: Box::new(scrape) });
     let mut page = String::new();
     prometheus_text::encode(&mut page, &registry).unwrap();
@@ -223,7 +207,7 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
 
 #[test]
 fn the_documentation_lists_every_metric() {
-    let text = include_str!("../../../docs/METRICS.md");
+    let (text, _of_router) = include_str!("../../../docs/METRICS.md").split_once("\n## Router\n").unwrap();
     let row = |line: &str| {
         let mut cells = line.strip_prefix("| `")?.split('|').map(|cell| cell.trim().trim_matches('`').to_owned());
         Some(format!("{} {}", cells.next()?, cells.next()?))

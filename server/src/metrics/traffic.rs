@@ -1,11 +1,7 @@
 //! Prompt tokens and lookups of the last hour, for the overview. Keeps a sample of the counters every [`INTERVAL`], a few KiB in total.
 
-use crate::advice::lookup::gate_label;
 use crate::metrics::Metrics;
 use parking_lot::Mutex;
-use prefixd_index::Gate;
-use prefixd_routing::Reason;
-use prefixd_routing::metrics::TokenKind;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -67,6 +63,16 @@ pub struct ReasonCount {
 pub struct TrafficHistory(Mutex<VecDeque<TrafficTotals>>);
 
 impl TrafficHistory {
+    /// Takes a sample of the `totals` in every interval. Never ends.
+    pub async fn keep_recording(&self, totals: impl Fn() -> TrafficTotals) {
+        let mut ticks = tokio::time::interval(INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.record(totals());
+        }
+    }
+
     /// Adds a sample.
     fn record(&self, totals: TrafficTotals) {
         let mut samples = self.0.lock();
@@ -77,7 +83,7 @@ impl TrafficHistory {
     }
 
     /// Traffic since the oldest sample.
-    fn until(&self, now: &TrafficTotals) -> LastHour {
+    pub fn until(&self, now: &TrafficTotals) -> LastHour {
         let samples = self.0.lock();
         let ends = samples.iter().skip(1).chain([now]);
         let missing = INTERVALS.saturating_sub(samples.len());
@@ -109,53 +115,42 @@ impl TrafficHistory {
     }
 }
 
+impl LastHour {
+    /// Adds the traffic of another source, whose samples were taken at about the same times.
+    pub fn add(&mut self, other: Self) {
+        for (own, more) in self.asked.iter_mut().zip(other.asked) {
+            *own += more;
+        }
+        for (own, more) in self.matched.iter_mut().zip(other.matched) {
+            *own += more;
+        }
+        self.engines_queried += other.engines_queried;
+        self.engines_found += other.engines_found;
+        self.lookups += other.lookups;
+        for row in other.without_hint {
+            match self.without_hint.iter_mut().find(|own| own.reason == row.reason) {
+                Some(own) => own.count += row.count,
+                None => self.without_hint.push(row),
+            }
+        }
+        self.without_hint.sort_by_key(|row| std::cmp::Reverse(row.count));
+    }
+}
+
 impl Metrics {
-    /// True if a gateway has called LookupRoute, or asked for an engine on another port.
+    /// True if a gateway has called LookupRoute.
     pub fn has_lookups(&self) -> bool {
-        self.lookups.traffic().lookups > 0 || self.router.get().is_some_and(|router| router.has_gateways())
+        self.lookups.traffic().lookups > 0
     }
 
     /// Traffic of the last hour.
     pub fn last_hour(&self) -> LastHour {
-        self.traffic.until(&self.traffic_totals())
+        self.traffic.until(&self.lookups.traffic())
     }
 
     /// Takes samples for [`Metrics::last_hour`]. Never ends.
     pub async fn record_traffic(&self) {
-        let mut ticks = tokio::time::interval(INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            self.traffic.record(self.traffic_totals());
-        }
-    }
-
-    /// Adds up the calls of LookupRoute and the requests of gateways on the other ports.
-    fn traffic_totals(&self) -> TrafficTotals {
-        let mut totals = self.lookups.traffic();
-        let Some(router) = self.router.get() else { return totals };
-        let routes = router.metrics();
-        totals.asked += routes.prompt_tokens(TokenKind::Asked).get();
-        totals.matched += routes.prompt_tokens(TokenKind::Cached).get();
-        totals.engines_queried = routes.prompt_tokens(TokenKind::Queried).get();
-        totals.engines_found = routes.prompt_tokens(TokenKind::Found).get();
-        for reason in Reason::ALL {
-            let count = routes.requests(reason).get();
-            totals.lookups += count;
-            if !matches!(reason, Reason::CachedPrefix | Reason::Conversation) {
-                *totals.without_hint.entry(route_label(reason)).or_default() += count;
-            }
-        }
-        totals
-    }
-}
-
-/// Says why no engine was chosen for its cache.
-fn route_label(reason: Reason) -> &'static str {
-    match reason {
-        Reason::StoredResponse => "The request refers to a stored response",
-        Reason::NoPrompt => "The request has no prompt",
-        reason => reason.problem().map_or(gate_label(Gate::NoMatch), |(what, _)| what),
+        self.traffic.keep_recording(|| self.lookups.traffic()).await;
     }
 }
 

@@ -1,7 +1,9 @@
 //! Binds all ports of the node before anything else starts, and writes their addresses to a file.
 
 use crate::config::Config;
+use crate::config::table::flag_of;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -48,27 +50,14 @@ pub struct Listeners {
     pub internal: TcpListener,
     /// gRPC between nodes.
     pub node: TcpListener,
-    /// Ports for gateways.
-    pub frontends: FrontendListeners,
+    /// The ports of the extension, each with the key of its setting.
+    pub extension: Vec<(&'static str, TcpListener)>,
     /// Addresses of all ports.
     pub bound: BoundAddrs,
 }
 
-/// Listeners of the ports for gateways that are turned on.
-#[derive(Debug)]
-pub struct FrontendListeners {
-    /// gRPC for Envoy and the Kubernetes Gateway API, each with its pool if it has one.
-    pub endpoint_pickers: Vec<(Option<String>, TcpListener)>,
-    /// gRPC for its health.
-    pub endpoint_picker_health: Option<TcpListener>,
-    /// HTTP for POST /v1/route.
-    pub route: Option<TcpListener>,
-    /// HTTP for clients of the engines.
-    pub proxy: Option<TcpListener>,
-}
-
 /// Addresses of all ports of a node; also the format of --addr-file.
-#[derive(Copy, Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BoundAddrs {
     /// gRPC for gateways and producers.
     pub grpc: SocketAddr,
@@ -78,18 +67,9 @@ pub struct BoundAddrs {
     pub internal: SocketAddr,
     /// gRPC between nodes.
     pub node: SocketAddr,
-    /// gRPC for Envoy and the Kubernetes Gateway API, if it is turned on. The same holds for those below.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub endpoint_picker: Option<SocketAddr>,
-    /// gRPC for its health.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub endpoint_picker_health: Option<SocketAddr>,
-    /// HTTP for POST /v1/route.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub route: Option<SocketAddr>,
-    /// HTTP for clients of the engines.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub proxy: Option<SocketAddr>,
+    /// The ports of the extension, by the key of their setting without `_addr`. Settings with several ports are omitted.
+    #[serde(flatten)]
+    pub extension: BTreeMap<String, SocketAddr>,
 }
 
 /// An error of binding the ports or writing their addresses.
@@ -99,7 +79,7 @@ pub enum ListenError {
     #[error("{flag} {addr}: {error}")]
     Bind {
         /// The flag of the address.
-        flag: &'static str,
+        flag: String,
         /// The address.
         addr: SocketAddr,
         /// The reason.
@@ -128,39 +108,32 @@ impl Listeners {
     pub(super) fn inherit(config: &Config, inherited: &mut Sockets) -> Result<(Self, Sockets), ListenError> {
         let settings = &config.settings;
         let mut binder = Binder { inherited, duplicates: Sockets::default() };
-        let (grpc, grpc_addr) = binder.bind("--grpc-addr", settings.grpc_addr)?;
-        let (http, http_addr) = binder.bind("--http-addr", settings.http_addr)?;
-        let (internal, internal_addr) = binder.bind("--internal-addr", settings.internal_addr)?;
-        let (node, node_addr) = binder.bind("--node-addr", settings.node_addr)?;
-        let picker = binder.bind_optional("--endpoint-picker-addr", settings.endpoint_picker_addr)?;
-        let health = binder.bind_optional("--endpoint-picker-health-addr", settings.endpoint_picker_health_addr)?;
-        let route = binder.bind_optional("--route-addr", settings.route_addr)?;
-        let proxy = binder.bind_optional("--proxy-addr", settings.proxy_addr)?;
-        let bound = BoundAddrs {
+        let (grpc, grpc_addr) = binder.bind("grpc_addr", settings.grpc_addr)?;
+        let (http, http_addr) = binder.bind("http_addr", settings.http_addr)?;
+        let (internal, internal_addr) = binder.bind("internal_addr", settings.internal_addr)?;
+        let (node, node_addr) = binder.bind("node_addr", settings.node_addr)?;
+        let mut bound = BoundAddrs {
             grpc: grpc_addr,
             http: http_addr,
             internal: internal_addr,
             node: node_addr,
-            endpoint_picker: picker.1,
-            endpoint_picker_health: health.1,
-            route: route.1,
-            proxy: proxy.1,
+            extension: BTreeMap::new(),
         };
-        let mut endpoint_pickers: Vec<_> = picker.0.into_iter().map(|listener| (None, listener)).collect();
-        for (pool, addr) in &settings.pool_picker_addrs {
-            endpoint_pickers.push((Some(pool.clone()), binder.bind("--pool-picker-addrs", *addr)?.0));
+        let mut extension = Vec::new();
+        for (key, addr) in config.extension.iter().flat_map(|extension| &extension.ports) {
+            let (listener, addr) = binder.bind(key, *addr)?;
+            if let Some(name) = key.strip_suffix("_addr") {
+                bound.extension.insert(name.to_owned(), addr);
+            }
+            extension.push((*key, listener));
         }
-        let frontends =
-            FrontendListeners { endpoint_pickers, endpoint_picker_health: health.0, route: route.0, proxy: proxy.0 };
-        Ok((Self { grpc, http, internal, node, frontends, bound }, binder.duplicates))
+        Ok((Self { grpc, http, internal, node, extension, bound }, binder.duplicates))
     }
 
     /// The addresses of all ports.
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        let FrontendListeners { endpoint_pickers, endpoint_picker_health, route, proxy } = &self.frontends;
         let mut all = vec![&self.grpc, &self.http, &self.internal, &self.node];
-        all.extend(endpoint_pickers.iter().map(|(_, listener)| listener));
-        all.extend([endpoint_picker_health, route, proxy].into_iter().flatten());
+        all.extend(self.extension.iter().map(|(_, listener)| listener));
         all.into_iter().filter_map(|listener| listener.local_addr().ok()).collect()
     }
 }
@@ -171,16 +144,10 @@ struct Binder<'a> {
 }
 
 impl Binder<'_> {
-    fn bind_optional(
-        &mut self,
-        flag: &'static str,
-        addr: Option<SocketAddr>,
-    ) -> Result<(Option<TcpListener>, Option<SocketAddr>), ListenError> {
-        Ok(addr.map(|addr| self.bind(flag, addr)).transpose()?.unzip())
-    }
-
-    fn bind(&mut self, flag: &'static str, addr: SocketAddr) -> Result<(TcpListener, SocketAddr), ListenError> {
-        self.listen(Port { flag: flag.to_owned(), addr }).map_err(|error| ListenError::Bind { flag, addr, error })
+    /// Returns the listener for the setting with this key, and its actual address.
+    fn bind(&mut self, key: &str, addr: SocketAddr) -> Result<(TcpListener, SocketAddr), ListenError> {
+        let flag = format!("--{}", flag_of(key));
+        self.listen(Port { flag: flag.clone(), addr }).map_err(|error| ListenError::Bind { flag, addr, error })
     }
 
     fn listen(&mut self, port: Port) -> io::Result<(TcpListener, SocketAddr)> {

@@ -2,10 +2,10 @@
 
 use crate::config::Config;
 use crate::config::credentials::Credentials;
-use crate::health::{Readiness, SAMPLE_INTERVAL};
+use crate::health::{Readiness, SAMPLE_INTERVAL, wait_for_start};
 use crate::startup::handover::{Predecessor, ProcessExit, Successor, Successors, spawn_successor, take_ports};
+use crate::startup::host::{BoxError, StartExtension};
 use crate::startup::listeners::{BoundAddrs, Listeners, Sockets};
-use crate::startup::routing::wait_for_start;
 use crate::startup::run::RunningNode;
 use crate::startup::systemd;
 use futures::future::LocalBoxFuture;
@@ -35,7 +35,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time in which a ready successor must reach the engines of its predecessor's models.
 const MODELS_TIMEOUT: Duration = Duration::from_secs(10);
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
 type OnBound = fn(&Config, &BoundAddrs);
 
 /// Result of a run without an error.
@@ -46,7 +45,8 @@ pub enum Ended {
     MustRejoin,
 }
 
-/// Runs a node until SIGTERM, SIGINT or a successor. `on_bound` is called once the ports are bound.
+/// Runs a node until SIGTERM, SIGINT or a successor. `start_extension` must be given if the configuration has an
+/// extension. `on_bound` is called once the ports are bound.
 ///
 /// # Errors
 /// The node can't start, fails, or doesn't stop in time.
@@ -54,17 +54,24 @@ pub enum Ended {
 pub fn serve(
     config: &Config,
     credentials: Credentials,
+    start_extension: Option<StartExtension>,
     on_bound: OnBound,
 ) -> LocalBoxFuture<'_, Result<Ended, BoxError>> {
-    Box::pin(run(config, credentials, on_bound))
+    Box::pin(run(config, credentials, start_extension, on_bound))
 }
 
-async fn run(config: &Config, credentials: Credentials, on_bound: OnBound) -> Result<Ended, BoxError> {
+async fn run(
+    config: &Config,
+    credentials: Credentials,
+    start_extension: Option<StartExtension>,
+    on_bound: OnBound,
+) -> Result<Ended, BoxError> {
     credentials.log_warnings(config);
     raise_file_limit();
     let stop = watch_stop_signals()?;
     let upgrade = signal(SignalKind::user_defined2())?;
-    let Some(started) = stop.run_until_cancelled(Process::start(config, Arc::new(credentials), on_bound)).await else {
+    let starting = Process::start(config, Arc::new(credentials), start_extension, on_bound);
+    let Some(started) = stop.run_until_cancelled(starting).await else {
         return Ok(Ended::Stopped);
     };
     let mut process = started?;
@@ -91,6 +98,7 @@ async fn run(config: &Config, credentials: Credentials, on_bound: OnBound) -> Re
 struct Process<'a> {
     config: &'a Config,
     credentials: Arc<Credentials>,
+    start_extension: Option<StartExtension>,
     running: RunningNode,
     sockets: RefCell<Sockets>,
     successors: Successors,
@@ -101,7 +109,12 @@ struct Process<'a> {
 }
 
 impl<'a> Process<'a> {
-    async fn start(config: &'a Config, credentials: Arc<Credentials>, on_bound: OnBound) -> Result<Self, BoxError> {
+    async fn start(
+        config: &'a Config,
+        credentials: Arc<Credentials>,
+        start_extension: Option<StartExtension>,
+        on_bound: OnBound,
+    ) -> Result<Self, BoxError> {
         let (listeners, sockets, mut predecessor) = take_ports(config).await?;
         if let Some(path) = &config.settings.addr_file {
             listeners.bound.write_to(path)?;
@@ -109,7 +122,8 @@ impl<'a> Process<'a> {
         on_bound(config, &listeners.bound);
         let predecessor_exit = predecessor.as_ref().map(Predecessor::watch).unwrap_or_default();
         let live_state = predecessor.as_mut().and_then(|predecessor| predecessor.live_state.take());
-        let running = RunningNode::start_with(config, listeners, Arc::clone(&credentials), live_state).await?;
+        let running =
+            RunningNode::start_with(config, listeners, Arc::clone(&credentials), start_extension, live_state).await?;
         let successors = Successors::listen(config).await;
         if let Some(predecessor) = predecessor {
             take_over_when_ready(&running, predecessor).await?;
@@ -124,6 +138,7 @@ impl<'a> Process<'a> {
         Ok(Self {
             config,
             credentials,
+            start_extension,
             running,
             sockets,
             successors,
@@ -137,7 +152,7 @@ impl<'a> Process<'a> {
     async fn serve(&mut self, stop: &CancellationToken, mut upgrade: Signal) -> Result<(), BoxError> {
         while !self.is_handed_over {
             let node = self.running.node.clone();
-            let router = Arc::clone(&self.running.router);
+            let extension = self.running.extension.clone();
             tokio::select! {
                 () = stop.cancelled() => {
                     self.drain().await;
@@ -149,7 +164,7 @@ impl<'a> Process<'a> {
                     Ok(()) => tracing::info!("SIGUSR2: starting a successor"),
                     Err(error) => tracing::error!(%error, "SIGUSR2: can't start a successor"),
                 },
-                successor = self.successors.next(self.config, &node, Some(&router), &self.sockets) => {
+                successor = self.successors.next(self.config, &node, extension.as_deref(), &self.sockets) => {
                     self.hand_over(successor).await;
                     if !self.is_handed_over && !stop.is_cancelled() {
                         self.take_back(stop).await;
@@ -160,7 +175,7 @@ impl<'a> Process<'a> {
         Ok(())
     }
 
-    /// Begins to stop, and waits for the responses of the proxy. A successor may still take over.
+    /// Begins to stop, and waits for the responses of the extension. A successor may still take over.
     async fn drain(&mut self) {
         tracing::info!("stopping");
         let timeout = self.config.stop_timeout();
@@ -214,7 +229,7 @@ impl<'a> Process<'a> {
             }
             Err(error) => tracing::error!(
                 %error,
-                "can't take the data directory back: requests are routed, but writes fail until a successor is started"
+                "can't take the data directory back: this process serves from memory, but writes fail until a successor is started"
             ),
         }
     }
@@ -223,10 +238,17 @@ impl<'a> Process<'a> {
         let config = self.running.current_config.load_full();
         let (listeners, _) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
         let live_state = Some(self.running.updates_for_successor());
-        let running = RunningNode::start_with(&config, listeners, Arc::clone(&self.credentials), live_state).await?;
+        let running = RunningNode::start_with(
+            &config,
+            listeners,
+            Arc::clone(&self.credentials),
+            self.start_extension,
+            live_state,
+        )
+        .await?;
         let mut readiness = running.health.readiness();
         _ = tokio::time::timeout(READY_TIMEOUT, readiness.wait_for(|now| *now == Readiness::Ready)).await;
-        running.accepting.begin();
+        running.lifecycle.accepting.begin();
         Ok(running)
     }
 
@@ -258,7 +280,7 @@ async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -
         served = wait_for_models(running, &predecessor.models) => served?,
         () = predecessor.exited() => {}
     }
-    running.accepting.begin();
+    running.lifecycle.accepting.begin();
     // systemd must know the new main process before the previous one exits.
     systemd::notify_ready();
     predecessor.relieve().await;
@@ -269,7 +291,7 @@ async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -
 async fn wait_for_models(running: &RunningNode, models: &[String]) -> Result<(), String> {
     let deadline = Instant::now() + MODELS_TIMEOUT;
     loop {
-        let served = running.router.served_models();
+        let served = running.upgrade_status().models;
         let Some(missing) = models.iter().find(|model| !served.contains(*model)) else { return Ok(()) };
         if Instant::now() >= deadline {
             return Err(format!(
@@ -282,7 +304,7 @@ async fn wait_for_models(running: &RunningNode, models: &[String]) -> Result<(),
 }
 
 fn awaits_successor(running: &RunningNode, stop_timeout: Duration) -> bool {
-    let wait = if running.router.metrics().has_proxy_requests() { BUSY_SUCCESSOR_WAIT } else { SUCCESSOR_WAIT };
+    let wait = if running.upgrade_status().is_busy { BUSY_SUCCESSOR_WAIT } else { SUCCESSOR_WAIT };
     running.stopping_for() < wait.min(stop_timeout / 5)
 }
 
@@ -299,7 +321,7 @@ fn wait_until_unlocked(data_dir: PathBuf) {
     }
 }
 
-/// Waits for a failure of the node that ends the process. A standalone node continues to route without its disk.
+/// Waits for a failure of the node that ends the process. A standalone node continues to serve without its disk.
 async fn must_exit(node: &Node) -> String {
     let message = node.failed().await;
     if !node.is_standalone() {
@@ -332,7 +354,7 @@ fn watch_stop_signals() -> std::io::Result<CancellationToken> {
     Ok(stop)
 }
 
-/// Raises the limit of open files as far as it may be. The usual 1,024 are enough for 500 proxied requests only.
+/// Raises the limit of open files as far as it may be. The usual 1,024 are enough for a few hundred callers only.
 fn raise_file_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {

@@ -4,21 +4,19 @@
 //! [`crate::config::reload`] decides which settings may change.
 
 use crate::config::Config;
-use crate::config::credentials::{Credentials, read_engine_key};
+use crate::config::credentials::Credentials;
 use crate::config::reload::Change;
 use crate::config::sources::SettingsFile;
-use crate::kubernetes::PodWatches;
+use crate::extension::Extension;
 use crate::metrics::Metrics;
 use crate::metrics::settings::SettingsStatus;
-use crate::startup::{routing, telemetry};
+use crate::startup::telemetry;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prefixd_net::FlagFile;
-use prefixd_routing::engines::config::DefinedPools;
-use prefixd_routing::router::Router;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -26,9 +24,6 @@ use tokio_util::sync::CancellationToken;
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 /// Maximum number of waits for that. A file that still changes is left to the next check.
 const MAX_SETTLE_ROUNDS: usize = 10;
-/// Maximum wait until the router uses new pools, and the interval at which that is checked.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
-const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The text of the settings file, or the reason why it can't be read.
 type Content = Result<String, String>;
@@ -54,10 +49,8 @@ pub(super) struct Reloader {
     /// The content that was last applied or rejected.
     last_content: Option<Content>,
     credentials: Arc<Credentials>,
-    router: Arc<Router>,
-    pods: PodWatches,
+    extension: Option<Arc<dyn Extension>>,
     status: Arc<Mutex<SettingsStatus>>,
-    stopping: CancellationToken,
 }
 
 impl Reloader {
@@ -65,8 +58,7 @@ impl Reloader {
     pub(super) fn start(
         config: &Config,
         credentials: &Arc<Credentials>,
-        router: &Arc<Router>,
-        pods: PodWatches,
+        extension: Option<Arc<dyn Extension>>,
         metrics: &Metrics,
         stopping: &CancellationToken,
     ) -> io::Result<Arc<ArcSwap<Config>>> {
@@ -76,10 +68,8 @@ impl Reloader {
             config: Arc::clone(&current),
             last_content: config.file.as_ref().map(|file| Ok(file.first_content.clone())),
             credentials: Arc::clone(credentials),
-            router: Arc::clone(router),
-            pods,
+            extension,
             status: Arc::clone(&metrics.settings),
-            stopping: stopping.clone(),
         };
         tokio::spawn(stopping.clone().run_until_cancelled_owned(reloader.run(hangups)));
         Ok(current)
@@ -160,55 +150,33 @@ impl Reloader {
         None
     }
 
-    async fn apply(&mut self, file: SettingsFile, content: Content) -> Result<Change, String> {
-        let running = self.config.load_full();
+    async fn apply(&self, file: SettingsFile, content: Content) -> Result<Change, String> {
+        let old = self.config.load_full();
+        let running = Arc::clone(&old);
         let credentials = Arc::clone(&self.credentials);
         let prepare = move || {
             let change = Change::new(&running, &file, &content?)?;
             let commits = credentials.prepare(&change.config)?;
-            let key = read_engine_key(&change.config.settings)?;
-            Ok::<_, String>((change, commits, key))
+            Ok::<_, String>((change, commits))
         };
-        let (change, commits, key) = blocking(prepare).await??;
-        let old = &self.config.load_full().settings;
-        let new = &change.config.settings;
-        let log_filter = telemetry::log_filter(&new.log_level).map_err(|error| error.to_string())?;
-        self.pods.prepare(&old.engines, &new.engines).await?;
-        // Removing all engines counts as forced, since it takes an explicit empty value.
-        if new.engines != old.engines
-            && !new.engines.is_empty()
-            && let Err(error) = self.router.pools().check_replacement(&new.engines, key.as_deref()).await
-        {
-            self.pods.retain(&[&old.engines]).await;
-            return Err(error);
+        let (change, commits) = blocking(prepare).await??;
+        let new = &change.config;
+        let log_filter = telemetry::log_filter(&new.settings.log_level).map_err(|error| error.to_string())?;
+        if let Some(extension) = &self.extension {
+            extension.prepare_reload(&old, new).await?;
         }
 
         for commit in commits {
             blocking(commit).await?;
         }
-        if new.log_level != old.log_level {
+        if new.settings.log_level != old.settings.log_level {
             telemetry::set_log_filter(log_filter);
         }
-        self.router.set_admission(routing::admission(new, &self.stopping));
-        self.config.store(Arc::new(change.config.clone()));
-        if new.engines != old.engines {
-            self.replace_pools(&new.engines).await;
+        self.config.store(Arc::new(new.clone()));
+        if let Some(extension) = &self.extension {
+            extension.apply_reload(&old, new).await;
         }
         Ok(change)
-    }
-
-    /// Gives the router new pools. The pods of the old pools stay known for as long as the router uses them.
-    async fn replace_pools(&mut self, pools: &DefinedPools) {
-        self.router.pools().set_configured(pools.clone());
-        let deadline = Instant::now() + SWITCH_TIMEOUT;
-        while !self.router.pools().uses_configured(pools) {
-            if Instant::now() >= deadline {
-                tracing::warn!("the previous engines stay in use until the new host names are resolved");
-                return;
-            }
-            tokio::time::sleep(SWITCH_POLL_INTERVAL).await;
-        }
-        self.pods.retain(&[pools]).await;
     }
 }
 

@@ -2,48 +2,31 @@
 
 use crate::config::credentials::Credentials;
 use crate::config::paths::{check_data_dir, check_paths};
-use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs, memory};
-use crate::grpc;
+use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs};
+use crate::extension::{Extension, UpgradeStatus};
 use crate::health::HealthSampler;
-use crate::http::overview::Overviews;
-use crate::http::{self, LoadedNode};
-use crate::kubernetes::Kubernetes;
-use crate::live::{Heartbeats, LiveState, Restore};
-use crate::metrics::{self, Metrics};
-use crate::startup::affinity_file::AffinityFile;
-use crate::startup::engine_admin;
+use crate::http;
+use crate::http::loaded::LoadedNode;
+use crate::live::{LiveState, Restore};
+use crate::metrics::Metrics;
 use crate::startup::handover::ProcessExit;
+use crate::startup::host::{BoxError, Host, Lifecycle, StartExtension, Tasks};
 use crate::startup::listeners::Listeners;
-use crate::startup::local_models;
 use crate::startup::reload::Reloader;
-use crate::startup::routing::{self, Lifecycle};
-use crate::startup::warm_up;
-use crate::subscribe::Subscribers;
+use crate::startup::steps::Startup;
 use arc_swap::ArcSwap;
-use prefixd_net::certificates::PortCertificates;
-use prefixd_net::http_server::{self, HttpLimits};
 use prefixd_net::links::Frames;
-use prefixd_net::listener::{AcceptPeriod, Listener};
-use prefixd_net::port_runtime::PortRuntime;
-use prefixd_net::tls::{ConnectionLimiter, PortTls};
-use prefixd_raft::{Node, NodeConfig};
-use prefixd_routing::admin::EngineAdmin;
-use prefixd_routing::router::Router;
-use prefixd_tokenizer::Tokenizers;
+use prefixd_raft::Node;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 /// Time limit for ending open connections after the node has stopped, and then again for sending the last traces.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a stopping node checks whether reports are still in progress.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time for which the endpoint picker and the proxy still take requests after the node has said that it stops. Gateways
-/// and load balancers poll its health, and in full duplex Envoy fails a request that it sends to a closed port.
+/// Time for which a node still takes requests after it has said that it stops, if its extension needs that.
 const NOTICE: Duration = Duration::from_secs(2);
-
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Reads and validates everything that doesn't need a port.
 ///
@@ -55,7 +38,7 @@ pub fn open_config(args: &ServeArgs) -> Result<(Config, Credentials), BoxError> 
     if args.check || !config.is_standalone() {
         check_data_dir(&config.settings)?;
     }
-    check_paths(&config.settings)?;
+    check_paths(&config)?;
     Ok((config, credentials))
 }
 
@@ -65,201 +48,130 @@ pub struct RunningNode {
     pub node: Node,
     /// The configuration with the settings that were reloaded.
     pub(super) current_config: Arc<ArcSwap<Config>>,
-    pub(super) router: Arc<Router>,
-    live: Arc<LiveState>,
+    pub(super) extension: Option<Arc<dyn Extension>>,
     pub(super) health: Arc<HealthSampler>,
-    /// The time during which all ports but the node port accept connections.
-    pub(super) accepting: AcceptPeriod,
-    servers: JoinSet<Result<(), BoxError>>,
-    stopping_since: OnceLock<Instant>,
-    /// Cancelled first: the node becomes unready.
-    stopping: CancellationToken,
-    /// Cancelled when another node leads: clients are told to use another connection, and calls in progress go on.
-    draining: CancellationToken,
-    /// Cancelled when the node stops: it accepts no more reports.
-    ingest_ended: CancellationToken,
+    pub(super) lifecycle: Lifecycle,
+    live: Arc<LiveState>,
     metrics: Arc<Metrics>,
+    tasks: Tasks,
+    stopping_since: OnceLock<Instant>,
     /// True if callers must learn that the node stops before its ports close.
     needs_notice: bool,
-    /// Cancelled when no response passes through the proxy or the endpoint picker any more.
+    /// Cancelled when no response passes through the extension any more.
     responses_ended: CancellationToken,
-    /// The tasks that write to the data directory besides the node: they subscribe to engines, and save session affinity.
-    writers: JoinSet<()>,
-    /// Cancelled when the writers are to save their state and end.
-    writers_stopping: CancellationToken,
-    /// Cancelled when the node has stopped: the servers end.
-    closing: CancellationToken,
-    _admin: Arc<EngineAdmin>,
-    /// Threads of the HTTP ports and of the ports for gateways.
-    _runtimes: (PortRuntime, Vec<PortRuntime>),
 }
 
 impl RunningNode {
-    /// Starts a node on ports that are already bound.
+    /// Starts a node on ports that are already bound. `start_extension` must be given if the configuration has an
+    /// extension.
     ///
     /// # Errors
     /// Credentials that can't be read, and a node that can't start.
-    pub async fn start(config: &Config, listeners: Listeners) -> Result<Self, BoxError> {
-        Self::start_with(config, listeners, Arc::new(Credentials::open(config)?), None).await
+    pub async fn start(
+        config: &Config,
+        listeners: Listeners,
+        start_extension: Option<StartExtension>,
+    ) -> Result<Self, BoxError> {
+        Self::start_with(config, listeners, Arc::new(Credentials::open(config)?), start_extension, None).await
     }
 
-    /// Starts the HTTP servers, then the Raft node, which loads its state, then the gRPC server. /healthz answers from
-    /// the start; lookups are answered as soon as the state is loaded, even while the node isn't ready.
+    /// Starts the HTTP servers, then the Raft node, which loads its state, then the extension, then the gRPC server.
+    /// /healthz answers from the start; lookups are answered as soon as the state is loaded, even while the node isn't
+    /// ready.
     ///
-    /// With the live state of a predecessor, which serves in the meantime, the caller must begin [`Self::accepting`].
+    /// With the live state of a predecessor, which serves in the meantime, the caller must begin
+    /// [`Lifecycle::accepting`].
     pub(super) async fn start_with(
         config: &Config,
         listeners: Listeners,
         credentials: Arc<Credentials>,
+        start_extension: Option<StartExtension>,
         predecessor: Option<Frames>,
     ) -> Result<Self, BoxError> {
-        let is_successor = predecessor.is_some();
-        let accepting = if is_successor { AcceptPeriod::default() } else { AcceptPeriod::begun() };
-        let (settings, stopping, responses_ended) =
-            (&config.settings, CancellationToken::new(), CancellationToken::new());
-        let has_picker = !listeners.frontends.endpoint_pickers.is_empty();
-        let needs_notice = has_picker || settings.proxy_addr.is_some() && settings.peers.len() > 1;
-        let (draining, ingest_ended) = (CancellationToken::new(), CancellationToken::new());
-        let closing = CancellationToken::new();
-        credentials.watch(closing.clone());
-        let metrics = Arc::new(Metrics::default());
-        let mut servers = JoinSet::new();
-        let http_runtime = PortRuntime::start("http")?;
-        let own_ports = listeners.addresses();
-        let ports = (accepting.listener(listeners.http), accepting.listener(listeners.internal));
-        let http = HttpServers::start(config, ports, &credentials, &metrics, &http_runtime, &mut servers, &closing);
-
-        let models = local_models::load(config.settings.tokenizer_models_dir.clone()).await?;
-        let tokenizers = Arc::new(Tokenizers::new(models, config.token_limits()));
-
-        let tls = credentials.node.as_ref().and_then(PortCertificates::node_tls);
-        let node = Node::start(NodeConfig { tls, ..config.node() }, listeners.node).await?;
-        let health = HealthSampler::new(&node, stopping.clone());
-        let registry = metrics::registry(metrics.clone(), node.clone(), credentials.clone());
-        http.set_node(&node, LoadedNode { health: health.clone(), registry });
-        if let Some(file) = config.policy_file.clone() {
-            let (node, metrics, stopping) = (node.clone(), metrics.clone(), stopping.clone());
-            tokio::spawn(
-                async move { file.run(node, |is_valid| metrics.policies.record_file(is_valid), stopping).await },
-            );
+        let mut startup = Startup::new(config, credentials);
+        if predecessor.is_none() {
+            startup.lifecycle.accepting.begin();
         }
+        let own_ports = listeners.addresses();
+        let loaded = startup.serve_http(listeners.http, listeners.internal)?;
+        let index = startup.start_index(listeners.node).await?;
+        let kubernetes_failures = startup.start_policy_source(&index.node).await?;
 
-        let connections = ConnectionLimiter::new(config.max_connections()).with_memory_guard(memory::is_exhausted);
-        let _ = metrics.connections.grpc.set(connections.clone());
-        let tenants = credentials.tenants.clone();
-        let engines_runtime = PortRuntime::start("engines")?;
-        let settings_status = Arc::clone(&metrics.settings);
-        let (kubernetes, pods) = Kubernetes::start(config, &node, engines_runtime.handle()).await?;
-        let router = routing::router(
-            config,
-            &node,
-            health.clone(),
-            Arc::clone(&tokenizers),
-            kubernetes,
-            &credentials,
-            routing::Process { runtime: &engines_runtime, stopping: &stopping, own_ports, settings_status },
-        )?;
-        let current_config = Reloader::start(config, &credentials, &router, pods, &metrics, &stopping)?;
-        let _ = metrics.router.set(Arc::clone(&router));
-        let admin = engine_admin::start(&node, &router);
-        let mut writers = JoinSet::new();
-        let writers_stopping = CancellationToken::new();
-        let affinity = AffinityFile::new(&settings.data_dir, Arc::clone(&router));
-        writers.spawn(affinity.clone().keep_saving(node.clone(), writers_stopping.clone()));
-        let heartbeats = Heartbeats::new(node.clone(), health.clone());
-        let live = LiveState::new(Arc::clone(&heartbeats), Some(router.live().clone()), Arc::clone(&metrics.links));
-        let restore = Restore::new(&heartbeats, predecessor);
-        let sharing =
-            Arc::clone(&live).run(Arc::clone(&metrics.links), restore.caught_up.clone(), restore.restored.clone());
-        tokio::spawn(closing.clone().run_until_cancelled_owned(sharing));
-        let restoring = routing::restore_live_state(Arc::clone(&router), affinity, restore);
-        tokio::spawn(closing.clone().run_until_cancelled_owned(restoring));
-        let warm_up =
-            warm_up::run(Arc::clone(&router), node.clone(), settings.default_tenant.as_str().to_owned(), is_successor);
-        let warming_up = health.delay_readiness("preparing to tokenize prompts").drop_guard();
-        engines_runtime.handle().spawn(async move {
-            warm_up.await;
-            drop(warming_up);
+        let restore = Restore::new(&index.reporting.heartbeats, predecessor);
+        let caught_up = restore.caught_up.clone();
+        let restored = restore.restored.clone();
+        let responses_ended = CancellationToken::new();
+        let extension = if let Some(start_extension) = start_extension {
+            let host = Host {
+                config,
+                index: &index,
+                lifecycle: &startup.lifecycle,
+                tasks: &mut startup.tasks,
+                listeners: listeners.extension,
+                own_ports,
+                pages: http::health_and_metrics(Arc::clone(&loaded)),
+                restore,
+                responding: responses_ended.clone().drop_guard(),
+            };
+            Some(start_extension(host).await?)
+        } else {
+            startup.spawn_until_closed(restore.heartbeats_only());
+            responses_ended.cancel();
+            None
+        };
+
+        let links = &startup.metrics.links;
+        let shared_state = extension.as_ref().map(|extension| extension.shared_state());
+        let live = LiveState::new(Arc::clone(&index.reporting.heartbeats), shared_state, Arc::clone(links));
+        startup.spawn_until_closed(Arc::clone(&live).run(Arc::clone(links), caught_up, restored));
+        tokio::spawn(Arc::clone(&index.health).run(index.node.clone()));
+        startup.complete_admin_service(&index.node, kubernetes_failures, extension.as_ref());
+        let stopping = &startup.lifecycle.stopping;
+        let current_config =
+            Reloader::start(config, &index.credentials, extension.clone(), &startup.metrics, stopping)?;
+        loaded.get_or_init(|| LoadedNode {
+            node: index.node.clone(),
+            health: Arc::clone(&index.health),
+            registry: startup.registry(&index.node, extension.as_deref()),
+            tokenizers: Arc::clone(&index.tokenizers),
+            extension: extension.clone(),
         });
-        tokio::spawn(health.clone().run(node.clone(), is_successor));
-        let (traffic, ended) = (metrics.clone(), closing.clone());
-        tokio::spawn(async move { ended.run_until_cancelled(traffic.record_traffic()).await });
-        let proxying = Arc::new(responses_ended.clone().drop_guard());
-        let pages = http::health_and_metrics(Arc::clone(&http.public));
-        let state = Lifecycle {
-            readiness: health.readiness(),
-            pages,
-            stopping: &stopping,
-            draining: &draining,
-            closing: &closing,
-            accepting: accepting.until(&draining),
-            proxying,
-        };
-        let mut gateway_runtimes =
-            routing::start(config, listeners.frontends, &router, &admin, &credentials, &mut servers, state).await?;
-        let registry = metrics::registry(metrics.clone(), node.clone(), credentials.clone());
-        let parts = grpc::GrpcParts {
-            node: node.clone(),
-            router: Arc::clone(&router),
-            tokenizers,
-            heartbeats,
-            health: Arc::clone(&health),
-            metrics: metrics.clone(),
-            registry,
-            tenants,
-            addresses: serde_json::to_string(&listeners.bound)?,
-            stopping: ingest_ended.clone(),
-        };
-        let context = grpc::GrpcContext::new(config, parts);
-        let subscribe_runtime = PortRuntime::start("subscribe")?;
-        let counters = Arc::clone(&metrics.subscribed);
-        let engines =
-            Subscribers::new(Arc::clone(&context), node.clone(), Arc::clone(&router), &settings.data_dir, counters);
-        writers.spawn_on(engines.run(writers_stopping.clone()), subscribe_runtime.handle());
-        gateway_runtimes.push(subscribe_runtime);
-        let (tls, grpc_closing) = (credentials.grpc.as_ref().map(PortCertificates::server_tls), draining.clone());
-        let grpc_port = accepting.until(&draining).listener(listeners.grpc);
-        servers.spawn(async move { Ok(grpc::serve(context, grpc_port, tls, connections, grpc_closing).await?) });
-        gateway_runtimes.push(engines_runtime);
-        let runtimes = (http_runtime, gateway_runtimes);
+        startup.serve_grpc(listeners.grpc, &listeners.bound, &index, extension.clone())?;
         Ok(Self {
-            node,
+            node: index.node,
             current_config,
-            router,
+            extension,
+            health: index.health,
+            lifecycle: startup.lifecycle,
             live,
-            health,
-            accepting,
-            servers,
+            metrics: startup.metrics,
+            tasks: startup.tasks,
             stopping_since: OnceLock::new(),
-            stopping,
-            draining,
-            ingest_ended,
-            metrics,
-            needs_notice,
+            needs_notice: config.extension.as_ref().is_some_and(|extension| extension.needs_stop_notice),
             responses_ended,
-            writers,
-            writers_stopping,
-            closing,
-            _admin: admin,
-            _runtimes: runtimes,
         })
+    }
+
+    /// Returns what an upgrade must know of the extension.
+    pub(super) fn upgrade_status(&self) -> UpgradeStatus {
+        self.extension.as_deref().map(Extension::upgrade_status).unwrap_or_default()
     }
 
     /// Returns the live state of this process and all its later updates, for its successor.
     pub(super) fn updates_for_successor(&self) -> Frames {
-        self.live.updates_for_successor(Some(self.router.live().updates_for_successor()))
+        self.live.updates_for_successor(self.extension.as_deref().map(Extension::updates_for_successor))
     }
 
     /// Waits until one of the servers ends, which happens only after a failure.
     pub(super) async fn server_ended(&mut self) -> BoxError {
-        match self.servers.join_next().await {
+        match self.tasks.servers.join_next().await {
             Some(Ok(Err(error))) => error,
             Some(Err(panicked)) => panicked.into(),
             Some(Ok(Ok(()))) | None => "a server ended unexpectedly".into(),
         }
     }
 
-    /// Stops in order: readiness, leadership, the proxy, ingest, then the Raft node, then the servers. Reports that arrive until then are
+    /// Stops in order: readiness, leadership, the extension, ingest, then the Raft node, then the servers. Reports that arrive until then are
     /// forwarded to the next leader, and calls in progress are answered.
     ///
     /// # Errors
@@ -273,7 +185,7 @@ impl RunningNode {
         self.stop_writing(timeout.min(NODE_STOP_TIMEOUT) / 10).await;
         let left = timeout.saturating_sub(self.stopping_for());
         let stopped = tokio::time::timeout(left, self.node.stop_within(left)).await;
-        self.closing.cancel();
+        self.lifecycle.closing.cancel();
         self.close(CLOSE_TIMEOUT).await;
         stopped.map_err(|_| format!("the node did not stop within --stop-timeout ({timeout:?})"))?;
         Ok(())
@@ -288,9 +200,9 @@ impl RunningNode {
     pub(super) async fn announce_stop(&self, timeout: Duration) {
         // What `timeout` has beyond this is for the responses in flight.
         let own = timeout.min(NODE_STOP_TIMEOUT);
-        if !self.stopping.is_cancelled() {
+        if !self.lifecycle.stopping.is_cancelled() {
             self.stopping_since.get_or_init(Instant::now);
-            self.stopping.cancel();
+            self.lifecycle.stopping.cancel();
             let _ = tokio::time::timeout(own * 3 / 10, self.node.transfer_leadership()).await;
         }
         let waits_for_clients = self.needs_notice || !self.responses_ended.is_cancelled();
@@ -305,7 +217,7 @@ impl RunningNode {
 
     /// Second step of a stop: closes the ports for clients, and waits for the responses in flight. May be repeated.
     pub(super) async fn drain(&self, timeout: Duration) {
-        self.draining.cancel();
+        self.lifecycle.draining.cancel();
         let reserved = timeout.min(NODE_STOP_TIMEOUT) * 3 / 10;
         let left = timeout.saturating_sub(reserved + self.stopping_for());
         _ = tokio::time::timeout(left, self.responses_ended.cancelled()).await;
@@ -313,32 +225,32 @@ impl RunningNode {
 
     /// Waits at most for `timeout` until the writers have ended and reports are answered, then refuses further reports.
     async fn stop_writing(&mut self, timeout: Duration) {
-        self.writers_stopping.cancel();
+        self.lifecycle.writers_stopping.cancel();
         let ended = async {
-            while self.writers.join_next().await.is_some() {}
+            while self.tasks.writers.join_next().await.is_some() {}
             while self.metrics.ingest.open_streams() > 0 {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         };
         _ = tokio::time::timeout(timeout, ended).await;
-        self.ingest_ended.cancel();
+        self.lifecycle.ingest_ended.cancel();
     }
 
     /// Leaves the data directory and the node port to a successor. The other ports go on serving from memory.
     pub(super) async fn release_data_dir(&mut self) -> Result<(), String> {
         self.health.freeze(&self.node);
         self.stop_writing(NODE_STOP_TIMEOUT / 10).await;
-        while self.writers.join_next().await.is_some() {}
+        while self.tasks.writers.join_next().await.is_some() {}
         self.node.release_data_dir().await
     }
 
     /// Leaves new connections to the successor, and serves the accepted ones until they end or `timeout` has passed.
-    /// Until `stop`, it also waits for the responses of engines and for `earlier_process`, however long they take.
+    /// Until `stop`, it also waits for the responses of the extension and for `earlier_process`, however long they take.
     pub(super) async fn retire(mut self, timeout: Duration, stop: CancellationToken, earlier_process: ProcessExit) {
-        self.accepting.hand_over();
-        self.stopping.cancel();
+        self.lifecycle.accepting.hand_over();
+        self.lifecycle.stopping.cancel();
         let left = timeout.saturating_sub(self.stopping_for());
-        _ = tokio::time::timeout(left, async { while self.servers.join_next().await.is_some() {} }).await;
+        _ = tokio::time::timeout(left, async { while self.tasks.servers.join_next().await.is_some() {} }).await;
         // The successor knows only of this process, and no drain may end while an earlier one has responses.
         let responses = futures::future::join(self.responses_ended.cancelled(), earlier_process.wait());
         let mut ended = Box::pin(stop.run_until_cancelled(responses));
@@ -347,72 +259,21 @@ impl RunningNode {
             ended.as_mut().await;
         }
         drop(ended);
-        self.closing.cancel();
+        self.lifecycle.closing.cancel();
         self.close(CLOSE_TIMEOUT).await;
     }
 
-    /// Waits at most for `timeout` until the servers have ended, and writes the rest of the access log.
+    /// Waits at most for `timeout` until the servers have ended, and flushes the output of the extension.
     async fn close(&mut self, timeout: Duration) {
-        let close = async { while self.servers.join_next().await.is_some() {} };
+        let close = async { while self.tasks.servers.join_next().await.is_some() {} };
         if tokio::time::timeout(timeout, close).await.is_err() {
             tracing::info!("closing connections that are still open");
-            self.servers.abort_all();
+            self.tasks.servers.abort_all();
         }
-        let router = Arc::clone(&self.router);
-        _ = tokio::task::spawn_blocking(move || router.journal().flush()).await;
+        if let Some(extension) = self.extension.clone() {
+            _ = tokio::task::spawn_blocking(move || extension.flush()).await;
+        }
     }
-}
-
-/// The public and the internal HTTP server. They start before the node, and get it once its state is loaded.
-struct HttpServers {
-    public: Arc<OnceLock<LoadedNode>>,
-    internal: Arc<OnceLock<Node>>,
-}
-
-impl HttpServers {
-    fn start(
-        config: &Config,
-        (public_port, internal_port): (Listener, Listener),
-        credentials: &Credentials,
-        metrics: &Arc<Metrics>,
-        runtime: &PortRuntime,
-        servers: &mut JoinSet<Result<(), BoxError>>,
-        closing: &CancellationToken,
-    ) -> Self {
-        let (public, internal) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
-        let (limits, internal_limits) = (config.http_limits(), config.http_limits());
-        let connections = [("http", limits.connections.clone()), ("internal", internal_limits.connections.clone())];
-        let _ = metrics.connections.http.set(connections);
-
-        let overviews = Overviews::new(internal.clone(), metrics.clone());
-        let recording = Arc::clone(&overviews).record_events();
-        runtime.handle().spawn(closing.clone().run_until_cancelled_owned(recording));
-        let routes = http::public(public.clone(), overviews.clone(), config.settings.http_addr.ip().is_loopback());
-        servers.spawn_on(serve_http(public_port, None, routes, limits, closing.clone()), runtime.handle());
-
-        let (tokens, timeout) = (credentials.http_tokens.clone(), internal_limits.timeout);
-        let is_loopback = config.settings.internal_addr.ip().is_loopback();
-        let routes = http::internal::routes(internal.clone(), overviews, metrics.clone(), tokens, timeout, is_loopback);
-        let tls = credentials.internal.as_ref().map(PortCertificates::server_tls);
-        servers.spawn_on(serve_http(internal_port, tls, routes, internal_limits, closing.clone()), runtime.handle());
-        Self { public, internal }
-    }
-
-    fn set_node(&self, node: &Node, loaded: LoadedNode) {
-        // Both are set here only, so that this can't fail.
-        let _ = self.public.set(loaded);
-        let _ = self.internal.set(node.clone());
-    }
-}
-
-async fn serve_http(
-    listener: Listener,
-    tls: Option<PortTls>,
-    routes: axum::Router,
-    limits: HttpLimits,
-    closing: CancellationToken,
-) -> Result<(), BoxError> {
-    Ok(http_server::serve(listener, tls, routes, limits, closing).await?)
 }
 
 fn host_name() -> Option<String> {

@@ -1,7 +1,7 @@
 //! Limits of the client ports: concurrent calls, timeouts and connections.
 
 use super::*;
-use std::io::{ErrorKind, Read, Write};
+use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
@@ -135,25 +135,6 @@ async fn a_deadline_ends_a_report_that_can_not_be_committed() {
     server.stop().await;
 }
 
-/// Sends bytes and waits until the server closes the connection.
-async fn wait_until_closed(addr: SocketAddr, sent: &'static [u8]) {
-    let wait = move || {
-        let mut stream = TcpStream::connect(addr).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        stream.write_all(sent).unwrap();
-        let mut buffer = [0; 4_096];
-        loop {
-            match stream.read(&mut buffer) {
-                Ok(0) => return,
-                Ok(_) => {}
-                Err(error) if error.kind() == ErrorKind::ConnectionReset => return,
-                Err(error) => panic!("not closed: {error}"),
-            }
-        }
-    };
-    tokio::task::spawn_blocking(wait).await.unwrap();
-}
-
 #[tokio::test]
 async fn closes_connections_of_unresponsive_clients() {
     let limits = FixedLimits { grpc_keepalive_interval: Duration::from_millis(400), ..FixedLimits::default() };
@@ -172,9 +153,8 @@ async fn closes_connections_of_unresponsive_clients() {
 
 #[tokio::test]
 async fn closes_connections_with_an_incomplete_preface() {
-    let (server, _) = super::gateway::start(&[]).await;
-    let picker = server.bound.endpoint_picker.unwrap();
-    tokio::join!(wait_until_closed(server.bound.grpc, b"PRI"), wait_until_closed(picker, b"PRI"));
+    let server = Server::start().await;
+    wait_until_closed(server.bound.grpc, b"PRI").await;
     server.stop().await;
 }
 
@@ -206,13 +186,13 @@ fn connect_and_send(addr: SocketAddr, text: &str) -> TcpStream {
 async fn responds_to_probes_while_clients_hold_all_http_connections() {
     let limits = FixedLimits { max_http_connections: 8, ..FixedLimits::default() };
     let server = Server::start_with_limits(&[("http_timeout", "1h")], limits).await;
-    let bound = server.bound;
+    let BoundAddrs { http, internal, .. } = server.bound;
     let agent = ureq::Agent::config_builder().http_status_as_error(false).build().new_agent();
     // Reuses its connection. If that was closed in favor of a new one, the request fails and is repeated once.
     let get_healthz = async || {
         let agent = agent.clone();
         let send = move || {
-            let url = format!("http://{}/healthz", bound.http);
+            let url = format!("http://{http}/healthz");
             let mut response = agent.get(&url).call().or_else(|_| agent.get(&url).call()).unwrap();
             (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
         };
@@ -221,7 +201,7 @@ async fn responds_to_probes_while_clients_hold_all_http_connections() {
     let pages = "GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n".repeat(200);
     let mut held = Vec::new();
     for _ in 0..4 {
-        for addr in [bound.http, bound.internal] {
+        for addr in [http, internal] {
             held.extend((0..8).map(|_| connect_and_send(addr, "")));
             held.extend((0..8).map(|_| connect_and_send(addr, "GET /healthz HT")));
             held.extend((0..8).map(|_| connect_and_send(addr, &pages)));

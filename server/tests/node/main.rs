@@ -3,12 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 mod bad_input;
-mod browser;
 mod call_memory;
-mod conversations;
 mod engine_reports;
-mod full_duplex;
-mod gateway;
 mod grpc_api;
 mod internal_http;
 mod limits;
@@ -16,11 +12,7 @@ mod node_tls;
 mod overview;
 mod page;
 mod policy_file;
-mod pools;
 mod prompt_text;
-mod proxy;
-mod recorded;
-mod restart;
 mod streams;
 mod tls;
 mod token_review;

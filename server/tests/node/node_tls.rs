@@ -39,8 +39,8 @@ impl Member {
         }
         let config = Config::resolve(&args, None).unwrap();
         let ports = Listeners::bind(&config).unwrap();
-        let bound = ports.bound;
-        Self { running: RunningNode::start(&config, ports).await.unwrap(), bound, files }
+        let bound = ports.bound.clone();
+        Self { running: RunningNode::start(&config, ports, None).await.unwrap(), bound, files }
     }
 
     fn is_ready(&self) -> bool {

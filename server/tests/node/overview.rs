@@ -1,9 +1,9 @@
 //! GET /overview.
 
 use super::*;
-use prefixd_server::http::overview::Overview;
+use prefixd_server::overview::Overview;
 
-pub(super) async fn overview(server: &Server) -> Overview {
+async fn overview(server: &Server) -> Overview {
     let (status, _, body) = server.internal("GET", "/overview", "").await;
     assert_eq!(status, 200, "{body}");
     serde_json::from_str(&body).unwrap()

@@ -1,54 +1,9 @@
 //! The pages of the HTTP ports in a browser.
 
 use super::*;
-use crate::browser::Browser;
+use prefixd_harness::browser::{Browser, MARKUP, assert_readable};
 use prefixd_test_support::certs::TestFiles;
 use serde_json::json;
-
-/// Name that would run a script if it were inserted as HTML.
-pub(super) const MARKUP: &str = "<img src=x onerror=alert(1)>";
-
-/// Smallest contrast between the visible texts and their backgrounds. 4.5 is required by WCAG 2 AA.
-const SMALLEST_CONTRAST: &str = r"(() => {
-    const context = Object.assign(document.createElement('canvas'), {width: 1, height: 1}).getContext('2d', {willReadFrequently: true});
-    const parts = (color) => {
-        context.clearRect(0, 0, 1, 1);
-        context.fillStyle = color;
-        context.fillRect(0, 0, 1, 1);
-        return [...context.getImageData(0, 0, 1, 1).data];
-    };
-    const luminance = (color) => {
-        const [r, g, b] = parts(color).map((c) => (c / 255 <= 0.04045 ? c / 255 / 12.92 : ((c / 255 + 0.055) / 1.055) ** 2.4));
-        return 0.2126 * r + 0.7152 * g + 0.0722 * b;
-    };
-    const background = (element) => {
-        const color = getComputedStyle(element).backgroundColor;
-        return parts(color)[3] === 255 || !element.parentElement ? color : background(element.parentElement);
-    };
-    const hasText = (element) => [...element.childNodes].some((node) => node.nodeType === 3 && node.data.trim());
-    const texts = [...document.body.querySelectorAll('*')].filter((element) => element.checkVisibility() && hasText(element));
-    return Math.min(...texts.map((element) => {
-        const [dark, light] = [getComputedStyle(element).color, background(element)].map(luminance).sort((a, b) => a - b);
-        return (light + 0.05) / (dark + 0.05);
-    }));
-})()";
-
-/// Checks the labels, the contrast, the width on a phone, and that no script has failed.
-pub(super) async fn assert_readable(browser: &mut Browser) {
-    let unlabelled =
-        "[...document.querySelectorAll('input, select, textarea')].filter((field) => !field.labels.length).length";
-    assert_eq!(browser.value(unlabelled).await, 0);
-    for scheme in ["light", "dark"] {
-        let feature = json!({"name": "prefers-color-scheme", "value": scheme});
-        browser.call("Emulation.setEmulatedMedia", json!({"features": [feature]})).await;
-        let contrast = browser.value(SMALLEST_CONTRAST).await;
-        assert!(contrast.as_f64().unwrap() >= 4.5, "{scheme}: {contrast}");
-    }
-    let phone = json!({"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true});
-    browser.call("Emulation.setDeviceMetricsOverride", phone).await;
-    assert_eq!(browser.value("document.documentElement.scrollWidth").await, 360, "a phone must not scroll sideways");
-    assert_eq!(browser.problems, Vec::<String>::new());
-}
 
 fn engine(replica: &str) -> wire::CacheStateUpdate {
     let entry = wire::PrefixEntry {

@@ -4,15 +4,7 @@ use super::*;
 use prefixd_proto::engine::RegisterRequest;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_test_support::certs::TestFiles;
-use tonic::{Code, Request};
-
-pub(super) fn with_token<T>(message: T, token: &str) -> Request<T> {
-    let mut request = Request::new(message);
-    if !token.is_empty() {
-        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
-    }
-    request
-}
+use tonic::Code;
 
 #[tokio::test]
 async fn checks_the_tokens_of_each_path_before_anything_else() {
@@ -116,11 +108,12 @@ async fn a_token_can_have_only_one_right() {
     let server = Server::start_with(&[("tenant_token_file", &*tokens)]).await;
     let (mut client, mut engines) = (server.client().await, EngineReportsClient::new(server.channel().await));
     for (token, may_report) in [("gateway", false), ("sidecar", true)] {
-        let replica = Some(super::gateway::engine("e", "127.0.0.1:9"));
+        let replica =
+            wire::RegisteredReplica { replica_id: "e".into(), hash_scheme: "vllm".into(), ..Default::default() };
         let registration = RegisterRequest {
             tenant_id: "t".into(),
             model_id: "m".into(),
-            replica,
+            replica: Some(replica),
             registration_id: 1,
             ..Default::default()
         };

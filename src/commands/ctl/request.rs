@@ -2,7 +2,7 @@
 
 use crate::table::{self, known};
 use prefixd_routing::journal::{RequestRecord, format_us};
-use prefixd_server::http::overview::ExplainedRequest;
+use prefixd_routing_service::overview::ExplainedRequest;
 
 /// The explanation, the fields, the timeline and the candidates.
 pub(super) fn text(request: &ExplainedRequest) -> String {

@@ -9,8 +9,8 @@ use crate::print;
 use anyhow::{Error, Result, anyhow};
 use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse, StatusCode};
 use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_routing_service::overview::RouterOverview;
 use prefixd_server::config::parse;
-use prefixd_server::http::overview::Overview;
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -103,7 +103,7 @@ impl Source {
     }
 
     /// Asks the first address at which something listens.
-    async fn overview(&self) -> Result<Overview, String> {
+    async fn overview(&self) -> Result<RouterOverview, String> {
         let mut refused = Vec::new();
         for address in &self.addresses {
             match self.overview_of(address).await {
@@ -119,7 +119,7 @@ impl Source {
     }
 
     /// Asks one address. The error is `None` if nothing listens there.
-    async fn overview_of(&self, address: &str) -> Result<Overview, Option<String>> {
+    async fn overview_of(&self, address: &str) -> Result<RouterOverview, Option<String>> {
         let url = format!("{}://{address}", if self.is_https { "https" } else { "http" }).parse().map_err(Some)?;
         let request = self.client.get(&url, "/overview").authorization(self.authorization.as_deref());
         let HttpResponse { status, body } = request.send(TIMEOUT).await.map_err(|error| match error {

@@ -3,9 +3,10 @@
 use crate::commands::ctl::format;
 use crate::table::{self, known};
 use prefixd_routing::journal::format_us;
+use prefixd_routing_service::overview::RouterOverview;
 use prefixd_server::advice::lookup::duration;
-use prefixd_server::http::overview::{EngineRow, Overview};
 use prefixd_server::metrics::traffic::LastHour;
+use prefixd_server::overview::EngineRow;
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,9 +14,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const MAX_ROWS: usize = 3;
 
 /// Rows of the nodes, with a header.
-pub(super) fn nodes(overview: &Overview) -> Vec<[String; 5]> {
+pub(super) fn nodes(overview: &RouterOverview) -> Vec<[String; 5]> {
     let mut rows = vec![["node", "role", "ready", "behind", "memory"].map(str::to_owned)];
-    rows.extend(overview.nodes.iter().map(|node| {
+    rows.extend(overview.index.nodes.iter().map(|node| {
         let ready = match node.ready {
             Some(true) => "yes",
             Some(false) => "no",
@@ -33,7 +34,7 @@ pub(super) fn nodes(overview: &Overview) -> Vec<[String; 5]> {
 }
 
 /// Rows of the engines, with a header. Those with a problem come first.
-pub(super) fn engines(overview: &Overview) -> Vec<[String; 11]> {
+pub(super) fn engines(overview: &RouterOverview) -> Vec<[String; 11]> {
     let header = [
         "engine",
         "tenant/model",
@@ -48,7 +49,7 @@ pub(super) fn engines(overview: &Overview) -> Vec<[String; 11]> {
         "report",
     ];
     let sums: HashMap<&str, _> = overview.requests.engines.iter().map(|row| (&*row.name, row.totals)).collect();
-    let mut engines: Vec<&EngineRow> = overview.engines.iter().collect();
+    let mut engines: Vec<&EngineRow> = overview.index.engines.iter().collect();
     engines.sort_by_key(|engine| !has_problem(engine));
     let mut rows = vec![header.map(str::to_owned)];
     rows.extend(engines.into_iter().map(|engine| {
@@ -83,7 +84,7 @@ pub(super) fn has_problem(engine: &EngineRow) -> bool {
 }
 
 /// Lines on the requests to the proxies, or without any on the lookups.
-pub(super) fn traffic(overview: &Overview) -> String {
+pub(super) fn traffic(overview: &RouterOverview) -> String {
     let requests = &overview.requests;
     let totals = requests.totals;
     if totals.requests == 0 {
@@ -111,7 +112,7 @@ pub(super) fn traffic(overview: &Overview) -> String {
 }
 
 /// Lines on the advice, the slowest requests and the latest events.
-pub(super) fn details(overview: &Overview) -> String {
+pub(super) fn details(overview: &RouterOverview) -> String {
     let mut text = String::new();
     if let Some(advice) = &overview.requests.advice {
         text += &line("advice", &format!("{}: {}", advice.finding, advice.remedy));
@@ -121,7 +122,7 @@ pub(super) fn details(overview: &Overview) -> String {
         text += &line("slowest", &format!("{wait}  {}  {}", request.record.id, request.explanation));
     }
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    for event in overview.events.iter().take(MAX_ROWS) {
+    for event in overview.index.events.iter().take(MAX_ROWS) {
         let age = duration(now_s.saturating_sub(event.time_s).max(1) * 1_000_000);
         text += &line("event", &format!("{age} ago: {}", event.text));
     }
@@ -133,11 +134,12 @@ fn line(name: &str, text: &str) -> String {
 }
 
 /// Summary of what gateways have asked this node.
-fn lookups(overview: &Overview) -> String {
-    let LastHour { asked, matched, engines_queried, engines_found, lookups, without_hint, .. } = &overview.traffic;
+fn lookups(overview: &RouterOverview) -> String {
+    let LastHour { asked, matched, engines_queried, engines_found, lookups, without_hint, .. } =
+        &overview.index.traffic;
     let (asked, matched) = (asked.iter().sum::<u64>(), matched.iter().sum::<u64>());
     if asked == 0 {
-        return format!("{} has looked up no prompt tokens in the last hour", overview.node);
+        return format!("{} has looked up no prompt tokens in the last hour", overview.index.node);
     }
     let misses: u64 = without_hint.iter().map(|row| row.count).sum();
     let share = percent(matched as f32 / asked as f32);
@@ -155,14 +157,14 @@ fn lookups(overview: &Overview) -> String {
 }
 
 /// One line for each finding that the status summary doesn't describe.
-pub(super) fn further_findings(overview: &Overview) -> Vec<String> {
-    let further = overview.findings.iter().skip(1);
+pub(super) fn further_findings(overview: &RouterOverview) -> Vec<String> {
+    let further = overview.index.findings.iter().skip(1);
     further.map(|finding| format!("Also: {}", table::escape(&finding.to_string()))).collect()
 }
 
 /// The whole overview as text.
-pub(super) fn text(overview: &Overview) -> String {
-    let verdict = &overview.verdict;
+pub(super) fn text(overview: &RouterOverview) -> String {
+    let verdict = &overview.index.verdict;
     let mut text = format!("{}\n{}\n", verdict.title, table::escape(&verdict.summary));
     if !verdict.next_step.is_empty() {
         text += &format!("{}\n", table::escape(&verdict.next_step));
@@ -171,10 +173,10 @@ pub(super) fn text(overview: &Overview) -> String {
         text += &format!("{line}\n");
     }
     text += &format!("\n{}{}", traffic(overview), details(overview));
-    if !overview.engines.is_empty() {
+    if !overview.index.engines.is_empty() {
         text += &format!("\n{}", table::render(&engines(overview)));
     }
-    for engine in &overview.engines {
+    for engine in &overview.index.engines {
         if let Some(conflict) = &engine.conflict {
             text += &format!("CONFLICT: {}: {}\n", table::escape(&engine.replica), table::escape(conflict));
         }

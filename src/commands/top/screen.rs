@@ -2,7 +2,7 @@
 
 use crate::commands::top::{Source, rows};
 use prefixd_proto::finding::Severity;
-use prefixd_server::http::overview::Overview;
+use prefixd_routing_service::overview::RouterOverview;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -21,13 +21,13 @@ const COLUMN_SPACING: u16 = 2;
 const MAX_FURTHER_FINDINGS: usize = 3;
 
 enum Update {
-    Overview(Result<Box<Overview>, String>),
+    Overview(Result<Box<RouterOverview>, String>),
     Terminal(io::Result<Event>),
 }
 
 /// State of the screen.
 struct Screen {
-    overview: Overview,
+    overview: RouterOverview,
     /// Why the overview is old.
     error: Option<String>,
     /// First engine that is shown.
@@ -38,7 +38,7 @@ struct Screen {
 ///
 /// # Errors
 /// The terminal can't be read or written.
-pub(super) async fn run(source: Source, overview: Overview) -> io::Result<()> {
+pub(super) async fn run(source: Source, overview: RouterOverview) -> io::Result<()> {
     let (sender, mut updates) = mpsc::channel(8);
     let keys = sender.clone();
     std::thread::spawn(move || while keys.blocking_send(Update::Terminal(event::read())).is_ok() {});
@@ -77,7 +77,7 @@ impl Screen {
         if key.kind == KeyEventKind::Release {
             return false;
         }
-        let last = self.overview.engines.len().saturating_sub(1);
+        let last = self.overview.index.engines.len().saturating_sub(1);
         self.first = match key.code {
             KeyCode::Char('q') | KeyCode::Esc => return true,
             KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return true,
@@ -109,7 +109,7 @@ impl Screen {
         let [top, traffic_area, chart, rest, footer] = Layout::vertical(heights).areas(frame.area());
         let at_most = |lines: usize, most: u16| Constraint::Length(u16::try_from(lines).unwrap_or(u16::MAX).min(most));
         let heights = [
-            at_most(overview.engines.len() + 1, rest.height / 2),
+            at_most(overview.index.engines.len() + 1, rest.height / 2),
             Constraint::Fill(1),
             at_most(nodes.len(), rest.height / 3),
         ];
@@ -120,18 +120,18 @@ impl Screen {
         self.draw_chart(frame, chart);
         frame.render_widget(table(&nodes, 0, width), node_area);
         frame.render_widget(table(&rows::engines(overview), self.first, width), engine_area);
-        let keys = format!("{} engines   ↑ ↓ scroll   q end", overview.engine_count);
+        let keys = format!("{} engines   ↑ ↓ scroll   q end", overview.index.engine_count);
         frame.render_widget(Paragraph::new(keys).dark_gray(), footer);
     }
 
     fn verdict(&self) -> Text<'_> {
-        let verdict = &self.overview.verdict;
+        let verdict = &self.overview.index.verdict;
         if let Some(error) = &self.error {
             let mut text = Text::from("✕ No answer; the figures below are stale").red().bold();
             text.extend(error.lines().map(Line::from));
             return text;
         }
-        let title = match self.overview.findings.first().map(|finding| finding.severity) {
+        let title = match self.overview.index.findings.first().map(|finding| finding.severity) {
             None => format!("✓ {}", verdict.title).green(),
             Some(Severity::WritesDown | Severity::Failing) => format!("✕ {}", verdict.title).red(),
             Some(_) => format!("! {}", verdict.title).yellow(),
@@ -149,7 +149,8 @@ impl Screen {
 
     /// Draws the first token and the cached share. Without requests to a proxy, draws the prompt tokens of lookups.
     fn draw_chart(&self, frame: &mut Frame<'_>, area: Rect) {
-        let Overview { traffic, requests, .. } = &self.overview;
+        let traffic = &self.overview.index.traffic;
+        let requests = &self.overview.requests;
         let largest = |values: &[u64]| values.iter().copied().max().unwrap_or(0).max(1);
         let mut waits = Vec::new();
         let mut shares = Vec::new();
@@ -218,7 +219,7 @@ mod tests {
     use ratatui::backend::TestBackend;
     use serde_json::json;
 
-    fn sample() -> Overview {
+    fn sample() -> RouterOverview {
         let node = |name: &str, ready| json!({"name": name, "role": "voter", "ready": ready, "lag": 3, "memory_bytes": 48 << 20});
         let engine = |replica: &str, state: &str| {
             json!({

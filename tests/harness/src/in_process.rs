@@ -2,15 +2,26 @@
 
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
+use prefixd_server::config::extension::ExtensionSettings;
 use prefixd_server::config::{Config, FixedLimits, ServeArgs};
+use prefixd_server::startup::host::StartExtension;
 use prefixd_server::startup::listeners::{BoundAddrs, Listeners};
 use prefixd_server::startup::run::RunningNode;
-use std::net::SocketAddr;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
+use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 /// Time limit for everything that a test waits for.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The settings and the start of an extension.
+#[derive(Copy, Clone)]
+pub struct NodeExtension {
+    pub settings: &'static ExtensionSettings,
+    pub start: StartExtension,
+}
 
 /// A running node with its own data directory.
 pub struct Server {
@@ -30,7 +41,7 @@ impl Server {
 
     /// Starts a node with other values for the limits that aren't settings.
     pub async fn start_with_limits(flags: &[(&str, &str)], limits: FixedLimits) -> Self {
-        Self::launch(flags, limits).await.wait_ready().await
+        Self::launch(flags, limits, None).await.wait_ready().await
     }
 
     pub async fn wait_ready(self) -> Self {
@@ -40,12 +51,13 @@ impl Server {
 
     /// Starts a node without waiting until it is ready.
     pub async fn start_unready(flags: &[(&str, &str)]) -> Self {
-        Self::launch(flags, FixedLimits::default()).await
+        Self::launch(flags, FixedLimits::default(), None).await
     }
 
-    async fn launch(flags: &[(&str, &str)], limits: FixedLimits) -> Self {
+    /// Starts a node without waiting until it is ready. The extension runs if `flags` has one of its settings.
+    pub async fn launch(flags: &[(&str, &str)], limits: FixedLimits, extension: Option<NodeExtension>) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut args = ServeArgs::default();
+        let mut args = ServeArgs { extension: extension.map(|extension| extension.settings), ..ServeArgs::default() };
         let mut set = |key: &str, text: &str| drop(args.overrides.flags.insert(key.into(), text.into()));
         set("data_dir", dir.path().to_str().unwrap());
         for key in ["grpc_addr", "http_addr", "internal_addr", "node_addr"] {
@@ -60,8 +72,9 @@ impl Server {
         let mut config = Config::resolve(&args, None).unwrap();
         config.limits = limits;
         let ports = Listeners::bind(&config).unwrap();
-        let bound = ports.bound;
-        Self { running: RunningNode::start(&config, ports).await.unwrap(), bound, _dir: dir }
+        let bound = ports.bound.clone();
+        let start_extension = extension.filter(|_| config.extension.is_some()).map(|extension| extension.start);
+        Self { running: RunningNode::start(&config, ports, start_extension).await.unwrap(), bound, _dir: dir }
     }
 
     pub async fn channel(&self) -> Channel {
@@ -173,4 +186,32 @@ pub async fn assert_serving(server: &Server) {
     assert!(ack.accepted);
     let response = client.lookup_route(lookup("alive")).await.unwrap().into_inner();
     assert_eq!(response.reason_code, "PREFIX_MATCH");
+}
+
+/// Sends bytes and waits until the server closes the connection.
+pub async fn wait_until_closed(addr: SocketAddr, sent: &'static [u8]) {
+    let wait = move || {
+        let mut stream = TcpStream::connect(addr).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.write_all(sent).unwrap();
+        let mut buffer = [0; 4_096];
+        loop {
+            match stream.read(&mut buffer) {
+                Ok(0) => return,
+                Ok(_) => {}
+                Err(error) if error.kind() == ErrorKind::ConnectionReset => return,
+                Err(error) => panic!("not closed: {error}"),
+            }
+        }
+    };
+    tokio::task::spawn_blocking(wait).await.unwrap();
+}
+
+/// A call with a bearer token, unless `token` is empty.
+pub fn with_token<T>(message: T, token: &str) -> Request<T> {
+    let mut request = Request::new(message);
+    if !token.is_empty() {
+        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+    }
+    request
 }

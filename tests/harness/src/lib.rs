@@ -8,6 +8,7 @@
 )]
 
 pub mod addresses;
+pub mod browser;
 pub mod cluster;
 pub mod command_line;
 pub mod durations;

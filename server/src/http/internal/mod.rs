@@ -8,10 +8,12 @@ pub mod time;
 
 use crate::advice;
 use crate::auth::{Audience, AuthError, HttpTokens};
-use crate::http::overview::{ExplainedRequest, Overviews, Window};
+use crate::http::loaded::LoadedNode;
+use crate::http::overview::Overviews;
 use crate::http::{page, same_site};
 use crate::metrics::Metrics;
 use crate::metrics::auth::InternalPath;
+use crate::overview::Window;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
@@ -27,7 +29,6 @@ use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::json::lookup_request;
 use prefixd_proto::policy;
 use prefixd_raft::Node;
-use serde_json::json;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -47,7 +48,7 @@ const MAX_PROBES: usize = 64;
 #[derive(Clone)]
 struct InternalState {
     /// Set when the node has loaded its state.
-    node: Arc<OnceLock<Node>>,
+    loaded: Arc<OnceLock<LoadedNode>>,
     overviews: Arc<Overviews>,
     /// Scans of the whole index for /snapshot, one at a time.
     scans: SingleFlight<Result<Bytes, String>>,
@@ -61,10 +62,10 @@ struct InternalState {
     is_loopback: bool,
 }
 
-/// Routes of the internal port. `node` is set when the node has loaded its state. A request body must arrive within
+/// Routes of the internal port. `loaded` is set when the node has loaded its state. A request body must arrive within
 /// `body_timeout`. `is_loopback` is true if only this machine can connect.
 pub fn routes(
-    node: Arc<OnceLock<Node>>,
+    loaded: Arc<OnceLock<LoadedNode>>,
     overviews: Arc<Overviews>,
     metrics: Arc<Metrics>,
     tokens: Arc<HttpTokens>,
@@ -81,7 +82,7 @@ pub fn routes(
         .merge(page::overview_routes())
         .layer(super::trace_layer())
         .with_state(InternalState {
-            node,
+            loaded,
             overviews,
             scans: SingleFlight::default(),
             probes: Arc::new(Semaphore::new(MAX_PROBES)),
@@ -144,21 +145,21 @@ impl InternalState {
 
     fn node(&self) -> Result<&Node, ErrorResponse> {
         let loading = || ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "the node is still loading its state");
-        self.node.get().ok_or_else(loading)
+        self.loaded.get().map(|loaded| &loaded.node).ok_or_else(loading)
     }
 
-    /// Sets the token ids of a prompt text, which is the text of a completion or else a message of a chat. Leaves them empty if neither the
-    /// node nor an engine can tokenize it.
-    async fn tokenize(&self, lookup: &mut LookupRouteRequest, is_completion: bool) {
-        let Some(router) = self.metrics.router.get() else { return };
-        let (model, text) = (&lookup.model_id, &lookup.prompt_text);
-        let body = match is_completion {
-            true => json!({"model": model, "prompt": text}),
-            false => json!({"model": model, "messages": [{"role": "user", "content": text}]}),
-        };
-        if let Some(ids) = router.token_ids(&lookup.tenant_id, body.to_string().as_bytes()).await {
-            lookup.token_ids = ids.to_vec();
+    /// Returns the token ids of a lookup's text, which is the text of a completion or else a message of a chat.
+    async fn token_ids(&self, lookup: &LookupRouteRequest, is_completion: bool) -> Option<Vec<u32>> {
+        let LoadedNode { extension, tokenizers, .. } = self.loaded.get()?;
+        if let Some(extension) = extension {
+            return extension.token_ids(lookup, is_completion).await;
         }
+        let LookupRouteRequest { tenant_id, model_id, prompt_text, .. } = lookup;
+        let deadline = tokio::time::Instant::now() + tokenizers.limits().timeout;
+        if is_completion {
+            return tokenizers.completion_tokens(tenant_id, model_id, prompt_text, deadline).await.ok();
+        }
+        tokenizers.message_tokens(tenant_id, model_id, prompt_text, deadline).await.ok()
     }
 
     /// Reads the whole body within the timeout.
@@ -195,12 +196,12 @@ async fn get_request(
 ) -> Result<Response, ErrorResponse> {
     state.authorize(request.headers(), InternalPath::Overview).await?;
     check_method(&request, &[Method::GET], "GET")?;
-    let find = move || state.metrics.router.get()?.journal().find(&id);
-    let Some(record) = tokio::task::spawn_blocking(find).await.map_err(internal_error)? else {
+    let find = move || state.loaded.get()?.extension.as_ref()?.read_journal(Some(&id));
+    let Some(document) = tokio::task::spawn_blocking(find).await.map_err(internal_error)? else {
         let reason = "the request is not among the latest or the slowest; see the access log";
         return Err(ErrorResponse::new(StatusCode::NOT_FOUND, reason));
     };
-    json(&ExplainedRequest::from(record)).map(json_response).map_err(internal_error)
+    Ok(json_response(document.into()))
 }
 
 async fn set_policy(State(state): State<InternalState>, request: Request) -> Result<StatusCode, ErrorResponse> {
@@ -238,7 +239,7 @@ async fn explain_lookup(State(state): State<InternalState>, request: Request) ->
     let permit = state.explanations.clone().try_acquire_owned().map_err(busy)?;
     let node = state.node()?.clone();
     if !lookup.prompt_text.is_empty() && lookup.token_ids.is_empty() && lookup.block_hashes.is_empty() {
-        state.tokenize(&mut lookup, is_completion).await;
+        lookup.token_ids = state.token_ids(&lookup, is_completion).await.unwrap_or_default();
     }
     let explain = move || {
         let _permit = permit;

@@ -1,11 +1,11 @@
 //! Successors, as a running process sees them.
 
 use crate::config::Config;
+use crate::extension::Extension;
 use crate::startup::handover::channel::{self, Channel, Message};
 use crate::startup::listeners::Sockets;
 use prefixd_net::links::Frames;
 use prefixd_raft::Node;
-use prefixd_routing::router::Router;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use std::cell::RefCell;
 use std::io;
@@ -25,6 +25,10 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 const MAX_MODELS: usize = 32;
 const MAX_MODEL_BYTES: usize = 256;
 
+/// The reason why no process may take over from a node with a disk problem.
+const DISK_REFUSAL: &str =
+    "the running process can't close its files, since its disk is full, stalled or has failed. Stop it first";
+
 /// The socket to which successors connect. The default has none.
 #[derive(Default)]
 pub(crate) struct Successors(Option<UnixSeqpacketListener>);
@@ -37,12 +41,12 @@ impl Successors {
     }
 
     /// Offers the sockets to each process that connects, until one asks for the data directory. That process listens
-    /// for the next successor, so this one stops listening. It must serve the models of `router`, if there is one.
+    /// for the next successor, so this one stops listening. It must serve the models of `extension`, if there is one.
     pub(crate) async fn next(
         &mut self,
         config: &Config,
         node: &Node,
-        router: Option<&Router>,
+        extension: Option<&dyn Extension>,
         sockets: &RefCell<Sockets>,
     ) -> Successor {
         let Some(listener) = &mut self.0 else { return std::future::pending().await };
@@ -50,7 +54,7 @@ impl Successors {
             let attempt = async {
                 let socket = listener.accept().await?;
                 let sockets = sockets.borrow().clone();
-                tokio::time::timeout(OFFER_TIMEOUT, offer(socket, config, node, router, sockets)).await?
+                tokio::time::timeout(OFFER_TIMEOUT, offer(socket, config, node, extension, sockets)).await?
             };
             match attempt.await {
                 Ok(successor) => {
@@ -75,11 +79,12 @@ async fn offer(
     socket: UnixSeqpacket,
     config: &Config,
     node: &Node,
-    router: Option<&Router>,
+    extension: Option<&dyn Extension>,
     sockets: Sockets,
 ) -> io::Result<Successor> {
     let channel = Channel::new(socket)?;
-    if let Some(reason) = refusal(node, router) {
+    let status = extension.map(Extension::upgrade_status).unwrap_or_default();
+    if let Some(reason) = node.has_disk_problem().then_some(DISK_REFUSAL).or(status.refusal) {
         channel.send(&Message::Refused { reason: reason.to_owned() }, &[]).await?;
         return Err(io::Error::other(reason));
     }
@@ -87,8 +92,7 @@ async fn offer(
     let (ports, mut fds): (Vec<_>, Vec<_>) =
         sockets.0.iter().map(|(port, socket)| (port.clone(), socket.as_fd())).unzip();
     fds.push(reader.as_fd());
-    let served = router.map(Router::served_models).unwrap_or_default();
-    let models = served.into_iter().filter(|name| name.len() <= MAX_MODEL_BYTES).take(MAX_MODELS).collect();
+    let models = status.models.into_iter().filter(|name| name.len() <= MAX_MODEL_BYTES).take(MAX_MODELS).collect();
     let has_tokens = config.settings.tenant_token_file.is_some();
     let offer =
         Message::Offer { node_name: config.node_name.clone(), ports, is_ready: node.readiness().0, has_tokens, models };
@@ -96,18 +100,6 @@ async fn offer(
     channel.wait_for(&Message::Release).await?;
     tracing::info!(successor = channel.pid, "handing over the node");
     Ok(Successor { channel, live_state })
-}
-
-/// The reason why no process may take over now.
-fn refusal(node: &Node, router: Option<&Router>) -> Option<&'static str> {
-    if node.has_disk_problem() {
-        return Some(
-            "the running process can't close its files, since its disk is full, stalled or has failed. Stop it first",
-        );
-    }
-    let reason =
-        "an engine hasn't accepted the key in --engine-key-file, and a new process would lack the previous key";
-    router.is_some_and(Router::uses_previous_key).then_some(reason)
 }
 
 /// A process that has the sockets, and waits for the data directory.

@@ -1,0 +1,20 @@
+//! Calls of the admin service that another part of the process answers. This crate doesn't read their documents.
+
+use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest};
+use tonic::Status;
+
+/// Answers the admin calls that aren't about the index or the cluster.
+#[tonic::async_trait]
+pub trait AdminExtension: Send + Sync + 'static {
+    /// Returns the replicas that operators see although they aren't in the index.
+    fn listed_replicas(&self) -> Vec<ListedReplica>;
+
+    /// Answers ReadJournal with a JSON document; `None` if the request isn't known. Blocking.
+    fn read_journal(&self, request_id: Option<&str>) -> Option<String>;
+
+    /// Answers ManageEngines with a JSON document.
+    ///
+    /// # Errors
+    /// The status of the call.
+    async fn manage_engines(&self, request: ManageEnginesRequest) -> Result<String, Status>;
+}

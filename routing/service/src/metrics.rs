@@ -1,0 +1,89 @@
+//! Metrics of the router, and of the engines in its pools.
+
+use prefixd_routing::pick::Work;
+use prefixd_routing::router::Router;
+use prefixd_server::metrics::MAX_LABEL_VALUES;
+use prefixd_server::metrics::sample::{counters, gauges};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use std::fmt;
+use std::sync::Arc;
+
+/// Reads the metrics of a router for each scrape.
+#[derive(Debug)]
+pub(crate) struct RouterCollector(pub(crate) Arc<Router>);
+
+impl Collector for RouterCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        encode(&mut encoder, &self.0)
+    }
+}
+
+fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
+    let tokenizers = router.tokenizer().states();
+    gauges(
+        encoder,
+        "prefixd_local_tokenizers",
+        "Tokenizers of this node by whether they give the same token ids as the engine",
+        tokenizers.iter().map(|((tenant, model), state)| {
+            ([("tenant", &**tenant), ("model", &**model), ("state", state.as_str())], 1.0)
+        }),
+    )?;
+    let engines = router.conditions();
+    gauges(
+        encoder,
+        "prefixd_engine_condition",
+        "1 for the current health condition of each engine in a pool",
+        engines.iter().take(MAX_LABEL_VALUES).map(|(tenant, id, condition)| {
+            ([("tenant", &**tenant), ("endpoint", &**id), ("condition", condition.as_str())], 1.0)
+        }),
+    )?;
+    let drained = router.drained_engines();
+    gauges(
+        encoder,
+        "prefixd_engine_drained",
+        "1 for each engine that an operator has drained",
+        drained.iter().take(MAX_LABEL_VALUES).map(|(tenant, id)| ([("tenant", &**tenant), ("endpoint", &**id)], 1.0)),
+    )?;
+    let demands = router.demands();
+    gauges(
+        encoder,
+        "prefixd_pool_needed_engines",
+        "Engines that a pool needs for its current traffic, whichever resource is short",
+        demands.iter().take(MAX_LABEL_VALUES).map(|one| {
+            ([("tenant", &*one.tenant), ("pool", &*one.pool), ("model", &*one.model), ("role", one.role)], one.needed)
+        }),
+    )?;
+    let work = router.work();
+    let mut family = |name, help, value: fn(&Work) -> f64| {
+        let all = work.iter().take(MAX_LABEL_VALUES);
+        gauges(
+            encoder,
+            name,
+            help,
+            all.map(|((tenant, id), work)| ([("tenant", &**tenant), ("replica", &**id)], value(work))),
+        )
+    };
+    family(
+        "prefixd_replica_queued_tokens",
+        "Prompt tokens that a replica has yet to compute, for all nodes",
+        |work| work.queued_tokens,
+    )?;
+    family(
+        "prefixd_replica_pace_ratio",
+        "Time that a replica takes for the same work, relative to the others",
+        |work| work.token_time,
+    )?;
+    counters(
+        encoder,
+        "prefixd_replica_route_requests",
+        "Requests of gateways by model and chosen replica",
+        router
+            .replica_requests()
+            .iter()
+            .take(MAX_LABEL_VALUES)
+            .map(|((model, replica), n)| ([("model", &**model), ("replica", &**replica)], *n)),
+    )?;
+    router.journal().encode(encoder)?;
+    router.metrics().encode(encoder)
+}

@@ -1,0 +1,189 @@
+//! The router's part of GET /overview: the requests of clients, the health of engines, and comparisons of policies.
+
+use parking_lot::Mutex;
+use prefixd_index::Gate;
+use prefixd_routing::Reason;
+use prefixd_routing::journal::comparison::Report;
+use prefixd_routing::journal::{RECENT, RequestRecord, Summary};
+use prefixd_routing::metrics::TokenKind;
+use prefixd_routing::router::{Router, UnregisteredReplica};
+use prefixd_server::advice::lookup::gate_label;
+use prefixd_server::metrics::traffic::{TrafficHistory, TrafficTotals};
+use prefixd_server::overview::events::{EVENT_INTERVAL, Event, EventLog};
+use prefixd_server::overview::{EngineRow, MAX_ENGINES, Overview, Window};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Number of the latest requests in an overview.
+const LATEST_REQUESTS: usize = 20;
+
+/// JSON document of GET /overview on a node with a router. The document of another node parses with empty fields.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RouterOverview {
+    /// The fields that every node has.
+    #[serde(flatten)]
+    pub index: Overview,
+    /// Requests to the proxies of all nodes within the window.
+    #[serde(default)]
+    pub requests: Summary,
+    /// The requests that waited longest, the slowest first.
+    #[serde(default)]
+    pub slowest: Vec<ExplainedRequest>,
+    /// The latest requests, the newest first.
+    #[serde(default)]
+    pub latest: Vec<ExplainedRequest>,
+    /// The latest failed requests within the window, the newest first.
+    #[serde(default)]
+    pub failed: Vec<ExplainedRequest>,
+    /// The latest comparison of policies.
+    pub comparison: Option<Report>,
+}
+
+/// A request, with the reason for the time that it took.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ExplainedRequest {
+    /// The fields of the access log, and the candidates.
+    #[serde(flatten)]
+    pub record: Arc<RequestRecord>,
+    /// See [`RequestRecord::explanation`].
+    pub explanation: String,
+}
+
+impl From<Arc<RequestRecord>> for ExplainedRequest {
+    fn from(record: Arc<RequestRecord>) -> Self {
+        Self { explanation: record.explanation(), record }
+    }
+}
+
+impl RouterOverview {
+    /// Adds what the router knows to the overview of the index service.
+    pub(crate) fn new(mut index: Overview, router: &Router, history: &History, window: Window) -> Self {
+        add_engines(&mut index.engines, router);
+        index.has_lookups |= router.has_gateways();
+        index.traffic.add(history.traffic.until(&traffic_totals(router)));
+        history.events.lock().merge_into(&mut index.events);
+        let mut requests = router.journal().summary(match window {
+            Window::Recent => RECENT,
+            Window::Hour => Duration::from_hours(1),
+        });
+        Self {
+            index,
+            slowest: requests.slowest.drain(..).map(ExplainedRequest::from).collect(),
+            failed: requests.failed.drain(..).map(ExplainedRequest::from).collect(),
+            latest: router.journal().latest(LATEST_REQUESTS).into_iter().map(ExplainedRequest::from).collect(),
+            comparison: router.comparison(),
+            requests,
+        }
+    }
+}
+
+/// Adds the engines that aren't in the index, and the role and health of each engine in a pool.
+fn add_engines(rows: &mut Vec<EngineRow>, router: &Router) {
+    rows.extend(router.unregistered_replicas().into_iter().map(unregistered_row));
+    rows.truncate(MAX_ENGINES);
+    let watched = router.engines_of_replicas();
+    let drained = router.drained_engines();
+    for row in rows {
+        let Some(replica) = watched.get(&(row.tenant.clone(), row.replica.clone())) else { continue };
+        let id = replica.engine.id.to_string();
+        row.engine = Some(id.clone());
+        row.role = Some(replica.role.as_str().to_owned());
+        // Unlike the reported rate, the node's own leaves transferred prompts out.
+        row.hit_rate = row.hit_rate.and(replica.scraped_load()).and_then(|load| load.hit_rate).or(row.hit_rate);
+        row.problem = replica.engine.condition().problem().map(str::to_owned);
+        if drained.contains(&(row.tenant.clone(), id)) {
+            row.state = "draining".to_owned();
+            row.problem = None;
+        }
+    }
+}
+
+fn unregistered_row(replica: UnregisteredReplica) -> EngineRow {
+    EngineRow {
+        tenant: replica.tenant.to_string(),
+        model: replica.model,
+        replica: replica.id.to_string(),
+        state: if replica.condition.problem().is_some() { "down" } else { "no events" }.to_owned(),
+        running: replica.load.running,
+        waiting: replica.load.waiting,
+        kv_usage: replica.load.kv_usage,
+        hit_rate: replica.load.hit_rate,
+        ..EngineRow::default()
+    }
+}
+
+/// The router's traffic of the last hour, and the recent changes in the health of its engines.
+#[derive(Default)]
+pub(crate) struct History {
+    traffic: TrafficHistory,
+    events: Mutex<EventLog>,
+}
+
+/// The problem of each engine, by tenant and id.
+type EngineProblems = BTreeMap<[Arc<str>; 2], &'static str>;
+
+impl History {
+    /// Observes the router, also while nobody asks for an overview. It never ends.
+    pub(crate) async fn record(self: Arc<Self>, router: Arc<Router>) {
+        let observe_engines = async {
+            let mut problems = EngineProblems::new();
+            loop {
+                tokio::time::sleep(EVENT_INTERVAL).await;
+                problems = self.record_changes(&router, &problems);
+            }
+        };
+        tokio::join!(observe_engines, self.traffic.keep_recording(|| traffic_totals(&router)));
+    }
+
+    /// Adds an event for each engine whose problem differs from `before`, and returns the current problems.
+    fn record_changes(&self, router: &Router, before: &EngineProblems) -> EngineProblems {
+        let time_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let mut problems = EngineProblems::new();
+        for (tenant, id, condition) in router.conditions() {
+            let key = [tenant, Arc::clone(&id)];
+            let problem = condition.problem();
+            if problem != before.get(&key).copied() {
+                let text = match problem {
+                    Some(problem) => format!("Engine {id} was ejected: it {problem}."),
+                    None => format!("Engine {id} works again."),
+                };
+                self.events.lock().push(Event { time_s, text, is_problem: problem.is_some() });
+            }
+            if let Some(problem) = problem {
+                problems.insert(key, problem);
+            }
+        }
+        problems
+    }
+}
+
+/// Counts the requests of all frontends since the start.
+fn traffic_totals(router: &Router) -> TrafficTotals {
+    let metrics = router.metrics();
+    let mut totals = TrafficTotals {
+        asked: metrics.prompt_tokens(TokenKind::Asked).get(),
+        matched: metrics.prompt_tokens(TokenKind::Cached).get(),
+        engines_queried: metrics.prompt_tokens(TokenKind::Queried).get(),
+        engines_found: metrics.prompt_tokens(TokenKind::Found).get(),
+        ..TrafficTotals::default()
+    };
+    for reason in Reason::ALL {
+        let count = metrics.requests(reason).get();
+        totals.lookups += count;
+        if !matches!(reason, Reason::CachedPrefix | Reason::Conversation) {
+            *totals.without_hint.entry(reason_label(reason)).or_default() += count;
+        }
+    }
+    totals
+}
+
+/// Says why no engine was chosen for its cache.
+fn reason_label(reason: Reason) -> &'static str {
+    match reason {
+        Reason::StoredResponse => "The request refers to a stored response",
+        Reason::NoPrompt => "The request has no prompt",
+        reason => reason.problem().map_or(gate_label(Gate::NoMatch), |(what, _)| what),
+    }
+}

@@ -1,0 +1,193 @@
+//! The running router, as its node calls it.
+
+use crate::metrics::RouterCollector;
+use crate::overview::{ExplainedRequest, History, RouterOverview};
+use crate::pods::{PodWatches, Pods};
+use crate::settings::{ENGINE_KEY_FLAG, RouterSettings};
+use crate::{engine_admin, pd_route};
+use prefixd_net::links::{Frames, SharedState};
+use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, TenantModel};
+use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
+use prefixd_proto::finding::Finding;
+use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
+use prefixd_raft::AdminExtension;
+use prefixd_routing::admin::EngineAdmin;
+use prefixd_routing::engines::config::DefinedPools;
+use prefixd_routing::journal::RECENT;
+use prefixd_routing::router::{Router, UnregisteredReplica};
+use prefixd_server::config::Config;
+use prefixd_server::config::credentials::read_authorization;
+use prefixd_server::extension::{Extension, UpgradeStatus};
+use prefixd_server::overview::{Overview, Window};
+use prefixd_sidecar::Replicas;
+use prometheus_client::registry::Registry;
+use serde_json::json;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+/// Maximum wait until the router uses new pools, and the interval at which that is checked.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
+const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The router of a node, with the parts around it.
+pub(crate) struct RouterService {
+    pub(crate) router: Arc<Router>,
+    pub(crate) admin: Arc<EngineAdmin>,
+    pub(crate) history: Arc<History>,
+    /// Metrics of the engines to which this node subscribes.
+    pub(crate) subscribed: Arc<Replicas>,
+    pub(crate) pods: Pods,
+    pub(crate) pod_watches: Mutex<PodWatches>,
+    /// See [`RouterSettings::missing_frontend`].
+    pub(crate) missing_frontend: Option<Finding>,
+    /// Once this is cancelled, no request is held.
+    pub(crate) stopping: CancellationToken,
+}
+
+#[tonic::async_trait]
+impl Extension for RouterService {
+    fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.pods.findings();
+        findings.extend(self.router.findings());
+        if let Some(finding) = &self.missing_frontend
+            && !self.router.may_serve_lookups()
+        {
+            findings.push(finding.clone());
+        }
+        findings
+    }
+
+    fn register_metrics(&self, registry: &mut Registry) {
+        registry.register_collector(Box::new(RouterCollector(Arc::clone(&self.router))));
+        Arc::clone(&self.subscribed).register(registry);
+    }
+
+    fn encode_overview(&self, overview: Overview, window: Window) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(&RouterOverview::new(overview, &self.router, &self.history, window))
+    }
+
+    fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse {
+        pd_route::choose(&self.router, request)
+    }
+
+    fn check_engine_address(&self, tenant: &str, address: &str) -> Result<(), String> {
+        self.router.pools().check_registration(tenant, address)
+    }
+
+    async fn find_ancestors(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
+        self.router.find_ancestors(request).await
+    }
+
+    async fn token_ids(&self, lookup: &LookupRouteRequest, is_completion: bool) -> Option<Vec<u32>> {
+        let body = if is_completion {
+            json!({"model": lookup.model_id, "prompt": lookup.prompt_text})
+        } else {
+            json!({"model": lookup.model_id, "messages": [{"role": "user", "content": lookup.prompt_text}]})
+        };
+        let ids = self.router.token_ids(&lookup.tenant_id, body.to_string().as_bytes()).await?;
+        Some(ids.to_vec())
+    }
+
+    fn shared_state(&self) -> Arc<dyn SharedState> {
+        self.router.live().clone()
+    }
+
+    fn upgrade_status(&self) -> UpgradeStatus {
+        let key_refusal =
+            "an engine hasn't accepted the key in --engine-key-file, and a new process would lack the previous key";
+        UpgradeStatus {
+            models: self.router.served_models(),
+            refusal: self.router.uses_previous_key().then_some(key_refusal),
+            is_busy: self.router.metrics().has_proxy_requests(),
+        }
+    }
+
+    fn updates_for_successor(&self) -> Frames {
+        self.router.live().updates_for_successor()
+    }
+
+    async fn prepare_reload(&self, old: &Config, new: &Config) -> Result<(), String> {
+        let old_pools = RouterSettings::parse(old.raw()).map_err(|problem| problem.to_string())?.engines;
+        let new_pools = RouterSettings::parse(new.raw()).map_err(|problem| problem.to_string())?.engines;
+        let new = new.clone();
+        let read_key = tokio::task::spawn_blocking(move || read_authorization(&new, ENGINE_KEY_FLAG));
+        let key = read_key.await.map_err(|error| error.to_string())??;
+        let mut pod_watches = self.pod_watches.lock().await;
+        pod_watches.prepare(&old_pools, &new_pools).await?;
+        // Removing all engines counts as forced, since it takes an explicit empty value.
+        if new_pools != old_pools
+            && !new_pools.is_empty()
+            && let Err(error) = self.router.pools().check_replacement(&new_pools, key.as_deref()).await
+        {
+            pod_watches.retain(&[&old_pools]).await;
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    async fn apply_reload(&self, old: &Config, new: &Config) {
+        // `prepare_reload` has parsed both.
+        let Ok(old) = RouterSettings::parse(old.raw()) else { return };
+        let Ok(new) = RouterSettings::parse(new.raw()) else { return };
+        self.router.set_admission(new.admission(&self.stopping));
+        if new.engines != old.engines {
+            self.replace_pools(&new.engines).await;
+        }
+    }
+
+    fn flush(&self) {
+        self.router.journal().flush();
+    }
+}
+
+#[tonic::async_trait]
+impl AdminExtension for RouterService {
+    fn listed_replicas(&self) -> Vec<ListedReplica> {
+        self.router.unregistered_replicas().into_iter().map(listed_replica).collect()
+    }
+
+    fn read_journal(&self, request_id: Option<&str>) -> Option<String> {
+        let journal = self.router.journal();
+        match request_id {
+            Some(id) => serde_json::to_string(&ExplainedRequest::from(journal.find(id)?)).ok(),
+            None => serde_json::to_string(&journal.summary(RECENT)).ok(),
+        }
+    }
+
+    async fn manage_engines(&self, request: ManageEnginesRequest) -> Result<String, Status> {
+        engine_admin::manage(Arc::clone(&self.admin), request).await
+    }
+}
+
+impl RouterService {
+    /// Gives the router new pools. The pods of the old pools stay known for as long as the router uses them.
+    async fn replace_pools(&self, pools: &DefinedPools) {
+        self.router.pools().set_configured(pools.clone());
+        let deadline = Instant::now() + SWITCH_TIMEOUT;
+        while !self.router.pools().uses_configured(pools) {
+            if Instant::now() >= deadline {
+                tracing::warn!("the previous engines stay in use until the new host names are resolved");
+                return;
+            }
+            tokio::time::sleep(SWITCH_POLL_INTERVAL).await;
+        }
+        self.pod_watches.lock().await.retain(&[pools]).await;
+    }
+}
+
+fn listed_replica(replica: UnregisteredReplica) -> ListedReplica {
+    ListedReplica {
+        of: Some(TenantModel { tenant: replica.tenant.to_string(), model: replica.model }),
+        name: replica.id.to_string(),
+        condition: replica.condition.as_str().to_owned(),
+        hit_rate: replica.load.hit_rate,
+        supports_events: replica.kind.events_flag().is_some(),
+        running_requests: replica.load.running,
+        waiting_requests: replica.load.waiting,
+        kv_usage: replica.load.kv_usage,
+        kv_capacity_tokens: replica.load.capacity_tokens,
+    }
+}

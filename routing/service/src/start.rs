@@ -1,0 +1,157 @@
+//! Starts the parts of the router in order.
+
+use crate::affinity_file::AffinityFile;
+use crate::frontends::Frontends;
+use crate::overview::History;
+use crate::pods::{PodWatches, Pods};
+use crate::service::RouterService;
+use crate::settings::{ENGINE_KEY_FLAG, RouterSettings};
+use crate::subscribe::Subscribers;
+use crate::{engine_admin, warm_up};
+use futures::future::BoxFuture;
+use prefixd_net::port_runtime::PortRuntime;
+use prefixd_routing::engines::config::EngineConfig;
+use prefixd_routing::journal::{AccessLog, JournalConfig, TraceRecorder};
+use prefixd_routing::router::{Router, RouterConfig};
+use prefixd_routing::{Freshness, IndexView, MemoryLimits, ReadIndex};
+use prefixd_server::config::memory::node_bytes;
+use prefixd_server::extension::Extension;
+use prefixd_server::health::MAX_START_DELAY;
+use prefixd_server::live::Restore;
+use prefixd_server::startup::host::{BoxError, Host};
+use prefixd_sidecar::Replicas;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time that the index of a ready successor needs for the events that engines sent during the handover.
+const EVENT_BACKLOG_TIME: Duration = Duration::from_secs(3);
+
+/// Starts the router in a node.
+///
+/// # Errors
+/// A thread, a certificate, the trace or the access log can't be created, or a pool needs Kubernetes and there is none.
+pub fn start(host: Host<'_>) -> BoxFuture<'_, Result<Arc<dyn Extension>, BoxError>> {
+    Box::pin(start_parts(host))
+}
+
+async fn start_parts(host: Host<'_>) -> Result<Arc<dyn Extension>, BoxError> {
+    let settings = RouterSettings::parse(host.config.raw())?;
+    let data_dir = &host.config.settings.data_dir;
+    let engines_thread = PortRuntime::start("engines")?;
+    let pods = Pods::default();
+    let pod_watches = PodWatches::start(&settings.engines, data_dir, pods.clone(), engines_thread.handle()).await?;
+    let router_config = router_config(&host, &settings, &pods)?;
+    let tokenizers = Arc::clone(&host.index.tokenizers);
+    let router = Router::new(index_reader(&host), tokenizers, router_config, engines_thread.handle().clone());
+
+    let Host { config, index, lifecycle, tasks, listeners, pages, restore, responding, .. } = host;
+    let node = &index.node;
+    let is_successor = restore.predecessor.is_some();
+    let affinity = AffinityFile::new(data_dir, Arc::clone(&router));
+    tasks.writers.spawn(affinity.clone().keep_saving(node.clone(), lifecycle.writers_stopping.clone()));
+    let restoring = restore_live_state(Arc::clone(&router), affinity, restore);
+    tokio::spawn(lifecycle.closing.clone().run_until_cancelled_owned(restoring));
+
+    let warming_up = index.health.delay_readiness("preparing to tokenize prompts").drop_guard();
+    let warm_up = warm_up::run(Arc::clone(&router), node.clone(), settings.default_tenant.clone(), is_successor);
+    engines_thread.handle().spawn(async move {
+        warm_up.await;
+        drop(warming_up);
+    });
+
+    let history = Arc::new(History::default());
+    engines_thread.handle().spawn(Arc::clone(&history).record(Arc::clone(&router)));
+    tasks.threads.push(engines_thread);
+
+    let admin = engine_admin::new(node, &router);
+    let frontends = Frontends { config, settings: &settings, index, lifecycle, router: &router, admin: &admin };
+    frontends.start(listeners, pages, responding, tasks).await?;
+
+    let subscribe_thread = PortRuntime::start("subscribe")?;
+    let subscribed = Arc::new(Replicas::default());
+    let subscribers = Subscribers::new(index, Arc::clone(&router), data_dir, Arc::clone(&subscribed));
+    tasks.writers.spawn_on(subscribers.run(lifecycle.writers_stopping.clone()), subscribe_thread.handle());
+    tasks.threads.push(subscribe_thread);
+
+    Ok(Arc::new(RouterService {
+        router,
+        admin,
+        history,
+        subscribed,
+        pods,
+        pod_watches: pod_watches.into(),
+        missing_frontend: settings.missing_frontend(),
+        stopping: lifecycle.stopping.clone(),
+    }))
+}
+
+/// Converts the settings, and opens the access log and the trace.
+fn router_config(host: &Host<'_>, settings: &RouterSettings, pods: &Pods) -> Result<RouterConfig, String> {
+    let open_log = |path| AccessLog::open(path).map_err(|error| format!("--access-log: {error}"));
+    let record = |path| TraceRecorder::start(path).map_err(|error| format!("--record-trace: {error}"));
+    let credentials = Arc::clone(&host.index.credentials);
+    Ok(RouterConfig {
+        engines: EngineConfig {
+            tuning: Default::default(),
+            default_tenant: settings.default_tenant.as_str().into(),
+            pools: settings.engines.clone(),
+            pods: Arc::clone(&pods.found),
+            networks: settings.engine_networks.clone(),
+            own_ports: host.own_ports.clone(),
+            separates_tenants: host.config.settings.tenant_token_file.is_some(),
+            trusts_clients: settings.trust_clients,
+            has_proxy: settings.proxy_addr.is_some(),
+            memory: MemoryLimits::new(node_bytes()),
+            key: Arc::new(move || credentials.authorization(ENGINE_KEY_FLAG).map(Arc::from)),
+            replica_timeout: host.config.settings.replica_timeout,
+        },
+        admission: settings.admission(&host.lifecycle.stopping),
+        journal: JournalConfig {
+            node: host.config.node_name.as_str().into(),
+            access_log: settings.access_log.as_deref().map(open_log).transpose()?,
+            trace: settings.record_trace.as_deref().map(record).transpose()?,
+        },
+    })
+}
+
+/// Returns the router's access to the index of the node.
+fn index_reader(host: &Host<'_>) -> ReadIndex {
+    let node = host.index.node.clone();
+    let health = Arc::clone(&host.index.health);
+    let max_staleness = host.config.settings.max_staleness;
+    let is_standalone = host.config.is_standalone();
+    let is_successor = host.restore.predecessor.is_some();
+    Arc::new(move || {
+        let sample = health.sample();
+        let has_event_backlog = is_successor && sample.ready_for.is_none_or(|time| time < EVENT_BACKLOG_TIME);
+        let freshness = match Duration::from_millis(sample.stale_ms()) {
+            _ if has_event_backlog => Freshness::ReadOnly,
+            _ if sample.ready_for.is_none() => Freshness::Starting,
+            _ if sample.has_disk_problem && is_standalone => Freshness::ReadOnly,
+            staleness if staleness > max_staleness => Freshness::Stale,
+            _ if sample.has_disk_problem => Freshness::ReadOnly,
+            _ => Freshness::Current,
+        };
+        IndexView {
+            view: node.view(),
+            now_us: node.now_us(),
+            freshness,
+            stale_us: sample.stale_ms().saturating_mul(1_000),
+        }
+    })
+}
+
+/// Gives the router the state of the node's previous process if that still runs, and otherwise that of the file.
+async fn restore_live_state(router: Arc<Router>, file: AffinityFile, restore: Restore) {
+    let Restore { caught_up, predecessor, restored } = restore;
+    if tokio::time::timeout(MAX_START_DELAY / 2, caught_up.cancelled()).await.is_err() {
+        // The proxy doesn't wait for a quorum. The file is read again below, since setting the clock ages its entries.
+        file.clone().restore().await;
+        caught_up.cancelled().await;
+    }
+    match predecessor {
+        Some(frames) => router.live().inherit(frames, &restored).await,
+        None => file.restore().await,
+    }
+    restored.cancel();
+}

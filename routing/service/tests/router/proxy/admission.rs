@@ -1,0 +1,211 @@
+//! The queue at all frontends, before one engine whose cache has room for one large conversation.
+
+use super::reload::reload;
+use super::site::{SELF_ORDERING_MODEL, Site, json};
+use crate::gateway::{body, part, post_json, process};
+use axum::http::StatusCode;
+use axum::response::Response;
+use futures::FutureExt;
+use prefixd_harness::findings::findings_text;
+use prefixd_harness::in_process::wait_until;
+use prefixd_proto::admin::StatusRequest;
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::ext_proc::processing_request::Request as Part;
+use prefixd_proto::ext_proc::processing_response::Response as Answer;
+use prefixd_proto::ext_proc::{HeaderMap, HeaderValue, HttpHeaders};
+use prefixd_test_support::certs::TestFiles;
+use prefixd_test_support::stub_engine::Pieces;
+use tokio::task::JoinHandle;
+
+const WAITING: &str = "prefixd_admission_waiting_requests";
+const WAITS: &str = "prefixd_admission_waits_total";
+/// The metrics of an engine without work.
+const IDLE: &str = "vllm:num_requests_running 0\nvllm:num_requests_waiting 0\n";
+const NEEDED: &str = r#"prefixd_pool_needed_engines{tenant="default",pool="default",model="m",role="both"}"#;
+
+fn prompt(conversation: u32, tokens: u32) -> String {
+    serde_json::json!({"model": "m", "prompt": vec![conversation; tokens as usize]}).to_string()
+}
+
+fn send(site: &Site, conversation: u32, tokens: u32) -> JoinHandle<Response> {
+    site.send("POST", "/v1/completions", &[super::JSON], prompt(conversation, tokens))
+}
+
+/// Starts a node, and a response for conversation 1 that goes on until the result is dropped.
+async fn start_full(flags: &[(&str, &str)]) -> (Site, (Pieces, Response)) {
+    let mut site = Site::start(&["m"], flags).await;
+    let running = fill(&mut site, &[super::JSON]).await;
+    (site, running)
+}
+
+/// Lets new conversations evict conversation 1 until the node protects it. That requires counters that
+/// show many computed tokens.
+async fn start_protection(site: &mut Site, headers: &[(&str, &str)]) {
+    let engine = site.engines[0];
+    for computed_tokens in [0, 5_000_000] {
+        let counters = format!("vllm:generation_tokens_total 0\nvllm:prompt_tokens_total {computed_tokens}\n");
+        site.show_metrics(engine, &format!("{IDLE}{counters}"), 2).await;
+    }
+    site.show_metrics(engine, "", 1).await;
+    for new_conversation in 100..200 {
+        let turn = site.send("POST", "/v1/completions", headers, prompt(1, 75_000));
+        site.answer_all(turn, StatusCode::OK).await;
+        let new = send(site, new_conversation, 50_000);
+        wait_until("the request is answered or waits", async || {
+            if let Some(arrival) = site.arrival().now_or_never() {
+                arrival.answer(StatusCode::OK).await;
+            }
+            new.is_finished() || site.server.metric(WAITS).await > Some(0.0)
+        })
+        .await;
+        if site.server.metric(WAITS).await > Some(0.0) {
+            new.abort();
+            wait_until("the queue is empty", async || site.server.metric(WAITING).await == Some(0.0)).await;
+            return;
+        }
+    }
+    panic!("no new conversation has waited");
+}
+
+/// Ends the response for conversation 1, after which the engine has no work.
+async fn finish(site: &Site, running: (Pieces, Response)) {
+    drop(running);
+    site.show_metrics(site.engines[0], IDLE, 1).await;
+}
+
+async fn fill(site: &mut Site, headers: &[(&str, &str)]) -> (Pieces, Response) {
+    wait_until("the capacity is known", async || site.server.metric(NEEDED).await == Some(0.0)).await;
+    start_protection(site, headers).await;
+    let call = site.send("POST", "/v1/completions", headers, prompt(1, 75_000));
+    let pieces = site.arrival().await.stream().await;
+    pieces.send(Ok("data".into())).await.unwrap();
+    let response = call.await.unwrap();
+    (pieces, response)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_proxy_holds_a_conversation_until_there_is_room() {
+    let (mut site, running) = start_full(&[]).await;
+    let (leaves, stays) = (send(&site, 2, 50_000), send(&site, 3, 50_000));
+    wait_until("two wait", async || site.server.metric(WAITING).await == Some(2.0)).await;
+    let small = send(&site, 4, 1_000);
+    assert_eq!(site.answer_all(small, StatusCode::OK).await.status(), StatusCode::OK);
+    leaves.abort();
+    wait_until("one has left", async || site.server.metric(WAITING).await == Some(1.0)).await;
+    finish(&site, running).await;
+    assert_eq!(site.answer_all(stays, StatusCode::OK).await.status(), StatusCode::OK);
+    let queued = r#"prefixd_request_queue_seconds_sum{gen_ai_operation_name="text_completion",gen_ai_request_model="",engine="",error_type="client_closed"}"#;
+    wait_until("the wait of the client that left", async || site.server.metric(queued).await > Some(0.0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_is_refused_after_its_timeout_and_the_route_api_never_waits() {
+    let ports =
+        [("route_addr", "127.0.0.1:0"), ("endpoint_picker_addr", "127.0.0.1:0"), ("endpoint_picker_tls", "false")];
+    let (site, _running) = start_full(&[&ports[..], &[("admission_timeout", "500ms")]].concat()).await;
+    let response = send(&site, 2, 50_000).await.unwrap();
+    assert_eq!((response.status(), &response.headers()["retry-after"]), (StatusCode::TOO_MANY_REQUESTS, &10.into()));
+    assert_eq!(json(response).await["error"]["code"], "overloaded");
+
+    let path = HeaderValue { key: ":path".into(), value: "/v1/completions".into(), ..HeaderValue::default() };
+    let head = HttpHeaders { headers: Some(HeaderMap { headers: vec![path] }), end_of_stream: false };
+    let messages = vec![part(Part::RequestHeaders(head)), body(&prompt(3, 50_000), true)];
+    let answers = process(&site.server, messages).await;
+    let Some(Answer::ImmediateResponse(refusal)) = &answers[0].response else { panic!("{answers:?}") };
+    assert_eq!(refusal.status.unwrap().code, 429);
+
+    let (_, answer) = post_json(site.server.bound.extension["route"], "/v1/route", prompt(4, 50_000)).await;
+    assert_eq!(answer["endpoint"], site.engines[0].to_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_form_of_a_request_jumps_the_queue() {
+    let (mut site, _running) = start_full(&[("admission_timeout", "200ms")]).await;
+    let text = "word ".repeat(20_000);
+    let fields: String = (0..300).map(|number| format!(r#""x{number}": 0, "#)).collect();
+    for (form, body) in [
+        ("many fields", format!(r#"{{"model": "m", {fields} "prompt": "{text}"}}"#)),
+        ("not quite JSON", format!(r#"{{"model": "m", "seed": NaN, "prompt": "{text}"}}"#)),
+        ("an invalid option", format!(r#"{{"model": "m", "truncation_side": 1, "prompt": "{text}"}}"#)),
+        ("a second prompt", format!(r#"{{"model": "m", "prompt": ["a", "{text}"]}}"#)),
+        ("many prompts", format!(r#"{{"model": "m", "prompt": [{} "{text}"]}}"#, r#""a", "#.repeat(20))),
+        ("embeddings", format!(r#"{{"model": "m", "prompt": "a", "prompt_embeds": "{text}"}}"#)),
+        ("an unlisted model", format!(r#"{{"model": "x", "prompt": "{text}"}}"#)),
+        ("padding", format!(r#"{{"model": "m", "prompt": "{text}{}"}}"#, " ".repeat(500_000))),
+    ] {
+        let response = site.answer_all(site.send("POST", "/v1/completions", &[], body), StatusCode::OK).await;
+        assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS, "{form}");
+    }
+    let tool = serde_json::json!({"type": "function", "defer_loading": true, "function": {"description": text}});
+    let chat = serde_json::json!({"model": "m", "messages": [{"role": "user", "content": "a"}], "tools": [tool]});
+    let call = site.send("POST", "/v1/chat/completions", &[], chat.to_string());
+    assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), StatusCode::TOO_MANY_REQUESTS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_that_turns_the_queue_off_releases_its_requests() {
+    let files = TestFiles::new();
+    let settings = files.write("settings", "");
+    let mut site = Site::start(&["m"], &[("config", &settings), ("reload_interval", "20ms")]).await;
+    let _running = fill(&mut site, &[super::JSON]).await;
+    let held = send(&site, 2, 50_000);
+    wait_until("the request waits", async || site.server.metric(WAITING).await == Some(1.0)).await;
+    reload(&site, &files, "queue = false").await;
+    assert_eq!(site.answer_all(held, StatusCode::OK).await.status(), StatusCode::OK);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_request_does_not_overtake_in_the_engine_what_the_queue_has_put_first() {
+    let mut site = Site::start(&["m"], &[("priority_header", "x-priority")]).await;
+    // A priority removes the part of the deadline that depends on the length.
+    let headers = [super::JSON, ("x-priority", "9")];
+    let running = fill(&mut site, &headers).await;
+    let _old = site.send("POST", "/v1/completions", &headers, prompt(2, 50_000));
+    wait_until("the request waits", async || site.server.metric(WAITING).await == Some(1.0)).await;
+    let new = site.send("POST", "/v1/completions", &headers, prompt(3, 100));
+    let first = site.arrival().await;
+    new.abort();
+    finish(&site, running).await;
+    let second = site.arrival().await;
+    let deadlines: [u64; 2] =
+        [first, second].map(|arrival| arrival.request.headers()["x-vllm-priority"].to_str().unwrap().parse().unwrap());
+    assert!(deadlines.is_sorted(), "{deadlines:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_queue_can_be_turned_off() {
+    for (flags, has_priority) in [(&[][..], true), (&[("queue", "false")], false)] {
+        let mut site = Site::start(&["m"], flags).await;
+        let _call = send(&site, 1, 100);
+        assert_eq!(site.arrival().await.request.headers().contains_key("x-vllm-priority"), has_priority);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_engine_with_its_own_order_is_left_alone() {
+    let mut site = Site::start(&[SELF_ORDERING_MODEL], &[]).await;
+    let until_settings_are_read = async {
+        loop {
+            let _call = site.chat(SELF_ORDERING_MODEL, &[]);
+            let arrival = site.arrival().await;
+            if !arrival.request.headers().contains_key("x-vllm-priority") {
+                break;
+            }
+            arrival.answer(StatusCode::OK).await;
+        }
+    };
+    tokio::time::timeout(super::TIMEOUT, until_settings_are_read).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saturated_pool_names_its_scarce_resource() {
+    let (site, _running) = start_full(&[]).await;
+    let _waiting = [2, 3, 4].map(|conversation| send(&site, conversation, 50_000));
+    wait_until("more engines are needed", async || site.server.metric(NEEDED).await > Some(1.1)).await;
+    let node = tonic::transport::Endpoint::from_shared(format!("http://{}", site.server.bound.node)).unwrap();
+    wait_until("the waits have lasted long enough for a warning", async || {
+        let status = AdminClient::new(node.connect_lazy()).status(StatusRequest {}).await.unwrap().into_inner();
+        findings_text(&status).contains("wait for KV cache for live conversations")
+    })
+    .await;
+}

@@ -1,0 +1,37 @@
+//! The settings of an extension. They come from the same sources as those of the index service, and are validated and
+//! reloaded with them.
+
+use crate::config::Problem;
+use crate::config::raw::RawSettings;
+use crate::config::settings::Settings;
+use crate::config::table::SettingSpec;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The table of an extension's settings, and their rules. The extension runs only if one of its settings is given.
+#[derive(Debug)]
+pub struct ExtensionSettings {
+    /// The settings, in the order of the help text. See [`crate::settings_table`].
+    pub specs: &'static [SettingSpec],
+    /// Checks the extension's values, each of which is valid on its own, against each other and against the settings
+    /// of the index service. Returns all violated rules as the error.
+    pub validate: fn(&RawSettings, &Settings) -> Result<Requirements, Vec<Problem>>,
+}
+
+/// What an extension needs of its node, given its settings.
+#[derive(Clone, Debug, Default)]
+pub struct Requirements {
+    /// Ports to bind and to pass on in an upgrade, each with the key of its setting.
+    pub ports: Vec<(&'static str, SocketAddr)>,
+    /// Flags of the files with API keys, without their dashes. The node reloads these files with its certificates.
+    pub key_flags: &'static [&'static str],
+    /// Files that the extension will write, each with its flag.
+    pub output_files: Vec<(&'static str, PathBuf)>,
+    /// Default of `--stop-timeout`, if the extension needs more time to stop than the index service.
+    pub stop_timeout: Option<Duration>,
+    /// True if callers must learn that the node stops before its ports close.
+    pub needs_stop_notice: bool,
+    /// True if the extension serves clients that a single node must keep serving after its disk has failed.
+    pub outlives_disk: bool,
+}

@@ -1,0 +1,80 @@
+//! The interface between the index service and another part that runs in the same node. The binary plugs the router
+//! in here, and this crate depends on nothing of it.
+//!
+//! An extension declares its settings in [`crate::config::extension`], is started with a
+//! [`Host`](crate::startup::host::Host), and is then called through [`Extension`]. Every call of the contract also
+//! works without an extension.
+
+use crate::config::Config;
+use crate::overview::{Overview, Window};
+use prefixd_net::links::{Frames, SharedState};
+use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
+use prefixd_proto::finding::Finding;
+use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
+use prefixd_raft::AdminExtension;
+use prometheus_client::registry::Registry;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A running extension. [`AdminExtension`] has its calls on the node port.
+#[tonic::async_trait]
+pub trait Extension: AdminExtension {
+    /// Returns the current problems of the extension.
+    fn findings(&self) -> Vec<Finding>;
+
+    /// Adds the metrics of the extension to a page.
+    fn register_metrics(&self, registry: &mut Registry);
+
+    /// Adds the extension's part to an overview, and encodes the whole as JSON. Blocking.
+    ///
+    /// # Errors
+    /// The document can't be encoded.
+    fn encode_overview(&self, overview: Overview, window: Window) -> serde_json::Result<Vec<u8>>;
+
+    /// Answers LookupPDRoute in place of the index, which knows only the load that engines report.
+    fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse;
+
+    /// Checks the address in a tenant's registration of an engine.
+    ///
+    /// # Errors
+    /// Why the extension must not connect to this address.
+    fn check_engine_address(&self, tenant: &str, address: &str) -> Result<(), String>;
+
+    /// Answers FindAncestors from recent prompts, which the index never sees.
+    async fn find_ancestors(&self, request: FindAncestorsRequest) -> FindAncestorsResponse;
+
+    /// Returns the token ids of a lookup's `prompt_text`, as a completion or else as a message of a chat.
+    async fn token_ids(&self, lookup: &LookupRouteRequest, is_completion: bool) -> Option<Vec<u32>>;
+
+    /// Returns the state that the extension shares with other nodes. Its snapshot must end with `Synced`.
+    fn shared_state(&self) -> Arc<dyn SharedState>;
+
+    /// Returns what the old and the new process of an upgrade must know of the extension.
+    fn upgrade_status(&self) -> UpgradeStatus;
+
+    /// Returns the shared state of this process and all its later updates, for its successor.
+    fn updates_for_successor(&self) -> Frames;
+
+    /// Runs the steps of a reload that can fail, without changing the settings in use.
+    ///
+    /// # Errors
+    /// Why the settings of `new` can't replace those of `old`.
+    async fn prepare_reload(&self, old: &Config, new: &Config) -> Result<(), String>;
+
+    /// Applies settings that [`Self::prepare_reload`] has accepted.
+    async fn apply_reload(&self, old: &Config, new: &Config);
+
+    /// Writes buffered output, after all servers have ended. Blocking.
+    fn flush(&self);
+}
+
+/// The state of an extension that matters to an upgrade in place. The default is that of a node without one.
+#[derive(Debug, Default)]
+pub struct UpgradeStatus {
+    /// The models that this process serves. Its successor must serve them before it takes over.
+    pub models: BTreeSet<String>,
+    /// Why no other process may take over now.
+    pub refusal: Option<&'static str>,
+    /// True while responses to clients are in flight.
+    pub is_busy: bool,
+}

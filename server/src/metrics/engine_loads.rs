@@ -1,0 +1,56 @@
+//! Metrics of the load that registered engines report.
+
+use crate::metrics::MAX_LABEL_VALUES;
+use crate::metrics::sample::gauges;
+use prefixd_index::View;
+use prefixd_index::delta::Stats;
+use prometheus_client::encoding::DescriptorEncoder;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// Load that a registered engine reported.
+pub(super) struct EngineLoad {
+    model: String,
+    replica: String,
+    stats: Stats,
+}
+
+/// Loads of all registered engines, at most [`MAX_LABEL_VALUES`]. Engines of several tenants are listed once.
+pub(super) fn read(view: &View) -> Vec<EngineLoad> {
+    let engines = view.engines();
+    let ids = engines.iter().map(|engine| &engine.engine.registration.id);
+    let scopes: BTreeSet<(&str, &str)> = ids.clone().map(|id| (&*id.tenant, &*id.model)).collect();
+    let mut loads = BTreeMap::new();
+    for (tenant, model) in scopes {
+        let registered: BTreeSet<&str> =
+            ids.clone().filter(|id| id.tenant == tenant && id.model == model).map(|id| &*id.replica).collect();
+        for (replica, stats, _) in view.replica_stats(tenant, model) {
+            if registered.contains(&*replica) && loads.len() < MAX_LABEL_VALUES {
+                loads.insert((model.to_owned(), replica.to_string()), stats);
+            }
+        }
+    }
+    loads.into_iter().map(|((model, replica), stats)| EngineLoad { model, replica, stats }).collect()
+}
+
+/// Encodes the loads of the engines.
+pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, engines: &[EngineLoad]) -> fmt::Result {
+    let mut family = |name, help, value: fn(&Stats) -> Option<f64>| {
+        let samples = engines.iter().filter_map(|engine| {
+            Some(([("model", &*engine.model), ("replica", &*engine.replica)], value(&engine.stats)?))
+        });
+        gauges(encoder, name, help, samples)
+    };
+    family("prefixd_replica_running_requests", "Requests that a registered engine works on", |stats| {
+        stats.load.running_requests.map(f64::from)
+    })?;
+    family("prefixd_replica_waiting_requests", "Requests that wait in the queue of a registered engine", |stats| {
+        stats.load.waiting_requests.map(f64::from)
+    })?;
+    family("prefixd_replica_kv_usage_ratio", "Used part of the KV cache of a registered engine", |stats| {
+        stats.load.kv_usage.map(f64::from)
+    })?;
+    family("prefixd_replica_hit_rate_ratio", "Hit rate of the prefix cache of a registered engine", |stats| {
+        Some(f64::from(stats.hit_rate))
+    })
+}

@@ -1,0 +1,160 @@
+//! Recent changes of the nodes and the engines, which a node finds by comparing its observations.
+
+use prefixd_index::engine::EngineStatus;
+use prefixd_raft::Node;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// Time between two observations.
+pub const EVENT_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of events that are kept.
+const MAX_EVENTS: usize = 50;
+
+/// A change of a node or an engine.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Event {
+    /// When it was noticed, in seconds since the Unix epoch.
+    pub time_s: u64,
+    /// What has happened, as a sentence.
+    pub text: String,
+    /// True if it is a change for the worse.
+    pub is_problem: bool,
+}
+
+/// The latest events, the newest first.
+#[derive(Debug, Default)]
+pub struct EventLog(VecDeque<Event>);
+
+impl EventLog {
+    /// Adds an event. At the limit, the oldest event is dropped.
+    pub fn push(&mut self, event: Event) {
+        self.0.push_front(event);
+        self.0.truncate(MAX_EVENTS);
+    }
+
+    /// Adds these events to a list that has the newest first, and keeps the list within the limit.
+    pub fn merge_into(&self, events: &mut Vec<Event>) {
+        events.extend(self.0.iter().cloned());
+        events.sort_by_key(|event| std::cmp::Reverse(event.time_s));
+        events.truncate(MAX_EVENTS);
+    }
+}
+
+/// The state of the nodes and the engines at one time.
+#[derive(Default)]
+pub(crate) struct Observation {
+    time_s: u64,
+    node: String,
+    leader: Option<String>,
+    /// Names of the other members, each with whether this node is connected to it.
+    peers: BTreeMap<String, bool>,
+    /// By tenant, model and replica id.
+    registrations: BTreeMap<[String; 3], Registration>,
+}
+
+struct Registration {
+    epoch: u64,
+    /// Nodes also register an engine again when they hand it over to each other.
+    is_from_node: bool,
+    status: EngineStatus,
+}
+
+/// The latest events, and the observation with which the next one is compared.
+#[derive(Default)]
+pub(crate) struct Events {
+    previous: Observation,
+    log: EventLog,
+}
+
+impl Observation {
+    /// `connected` has the ids of the peers whose live state this node receives.
+    pub(crate) fn new(node: &Node, connected: &BTreeSet<u64>) -> Self {
+        let status = node.status();
+        let mut now = Self { time_s: status.wall_us / 1_000_000, node: status.node_name, ..Self::default() };
+        for member in status.members {
+            if status.leader == Some(member.node_id) {
+                now.leader = Some(member.name.clone());
+            }
+            if member.node_id != status.node_id {
+                now.peers.insert(member.name, connected.contains(&member.node_id));
+            }
+        }
+        // A node that catches up applies registrations that are long past.
+        let registered = if status.ready { node.view().engines() } else { Vec::new() };
+        for replica in registered {
+            let registration = Registration {
+                epoch: replica.engine.epoch,
+                is_from_node: replica.engine.registration.info.is_from_node,
+                status: replica.state.status,
+            };
+            let id = replica.engine.registration.id;
+            now.registrations.insert([id.tenant, id.model, id.replica], registration);
+        }
+        now
+    }
+
+    fn notice(&self, text: String) -> Event {
+        Event { time_s: self.time_s, text, is_problem: false }
+    }
+
+    fn problem(&self, text: String) -> Event {
+        Event { is_problem: true, ..self.notice(text) }
+    }
+
+    fn changes_of_nodes(&self, before: &Self) -> Vec<Event> {
+        let mut events = Vec::new();
+        if before.node.is_empty() {
+            events.push(self.notice(format!("Node {} has started.", self.node)));
+        }
+        for (name, is_connected) in &self.peers {
+            match (before.peers.get(name), is_connected) {
+                (Some(true), false) => {
+                    events.push(self.problem(format!("Node {name} has stopped or can't be reached.")))
+                }
+                (Some(false), true) => events.push(self.notice(format!("Node {name} has connected."))),
+                _ => {}
+            }
+        }
+        if self.leader != before.leader {
+            events.push(match &self.leader {
+                Some(name) => self.notice(format!("Node {name} is the leader.")),
+                None => self.problem("No leader can be reached.".to_owned()),
+            });
+        }
+        events
+    }
+
+    fn changes_of_engines(&self, before: &Self) -> Vec<Event> {
+        let mut events = Vec::new();
+        for (key, registration) in &self.registrations {
+            let [.., id] = key;
+            let Some(old) = before.registrations.get(key) else { continue };
+            if registration.epoch != old.epoch && !registration.is_from_node {
+                events.push(self.notice(format!("Engine {id} has registered again, probably after a restart.")));
+            } else if registration.status != old.status {
+                events.push(match registration.status {
+                    EngineStatus::Active => self.notice(format!("Engine {id} reports again.")),
+                    EngineStatus::Silent => self.problem(format!("Engine {id} has stopped reporting.")),
+                    EngineStatus::Leaving => self.problem(format!("Engine {id} is leaving.")),
+                });
+            }
+        }
+        events
+    }
+}
+
+impl Events {
+    /// Adds the changes since the previous observation.
+    pub(crate) fn observe(&mut self, now: Observation) {
+        for event in [now.changes_of_engines(&self.previous), now.changes_of_nodes(&self.previous)].concat() {
+            self.log.push(event);
+        }
+        self.previous = now;
+    }
+
+    /// The events, the newest first.
+    pub(crate) fn latest(&self) -> Vec<Event> {
+        self.log.0.iter().cloned().collect()
+    }
+}

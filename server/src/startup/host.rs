@@ -1,0 +1,87 @@
+//! What a starting node gives to its [`Extension`].
+
+use crate::config::Config;
+use crate::config::credentials::Credentials;
+use crate::extension::Extension;
+use crate::grpc::engine_reports::EngineReporting;
+use crate::health::HealthSampler;
+use crate::live::Restore;
+use futures::future::BoxFuture;
+use prefixd_net::listener::AcceptPeriod;
+use prefixd_net::port_runtime::PortRuntime;
+use prefixd_raft::Node;
+use prefixd_tokenizer::Tokenizers;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// An error that ends the node.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Starts an extension. A process calls it again if it takes its node back after a failed upgrade.
+pub type StartExtension = fn(Host<'_>) -> BoxFuture<'_, Result<Arc<dyn Extension>, BoxError>>;
+
+/// A node that has loaded its state, and doesn't serve its gRPC port yet.
+pub struct Host<'a> {
+    /// The configuration, which includes the settings of the extension.
+    pub config: &'a Config,
+    /// The running parts of the index service.
+    pub index: &'a IndexService,
+    /// The phases of the node's start and stop.
+    pub lifecycle: &'a Lifecycle,
+    /// Takes the tasks and threads that must end with the node.
+    pub tasks: &'a mut Tasks,
+    /// The ports that the extension has asked for, in the same order, each with the key of its setting.
+    pub listeners: Vec<(&'static str, TcpListener)>,
+    /// The addresses of all ports of the node.
+    pub own_ports: Vec<SocketAddr>,
+    /// The pages for health and metrics, for HTTP ports of the extension.
+    pub pages: axum::Router,
+    /// The live state of the previous process.
+    pub restore: Restore,
+    /// A stopping node waits until this is dropped, which is when the extension has sent its last response.
+    pub responding: DropGuard,
+}
+
+/// The parts of the index service that its ports and an extension share.
+pub struct IndexService {
+    /// The Raft node, with the index.
+    pub node: Node,
+    /// Readiness and staleness of the node.
+    pub health: Arc<HealthSampler>,
+    /// Certificates, tokens and keys.
+    pub credentials: Arc<Credentials>,
+    /// The node's own tokenizers.
+    pub tokenizers: Arc<Tokenizers>,
+    /// Takes the registrations and reports of engines.
+    pub reporting: Arc<EngineReporting>,
+}
+
+/// The phases of a node's start and stop. The tokens are cancelled in the order of the fields.
+#[derive(Clone, Default)]
+pub struct Lifecycle {
+    /// The time during which all ports but the node port accept connections.
+    pub accepting: AcceptPeriod,
+    /// The node becomes unready.
+    pub stopping: CancellationToken,
+    /// Another node leads: clients are told to use another connection, and calls in progress go on.
+    pub draining: CancellationToken,
+    /// The [`Tasks::writers`] save their state and end.
+    pub writers_stopping: CancellationToken,
+    /// The node accepts no more reports.
+    pub ingest_ended: CancellationToken,
+    /// The node has stopped: the servers end.
+    pub closing: CancellationToken,
+}
+
+/// The tasks and threads of a node. Dropping this value ends them.
+#[derive(Default)]
+pub struct Tasks {
+    /// The servers of the ports. The node fails if one ends before the node stops.
+    pub servers: JoinSet<Result<(), BoxError>>,
+    /// Tasks that write to the data directory. The node waits for them before it releases the directory.
+    pub writers: JoinSet<()>,
+    /// Threads on which tasks run.
+    pub threads: Vec<PortRuntime>,
+}

@@ -1,0 +1,191 @@
+//! The steps that start the index service. [`crate::startup::run`] takes them in order.
+
+use crate::config::credentials::Credentials;
+use crate::config::{Config, memory};
+use crate::extension::Extension;
+use crate::grpc::engine_reports::EngineReporting;
+use crate::health::HealthSampler;
+use crate::http::loaded::LoadedNode;
+use crate::http::overview::Overviews;
+use crate::kubernetes::watch::Failures;
+use crate::live::Heartbeats;
+use crate::metrics::{self, Metrics};
+use crate::startup::host::{BoxError, IndexService, Lifecycle, Tasks};
+use crate::startup::listeners::BoundAddrs;
+use crate::startup::local_models;
+use crate::{grpc, http, kubernetes};
+use prefixd_net::certificates::PortCertificates;
+use prefixd_net::http_server;
+use prefixd_net::port_runtime::PortRuntime;
+use prefixd_net::tls::ConnectionLimiter;
+use prefixd_proto::policy::PolicySource;
+use prefixd_raft::{AdminExtension, Node, NodeConfig};
+use prefixd_tokenizer::Tokenizers;
+use prometheus_client::registry::Registry;
+use std::io;
+use std::net::TcpListener;
+use std::sync::{Arc, OnceLock, Weak};
+
+/// A node that is starting.
+pub(super) struct Startup<'a> {
+    config: &'a Config,
+    credentials: Arc<Credentials>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) lifecycle: Lifecycle,
+    pub(super) tasks: Tasks,
+}
+
+impl<'a> Startup<'a> {
+    /// Begins to reload the credentials, and to sample the traffic.
+    pub(super) fn new(config: &'a Config, credentials: Arc<Credentials>) -> Self {
+        let lifecycle = Lifecycle::default();
+        credentials.watch(lifecycle.closing.clone());
+        let startup = Self { config, credentials, metrics: Arc::default(), lifecycle, tasks: Tasks::default() };
+        let metrics = Arc::clone(&startup.metrics);
+        startup.spawn_until_closed(async move { metrics.record_traffic().await });
+        startup
+    }
+
+    /// Runs a task on this thread until the node has stopped.
+    pub(super) fn spawn_until_closed(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task: futures::future::BoxFuture<'static, ()> = Box::pin(task);
+        tokio::spawn(self.lifecycle.closing.clone().run_until_cancelled_owned(task));
+    }
+
+    /// Starts the public and the internal HTTP server. They answer only /healthz until the result is set.
+    pub(super) fn serve_http(
+        &mut self,
+        public_port: TcpListener,
+        internal_port: TcpListener,
+    ) -> io::Result<Arc<OnceLock<LoadedNode>>> {
+        let settings = &self.config.settings;
+        let closing = &self.lifecycle.closing;
+        let thread = PortRuntime::start("http")?;
+        let loaded = Arc::new(OnceLock::new());
+        let overviews = Overviews::new(Arc::clone(&loaded), Arc::clone(&self.metrics));
+        thread.handle().spawn(closing.clone().run_until_cancelled_owned(Arc::clone(&overviews).record_events()));
+
+        let public_limits = self.config.http_limits();
+        let internal_limits = self.config.http_limits();
+        let connections =
+            [("http", public_limits.connections.clone()), ("internal", internal_limits.connections.clone())];
+        _ = self.metrics.connections.http.set(connections);
+        let public = http::public(Arc::clone(&loaded), Arc::clone(&overviews), settings.http_addr.ip().is_loopback());
+        let internal = http::internal::routes(
+            Arc::clone(&loaded),
+            overviews,
+            Arc::clone(&self.metrics),
+            Arc::clone(&self.credentials.http_tokens),
+            internal_limits.timeout,
+            settings.internal_addr.ip().is_loopback(),
+        );
+        let internal_tls = self.credentials.internal.as_ref().map(PortCertificates::server_tls);
+        let ports =
+            [(public_port, None, public, public_limits), (internal_port, internal_tls, internal, internal_limits)];
+        for (port, tls, routes, limits) in ports {
+            let listener = self.lifecycle.accepting.listener(port);
+            let server = http_server::serve(listener, tls, routes, limits, closing.clone());
+            self.tasks.servers.spawn_on(async move { Ok(server.await?) }, thread.handle());
+        }
+        self.tasks.threads.push(thread);
+        Ok(loaded)
+    }
+
+    /// Loads the tokenizers, and starts the Raft node, which loads the index.
+    pub(super) async fn start_index(&self, node_port: TcpListener) -> Result<IndexService, BoxError> {
+        let models = local_models::load(self.config.settings.tokenizer_models_dir.clone()).await?;
+        let tokenizers = Arc::new(Tokenizers::new(models, self.config.token_limits()));
+        let tls = self.credentials.node.as_ref().and_then(PortCertificates::node_tls);
+        let node = Node::start(NodeConfig { tls, ..self.config.node() }, node_port).await?;
+        let health = HealthSampler::new(&node, self.lifecycle.stopping.clone());
+        let reporting = Arc::new(EngineReporting {
+            node: node.clone(),
+            health: Arc::clone(&health),
+            heartbeats: Heartbeats::new(node.clone(), Arc::clone(&health)),
+            metrics: Arc::clone(&self.metrics),
+            stopping: self.lifecycle.ingest_ended.clone(),
+        });
+        Ok(IndexService { node, health, credentials: Arc::clone(&self.credentials), tokenizers, reporting })
+    }
+
+    /// Starts to follow the policy file or the resources in Kubernetes. Returns the record of failed calls to Kubernetes.
+    pub(super) async fn start_policy_source(&mut self, node: &Node) -> Result<Failures, String> {
+        if let Some(file) = self.config.policy_file.clone() {
+            let node = node.clone();
+            let metrics = Arc::clone(&self.metrics);
+            let stopping = self.lifecycle.stopping.clone();
+            tokio::spawn(
+                async move { file.run(node, |is_valid| metrics.policies.record_file(is_valid), stopping).await },
+            );
+        }
+        let failures = Failures::default();
+        if self.config.policy_source() == PolicySource::Kubernetes {
+            let thread =
+                kubernetes::start_controller(node.clone(), self.config.node_name.clone(), failures.clone()).await?;
+            self.tasks.threads.push(thread);
+        }
+        Ok(failures)
+    }
+
+    /// Gives the admin service the findings of the other parts, and the calls of the extension.
+    pub(super) fn complete_admin_service(
+        &self,
+        node: &Node,
+        kubernetes: Failures,
+        extension: Option<&Arc<dyn Extension>>,
+    ) {
+        // The extension holds the node, so the node must not hold the extension.
+        let extension = extension.map(Arc::downgrade);
+        node.set_admin_extension(extension.clone().map(|extension| extension as Weak<dyn AdminExtension>));
+        let settings = Arc::clone(&self.metrics.settings);
+        let credentials = Arc::clone(&self.credentials);
+        node.set_findings(move || {
+            let mut findings = settings.lock().findings();
+            findings.extend(credentials.findings());
+            findings.extend(kubernetes.findings());
+            if let Some(extension) = extension.as_ref().and_then(Weak::upgrade) {
+                findings.extend(extension.findings());
+            }
+            findings
+        });
+    }
+
+    /// Returns the metrics of the index service and of the extension.
+    pub(super) fn registry(&self, node: &Node, extension: Option<&dyn Extension>) -> Registry {
+        let mut registry = metrics::registry(Arc::clone(&self.metrics), node.clone(), Arc::clone(&self.credentials));
+        if let Some(extension) = extension {
+            extension.register_metrics(&mut registry);
+        }
+        registry
+    }
+
+    /// Starts the gRPC server.
+    pub(super) fn serve_grpc(
+        &mut self,
+        port: TcpListener,
+        bound: &BoundAddrs,
+        index: &IndexService,
+        extension: Option<Arc<dyn Extension>>,
+    ) -> Result<(), BoxError> {
+        let parts = grpc::GrpcParts {
+            node: index.node.clone(),
+            registry: self.registry(&index.node, extension.as_deref()),
+            extension,
+            tokenizers: Arc::clone(&index.tokenizers),
+            reporting: Arc::clone(&index.reporting),
+            health: Arc::clone(&index.health),
+            metrics: Arc::clone(&self.metrics),
+            tenants: Arc::clone(&self.credentials.tenants),
+            addresses: serde_json::to_string(bound)?,
+            stopping: self.lifecycle.ingest_ended.clone(),
+        };
+        let context = grpc::GrpcContext::new(self.config, parts);
+        let connections = ConnectionLimiter::new(self.config.max_connections()).with_memory_guard(memory::is_exhausted);
+        _ = self.metrics.connections.grpc.set(connections.clone());
+        let tls = self.credentials.grpc.as_ref().map(PortCertificates::server_tls);
+        let draining = self.lifecycle.draining.clone();
+        let listener = self.lifecycle.accepting.until(&draining).listener(port);
+        self.tasks.servers.spawn(async move { Ok(grpc::serve(context, listener, tls, connections, draining).await?) });
+        Ok(())
+    }
+}

@@ -69,6 +69,15 @@ impl Extension for RouterService {
         serde_json::to_vec(&RouterOverview::new(overview, &self.router, &self.history, window))
     }
 
+    fn page_file(&self, name: &str) -> Option<&'static str> {
+        match name {
+            "page.js" => Some(include_str!("page/page.js")),
+            "requests.js" => Some(include_str!("page/requests.js")),
+            "sections.html" => Some(include_str!("page/sections.html")),
+            _ => None,
+        }
+    }
+
     fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse {
         pd_route::choose(&self.router, request)
     }

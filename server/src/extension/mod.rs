@@ -31,6 +31,9 @@ pub trait Extension: AdminExtension {
     /// The document can't be encoded.
     fn encode_overview(&self, overview: Overview, window: Window) -> serde_json::Result<Vec<u8>>;
 
+    /// Returns a script or an HTML file of the extension's part of the overview page. The page loads `page.js`.
+    fn page_file(&self, name: &str) -> Option<&'static str>;
+
     /// Answers LookupPDRoute in place of the index, which knows only the load that engines report.
     fn pd_route(&self, request: &LookupPdRouteRequest) -> LookupPdRouteResponse;
 

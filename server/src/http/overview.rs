@@ -103,6 +103,7 @@ fn encode(
         engines: engines(node.view().replicas(), node.now_us()),
         engine_count: status.engines.map_or(0, |counts| counts.total + counts.without_events),
         has_lookups: metrics.has_lookups(),
+        has_extension: loaded.extension.is_some(),
         events,
         traffic: metrics.last_hour(),
     };

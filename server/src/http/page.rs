@@ -2,17 +2,19 @@
 //! port serves only the status summary.
 
 use crate::advice::summary::StatusSummary;
+use crate::http::loaded::LoadedNode;
 use crate::http::overview::Overviews;
 use crate::overview::Window;
 use axum::Router;
+use axum::extract::Path;
 use axum::http::header::{
     ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderMap, HeaderName};
+use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use prefixd_proto::finding::Severity;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// Nothing is loaded from elsewhere, and no script or style may be in the HTML.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
@@ -24,25 +26,34 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = include_str!("page/page.css");
 
 /// Path, type and content of the files on the internal port.
-const FILES: [(&str, &str, &str); 9] = [
+const FILES: [(&str, &str, &str); 8] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/page.css", CSS, STYLE),
     ("/page.js", SCRIPT, include_str!("page/page.js")),
     ("/elements.js", SCRIPT, include_str!("page/elements.js")),
     ("/charts.js", SCRIPT, include_str!("page/charts.js")),
-    ("/requests.js", SCRIPT, include_str!("page/requests.js")),
     ("/uplot/uPlot.iife.min.js", SCRIPT, include_str!("page/uplot/uPlot.iife.min.js")),
     ("/uplot/uPlot.min.css", CSS, include_str!("page/uplot/uPlot.min.css")),
     ("/uplot/LICENSE", "text/plain; charset=utf-8", include_str!("page/uplot/LICENSE")),
 ];
 
 /// Routes of the page on the internal port.
-pub(super) fn overview_routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
+pub(super) fn overview_routes<S: Clone + Send + Sync + 'static>(loaded: Arc<OnceLock<LoadedNode>>) -> Router<S> {
     let mut routes = Router::new();
     for (path, content_type, content) in FILES {
         routes = routes.route(path, get(move || async move { file(content_type, content) }));
     }
-    routes
+    let of_extension = move |Path(name): Path<String>| std::future::ready(extension_file(&loaded, &name));
+    routes.route("/extension/{name}", get(of_extension))
+}
+
+fn extension_file(loaded: &OnceLock<LoadedNode>, name: &str) -> Response {
+    let extension = loaded.get().and_then(|loaded| loaded.extension.as_ref());
+    match extension.and_then(|extension| extension.page_file(name)) {
+        Some(content) if name.ends_with(".html") => file(HTML, content),
+        Some(content) => file(SCRIPT, content),
+        None => StatusCode::NOT_FOUND.into_response(),
+    }
 }
 
 /// Routes of the page on the public port.

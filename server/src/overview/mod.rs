@@ -43,6 +43,9 @@ pub struct Overview {
     /// True if gateways have made lookups at this node.
     #[serde(default)]
     pub has_lookups: bool,
+    /// True if the node has an extension, whose part of the page the browser then loads.
+    #[serde(default)]
+    pub has_extension: bool,
     /// Recent changes of nodes and engines, the newest first.
     pub events: Vec<Event>,
 }

@@ -79,7 +79,7 @@ pub fn routes(
         .route("/explain", any(explain_lookup))
         .route("/overview", any(get_overview))
         .route("/requests/{id}", any(get_request))
-        .merge(page::overview_routes())
+        .merge(page::overview_routes(Arc::clone(&loaded)))
         .layer(super::trace_layer())
         .with_state(InternalState {
             loaded,

@@ -2,8 +2,7 @@
 // Names come from clients of the node, so they are only ever inserted as text.
 
 import { Chart } from "./charts.js";
-import { $, bar, bytes, capitalized, clock, compact, duration, element, fill, known, percent, plural, prose, update } from "./elements.js";
-import { errorCell, openRequest, showRequests } from "./requests.js";
+import { $, bar, bytes, clock, compact, duration, element, fill, known, percent, plural, prose, update } from "./elements.js";
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 10000;
@@ -23,6 +22,8 @@ const SIGNS = {
 const byName = new Intl.Collator("en", { numeric: true });
 
 let overview;
+/** The module with the part of the node's extension, once it is loaded. */
+let extension;
 let showsAll = false;
 let sorting = { column: null, direction: 1 };
 
@@ -67,19 +68,6 @@ const ENGINE_COLUMNS = [
   { name: "Report", isNumber: true, key: (engine) => engine.last_report_s, cell: (engine) => known(engine.last_report_s, (s) => `${duration(s)} ago`) },
 ];
 
-/** The columns if a proxy has had requests. */
-const PROXIED_COLUMNS = ENGINE_COLUMNS.toSpliced(
-  3,
-  0,
-  { name: "Requests", isNumber: true, key: (engine) => engine.requests, cell: (engine) => compact.format(engine.requests) },
-  { name: "Errors", isNumber: true, key: (engine) => engine.errors, cell: errorCell },
-);
-
-const ROLE_COLUMN = { name: "Role", key: (engine) => engine.role ?? "", cell: (engine) => known(engine.role, String) };
-
-/** Each list of columns with the role. A table is only rebuilt if it gets another list. */
-const WITH_ROLE = new Map([ENGINE_COLUMNS, PROXIED_COLUMNS].map((columns) => [columns, columns.toSpliced(2, 0, ROLE_COLUMN)]));
-
 const isAway = (engine) => ["silent", "down", "leaving"].includes(stateCell(engine).text);
 const needsAttention = (engine) => isAway(engine) || Boolean(engine.conflict) || engine.errors > 0;
 
@@ -93,17 +81,15 @@ function sorted(engines) {
 
 function showEngines() {
   const count = overview.engine_count;
-  const sums = new Map(overview.requests.engines.map(({ name, totals }) => [name, totals]));
-  const engines = overview.engines.map((engine) => ({ requests: 0, errors: 0, ...sums.get(engine.engine), ...engine }));
-  const usual = overview.latest.length ? PROXIED_COLUMNS : ENGINE_COLUMNS;
-  const columns = engines.some(({ role }) => role && role !== "both") ? WITH_ROLE.get(usual) : usual;
+  const engines = extension?.engineRows(overview) ?? overview.engines;
+  const columns = extension?.engineColumns(overview, ENGINE_COLUMNS) ?? ENGINE_COLUMNS;
   const active = engines.filter((engine) => !isAway(engine)).length;
   const sum = (field) => compact.format(engines.reduce((total, engine) => total + (engine[field] ?? 0), 0));
   const unlisted = count > engines.length ? `, of which ${engines.length} are listed` : "";
   $("engines-summary").textContent = engines.length
     ? `${active} of ${count} active${unlisted}. Requests: ${sum("running")} running, ${sum("waiting")} waiting.`
     : "None yet";
-  $("explain").hidden = !engines.some((engine) => engine.hash_scheme) || (overview.latest.length > 0 && !overview.has_lookups);
+  $("explain").hidden = !engines.some((engine) => engine.hash_scheme) || Boolean(extension?.hasOnlyOwnTraffic(overview));
   const words = $("filter").value.toLowerCase().split(/\s+/);
   const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.role, engine.state, stateCell(engine).text].join(" ").toLowerCase();
   const found = sorted(engines.filter((engine) => words.every((word) => text(engine).includes(word))));
@@ -136,9 +122,6 @@ const lookupChart = new Chart("lookup-chart", compact.format, [
 function showTraffic({ interval_s, asked, matched, engines_queried: queried, engines_found: found, lookups, without_hint: reasons }) {
   const total = (values) => values.reduce((sum, value) => sum + value, 0);
   const [all, cached] = [total(asked), total(matched)];
-  // These figures are of this node alone, so those of the proxies come first.
-  const next = overview.latest.length ? $("explain") : $("proxy");
-  if ($("lookups").nextElementSibling !== next) next.before($("lookups"));
   $("share").textContent = queried ? percent(found / queried) : all ? percent(cached / all) : "–";
   const counted = queried ? ` The engines found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.` : "";
   $("traffic").textContent = (all
@@ -154,25 +137,6 @@ function showTraffic({ interval_s, asked, matched, engines_queried: queried, eng
   $("misses-summary").textContent = lookups ? `${compact.format(misses)} of ${plural(lookups, "lookup")} in the last hour` : "No lookups in the last hour";
   const rows = reasons.map(({ reason, count }) => element("li", {}, element("span", {}, reason), element("span", {}, compact.format(count)), bar(count / misses)));
   $("reasons").replaceChildren(...rows);
-}
-
-const decimal = (value) => value.toLocaleString("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
-
-const MEASURE_COLUMNS = [
-  { name: "Mean", cell: (row) => capitalized(row.label) },
-  { name: "prefixd", isNumber: true, cell: (row) => known(row.prefixd, decimal) },
-  { name: "Other policy", isNumber: true, cell: (row) => known(row.baseline, decimal) },
-  { name: "Difference, 99% interval", isNumber: true, cell: (row) => known(row.difference, (ends) => ends.map(decimal).join(" to ")) },
-  { name: "Finding", cell: ({ finding }) => ({ text: finding, state: { better: "ok", worse: "bad" }[finding] }) },
-];
-
-function showComparison(report) {
-  $("comparison").hidden = !report;
-  if (!report) return;
-  const time = report.seconds_left ? `${duration(report.seconds_left)} left` : `started ${new Date(report.start_us / 1e3).toLocaleString("en-GB")}`;
-  update("comparison-title", `Comparison with ${report.baseline} in the pool ${report.pool}, ${time}`);
-  update("conclusion", report.conclusion);
-  fill($("measures"), MEASURE_COLUMNS, report.rows);
 }
 
 function showEvents(events) {
@@ -231,8 +195,7 @@ function show(received) {
   showSummary(overview.verdict, overview.findings.slice(1));
   $("lookups").hidden = !overview.has_lookups;
   showTraffic(overview.traffic);
-  showRequests(overview);
-  showComparison(overview.comparison);
+  extension?.show(overview);
   showEvents(overview.events);
   showNodes(overview);
   showEngines();
@@ -254,7 +217,7 @@ function askForToken(error) {
   const hadToken = sessionStorage.getItem("token") !== null;
   sessionStorage.removeItem("token");
   $("overview").hidden = true;
-  $("request").close();
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
   $("sign-out").hidden = true;
   const summary = "Enter a controller token to view the cluster. The token is stored until you close this tab.";
   showSummary({ level: "", title: "Sign in", summary, next_step: "" });
@@ -269,7 +232,14 @@ async function refresh() {
   clearTimeout(refresh.timer);
   if (!document.hidden) {
     try {
-      show(await call(`overview?window=${$("window").value}`));
+      const received = await call(`overview${extension?.query() ?? ""}`);
+      // An upgrade in place may have removed the extension.
+      if (extension && !received.has_extension) return location.reload();
+      if (received.has_extension && !extension) {
+        extension = await import("./extension/page.js");
+        extension.connect(call, refresh);
+      }
+      show(received);
       $("sign-out").hidden = sessionStorage.getItem("token") === null;
     } catch (error) {
       if (error.status === 401 || error.status === 403) return askForToken(error);
@@ -337,17 +307,6 @@ $("sign-out").onclick = () => {
   refresh();
 };
 
-$("find").onsubmit = async (event) => {
-  event.preventDefault();
-  $("find-error").textContent = "";
-  try {
-    openRequest(await call(`requests/${encodeURIComponent($("request-id").value.trim())}`));
-  } catch (error) {
-    $("find-error").textContent = capitalized(error.message);
-  }
-};
-
-$("window").onchange = refresh;
 $("filter").oninput = showEngines;
 $("more").onclick = () => {
   showsAll = !showsAll;

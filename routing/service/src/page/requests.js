@@ -1,7 +1,7 @@
 // The requests to the proxies of all nodes: figures, charts, causes, keys, and single requests.
 
-import { Chart } from "./charts.js";
-import { $, bar, capitalized, clock, compact, duration, element, fill, known, latency, percent, plural, prose, share, update, whole } from "./elements.js";
+import { Chart } from "../charts.js";
+import { $, bar, capitalized, clock, compact, duration, element, fill, known, latency, percent, plural, prose, share, update, whole } from "../elements.js";
 
 /** Requests that are shown until the user wants more. */
 const FIRST_REQUESTS = 5;

@@ -1,0 +1,89 @@
+// The router's part of the overview page. The page of the index service loads this module, and calls its exports.
+
+import { $, capitalized, compact, duration, fill, known, update } from "../elements.js";
+
+const sections = document.createElement("template");
+sections.innerHTML = await (await fetch("extension/sections.html")).text();
+for (const section of [...sections.content.children]) {
+  section.hidden = section.matches(".proxied, #comparison");
+  $(section.dataset.before).before(section);
+}
+// This module needs the sections when it is loaded.
+const { errorCell, openRequest, showRequests } = await import("./requests.js");
+
+const REQUEST_COLUMNS = [
+  { name: "Requests", isNumber: true, key: (engine) => engine.requests, cell: (engine) => compact.format(engine.requests) },
+  { name: "Errors", isNumber: true, key: (engine) => engine.errors, cell: errorCell },
+];
+
+const ROLE_COLUMN = { name: "Role", key: (engine) => engine.role ?? "", cell: (engine) => known(engine.role, String) };
+
+/** The lists of columns that were used so far. A table is only rebuilt if it gets another list. */
+const columnLists = new Map();
+
+/** Adds the requests if a proxy has had any, and the role if an engine has one. */
+export function engineColumns(overview, indexColumns) {
+  const hasRequests = overview.latest.length > 0;
+  const hasRoles = overview.engines.some(({ role }) => role && role !== "both");
+  const key = `${hasRequests} ${hasRoles}`;
+  if (!columnLists.has(key)) {
+    const columns = [...indexColumns];
+    if (hasRequests) columns.splice(3, 0, ...REQUEST_COLUMNS);
+    if (hasRoles) columns.splice(2, 0, ROLE_COLUMN);
+    columnLists.set(key, columns);
+  }
+  return columnLists.get(key);
+}
+
+/** The engines, each with its number of requests and errors. */
+export function engineRows(overview) {
+  const sums = new Map(overview.requests.engines.map(({ name, totals }) => [name, totals]));
+  return overview.engines.map((engine) => ({ requests: 0, errors: 0, ...sums.get(engine.engine), ...engine }));
+}
+
+/** True if clients use the proxy, and no gateway makes lookups. */
+export const hasOnlyOwnTraffic = (overview) => overview.latest.length > 0 && !overview.has_lookups;
+
+/** The query of GET overview. */
+export const query = () => `?window=${$("window").value}`;
+
+const decimal = (value) => value.toLocaleString("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
+
+const MEASURE_COLUMNS = [
+  { name: "Mean", cell: (row) => capitalized(row.label) },
+  { name: "prefixd", isNumber: true, cell: (row) => known(row.prefixd, decimal) },
+  { name: "Other policy", isNumber: true, cell: (row) => known(row.baseline, decimal) },
+  { name: "Difference, 99% interval", isNumber: true, cell: (row) => known(row.difference, (ends) => ends.map(decimal).join(" to ")) },
+  { name: "Finding", cell: ({ finding }) => ({ text: finding, state: { better: "ok", worse: "bad" }[finding] }) },
+];
+
+function showComparison(report) {
+  $("comparison").hidden = !report;
+  if (!report) return;
+  const time = report.seconds_left ? `${duration(report.seconds_left)} left` : `started ${new Date(report.start_us / 1e3).toLocaleString("en-GB")}`;
+  update("comparison-title", `Comparison with ${report.baseline} in the pool ${report.pool}, ${time}`);
+  update("conclusion", report.conclusion);
+  fill($("measures"), MEASURE_COLUMNS, report.rows);
+}
+
+export function show(overview) {
+  showRequests(overview);
+  showComparison(overview.comparison);
+  // The lookups are those of this node alone, so the requests to the proxies come first.
+  const next = overview.latest.length ? $("explain") : $("proxy");
+  if ($("lookups").nextElementSibling !== next) next.before($("lookups"));
+}
+
+/** Connects the forms to the page. `call` sends a request to the node, and `refresh` reads the overview again. */
+export function connect(call, refresh) {
+  $("find").onsubmit = async (event) => {
+    event.preventDefault();
+    $("find-error").textContent = "";
+    try {
+      openRequest(await call(`requests/${encodeURIComponent($("request-id").value.trim())}`));
+    } catch (error) {
+      $("find-error").textContent = capitalized(error.message);
+    }
+  };
+  $("window").onchange = refresh;
+}

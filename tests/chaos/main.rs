@@ -17,6 +17,7 @@ mod error_messages;
 mod evictions;
 mod follower_catch_up;
 mod fsync_failure;
+mod index_alone;
 mod kill;
 mod live_state;
 mod lost_disks;

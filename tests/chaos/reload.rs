@@ -81,7 +81,8 @@ async fn watches_of_pods_start_and_end_with_their_sources() {
     });
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(list_pods)).into_future());
     let files = TestFiles::new();
-    let mut cluster = Cluster::new(1, &["--config", &files.write("settings", ""), "--reload-interval", "20ms"]);
+    let mut cluster =
+        Cluster::new(1, &["--config", &files.write("settings", "engines = ''"), "--reload-interval", "20ms"]);
     cluster.nodes[0].env.push(("KUBECONFIG".into(), files.write("kubeconfig", &kubeconfig.to_string())));
     cluster.start().await;
     for (namespace, expected) in [

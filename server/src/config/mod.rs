@@ -113,6 +113,11 @@ fn suggestion(specs: &[&SettingSpec], key: &str) -> String {
     best.map_or_else(|| "; see `prefixd serve --help`".into(), |(_, known)| format!("; did you mean {known:?}?"))
 }
 
+/// True if a flag, a variable or the file has one of an extension's settings, even with its default value.
+fn is_any_given(extension: &ExtensionSettings, raw: &RawSettings) -> bool {
+    extension.specs.iter().any(|spec| !raw.is_default(spec.key))
+}
+
 impl Config {
     /// Reads and validates the configuration. `host_name` is the default for the node's name in a cluster.
     ///
@@ -126,7 +131,7 @@ impl Config {
         let file = args.config.as_ref().map(read).transpose()?;
         let file = file.as_ref().map(|(path, content)| (path.as_path(), content.as_str()));
         let raw = sources::merge(&all_specs(args.extension), &args.overrides, file)?;
-        let running_extension = args.extension;
+        let running_extension = args.extension.filter(|extension| is_any_given(extension, &raw));
         let valid = validate::validate(&raw, running_extension, host_name).map_err(ConfigError::Problems)?;
         let settings = valid.settings;
         let policy_file = settings.policy_file.clone().map(PolicyFile::open).transpose();

@@ -11,6 +11,7 @@ mod limits;
 mod node_tls;
 mod overview;
 mod page;
+mod pd_route;
 mod policy_file;
 mod prompt_text;
 mod streams;

@@ -129,10 +129,14 @@ async fn prints_json_for_scripts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn finds_the_other_ports_and_the_engines_without_events() {
-    let (engine, any) = (serve_engine_pages("m", json!({}), ""), "127.0.0.1:0");
-    let flags = [("engines", &*engine), ("proxy_addr", any), ("route_addr", any), ("endpoint_picker_addr", any)];
-    let server = crate::Server::start_with(&flags).await;
-    let output = prefixd(&["doctor", "--server", &server.bound.grpc.to_string()]).await;
+    let engine = serve_engine_pages("m", json!({}), "");
+    let mut cluster = Cluster::new(1, &["--engines", &engine]);
+    let host = cluster.nodes[0].host.clone();
+    for flag in ["--proxy-addr", "--route-addr", "--endpoint-picker-addr"] {
+        cluster.nodes[0].flags.push(format!("{flag}={host}:0"));
+    }
+    cluster.start().await;
+    let output = prefixd(&["doctor", "--server", &format!("{host}:9090")]).await;
     for part in
         ["quorum     ok", "clocks     ok", "enable_kv_cache_events", "picker     ok", "route      ok", "serves m"]
     {

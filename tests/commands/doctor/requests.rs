@@ -27,7 +27,7 @@ fn line<'a>(text: &'a str, name: &str) -> &'a str {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_commands_name_the_client_that_defeats_the_cache_at_another_node() {
-    let mut cluster = Cluster::new(2, &[]);
+    let mut cluster = Cluster::new(2, &["--engines="]);
     let proxy = format!("{}:8000", cluster.nodes[1].host);
     cluster.nodes[1].flags.extend([format!("--proxy-addr={proxy}"), format!("--default-tenant={TENANT}")]);
     cluster.start().await;

@@ -66,7 +66,8 @@ async fn an_override_beats_the_settings_which_beat_the_labels() {
         "clusters": [{"name": "test", "cluster": {"server": format!("http://{api}")}}],
     });
     let files = TestFiles::new();
-    let mut cluster = Cluster::new(1, &["--config", &files.write("settings", ""), "--reload-interval", "20ms"]);
+    let mut cluster =
+        Cluster::new(1, &["--config", &files.write("settings", "engines = ''"), "--reload-interval", "20ms"]);
     cluster.nodes[0].env.push(("KUBECONFIG".into(), files.write("kubeconfig", &kubeconfig.to_string())));
     cluster.start().await;
     let address = engine(WITH_NIXL);

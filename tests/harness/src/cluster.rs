@@ -7,6 +7,7 @@ use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{DigestRequest, StatusRequest, StatusResponse};
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -375,6 +376,18 @@ impl Node {
 
     fn process_id(&self) -> Option<u32> {
         self.process.lock().unwrap().as_ref().map(Child::id)
+    }
+
+    /// Names of the threads of the running process.
+    pub fn thread_names(&self) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        for thread in std::fs::read_dir(format!("/proc/{}/task", self.process_id().unwrap())).unwrap() {
+            // A thread may have ended meanwhile.
+            if let Ok(name) = std::fs::read_to_string(thread.unwrap().path().join("comm")) {
+                names.insert(name.trim_end().to_owned());
+            }
+        }
+        names
     }
 
     /// Resident memory of the process.

@@ -42,6 +42,16 @@ impl From<SocketAddr> for BaseUrl {
 }
 
 impl BaseUrl {
+    /// Parses the address of an engine that somebody has registered. It has no path, so that nobody can choose which
+    /// page of a server is called.
+    ///
+    /// # Errors
+    /// The text is no URL, or has a path.
+    pub fn parse_without_path(text: &str) -> Result<Self, String> {
+        let url: Self = text.parse()?;
+        if url.path().is_empty() { Ok(url) } else { Err(format!("{text:?} has a path: use http://HOST:PORT")) }
+    }
+
     /// The same URL, served at one address of its host. The host remains the `Host` header and the TLS server name.
     #[must_use]
     pub fn at(&self, address: SocketAddr) -> Self {

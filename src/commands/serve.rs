@@ -20,8 +20,8 @@ use std::process::ExitCode;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Runs a node. Without flags, the node forms a single-node cluster and listens on 127.0.0.1 only. To route requests, \
-set --engines and --proxy-addr.
+Runs a node. Without flags, the node forms a single-node cluster of the index service, and listens on 127.0.0.1 only. \
+The router starts only if one of its settings is given. To route requests, set --engines and --proxy-addr.
 
 Every setting is available as a flag, an environment variable and a key in the --config file.";
 

@@ -6,7 +6,9 @@ use prefixd_harness::cluster::{Cluster, Node, channel};
 use prefixd_harness::command_line::{ctl, ctl_ok};
 use prefixd_harness::http::metric;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
-use prefixd_proto::engine::{FindAncestorsRequest, HeartbeatRequest, RegisterRequest, ReportRequest};
+use prefixd_proto::engine::{
+    Ancestors, FindAncestorsRequest, HeartbeatRequest, Orphan, RegisterRequest, ReportRequest,
+};
 use prefixd_proto::inferencecache::{CacheStateUpdate, LookupPdRouteRequest, RegisteredReplica, ReplicaStats};
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -93,8 +95,9 @@ async fn has_no_thread_of_the_router_and_never_connects_to_an_engine() {
         let route = node.client().lookup_pd_route(request.clone()).await.unwrap().into_inner();
         assert_eq!(route.decode_address, engine_addr);
     }
-    let ancestors = FindAncestorsRequest { tenant_id: "default".into(), ..Default::default() };
-    assert!(sidecar.client.find_ancestors(ancestors).await.unwrap().into_inner().ancestors.is_empty());
+    let ancestors =
+        FindAncestorsRequest { tenant_id: "default".into(), orphans: vec![Orphan::default()], ..Default::default() };
+    assert_eq!(sidecar.client.find_ancestors(ancestors).await.unwrap().into_inner().ancestors, [Ancestors::default()]);
 
     // A node that restarts, and one that is upgraded in place, both hear the engine again.
     cluster.nodes[1].kill();

@@ -55,7 +55,7 @@ type InferenceCacheClient interface {
 	//	x-prefixd-stale-ms       how long the node may have lagged behind the cluster, in milliseconds; 0 if it is current
 	LookupRoute(ctx context.Context, in *LookupRouteRequest, opts ...grpc.CallOption) (*LookupRouteResponse, error)
 	// Chooses the engines for a request where prefill and decode are separate: prefill by the cached prefix and the load, decode by the
-	// load and the cached prefix. The engines are those of a pool, or those that are registered with an address.
+	// load and the cached prefix. The engines are the registered ones, or on a node with a router those of a pool.
 	LookupPDRoute(ctx context.Context, in *LookupPDRouteRequest, opts ...grpc.CallOption) (*LookupPDRouteResponse, error)
 	// Returns the latest stats of each replica, and the number of distinct prefixes, of one tenant and model.
 	GetCacheState(ctx context.Context, in *GetCacheStateRequest, opts ...grpc.CallOption) (*GetCacheStateResponse, error)
@@ -203,7 +203,7 @@ type InferenceCacheServer interface {
 	//	x-prefixd-stale-ms       how long the node may have lagged behind the cluster, in milliseconds; 0 if it is current
 	LookupRoute(context.Context, *LookupRouteRequest) (*LookupRouteResponse, error)
 	// Chooses the engines for a request where prefill and decode are separate: prefill by the cached prefix and the load, decode by the
-	// load and the cached prefix. The engines are those of a pool, or those that are registered with an address.
+	// load and the cached prefix. The engines are the registered ones, or on a node with a router those of a pool.
 	LookupPDRoute(context.Context, *LookupPDRouteRequest) (*LookupPDRouteResponse, error)
 	// Returns the latest stats of each replica, and the number of distinct prefixes, of one tenant and model.
 	GetCacheState(context.Context, *GetCacheStateRequest) (*GetCacheStateResponse, error)

@@ -6,9 +6,9 @@
 use crate::ReadIndex;
 use crate::engines::config::EngineConfig;
 use crate::engines::dns::Hosts;
-use crate::engines::networks::engine_url;
 use parking_lot::Mutex;
 use prefixd_index::engine::EngineStatus;
+use prefixd_net::BaseUrl;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -100,7 +100,7 @@ impl Addresses {
     /// Checks the address in a new registration. A host name passes, and its addresses are checked before they are
     /// used.
     pub(super) fn register(&self, tenant: &str, text: &str) -> Result<(), String> {
-        let url = engine_url(text)?;
+        let url = BaseUrl::parse_without_path(text)?;
         let Some(ip) = url.ip() else { return Ok(()) };
         let address = SocketAddr::new(ip.to_canonical(), url.port());
         self.check(tenant, address).map_err(|refusal| format!("{text:?} {refusal}"))?;
@@ -142,7 +142,7 @@ impl Addresses {
             }
             let registration = &summary.engine.registration;
             let tenant = &registration.id.tenant;
-            let Ok(url) = engine_url(&registration.info.address) else { continue };
+            let Ok(url) = BaseUrl::parse_without_path(&registration.info.address) else { continue };
             for address in self.hosts.addresses(&url) {
                 if self.config.networks.allow(tenant, address.ip()) {
                     claims.push((identity(address), tenant, url.ip().is_none()));

@@ -9,7 +9,6 @@ use crate::engines::engine::Engine;
 use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
-use crate::engines::networks::engine_url;
 use crate::engines::overrides;
 use crate::engines::pool::{Loads, Registered, Replica, Reports};
 use crate::engines::roles::Roles;
@@ -374,7 +373,7 @@ impl Inventory {
         let timeout = if is_index_read_only { Duration::MAX } else { self.config.replica_timeout };
         let mut all = Vec::new();
         index.view.for_each_engine(&self.tenant, |record, state| {
-            let Ok(url) = engine_url(&record.registration.info.address) else { return };
+            let Ok(url) = BaseUrl::parse_without_path(&record.registration.info.address) else { return };
             let mut allowed = None;
             for address in self.hosts.addresses(&url) {
                 match self.addresses.check(&self.tenant, address) {

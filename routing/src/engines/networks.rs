@@ -1,7 +1,6 @@
 //! The networks in which engines may be that the operator hasn't listed.
 
 use ipnet::IpNet;
-use prefixd_net::BaseUrl;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -71,16 +70,10 @@ pub(super) fn items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// Parses the address in a registration. It has no path, so that nobody can choose which page of a server the node
-/// calls.
-pub(super) fn engine_url(text: &str) -> Result<BaseUrl, String> {
-    let url: BaseUrl = text.parse()?;
-    if url.path().is_empty() { Ok(url) } else { Err(format!("{text:?} has a path: use http://HOST:PORT")) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_net::BaseUrl;
 
     #[test]
     fn an_address_is_a_scheme_a_host_and_a_port_in_an_allowed_network() {
@@ -103,7 +96,7 @@ mod tests {
         ] {
             let networks: Networks = networks.parse().unwrap();
             let is_in_networks = |url: BaseUrl| url.ip().is_none_or(|ip| networks.allow("t", ip));
-            assert_eq!(engine_url(address).is_ok_and(is_in_networks), is_allowed, "{address}");
+            assert_eq!(BaseUrl::parse_without_path(address).is_ok_and(is_in_networks), is_allowed, "{address}");
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::metrics::Metrics;
 use prefixd_index::command::Command;
 use prefixd_index::delta::{Delta, Heartbeat};
 use prefixd_index::engine::ReplicaId;
+use prefixd_net::BaseUrl;
 use prefixd_proto::engine as wire;
 use prefixd_proto::engine::engine_reports_server::EngineReports;
 use prefixd_proto::engine::report_response::Result as ReportResult;
@@ -36,7 +37,7 @@ impl EngineReports for EngineReportsService {
         let check_address = |tenant: &str, address: &str| match &self.0.extension {
             Some(extension) => extension.check_engine_address(tenant, address),
             // The index service only passes the address on to gateways.
-            None => Ok(()),
+            None => BaseUrl::parse_without_path(address).map(drop),
         };
         self.0.reporting.register(request.into_inner(), Registrant::Sidecar, &check_address).await.map(Response::new)
     }
@@ -64,7 +65,9 @@ impl EngineReports for EngineReportsService {
             return Err(Status::invalid_argument(format!("there are more than {} orphans", engines::MAX_ORPHANS)));
         }
         let Some(extension) = &self.0.extension else {
-            return Ok(Response::new(wire::FindAncestorsResponse::default()));
+            // The index service never sees a prompt.
+            let ancestors = vec![wire::Ancestors::default(); request.get_ref().orphans.len()];
+            return Ok(Response::new(wire::FindAncestorsResponse { ancestors }));
         };
         Ok(Response::new(extension.find_ancestors(request.into_inner()).await))
     }

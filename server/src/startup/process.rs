@@ -295,8 +295,8 @@ async fn wait_for_models(running: &RunningNode, models: &[String]) -> Result<(),
         let Some(missing) = models.iter().find(|model| !served.contains(*model)) else { return Ok(()) };
         if Instant::now() >= deadline {
             return Err(format!(
-                "the running process serves {missing:?}, but this one has no healthy engine for it: check --engines \
-                 and --engine-key-file, or remove the model's engines before the upgrade"
+                "the running process serves {missing:?}, but this one has no healthy engine for it: check the \
+                 engines and the engine key in its settings, or remove the model's engines before the upgrade"
             ));
         }
         tokio::time::sleep(SAMPLE_INTERVAL).await;

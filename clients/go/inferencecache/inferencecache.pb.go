@@ -813,7 +813,7 @@ type LookupPDRouteRequest struct {
 	PrefixHash []byte `protobuf:"bytes,3,opt,name=prefix_hash,json=prefixHash,proto3" json:"prefix_hash,omitempty"`
 	// Number of tokens that prefix_hash covers.
 	PrefixTokenCount int32 `protobuf:"varint,4,opt,name=prefix_token_count,json=prefixTokenCount,proto3" json:"prefix_token_count,omitempty"`
-	// Name of a pool. If there is no such pool, the first one that serves the model is used.
+	// Name of a pool. If there is no such pool, the first one that serves the model is used. Only a router has pools.
 	PdTopologyRef string `protobuf:"bytes,5,opt,name=pd_topology_ref,json=pdTopologyRef,proto3" json:"pd_topology_ref,omitempty"`
 	// Token ids of the prompt. If there are any, they are used instead of prefix_hash.
 	TokenIds []uint32 `protobuf:"varint,101,rep,packed,name=token_ids,json=tokenIds,proto3" json:"token_ids,omitempty"`
@@ -935,7 +935,7 @@ type LookupPDRouteResponse struct {
 	DecodeAddress string `protobuf:"bytes,105,opt,name=decode_address,json=decodeAddress,proto3" json:"decode_address,omitempty"`
 	// Its data-parallel rank.
 	DecodeDataParallelRank uint32 `protobuf:"varint,106,opt,name=decode_data_parallel_rank,json=decodeDataParallelRank,proto3" json:"decode_data_parallel_rank,omitempty"`
-	// Headers with the choice that gateways and engines understand, to be added to the request.
+	// Headers with the choice that gateways and engines understand, to be added to the request. Only a router sets them.
 	Headers       map[string]string `protobuf:"bytes,107,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -4,6 +4,7 @@
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
 use prefixd_index::engine::{EngineInfo, EngineStatus};
+use prefixd_index::overrides::Action;
 use prefixd_index::{LookupRequest, LookupScratch, View, fingerprint};
 use prefixd_net::BaseUrl;
 use prefixd_proto::inferencecache::registered_replica::Role;
@@ -38,6 +39,11 @@ impl Candidate {
         self.info.role != Role::Prefill as i32
     }
 
+    /// False for a decode engine of SGLang, which never computes a prompt.
+    fn can_answer_alone(&self) -> bool {
+        self.can_decode() && (self.can_prefill() || self.info.engine != "sglang")
+    }
+
     fn uncached_tokens(&self, prompt_tokens: u32) -> u32 {
         prompt_tokens.saturating_sub(self.cached_tokens)
     }
@@ -47,7 +53,7 @@ impl Candidate {
         (f64::from(self.uncached_tokens(prompt_tokens)) + 1.0) * (self.requests + 1.0)
     }
 
-    /// The engine's address as `host:port`; empty if it has registered none.
+    /// The engine's address as `host:port`.
     fn endpoint(&self) -> String {
         let url = self.info.address.parse::<BaseUrl>();
         url.map(|url| format!("{}:{}", url.host(), url.port())).unwrap_or_default()
@@ -108,8 +114,8 @@ fn prompt_tokens(request: &LookupPdRouteRequest) -> u32 {
     u32::try_from(request.token_ids.len()).unwrap_or(u32::MAX)
 }
 
-/// Returns the active engines of the request's model and adapter. An engine that reports no load is assumed to have
-/// the mean load of the others.
+/// Returns the engines of the request's model and adapter that are active, have an address and aren't drained. An engine
+/// that reports no load is assumed to have the mean load of the others.
 fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
     let mut reported = HashMap::new();
     for (replica, stats, _) in view.replica_stats(&request.tenant_id, &request.model_id) {
@@ -118,12 +124,17 @@ fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
         }
     }
     let mean = reported.values().sum::<f64>() / reported.len().max(1) as f64;
+    let drained = drained_engines(view, &request.tenant_id);
     let mut candidates = Vec::new();
     view.for_each_engine(&request.tenant_id, |engine, state| {
         let id = &engine.registration.id;
         let info = &engine.registration.info;
         let has_adapter = request.adapter_id.is_empty() || info.adapters.contains(&request.adapter_id);
         if id.model != request.model_id || state.status != EngineStatus::Active || !has_adapter {
+            return;
+        }
+        let Ok(url) = info.address.parse::<BaseUrl>() else { return };
+        if drained.contains(&id.replica) || drained.contains(&url.to_string()) {
             return;
         }
         let info = EngineInfo {
@@ -138,6 +149,17 @@ fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
         candidates.push(Candidate { replica: id.replica.clone(), info, cached_tokens: 0, requests });
     });
     candidates
+}
+
+/// Returns the URLs and replica ids of a tenant's engines that an operator has drained or removed.
+fn drained_engines(view: &View, tenant: &str) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for row in &view.engine_overrides().rows {
+        if row.tenant == tenant && matches!(row.action, Action::Drain { .. } | Action::Remove) {
+            names.insert(row.engine.clone());
+        }
+    }
+    names
 }
 
 /// Looks up how much of the prompt each candidate has cached.
@@ -169,24 +191,24 @@ fn add_cached_tokens(candidates: &mut [Candidate], view: &View, request: &Lookup
     }
 }
 
-/// Chooses the engines; `None` if no candidate can decode.
+/// Chooses the engines; `None` if the candidates can't run both phases.
 ///
-/// 1. The cheapest decode engine runs both phases if it has little to compute, or if there is no prefill engine.
+/// 1. The cheapest engine that can answer alone does so if it has little to compute, or if there is no prefill engine.
 /// 2. Otherwise the cheapest prefill engine computes the prompt, and also decodes if its role allows that.
 /// 3. Otherwise the decode engine with the fewest requests decodes.
 fn choose(candidates: &[Candidate], prompt_tokens: u32) -> Option<Choice<'_>> {
     let by_cost =
         |a: &&Candidate, b: &&Candidate| a.prefill_cost(prompt_tokens).total_cmp(&b.prefill_cost(prompt_tokens));
-    let decoders = candidates.iter().filter(|one| one.can_decode());
-    let cheapest_decoder = decoders.clone().min_by(by_cost)?;
-    let is_worth_a_transfer = cheapest_decoder.uncached_tokens(prompt_tokens) >= MIN_PREFILL_TOKENS;
+    let alone = candidates.iter().filter(|one| one.can_answer_alone()).min_by(by_cost);
+    let is_worth_a_transfer = alone.is_none_or(|one| one.uncached_tokens(prompt_tokens) >= MIN_PREFILL_TOKENS);
     let cheapest_prefiller = candidates.iter().filter(|one| one.can_prefill()).min_by(by_cost);
     let Some(prefill) = cheapest_prefiller.filter(|_| is_worth_a_transfer) else {
-        return Some(Choice { prefill: cheapest_decoder, decode: cheapest_decoder });
+        return alone.map(|both| Choice { prefill: both, decode: both });
     };
     if prefill.can_decode() {
         return Some(Choice { prefill, decode: prefill });
     }
+    let decoders = candidates.iter().filter(|one| one.can_decode());
     let decode = decoders.min_by(|a, b| a.requests.total_cmp(&b.requests))?;
     Some(Choice { prefill, decode })
 }
@@ -225,5 +247,16 @@ mod tests {
             assert_eq!(chosen(rows).as_deref(), Some(expected), "{rows:?}");
         }
         assert_eq!(chosen(&[(Prefill, 2_000, 0)]), None);
+    }
+
+    #[test]
+    fn a_decode_engine_of_sglang_never_answers_alone() {
+        let candidates = [Decode, Prefill].map(|role| Candidate {
+            info: EngineInfo { engine: "sglang".into(), role: role as i32, ..EngineInfo::default() },
+            ..Candidate::default()
+        });
+        let Choice { prefill, decode } = choose(&candidates, 10).unwrap();
+        assert_eq!([prefill.info.role, decode.info.role], [Prefill as i32, Decode as i32]);
+        assert!(choose(&candidates[..1], 10).is_none());
     }
 }

@@ -1,7 +1,9 @@
 //! LookupPDRoute on a node without an extension.
 
 use super::*;
+use prefixd_index::command::Command;
 use prefixd_index::fingerprint;
+use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::engine::{RegisterRequest, ReportRequest};
 use prefixd_proto::inferencecache::registered_replica::Role;
@@ -9,10 +11,11 @@ use prefixd_proto::inferencecache::registered_replica::Role;
 const BLOCK_TOKENS: u32 = 16;
 
 /// Registers an engine that has cached some tokens and runs some requests. Its host has the name of the replica.
+/// The engine `unlisted` has no address.
 async fn register(server: &Server, name: &str, role: Role, cached: &[u32], running_requests: u32) {
     let replica = wire::RegisteredReplica {
         replica_id: name.into(),
-        address: format!("http://{name}:8000"),
+        address: if name == "unlisted" { String::new() } else { format!("http://{name}:8000") },
         engine: "vllm".into(),
         role: role as i32,
         block_tokens: BLOCK_TOKENS,
@@ -77,5 +80,21 @@ async fn chooses_by_the_cache_and_the_reported_load() {
     assert_eq!([adapted.prefill_replica_id, adapted.decode_replica_id], ["d1", "d1"]);
     let of_other_tenant = route(wire::LookupPdRouteRequest { tenant_id: "u".into(), ..by_tokens }).await;
     assert_eq!(of_other_tenant.reason_code, "NO_HINT");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn skips_engines_that_are_drained_or_have_no_address() {
+    let server = Server::start().await;
+    for (name, running_requests) in [("unlisted", 0), ("drained", 1), ("removed", 2), ("busy", 9)] {
+        register(&server, name, Role::Both, &[], running_requests).await;
+    }
+    let row = |engine: String, action| EngineOverride { tenant: "t".into(), engine, since_us: 0, action };
+    let url: prefixd_net::BaseUrl = "http://drained:8000".parse().unwrap();
+    let rows = vec![row(url.to_string(), Action::Drain { deadline_us: 0 }), row("removed".into(), Action::Remove)];
+    server.running.node.propose(Command::SetEngineOverrides(EngineOverrides { revision: 1, rows })).await.unwrap();
+    let request = wire::LookupPdRouteRequest { tenant_id: "t".into(), model_id: "m".into(), ..Default::default() };
+    let route = server.client().await.lookup_pd_route(request).await.unwrap().into_inner();
+    assert_eq!(route.decode_replica_id, "busy");
     server.stop().await;
 }

@@ -31,6 +31,14 @@ impl FromStr for BaseUrl {
     }
 }
 
+/// True for a link-local address. Clouds serve credentials at such addresses, so no engine may have one by default.
+pub fn is_link_local(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    }
+}
+
 impl From<SocketAddr> for BaseUrl {
     /// URL of a server without TLS.
     fn from(address: SocketAddr) -> Self {

@@ -1,6 +1,7 @@
 //! The networks in which engines may be that the operator hasn't listed.
 
 use ipnet::IpNet;
+use prefixd_net::is_link_local;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -55,13 +56,6 @@ impl Networks {
             }
         }
         is_shared && !is_reserved
-    }
-}
-
-fn is_link_local(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
     }
 }
 

@@ -10,7 +10,7 @@ use crate::metrics::Metrics;
 use prefixd_index::command::Command;
 use prefixd_index::delta::{Delta, Heartbeat};
 use prefixd_index::engine::ReplicaId;
-use prefixd_net::BaseUrl;
+use prefixd_net::{BaseUrl, is_link_local};
 use prefixd_proto::engine as wire;
 use prefixd_proto::engine::engine_reports_server::EngineReports;
 use prefixd_proto::engine::report_response::Result as ReportResult;
@@ -36,8 +36,7 @@ impl EngineReports for EngineReportsService {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
         let check_address = |tenant: &str, address: &str| match &self.0.extension {
             Some(extension) => extension.check_engine_address(tenant, address),
-            // The index service only passes the address on to gateways.
-            None => BaseUrl::parse_without_path(address).map(drop),
+            None => check_address_for_gateways(address),
         };
         self.0.reporting.register(request.into_inner(), Registrant::Sidecar, &check_address).await.map(Response::new)
     }
@@ -71,6 +70,12 @@ impl EngineReports for EngineReportsService {
         };
         Ok(Response::new(extension.find_ancestors(request.into_inner()).await))
     }
+}
+
+/// Checks an address that the index service only passes on to gateways.
+fn check_address_for_gateways(address: &str) -> Result<(), String> {
+    let url = BaseUrl::parse_without_path(address)?;
+    if url.ip().is_some_and(is_link_local) { Err(format!("{address:?} is a link-local address")) } else { Ok(()) }
 }
 
 /// Who registers an engine.

@@ -243,7 +243,7 @@ async fn a_new_engine_takes_the_place_of_one_that_has_left() {
 async fn refuses_an_address_that_a_gateway_could_not_use() {
     let server = Server::start().await;
     let mut client = EngineReportsClient::new(server.channel().await);
-    for address in ["http://engine:8000/admin", "not a URL"] {
+    for address in ["http://engine:8000/admin", "not a URL", "http://169.254.169.254"] {
         let mut request = registration(1, true);
         request.replica.as_mut().unwrap().address = address.into();
         assert_eq!(client.register(request).await.unwrap_err().code(), Code::InvalidArgument, "{address}");

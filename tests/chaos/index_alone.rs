@@ -135,3 +135,20 @@ async fn a_router_among_nodes_without_one_hears_their_heartbeats_and_chooses_its
     assert!(chat(&router.host, &[message("user", "Hello")]).await.status().is_success());
     assert_eq!(metric(router, "prefixd_route_choices_total{by=\"this_node\"}").await, 1.0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_without_a_router_does_not_replace_one_that_serves_a_model() {
+    let mut cluster = Cluster::new(1, &[&format!("--engines={}", plain_engine(Body::empty))]);
+    cluster.start().await;
+    let is_listed = async || {
+        let listing = ctl(&cluster, 0, &["engine", "list"]).await.text();
+        let is_ready = metric(&cluster.nodes[0], "prefixd_ready").await == 1.0;
+        if is_ready && listing.contains("healthy") && listing.contains(" m ") { Ok(()) } else { Err(listing) }
+    };
+    cluster.wait("a healthy engine", is_listed).await;
+    cluster.nodes[0].flags.retain(|flag| !flag.starts_with("--engines"));
+    let successor = cluster.nodes[0].command().status().unwrap();
+    assert!(!successor.success());
+    cluster.wait_log("has no setting of the router", 1).await;
+    assert_eq!(cluster.nodes[0].log_count("handing over the node"), 0);
+}

@@ -49,7 +49,7 @@ impl Change {
 
         let mut values = running.raw.clone();
         let mut applied = Vec::new();
-        let mut needs_restart = Vec::new();
+        let mut needs_restart: Vec<&SettingSpec> = Vec::new();
         let mut overridden = Vec::new();
         for spec in specs {
             let key = spec.key;
@@ -71,6 +71,11 @@ impl Change {
                 needs_restart.push(spec);
             }
         }
+        for spec in running.settings_that_toggle_extension(&in_first_file, &wanted.raw) {
+            if needs_restart.iter().all(|listed| listed.key != spec.key) {
+                needs_restart.push(spec);
+            }
+        }
         check_files_for_restart(&wanted, &needs_restart)?;
         let needs_restart: Vec<_> = needs_restart.iter().map(|spec| spec.key).collect();
         let conflict = |error| format!("{error}, until a restart changes {}", needs_restart.join(", "));
@@ -87,6 +92,16 @@ impl Config {
         let valid = validate(&raw, extension, Some(&self.node_name));
         let valid = valid.map_err(|problems| one_line(ConfigError::Problems(problems)))?;
         Ok(Self { settings: valid.settings, extension: valid.extension, raw, ..self.clone() })
+    }
+
+    /// Returns the settings that were added or removed, if a restart with `wanted` would start or stop the extension.
+    /// Their values may be the defaults.
+    fn settings_that_toggle_extension(&self, first: &RawSettings, wanted: &RawSettings) -> Vec<&'static SettingSpec> {
+        let Some(table) = self.extension_settings else { return Vec::new() };
+        if is_any_given(table, wanted) == self.extension.is_some() {
+            return Vec::new();
+        }
+        table.specs.iter().filter(|spec| first.is_default(spec.key) != wanted.is_default(spec.key)).collect()
     }
 
     /// False if `key` is a setting of an extension that doesn't run. Only a restart starts the extension.
@@ -198,10 +213,13 @@ mod tests {
 
     #[test]
     fn only_a_restart_starts_or_stops_the_extension() {
-        let added = change("default_ttl = '1m'", "default_ttl = '1m'\nservers = 'a'").unwrap();
-        assert_eq!(added.needs_restart, ["servers"]);
-        assert!(added.applied.is_empty() && added.config.extension.is_none());
+        for line in ["servers = 'a'", "servers = ''"] {
+            let added = change("default_ttl = '1m'", &format!("default_ttl = '1m'\n{line}")).unwrap();
+            assert_eq!(added.needs_restart, ["servers"], "{line}");
+            assert!(added.applied.is_empty() && added.config.extension.is_none(), "{line}");
+        }
         let removed = change("servers = ''", "default_ttl = '30m'").unwrap();
+        assert_eq!(removed.needs_restart, ["servers"]);
         assert!(removed.config.extension.is_some());
     }
 }

@@ -97,6 +97,14 @@ async fn take_over(config: &Config, channel: Channel) -> io::Result<Taken> {
     if has_tokens && config.settings.tenant_token_file.is_none() {
         return Err(io::Error::other("it has --tenant-token-file. To serve without keys, stop the node first"));
     }
+    if let Some(model) = models.first()
+        && config.extension.is_none()
+    {
+        return Err(io::Error::other(format!(
+            "its router serves {model:?}, but this process has no setting of the router. To run the index service alone, \
+             stop the node first"
+        )));
+    }
     if ports.iter().all(|port| port.addr.port() == 0) {
         return Err(io::Error::other("it has no fixed port"));
     }

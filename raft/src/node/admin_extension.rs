@@ -9,6 +9,9 @@ pub trait AdminExtension: Send + Sync + 'static {
     /// Returns the replicas that operators see although they aren't in the index.
     fn listed_replicas(&self) -> Vec<ListedReplica>;
 
+    /// Returns advice for a node that knows no engine, in lower case and without a full stop.
+    fn how_to_connect_engines(&self) -> &'static str;
+
     /// Answers ReadJournal with a JSON document; `None` if the request isn't known. Blocking.
     fn read_journal(&self, request_id: Option<&str>) -> Option<String>;
 

@@ -107,7 +107,7 @@ impl Node {
         match self.inner.admin_extension.get() {
             None => Err(Status::unavailable("the node is starting")),
             Some(None) => Err(Status::failed_precondition(
-                "this node runs only the index service; `prefixd ctl replicas` lists the engines that report to it",
+                "this node runs only the index service, and the command needs a node that runs the router",
             )),
             Some(Some(extension)) => extension.upgrade().ok_or_else(|| Status::unavailable("the node is stopping")),
         }
@@ -121,6 +121,9 @@ impl Node {
         let listed = self.listed_replicas();
         let events_off = listed.iter().filter(|replica| replica.supports_events).count() as u64;
         let mut counts = wire::EngineCounts { without_events: listed.len() as u64, events_off, ..Default::default() };
+        if let Ok(extension) = self.admin_extension() {
+            counts.how_to_connect = extension.how_to_connect_engines().to_owned();
+        }
         for replica in self.view().replicas() {
             counts.total += 1;
             let Some(engine) = replica.engine else { continue };

@@ -158,6 +158,10 @@ impl AdminExtension for RouterService {
         self.router.unregistered_replicas().into_iter().map(listed_replica).collect()
     }
 
+    fn how_to_connect_engines(&self) -> &'static str {
+        "list an engine in --engines, or connect it with `prefixd sidecar`"
+    }
+
     fn read_journal(&self, request_id: Option<&str>) -> Option<String> {
         let journal = self.router.journal();
         match request_id {

@@ -15,7 +15,7 @@ pub fn all(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> 
         findings.extend(of_reports(engines));
         // Any other finding may be the reason why no engine reports, and must not be outranked by its consequence.
         if findings.is_empty() && engines.total == 0 && engines.without_events == 0 {
-            findings.push(no_engines(list));
+            findings.push(no_engines(list, engines));
         }
     }
     findings.sort_by_key(|finding| Reverse(finding.severity));
@@ -168,9 +168,12 @@ fn own_disk_problem(status: &StatusResponse) -> Option<String> {
     has_problem.then(|| format!("{} is ready, but {}", status.node_name, status.unready_reason))
 }
 
-fn no_engines(list: &ListMembersResponse) -> Finding {
+fn no_engines(list: &ListMembersResponse, engines: &EngineCounts) -> Finding {
     let problem = format!("{}, but no engine is known", describe_quorum(list));
-    let fix = "connect an engine, for example with `prefixd sidecar`";
+    let fix = match engines.how_to_connect.as_str() {
+        "" => "connect an engine, for example with `prefixd sidecar`",
+        advice => advice,
+    };
     Finding::new(Severity::NoHints, codes::NO_ENGINES, problem, fix).public()
 }
 

@@ -236,12 +236,11 @@ mod tests {
     #[test]
     fn the_worst_problem_wins() {
         let counts = |total, silent, leaving, conflicting| EngineCounts {
-            events_off: 0,
             total,
             silent,
             leaving,
             conflicting,
-            without_events: 0,
+            ..Default::default()
         };
         for (members, engines, title, explanation) in [
             ("n0+ n1+ n2+", counts(9, 0, 1, 0), "Healthy", "3 of 3 voters answer, n0 leads, 8 engines report."),

@@ -101,7 +101,7 @@ fn encode(
         findings: verdict.findings().to_vec(),
         nodes: members.members.iter().map(|member| node_row(member, members.leader)).collect(),
         engines: engines(node.view().replicas(), node.now_us()),
-        engine_count: status.engines.map_or(0, |counts| counts.total + counts.without_events),
+        engine_count: status.engines.as_ref().map_or(0, |counts| counts.total + counts.without_events),
         has_lookups: metrics.has_lookups(),
         has_extension: loaded.extension.is_some(),
         events,

@@ -59,9 +59,7 @@ pub(super) fn text(lists: &Lists) -> String {
         .map(|(name, list)| format!("tenant {:?}, model {:?}\n{}", name.tenant, name.model, table(list)))
         .collect();
     if tables.is_empty() {
-        return "no such replica is registered or has reported stats. List engines in --engines, or see \
-            `prefixd sidecar --help`"
-            .into();
+        return "no such replica is registered or has reported stats. Run `prefixd ctl status` for advice".into();
     }
     tables.join("\n\n")
 }

@@ -77,9 +77,9 @@ fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
     };
     if asked < FEW_TOKENS {
         return Outcome::Warning(Problem::new(
-            format!("the nodes have routed only {asked:.0} tokens since they started, which is too few to judge"),
-            "Send requests, and run the command again. If there is traffic already, check that the clients call the \
-             proxy, or that their gateway queries prefixd.",
+            format!("the nodes have looked up only {asked:.0} tokens since they started, which is too few to judge"),
+            "Send requests, and run the command again. If there is traffic already, check that it reaches prefixd, \
+             directly or through a gateway.",
         ));
     }
     let percent = |tokens: f64| format!("{:.0}%", tokens / asked * 100.0);

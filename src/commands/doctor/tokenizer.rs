@@ -17,7 +17,7 @@ pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     let ours = client.lookup(request).await.map(|response| response.message.token_ids).unwrap_or_default();
     if ours.is_empty() {
         return Ok(Outcome::Skipped(format!(
-            "the nodes have no tokenizer for {:?}: gateways must send token_ids, or use the picker or /v1/route",
+            "the nodes have no tokenizer for {:?}: LookupRoute needs token_ids or block hashes",
             setup.model
         )));
     }

@@ -89,7 +89,7 @@ async fn finds_nothing_wrong_with_a_sound_set_up() {
         assert!(line.starts_with(&format!("{check:9}  ok ")), "{check}:\n{}", output.text());
     }
     assert!(output.stdout.contains("the engine reused"), "{}", output.text());
-    assert!(output.stdout.contains("the nodes have routed only 0 tokens"), "{}", output.text());
+    assert!(output.stdout.contains("the nodes have looked up only 0 tokens"), "{}", output.text());
 }
 
 #[tokio::test(flavor = "multi_thread")]

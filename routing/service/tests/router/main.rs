@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
+mod advice;
 mod conversations;
 mod full_duplex;
 mod gateway;

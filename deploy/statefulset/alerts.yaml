@@ -60,14 +60,15 @@ groups:
           summary: prefixd in {{ $labels.namespace }} rejects writes with {{ $labels.code }}
           description: 'unavailable: no leader, or no quorum in time. resource_exhausted: a queue is full, because engines report faster than the disks of a quorum can write.'
           runbook: deploy/statefulset/README.md#writes-fail
-      # Covers every finding that has no alert of its own.
+      # Covers every finding that has no alert of its own, except those of a fleet that was scaled to zero.
       - alert: PrefixdFinding
         expr: >-
           max by (namespace, job, code) (prefixd_findings{
           severity=~"degraded|no_hints",
           code!~"voter_missing|node_not_ready|disk_problem|data_moved_aside|index_full",
           code!~"certificate_expiring|certificate_expired|file_rejected|settings_rejected",
-          code!~"blind_routing|pool_saturated"
+          code!~"blind_routing|pool_saturated",
+          code!~"no_engines|no_ready_pods|all_engines_stopped"
           }) > 0
         for: 15m
         labels: { severity: warning }

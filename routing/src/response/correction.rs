@@ -43,6 +43,22 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn the_cache_fields_of_every_api_are_copied() {
+        let apis: [fn(u32, u32) -> Value; _] = [
+            |read, new| json!({"prompt_tokens_details": {"cached_tokens": read, "created_cache_tokens": new}}),
+            |read, new| json!({"input_tokens_details": {"cached_tokens": read, "cache_write_tokens": new}}),
+            |read, _| json!({"input_tokens_details": {"cached_tokens_per_turn": [read, 90]}}),
+            |read, new| json!({"input_tokens": 9, "cache_read_input_tokens": read, "cache_creation_input_tokens": new}),
+            |read, new| json!({"input_tokens": new, "cache_read_input_tokens": read}),
+        ];
+        for usage in apis {
+            let mut of_decode = usage(70, 20);
+            copy_cache_fields(&usage(10, 80), &mut of_decode);
+            assert_eq!(of_decode, usage(10, 80));
+        }
+    }
+
+    #[test]
     fn input_tokens_are_copied_only_together_with_cached_tokens() {
         let mut usage = json!({"input_tokens": 100});
         copy_cache_fields(&json!({"input_tokens": 10, "cache_read_input_tokens": 90}), &mut usage);

@@ -56,7 +56,8 @@ impl Ledger {
 mod tests {
     use super::*;
     use crate::pick::tests::{Fleet, blocks, request};
-    use crate::pick::{History, Order, Request, RequestId};
+    use crate::pick::{Assignment, Claim, HashedPrefix, History, Order, Request, RequestId};
+    use std::sync::Arc;
 
     const NOW_US: u64 = 1_000_000;
 
@@ -108,5 +109,26 @@ mod tests {
             }
             assert_eq!(offer(2, 11, 500).is_err(), expects_wait);
         }
+    }
+
+    #[test]
+    fn a_transferred_prompt_is_charged_to_its_decode_replica() {
+        let outline = Arc::from([HashedPrefix { tokens: 4_000, hash: 1 }]);
+        let claim = Claim { outline, tokens: 8_000, ..Claim::default() };
+        let assignment = Assignment {
+            request: Request { tokens: 8_000, claim, ..Request::default() },
+            replica: "prefill".into(),
+            decoder: Some("decode".into()),
+            uncached: 8_000,
+            pulls: false,
+            reports_cache: false,
+            capacity_tokens: 100_000,
+            order: Order::Unchanged,
+        };
+        let mut ledger = Ledger::default();
+        ledger.assign(NOW_US, assignment);
+        assert_eq!(&*ledger.reservations().next().unwrap().replica, "decode");
+        assert_eq!(ledger.take_repeated_tokens(), [(Arc::from("decode"), 8_000)]);
+        assert!(ledger.take_repeated_tokens().is_empty());
     }
 }

@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 const RANK_SILENCE_US: u64 = 10_000_000;
 /// Maximum number of prompt tokens between two readings. More are a fault of the metrics.
 const MAX_NEW_TOKENS: f64 = 1e9;
-/// Time after which the hits of a transferred prompt are no longer expected, because its request has failed or was cancelled.
+/// Time after which the hits of a transferred prompt are no longer expected, because its request has failed or was
+/// cancelled.
 const REPEATED_LIMIT_US: u64 = 60_000_000;
 /// Prompt tokens over which the hit rate is averaged.
 const HIT_RATE_TOKENS: f64 = 200_000.0;

@@ -3,13 +3,14 @@
 use crate::pick::input::{Candidate, Claim, Role};
 use crate::pick::reservations::{HIGH_WATERMARK, LOW_WATERMARK, OVERSIZED_SHARE, Reservations};
 
-/// A request that needs at most this share of a cache is small, and needn't queue.
+/// A request that needs at most this share of a cache is *small*. It passes the queue while the cache stays below the
+/// high watermark.
 const SMALL_SHARE: f64 = 0.02;
 /// Minimum cached share at which a prompt is considered cached.
 const CACHED_SHARE: f64 = 0.8;
 /// Share of its tokens by which a conversation may grow in one turn while others wait. A larger step queues.
 const MAX_GROWTH: f64 = 0.5;
-/// A request with this many requests ahead of it waits until they have polled, even if all of them would fit.
+/// Maximum number of requests ahead for which room is set aside. [`Rule::Fits`] admits no request that is further back.
 const MAX_AHEAD: usize = 64;
 
 /// Whether the caches have room for a request.

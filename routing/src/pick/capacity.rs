@@ -420,8 +420,9 @@ impl Capacity {
     /// margin           = MEMORY_DEVIATION × √(other answers)
     /// ```
     ///
-    /// The other answers are half done on average, so any memory that they use less than that is a shared prefix. The
-    /// new request is assumed to share as much. The margin is one standard deviation of the others' total memory.
+    /// Without sharing, each other answer would hold its prompt and half of a mean answer. `shared` is the amount by
+    /// which the reported memory falls short of that, and the new request is assumed to share as many tokens. The
+    /// margin is one standard deviation of the others' total memory.
     fn answers_that_fit(&self, now_us: u64, others: Batch, own: Batch, uncached: f64, typical: &Typical) -> f64 {
         let Some(Reading { cache_tokens: Some(cache_tokens), blocked_requests, .. }) = self.reading else {
             return f64::INFINITY;

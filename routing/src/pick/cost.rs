@@ -9,10 +9,10 @@ use crate::pick::tuning::Tuning;
 /// Time to load a token from host memory, as a share of the time to compute it. Other routers count such a token
 /// as 0.75 to 0.8 of a cached token; prefixd hasn't measured the value.
 pub const HOST_LOAD_SHARE: f64 = 0.2;
-/// A decode replica always computes fewer uncached tokens than this itself, since they aren't worth a transfer.
+/// Below this number of uncached tokens, a decode replica computes the prompt itself, because a transfer costs more.
 const PREFILL_MIN_TOKENS: f64 = 512.0;
-/// A decode replica also computes more uncached tokens, if they are below both this share of the prompt and this
-/// number.
+/// A decode replica also computes the prompt itself if its uncached tokens are below both this share of the prompt and
+/// this number.
 const LOCAL_MAX_SHARE: f64 = 0.25;
 const LOCAL_MAX_TOKENS: f64 = 2_048.0;
 /// Factor by which a pull must be faster than computing, since both times are estimates.
@@ -69,8 +69,8 @@ pub(super) struct Terms {
     pub(super) amortized: f64,
     /// The time of the answer, and its wait for room.
     pub(super) outlook: Outlook,
-    /// Saturation of the pool from 0 to 1, multiplied by the share of a copy of its longest match that is charged to
-    /// this request.
+    /// Saturation of the pool, from 0 to 1. If the request's longest cached prefix is popular, the value is divided by
+    /// the expected uses of that prefix.
     pub(super) saturation: f64,
     /// Tokens recently sent to the replica.
     pub(super) sent: f64,

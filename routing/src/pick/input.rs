@@ -210,7 +210,7 @@ pub struct Claim {
     pub outline: Arc<[HashedPrefix]>,
     /// Tokens of the prompt.
     pub tokens: u32,
-    /// Identifies the request while it waits.
+    /// Identifies the request in the queue; 0 for the default claim.
     pub digest: u64,
     /// Hash of the pool and the model. Requests compete only with requests that have the same hash.
     pub pool: u64,

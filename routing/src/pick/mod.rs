@@ -10,6 +10,9 @@
 //! The ledger also has the `queue`. A request waits there while another API key is owed its share (`fairness`), while
 //! shorter prefills go first (`order`), or while `admission` protects the cache `reservations` of live conversations.
 //!
+//! Every node has a ledger. The node that receives a request is its *origin*. One node, the model's *owner*, chooses
+//! the replicas for all requests of that model, and keeps their queue.
+//!
 //! Time is an argument and nothing here does IO, so the simulator runs the same code.
 
 mod admission;

@@ -9,7 +9,8 @@ const DELAY_FACTOR: f64 = 20.0;
 /// their arrival: among them, shortest first would gain little and lengthen the longest waits.
 const MAX_DELAY_TOKENS: u32 = 8_192;
 const MAX_DELAY_US: f64 = 30e6;
-/// A request with fewer uncached tokens is short. Longer prompts are held only while short requests arrive.
+/// A request with fewer uncached tokens is *short*. A prompt is held only if short requests are expected during its
+/// prefill.
 pub(super) const SHORT_REQUEST_TOKENS: u32 = 6_144;
 /// A held prompt is released when this many tokens remain on the replica, so that the replica is never idle. Shorter
 /// prompts aren't held.

@@ -24,7 +24,8 @@ const MAX_QUEUED: usize = 4_096;
 /// Maximum number of tokens of a failed request that still count as sent. A prompt that is too long must not repel
 /// other requests.
 const MAX_FAILED_TOKENS: u32 = 8_192;
-/// Maximum number of overdue prompts that are kept.
+/// Maximum number of *overdue* prompts that are kept: prompts that have left the queue without proof that they were
+/// computed.
 const MAX_OVERDUE: usize = 32;
 
 /// Decaying sums of a replica's recent work. A starting node copies them from its peers.

@@ -1,7 +1,7 @@
 //! The time of a replica's steps, learned from the counters in its metrics.
 //!
 //! ```text
-//! busy time = pace × (step × steps + token × computed tokens + read × tokens of context that the answers read)
+//! busy time = pace × (step × steps + token × prompt and output tokens + read × tokens of context read)
 //! ```
 //!
 //! The replicas of a pool share the three times, and each replica has its own pace. Both are least-squares fits.
@@ -49,7 +49,8 @@ pub(super) struct Samples {
 }
 
 impl Samples {
-    /// Adds a period with these numbers of steps, computed tokens and read tokens. It must have at least one step.
+    /// Adds a period with these numbers of steps, of prompt and output tokens, and of tokens of context that were read.
+    /// It must have at least one step.
     pub(super) fn add(&mut self, duration_us: f64, work: [f64; PARTS]) {
         let mut shares: [f64; PARTS] = array::from_fn(|part| work[part] * PRIOR_US[part] / duration_us);
         if self.seconds >= PACE_WEIGHT_S {

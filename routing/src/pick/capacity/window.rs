@@ -8,8 +8,8 @@ use crate::pick::capacity::{Batch, Capacity, Typical};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::LoadReport;
 
-/// A replica without a queue gets at least `INITIAL_REQUESTS`, or `FAST_GROWTH` times the most that it has ever
-/// started.
+/// The window of a replica without a queue is the larger of `INITIAL_REQUESTS` and `FAST_GROWTH` times the most
+/// requests that it has run at once, unless a known limit of slots caps it.
 const INITIAL_REQUESTS: f64 = 32.0;
 const FAST_GROWTH: f64 = 2.0;
 /// Minimum number of slots that are assumed for a replica without load reports, whose number of slots may be a guess.

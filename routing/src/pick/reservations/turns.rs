@@ -13,7 +13,7 @@ const FIRST_IDLE_US: u64 = 10_000_000;
 /// Number of pauses between turns that are remembered, and the number that is needed to estimate a quantile.
 const PAUSES: usize = 256;
 const MIN_PAUSES: usize = 16;
-/// A conversation loses its reservation once its pause is longer than this share of the remembered pauses.
+/// Quantile of the remembered pauses. A conversation that is idle for longer loses its reservation.
 const IDLE_QUANTILE: f64 = 0.98;
 /// If more than this share of the later turns end their conversation, the clients are not agents. Reserving capacity
 /// for further turns then costs more than it saves.

@@ -111,11 +111,7 @@ pub(super) fn choice(part: Part, route: &Result<Route, Reason>, mut remove_heade
             Response::RequestBody(BodyResponse { response: Some(common) })
         }
     };
-    ProcessingResponse {
-        response: Some(response),
-        dynamic_metadata: Some(metadata(engine, reason_of(route))),
-        ..Default::default()
-    }
+    ProcessingResponse { response: Some(response), dynamic_metadata: Some(metadata(engine, reason_of(route))) }
 }
 
 /// Piece of the body, sent back.

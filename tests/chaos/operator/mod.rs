@@ -191,7 +191,8 @@ impl Operator {
             let is_named = async || {
                 let output = ctl(&self.cluster, number, &["status"]).await;
                 let verdict = output.stdout.lines().next().unwrap_or_default();
-                let is_failing = !output.succeeded && metric(node, "prefixd_requests_failing").await == 1.0;
+                let series = r#"prefixd_findings{code="requests_failing",severity="failing"}"#;
+                let is_failing = !output.succeeded && metric(node, series).await >= 1.0;
                 if is_failing && verdict.contains(cause) {
                     return Ok(());
                 }
@@ -311,7 +312,7 @@ async fn all_commands_find_a_node_by_one_flag_and_name_a_missing_proxy() {
     let server = format!("--server={}:9090", cluster.nodes[0].host);
     for ([command, argument], words) in [
         (["ctl", "status"], "set --proxy-addr"),
-        (["top", "--once"], "set --proxy-addr"),
+        (["top", "--once"], "Set --proxy-addr"),
         (["doctor", "--send-request"], "has answered a chat"),
     ] {
         let has_words = async || {

@@ -17,6 +17,7 @@ mod choose;
 mod demand;
 pub(crate) mod findings;
 mod members;
+pub(crate) mod plan;
 mod policy;
 mod queued;
 mod report;

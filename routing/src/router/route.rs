@@ -8,6 +8,7 @@ use crate::journal::Evidence;
 use crate::live::Assigned;
 use crate::pick::Estimate;
 use crate::request::prompt::Api;
+use crate::router::plan::{Plan, PlannedPull};
 use crate::router::selection::Selection;
 use prefixd_kinds::instructions::{INSTRUCTION_HEADERS, PREFILL_HEADER, RANK_HEADER};
 use std::sync::Arc;
@@ -56,28 +57,6 @@ pub struct Route {
     pub(super) decoder_placements: Option<Placed>,
 }
 
-/// How the prompt of a request reaches the cache of the route's replica.
-pub(crate) enum Plan {
-    /// The replica computes the prompt itself.
-    Direct,
-    /// The replica pulls a part of the route's cached tokens from a peer.
-    Pull(Box<PlannedPull>),
-    /// This prefill replica computes the prompt, and the route's replica then reads the blocks, as in vLLM.
-    PrefillThenDecode(Arc<Replica>),
-    /// This prefill replica and the route's replica receive the request concurrently, as in SGLang.
-    PrefillWithDecode(Arc<Replica>),
-}
-
-impl Plan {
-    /// The prefill replica, if the prefill is separate.
-    pub(super) fn prefill(&self) -> Option<&Arc<Replica>> {
-        match self {
-            Self::PrefillThenDecode(replica) | Self::PrefillWithDecode(replica) => Some(replica),
-            Self::Direct | Self::Pull(_) => None,
-        }
-    }
-}
-
 /// The fields of a [`Route`] that only a request with a parsed prompt has. The default is a request without one.
 #[derive(Default)]
 pub(super) struct PromptRecords {
@@ -85,24 +64,6 @@ pub(super) struct PromptRecords {
     pub(super) evidence: Option<Box<Evidence>>,
     pub(super) placements: Option<Placed>,
     pub(super) decoder_placements: Option<Placed>,
-}
-
-/// A replica that has offloaded a prefix of a prompt.
-pub(crate) struct PullSource {
-    pub(crate) replica: Arc<Replica>,
-    /// Address of its tier.
-    pub(crate) host: String,
-    pub(crate) port: u16,
-    /// Length of that prefix.
-    pub(crate) tokens: u32,
-}
-
-/// The pull of a route.
-pub(crate) struct PlannedPull {
-    pub(crate) source: PullSource,
-    /// The tokens of the source that the route's replica lacks, and the estimated time to pull them.
-    pub(crate) tokens: u32,
-    pub(crate) time_us: u32,
 }
 
 /// The request that a route belongs to. This data outlives the parsed prompt, whose memory other requests need.

@@ -16,7 +16,7 @@ use crate::live::Chosen;
 use crate::pick::{Candidate, HOST_LOAD_SHARE, HashedPrefix, Order, PrefixKind, Request, Role, Slots};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
 use crate::router::members::engines_of;
-use crate::router::route::Plan;
+use crate::router::plan::Plan;
 use crate::router::selection::Selection;
 use crate::tokenize::Target;
 use crate::{IndexView, Reason};

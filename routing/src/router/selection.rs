@@ -4,7 +4,7 @@ use crate::Reason;
 use crate::engines::pool::Replica;
 use crate::live::Assigned;
 use crate::pick::{Claim, Estimate};
-use crate::router::route::{Plan, PlannedPull, PullSource};
+use crate::router::plan::{Plan, PlannedPull, PullSource};
 use std::sync::Arc;
 
 /// The chosen replicas, and the cache hits that are predicted there. [`crate::router::route::Route`] documents the

@@ -4,9 +4,10 @@
 use crate::Reason;
 use crate::pick::{Candidate, Progress, Role};
 use crate::request::parse::api_of_path;
+use crate::router::plan::Plan;
 use crate::router::request::Frontend;
 use crate::router::resolve::Resolved;
-use crate::router::route::{Plan, Route};
+use crate::router::route::Route;
 use crate::router::select::Candidates;
 use crate::router::selection::Selection;
 use crate::router::serving::may_serve;

@@ -4,7 +4,7 @@ use crate::IndexView;
 use crate::engines::filter::Replicas;
 use crate::engines::pool::Replica;
 use crate::pick::{Candidate, Pull, Role};
-use crate::router::route::PullSource;
+use crate::router::plan::PullSource;
 use crate::router::select::{Candidates, Matches};
 use prefixd_index::fingerprint;
 use prefixd_net::environment;

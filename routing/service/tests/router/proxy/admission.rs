@@ -8,8 +8,8 @@ use axum::response::Response;
 use futures::FutureExt;
 use prefixd_harness::findings::findings_text;
 use prefixd_harness::in_process::wait_until;
-use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::admin::{ManageEnginesRequest, StatusRequest};
 use prefixd_proto::ext_proc::processing_request::Request as Part;
 use prefixd_proto::ext_proc::processing_response::Response as Answer;
 use prefixd_proto::ext_proc::{HeaderMap, HeaderValue, HttpHeaders};
@@ -19,9 +19,12 @@ use tokio::task::JoinHandle;
 
 const WAITING: &str = "prefixd_admission_waiting_requests";
 const WAITS: &str = "prefixd_admission_waits_total";
+const QUERIED: &str = r#"prefixd_engine_prompt_tokens_total{kind="queried"}"#;
 /// The metrics of an engine without work.
 const IDLE: &str = "vllm:num_requests_running 0\nvllm:num_requests_waiting 0\n";
 const NEEDED: &str = r#"prefixd_pool_needed_engines{tenant="default",pool="default",model="m",role="both"}"#;
+/// The protection starts only if turns reuse three tokens for each new token.
+const TURNS_FOR_EACH_NEW_CONVERSATION: usize = 4;
 
 fn prompt(conversation: u32, tokens: u32) -> String {
     serde_json::json!({"model": "m", "prompt": vec![conversation; tokens as usize]}).to_string()
@@ -42,14 +45,19 @@ async fn start_full(flags: &[(&str, &str)]) -> (Site, (Pieces, Response)) {
 /// show many computed tokens.
 async fn start_protection(site: &mut Site, headers: &[(&str, &str)]) {
     let engine = site.engines[0];
-    for computed_tokens in [0, 5_000_000] {
+    for computed_tokens in [1_000, 5_000_000] {
         let counters = format!("vllm:generation_tokens_total 0\nvllm:prompt_tokens_total {computed_tokens}\n");
-        site.show_metrics(engine, &format!("{IDLE}{counters}"), 2).await;
+        site.show_metrics(engine, &format!("{IDLE}{counters}"), 1).await;
+        let is_read = async || site.server.metric(QUERIED).await == Some(computed_tokens.into());
+        wait_until("the node has read the counters", is_read).await;
+        pass_metrics_to_ledger(site).await;
     }
     site.show_metrics(engine, "", 1).await;
-    for new_conversation in 100..200 {
-        let turn = site.send("POST", "/v1/completions", headers, prompt(1, 75_000));
-        site.answer_all(turn, StatusCode::OK).await;
+    for new_conversation in 100..130 {
+        for _ in 0..TURNS_FOR_EACH_NEW_CONVERSATION {
+            let turn = site.send("POST", "/v1/completions", headers, prompt(1, 75_000));
+            site.answer_all(turn, StatusCode::OK).await;
+        }
         let new = send(site, new_conversation, 50_000);
         wait_until("the request is answered or waits", async || {
             if let Some(arrival) = site.arrival().now_or_never() {
@@ -65,6 +73,13 @@ async fn start_protection(site: &mut Site, headers: &[(&str, &str)]) {
         }
     }
     panic!("no new conversation has waited");
+}
+
+/// Lists the engines. The ledger receives the latest metrics only when something uses the pools.
+async fn pass_metrics_to_ledger(site: &Site) {
+    let node = tonic::transport::Endpoint::from_shared(format!("http://{}", site.server.bound.node)).unwrap();
+    let list = ManageEnginesRequest { tenant: None, operation: "list".into(), arguments: "{}".into() };
+    AdminClient::new(node.connect_lazy()).manage_engines(list).await.unwrap();
 }
 
 /// Ends the response for conversation 1, after which the engine has no work.

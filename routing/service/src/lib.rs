@@ -2,7 +2,7 @@
 //!
 //! `prefixd-routing` chooses engines, and knows nothing of Raft or of the process. This crate gives it its
 //! [`settings`], its ports (`frontends`), the pods of its pools (`pods`) and the KV cache events of its engines
-//! (`subscribe`), and adds its part to the node's metrics and [`overview`]. Start reading at [`start`].
+//! (`subscribe`), and adds its part to the node's metrics and [`overview`]. Start reading at [`start()`].
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 

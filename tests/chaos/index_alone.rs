@@ -141,9 +141,10 @@ async fn a_process_without_a_router_does_not_replace_one_that_serves_a_model() {
     let mut cluster = Cluster::new(1, &[&format!("--engines={}", plain_engine(Body::empty))]);
     cluster.start().await;
     let is_listed = async || {
-        let listing = ctl(&cluster, 0, &["engine", "list"]).await.text();
-        let is_ready = metric(&cluster.nodes[0], "prefixd_ready").await == 1.0;
-        if is_ready && listing.contains("healthy") && listing.contains(" m ") { Ok(()) } else { Err(listing) }
+        let list = ctl(&cluster, 0, &["engine", "list", "--json"]).await.json();
+        let engine = &list["engines"][0];
+        let is_served = engine["model"] == "m" && engine["condition"] == "healthy";
+        if is_served { Ok(()) } else { Err(list.to_string()) }
     };
     cluster.wait("a healthy engine", is_listed).await;
     cluster.nodes[0].flags.retain(|flag| !flag.starts_with("--engines"));

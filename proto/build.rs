@@ -1,6 +1,7 @@
 //! Generates the types of all .proto files. It needs no protoc.
 
 use protox::prost::Message;
+use protox::prost_reflect::prost_types::DescriptorProto;
 use std::path::{Path, PathBuf};
 
 const FILES: [&str; 7] = [
@@ -12,6 +13,10 @@ const FILES: [&str; 7] = [
     "prefixd/admin/v1/admin.proto",
     "envoy/service/ext_proc/v3/external_processor.proto",
 ];
+
+/// Messages of the contract that src/json.rs reads.
+const JSON_MESSAGES: [&str; 6] =
+    ["LookupRouteRequest", "SLO", "CacheStateUpdate", "PrefixEntry", "ReplicaStats", "CacheEvent"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("proto");
@@ -29,6 +34,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ".prefixd.node.v1",
         ".envoy",
     ]);
+    for message in public.file.iter().flat_map(|file| &file.message_type) {
+        if JSON_MESSAGES.contains(&message.name()) {
+            derive_deserialize(&mut prost, message);
+        }
+    }
     let builder = tonic_prost_build::configure().codec_path("crate::codec::Codec");
     builder.clone().include_file("packages.rs").compile_fds_with_config(descriptors, prost)?;
 
@@ -43,4 +53,23 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".inferencecache.v1alpha1.LookupRouteRequest", "crate::lookup_decoder::ReceivedLookup")
         .compile_fds(public)?;
     Ok(())
+}
+
+/// Lets serde read a message of the contract as src/json.rs describes.
+fn derive_deserialize(prost: &mut tonic_prost_build::Config, message: &DescriptorProto) {
+    let path = format!(".inferencecache.v1alpha1.{}", message.name());
+    prost.message_attribute(&path, "#[derive(serde::Deserialize)] #[serde(default, deny_unknown_fields)]");
+    for field in &message.field {
+        let rule = match (message.name(), field.name()) {
+            (_, "prefix_hash") => r#"deserialize_with = "crate::json::read_hash""#,
+            (_, "block_hashes") => r#"deserialize_with = "crate::json::read_hashes""#,
+            ("PrefixEntry", "tier") => r#"deserialize_with = "crate::json::read_tier""#,
+            ("CacheEvent", "type") => r#"deserialize_with = "crate::json::read_event_type""#,
+            // Only nodes set these.
+            ("CacheEvent", "log_index" | "log_position" | "hash_scheme" | "missed_events") => "skip_deserializing",
+            _ => "",
+        };
+        let attribute = format!("#[serde(alias = {:?}, {rule})]", field.json_name());
+        prost.field_attribute(format!("{path}.{}", field.name()), attribute);
+    }
 }

@@ -37,6 +37,7 @@ fn errors_name_the_invalid_value() {
         (r#"{"prefixes":[{"tier":"T9"}]}"#, "T9"),
         (r#"{"type":"PREFIX_LOST"}"#, "PREFIX_LOST"),
         (r#"{"type":"ALL_CLEARED","stats":{}}"#, "stats"),
+        (r#"{"type":"ALL_CLEARED","logIndex":1}"#, "unknown field `logIndex`"),
         ("{", "EOF"),
         ("7", "message 1"),
         ("[[]]", "message 1"),

@@ -62,7 +62,7 @@ impl CallFailure {
         if sources().any(|cause| cause.is::<ConnectError>()) {
             return Self::Unreachable(innermost());
         }
-        if sources().any(|cause| cause.is::<TimeoutExpired>() || cause.is::<DeadlinePassed>()) {
+        if sources().any(|cause| cause.is::<TimeoutExpired>()) {
             return Self::Deadline;
         }
         if sources().any(|cause| cause.is::<prost::DecodeError>()) {
@@ -127,20 +127,9 @@ pub fn describe_error(status: &Status, port: ServerPort) -> String {
 /// Returns the status of a call that the caller has cancelled at its deadline.
 pub fn deadline_exceeded() -> Status {
     let mut status = Status::deadline_exceeded("the deadline of the call has passed");
-    status.set_source(Arc::new(DeadlinePassed));
+    status.set_source(Arc::new(TimeoutExpired(())));
     status
 }
-
-#[derive(Debug)]
-struct DeadlinePassed;
-
-impl fmt::Display for DeadlinePassed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the deadline of the call has passed")
-    }
-}
-
-impl Error for DeadlinePassed {}
 
 /// Iterates over an error and its sources. The error inside an [`io::Error`] is included, although it is not its
 /// source.

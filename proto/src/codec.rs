@@ -48,23 +48,20 @@ impl Received for Report {
 impl<T: Message + 'static, U: Received + Send + 'static> tonic::codec::Codec for Codec<T, U> {
     type Encode = T;
     type Decode = U;
-    type Encoder = ExactSizeEncoder<T>;
-    type Decoder = ZeroCopyDecoder<U>;
+    type Encoder = Self;
+    type Decoder = Self;
 
-    fn encoder(&mut self) -> ExactSizeEncoder<T> {
-        ExactSizeEncoder(PhantomData)
+    fn encoder(&mut self) -> Self {
+        Self::default()
     }
 
-    fn decoder(&mut self) -> ZeroCopyDecoder<U> {
-        ZeroCopyDecoder(PhantomData)
+    fn decoder(&mut self) -> Self {
+        Self::default()
     }
 }
 
-/// Encoder that reserves exactly the size of the message.
-#[derive(Debug)]
-pub struct ExactSizeEncoder<T>(PhantomData<fn(T)>);
-
-impl<T: Message> Encoder for ExactSizeEncoder<T> {
+/// Reserves exactly the size of the message.
+impl<T: Message, U> Encoder for Codec<T, U> {
     type Item = T;
     type Error = Status;
 
@@ -88,11 +85,8 @@ pub fn decode_failed(error: DecodeError) -> Status {
     status
 }
 
-/// Decoder whose messages refer to the received buffer instead of copying byte fields.
-#[derive(Debug)]
-pub struct ZeroCopyDecoder<U>(PhantomData<fn() -> U>);
-
-impl<U: Received> Decoder for ZeroCopyDecoder<U> {
+/// The messages refer to the received buffer instead of copying byte fields.
+impl<T, U: Received> Decoder for Codec<T, U> {
     type Item = U;
     type Error = Status;
 

@@ -61,16 +61,13 @@ pub struct PolicyDocument(StrictObject<Fields>);
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Fields {
     version: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
     policies: Option<Vec<StrictObject<Policy>>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     tenants: Option<Vec<StrictObject<Tenant>>>,
 }
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Policy {
-    #[serde(skip_serializing_if = "Option::is_none")]
     namespace: Option<String>,
     #[serde(rename = "evictionTTL", skip_serializing_if = "Option::is_none")]
     eviction_ttl_ns: Option<i64>,
@@ -82,7 +79,6 @@ struct Policy {
     routing_floor_score: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lookup_timeout_ms: Option<i32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     eviction: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     affinity_routing: Option<bool>,
@@ -93,20 +89,16 @@ struct Policy {
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Gates {
-    #[serde(skip_serializing_if = "Option::is_none")]
     enable_chain_matching: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     require_chain: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     enable_tenant_hot: Option<bool>,
 }
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Tenant {
-    #[serde(rename = "tenantID", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "tenantID")]
     tenant_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     max_index_entries: Option<i64>,
     /// Accepted with any text, and ignored.
     #[serde(rename = "isolationMode", skip_serializing_if = "Option::is_none")]

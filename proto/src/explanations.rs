@@ -1,6 +1,7 @@
 //! Conversion of explained lookups to messages and to JSON.
 
 use crate::admin as wire;
+use crate::json::{hex, number};
 use crate::lookups::score_to_wire;
 use prefixd_index::{Explanation, Gate, InputKind, ReplicaMatch, RunEnd, ScoreRef};
 use serde_json::{Value, json};
@@ -74,7 +75,6 @@ fn input_name(kind: InputKind) -> &'static str {
 
 /// Formats an explanation as JSON, with the names of the fields.
 pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let replicas = response.replicas.iter().map(|found| {
         json!({
             "replica_id": found.replica_id, "matched_blocks": found.matched_blocks, "matched_tokens": found.matched_tokens,
@@ -100,9 +100,4 @@ pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
         "matching_block_tokens": response.matching_block_tokens,
         "registered_block_tokens": response.registered_block_tokens,
     })
-}
-
-/// Converts a number to JSON without the digits that `f64` would add.
-fn number(value: f32) -> f64 {
-    value.to_string().parse().unwrap_or_else(|_| f64::from(value))
 }

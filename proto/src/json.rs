@@ -108,6 +108,17 @@ pub fn tier_name(tier: i32) -> String {
     }
 }
 
+/// Formats bytes in hexadecimal.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns the shortest decimal number that rounds to `value`, without the digits that `f64` would add.
+pub(crate) fn number(value: f32) -> f64 {
+    let exact = f64::from(value);
+    value.to_string().parse().ok().filter(|&short: &f64| short as f32 == value).unwrap_or(exact)
+}
+
 /// Parses a lookup request.
 ///
 /// # Errors

@@ -3,6 +3,7 @@
 //! Unknown fields, wrong types, values out of range and trailing text are errors. Missing and null fields have the
 //! default of the document's version. docs/set-policies.md describes the fields.
 
+use crate::json::number;
 use crate::strict_object::StrictObject;
 use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
 use serde::{Deserialize, Serialize};
@@ -166,7 +167,7 @@ fn to_fields(tenant: &str, policy: &TenantPolicy) -> Policy {
         eviction_ttl_ns: policy.ttl_us.map(ns),
         minimum_prefix_tokens: policy.minimum_prefix_tokens,
         minimum_matched_tokens: policy.minimum_matched_tokens,
-        routing_floor_score: policy.routing_floor_score.map(shortest),
+        routing_floor_score: policy.routing_floor_score.map(number),
         lookup_timeout_ms: policy.lookup_timeout_ms.map(|ms| i32::try_from(ms).unwrap_or(i32::MAX)),
         eviction: Some(if policy.eviction == EvictionPolicy::Lfu { "lfu" } else { "lru" }.to_owned()),
         affinity_routing: policy.affinity_routing,
@@ -178,12 +179,6 @@ fn to_fields(tenant: &str, policy: &TenantPolicy) -> Policy {
             })
         }),
     }
-}
-
-/// Returns the shortest decimal number that rounds to this one.
-fn shortest(score: f32) -> f64 {
-    let exact = f64::from(score);
-    score.to_string().parse().ok().filter(|&short: &f64| short as f32 == score).unwrap_or(exact)
 }
 
 fn tenant_policy(policy: Policy, version: u64) -> Result<TenantPolicy, String> {

@@ -4,6 +4,7 @@
 use crate::print::pretty_json;
 use prefixd_proto::admin::{DigestResponse, MemberStatus, StatusResponse, SweepResponse};
 use prefixd_proto::finding::Finding;
+use prefixd_proto::json::hex;
 use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::http::overview::member_role;
 use serde_json::{Value, json};
@@ -132,14 +133,6 @@ fn name_and_id(members: &[MemberStatus], node_id: u64) -> String {
 /// Formats a node id as `prefixd ctl` accepts it.
 pub(super) fn id(node_id: u64) -> String {
     format!("{node_id:016x}")
-}
-
-/// Formats bytes in hexadecimal.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut out, byte| {
-        let _ = write!(out, "{byte:02x}");
-        out
-    })
 }
 
 pub(crate) fn bytes(n: u64) -> String {

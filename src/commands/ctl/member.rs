@@ -10,6 +10,7 @@ use prefixd_proto::admin::{
     AddMemberRequest, ChangeResponse, ListMembersRequest, ListMembersResponse, MemberStatus, PromoteMemberRequest,
     RemoveMemberRequest, TransferLeaderRequest, UpdateMemberRequest,
 };
+use prefixd_proto::json::hex;
 use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::config::parse;
 use prefixd_server::http::overview::member_role;
@@ -140,7 +141,7 @@ fn change_json(response: &ChangeResponse) -> String {
 pub(super) fn list_json(list: &ListMembersResponse, verdict: Option<&StatusSummary>) -> String {
     pretty_json(&json!({
         "verdict": verdict.map(StatusSummary::to_string), "findings": verdict.map(StatusSummary::findings),
-        "cluster_id": format::hex(&list.cluster_id), "feature_level": list.feature_level, "term": list.term,
+        "cluster_id": hex(&list.cluster_id), "feature_level": list.feature_level, "term": list.term,
         "leader": list.leader.map(format::id), "seen_by": list.seen_by, "from_leader": list.from_leader,
         "members": format::members_json(&list.members),
     }))

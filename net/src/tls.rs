@@ -12,7 +12,6 @@ use crate::handshakes::Handshakes;
 use crate::listener::{AcceptPeriod, Listener};
 use crate::preface::PendingPreface;
 pub use crate::tls_any_name::AnyNameConfig;
-use crate::tls_any_name::AnyNameStream;
 use futures::future::select_all;
 use rustls::pki_types::ServerName;
 use std::fmt;
@@ -78,7 +77,8 @@ impl fmt::Debug for NodeTls {
 
 /// An accepted connection.
 pub struct Connection {
-    socket: Socket,
+    socket: Box<dyn Socket>,
+    addresses: TcpConnectInfo,
     /// Writes several buffers with one `writev`. h2 then writes each message of 256 bytes or more separately from its
     /// trailers. This saves a copy of large messages and costs small ones a second system call.
     is_vectored: bool,
@@ -104,11 +104,10 @@ impl Connection {
 /// Accepted connections, for one server.
 pub type Incoming = ReceiverStream<io::Result<Connection>>;
 
-enum Socket {
-    Plain(TcpStream),
-    Tls(Box<tokio_rustls::server::TlsStream<TcpStream>>),
-    AnyNameTls(Box<AnyNameStream>),
-}
+/// A TCP stream, with or without TLS.
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// Counts a connection on its port and its runtime until it is dropped.
 struct ConnectionGuard {
@@ -228,6 +227,7 @@ async fn accept(
         let is_vectored = runtime.is_vectored;
         let handed_over = period.handed_over.clone();
         runtime.handle.spawn(async move {
+            let addresses = TcpConnectInfo { local_addr: tcp.local_addr().ok(), remote_addr: tcp.peer_addr().ok() };
             let socket = tokio::select! {
                 socket = open_socket(tcp, tls.as_ref()) => socket,
                 () = guard.permit.slot().evicted() => return,
@@ -235,7 +235,8 @@ async fn accept(
             match socket {
                 // Fails if the server has ended.
                 Ok(socket) => {
-                    drop(accepted.send(Ok(Connection { socket, is_vectored, guard, preface: None, handed_over })).await)
+                    let connection = Connection { socket, addresses, is_vectored, guard, preface: None, handed_over };
+                    drop(accepted.send(Ok(connection)).await);
                 }
                 // Fails if another failure waits to be logged.
                 Err(failure) => drop(failed.try_send(failure)),
@@ -246,28 +247,32 @@ async fn accept(
 
 /// Registers a connection with the current runtime and does the TLS handshake, if any. An error is a log message and its
 /// reason.
-async fn open_socket(tcp: std::net::TcpStream, tls: Option<&PortTls>) -> Result<Socket, (&'static str, String)> {
+async fn open_socket(
+    tcp: std::net::TcpStream,
+    tls: Option<&PortTls>,
+) -> Result<Box<dyn Socket>, (&'static str, String)> {
     let tcp = TcpStream::from_std(tcp).map_err(|error| ("could not register a connection", error.to_string()))?;
     // Small messages would wait for acknowledgements otherwise. A failure does no harm.
     let _ = tcp.set_nodelay(true);
     let Some(tls) = tls else {
         return match tokio::time::timeout(HANDSHAKE_TIMEOUT, tcp.readable()).await {
-            Ok(_) => Ok(Socket::Plain(tcp)),
+            Ok(_) => Ok(Box::new(tcp)),
             Err(_) => Err(("closed a connection", format!("the client sent nothing within {HANDSHAKE_TIMEOUT:?}"))),
         };
     };
     tls_handshake(tcp, tls).await.map_err(|why| ("TLS handshake failed", why))
 }
 
-async fn tls_handshake(tcp: TcpStream, tls: &PortTls) -> Result<Socket, String> {
+async fn tls_handshake(tcp: TcpStream, tls: &PortTls) -> Result<Box<dyn Socket>, String> {
     let peer = tcp.peer_addr().map_or_else(|_| "unknown address".to_owned(), |addr| addr.to_string());
     let mut first_byte = [0];
     let handshake = async {
         tcp.peek(&mut first_byte).await?;
-        io::Result::Ok(match (tls.server)() {
-            AcceptConfig::Standard(config) => Socket::Tls(Box::new(TlsAcceptor::from(config).accept(tcp).await?)),
-            AcceptConfig::AnyName(config) => Socket::AnyNameTls(Box::new(config.accept(tcp).await?)),
-        })
+        let socket: Box<dyn Socket> = match (tls.server)() {
+            AcceptConfig::Standard(config) => Box::new(TlsAcceptor::from(config).accept(tcp).await?),
+            AcceptConfig::AnyName(config) => Box::new(config.accept(tcp).await?),
+        };
+        io::Result::Ok(socket)
     };
     let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
     let speaks_tls = rustls::ContentType::from(first_byte[0]) == rustls::ContentType::Handshake;
@@ -331,11 +336,7 @@ impl Connected for Connection {
     type ConnectInfo = TcpConnectInfo;
 
     fn connect_info(&self) -> TcpConnectInfo {
-        match &self.socket {
-            Socket::Plain(tcp) => tcp.connect_info(),
-            Socket::Tls(tls) => tls.get_ref().0.connect_info(),
-            Socket::AnyNameTls(tls) => tls.tcp.connect_info(),
-        }
+        self.addresses.clone()
     }
 }
 
@@ -343,11 +344,7 @@ impl AsyncRead for Connection {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let filled_before = buf.filled().len();
-        let read = match &mut this.socket {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_read(context, buf),
-            Socket::Tls(tls) => Pin::new(tls).poll_read(context, buf),
-            Socket::AnyNameTls(tls) => Pin::new(tls).poll_read(context, buf),
-        };
+        let read = Pin::new(&mut this.socket).poll_read(context, buf);
         let bytes = buf.filled().len() - filled_before;
         this.guard.permit.record_read(bytes)?;
         let Some(preface) = &mut this.preface else { return read };
@@ -363,11 +360,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().socket {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_write(context, buf),
-            Socket::Tls(tls) => Pin::new(tls).poll_write(context, buf),
-            Socket::AnyNameTls(tls) => Pin::new(tls).poll_write(context, buf),
-        }
+        Pin::new(&mut self.get_mut().socket).poll_write(context, buf)
     }
 
     fn poll_write_vectored(
@@ -375,36 +368,19 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().socket {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_write_vectored(context, bufs),
-            Socket::Tls(tls) => Pin::new(tls).poll_write_vectored(context, bufs),
-            Socket::AnyNameTls(tls) => Pin::new(tls).poll_write_vectored(context, bufs),
-        }
+        Pin::new(&mut self.get_mut().socket).poll_write_vectored(context, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.is_vectored
-            && match &self.socket {
-                Socket::Plain(tcp) => tcp.is_write_vectored(),
-                Socket::Tls(tls) => tls.is_write_vectored(),
-                Socket::AnyNameTls(tls) => tls.is_write_vectored(),
-            }
+        self.is_vectored && self.socket.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().socket {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_flush(context),
-            Socket::Tls(tls) => Pin::new(tls).poll_flush(context),
-            Socket::AnyNameTls(tls) => Pin::new(tls).poll_flush(context),
-        }
+        Pin::new(&mut self.get_mut().socket).poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().socket {
-            Socket::Plain(tcp) => Pin::new(tcp).poll_shutdown(context),
-            Socket::Tls(tls) => Pin::new(tls).poll_shutdown(context),
-            Socket::AnyNameTls(tls) => Pin::new(tls).poll_shutdown(context),
-        }
+        Pin::new(&mut self.get_mut().socket).poll_shutdown(context)
     }
 }
 

@@ -73,7 +73,7 @@ impl AnyNameConfig {
 
 /// An established connection. Written bytes may wait until the next write or flush.
 pub struct AnyNameStream<T = TcpStream> {
-    pub(crate) tcp: T,
+    tcp: T,
     tls: Connection<ServerSide, Tcp>,
     /// Incomplete records. rustls limits their size.
     received: VecInput,

@@ -29,6 +29,15 @@ pub struct PortConfigs {
     validity: Range<i64>,
 }
 
+impl PortConfigs {
+    /// Creates the part that all ports have. With `client_roots`, clients must present a certificate.
+    fn new(identity: Identity, client_roots: Option<RootCertStore>, alpn: &[u8]) -> Result<Self, String> {
+        let validity = identity.not_before..identity.not_after;
+        let server = server_config(identity, client_roots, alpn)?;
+        Ok(Self { loaded_at: Instant::now(), server, http: None, any_name: None, client: None, validity })
+    }
+}
+
 /// Certificates of one port, reloaded when their files change.
 #[derive(Clone)]
 pub struct PortCertificates {
@@ -49,11 +58,9 @@ impl PortCertificates {
         Self::open(files, |contents| {
             let (identity, ca) = parse(contents)?;
             let client_roots = ca.map(parse_ca).transpose()?;
-            let validity = identity.not_before..identity.not_after;
             let any_name = Some(AnyNameConfig::new(identity.clone(), client_roots.clone())?);
             let http = Some(server_config(identity.clone(), None, ALPN_HTTP)?);
-            let server = server_config(identity, client_roots, ALPN_GRPC)?;
-            Ok(PortConfigs { loaded_at: Instant::now(), server, http, any_name, client: None, validity })
+            Ok(PortConfigs { http, any_name, ..PortConfigs::new(identity, client_roots, ALPN_GRPC)? })
         })
     }
 
@@ -68,15 +75,7 @@ impl PortCertificates {
         ];
         Self::open(files, |contents| {
             let (identity, _) = parse(contents)?;
-            let validity = identity.not_before..identity.not_after;
-            Ok(PortConfigs {
-                loaded_at: Instant::now(),
-                server: server_config(identity, None, ALPN_HTTP)?,
-                http: None,
-                any_name: None,
-                client: None,
-                validity,
-            })
+            PortConfigs::new(identity, None, ALPN_HTTP)
         })
     }
 
@@ -96,16 +95,8 @@ impl PortCertificates {
             let roots = parse_ca(ca)?;
             let refusal = |reason| ca.error(&format!("doesn't accept this node's own certificate: {reason}"));
             identity.verify(roots.clone()).map_err(refusal)?;
-            let client = client_config(roots.clone(), Some(identity.clone()), Some(ALPN_GRPC))?;
-            let validity = identity.not_before..identity.not_after;
-            Ok(PortConfigs {
-                loaded_at: Instant::now(),
-                server: server_config(identity, Some(roots), ALPN_GRPC)?,
-                http: None,
-                any_name: None,
-                client: Some(client),
-                validity,
-            })
+            let client = Some(client_config(roots.clone(), Some(identity.clone()), Some(ALPN_GRPC))?);
+            Ok(PortConfigs { client, ..PortConfigs::new(identity, Some(roots), ALPN_GRPC)? })
         })
     }
 

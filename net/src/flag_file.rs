@@ -2,11 +2,24 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::PathBuf;
 
 /// Maximum size of a file.
-const MAX_FILE_BYTES: u64 = 4 << 20;
+const MAX_FILE_BYTES: usize = 4 << 20;
+
+/// Reads a file to its end.
+///
+/// # Errors
+/// The file can't be read, or is larger than `max_bytes`.
+pub fn read_limited(file: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    file.take(max_bytes as u64 + 1).read_to_end(&mut content)?;
+    if content.len() > max_bytes {
+        return Err(io::Error::other(format!("larger than {max_bytes} bytes")));
+    }
+    Ok(content)
+}
 
 /// A file and the flag that names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,11 +41,8 @@ impl FlagFile {
     /// # Errors
     /// A file that can't be read or is too large.
     pub fn read(&self) -> Result<FileContent, String> {
-        let mut bytes = Vec::new();
-        let read = File::open(&self.path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-        match read {
-            Ok(n) if n as u64 > MAX_FILE_BYTES => Err(self.error(&format!("larger than {MAX_FILE_BYTES} bytes"))),
-            Ok(_) => Ok(FileContent { file: self.clone(), bytes }),
+        match File::open(&self.path).and_then(|file| read_limited(file, MAX_FILE_BYTES)) {
+            Ok(bytes) => Ok(FileContent { file: self.clone(), bytes }),
             Err(error) => Err(self.error(&error.to_string())),
         }
     }

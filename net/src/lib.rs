@@ -35,7 +35,7 @@ mod tls_any_name;
 mod tls_config;
 mod url;
 
-pub use flag_file::{FileContent, FlagFile};
+pub use flag_file::{FileContent, FlagFile, read_limited};
 pub use pem::{Identity, roots};
 pub use tls_config::{
     ALPN_GRPC, ALPN_HTTP, client_config, client_config_from_files, server_config, unverified_client_config,

@@ -3,10 +3,10 @@
 
 use prefixd_index::command::Command;
 use prefixd_index::policy::PolicySet;
+use prefixd_net::read_limited;
 use prefixd_proto::policy::{self, PolicyDocument};
 use prefixd_raft::Node;
 use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
@@ -107,14 +107,8 @@ impl PolicyFile {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let failed = |error: std::io::Error| format!("{}: {error}", path.display());
-    let mut content = Vec::new();
-    let limit = policy::MAX_BYTES as u64;
-    File::open(path).map_err(failed)?.take(limit + 1).read_to_end(&mut content).map_err(failed)?;
-    if content.len() as u64 > limit {
-        return Err(format!("{}: larger than {limit} bytes", path.display()));
-    }
-    Ok(content)
+    let content = File::open(path).and_then(|file| read_limited(file, policy::MAX_BYTES));
+    content.map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Parses the content of a policy file: YAML if the path ends in .yaml or .yml, otherwise JSON.

@@ -23,26 +23,23 @@ pub enum InternalPath {
     Overview,
 }
 
+/// Name and help text of each path's metric, in the order of [`InternalPath`].
+const FAMILIES: [(&str, &str); 5] = [
+    ("inferencecache_snapshot_auth", "Calls of /snapshot by result of the authorization"),
+    ("inferencecache_policy_auth", "Calls of /policy by result of the authorization"),
+    ("inferencecache_probe_auth", "Calls of /probe by result of the authorization"),
+    ("prefixd_explain_auth", "Calls of /explain by result of the authorization"),
+    ("prefixd_overview_auth", "Calls of /overview by result of the authorization"),
+];
+
 /// Calls by path and result of the authorization.
 #[derive(Debug, Default)]
-pub struct AuthCounters {
-    snapshot: [AtomicU64; RESULTS.len()],
-    policy: [AtomicU64; RESULTS.len()],
-    probe: [AtomicU64; RESULTS.len()],
-    explain: [AtomicU64; RESULTS.len()],
-    overview: [AtomicU64; RESULTS.len()],
-}
+pub struct AuthCounters([[AtomicU64; RESULTS.len()]; FAMILIES.len()]);
 
 impl AuthCounters {
     /// Counts one call.
     pub fn count(&self, path: InternalPath, result: &Result<(), AuthError>) {
-        let [ok, unauth, forbidden, error] = match path {
-            InternalPath::Snapshot => &self.snapshot,
-            InternalPath::Policy => &self.policy,
-            InternalPath::Probe => &self.probe,
-            InternalPath::Explain => &self.explain,
-            InternalPath::Overview => &self.overview,
-        };
+        let [ok, unauth, forbidden, error] = &self.0[path as usize];
         let count = match result {
             Ok(()) => ok,
             Err(AuthError::Unauthenticated) => unauth,
@@ -53,13 +50,7 @@ impl AuthCounters {
     }
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        for (name, help, counts) in [
-            ("inferencecache_snapshot_auth", "Calls of /snapshot by result of the authorization", &self.snapshot),
-            ("inferencecache_policy_auth", "Calls of /policy by result of the authorization", &self.policy),
-            ("inferencecache_probe_auth", "Calls of /probe by result of the authorization", &self.probe),
-            ("prefixd_explain_auth", "Calls of /explain by result of the authorization", &self.explain),
-            ("prefixd_overview_auth", "Calls of /overview by result of the authorization", &self.overview),
-        ] {
+        for ((name, help), counts) in FAMILIES.into_iter().zip(&self.0) {
             let samples = RESULTS.iter().zip(counts);
             let samples = samples.map(|(result, n)| ([("result", *result)], n.load(Ordering::Relaxed)));
             counters(encoder, name, help, samples)?;

@@ -30,12 +30,15 @@ impl CallKind {
     }
 }
 
+/// One counter for each [`CallKind`].
+type ByKind = [AtomicU64; CallKind::ALL.len()];
+
 /// Counters of connections and calls.
 #[derive(Debug, Default)]
 pub struct ConnectionCounters {
-    running: [AtomicU64; CallKind::ALL.len()],
-    shed: [AtomicU64; CallKind::ALL.len()],
-    timed_out: [AtomicU64; CallKind::ALL.len()],
+    running: ByKind,
+    shed: ByKind,
+    timed_out: ByKind,
     /// Bytes of large messages that are being received or sent.
     pub call_bytes: AtomicU64,
     /// Times that a message would have exceeded --max-call-bytes.
@@ -54,21 +57,12 @@ pub struct ConnectionCounters {
     pub http: OnceLock<[(&'static str, ConnectionLimiter); 2]>,
 }
 
-fn counter_of(counters: &[AtomicU64; CallKind::ALL.len()], kind: CallKind) -> &AtomicU64 {
-    let [lookup, stream, other] = counters;
-    match kind {
-        CallKind::Lookup => lookup,
-        CallKind::Stream => stream,
-        CallKind::Other => other,
-    }
-}
-
 impl ConnectionCounters {
     /// Counts a call as running, unless `limit` calls that share its limit are running. Returns false if it must be
     /// rejected.
     pub fn try_begin_call(&self, kind: CallKind, limit: u64) -> bool {
-        let running = |kind| counter_of(&self.running, kind).load(Relaxed);
-        let before = counter_of(&self.running, kind).fetch_add(1, Relaxed);
+        let running = |kind: CallKind| self.running[kind as usize].load(Relaxed);
+        let before = self.running[kind as usize].fetch_add(1, Relaxed);
         let others = match kind {
             CallKind::Stream => 0,
             CallKind::Lookup => running(CallKind::Other),
@@ -84,22 +78,22 @@ impl ConnectionCounters {
 
     /// Counts a call as running.
     pub fn begin_call(&self, kind: CallKind) {
-        counter_of(&self.running, kind).fetch_add(1, Relaxed);
+        self.running[kind as usize].fetch_add(1, Relaxed);
     }
 
     /// Counts a call that was rejected because too many were running.
     pub fn call_rejected(&self, kind: CallKind) {
-        counter_of(&self.shed, kind).fetch_add(1, Relaxed);
+        self.shed[kind as usize].fetch_add(1, Relaxed);
     }
 
     /// Counts a running call as ended.
     pub fn end_call(&self, kind: CallKind) {
-        counter_of(&self.running, kind).fetch_sub(1, Relaxed);
+        self.running[kind as usize].fetch_sub(1, Relaxed);
     }
 
     /// Counts a call that exceeded the timeout of calls.
     pub fn call_timed_out(&self, kind: CallKind) {
-        counter_of(&self.timed_out, kind).fetch_add(1, Relaxed);
+        self.timed_out[kind as usize].fetch_add(1, Relaxed);
     }
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -113,8 +107,9 @@ impl ConnectionCounters {
         let help = "Connections closed in favor of new ones at the connection limit of an HTTP port";
         let closed = http().map(|(port, limiter)| (port, limiter.closed()));
         counters(encoder, "prefixd_http_connections_displaced", help, closed)?;
-        let by_kind =
-            |counters| CallKind::ALL.map(|kind| ([("kind", kind.as_str())], counter_of(counters, kind).load(Relaxed)));
+        let by_kind = |counters: &ByKind| {
+            CallKind::ALL.map(|kind| ([("kind", kind.as_str())], counters[kind as usize].load(Relaxed)))
+        };
         let running = by_kind(&self.running).map(|(labels, n)| (labels, n as f64));
         gauges(encoder, "prefixd_grpc_calls", "Running calls of the InferenceCache service", running)?;
         let help = "Calls rejected because too many were running";

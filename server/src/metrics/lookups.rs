@@ -19,24 +19,6 @@ pub const LATENCY_BOUNDS: [f64; 16] = [
 ];
 /// First bucket of the metric that the API contract defines.
 const MIN_CONTRACT_BOUND: f64 = 0.0001;
-const LATENCY_BOUNDS_NS: [u64; 16] = [
-    1_000,
-    2_500,
-    5_000,
-    10_000,
-    25_000,
-    50_000,
-    100_000,
-    250_000,
-    500_000,
-    1_000_000,
-    2_500_000,
-    5_000_000,
-    10_000_000,
-    25_000_000,
-    50_000_000,
-    100_000_000,
-];
 
 /// Counters of all models.
 #[derive(Debug, Default)]
@@ -67,12 +49,12 @@ impl ModelCounters {
         if let Some(counter) = gate.and_then(|gate| self.refusals.get(gate as usize)) {
             counter.fetch_add(1, Relaxed);
         }
-        let ns = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        let bucket = LATENCY_BOUNDS_NS.iter().position(|bound| ns <= *bound).unwrap_or(LATENCY_BOUNDS_NS.len());
+        let seconds = latency.as_secs_f64();
+        let bucket = LATENCY_BOUNDS.iter().position(|bound| seconds <= *bound).unwrap_or(LATENCY_BOUNDS.len());
         if let Some(counter) = self.latency.get(bucket) {
             counter.fetch_add(1, Relaxed);
         }
-        self.latency_sum_ns.fetch_add(ns, Relaxed);
+        self.latency_sum_ns.fetch_add(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), Relaxed);
     }
 
     fn buckets(&self) -> Buckets {

@@ -13,7 +13,9 @@ pub fn run(data: &[u8]) {
 }
 
 fn check(kind: Kind, data: &[u8]) {
-    let pages = Pages::repeated(&[kind.signature_pages(), kind.load_pages(), kind.description_pages()].concat(), data);
+    let profile = kind.profile();
+    let paths = [profile.signature_pages, profile.load_pages, profile.description_pages].concat();
+    let pages = Pages::repeated(&paths, data);
     kind.has_signature(&pages);
     kind.usage(data, Usage::default());
     let metrics = kind.load(&pages).unwrap_or_default();

@@ -1,8 +1,8 @@
 //! Support for each kind of inference engine. No other crate contains engine-specific paths or metric names.
 //!
-//! A [`Kind`] dereferences to its [`Dialect`], which each kind implements in a file of its own. Dialects do no IO: they
-//! list and parse *pages*, the responses to GET requests such as `/metrics`, which a [`PageReader`] fetches. Everything
-//! that an engine sends is untrusted.
+//! A [`Kind`] dereferences to its [`Dialect`], which each kind implements in a file of its own, beside its [`Profile`].
+//! Dialects do no IO: they parse *pages*, the responses to GET requests such as `/metrics`, which the profile lists and
+//! a [`PageReader`] fetches. Everything that an engine sends is untrusted.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod models;
 mod ollama;
 mod pages;
+mod profile;
 mod reader;
 mod registry;
 pub mod rendered;
@@ -31,5 +32,6 @@ mod vllm;
 pub use dialect::Dialect;
 pub use kind::Kind;
 pub use pages::Pages;
+pub use profile::Profile;
 pub use reader::{LoadReading, PageReader};
 pub use usage::Usage;

@@ -3,9 +3,10 @@
 mod paths;
 
 use crate::description::{Advice, Description, shortened};
-use crate::dialect::{Dialect, NativePath};
+use crate::dialect::Dialect;
 use crate::metrics::{Exposition, Metrics, RankMetrics, requests};
 use crate::pages::Pages;
+use crate::profile::Profile;
 use crate::usage::{Usage, last_number};
 use prefixd_net::bounded_json::{FirstElements, Lenient};
 use prefixd_net::metrics_text::Sample;
@@ -19,6 +20,21 @@ const EXPOSITION: Exposition = Exposition { prefix: "llamacpp:", rank_label: "",
 const MAX_SLOTS: usize = 1_024;
 /// Slots of an engine that doesn't list them: the default of `--parallel`.
 const DEFAULT_SLOTS: u32 = 4;
+
+const PROFILE: Profile = Profile {
+    key_page: Some(PROPS),
+    signature_pages: &[PROPS],
+    load_pages: &[METRICS, SLOTS],
+    description_pages: &[PROPS],
+    // Both pages restart the timer of `--sleep-idle-seconds`.
+    load_pages_prevent_sleep: true,
+    // Each connection holds one of a few threads. A new connection can then wait for 5 s, until an idle one times out.
+    allows_keep_alive: false,
+    often_runs_on_cpus: true,
+    native_paths: paths::NATIVE,
+    admin_paths: paths::ADMIN,
+    ..Profile::PLAIN
+};
 
 pub(crate) struct LlamaCpp;
 
@@ -51,38 +67,16 @@ impl Dialect for LlamaCpp {
         "llama.cpp"
     }
 
+    fn profile(&self) -> &'static Profile {
+        &PROFILE
+    }
+
     fn is_owner(&self, owner: &str) -> bool {
         owner == "llamacpp"
     }
 
-    fn signature_pages(&self) -> &'static [&'static str] {
-        &[PROPS]
-    }
-
     fn has_signature(&self, pages: &Pages) -> bool {
         pages.json::<Props>(PROPS).is_some()
-    }
-
-    /// Each connection holds one of a few threads. A new connection can then wait for 5 s, until an idle one times out.
-    fn allows_keep_alive(&self) -> bool {
-        false
-    }
-
-    fn often_runs_on_cpus(&self) -> bool {
-        true
-    }
-
-    fn key_page(&self) -> Option<&'static str> {
-        Some(PROPS)
-    }
-
-    fn load_pages(&self) -> &'static [&'static str] {
-        &[METRICS, SLOTS]
-    }
-
-    /// Both pages restart the timer of `--sleep-idle-seconds`.
-    fn load_pages_prevent_sleep(&self) -> bool {
-        true
     }
 
     fn load(&self, pages: &Pages) -> Option<Metrics> {
@@ -99,10 +93,6 @@ impl Dialect for LlamaCpp {
             rank.work_marker = Some(slots.iter().filter_map(Slot::decoded).sum());
         }
         Some(metrics)
-    }
-
-    fn description_pages(&self) -> &'static [&'static str] {
-        &[PROPS]
     }
 
     fn describe(&self, engine: &mut Description, pages: &Pages, _host: &str) -> Result<(), String> {
@@ -125,14 +115,6 @@ impl Dialect for LlamaCpp {
 
     fn accepts_unlisted(&self, _name: &str) -> Option<bool> {
         Some(true)
-    }
-
-    fn native_paths(&self) -> &'static [NativePath] {
-        paths::NATIVE
-    }
-
-    fn admin_paths(&self) -> &'static [&'static str] {
-        paths::ADMIN
     }
 
     /// `timings` is also in `/completion`, and in streams without usage. Its `prompt_n` counts only computed tokens.

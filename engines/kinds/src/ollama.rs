@@ -3,10 +3,11 @@
 mod paths;
 
 use crate::description::{Advice, Description, shortened};
-use crate::dialect::{Dialect, NativePath};
+use crate::dialect::Dialect;
 use crate::metrics::{Metrics, RankMetrics};
 use crate::models::{MAX_NAME_BYTES, ServedModel};
 use crate::pages::Pages;
+use crate::profile::Profile;
 use crate::usage::{Usage, last_number};
 use prefixd_net::bounded_json::FirstElements;
 use serde::Deserialize;
@@ -16,6 +17,21 @@ const LOADED: &str = "/api/ps";
 const MAX_LOADED: usize = 256;
 /// The default of `OLLAMA_NUM_PARALLEL`. No page has the real value.
 const SLOTS: u32 = 1;
+
+const PROFILE: Profile = Profile {
+    health_page: VERSION,
+    signature_pages: &[LOADED],
+    load_pages: &[LOADED],
+    description_pages: &[VERSION],
+    often_runs_on_cpus: true,
+    // A request overwrites the idle slot with the longest common prefix, even if other slots are empty.
+    keeps_only_latest_prompt: true,
+    loads_models_on_demand: true,
+    native_paths: paths::NATIVE,
+    admin_paths: paths::ADMIN,
+    paths_streaming_lines: &["/api/chat", "/api/generate"],
+    ..Profile::PLAIN
+};
 
 pub(crate) struct Ollama;
 
@@ -39,8 +55,8 @@ impl Dialect for Ollama {
         "ollama"
     }
 
-    fn often_runs_on_cpus(&self) -> bool {
-        true
+    fn profile(&self) -> &'static Profile {
+        &PROFILE
     }
 
     /// The owner is the namespace of the model.
@@ -48,20 +64,8 @@ impl Dialect for Ollama {
         owner == "library"
     }
 
-    fn signature_pages(&self) -> &'static [&'static str] {
-        &[LOADED]
-    }
-
     fn has_signature(&self, pages: &Pages) -> bool {
         pages.json::<Loaded>(LOADED).is_some()
-    }
-
-    fn health_page(&self) -> &'static str {
-        VERSION
-    }
-
-    fn load_pages(&self) -> &'static [&'static str] {
-        &[LOADED]
     }
 
     fn load(&self, pages: &Pages) -> Option<Metrics> {
@@ -71,10 +75,6 @@ impl Dialect for Ollama {
             loaded_models: Some(names.filter(|name| name.len() <= MAX_NAME_BYTES).collect()),
             started_at: None,
         })
-    }
-
-    fn description_pages(&self) -> &'static [&'static str] {
-        &[VERSION]
     }
 
     fn describe(&self, engine: &mut Description, pages: &Pages, _host: &str) -> Result<(), String> {
@@ -89,19 +89,6 @@ impl Dialect for Ollama {
         Ok(())
     }
 
-    fn streams_lines(&self, path: &str) -> bool {
-        matches!(path, "/api/chat" | "/api/generate")
-    }
-
-    /// A request overwrites the idle slot with the longest common prefix, even if other slots are empty.
-    fn keeps_only_latest_prompt(&self) -> bool {
-        true
-    }
-
-    fn loads_models_on_demand(&self) -> bool {
-        true
-    }
-
     /// Names ignore case, and may omit the default registry, namespace and tag.
     fn resolve<'m>(&self, name: &str, models: &'m [ServedModel]) -> Option<&'m ServedModel> {
         let name = name.strip_prefix("registry.ollama.ai/").unwrap_or(name);
@@ -114,14 +101,6 @@ impl Dialect for Ollama {
 
     fn accepts_unlisted(&self, _name: &str) -> Option<bool> {
         Some(false)
-    }
-
-    fn native_paths(&self) -> &'static [NativePath] {
-        paths::NATIVE
-    }
-
-    fn admin_paths(&self) -> &'static [&'static str] {
-        paths::ADMIN
     }
 
     /// The Responses API states 0 cached tokens, whatever was cached.

@@ -47,7 +47,7 @@ impl PageReader<'_> {
             return Ok(kind);
         }
         for kind in Kind::KNOWN {
-            if kind.has_signature(&self.pages(kind, kind.signature_pages()).await?) {
+            if kind.has_signature(&self.pages(kind, kind.profile().signature_pages).await?) {
                 return Ok(kind);
             }
         }
@@ -59,7 +59,7 @@ impl PageReader<'_> {
     /// # Errors
     /// The engine doesn't answer.
     pub async fn load(self, kind: Kind) -> Result<Metrics, HttpError> {
-        let pages = self.pages(kind, kind.load_pages()).await?;
+        let pages = self.pages(kind, kind.profile().load_pages).await?;
         Ok(kind.load(&pages).unwrap_or_default())
     }
 
@@ -75,7 +75,7 @@ impl PageReader<'_> {
             if !query.is_empty() {
                 request = request.query(query);
             }
-            requests.push(request.keep_alive(kind.allows_keep_alive()).max_bytes(self.max_bytes).send(TIMEOUT));
+            requests.push(request.keep_alive(kind.profile().allows_keep_alive).max_bytes(self.max_bytes).send(TIMEOUT));
         }
         let responses = join_all(requests).await;
         let mut pages = Pages::default();

@@ -43,12 +43,12 @@ impl Kind {
 
     /// The native paths of all kinds. A path may appear several times.
     pub fn all_native_paths() -> impl Iterator<Item = NativePath> {
-        Self::KNOWN.into_iter().flat_map(|kind| kind.native_paths()).copied()
+        Self::KNOWN.into_iter().flat_map(|kind| kind.profile().native_paths).copied()
     }
 
     /// True if the engine has a path of [`Kind::all_native_paths`].
     pub fn has_native_path(self, path: &str) -> bool {
-        self.native_paths().iter().any(|(native, _)| *native == path)
+        self.profile().native_paths.iter().any(|(native, _)| *native == path)
     }
 
     /// Finds a path, which may have a query, among the native paths of all kinds.
@@ -64,7 +64,7 @@ impl Kind {
     /// True if a path takes prompts, and belongs to an API without cache salts.
     pub fn is_path_without_salts(path: &str) -> bool {
         let Some((path, Purpose::Chat | Purpose::Completion)) = Self::find_native_path(path) else { return false };
-        !Self::KNOWN.into_iter().any(|kind| kind.supports_salts() && kind.has_native_path(path))
+        !Self::KNOWN.into_iter().any(|kind| kind.profile().supports_salts && kind.has_native_path(path))
     }
 
     /// Describes the engine at `host`, from its load pages and description pages.

@@ -32,7 +32,7 @@ pub enum Scheduler {
     /// By arrival, as far as is known.
     #[default]
     Arrival,
-    /// By [`crate::Dialect::priority_header`].
+    /// By [`crate::Profile::priority_header`].
     Priority,
     /// The engine's own scheduler lets short prefills overtake long prefills.
     Own,

@@ -4,12 +4,12 @@ mod paths;
 mod tokenizer;
 
 use crate::description::{Advice, Description, Events, Phase, Sockets, shortened, too_many_ranks};
-use crate::dialect::{Command, Dialect, NativePath};
+use crate::dialect::{Command, Dialect};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
 use crate::models::ServedModel;
 use crate::pages::Pages;
+use crate::profile::Profile;
 use crate::settings::{Scheduler, Settings};
-use crate::tokenizer::Tokenizer;
 use crate::usage::{Usage, last_number};
 use prefixd_net::bounded_json::{FirstElements, Lenient};
 use prefixd_net::metrics_text::Sample;
@@ -22,6 +22,27 @@ const GENERATE: &str = "/generate";
 const LOADS: &str = "/v1/loads";
 const SERVER_INFO: &str = "/server_info";
 const EXPOSITION: Exposition = Exposition { prefix: "sglang:", rank_label: "dp_rank", add: add_sample };
+
+const PROFILE: Profile = Profile {
+    // `/health` generates a token, and takes at least a second.
+    health_page: "/ready",
+    signature_pages: &[METRICS, LOADS, SERVER_INFO],
+    load_pages: &[METRICS, LOADS],
+    description_pages: &[SERVER_INFO],
+    settings_pages: &[SERVER_INFO],
+    reports_hit_rate: true,
+    supports_salts: true,
+    events_flag: Some(
+        r#"--kv-events-config '{"publisher":"zmq","endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}'"#,
+    ),
+    tokenizer: Some(&tokenizer::SglangTokenizer),
+    // SGLang reads it only with `SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES=1`.
+    second_rank_header: Some("x-override-routed-dp-rank"),
+    native_paths: paths::NATIVE,
+    admin_paths: paths::ADMIN,
+    paths_ignoring_salt: &["/vertex_generate", "/v1/decisions", "/v1/systemone"],
+    ..Profile::PLAIN
+};
 
 pub(crate) struct Sglang;
 
@@ -102,17 +123,12 @@ impl Dialect for Sglang {
         "sglang"
     }
 
-    fn signature_pages(&self) -> &'static [&'static str] {
-        &[METRICS, LOADS, SERVER_INFO]
+    fn profile(&self) -> &'static Profile {
+        &PROFILE
     }
 
     fn has_signature(&self, pages: &Pages) -> bool {
         self.load(pages).is_some() || pages.json(SERVER_INFO).is_some_and(|info: ServerInfo| info.kv_events.0.is_some())
-    }
-
-    /// `/health` generates a token, and takes at least a second.
-    fn health_page(&self) -> &'static str {
-        "/ready"
     }
 
     /// `/ping` fails whenever `/ready` does, except during a pause. `/health` would mark a paused engine as unhealthy.
@@ -122,10 +138,6 @@ impl Dialect for Sglang {
 
     fn is_paused(&self, status: u16, _body: &[u8]) -> bool {
         status < 500
-    }
-
-    fn load_pages(&self) -> &'static [&'static str] {
-        &[METRICS, LOADS]
     }
 
     fn load(&self, pages: &Pages) -> Option<Metrics> {
@@ -147,14 +159,6 @@ impl Dialect for Sglang {
         Some(metrics)
     }
 
-    fn reports_hit_rate(&self) -> bool {
-        true
-    }
-
-    fn settings_pages(&self) -> &'static [&'static str] {
-        &[SERVER_INFO]
-    }
-
     /// SGLang's priorities aren't used, because they preempt running requests.
     fn settings(&self, pages: &Pages) -> Settings {
         let Some(info) = pages.json::<ServerInfo>(SERVER_INFO) else { return Settings::default() };
@@ -163,10 +167,6 @@ impl Dialect for Sglang {
             _ => Scheduler::Arrival,
         };
         Settings { scheduler, phase: info.phase(), bootstrap_port: info.bootstrap_port(), ..Settings::default() }
-    }
-
-    fn description_pages(&self) -> &'static [&'static str] {
-        &[SERVER_INFO]
     }
 
     fn describe(&self, engine: &mut Description, pages: &Pages, host: &str) -> Result<(), String> {
@@ -183,25 +183,12 @@ impl Dialect for Sglang {
         }
     }
 
-    fn events_flag(&self) -> Option<&'static str> {
-        Some(r#"--kv-events-config '{"publisher":"zmq","endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}'"#)
-    }
-
-    fn tokenizer(&self) -> Option<&'static dyn Tokenizer> {
-        Some(&tokenizer::SglangTokenizer)
-    }
-
     fn aborts_by_id(&self, path: &str) -> bool {
         path.starts_with("/v1/responses")
     }
 
     fn rank_field(&self, path: &str) -> Option<&'static str> {
         (path == GENERATE).then_some("routed_dp_rank")
-    }
-
-    /// SGLang reads it only with `SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES=1`.
-    fn second_rank_header(&self) -> Option<&'static str> {
-        Some("x-override-routed-dp-rank")
     }
 
     /// An adapter is named as `BASE:ADAPTER`, with any base. Its name alone selects the base model.
@@ -214,24 +201,8 @@ impl Dialect for Sglang {
         models.iter().find(|model| model.parent.is_some() && model.id == adapter.trim())
     }
 
-    fn supports_salts(&self) -> bool {
-        true
-    }
-
-    fn ignores_salt(&self, path: &str) -> bool {
-        matches!(path, "/vertex_generate" | "/v1/decisions" | "/v1/systemone")
-    }
-
     fn accepts_unlisted(&self, name: &str) -> Option<bool> {
         Some(!name.contains(':'))
-    }
-
-    fn native_paths(&self) -> &'static [NativePath] {
-        paths::NATIVE
-    }
-
-    fn admin_paths(&self) -> &'static [&'static str] {
-        paths::ADMIN
     }
 
     /// `/generate` has the numbers in `meta_info`.

@@ -1,8 +1,14 @@
 //! The fallback for unrecognized OpenAI-compatible servers. Routing uses session affinity and the requests in flight.
 
 use crate::dialect::Dialect;
-use crate::tokenizer::Tokenizer;
+use crate::profile::Profile;
 use crate::vllm::tokenizer::VllmTokenizer;
+
+const PROFILE: Profile = Profile {
+    // Servers that report their cache usually have vLLM's calls. Other servers are only asked if a gateway wants ids.
+    tokenizer: Some(&VllmTokenizer),
+    ..Profile::PLAIN
+};
 
 pub(crate) struct Unknown;
 
@@ -11,8 +17,7 @@ impl Dialect for Unknown {
         "unknown"
     }
 
-    /// Servers that report their cache usually have vLLM's calls. Other servers are only asked if a gateway wants ids.
-    fn tokenizer(&self) -> Option<&'static dyn Tokenizer> {
-        Some(&VllmTokenizer)
+    fn profile(&self) -> &'static Profile {
+        &PROFILE
     }
 }

@@ -6,11 +6,11 @@ mod settings;
 pub(crate) mod tokenizer;
 
 use crate::description::{Advice, Description, EVENTS_PORT, Events, REPLAY_PORT, Sockets, shortened, too_many_ranks};
-use crate::dialect::{Command, Dialect, NativePath};
+use crate::dialect::{Command, Dialect};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
 use crate::pages::Pages;
+use crate::profile::Profile;
 use crate::settings::Settings;
-use crate::tokenizer::Tokenizer;
 use prefixd_net::bounded_json::{Lenient, SmallMap};
 use prefixd_net::metrics_text::{Sample, samples};
 use serde::Deserialize;
@@ -22,6 +22,26 @@ const METRICS: &str = "/metrics";
 const VERSION: &str = "/version";
 const EVENT_SOURCES: &str = "/kv_event_sources";
 const EXPOSITION: Exposition = Exposition { prefix: "vllm:", rank_label: "engine", add: add_sample };
+
+const PROFILE: Profile = Profile {
+    signature_pages: &[METRICS, EVENT_SOURCES],
+    load_pages: &[METRICS],
+    description_pages: &[VERSION, EVENT_SOURCES],
+    settings_pages: &[settings::SERVER_INFO, METRICS],
+    reports_hit_rate: true,
+    supports_salts: true,
+    supports_separate_prefill: true,
+    events_flag: Some(
+        r#"--kv-events-config '{"enable_kv_cache_events":true,"endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}'"#,
+    ),
+    tokenizer: Some(&tokenizer::VllmTokenizer),
+    priority_header: Some("x-vllm-priority"),
+    native_paths: paths::NATIVE,
+    admin_paths: paths::ADMIN,
+    paths_ignoring_salt: &["/cohere/v2/chat"],
+    paths_ignoring_key: &["/invocations", "/generative_scoring"],
+    ..Profile::PLAIN
+};
 
 pub(crate) struct Vllm;
 
@@ -51,12 +71,8 @@ impl Dialect for Vllm {
         "vllm"
     }
 
-    fn tokenizer(&self) -> Option<&'static dyn Tokenizer> {
-        Some(&tokenizer::VllmTokenizer)
-    }
-
-    fn signature_pages(&self) -> &'static [&'static str] {
-        &[METRICS, EVENT_SOURCES]
+    fn profile(&self) -> &'static Profile {
+        &PROFILE
     }
 
     fn has_signature(&self, pages: &Pages) -> bool {
@@ -72,10 +88,6 @@ impl Dialect for Vllm {
         serde_json::from_slice(body).is_ok_and(|page: Pause| page.is_paused)
     }
 
-    fn load_pages(&self) -> &'static [&'static str] {
-        &[METRICS]
-    }
-
     fn load(&self, pages: &Pages) -> Option<Metrics> {
         let page = pages.get(METRICS)?;
         let mut metrics = EXPOSITION.parse(page)?;
@@ -84,14 +96,6 @@ impl Dialect for Vllm {
             rank.adapter_places = adapter_places;
         }
         Some(metrics)
-    }
-
-    fn reports_hit_rate(&self) -> bool {
-        true
-    }
-
-    fn description_pages(&self) -> &'static [&'static str] {
-        &[VERSION, EVENT_SOURCES]
     }
 
     fn describe(&self, engine: &mut Description, pages: &Pages, host: &str) -> Result<(), String> {
@@ -114,55 +118,17 @@ impl Dialect for Vllm {
         Ok(())
     }
 
-    fn settings_pages(&self) -> &'static [&'static str] {
-        &[settings::SERVER_INFO, METRICS]
-    }
-
     fn settings(&self, pages: &Pages) -> Settings {
         let connector = settings::connector(pages.get(METRICS).unwrap_or_default());
         Settings { connector, peer_address: peer_tier::address(pages), ..settings::read(pages).unwrap_or_default() }
-    }
-
-    fn priority_header(&self) -> Option<&'static str> {
-        Some("x-vllm-priority")
     }
 
     fn aborts_by_id(&self, path: &str) -> bool {
         path.starts_with("/v1/audio/")
     }
 
-    fn supports_separate_prefill(&self) -> bool {
-        true
-    }
-
-    fn events_flag(&self) -> Option<&'static str> {
-        Some(
-            r#"--kv-events-config '{"enable_kv_cache_events":true,"endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}'"#,
-        )
-    }
-
-    fn supports_salts(&self) -> bool {
-        true
-    }
-
-    fn ignores_salt(&self, path: &str) -> bool {
-        path == "/cohere/v2/chat"
-    }
-
-    fn ignores_key(&self, path: &str) -> bool {
-        matches!(path, "/invocations" | "/generative_scoring")
-    }
-
     fn accepts_unlisted(&self, _name: &str) -> Option<bool> {
         Some(false)
-    }
-
-    fn native_paths(&self) -> &'static [NativePath] {
-        paths::NATIVE
-    }
-
-    fn admin_paths(&self) -> &'static [&'static str] {
-        paths::ADMIN
     }
 
     fn command(&self, command: Command<'_>) -> Option<(&'static str, Value)> {

@@ -37,7 +37,7 @@ pub async fn discover(api: &EngineApi) -> Result<Description, DiscoveryError> {
     let models = models_page(api).await?;
     let no_answer = |error: HttpError| DiscoveryError::of_request(api, &error, "the engine may be busy or starting");
     let kind = api.reader().recognize(&models).await.map_err(no_answer)?;
-    let paths = [kind.load_pages(), kind.description_pages()].concat();
+    let paths = [kind.profile().load_pages, kind.profile().description_pages].concat();
     let pages = api.reader().pages(kind, &paths).await.map_err(no_answer)?;
     kind.description(models, &pages, api.url.host()).map_err(DiscoveryError::Failed)
 }

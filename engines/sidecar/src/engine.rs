@@ -144,12 +144,12 @@ impl Connection {
     fn still_lacks_events(&self) -> bool {
         let Some(reading) = self.cluster.load_reading() else { return false };
         let is_same_process = self.described_start.is_some() && self.described_start == reading.metrics.started_at;
-        self.lacks_events && reading.kind == self.kind && (is_same_process || self.kind.events_flag().is_none())
+        self.lacks_events && reading.kind == self.kind && (is_same_process || self.kind.profile().events_flag.is_none())
     }
 
     /// Time until the next discovery of an engine that isn't reported.
     fn discovery_pause(&self) -> Duration {
-        match self.kind.events_flag() {
+        match self.kind.profile().events_flag {
             _ if !self.lacks_events => START_PERIOD,
             Some(_) => NO_EVENTS_PERIOD,
             None => DISCOVERY_PERIOD,
@@ -208,7 +208,7 @@ impl Connection {
             Some(_) if self.lacks_events => {
                 let kind = self.kind.name();
                 tracing::info!(%engine, kind, "an engine is routed by conversation and load, since it sends no events");
-                if self.kind.events_flag().is_some() {
+                if self.kind.profile().events_flag.is_some() {
                     EVENTS_ADVICE.call_once(|| tracing::warn!(%engine, "cache hits are estimated, because {problem}"));
                 }
             }

@@ -100,7 +100,7 @@ impl EngineSettings {
     /// Returns the reason why the engine can't be reported, and what to do.
     pub fn problem(&self, engine: &Description) -> Option<String> {
         if self.sockets(engine).is_empty() {
-            let Some(flag) = engine.kind.events_flag() else {
+            let Some(flag) = engine.kind.profile().events_flag else {
                 return Some(format!("{}: {WITHOUT_EVENTS}", engine.events_problem()));
             };
             let needs_sidecar = !engine.has_told_sockets && self.in_pool.is_some_and(|pool| pool.shares_host);

@@ -69,7 +69,7 @@ mod tests {
     use prefixd_kinds::{Kind, Pages};
 
     fn parse(kind: Kind, page: &str) -> Option<Metrics> {
-        kind.load(&Pages::repeated(kind.load_pages(), page))
+        kind.load(&Pages::repeated(kind.profile().load_pages, page))
     }
 
     const VLLM: &str = r#"

@@ -197,7 +197,7 @@ fn listed_replica(replica: UnregisteredReplica) -> ListedReplica {
         name: replica.id.to_string(),
         condition: replica.condition.as_str().to_owned(),
         hit_rate: replica.load.hit_rate,
-        supports_events: replica.kind.events_flag().is_some(),
+        supports_events: replica.kind.profile().events_flag.is_some(),
         running_requests: replica.load.running,
         waiting_requests: replica.load.waiting,
         kv_usage: replica.load.kv_usage,

@@ -180,7 +180,7 @@ impl Recorder {
 
     fn as_unanswered(&self, route: &Route) -> Unanswered {
         let engine = &route.computing().engine;
-        let may_run_on_cpus = engine.kind().often_runs_on_cpus();
+        let may_run_on_cpus = engine.kind().profile().often_runs_on_cpus;
         let prefill = engine.health().longest_prefill(route.prompt_tokens, may_run_on_cpus);
         Unanswered {
             sent_us: journal::now_us(),

@@ -308,7 +308,7 @@ impl Engine {
         let needs_review = self.health().needs_review(now);
         if needs_review {
             let tokens = prefill_tokens();
-            let may_run_on_cpus = self.kind().often_runs_on_cpus();
+            let may_run_on_cpus = self.kind().profile().often_runs_on_cpus;
             self.update(|state| state.health.review(tokens, may_run_on_cpus, now));
         }
     }
@@ -458,7 +458,7 @@ impl Engine {
         let queried = f64::from(usage.prompt_tokens.filter(|tokens| *tokens <= MAX_PROMPT_TOKENS)?);
         let found = f64::from(usage.cached_tokens?).min(queried);
         let mut state = self.state.lock();
-        if state.kind.reports_hit_rate() {
+        if state.kind.profile().reports_hit_rate {
             return None;
         }
         let counted = HitCounts { queried, found, ..HitCounts::default() };
@@ -552,7 +552,7 @@ impl Engine {
         state.models_asked_at = Some(now);
         let old = state.models.take().filter(|(_, at)| now < *at + MODELS_LIMIT);
         // Only an engine that loads models on demand can have none.
-        let is_plausible = |models: &Vec<_>| !models.is_empty() || state.kind.loads_models_on_demand();
+        let is_plausible = |models: &Vec<_>| !models.is_empty() || state.kind.profile().loads_models_on_demand;
         state.models = models.ok().filter(is_plausible).map(|models| (models, now)).or(old);
     }
 

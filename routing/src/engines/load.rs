@@ -272,7 +272,7 @@ mod tests {
                 text += &format!("vllm:{name}{{engine=\"{rank}\"}} {value}\n");
             }
         }
-        Kind::Vllm.load(&Pages::repeated(Kind::Vllm.load_pages(), text)).unwrap()
+        Kind::Vllm.load(&Pages::repeated(Kind::Vllm.profile().load_pages, text)).unwrap()
     }
 
     #[test]

@@ -39,7 +39,8 @@ pub(crate) enum NoModels {
 impl<'a> Probe<'a> {
     /// Reads the health page. An engine without that page is considered healthy.
     pub async fn health(self, kind: Kind) -> Condition {
-        match self.get(kind.health_page(), kind.allows_keep_alive()).await {
+        let profile = kind.profile();
+        match self.get(profile.health_page, profile.allows_keep_alive).await {
             Ok((status, _)) if status.is_server_error() => Condition::Unhealthy,
             Ok(_) => Condition::Healthy,
             Err(HttpError::Refused | HttpError::Connect(_)) => Condition::Unreachable,
@@ -49,7 +50,8 @@ impl<'a> Probe<'a> {
 
     /// False if the health page fails or breaks the connection. A slow answer is no sign of a crash.
     pub(crate) async fn is_alive(self, kind: Kind) -> bool {
-        match self.get(kind.health_page(), kind.allows_keep_alive()).await {
+        let profile = kind.profile();
+        match self.get(profile.health_page, profile.allows_keep_alive).await {
             Ok((status, _)) => !status.is_server_error(),
             Err(error) => matches!(error, HttpError::Timeout(_)),
         }
@@ -69,7 +71,7 @@ impl<'a> Probe<'a> {
     /// It fails unless the engine accepts the key, also if the list is public.
     pub(crate) async fn models(self) -> Result<Vec<ServedModel>, NoModels> {
         let models = self.list_models().await?;
-        let Some(page) = Kind::of_models(&models).and_then(|kind| kind.key_page()) else { return Ok(models) };
+        let Some(page) = Kind::of_models(&models).and_then(|kind| kind.profile().key_page) else { return Ok(models) };
         match self.get(page, false).await {
             Ok((StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => Err(NoModels::NeedsKey),
             Ok(_) => Ok(models),

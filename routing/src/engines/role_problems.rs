@@ -115,7 +115,7 @@ impl RoleProblems {
 /// Why the proxy can't use a replica as its role says. `is_separated` is true if its model has engines for both steps.
 fn proxy_problem(replica: &Replica, is_separated: bool) -> Option<PrefillProblem> {
     let engine = &replica.engine;
-    let is_supported = engine.kind().supports_separate_prefill();
+    let is_supported = engine.kind().profile().supports_separate_prefill;
     let phase = engine.features().settings.phase;
     if let Some(phase) = phase {
         let has_role_of_mode =

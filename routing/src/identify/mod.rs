@@ -269,7 +269,7 @@ impl Identifier {
         let scope = scheme.scope;
         let key = (Arc::clone(&scheme.tenant), Arc::clone(&replica.key));
         let mut placed = Placed { replica: Arc::clone(&replica.key), keys: Vec::new() };
-        if replica.engine.kind().keeps_only_latest_prompt() {
+        if replica.engine.kind().profile().keeps_only_latest_prompt {
             self.placements.record_latest(scope, &mut placed, now_us);
         }
         for Sequence { digests, .. } in &prompt.sequences {

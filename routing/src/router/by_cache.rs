@@ -129,7 +129,7 @@ impl Router {
         let mut selection = self.select(resolved, candidates, matches, wanted, round.policy).await?;
 
         let kind = selection.replica.engine.kind();
-        if kind.keeps_only_latest_prompt() {
+        if kind.profile().keeps_only_latest_prompt {
             // The conversation stays on its replica, where an earlier prompt may have survived. The prediction counts
             // only what the prompt shares with the replica's latest prompt.
             let is_loaded = !candidates.slots(&selection.replica, &resolved.model).must_load_model;
@@ -138,7 +138,7 @@ impl Router {
             selection.limit_prediction(share);
         }
         if selection.reason == Reason::Load {
-            let could_report_cache = kind.events_flag().is_some();
+            let could_report_cache = kind.profile().events_flag.is_some();
             if !identified.has_cache_reports && could_report_cache {
                 selection.reason = Reason::NoCacheReports;
             } else if identified.has_cache_reports && identified.lacks_tokens {

@@ -161,10 +161,10 @@ impl Route {
         let mut headers = Vec::new();
         if let Some(rank) = replica.rank.and_then(|rank| replica.engine.rank_in_request(rank)) {
             headers.push((RANK_HEADER, rank.to_string()));
-            headers.extend(replica.engine.kind().second_rank_header().map(|name| (name, rank.to_string())));
+            headers.extend(replica.engine.kind().profile().second_rank_header.map(|name| (name, rank.to_string())));
         }
         if let Some(priority) = self.priority
-            && let Some(name) = replica.engine.kind().priority_header()
+            && let Some(name) = replica.engine.kind().profile().priority_header
         {
             headers.push((name, priority.to_string()));
         }

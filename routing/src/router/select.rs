@@ -280,7 +280,7 @@ impl Candidates {
     pub(super) fn scheme_for(&self, prompt: &Prompt) -> BlockScheme {
         let billing_hash = prompt.conversation().map_or(0, |chat| chat.billing_hash);
         let keeps_header = |replica: &Arc<Replica>| {
-            replica.engine.kind().tokenizer().is_some_and(|tokenizer| !tokenizer.prepares_chats_like_node())
+            replica.engine.kind().profile().tokenizer.is_some_and(|tokenizer| !tokenizer.prepares_chats_like_node())
         };
         if billing_hash != 0 && self.all().all(keeps_header) {
             return self.scheme.after_omitted_text(billing_hash);

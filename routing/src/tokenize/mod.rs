@@ -46,7 +46,7 @@ pub(crate) struct Target {
 impl Target {
     /// See [`prefixd_kinds::tokenizer::Tokenizer::prepares_chats_like_node`].
     pub(crate) fn prepares_chats_like_node(&self) -> bool {
-        let mut tokenizers = self.engines.iter().filter_map(|engine| engine.kind().tokenizer());
+        let mut tokenizers = self.engines.iter().filter_map(|engine| engine.kind().profile().tokenizer);
         tokenizers.all(|tokenizer| tokenizer.prepares_chats_like_node())
     }
 }

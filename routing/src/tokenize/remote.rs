@@ -46,7 +46,7 @@ struct Tokenized {
 pub(super) fn has_spare_engine(to: &Target) -> bool {
     to.engines.iter().any(|engine| {
         let (has_failed, calls) = engine.tokenizer_load();
-        !has_failed && calls < CALLS_PER_ENGINE && engine.kind().tokenizer().is_some()
+        !has_failed && calls < CALLS_PER_ENGINE && engine.kind().profile().tokenizer.is_some()
     })
 }
 
@@ -56,7 +56,7 @@ pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>
     let mut engines: Vec<_> =
         to.engines.iter().map(|engine| (engine.tokenizer_load(), environment::random::<u32>(), engine)).collect();
     engines.sort_unstable_by_key(|(load, random, _)| (*load, *random));
-    let able = engines.into_iter().filter_map(|(.., engine)| Some((engine, engine.kind().tokenizer()?)));
+    let able = engines.into_iter().filter_map(|(.., engine)| Some((engine, engine.kind().profile().tokenizer?)));
     let able: Vec<_> = able.take(2).collect();
     for (engine, tokenizer) in able {
         let _in_flight = engine.start_tokenizing();
@@ -291,7 +291,7 @@ mod tests {
     fn sglang_gets_the_chat_that_it_would_make_of_a_request() {
         let call = |body: Value| {
             let prompt = parse(body.to_string().into(), Api::Unknown, None).unwrap();
-            let tokenizer = prefixd_kinds::Kind::Sglang.tokenizer().unwrap();
+            let tokenizer = prefixd_kinds::Kind::Sglang.profile().tokenizer.unwrap();
             let (call, _) = tokenize_call(tokenizer, "m", &prompt, &prompt.sequences[0].content).unwrap();
             (serde_json::from_slice::<Value>(&call.body).unwrap(), call.is_exact)
         };

@@ -64,7 +64,7 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
             "Wake the engine with `prefixd ctl engine wake`. A sleeping engine receives no requests.".into(),
         );
     }
-    let events_cure = match found.kind.events_flag() {
+    let events_cure = match found.kind.profile().events_flag {
         Some(flag) => format!("Start it with {flag}"),
         None => format!("This kind of engine is not known to publish KV cache events: {WITHOUT_EVENTS}."),
     };

@@ -43,7 +43,7 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
             faults.iter().any(|(effect, _)| matches!(effect, Effect::NoEvents | Effect::EventsUnreachable));
         for (effect, problem) in faults {
             match effect {
-                Effect::NoEvents if found.kind.events_flag().is_none() => {}
+                Effect::NoEvents if found.kind.profile().events_flag.is_none() => {}
                 Effect::NoEvents | Effect::EventsUnreachable if is_listed => {
                     let what = format!("{}. It is routed by conversation and load", problem.what);
                     warning = Some(Problem::new(what, problem.cure));
@@ -67,7 +67,7 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
         }
         names.push(format!("{api} ({})", [found.kind.name(), &found.version].join(" ").trim_end()));
         setup.inspected.push((api.clone(), found.clone()));
-        let needs_no_events = is_listed || found.kind.events_flag().is_none();
+        let needs_no_events = is_listed || found.kind.profile().events_flag.is_none();
         if !(needs_no_events && lacks_events) {
             setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });
         }
@@ -97,7 +97,7 @@ async fn check_other_engine(api: EngineApi) -> Result<Outcome, Problem> {
         Ok(inspection) => inspection,
         Err(problem) => return Ok(Outcome::Warning(problem)),
     };
-    faults.retain(|(effect, _)| !matches!(effect, Effect::NoEvents) || found.kind.events_flag().is_some());
+    faults.retain(|(effect, _)| !matches!(effect, Effect::NoEvents) || found.kind.profile().events_flag.is_some());
     match faults.into_iter().min_by_key(|(effect, _)| !matches!(effect, Effect::NoHits)) {
         Some((Effect::NoHits, problem)) => Err(problem),
         Some((_, problem)) => Ok(Outcome::Warning(problem)),

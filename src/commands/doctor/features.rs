@@ -36,14 +36,14 @@ pub(super) async fn check(engines: &[(EngineApi, Description)]) -> Outcome {
 
 async fn findings(api: &EngineApi, found: &Description) -> Vec<String> {
     let kind = found.kind;
-    let Some(tokenizer) = kind.tokenizer().filter(|_| kind.events_flag().is_some()) else {
+    let Some(tokenizer) = kind.profile().tokenizer.filter(|_| kind.profile().events_flag.is_some()) else {
         return vec![
             "exact routing and cache transfers are off: this kind of engine has no support for them".to_owned(),
         ];
     };
     let mut findings = Vec::from_iter(tokenizer_finding(api, tokenizer).await);
-    if let Ok(pages) = api.reader().pages(kind, kind.settings_pages()).await
-        && let Some(page) = kind.settings_pages().iter().find(|page| !pages.0.contains_key(*page))
+    if let Ok(pages) = api.reader().pages(kind, kind.profile().settings_pages).await
+        && let Some(page) = kind.profile().settings_pages.iter().find(|page| !pages.0.contains_key(*page))
     {
         findings.push(format!("default settings are assumed: {page} can't be read"));
     }

@@ -51,8 +51,8 @@ impl Setup {
     /// Token ids that an engine gives a chat.
     pub(super) async fn tokenize(&self, engine: &Engine, messages: &Value) -> Result<Vec<u32>, String> {
         let request = json!({"model": self.engine_model(engine), "messages": messages});
-        let path =
-            engine.found.kind.tokenizer().ok_or("prefixd doesn't use this kind of engine for tokenization")?.path();
+        let tokenizer = engine.found.kind.profile().tokenizer;
+        let path = tokenizer.ok_or("prefixd doesn't use this kind of engine for tokenization")?.path();
         let (status, answer) = post(engine, path, &request).await?;
         let tokens = answer["tokens"].as_array().into_iter().flatten();
         let tokens: Vec<u32> = tokens.filter_map(|token| u32::try_from(token.as_u64()?).ok()).collect();

@@ -2,7 +2,7 @@
 
 use crate::dialect::{NativePath, Purpose};
 
-/// See [`crate::Dialect::native_paths`].
+/// See [`crate::Profile::native_paths`].
 pub(super) const NATIVE: &[NativePath] = &[
     ("/chat/completions", Purpose::Chat),
     ("/responses", Purpose::Chat),
@@ -25,7 +25,7 @@ pub(super) const NATIVE: &[NativePath] = &[
     ("/v1/health", Purpose::Page),
 ];
 
-/// See [`crate::Dialect::admin_paths`].
+/// See [`crate::Profile::admin_paths`].
 pub(super) const ADMIN: &[&str] = &[
     "/cors-proxy",
     "/lora-adapters",

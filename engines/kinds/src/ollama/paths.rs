@@ -2,7 +2,7 @@
 
 use crate::dialect::{NativePath, Purpose};
 
-/// See [`crate::Dialect::native_paths`].
+/// See [`crate::Profile::native_paths`].
 pub(super) const NATIVE: &[NativePath] = &[
     ("/api/chat", Purpose::Chat),
     ("/api/generate", Purpose::Completion),
@@ -16,7 +16,7 @@ pub(super) const NATIVE: &[NativePath] = &[
     ("/api/version", Purpose::Page),
 ];
 
-/// See [`crate::Dialect::admin_paths`].
+/// See [`crate::Profile::admin_paths`].
 pub(super) const ADMIN: &[&str] = &[
     "/api/blobs/*",
     "/api/copy",

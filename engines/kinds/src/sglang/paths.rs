@@ -3,7 +3,7 @@
 
 use crate::dialect::{NativePath, Purpose};
 
-/// See [`crate::Dialect::native_paths`].
+/// See [`crate::Profile::native_paths`].
 pub(super) const NATIVE: &[NativePath] = &[
     ("/generate", Purpose::Completion),
     ("/invocations", Purpose::AnyInference),
@@ -24,7 +24,7 @@ pub(super) const NATIVE: &[NativePath] = &[
     ("/redoc", Purpose::Page),
 ];
 
-/// See [`crate::Dialect::admin_paths`].
+/// See [`crate::Profile::admin_paths`].
 pub(super) const ADMIN: &[&str] = &[
     "/abort_request",
     "/add_external_corpus",

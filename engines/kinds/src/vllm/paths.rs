@@ -2,7 +2,7 @@
 
 use crate::dialect::{NativePath, Purpose};
 
-/// See [`crate::Dialect::native_paths`].
+/// See [`crate::Profile::native_paths`].
 pub(super) const NATIVE: &[NativePath] = &[
     ("/cohere/v2/chat", Purpose::Chat),
     ("/inference/v1/generate", Purpose::Completion),
@@ -26,7 +26,7 @@ pub(super) const NATIVE: &[NativePath] = &[
     ("/version", Purpose::Page),
 ];
 
-/// See [`crate::Dialect::admin_paths`].
+/// See [`crate::Profile::admin_paths`].
 pub(super) const ADMIN: &[&str] = &[
     "/abort_requests",
     "/adapters",

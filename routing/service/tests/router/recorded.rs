@@ -59,7 +59,7 @@ async fn play(server: &Server, case: Value) -> Vec<String> {
     let stub = StubEngine::start();
     stub.set_page("/v1/models", json!({"data": case["models"]}));
     stub.route_other_paths(any(render).with_state(Arc::clone(&case)));
-    let pages = Pages::repeated(Kind::Vllm.load_pages(), case["metrics"].as_str().unwrap());
+    let pages = Pages::repeated(Kind::Vllm.profile().load_pages, case["metrics"].as_str().unwrap());
     let metrics = Kind::Vllm.load(&pages).unwrap();
     let mut now = Instant::now();
     let reporter = |rank| {

@@ -141,11 +141,11 @@ impl Call {
     /// Checks the key and the salt for an engine that would ignore them on a native path.
     pub(super) async fn check_native_path(&self, path: &str, engine: &Engine) -> Result<(), ProxyError> {
         if let Some(key) = &self.key {
-            let loses_salt = key.salt.is_some() && engine.kind().ignores_salt(path);
+            let loses_salt = key.salt.is_some() && engine.kind().profile().paths_ignoring_salt.contains(&path);
             return if loses_salt { Err(ProxyError::SaltUnsupported) } else { Ok(()) };
         }
         // The kind of an engine that requires a key may be unknown.
-        let may_ignore_key = Kind::KNOWN.iter().any(|kind| kind.ignores_key(path));
+        let may_ignore_key = Kind::KNOWN.iter().any(|kind| kind.profile().paths_ignoring_key.contains(&path));
         if !may_ignore_key || !checks_keys(engine) && engine.model_names().is_some() {
             return Ok(());
         }

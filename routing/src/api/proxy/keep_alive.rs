@@ -43,7 +43,7 @@ pub(super) enum StreamFormat {
 impl StreamFormat {
     /// The format for a path and the body's field `stream`; `None` if the response is no stream.
     pub(super) fn of(path: &str, stream: Option<bool>) -> Option<Self> {
-        if Kind::KNOWN.iter().any(|kind| kind.streams_lines(path)) {
+        if Kind::KNOWN.iter().any(|kind| kind.profile().paths_streaming_lines.contains(&path)) {
             return (stream != Some(false)).then_some(Self::Lines);
         }
         match api_of_path(path) {

@@ -106,7 +106,7 @@ pub(super) fn ignores_body(method: &Method, path: &str) -> bool {
 /// The error for a request that is neither inference nor known administration; `None` for administration.
 pub(super) fn mistake(path: &str) -> Option<ProxyError> {
     let path = path.strip_suffix('/').filter(|path| !path.is_empty()).unwrap_or(path);
-    let mut admin_paths = Kind::KNOWN.into_iter().flat_map(|kind| kind.admin_paths());
+    let mut admin_paths = Kind::KNOWN.into_iter().flat_map(|kind| kind.profile().admin_paths);
     if path.starts_with(OPERATIONS) || admin_paths.any(|pattern| matches(pattern, path)) {
         return None;
     }

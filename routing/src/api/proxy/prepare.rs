@@ -42,7 +42,7 @@ pub(super) fn prepare(call: &Call, route: &Route, body: Body, transfer: Transfer
         }
     }
     if let Some(salt) = &route.summary.cache_salt
-        && engine.kind().supports_salts()
+        && engine.kind().profile().supports_salts
     {
         fields.push(field("cache_salt", salt));
     }
@@ -127,7 +127,7 @@ pub(super) fn request_to(engine: &Engine, call: &Call, body: Body) -> Request {
 
 /// Adds the headers that every request to an engine needs.
 pub(super) fn set_connection_headers(headers: &mut HeaderMap, engine: &Engine) {
-    if !engine.kind().allows_keep_alive() {
+    if !engine.kind().profile().allows_keep_alive {
         headers.entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
     }
     if !engine.is_listed() {

@@ -116,7 +116,7 @@ impl Engine {
 
     /// True if the proxy may use the engine for one step of a request.
     pub(crate) fn can_transfer(&self) -> bool {
-        let is_supported = self.kind().supports_separate_prefill();
+        let is_supported = self.kind().profile().supports_separate_prefill;
         let Features { settings, transfers, .. } = &*self.features();
         is_supported
             && settings.connector != Connector::Other
@@ -133,7 +133,7 @@ impl Engine {
         let key = self.key();
         let kind = self.kind();
         let reader = Probe { client, url: &self.url, authorization: key.as_deref() }.reader();
-        if let Ok(pages) = reader.pages(kind, kind.settings_pages()).await {
+        if let Ok(pages) = reader.pages(kind, kind.profile().settings_pages).await {
             let settings = kind.settings(&pages);
             let mut features = self.features();
             features.settings = settings;

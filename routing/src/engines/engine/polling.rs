@@ -124,7 +124,7 @@ impl Engine {
     fn may_sleep(&self) -> bool {
         let state = self.state.lock();
         let is_idle = state.health.open_requests == 0 && state.needed_at.is_some_and(|at| at.elapsed() >= IDLE_LIMIT);
-        is_idle && state.kind.load_pages_prevent_sleep()
+        is_idle && state.kind.profile().load_pages_prevent_sleep
     }
 
     /// The latest metrics of the engine's process, however old.
@@ -172,7 +172,7 @@ impl Engine {
         if is_ready && self.has_path(page) == Some(false) {
             return false;
         }
-        let Ok((status, body)) = probe.get(page, kind.allows_keep_alive()).await else {
+        let Ok((status, body)) = probe.get(page, kind.profile().allows_keep_alive).await else {
             // An engine may not answer while it loads weights.
             return self.condition() == Condition::Paused;
         };

@@ -187,12 +187,16 @@ impl Operator {
             Fault::ForcedRemoval => "no engine is available",
             Fault::UntrustedCertificate => "TLS handshakes failed",
         };
+        let code = match fault {
+            Fault::UntrustedCertificate => "handshakes_failing",
+            _ => "requests_failing",
+        };
+        let series = format!(r#"prefixd_findings{{code="{code}",severity="failing"}}"#);
         for (number, node) in self.cluster.nodes.iter().enumerate() {
             let is_named = async || {
                 let output = ctl(&self.cluster, number, &["status"]).await;
                 let verdict = output.stdout.lines().next().unwrap_or_default();
-                let series = r#"prefixd_findings{code="requests_failing",severity="failing"}"#;
-                let is_failing = !output.succeeded && metric(node, series).await >= 1.0;
+                let is_failing = !output.succeeded && metric(node, &series).await >= 1.0;
                 if is_failing && verdict.contains(cause) {
                     return Ok(());
                 }

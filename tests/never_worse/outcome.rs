@@ -3,7 +3,7 @@
 use super::fleet::Engine;
 use super::plan::Plan;
 use super::setup::{ENGINES, SOURCE, Setup};
-use prefixd_simulator::engine::{Counters, Fault};
+use prefixd_test_simulation::engine::{Counters, Fault};
 use std::fmt;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -140,10 +140,13 @@ pub fn check_transfers(plan: &Plan, outcome: &Outcome, abandoned_prefills: usize
     if outcome.total(|engine| engine.transfers_begun) == 0 {
         return Some("no transfer was tried".to_owned());
     }
-    if outcome.total(|engine| engine.transfers_completed) == 0 && !has_faulty_source {
+    let has_stopped_engine = plan.has_fault(Fault::Stall) || plan.has_fault(Fault::Frozen);
+    // Every engine with a host tier can be the source of a pull, also one that has just stopped.
+    let may_pull_from_stopped_engine = plan.setup == Setup::HostTiers && has_stopped_engine;
+    let may_fail_transfers = has_faulty_source || may_pull_from_stopped_engine;
+    if outcome.total(|engine| engine.transfers_completed) == 0 && !may_fail_transfers {
         return Some("no transfer was completed".to_owned());
     }
-    let has_stopped_engine = plan.has_fault(Fault::Stall) || plan.has_fault(Fault::Frozen);
     let may_lose_leases = has_faulty_source || has_stopped_engine || outcome.total(|engine| engine.crashes) > 0;
     let open_leases = outcome.total(|engine| engine.open_leases);
     (open_leases > abandoned_prefills && !may_lose_leases)

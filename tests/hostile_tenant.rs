@@ -348,21 +348,52 @@ async fn the_most_expensive_messages_cost_what_the_documentation_says() {
     }
 }
 
+/// CPU time that a node has needed for some calls, and their size.
+#[derive(Default)]
+struct CpuUsage {
+    cpu: Duration,
+    bytes: usize,
+}
+
+impl CpuUsage {
+    /// Sends calls to the first node, and adds their cost.
+    async fn measure(&mut self, cluster: &Cluster, calls: Vec<Call>) {
+        let node = &cluster.nodes[0];
+        let mut client = node.client();
+        let cpu_before = node.cpu_time();
+        for call in calls {
+            self.bytes += call.bytes();
+            call.send(&mut client).await;
+        }
+        self.cpu += node.cpu_time() - cpu_before;
+    }
+
+    fn seconds_per_byte(&self) -> f64 {
+        self.cpu.as_secs_f64() / self.bytes as f64
+    }
+}
+
 /// Measures a fixed number of reports without other tenants. The log throttles these reports, so in a phase of fixed
 /// length the CPU time for the honest tenant would be attributed to few bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_of_blocks_on_many_replicas_take_bounded_cpu_time() {
     let _alone = MACHINE.lock().await;
-    let mut cluster = Cluster::new(1, &["--max-index-entries=50000"]);
-    cluster.start().await;
-    let cpu_per_byte = async |calls: fn(u64) -> Vec<Call>| {
-        let bytes: usize = calls(0).iter().map(Call::bytes).sum();
-        cost(&cluster, calls).await.0.as_secs_f64() / bytes as f64
-    };
-    // CPU time is counted in steps of 10 ms, so the baseline has as many messages as fit into the index.
-    let baseline = cpu_per_byte(|round| [ordinary(2 * round), ordinary(2 * round + 1)].concat()).await;
-    fill_index(&cluster).await;
-    let ratio = cpu_per_byte(crowded).await / baseline;
+    let mut baseline_cluster = Cluster::new(1, &[]);
+    baseline_cluster.start().await;
+    let mut crowded_cluster = Cluster::new(1, &["--max-index-entries=50000"]);
+    crowded_cluster.start().await;
+    fill_index(&crowded_cluster).await;
+    let mut baseline_usage = CpuUsage::default();
+    let mut crowded_usage = CpuUsage::default();
+    // The speed of a virtual machine drifts, so the two nodes take turns. CPU time is counted in steps of 10 ms, so a
+    // turn of the baseline has several rounds.
+    for turn in 0..20 {
+        let ordinary_calls = (5 * turn..5 * (turn + 1)).flat_map(ordinary).collect();
+        baseline_usage.measure(&baseline_cluster, ordinary_calls).await;
+        crowded_usage.measure(&crowded_cluster, crowded(turn)).await;
+    }
+    let baseline = baseline_usage.seconds_per_byte();
+    let ratio = crowded_usage.seconds_per_byte() / baseline;
     println!("a byte takes {ratio:.1} times the {:.0} ns of an ordinary byte", baseline * 1e9);
     assert!(ratio <= MAX_CROWDED_CPU_RATIO, "a byte takes {ratio:.1} times the CPU time of an ordinary byte");
 }

@@ -49,6 +49,8 @@ example-trace *ARGS:
 test *ARGS:
     cargo test --workspace {{ ARGS }}
 
+# This script compiles the tests with the wrapper .ci/unoptimized-tests.
+
 # Run everything that must pass before a change lands
 [group('check')]
 ci:

@@ -54,7 +54,7 @@ const EXPECTED_EVENTS: [&str; 41] = [
     "update over a limit",
 ];
 
-/// The seeds to run: `full` with `PREFIXD_TEST_SIZE=full`, as in CI, and else a twentieth of it.
+/// The seeds to run: `full` with `PREFIXD_TEST_SIZE=full`, as in the nightly checks, and else a twentieth of it.
 pub(super) fn seeds(full: u64) -> Range<u64> {
     let is_full = std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full");
     prefixd_test_seeds::seeds(if is_full { full } else { full.div_ceil(20) })

@@ -26,7 +26,7 @@ pub fn seeded_rng() -> (u64, StdRng) {
     (seed, StdRng::seed_from_u64(seed))
 }
 
-/// Size of a test: `full` in long runs and if PREFIXD_TEST_SIZE is `full`, as in CI, and else `quick`.
+/// Size of a test: `full` in long runs and if PREFIXD_TEST_SIZE is `full`, as in the nightly checks, and else `quick`.
 pub fn sized<T>(quick: T, full: T) -> T {
     if is_long() || std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full") { full } else { quick }
 }

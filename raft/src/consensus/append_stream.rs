@@ -9,18 +9,18 @@ use crate::consensus::peer_link::{PeerLink, append_to_wire};
 use crate::transport::channels::Purpose;
 use crate::types::{LogId, TypeConfig};
 use futures::{Stream, StreamExt, stream};
+use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::error::{NetworkError, RPCError};
+use openraft::error::RPCError;
 use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
-use openraft::{AnyError, OptionalSend};
 use prefixd_proto::node as wire;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 /// Unanswered requests per stream. The flow control of HTTP/2 limits their size.
 const IN_FLIGHT: usize = 32;
@@ -64,9 +64,6 @@ where
 {
     Box::pin(async move {
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
-        if link.stream_unsupported {
-            return stream_append_sequential(link, stream::iter([first]).chain(input), option).await;
-        }
         if first.entries.is_empty() {
             return stream_append_sequential(link, stream::iter([first]), option).await;
         }
@@ -78,11 +75,6 @@ where
         let mut client = link.client(Purpose::Raft)?;
         let answers = match tokio::time::timeout(limit, client.stream_append(ReceiverStream::new(outgoing))).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                link.stream_unsupported = true;
-                let why = "the peer doesn't support streamed appends; using single calls";
-                return Err(NetworkError::new(&AnyError::error(why)).into());
-            }
             Ok(Err(status)) => return Err(link.status_error(WHAT, &status).into()),
             Err(_) => return Err(link.timeout_error(WHAT, limit).into()),
         };

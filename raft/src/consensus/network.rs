@@ -20,7 +20,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerLink;
 
     async fn new_client(&mut self, target: u64, node: &MemberNode) -> PeerLink {
-        PeerLink { network: self.clone(), target, node: node.clone(), stream_unsupported: false }
+        PeerLink { network: self.clone(), target, node: node.clone() }
     }
 }
 
@@ -62,10 +62,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         };
         let request = append_to_wire(&self.network.me, self.target, &rpc)?;
         let mut client = self.client(Purpose::Raft)?;
-        let answer = self.call(limit, "append", client.append_entries(request)).await;
-        // After a failed call the peer may have been restarted with a newer release.
-        self.stream_unsupported &= answer.is_ok();
-        let answer = answer?;
+        let answer = self.call(limit, "append", client.append_entries(request)).await?;
         if !rpc.entries.is_empty() {
             self.record_accepted();
         }

@@ -56,8 +56,6 @@ pub(crate) struct PeerLink {
     pub(crate) network: Network,
     pub(crate) target: u64,
     pub(crate) node: MemberNode,
-    /// True if the peer runs an old release without streams.
-    pub(crate) stream_unsupported: bool,
 }
 
 impl PeerLink {

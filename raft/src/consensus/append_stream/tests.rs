@@ -13,6 +13,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use tempfile::TempDir;
+use tonic::Code;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -60,26 +61,6 @@ async fn alone(dir: &TempDir) -> (Node, String) {
     let node = Node::start(config(dir.path()), listener).await.unwrap();
     ready(&node).await;
     (node, addr)
-}
-
-/// Simulates an old release: a node port that doesn't have the call.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn falls_back_to_unary_appends_for_an_older_peer() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = listener.local_addr().unwrap().to_string();
-    let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
-    let old = tonic::transport::Server::builder().add_routes(tonic::service::Routes::default());
-    let serving = tokio::spawn(old.serve_with_incoming(incoming));
-    let dir = tempfile::tempdir().unwrap();
-    let mut link = link(me(7), 2, addr, &dir).await;
-    let first = answers(&mut link, vec![rpc(3, 0), rpc(3, 1)]).await;
-    assert!(matches!(&first[..], [Err(RPCError::Network(_))]), "{first:?}");
-    assert!(link.stream_unsupported);
-    // Single calls follow, which this server doesn't have either. After a failed call the stream is tried again.
-    let second = answers(&mut link, vec![rpc(3, 0)]).await;
-    assert!(matches!(&second[..], [Err(RPCError::Unreachable(_))]), "{second:?}");
-    assert!(!link.stream_unsupported);
-    serving.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,15 +8,11 @@ use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// Load that a registered engine reported.
-pub(super) struct EngineLoad {
-    model: String,
-    replica: String,
-    stats: Stats,
-}
+/// Stats that registered engines reported, by model and replica id.
+pub(super) type EngineLoads = BTreeMap<(String, String), Stats>;
 
 /// Loads of all registered engines, at most [`MAX_LABEL_VALUES`]. Engines of several tenants are listed once.
-pub(super) fn read(view: &View) -> Vec<EngineLoad> {
+pub(super) fn read(view: &View) -> EngineLoads {
     let engines = view.engines();
     let ids = engines.iter().map(|engine| &engine.engine.registration.id);
     let scopes: BTreeSet<(&str, &str)> = ids.clone().map(|id| (&*id.tenant, &*id.model)).collect();
@@ -30,14 +26,14 @@ pub(super) fn read(view: &View) -> Vec<EngineLoad> {
             }
         }
     }
-    loads.into_iter().map(|((model, replica), stats)| EngineLoad { model, replica, stats }).collect()
+    loads
 }
 
 /// Encodes the loads of the engines.
-pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, engines: &[EngineLoad]) -> fmt::Result {
+pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, engines: &EngineLoads) -> fmt::Result {
     let mut family = |name, help, value: fn(&Stats) -> Option<f64>| {
-        let samples = engines.iter().filter_map(|engine| {
-            Some(([("model", &*engine.model), ("replica", &*engine.replica)], value(&engine.stats)?))
+        let samples = engines.iter().filter_map(|((model, replica), stats)| {
+            Some(([("model", model.as_str()), ("replica", replica.as_str())], value(stats)?))
         });
         gauges(encoder, name, help, samples)
     };

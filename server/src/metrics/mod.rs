@@ -24,7 +24,7 @@ use crate::advice;
 use crate::config::credentials::Credentials;
 use auth::AuthCounters;
 use connections::ConnectionCounters;
-use engine_loads::EngineLoad;
+use engine_loads::EngineLoads;
 use ingest::IngestCounters;
 use lookups::LookupCounters;
 use model_labels::ModelLabels;
@@ -79,7 +79,7 @@ struct Scrape {
     models: Vec<(Arc<str>, u64)>,
     is_known_tenant: Box<dyn Fn(&str) -> bool>,
     credentials: Arc<Credentials>,
-    engine_loads: Vec<EngineLoad>,
+    engine_loads: EngineLoads,
     process: Option<process::ProcessResources>,
 }
 

@@ -4,7 +4,6 @@ use prefixd_net::metrics_text;
 use prefixd_proto::inferencecache::Metric;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::registry::Registry;
-use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::Mutex;
@@ -25,12 +24,6 @@ pub struct Sample {
 pub struct MetricSamples {
     registry: Arc<Registry>,
     latest: Mutex<Option<(Instant, Arc<[Sample]>)>>,
-}
-
-impl fmt::Debug for MetricSamples {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("MetricSamples")
-    }
 }
 
 impl MetricSamples {

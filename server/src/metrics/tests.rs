@@ -31,7 +31,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
         models: vec![("m".into(), 3)],
         is_known_tenant: Box::new(|tenant| tenant == "known"),
         credentials: Arc::default(),
-        engine_loads: Vec::new(),
+        engine_loads: EngineLoads::new(),
         process: process::read().ok(),
     };
     let registry = registry_of(NodeCollector { metrics: metrics.clone(), scrape: Box::new(scrape) });
@@ -188,7 +188,7 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
             let view = view.clone();
             move |tenant| view.has_tenant(tenant)
         }),
-        engine_loads: Vec::new(),
+        engine_loads: EngineLoads::new(),
         process: None,
         credentials: Arc::default(),
     };

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 /// Connections that may wait to be accepted. The system may allow fewer.
@@ -72,40 +72,17 @@ pub struct BoundAddrs {
     pub extension: BTreeMap<String, SocketAddr>,
 }
 
-/// An error of binding the ports or writing their addresses.
-#[derive(Debug, thiserror::Error)]
-pub enum ListenError {
-    /// An address can't be bound.
-    #[error("{flag} {addr}: {error}")]
-    Bind {
-        /// The flag of the address.
-        flag: String,
-        /// The address.
-        addr: SocketAddr,
-        /// The reason.
-        error: io::Error,
-    },
-    /// The address file can't be written.
-    #[error("--addr-file {}: {error}", path.display())]
-    AddrFile {
-        /// The file.
-        path: PathBuf,
-        /// The reason.
-        error: io::Error,
-    },
-}
-
 impl Listeners {
     /// Binds all ports.
     ///
     /// # Errors
     /// The first address that can't be bound; all ports are closed then.
-    pub fn bind(config: &Config) -> Result<Self, ListenError> {
+    pub fn bind(config: &Config) -> Result<Self, String> {
         Ok(Self::inherit(config, &mut Sockets::default())?.0)
     }
 
     /// Takes the configured ports out of `inherited`, and binds those that it lacks. Also returns duplicates of all.
-    pub(super) fn inherit(config: &Config, inherited: &mut Sockets) -> Result<(Self, Sockets), ListenError> {
+    pub(super) fn inherit(config: &Config, inherited: &mut Sockets) -> Result<(Self, Sockets), String> {
         let settings = &config.settings;
         let mut binder = Binder { inherited, duplicates: Sockets::default() };
         let (grpc, grpc_addr) = binder.bind("grpc_addr", settings.grpc_addr)?;
@@ -145,9 +122,9 @@ struct Binder<'a> {
 
 impl Binder<'_> {
     /// Returns the listener for the setting with this key, and its actual address.
-    fn bind(&mut self, key: &str, addr: SocketAddr) -> Result<(TcpListener, SocketAddr), ListenError> {
+    fn bind(&mut self, key: &str, addr: SocketAddr) -> Result<(TcpListener, SocketAddr), String> {
         let flag = format!("--{}", flag_of(key));
-        self.listen(Port { flag: flag.clone(), addr }).map_err(|error| ListenError::Bind { flag, addr, error })
+        self.listen(Port { flag: flag.clone(), addr }).map_err(|error| format!("{flag} {addr}: {error}"))
     }
 
     fn listen(&mut self, port: Port) -> io::Result<(TcpListener, SocketAddr)> {
@@ -170,8 +147,8 @@ impl BoundAddrs {
     ///
     /// # Errors
     /// A file that can't be written.
-    pub fn write_to(&self, path: &Path) -> Result<(), ListenError> {
-        let write = || {
+    pub fn write_to(&self, path: &Path) -> Result<(), String> {
+        let write = || -> io::Result<()> {
             let mut name = path.file_name().unwrap_or_default().to_owned();
             name.push(format!(".{}.tmp", std::process::id()));
             let temporary = path.with_file_name(name);
@@ -180,7 +157,7 @@ impl BoundAddrs {
             file.write_all(b"\n")?;
             std::fs::rename(&temporary, path)
         };
-        write().map_err(|error| ListenError::AddrFile { path: path.into(), error })
+        write().map_err(|error| format!("--addr-file {}: {error}", path.display()))
     }
 }
 
@@ -204,7 +181,7 @@ mod tests {
     fn error_names_the_flag_of_a_port_in_use() {
         let in_use = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = in_use.local_addr().unwrap().to_string();
-        let error = Listeners::bind(&config(&[("http_addr", addr.clone())])).unwrap_err().to_string();
+        let error = Listeners::bind(&config(&[("http_addr", addr.clone())])).unwrap_err();
         assert!(error.starts_with(&format!("--http-addr {addr}: ")), "{error}");
     }
 
@@ -225,7 +202,7 @@ mod tests {
             assert_eq!(read.get(key).and_then(|v| v.as_str()), Some(addr.as_str()), "{key}");
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "the temporary file is gone");
-        let error = listeners.bound.write_to(Path::new("/nonexistent/addrs.json")).unwrap_err().to_string();
+        let error = listeners.bound.write_to(Path::new("/nonexistent/addrs.json")).unwrap_err();
         assert!(error.starts_with("--addr-file /nonexistent/addrs.json: "), "{error}");
     }
 }

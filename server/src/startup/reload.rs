@@ -161,7 +161,7 @@ impl Reloader {
         };
         let (change, commits) = blocking(prepare).await??;
         let new = &change.config;
-        let log_filter = telemetry::log_filter(&new.settings.log_level).map_err(|error| error.to_string())?;
+        let log_filter = telemetry::log_filter(&new.settings.log_level)?;
         if let Some(extension) = &self.extension {
             extension.prepare_reload(&old, new).await?;
         }

@@ -11,7 +11,7 @@ use std::io::IsTerminal;
 use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
@@ -25,31 +25,12 @@ pub struct Telemetry {
     traces: Option<SdkTracerProvider>,
 }
 
-/// An error of setting up logs or traces.
-#[derive(Debug, thiserror::Error)]
-pub enum TelemetryError {
-    /// The log filter is invalid.
-    #[error("--log-level: {0}")]
-    Filter(#[from] tracing_subscriber::filter::ParseError),
-    /// The exporter can't be created.
-    #[error("--otlp-endpoint: {0}")]
-    Exporter(#[from] opentelemetry_otlp::ExporterBuildError),
-    /// The process has already set up logging.
-    #[error("logging is already set up: {0}")]
-    AlreadySetUp(#[from] tracing_subscriber::util::TryInitError),
-}
-
 impl Telemetry {
     /// Sets up logs, and traces if there is an endpoint. Must run in a Tokio runtime.
     ///
     /// # Errors
     /// An invalid filter or endpoint.
-    pub fn start(
-        format: &str,
-        level: &str,
-        otlp_endpoint: Option<&str>,
-        node_name: &str,
-    ) -> Result<Self, TelemetryError> {
+    pub fn start(format: &str, level: &str, otlp_endpoint: Option<&str>, node_name: &str) -> Result<Self, String> {
         let (filter, handle) = reload::Layer::new(log_filter(level)?);
         let logs = tracing_subscriber::fmt::layer().with_writer(|| &*STDERR);
         let logs = match format {
@@ -61,7 +42,8 @@ impl Telemetry {
             let targets = Targets::new().with_target("prefixd", tracing::Level::DEBUG);
             tracing_opentelemetry::layer().with_tracer(provider.tracer("prefixd")).with_filter(targets)
         });
-        tracing_subscriber::registry().with(logs).with(spans).try_init()?;
+        let subscriber = tracing_subscriber::registry().with(logs).with(spans);
+        subscriber.try_init().map_err(|error| format!("logging is already set up: {error}"))?;
         _ = LOG_FILTER.set(handle);
         std::panic::set_hook(Box::new(log_panic));
         Ok(Self { traces })
@@ -100,18 +82,20 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 }
 
 /// Parses the log filter. Logs of these libraries are off unless the filter names them: prefixd logs what operators need.
-pub(super) fn log_filter(level: &str) -> Result<EnvFilter, TelemetryError> {
-    let mut filter = EnvFilter::try_new(level)?;
+pub(super) fn log_filter(level: &str) -> Result<EnvFilter, String> {
+    let invalid = |error: ParseError| format!("--log-level: {error}");
+    let mut filter = EnvFilter::try_new(level).map_err(invalid)?;
     for library in
         ["kube_client", "kube_runtime", "openraft", "zeromq"].into_iter().filter(|library| !level.contains(library))
     {
-        filter = filter.add_directive(format!("{library}=off").parse()?);
+        filter = filter.add_directive(format!("{library}=off").parse().map_err(invalid)?);
     }
     Ok(filter)
 }
 
-fn trace_exporter(endpoint: &str, node_name: &str) -> Result<SdkTracerProvider, TelemetryError> {
-    let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).build()?;
+fn trace_exporter(endpoint: &str, node_name: &str) -> Result<SdkTracerProvider, String> {
+    let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).build();
+    let exporter = exporter.map_err(|error| format!("--otlp-endpoint: {error}"))?;
     let resource = Resource::builder()
         .with_service_name("prefixd")
         .with_attribute(opentelemetry::KeyValue::new("service.instance.id", node_name.to_owned()))

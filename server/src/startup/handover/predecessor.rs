@@ -73,8 +73,7 @@ pub(crate) async fn take_ports(config: &Config) -> Result<Taken, String> {
                 taken => return taken.map_err(|error| in_use(error.to_string())),
             }
         }
-        let (listeners, sockets) =
-            Listeners::inherit(config, &mut Sockets::default()).map_err(|error| error.to_string())?;
+        let (listeners, sockets) = Listeners::inherit(config, &mut Sockets::default())?;
         Ok((listeners, sockets, None))
     };
     tokio::time::timeout(TIMEOUT, attempts).await.map_err(|_| in_use(format!("no answer within {TIMEOUT:?}")))?

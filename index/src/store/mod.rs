@@ -184,24 +184,6 @@ impl Store {
         self.record(number).map(|record| Slab::at(&self.shared.memory, record.granule))
     }
 
-    /// Number of keys, including those that no replica holds.
-    #[cfg(test)]
-    pub(crate) fn keys(&self) -> u64 {
-        self.keys.total()
-    }
-
-    /// Number of spans of a slab.
-    #[cfg(test)]
-    pub(crate) fn spans_in(&self, number: u32) -> usize {
-        self.spans(number).count()
-    }
-
-    /// Hash at a position of a slab.
-    #[cfg(test)]
-    pub(crate) fn hash_at(&self, number: u32, position: u32) -> Option<BlockHash> {
-        self.slab(number).map(|slab| BlockHash::new(&slab.hash(position)))
-    }
-
     /// Hashes in these ranges of a slab's positions.
     pub(crate) fn hashes_in(&self, number: u32, ranges: &[(u32, u32)]) -> Option<HashList> {
         self.slab(number).map(|slab| HashList::of_slab(&slab, ranges))

@@ -2,6 +2,7 @@
 //! widths are inserted, removed and accessed. After each step both must agree on keys, replicas, eviction order,
 //! counts and matched runs. Readers that run beside the writer are tested in `crate::tests::readers`.
 
+use crate::block_hash::BlockHash;
 use crate::digest::{EntryDigester, EntryFields, NameHash, entry};
 use crate::lookup::scoring;
 use crate::store::chain_lookup::{ChainProbe, Match};
@@ -17,6 +18,23 @@ use std::sync::Arc;
 const SLOTS: u64 = 5;
 const NOW_US: u64 = 1_000;
 const TTL_US: u64 = 600;
+
+impl Store {
+    /// Number of keys, including those that no replica holds.
+    pub(crate) fn keys(&self) -> u64 {
+        self.keys.total()
+    }
+
+    /// Number of spans of a slab.
+    pub(crate) fn spans_in(&self, number: u32) -> usize {
+        self.spans(number).count()
+    }
+
+    /// Hash at a position of a slab.
+    fn hash_at(&self, number: u32, position: u32) -> Option<BlockHash> {
+        self.slab(number).map(|slab| BlockHash::new(&slab.hash(position)))
+    }
+}
 
 #[derive(Clone, Debug, PartialEq)]
 struct Entry {

@@ -6,8 +6,6 @@
 
 use crate::config::BootstrapMode;
 use crate::membership::bootstrap_decision::{DiskState, NodeIdentity};
-#[cfg(test)]
-use crate::membership::peers::PeerState;
 use crate::membership::peers::PromiseAnswer;
 use crate::membership::promise::Promise;
 use parking_lot::{Mutex, MutexGuard};
@@ -75,21 +73,6 @@ impl<D: Disk> BootstrapState<D> {
     /// Wakes after a change, and after a failed write.
     pub fn watch(&self) -> watch::Receiver<DiskState> {
         self.state.subscribe()
-    }
-
-    /// Answer of a node whose Raft does not run yet to a peer that asks for its state.
-    #[cfg(test)]
-    pub fn peer_state(&self) -> PeerState {
-        let state = self.state();
-        match (state.cluster_id, state.promise) {
-            (Some(cluster_id), initial_members) => {
-                let members = initial_members.filter(|initial_members| initial_members.cluster_id() == cluster_id);
-                let members = members.map(|initial_members| initial_members.as_members()).unwrap_or_default();
-                PeerState::Member { cluster_id, members, leader: None }
-            }
-            (None, Some(promise)) => PeerState::Promised(promise),
-            (None, None) => PeerState::Empty,
-        }
     }
 
     /// Answers a peer that asks for a promise. Blocks for an fsync.

@@ -322,18 +322,6 @@ impl ApplyHandle {
         receive.blocking_recv().map_err(|_| SnapshotChunkError::Gone)?
     }
 
-    /// Returns the next records of a snapshot, without blocking.
-    #[cfg(test)]
-    pub(crate) async fn next_chunk_async(
-        &self,
-        cut: &SnapshotPoint,
-        max_entries: usize,
-    ) -> Result<SnapshotChunk, SnapshotChunkError> {
-        let (send, receive) = oneshot::channel();
-        self.jobs.send(Job::NextChunk(cut.id, max_entries, send)).await.map_err(|_| SnapshotChunkError::Gone)?;
-        receive.await.map_err(|_| SnapshotChunkError::Gone)?
-    }
-
     /// Ends a snapshot, complete or not.
     pub(crate) async fn end_snapshot(&self, cut: &SnapshotPoint) {
         // If the thread has ended there is nothing to do.
@@ -381,14 +369,6 @@ impl ApplyThread {
 
     fn run(mut self) {
         while let Some(job) = self.queue.blocking_recv() {
-            self.handle_job(job);
-        }
-    }
-
-    /// Runs the jobs in a task instead of a thread, for simulations.
-    #[cfg(test)]
-    pub(crate) async fn run_as_task(mut self) {
-        while let Some(job) = self.queue.recv().await {
             self.handle_job(job);
         }
     }
@@ -576,6 +556,28 @@ impl ApplyThread {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl ApplyHandle {
+        /// Returns the next records of a snapshot, without blocking, for simulations.
+        pub(crate) async fn next_chunk_async(
+            &self,
+            cut: &SnapshotPoint,
+            max_entries: usize,
+        ) -> Result<SnapshotChunk, SnapshotChunkError> {
+            let (send, receive) = oneshot::channel();
+            self.jobs.send(Job::NextChunk(cut.id, max_entries, send)).await.map_err(|_| SnapshotChunkError::Gone)?;
+            receive.await.map_err(|_| SnapshotChunkError::Gone)?
+        }
+    }
+
+    impl ApplyThread {
+        /// Runs the jobs in a task instead of a thread, for simulations.
+        pub(crate) async fn run_as_task(mut self) {
+            while let Some(job) = self.queue.recv().await {
+                self.handle_job(job);
+            }
+        }
+    }
 
     /// Raft asks for the applied index right after the start; a wrong answer would apply entries twice.
     #[test]

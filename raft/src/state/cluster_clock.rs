@@ -31,18 +31,6 @@ impl ClusterTimeSource {
         ClusterTimeSource { time_us: stamp_us, mono_us, ..ClusterTimeSource::default() }
     }
 
-    /// Records the timestamp of an applied command. On the leader this can only move the time forward, since its own
-    /// timestamps are applied after some delay.
-    #[cfg(test)]
-    pub fn applied(&mut self, stamp_us: u64, mono_us: u64) {
-        if self.leads {
-            self.time_us = self.advance(mono_us).max(stamp_us);
-        } else {
-            self.time_us = stamp_us;
-            self.mono_us = self.mono_us.max(mono_us);
-        }
-    }
-
     /// Makes this node the leader. `median_us` is the [`median_wall_us`] of a quorum, if it is known already; it can
     /// only move the time forward.
     pub fn elected(&mut self, median_us: Option<u64>, mono_us: u64) {
@@ -69,13 +57,6 @@ impl ClusterTimeSource {
         self.leads && self.may_step
     }
 
-    /// Makes this node a follower.
-    #[cfg(test)]
-    pub fn deposed(&mut self) {
-        self.leads = false;
-        self.may_step = false;
-    }
-
     /// Returns the timestamp for a command that is proposed now. It never decreases while this node is the leader.
     pub fn stamp(&mut self, wall_us: u64, mono_us: u64) -> u64 {
         let free = self.advance(mono_us);
@@ -84,13 +65,6 @@ impl ClusterTimeSource {
         let slewed = wall_us.clamp(free.saturating_sub(most), free.saturating_add(most));
         self.time_us = self.time_us.max(slewed);
         self.time_us
-    }
-
-    /// Wall clock minus cluster time in microseconds.
-    #[cfg(test)]
-    pub fn skew_us(&self, wall_us: u64, mono_us: u64) -> i64 {
-        let now = self.time_us.saturating_add(mono_us.saturating_sub(self.mono_us));
-        i64::try_from(i128::from(wall_us) - i128::from(now)).unwrap_or(if wall_us > now { i64::MAX } else { i64::MIN })
     }
 
     /// Advances `mono_us` and returns the uncorrected cluster time.
@@ -124,14 +98,6 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Creates a clock that continues from the timestamp of the loaded state (0 if it is empty).
-    #[cfg(test)]
-    pub fn new(stamp_us: u64, mono_us: u64) -> ClusterClock {
-        let clock = ClusterClock::default();
-        clock.applied(stamp_us, mono_us);
-        clock
-    }
-
     /// Records the timestamp of an applied command.
     pub fn applied(&self, stamp_us: u64, mono_us: u64) {
         self.offset_us.store(stamp_us.wrapping_sub(mono_us).cast_signed(), Ordering::Relaxed);

@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::codec::CodecError;
-use crate::failure::{FailureKind, kind_of};
 
 /// Error of writing or reading a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -64,15 +63,6 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Returns true if the disk was full. Then there is no new snapshot, but nothing is damaged.
-    pub fn is_disk_full(&self) -> bool {
-        match self {
-            SnapshotError::Io { source, .. } => kind_of(source) == FailureKind::DiskFull,
-            SnapshotError::Database { disk_full, .. } => *disk_full,
-            _ => false,
-        }
-    }
-
     /// Returns true if the content on disk is damaged or unreadable. After other errors another attempt may succeed.
     pub fn is_damage(&self) -> bool {
         match self {

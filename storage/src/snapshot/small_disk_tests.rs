@@ -6,7 +6,16 @@ use std::path::Path;
 
 use super::*;
 use crate::data_dir::disk_free_bytes;
+use crate::failure::{FailureKind, kind_of};
 use crate::snapshot::tests::{manifest, read, records, take};
+
+fn is_disk_full(error: &SnapshotError) -> bool {
+    match error {
+        SnapshotError::Io { source, .. } => kind_of(source) == FailureKind::DiskFull,
+        SnapshotError::Database { disk_full, .. } => *disk_full,
+        _ => false,
+    }
+}
 
 fn fill(path: &Path) {
     let mut file = fs::File::create(path).unwrap();
@@ -43,7 +52,7 @@ fn loses_only_the_new_snapshot_on_a_full_disk() {
             assert!(count < 10_000, "the disk is not full yet");
         };
         println!("round {round}: {count} records, then {error}");
-        assert!(error.is_disk_full(), "{error}");
+        assert!(is_disk_full(&error), "{error}");
         drop(writer);
         assert_eq!(read(&store.latest().unwrap()).unwrap(), kept);
         wait_for_free_space(&disk);

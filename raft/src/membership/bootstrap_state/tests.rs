@@ -1,8 +1,25 @@
 //! Tests of promises, outdated decisions and failed writes.
 
 use super::*;
+use crate::membership::peers::PeerState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+impl<D: Disk> BootstrapState<D> {
+    /// Answer of a node whose Raft does not run yet to a peer that asks for its state. The simulation uses it too.
+    pub(crate) fn peer_state(&self) -> PeerState {
+        let state = self.state();
+        match (state.cluster_id, state.promise) {
+            (Some(cluster_id), initial_members) => {
+                let members = initial_members.filter(|initial_members| initial_members.cluster_id() == cluster_id);
+                let members = members.map(|initial_members| initial_members.as_members()).unwrap_or_default();
+                PeerState::Member { cluster_id, members, leader: None }
+            }
+            (None, Some(promise)) => PeerState::Promised(promise),
+            (None, None) => PeerState::Empty,
+        }
+    }
+}
 
 #[derive(Default)]
 struct FakeDisk {

@@ -9,6 +9,40 @@ const SECOND: u64 = 1_000_000;
 /// Wall clock in 2023.
 const WALL: u64 = 1_700_000_000 * SECOND;
 
+impl ClusterTimeSource {
+    /// Records the timestamp of an applied command. On the leader this can only move the time forward, since its own
+    /// timestamps are applied after some delay.
+    fn applied(&mut self, stamp_us: u64, mono_us: u64) {
+        if self.leads {
+            self.time_us = self.advance(mono_us).max(stamp_us);
+        } else {
+            self.time_us = stamp_us;
+            self.mono_us = self.mono_us.max(mono_us);
+        }
+    }
+
+    /// Makes this node a follower.
+    fn deposed(&mut self) {
+        self.leads = false;
+        self.may_step = false;
+    }
+
+    /// Wall clock minus cluster time in microseconds.
+    fn skew_us(&self, wall_us: u64, mono_us: u64) -> i64 {
+        let now = self.time_us.saturating_add(mono_us.saturating_sub(self.mono_us));
+        i64::try_from(i128::from(wall_us) - i128::from(now)).unwrap_or(if wall_us > now { i64::MAX } else { i64::MIN })
+    }
+}
+
+impl ClusterClock {
+    /// Creates a clock that continues from the timestamp of the loaded state (0 if it is empty).
+    fn new(stamp_us: u64, mono_us: u64) -> ClusterClock {
+        let clock = ClusterClock::default();
+        clock.applied(stamp_us, mono_us);
+        clock
+    }
+}
+
 #[test]
 fn moves_with_the_monotonic_clock_and_slews_by_one_percent() {
     let mut time_source = ClusterTimeSource::new(WALL, 0);

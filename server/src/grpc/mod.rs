@@ -92,43 +92,25 @@ pub struct GrpcContext {
 
 /// Parts of a node that the gRPC server uses.
 pub struct GrpcParts {
-    /// The Raft node.
-    pub node: Node,
     /// The extension of the node, if it has one.
     pub extension: Option<Arc<dyn Extension>>,
     /// Tokenizes the texts of lookups, and has the threads that render templates.
     pub tokenizers: Arc<Tokenizers>,
-    /// Takes the registrations and reports of engines.
+    /// Takes the registrations and reports of engines. The server shares its node, health, metrics and stop.
     pub reporting: Arc<EngineReporting>,
-    /// Health of the node.
-    pub health: Arc<HealthSampler>,
-    /// Metrics to update.
-    pub metrics: Arc<Metrics>,
     /// Metrics to stream to callers.
     pub registry: Registry,
     /// Tokens of the tenants.
     pub tenants: Arc<TenantTokens>,
     /// Addresses of all ports of the node, as in `--addr-file`.
     pub addresses: String,
-    /// Cancelled when the streams must end.
-    pub stopping: CancellationToken,
 }
 
 impl GrpcContext {
     /// Creates the state from the configuration of a node.
     pub fn new(config: &Config, parts: GrpcParts) -> Arc<Self> {
-        let GrpcParts {
-            node,
-            extension,
-            tokenizers,
-            reporting,
-            health,
-            metrics,
-            registry,
-            tenants,
-            addresses,
-            stopping,
-        } = parts;
+        let GrpcParts { extension, tokenizers, reporting, registry, tenants, addresses } = parts;
+        let metrics = Arc::clone(&reporting.metrics);
         let settings = &config.settings;
         let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
         Arc::new(Self {
@@ -139,18 +121,18 @@ impl GrpcContext {
             open_streams: OpenStreams::default(),
             samples: MetricSamples::new(registry),
             addresses,
-            node,
+            node: reporting.node.clone(),
+            health: Arc::clone(&reporting.health),
+            stopping: reporting.stopping.clone(),
             extension,
             tokenizers,
             reporting,
-            health,
             metrics,
             tenants,
             access_counts: AccessCounts::default(),
             rank: config.rank(),
             limits: config.limits,
             max_message_bytes: settings.max_message_bytes,
-            stopping,
         })
     }
 }

@@ -168,16 +168,12 @@ impl<'a> Startup<'a> {
         extension: Option<Arc<dyn Extension>>,
     ) -> Result<(), BoxError> {
         let parts = grpc::GrpcParts {
-            node: index.node.clone(),
             registry: self.registry(&index.node, extension.as_deref()),
             extension,
             tokenizers: Arc::clone(&index.tokenizers),
             reporting: Arc::clone(&index.reporting),
-            health: Arc::clone(&index.health),
-            metrics: Arc::clone(&self.metrics),
             tenants: Arc::clone(&self.credentials.tenants),
             addresses: serde_json::to_string(bound)?,
-            stopping: self.lifecycle.ingest_ended.clone(),
         };
         let context = grpc::GrpcContext::new(self.config, parts);
         let connections = ConnectionLimiter::new(self.config.max_connections()).with_memory_guard(memory::is_exhausted);

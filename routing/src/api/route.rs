@@ -11,7 +11,6 @@ use crate::router::Router;
 use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
 use crate::router::route::{Route, reason_of};
 use crate::router::ticket::Observer;
-use crate::router::waiting::Holder;
 use axum::body::Body;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN};
@@ -106,7 +105,6 @@ async fn route(
         is_single_step: false,
         is_retry: false,
         client: api.router.admission().http_client(&headers),
-        holder: Holder::Nobody,
     };
     let mut route = api.router.route(&request).await;
     let mut ticket = None;

@@ -95,10 +95,9 @@ impl Router {
         candidates.keep_long_enough(needed_context(&found.sequences));
         limit_prefill_engines(resolved, candidates);
 
-        let is_proxied = resolved.request.frontend == Frontend::Proxy;
         let mut matches = Vec::with_capacity(found.sequences.len());
         for (blocks, sequence) in found.sequences.iter().zip(&prompt.sequences) {
-            let blocks = blocks.clone().for_lookup(prompt, scheme, is_proxied);
+            let blocks = blocks.clone().for_lookup(prompt, scheme, resolved.request.is_proxied());
             if prompt.reads_cache {
                 let placements = || self.identifier.placements(scheme, sequence, now_us);
                 matches.push(candidates.matches(index, blocks, placements).with_digests(&sequence.digests));
@@ -166,7 +165,7 @@ impl Router {
         let placements = will_be_sent.then(|| place_on(selection.computing()));
 
         let mut evidence = None;
-        if request.holder.notes().is_some() {
+        if request.frontend.notes().is_some() {
             let scope = xxh3_64_with_seed(resolved.pool_name().as_bytes(), xxh3_64(request.tenant.as_bytes()));
             let hashed_tokens = scheme.block_tokens.saturating_mul(first_blocks.blocks.len() as u32);
             let continues_response = prompt.previous_response_id.is_some();
@@ -228,7 +227,7 @@ fn need_for_tokens(resolved: &Resolved<'_>, prompt: &Prompt, candidates: &Candid
     if round.is_repeated || !request.can_be_tokenized() || !candidates.all().any(|replica| replica.is_cache_known) {
         return Need::None;
     }
-    if request.frontend == Frontend::RouteApi || request.is_dry_run {
+    if matches!(request.frontend, Frontend::RouteApi) || request.is_dry_run {
         return Need::Prediction;
     }
     let depends_on_caches = !round.policy.is_simple() && prompt.reads_cache && !candidates.is_choice_fixed();

@@ -19,7 +19,7 @@ use crate::router::select::{Candidates, Matches};
 use crate::router::selection::Selection;
 use crate::router::serving::{may_serve, serving};
 use crate::router::steps::{allows_pull, check_second_engine, set_effective_roles};
-use crate::router::waiting::{CacheNeed, Holder, NoRoute};
+use crate::router::waiting::{CacheNeed, NoRoute};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
@@ -55,10 +55,10 @@ impl Router {
             return Err(reason);
         };
         if !request.is_dry_run {
-            tenant.frontends.record(request.frontend == Frontend::Proxy);
+            tenant.frontends.record(request.is_proxied());
         }
         let mut resolved = Resolved::new(tenant, request).await;
-        if let Some(notes) = request.holder.notes() {
+        if let Some(notes) = request.frontend.notes() {
             notes.model.get_or_init(|| bounded(&resolved.model));
             notes.pool.get_or_init(|| bounded(resolved.pool_name()));
             notes.policy.get_or_init(|| self.policy(&resolved));
@@ -107,12 +107,12 @@ impl Router {
         if Duration::from_micros(wait.waited_us) >= timeout {
             return Err(Reason::Overloaded);
         }
-        if let Holder::Picker { began, .. } = request.holder {
+        if let Frontend::Picker { began, .. } = request.frontend {
             began.notify_one();
         }
         let queued = self.waiting.enqueue(request.client.id, resolved.memory_bytes());
         let queued_at = Instant::now();
-        if let Some(notes) = request.holder.notes() {
+        if let Some(notes) = request.frontend.notes() {
             notes.queued_at.get_or_init(|| queued_at);
         }
         self.metrics.waits.inc();
@@ -179,7 +179,7 @@ impl Router {
         let request = resolved.request;
         let admission = self.admission();
         let may_wait = admission.is_enabled && !admission.stopping.is_cancelled();
-        let is_new = request.frontend == Frontend::Proxy && !request.is_retry && is_inference_path(request.path);
+        let is_new = request.is_proxied() && !request.is_retry && is_inference_path(request.path);
         may_wait && is_new && !resolved.is_key_doubtful && resolved.have_engines_ended()
     }
 
@@ -226,14 +226,14 @@ impl Router {
         let has_pods = resolved.configured.has_pods(resolved.pool_name());
         let mut replicas = match request.frontend {
             _ if reason.refusal_status().is_some() => return Err(reason.into()),
-            Frontend::Proxy => may_serve(tenant, pool.as_deref(), model)?,
-            Frontend::Picker if has_pods => {
+            Frontend::Proxy(_) => may_serve(tenant, pool.as_deref(), model)?,
+            Frontend::Picker { .. } if has_pods => {
                 members(tenant, pool.as_deref(), request.subset, Freshness::Current)?.replicas
             }
-            Frontend::Picker | Frontend::RouteApi => return Err(reason.into()),
+            Frontend::Picker { .. } | Frontend::RouteApi => return Err(reason.into()),
         };
         replicas.retain(|replica| !request.excluded.contains(&replica.engine.id));
-        if let Some(subset) = request.subset.filter(|_| request.frontend == Frontend::Proxy) {
+        if let Some(subset) = request.subset.filter(|_| request.is_proxied()) {
             replicas.retain(|replica| subset.endpoints().contains(replica.engine.address));
         }
         let filters = self.filters(request.subset);
@@ -304,7 +304,7 @@ impl Router {
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
         let admission = self.admission();
         let request = resolved.request;
-        let is_tolerated = !request.is_dry_run && request.holder.tolerates(round.waited);
+        let is_tolerated = !request.is_dry_run && request.frontend.tolerates(round.waited);
         let claim = cache_need.claim(request.client, pool, &model);
         Claim {
             digest: claim.digest ^ round.nonce,

@@ -4,12 +4,13 @@ use crate::engines::filter::Subset;
 use crate::request::body::RequestBody;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
-use crate::router::waiting::{Client, Holder};
+use crate::router::waiting::{Client, Notes};
 use prefixd_kinds::Kind;
 use prefixd_kinds::dialect::Purpose;
 use prefixd_net::environment;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tokio::sync::Notify;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Ends of the paths at which an engine computes something, besides those of the APIs with prompts.
@@ -32,21 +33,22 @@ pub(crate) type EngineIds = BTreeSet<Arc<str>>;
 /// The excluded engines of a first attempt.
 pub(crate) static NO_ENGINES: EngineIds = EngineIds::new();
 
-/// Who asks, which decides what happens if the router can't choose by its usual rules.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Frontend {
-    /// The caller of `/v1/route` then chooses.
+/// Who asks. That decides how long a request may wait, and what happens if the router can't choose by its usual rules.
+#[derive(Copy, Clone)]
+pub(crate) enum Frontend<'a> {
+    /// The caller of `/v1/route` is answered at once, and chooses if the router can't.
     RouteApi,
-    /// The gateway then chooses, unless the pool is one of pods, for which it may have no load balancer.
-    Picker,
+    /// The gateway chooses if the router can't, unless the pool is one of pods, for which it may have no load balancer.
+    /// The picker is notified when the request begins to wait.
+    Picker { began: &'a Notify, notes: Option<&'a Notes>, has_message_timeout: bool },
     /// Nobody else can choose, nor name the pool.
-    Proxy,
+    Proxy(&'a Notes),
 }
 
 /// A client's request, as a frontend describes it.
 #[derive(Clone, Copy)]
 pub(crate) struct RouteRequest<'a> {
-    pub(crate) frontend: Frontend,
+    pub(crate) frontend: Frontend<'a>,
     pub(crate) tenant: &'a str,
     /// Name of the pool; `None` for the default one.
     pub(crate) pool: Option<&'a str>,
@@ -71,10 +73,14 @@ pub(crate) struct RouteRequest<'a> {
     /// True if the engine that generates the answer must also compute the prompt.
     pub(crate) is_single_step: bool,
     pub(crate) client: Client,
-    pub(crate) holder: Holder<'a>,
 }
 
 impl RouteRequest<'_> {
+    /// True if the request has arrived at the proxy.
+    pub(super) fn is_proxied(&self) -> bool {
+        matches!(self.frontend, Frontend::Proxy(_))
+    }
+
     /// Size of the body in bytes.
     pub(super) fn size(&self) -> usize {
         self.body.len().max(self.body_bytes)
@@ -83,13 +89,13 @@ impl RouteRequest<'_> {
     /// False for the native chat APIs, whose messages an engine converts by rules of its own.
     pub(super) fn can_be_tokenized(&self) -> bool {
         // Gateways also offer the common APIs without `/v1`.
-        self.frontend != Frontend::Proxy || !matches!(Kind::find_native_path(self.path), Some((_, Purpose::Chat)))
+        !self.is_proxied() || !matches!(Kind::find_native_path(self.path), Some((_, Purpose::Chat)))
     }
 
     /// A hash that is the same when a client repeats the request. A body that the proxy streams is like no other.
     pub(super) fn fingerprint(&self, prompt: Option<&Prompt>) -> u64 {
         let is_complete = self.is_size_known && self.body.len() >= self.body_bytes;
-        if self.frontend == Frontend::Proxy && !is_complete {
+        if self.is_proxied() && !is_complete {
             return environment::random();
         }
         let mut hasher = Xxh3::new();

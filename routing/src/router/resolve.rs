@@ -16,7 +16,7 @@ use crate::request::model_field::{find_model, model_in_query};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
 use crate::router::members::{engines_of, members};
-use crate::router::request::{Frontend, RouteRequest};
+use crate::router::request::RouteRequest;
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_net::environment;
@@ -61,16 +61,16 @@ impl<'a> Resolved<'a> {
     /// Parses a request. At the proxy, a request without a pool uses the first pool that has its stored response or its
     /// model.
     pub(super) async fn new(tenant: Arc<Tenant>, request: &'a RouteRequest<'a>) -> Self {
-        let max_wait = if request.frontend == Frontend::Proxy { MAX_MEMORY_WAIT } else { GATEWAY_MEMORY_WAIT };
+        let max_wait = if request.is_proxied() { MAX_MEMORY_WAIT } else { GATEWAY_MEMORY_WAIT };
         let prompt = request.body.parse(request.path, max_wait).await;
         let model = match &prompt {
             Some(prompt) => prompt.model.clone(),
-            None if request.frontend == Frontend::Proxy => model_of_other_request(&tenant, request).await,
+            None if request.is_proxied() => model_of_other_request(&tenant, request).await,
             None => String::new(),
         };
         let is_key_doubtful = is_key_doubtful(&tenant, request, &model).await;
         let prompt = prompt.filter(|_| !is_key_doubtful);
-        if let Some((notes, prompt)) = request.holder.notes().zip(prompt.as_ref()) {
+        if let Some((notes, prompt)) = request.frontend.notes().zip(prompt.as_ref()) {
             notes.stream.get_or_init(|| prompt.stream);
         }
         let mut resolved = Self {
@@ -84,7 +84,7 @@ impl<'a> Resolved<'a> {
             owner: None,
             fingerprint: OnceLock::new(),
         };
-        let is_pool_open = request.frontend == Frontend::Proxy && request.pool.is_none();
+        let is_pool_open = request.is_proxied() && request.pool.is_none();
         resolved.owner = resolved.find_owner(is_pool_open).await;
         if is_pool_open {
             resolved.pool = match &resolved.owner {

@@ -5,7 +5,6 @@ use crate::engines::pool::Replica;
 use crate::engines::tenant::Tenant;
 use crate::request::prompt::Api;
 use crate::router::members::{engines_of, members};
-use crate::router::request::Frontend;
 use crate::router::resolve::{Resolved, has_several_models, is_model_away};
 use crate::{Freshness, Reason};
 use prefixd_kinds::Kind;
@@ -76,8 +75,7 @@ async fn find_model(resolved: &Resolved<'_>, members: Replicas, is_repeated: boo
         Box::pin(tenant.models.read(engines_of(&members), &tenant.client, client_key)).await;
     }
     // The proxy would send the request to one of these engines anyway. A gateway may have others.
-    filter::serving(&members, model)
-        .or_else(|| serving_unlisted(resolved, &members, request.frontend == Frontend::Proxy))
+    filter::serving(&members, model).or_else(|| serving_unlisted(resolved, &members, request.is_proxied()))
 }
 
 /// The replicas that accept a name which none of them lists. `if_unknown` is assumed for a kind that may do so.

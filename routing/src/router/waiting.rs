@@ -4,12 +4,12 @@ use crate::Reason;
 use crate::engines::client_keys::Validity;
 use crate::pick::{Claim, HashedPrefix, Policy, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
+use crate::router::request::Frontend;
 use axum::http::{HeaderMap, HeaderName};
 use prefixd_net::keys::{ClientId, Key};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -96,24 +96,13 @@ impl Client {
     }
 }
 
-/// Who keeps a request while it waits.
-#[derive(Copy, Clone)]
-pub(crate) enum Holder<'a> {
-    /// This node, for its proxy.
-    Proxy(&'a Notes),
-    /// This node, for a gateway. The picker is notified when the request begins to wait.
-    Picker { began: &'a Notify, notes: Option<&'a Notes>, has_message_timeout: bool },
-    /// The request is answered at once, as for `/v1/route`.
-    Nobody,
-}
-
-impl<'a> Holder<'a> {
+impl<'a> Frontend<'a> {
     /// True if a request that has waited this long may continue to wait.
     pub(super) fn tolerates(self, waited: Duration) -> bool {
         match self {
             Self::Proxy(_) => true,
             Self::Picker { has_message_timeout, .. } => !has_message_timeout && waited < MAX_GATEWAY_WAIT,
-            Self::Nobody => false,
+            Self::RouteApi => false,
         }
     }
 
@@ -122,7 +111,7 @@ impl<'a> Holder<'a> {
         match self {
             Self::Proxy(notes) => Some(notes),
             Self::Picker { notes, .. } => notes,
-            Self::Nobody => None,
+            Self::RouteApi => None,
         }
     }
 }
@@ -204,6 +193,7 @@ impl CacheNeed {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::sync::Notify;
 
     #[test]
     fn a_header_cannot_exceed_the_priority_of_its_key() {
@@ -217,7 +207,7 @@ mod tests {
     fn a_gateway_waits_briefly_and_only_without_a_message_timeout() {
         let began = &Notify::new();
         for (has_message_timeout, seconds, expected) in [(true, 0, false), (false, 2, true), (false, 4, false)] {
-            let picker = Holder::Picker { began, notes: None, has_message_timeout };
+            let picker = Frontend::Picker { began, notes: None, has_message_timeout };
             assert_eq!(picker.tolerates(Duration::from_secs(seconds)), expected);
         }
     }

@@ -13,7 +13,7 @@ use crate::router::Router;
 use crate::router::request::{Frontend, NO_ENGINES, RouteRequest};
 use crate::router::route::Route;
 use crate::router::ticket::Observer;
-use crate::router::waiting::{Client, Holder};
+use crate::router::waiting::Client;
 use bytes::Bytes;
 use prefixd_net::keys::ClientId;
 use prefixd_proto::ext_proc::processing_request::Request;
@@ -290,7 +290,11 @@ impl PickerStream {
 
     fn request(&self) -> RouteRequest<'_> {
         RouteRequest {
-            frontend: Frontend::Picker,
+            frontend: Frontend::Picker {
+                began: &self.waits,
+                notes: self.recorder.wanted_notes(),
+                has_message_timeout: self.modes.request != BodySendMode::FullDuplexStreamed,
+            },
             tenant: &self.tenant,
             body: &self.body,
             body_bytes: self.content_length,
@@ -305,11 +309,6 @@ impl PickerStream {
             is_single_step: false,
             is_retry: false,
             client: self.client,
-            holder: Holder::Picker {
-                began: &self.waits,
-                notes: self.recorder.wanted_notes(),
-                has_message_timeout: self.modes.request != BodySendMode::FullDuplexStreamed,
-            },
         }
     }
 

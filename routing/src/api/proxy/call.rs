@@ -14,7 +14,7 @@ use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::request::sanitize::{Rules, Violation};
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
-use crate::router::waiting::{Client, Holder, Notes};
+use crate::router::waiting::{Client, Notes};
 use axum::http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, VIA};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
@@ -237,7 +237,7 @@ impl Call {
     ) -> RouteRequest<'a> {
         let length = self.content_length();
         RouteRequest {
-            frontend: Frontend::Proxy,
+            frontend: Frontend::Proxy(notes),
             tenant: &self.tenant.name,
             pool: self.pool.as_deref(),
             subset: None,
@@ -252,7 +252,6 @@ impl Call {
             is_retry: false,
             wants_token_ids: false,
             client: self.client,
-            holder: Holder::Proxy(notes),
         }
     }
 }

@@ -19,29 +19,16 @@ use tonic::codegen::Service;
 use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::{Code, Status};
-use tower::Layer;
 
 /// Path prefix of the limited calls.
 const INFERENCE_CACHE: &str = "/inferencecache.v1alpha1.InferenceCache/";
 const ENGINE_REPORTS: &str = "/prefixd.engine.v1.EngineReports/";
 
-/// Wraps a service in [`LoadShedding`].
-#[derive(Clone)]
-pub(super) struct LoadSheddingLayer(pub(super) Arc<GrpcContext>);
-
-impl<S> Layer<S> for LoadSheddingLayer {
-    type Service = LoadShedding<S>;
-
-    fn layer(&self, inner: S) -> LoadShedding<S> {
-        LoadShedding { inner, context: self.0.clone() }
-    }
-}
-
 /// Service that applies the limits.
 #[derive(Clone)]
 pub(super) struct LoadShedding<S> {
-    inner: S,
-    context: Arc<GrpcContext>,
+    pub(super) inner: S,
+    pub(super) context: Arc<GrpcContext>,
 }
 
 /// Counts a call as running until dropped.

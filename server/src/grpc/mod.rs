@@ -50,6 +50,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::{Health, HealthServer};
+use tower::layer::layer_fn;
 
 /// Maximum number of calls of a connection that may be cancelled before the node has read them.
 pub(crate) const MAX_PENDING_RESETS: usize = 1_024;
@@ -199,8 +200,8 @@ async fn serve_connections(
         .max_concurrent_streams(context.limits.max_concurrent_streams)
         // By default, 20 calls that time out before the node reads them would close the connection with all its calls.
         .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
-        .layer(trace_layer::RpcTraceLayer)
-        .layer(load_shedding::LoadSheddingLayer(context))
+        .layer(layer_fn(|inner| trace_layer::RpcTrace { inner }))
+        .layer(layer_fn(move |inner| load_shedding::LoadShedding { inner, context: Arc::clone(&context) }))
         .add_service(service)
         .add_service(engine_reports)
         .add_service(health.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES))

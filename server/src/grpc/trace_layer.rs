@@ -6,7 +6,6 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 use tonic::codegen::Service;
 use tonic::codegen::http::Request;
-use tower::Layer;
 use tracing::Instrument;
 use tracing::instrument::Instrumented;
 
@@ -14,22 +13,10 @@ use tracing::instrument::Instrumented;
 #[derive(Copy, Clone, Debug)]
 pub(super) struct HeadersArrived(pub(super) Instant);
 
-/// Wraps a service in [`RpcTrace`].
-#[derive(Copy, Clone, Debug)]
-pub(super) struct RpcTraceLayer;
-
-impl<S> Layer<S> for RpcTraceLayer {
-    type Service = RpcTrace<S>;
-
-    fn layer(&self, inner: S) -> RpcTrace<S> {
-        RpcTrace { inner }
-    }
-}
-
 /// Service that records the arrival time and opens the span.
 #[derive(Clone, Debug)]
 pub(super) struct RpcTrace<S> {
-    inner: S,
+    pub(super) inner: S,
 }
 
 impl<S: Service<Request<B>>, B> Service<Request<B>> for RpcTrace<S> {

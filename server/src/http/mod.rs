@@ -24,10 +24,7 @@ use prefixd_net::single_flight::SingleFlight;
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::registry::Registry;
 use std::sync::{Arc, OnceLock};
-use tower_http::classify::{ServerErrorsAsFailures, SharedClassifier};
-use tower_http::trace::{
-    DefaultMakeSpan, DefaultOnBodyChunk, DefaultOnEos, DefaultOnRequest, DefaultOnResponse, TraceLayer,
-};
+use tower_http::trace::TraceLayer;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -52,7 +49,7 @@ pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, is_l
             _ => Ok(request),
         }
     });
-    health_and_metrics(loaded).layer(refuse_other_sites).merge(page::summary_routes(overviews)).layer(trace_layer())
+    with_spans(health_and_metrics(loaded).layer(refuse_other_sites).merge(page::summary_routes(overviews)))
 }
 
 /// The routes that an extension's ports may have too. `/health` is for load balancers that were set up for an engine.
@@ -68,16 +65,8 @@ pub fn health_and_metrics(loaded: Arc<OnceLock<LoadedNode>>) -> Router {
 }
 
 /// Opens a span for each request. Responses with status 503 are normal while a node starts and aren't logged as errors.
-fn trace_layer() -> TraceLayer<
-    SharedClassifier<ServerErrorsAsFailures>,
-    DefaultMakeSpan,
-    DefaultOnRequest,
-    DefaultOnResponse,
-    DefaultOnBodyChunk,
-    DefaultOnEos,
-    (),
-> {
-    TraceLayer::new_for_http().on_failure(())
+fn with_spans(routes: Router) -> Router {
+    routes.layer(TraceLayer::new_for_http().on_failure(()))
 }
 
 async fn ready(State(PublicState { loaded, .. }): State<PublicState>) -> Response {

@@ -72,7 +72,7 @@ pub fn routes(
     body_timeout: Duration,
     is_loopback: bool,
 ) -> Router {
-    Router::new()
+    let routes = Router::new()
         .route("/snapshot", any(get_snapshot))
         .route("/policy", any(set_policy))
         .route("/probe", any(run_probe))
@@ -80,7 +80,6 @@ pub fn routes(
         .route("/overview", any(get_overview))
         .route("/requests/{id}", any(get_request))
         .merge(page::overview_routes(Arc::clone(&loaded)))
-        .layer(super::trace_layer())
         .with_state(InternalState {
             loaded,
             overviews,
@@ -91,7 +90,8 @@ pub fn routes(
             metrics,
             tokens,
             is_loopback,
-        })
+        });
+    super::with_spans(routes)
 }
 
 /// Error response with a reason for the caller.

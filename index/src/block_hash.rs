@@ -1,12 +1,11 @@
 //! Owned block hash of up to 128 bytes. Short hashes are stored inline, long ones are reference counted, so that
 //! cloning never copies many bytes.
 
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 const INLINE_BYTES: usize = 22;
 
-/// Bytes of one hash. Compares and hashes like the byte slice.
+/// Bytes of one hash. Compares like the byte slice.
 #[derive(Clone)]
 pub(crate) struct BlockHash(Repr);
 
@@ -63,12 +62,6 @@ impl PartialOrd for BlockHash {
 impl Ord for BlockHash {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.as_bytes().cmp(other.as_bytes())
-    }
-}
-
-impl Hash for BlockHash {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write(self.as_bytes());
     }
 }
 

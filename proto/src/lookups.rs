@@ -127,7 +127,7 @@ mod tests {
             ..Default::default()
         };
         let (config, mut scratch) = (RankConfig::default(), LookupScratch::default());
-        index.view().with_answer(&request(&message, 10), NOW_US, &config, &mut scratch, |answer| {
+        index.view().with_answer_unless(&request(&message, 10), NOW_US, &config, &mut scratch, &|| false, |answer| {
             LookupReply {
                 answer: Ok(answer),
                 adapter: &message.adapter_id,

@@ -70,7 +70,7 @@ fn write(home: &Path) {
     let (store, _) = SnapshotStore::open(&dir.snapshots_path()).unwrap();
     let mut writer = store.begin().unwrap();
     snapshot_records().iter().for_each(|record| writer.put(record).unwrap());
-    writer.finish(manifest()).unwrap();
+    writer.seal(manifest()).unwrap().publish().unwrap();
 }
 
 fn check(home: &Path) {

@@ -49,7 +49,7 @@ fn memory_does_not_grow_with_the_snapshot() {
     });
     let manifest =
         SnapshotManifest { cluster_id: 1, last: None, membership: Vec::new(), records, digest: 0, taken_at_us: 0 };
-    let generation = phase("finish", before_mib, || writer.finish(manifest).unwrap());
+    let generation = phase("finish", before_mib, || writer.seal(manifest).unwrap().publish().unwrap());
     let count = phase("read", before_mib, || {
         generation.records().unwrap().try_fold(0, |count, record| record.map(|_| count + 1)).unwrap()
     });

@@ -99,11 +99,6 @@ impl AnswerRef<'_> {
         self.len() == 0
     }
 
-    /// Calls `each` with every score, best first.
-    pub fn for_each_score(&self, each: impl FnMut(ScoreRef<'_>)) {
-        self.scores().for_each(each);
-    }
-
     /// Scores, best first.
     #[inline]
     pub fn scores<'a>(&'a self) -> impl Iterator<Item = ScoreRef<'a>> {
@@ -124,9 +119,9 @@ impl AnswerRef<'_> {
     /// Copies the answer.
     pub(crate) fn to_owned(&self) -> LookupAnswer {
         let mut scores = Vec::with_capacity(self.len());
-        self.for_each_score(|ScoreRef { replica, score, matched_tokens, hit_prob, tier }| {
+        for ScoreRef { replica, score, matched_tokens, hit_prob, tier } in self.scores() {
             scores.push(ReplicaScore { replica: Arc::clone(replica), score, matched_tokens, hit_prob, tier });
-        });
+        }
         let Self { reason, gate, adapter_echo, ref accesses, .. } = *self;
         LookupAnswer { reason, gate, scores, adapter_echo, accesses: accesses.clone() }
     }

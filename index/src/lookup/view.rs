@@ -46,23 +46,11 @@ impl View {
         config: &RankConfig,
         scratch: &mut LookupScratch,
     ) -> LookupAnswer {
-        self.with_answer(request, now_us, config, scratch, |answer| answer.to_owned())
+        self.with_answer_unless(request, now_us, config, scratch, &|| false, |answer| answer.to_owned())
     }
 
-    /// Answers a lookup without copying names: `take` gets an answer that borrows from the index.
-    pub fn with_answer<B: AsRef<[u8]>, R>(
-        &self,
-        request: &LookupRequest<'_, B>,
-        now_us: u64,
-        config: &RankConfig,
-        scratch: &mut LookupScratch,
-        take: impl FnOnce(&AnswerRef<'_>) -> R,
-    ) -> R {
-        self.with_answer_unless(request, now_us, config, scratch, &|| false, take)
-    }
-
-    /// [`View::with_answer`] for a caller with a deadline. `is_interrupted` is asked now and then during a long lookup; if it returns
-    /// true, the lookup ends early, and its answer is incomplete.
+    /// Answers a lookup without copying names: `take` gets an answer that borrows from the index. `is_interrupted` is
+    /// asked now and then during a long lookup; if it returns true, the lookup ends early, and its answer is incomplete.
     pub fn with_answer_unless<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
@@ -199,11 +187,6 @@ impl View {
     /// All prompt templates by tenant and name.
     pub fn templates(&self) -> Vec<Arc<Template>> {
         self.tables.templates.load().values().cloned().collect()
-    }
-
-    /// Time to live of a tenant's entries in microseconds.
-    pub fn ttl_us(&self, tenant: &str) -> u64 {
-        self.tables.settings.load().ttl_us(tenant)
     }
 
     /// True if the index has entries or stats of this tenant. Used to limit metric labels.

@@ -72,6 +72,6 @@ fn loses_only_the_new_snapshot_on_a_full_disk() {
     take(&store, 2, &more);
     assert_eq!(read(&store.latest().unwrap()).unwrap(), more);
     let writer = store.begin().unwrap();
-    writer.finish(manifest(3, 0)).unwrap();
+    writer.seal(manifest(3, 0)).unwrap().publish().unwrap();
     fs::remove_dir_all(&dir).unwrap();
 }

@@ -24,7 +24,7 @@ pub(super) fn records(seed: u8, count: usize) -> Vec<Vec<u8>> {
 pub(super) fn take(store: &SnapshotStore, index: u64, records: &[Vec<u8>]) -> Arc<Generation> {
     let mut writer = store.begin().unwrap();
     records.iter().for_each(|record| writer.put(record).unwrap());
-    writer.finish(manifest(index, records.len() as u64)).unwrap()
+    writer.seal(manifest(index, records.len() as u64)).unwrap().publish().unwrap()
 }
 
 pub(super) fn read(generation: &Arc<Generation>) -> Result<Vec<Vec<u8>>, SnapshotError> {
@@ -115,7 +115,7 @@ fn deletes_unfinished_snapshots() {
     let sealed = writer.seal(manifest(1, 1)).unwrap();
     assert_eq!(sealed.records().unwrap().next().unwrap().unwrap(), b"record");
     drop(sealed);
-    assert!(matches!(store.begin().unwrap().finish(manifest(1, 1)), Err(SnapshotError::WrongCount { .. })));
+    assert!(matches!(store.begin().unwrap().seal(manifest(1, 1)), Err(SnapshotError::WrongCount { .. })));
     assert!(names(dir.path()).is_empty());
     assert!(store.latest().is_none());
     store.warm_up().unwrap();

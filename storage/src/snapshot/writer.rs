@@ -69,11 +69,6 @@ impl SnapshotWriter {
         self.frames.records
     }
 
-    /// Returns the bytes of the added records with their frames.
-    pub fn record_bytes(&self) -> u64 {
-        self.frames.bytes
-    }
-
     /// Closes the database, reads all records back, and writes the manifest.
     ///
     /// # Errors
@@ -93,14 +88,6 @@ impl SnapshotWriter {
         stored.write(&self.dir.path)?;
         let sealed = Arc::new(Generation::new(0, self.dir.path.clone(), stored));
         Ok(SealedSnapshot { sealed, dir: self.dir, store: self.store })
-    }
-
-    /// Seals and publishes the snapshot.
-    ///
-    /// # Errors
-    /// As for [`SnapshotWriter::seal`] and [`SealedSnapshot::publish`].
-    pub fn finish(self, manifest: SnapshotManifest) -> Result<Arc<Generation>, SnapshotError> {
-        self.seal(manifest)?.publish()
     }
 }
 

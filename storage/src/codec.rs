@@ -3,7 +3,6 @@
 //! Layout, little-endian: magic (4 bytes), version (u16), body length (u32), body, xxh3_64 (u64) of everything before
 //! it.
 
-use std::fmt;
 use std::ops::RangeInclusive;
 
 use bincode::Options;
@@ -25,7 +24,7 @@ pub const SMALL_BODY_LIMIT_BYTES: usize = 16 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// The bytes are another kind of unit, or none.
-    #[error("wrong magic: found {}, expected {}", MagicText(*found), MagicText(*expected))]
+    #[error("wrong magic: found \"{}\", expected \"{}\"", found.escape_ascii(), expected.escape_ascii())]
     WrongMagic {
         /// First four bytes.
         found: Magic,
@@ -71,14 +70,6 @@ pub enum CodecError {
     Malformed(String),
 }
 
-struct MagicText(Magic);
-
-impl fmt::Display for MagicText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\"", self.0.escape_ascii())
-    }
-}
-
 /// Encodes `value` in an envelope with a body of at most `limit` bytes.
 ///
 /// # Errors
@@ -120,12 +111,11 @@ pub fn envelope_bytes(header: &[u8; HEADER_BYTES]) -> usize {
     body_bytes.saturating_add(OVERHEAD_BYTES)
 }
 
-/// Checks an envelope and returns its version and body. For formats whose readable versions have different bodies; call
-/// [`decode_body`] next.
+/// Checks an envelope and returns its body.
 ///
 /// # Errors
 /// The bytes are too short, or have a wrong magic, version or checksum.
-pub fn open_envelope(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<(u16, &[u8]), CodecError> {
+pub(crate) fn open_envelope(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<&[u8], CodecError> {
     let torn = |expected| CodecError::Torn { found: bytes.len(), expected };
     let found = *bytes.first_chunk::<4>().ok_or_else(|| torn(OVERHEAD_BYTES))?;
     if found != magic {
@@ -148,32 +138,24 @@ pub fn open_envelope(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) 
     if computed != stored {
         return Err(CodecError::Checksum { computed, stored });
     }
-    Ok((version, &content[HEADER_BYTES..]))
-}
-
-/// Decodes the body of an envelope. Refuses more than `limit` bytes, and bytes after the value.
-///
-/// # Errors
-/// The body is too long, or is not exactly one value.
-pub fn decode_body<T: DeserializeOwned>(body: &[u8], limit: usize) -> Result<T, CodecError> {
-    if body.len() > limit {
-        return Err(CodecError::TooLarge { bytes: body.len(), limit });
-    }
-    options(limit).deserialize(body).map_err(|error| CodecError::Malformed(error.to_string()))
+    Ok(&content[HEADER_BYTES..])
 }
 
 /// Checks an envelope and decodes its body, for formats whose readable versions have the same body.
 ///
 /// # Errors
-/// As for [`open_envelope`] and [`decode_body`].
+/// As for [`open_envelope`]; or the body has more than `limit` bytes, or is not exactly one value.
 pub fn decode_within<T: DeserializeOwned>(
     magic: Magic,
     versions: RangeInclusive<u16>,
     bytes: &[u8],
     limit: usize,
 ) -> Result<T, CodecError> {
-    let (_, body) = open_envelope(magic, versions, bytes)?;
-    decode_body(body, limit)
+    let body = open_envelope(magic, versions, bytes)?;
+    if body.len() > limit {
+        return Err(CodecError::TooLarge { bytes: body.len(), limit });
+    }
+    options(limit).deserialize(body).map_err(|error| CodecError::Malformed(error.to_string()))
 }
 
 /// Calls [`decode_within`] with a limit of [`SMALL_BODY_LIMIT_BYTES`].
@@ -210,7 +192,7 @@ mod tests {
     fn decodes_what_it_encoded() {
         let bytes = encode(MAGIC, 3, &sample()).unwrap();
         assert_eq!(decode::<Sample>(MAGIC, 1..=3, &bytes).unwrap(), sample());
-        assert_eq!(open_envelope(MAGIC, 3..=9, &bytes).unwrap().0, 3);
+        assert_eq!(decode::<Sample>(MAGIC, 3..=9, &bytes).unwrap(), sample());
     }
 
     #[test]
@@ -253,9 +235,8 @@ mod tests {
         let bytes = encode(MAGIC, 1, &big).unwrap();
         assert!(matches!(decode_within::<Vec<u8>>(MAGIC, 1..=1, &bytes, 100), Err(CodecError::TooLarge { .. })));
         // A list with a length beyond the end of the body must be an error, not a huge allocation.
-        let mut body = vec![253u8];
-        body.extend_from_slice(&(u64::MAX / 2).to_le_bytes());
-        assert!(matches!(decode_body::<Vec<u8>>(&body, 1 << 20), Err(CodecError::Malformed(_))));
+        let only_length = encode(MAGIC, 1, &(u64::MAX / 2)).unwrap();
+        assert!(matches!(decode::<Vec<u8>>(MAGIC, 1..=1, &only_length), Err(CodecError::Malformed(_))));
     }
 
     #[test]

@@ -47,7 +47,7 @@ impl RaftInstance {
     ) -> Result<Raft, String> {
         let me = network.me.clone();
         machine.state = machine.state.for_new_instance();
-        *self.guard() = machine.state.instance_guard();
+        *self.guard.lock() = machine.state.instance_guard();
         let config = Arc::new(config(timing).validate().map_err(|e| e.to_string())?);
         let raft = Raft::new(me.node_id, config, network, log, machine).await.map_err(|e| e.to_string())?;
         self.current.store(Some(Arc::new((me, raft.clone()))));
@@ -64,17 +64,13 @@ impl RaftInstance {
                 .map_err(|_| timed_out())?
                 .unwrap_or_else(|error| tracing::debug!(%error, "Raft had already stopped"));
         }
-        let guard = std::mem::take(&mut *self.guard());
+        let guard = std::mem::take(&mut *self.guard.lock());
         let released = async {
             while guard.cancel() {
                 tokio::time::sleep(STOP_POLL).await;
             }
         };
         tokio::time::timeout(STOP_TIMEOUT, released).await.map_err(|_| timed_out())
-    }
-
-    fn guard(&self) -> parking_lot::MutexGuard<'_, RaftInstanceGuard> {
-        self.guard.lock()
     }
 }
 

@@ -31,27 +31,23 @@ pub(crate) struct PeersWithoutSpace(Mutex<BTreeMap<u64, Instant>>);
 impl PeersWithoutSpace {
     /// Records a rejection. Returns true if the peer accepted the entries before.
     pub(crate) fn record_rejection(&self, peer: u64, now: Instant) -> bool {
-        self.lock().insert(peer, now).is_none()
+        self.0.lock().insert(peer, now).is_none()
     }
 
     /// Records that the peer accepted entries. Returns true if it rejected the ones before.
     pub(crate) fn record_accepted(&self, peer: u64) -> bool {
-        self.lock().remove(&peer).is_some()
+        self.0.lock().remove(&peer).is_some()
     }
 
     /// Number of these peers with a recent rejection.
     pub(crate) fn count(&self, peers: impl Iterator<Item = u64>, now: Instant) -> usize {
-        let rejections = self.lock();
+        let rejections = self.0.lock();
         let is_recent = |at: &Instant| now.saturating_duration_since(*at) < REJECTION_TTL;
         peers.filter(|peer| rejections.get(peer).is_some_and(is_recent)).count()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().is_empty()
-    }
-
-    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<u64, Instant>> {
-        self.0.lock()
+        self.0.lock().is_empty()
     }
 }
 

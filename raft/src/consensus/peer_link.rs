@@ -9,7 +9,7 @@ use crate::types::{Entry, LogId, MemberNode, TypeConfig, log_pos, pos_from_wire,
 use openraft::AnyError;
 use openraft::error::Unreachable;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_client::NodeClient;
 use prefixd_storage::SnapshotStore;
@@ -85,7 +85,7 @@ impl PeerLink {
     }
 
     pub(crate) fn record_answer(&self) {
-        if self.unreachable().remove(&self.target).is_some() {
+        if self.network.unreachable.lock().remove(&self.target).is_some() {
             tracing::info!(peer = self.node.name, "peer reachable again");
         }
     }
@@ -111,9 +111,9 @@ impl PeerLink {
         if is_refusal {
             self.network.dialer.forget(&self.network.dialer.addr(&self.node.name, &self.node.addr));
         }
-        let logged = self.unreachable().get(&self.target).copied();
+        let logged = self.network.unreachable.lock().get(&self.target).copied();
         if logged.is_none_or(|was_refusal| is_refusal && !was_refusal) {
-            self.unreachable().insert(self.target, is_refusal);
+            self.network.unreachable.lock().insert(self.target, is_refusal);
             tracing::warn!(peer = self.node.name, call = what, why, "peer unreachable (repeats suppressed)");
         }
         self.failed(what, why)
@@ -135,10 +135,6 @@ impl PeerLink {
         if self.network.peers_without_space.record_accepted(self.target) {
             tracing::info!(peer = self.node.name, "peer accepts log entries again");
         }
-    }
-
-    fn unreachable(&self) -> MutexGuard<'_, BTreeMap<u64, bool>> {
-        self.network.unreachable.lock()
     }
 
     pub(crate) fn missing(&self, what: &str) -> Unreachable<TypeConfig> {

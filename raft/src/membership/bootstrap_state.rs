@@ -61,12 +61,12 @@ impl<D: Disk> BootstrapState<D> {
 
     /// The write that failed, after which the process must end.
     pub fn failure(&self) -> Option<DiskFailure> {
-        self.lock().clone()
+        self.writing.lock().clone()
     }
 
     /// Refuses all further changes, and returns the disk. Blocks while a change is being made.
     pub fn close(&self) -> &D {
-        self.lock().get_or_insert_with(|| DiskFailure::new("the data directory was released"));
+        self.writing.lock().get_or_insert_with(|| DiskFailure::new("the data directory was released"));
         &self.disk
     }
 
@@ -78,7 +78,7 @@ impl<D: Disk> BootstrapState<D> {
     /// Answers a peer that asks for a promise. Blocks for an fsync.
     pub fn answer(&self, identity: &NodeIdentity, requested: &Promise) -> PromiseAnswer {
         let refused = |reason: String, held| PromiseAnswer::Refused { reason, held };
-        let failure = self.lock();
+        let failure = self.writing.lock();
         if let Some(failure) = &*failure {
             return refused(failure.to_string(), None);
         }
@@ -152,16 +152,12 @@ impl<D: Disk> BootstrapState<D> {
     }
 
     fn lock_if_unchanged(&self, seen: &DiskState) -> Result<Option<MutexGuard<'_, Option<DiskFailure>>>, DiskFailure> {
-        let failure = self.lock();
+        let failure = self.writing.lock();
         if let Some(failure) = &*failure {
             return Err(failure.clone());
         }
         let unchanged = *self.state.borrow() == *seen;
         Ok(unchanged.then_some(failure))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<DiskFailure>> {
-        self.writing.lock()
     }
 }
 

@@ -14,7 +14,7 @@ use futures::stream::{BoxStream, StreamExt};
 use futures::{FutureExt, stream};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_server::{Node, NodeServer};
 use prefixd_storage::{LogPos, RejoinHelp};
@@ -342,11 +342,11 @@ fn serve_append_stream(
         };
         match service.admit_append(request) {
             Ok((_, rpc)) => {
-                lock(&state).commit = rpc.leader_commit.map(|id| id.index());
+                state.lock().commit = rpc.leader_commit.map(|id| id.index());
                 Some((rpc, (service, requests, state)))
             }
             Err(status) => {
-                lock(&state).rejection = Some(status);
+                state.lock().rejection = Some(status);
                 None
             }
         }
@@ -354,19 +354,15 @@ fn serve_append_stream(
     let responses = raft.stream_append(input).map(move |result| {
         let result = result.map_err(raft_ended)?;
         if !matches!(result, Err(AppendError::HigherVote(_))) {
-            context.record_leader_contact(lock(&state).commit);
+            context.record_leader_contact(state.lock().commit);
         }
         Ok(append_response(result))
     });
-    let rejection = async move { lock(&at_end).rejection.take() }.into_stream();
+    let rejection = async move { at_end.lock().rejection.take() }.into_stream();
     let responses = responses.chain(rejection.filter_map(|rejection| async { rejection.map(Err) }));
     // openraft notices that it was stopped only with the next request, which may take a minute. The open connection would keep
     // the node port from closing.
     responses.take_until(stopped).boxed()
-}
-
-fn lock(state: &Mutex<AppendStream>) -> MutexGuard<'_, AppendStream> {
-    state.lock()
 }
 
 fn append_response(result: AppendResult<TypeConfig>) -> wire::AppendEntriesResponse {

@@ -47,14 +47,14 @@ struct RetainedChanges {
 impl ChangeHistory {
     /// Removes all changes, after the state was replaced by that at a log index.
     pub(crate) fn reset(&self, index: u64) {
-        *self.lock() = RetainedChanges { missing_until: index, ..RetainedChanges::default() };
+        *self.0.lock() = RetainedChanges { missing_until: index, ..RetainedChanges::default() };
     }
 
     pub(crate) fn push(&self, index: u64, recorded: RecordedChanges) {
         if recorded.is_empty() {
             return;
         }
-        let mut history = self.lock();
+        let mut history = self.0.lock();
         history.changes += recorded.len();
         history.entries.push_back(Arc::new(EntryChanges { index, recorded, sorted: OnceLock::new() }));
         while history.changes > MAX_CHANGES && history.entries.len() > 1 {
@@ -66,15 +66,11 @@ impl ChangeHistory {
 
     /// Returns the changes of the next `limit` log entries from `from` on.
     pub(crate) fn since(&self, from: u64, limit: usize) -> LatestChanges {
-        let history = self.lock();
+        let history = self.0.lock();
         let first = history.entries.partition_point(|entry| entry.index < from);
         LatestChanges {
             missing_until: (from <= history.missing_until).then_some(history.missing_until),
             entries: history.entries.range(first..).take(limit).cloned().collect(),
         }
-    }
-
-    fn lock(&self) -> parking_lot::MutexGuard<'_, RetainedChanges> {
-        self.0.lock()
     }
 }

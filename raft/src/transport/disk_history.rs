@@ -9,7 +9,7 @@
 
 use crate::types::{RaftTypes, log_pos};
 use openraft::{RaftMetrics, ServerState};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prefixd_proto::node as wire;
 use prefixd_storage::{LogPos, PeerDisk};
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ pub(crate) struct DiskState {
 impl DiskHistory {
     /// Records a start, or returns why the disk must not be used.
     pub(crate) fn check(&self, disk: &DiskState) -> Result<(), String> {
-        let mut records = self.lock();
+        let mut records = self.0.lock();
         let record = record_of(&mut records, disk.node_id);
         if disk.incarnation < record.incarnation
             || (disk.incarnation == record.incarnation && disk.start_id != record.start_id)
@@ -67,14 +67,14 @@ impl DiskHistory {
 
     /// Records a vote that a peer granted.
     pub(crate) fn record_vote(&self, node_id: u64, term: u64) {
-        let mut records = self.lock();
+        let mut records = self.0.lock();
         let record = record_of(&mut records, node_id);
         record.vote_term = record.vote_term.max(term);
     }
 
     /// Records a committed entry that a peer acknowledged.
     pub(crate) fn record_committed(&self, node_id: u64, pos: LogPos) {
-        let mut records = self.lock();
+        let mut records = self.0.lock();
         let record = record_of(&mut records, node_id);
         record.committed = record.committed.max(Some(pos));
     }
@@ -95,7 +95,7 @@ impl DiskHistory {
 
     /// Adds what a peer knows.
     pub(crate) fn merge(&self, known: &[wire::DiskRecord]) {
-        let mut records = self.lock();
+        let mut records = self.0.lock();
         for theirs in known {
             let record = record_of(&mut records, theirs.node_id);
             if theirs.incarnation > record.incarnation {
@@ -108,7 +108,7 @@ impl DiskHistory {
 
     /// Everything that this node knows, for its peers.
     pub(crate) fn to_wire(&self) -> Vec<wire::DiskRecord> {
-        let records = self.lock();
+        let records = self.0.lock();
         let to_wire = |record: &PeerDisk| wire::DiskRecord {
             node_id: record.node_id,
             incarnation: record.incarnation,
@@ -121,16 +121,12 @@ impl DiskHistory {
 
     /// Everything that this node knows, for its own disk.
     pub(crate) fn disks(&self) -> Vec<PeerDisk> {
-        self.lock().values().copied().collect()
+        self.0.lock().values().copied().collect()
     }
 
     /// Adds what this node knew when it stopped.
     pub(crate) fn load(&self, disks: Vec<PeerDisk>) {
-        self.lock().extend(disks.into_iter().map(|disk| (disk.node_id, disk)));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, PeerDisk>> {
-        self.0.lock()
+        self.0.lock().extend(disks.into_iter().map(|disk| (disk.node_id, disk)));
     }
 }
 

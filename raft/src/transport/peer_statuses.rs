@@ -69,7 +69,7 @@ impl PeerStatuses {
         let response = response.map_err(|_| format!("did not answer within {:?}", self.timeout))?;
         let status = response.map_err(|error| describe_error(&error))?.into_inner();
         let sample = PeerSample { status: Arc::new(status.clone()), at: Instant::now() };
-        self.lock().insert(addr.to_owned(), sample);
+        self.latest.lock().insert(addr.to_owned(), sample);
         Ok(status)
     }
 
@@ -89,18 +89,14 @@ impl PeerStatuses {
 
     /// The remembered status of the peer at an address, if it is recent.
     pub(crate) fn recent(&self, addr: &str) -> Option<PeerSample> {
-        self.lock().get(addr).filter(|sample| sample.at.elapsed() <= RECENT).cloned()
+        self.latest.lock().get(addr).filter(|sample| sample.at.elapsed() <= RECENT).cloned()
     }
 
     /// Asks all peers of the cluster, and forgets the status of others.
     pub(crate) async fn poll(&self, addrs: Vec<String>) {
-        self.lock().retain(|addr, _| addrs.contains(addr));
+        self.latest.lock().retain(|addr, _| addrs.contains(addr));
         // A poll may reach the peer late, when Raft runs and the peer knows of newer votes than those at the start.
         let own_disk = self.own_disk().filter(|(_, disk)| !disk.is_starting);
         futures::future::join_all(addrs.iter().map(|addr| self.ask_with(addr, own_disk))).await;
-    }
-
-    fn lock(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, PeerSample>> {
-        self.latest.lock()
     }
 }

@@ -5,7 +5,7 @@
 //! first. An address comes from a successful connection, or from the peer's own requests.
 
 use futures::future::{FutureExt, select_ok};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +24,7 @@ pub(crate) struct RecentAddresses(Mutex<HashMap<String, (IpAddr, Instant)>>);
 impl RecentAddresses {
     /// Records that the peer with the address `target` (host:port) has this IP address now.
     pub(crate) fn record(&self, target: &str, ip: IpAddr) {
-        let mut addresses = self.lock();
+        let mut addresses = self.0.lock();
         if addresses.len() >= MAX_ADDRESSES {
             addresses.clear();
         }
@@ -33,7 +33,7 @@ impl RecentAddresses {
 
     /// Forgets the address of a peer where another node answers.
     pub(crate) fn forget(&self, target: &str) {
-        self.lock().remove(target);
+        self.0.lock().remove(target);
     }
 
     /// Connects to host:port.
@@ -50,13 +50,9 @@ impl RecentAddresses {
 
     fn recent(&self, target: &str) -> Option<SocketAddr> {
         let port = target.rsplit_once(':')?.1.parse().ok()?;
-        let addresses = self.lock();
+        let addresses = self.0.lock();
         let (ip, at) = addresses.get(target)?;
         (at.elapsed() < MAX_AGE).then(|| SocketAddr::new(*ip, port))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, (IpAddr, Instant)>> {
-        self.0.lock()
     }
 }
 
@@ -76,7 +72,7 @@ mod tests {
         addresses.record(&target, "127.0.0.1".parse().unwrap());
         assert_eq!(addresses.connect(&target).await.unwrap().peer_addr().unwrap().port(), port);
         let old = Instant::now().checked_sub(MAX_AGE).unwrap();
-        addresses.lock().insert(target.clone(), ("127.0.0.1".parse().unwrap(), old));
+        addresses.0.lock().insert(target.clone(), ("127.0.0.1".parse().unwrap(), old));
         assert!(addresses.recent(&target).is_none());
     }
 }

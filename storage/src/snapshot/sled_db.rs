@@ -10,7 +10,7 @@
 //!   such files.
 //! - Its threads may hold the file lock longer than the last handle: closing waits until the lock is free.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::any::Any;
 use std::collections::VecDeque;
 use std::fs::OpenOptions;
@@ -76,7 +76,7 @@ impl SledDb {
     /// Stores a chunk under its number.
     pub fn put(&self, number: u64, chunk: &[u8]) -> Result<(), SnapshotError> {
         assert!(chunk.len() <= CHUNK_BYTES, "a chunk of {} bytes would become a blob file", chunk.len());
-        let mut opened = self.lock();
+        let mut opened = self.opened.lock();
         let opened = self.with_cache_limit(&mut opened)?;
         opened.cached_bytes += chunk.len() as u64 * COPIES_WRITTEN;
         guarded(&self.path, "write", || {
@@ -93,7 +93,7 @@ impl SledDb {
 
     /// Appends the next chunks, beginning with number `next`, to `out`.
     fn read_ahead(&self, next: u64, out: &mut VecDeque<KeyValue>) -> Result<(), SnapshotError> {
-        let mut opened = self.lock();
+        let mut opened = self.opened.lock();
         let opened = self.with_cache_limit(&mut opened)?;
         let after = next.checked_sub(1).map_or(Bound::Unbounded, |last| Bound::Excluded(last.to_be_bytes()));
         guarded(&self.path, "read", || {
@@ -109,7 +109,7 @@ impl SledDb {
 
     /// Flushes and closes the database. Nothing writes to its files after that, and later calls fail.
     pub fn close(&self) -> Result<(), SnapshotError> {
-        let opened = self.lock().take().ok_or_else(|| self.closed())?;
+        let opened = self.opened.lock().take().ok_or_else(|| self.closed())?;
         opened.close(&self.path)?;
         check_no_blobs(&self.path)
     }
@@ -127,15 +127,11 @@ impl SledDb {
         // This is no damage: another reader may have closed the database after an error of its own.
         SnapshotError::io(&self.path)(io::Error::other("the database is closed"))
     }
-
-    fn lock(&self) -> MutexGuard<'_, Option<OpenSled>> {
-        self.opened.lock()
-    }
 }
 
 impl Drop for SledDb {
     fn drop(&mut self) {
-        let opened = self.lock().take();
+        let opened = self.opened.lock().take();
         let _ = catch_unwind(AssertUnwindSafe(|| drop(opened)));
     }
 }

@@ -6,7 +6,7 @@
 //! | `tmp-N` | an unfinished generation; deleted at open |
 //! | `bad-N` | a damaged generation; the two latest are kept for inspection |
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -84,7 +84,7 @@ impl SnapshotStore {
             writers: Mutex::default(),
         });
         {
-            let mut generations = inner.lock();
+            let mut generations = inner.generations.lock();
             generations.sort();
             inner.verify_latest(&mut generations, &mut set_aside)?;
             generations.prune();
@@ -123,12 +123,12 @@ impl SnapshotStore {
 
     /// Returns the latest generation.
     pub fn latest(&self) -> Option<Arc<Generation>> {
-        self.inner.lock().ranked.first().cloned()
+        self.inner.generations.lock().ranked.first().cloned()
     }
 
     /// Returns the kept generations, the latest first.
     pub fn generations(&self) -> Vec<Arc<Generation>> {
-        self.inner.lock().ranked.clone()
+        self.inner.generations.lock().ranked.clone()
     }
 
     /// Sets a damaged generation aside, and then older ones until the latest one is undamaged or none is left.
@@ -136,7 +136,7 @@ impl SnapshotStore {
     /// # Errors
     /// A generation can't be renamed or read.
     pub fn set_aside(&self, generation: &Arc<Generation>, reason: &str) -> Result<Vec<SetAside>, SnapshotError> {
-        let mut generations = self.inner.lock();
+        let mut generations = self.inner.generations.lock();
         let Some(at) = generations.ranked.iter().position(|known| Arc::ptr_eq(known, generation)) else {
             return Ok(Vec::new());
         };
@@ -148,10 +148,6 @@ impl SnapshotStore {
 }
 
 impl StoreInner {
-    fn lock(&self) -> MutexGuard<'_, Generations> {
-        self.generations.lock()
-    }
-
     /// Creates an empty directory for a new generation.
     pub(super) fn create_temporary_dir(&self) -> Result<TemporaryDir, SnapshotError> {
         let writers = self.writers.lock();
@@ -172,7 +168,7 @@ impl StoreInner {
         temporary: TemporaryDir,
         stored: StoredManifest,
     ) -> Result<Arc<Generation>, SnapshotError> {
-        let mut generations = self.lock();
+        let mut generations = self.generations.lock();
         let number = generations.next_number;
         generations.next_number += 1;
         // Async tasks take this lock, so it must not be held during a sync.
@@ -180,7 +176,7 @@ impl StoreInner {
         let path = self.dir.join(format!("{GENERATION_PREFIX}{number:020}"));
         fs::rename(&temporary.path, &path).map_err(SnapshotError::io(&path))?;
         sync_dir(&self.dir).map_err(SnapshotError::io(&self.dir))?;
-        let mut generations = self.lock();
+        let mut generations = self.generations.lock();
         let generation = Arc::new(Generation::new(number, path, stored));
         generations.ranked.push(generation.clone());
         generations.sort();

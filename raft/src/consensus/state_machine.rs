@@ -1,10 +1,8 @@
 //! Implements openraft's state machine on the apply thread and the snapshot store.
 
-use crate::state::apply_thread::{
-    AppliedState, ApplyHandle, CommittedEntry, CommittedPayload, SnapshotChunkError, SnapshotPoint,
-};
+use crate::state::apply_thread::{AppliedState, ApplyHandle, SnapshotChunkError, SnapshotPoint};
 use crate::state::snapshot_codec::{self, SnapshotFile, blocking};
-use crate::types::{Entry, Payload, Reply, StoredMembership, TypeConfig, log_id, log_pos};
+use crate::types::{Entry, Reply, StoredMembership, TypeConfig, log_id};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
@@ -42,12 +40,7 @@ where
     let mut batch = Vec::new();
     let mut waiting = Vec::new();
     while let Some((entry, responder)) = entries.try_next().await? {
-        let payload = match entry.payload {
-            Payload::Blank => CommittedPayload::Blank,
-            Payload::Normal(proposal) => CommittedPayload::Command(proposal),
-            Payload::Membership(membership) => CommittedPayload::Membership(membership),
-        };
-        batch.push(CommittedEntry { pos: log_pos(&entry.log_id), payload });
+        batch.push(entry);
         waiting.push(responder);
         if batch.len() == APPLY_ENTRIES {
             flush(state, &mut batch, &mut waiting).await?;
@@ -61,7 +54,7 @@ where
 
 async fn flush<C: RaftTypeConfig<R = Reply>>(
     state: &ApplyHandle,
-    entries: &mut Vec<CommittedEntry>,
+    entries: &mut Vec<Entry>,
     waiting: &mut Vec<Option<ApplyResponder<C>>>,
 ) -> io::Result<()> {
     let replies = state.apply(std::mem::take(entries)).await?;

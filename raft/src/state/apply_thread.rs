@@ -2,7 +2,7 @@
 //! or an installed snapshot. After each job it publishes the state for readers, which don't need the thread.
 
 use crate::entry_codec;
-use crate::types::{Membership, Proposal, Reply, SnapshotMeta, log_pos};
+use crate::types::{Entry, Membership, Payload, Proposal, Reply, SnapshotMeta, log_pos};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prefixd_index::command::{ClusterMeta, Command};
@@ -30,19 +30,6 @@ const ENTRY_OVERHEAD_BYTES: u64 = 1_024;
 const MAX_COUNTED_TENANTS: usize = 10_000;
 /// (log index, digest) pairs that are kept for audits and operators.
 const DIGEST_RING: usize = 16_384;
-
-/// Committed log entry.
-pub(crate) struct CommittedEntry {
-    pub(crate) pos: LogPos,
-    pub(crate) payload: CommittedPayload,
-}
-
-/// Content of a committed log entry.
-pub(crate) enum CommittedPayload {
-    Blank,
-    Membership(Membership),
-    Command(Proposal),
-}
 
 /// Point of the log at which a snapshot was begun, with the state's digest and sizes.
 #[derive(Clone, Debug)]
@@ -129,7 +116,7 @@ struct SnapshotRequest {
 }
 
 enum Job {
-    Apply(Vec<CommittedEntry>, oneshot::Sender<io::Result<Vec<Reply>>>),
+    Apply(Vec<Entry>, oneshot::Sender<io::Result<Vec<Reply>>>),
     BeginSnapshot(SnapshotRequest, oneshot::Sender<Option<SnapshotPoint>>),
     NextChunk(u64, usize, oneshot::Sender<Result<SnapshotChunk, SnapshotChunkError>>),
     EndSnapshot(u64),
@@ -287,8 +274,8 @@ impl ApplyHandle {
         (Self { jobs, published, instance: Arc::default() }, thread)
     }
 
-    /// Applies log entries in order and returns one reply for each.
-    pub(crate) async fn apply(&self, entries: Vec<CommittedEntry>) -> io::Result<Vec<Reply>> {
+    /// Applies committed log entries in order and returns one reply for each.
+    pub(crate) async fn apply(&self, entries: Vec<Entry>) -> io::Result<Vec<Reply>> {
         let (send, receive) = oneshot::channel();
         self.jobs.send(Job::Apply(entries, send)).await.map_err(|_| thread_ended())?;
         receive.await.map_err(|_| thread_ended())?
@@ -392,20 +379,21 @@ impl ApplyThread {
         }
     }
 
-    fn apply(&mut self, entries: Vec<CommittedEntry>) -> io::Result<Vec<Reply>> {
+    fn apply(&mut self, entries: Vec<Entry>) -> io::Result<Vec<Reply>> {
         let mut replies = Vec::with_capacity(entries.len());
         for entry in entries {
+            let pos = log_pos(&entry.log_id);
             replies.push(match entry.payload {
-                CommittedPayload::Blank => Reply::default(),
-                CommittedPayload::Membership(membership) => {
+                Payload::Blank => Reply::default(),
+                Payload::Membership(membership) => {
                     self.state.membership = membership;
-                    self.state.membership_at = Some(entry.pos);
+                    self.state.membership_at = Some(pos);
                     Reply::default()
                 }
-                CommittedPayload::Command(proposal) => self.command(entry.pos, &proposal)?,
+                Payload::Normal(proposal) => self.command(pos, &proposal)?,
             });
-            self.state.applied = Some(entry.pos);
-            self.remember_digest(entry.pos.index);
+            self.state.applied = Some(pos);
+            self.remember_digest(pos.index);
         }
         self.publish();
         Ok(replies)

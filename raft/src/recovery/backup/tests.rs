@@ -4,9 +4,9 @@ use super::*;
 use crate::entry_codec::{self, encode_command};
 use crate::recovery::backup::take::{SpoolResult, write};
 use crate::runtime::wall_us;
-use crate::state::apply_thread::{AppliedState, ApplyHandle, CommittedEntry, CommittedPayload};
+use crate::state::apply_thread::{AppliedState, ApplyHandle};
 use crate::suite::{PATIENCE, config, ready, started};
-use crate::types::Proposal;
+use crate::types::{Entry, Payload, Proposal, log_id};
 use crate::{Node, NodeConfig};
 use prefixd_index::Index;
 use prefixd_index::command::{Batch, ClusterMeta, Command, EntryAccesses, StampedCommand};
@@ -89,9 +89,9 @@ async fn core_at(chains: u64, time_us: u64) -> ApplyHandle {
     let state = ApplyHandle::start(start, |why| panic!("{why}")).unwrap();
     let entries = (1..).zip(commands(chains)).map(|(index, command)| {
         let stamped = StampedCommand { stamp_us: time_us + index, command };
-        CommittedEntry {
-            pos: LogPos { term: 3, index },
-            payload: CommittedPayload::Command(Proposal(encode_command(&stamped).unwrap())),
+        Entry {
+            log_id: log_id(LogPos { term: 3, index }),
+            payload: Payload::Normal(Proposal(encode_command(&stamped).unwrap())),
         }
     });
     state.apply(entries.collect()).await.unwrap();

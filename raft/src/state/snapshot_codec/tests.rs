@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::consensus::state_machine::StateMachine;
-use crate::state::apply_thread::{AppliedState, ApplyHandle, CommittedEntry, CommittedPayload};
-use crate::types::Proposal;
+use crate::state::apply_thread::{AppliedState, ApplyHandle};
+use crate::types::{Entry, Payload, Proposal};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
 use prefixd_index::command::{Batch, Command, StampedCommand};
@@ -25,9 +25,9 @@ async fn machine(updates: u64) -> (TempDir, StateMachine) {
         let deltas = vec![Delta::Update(update(index))];
         let batch = Batch { session: 1, sequence: index, deltas };
         let stamped = StampedCommand { stamp_us: 1_000_000 + index, command: Command::Deltas(vec![batch]) };
-        CommittedEntry {
-            pos: LogPos { term: 1, index },
-            payload: CommittedPayload::Command(Proposal(entry_codec::encode_command(&stamped).unwrap())),
+        Entry {
+            log_id: log_id(LogPos { term: 1, index }),
+            payload: Payload::Normal(Proposal(entry_codec::encode_command(&stamped).unwrap())),
         }
     });
     state.apply(entries.collect()).await.unwrap();
@@ -113,9 +113,9 @@ async fn applies_entries_while_a_snapshot_is_taken() {
         let deltas = vec![Delta::Update(update(index % 50))];
         let batch = Batch { session: 1, sequence: index, deltas };
         let stamped = StampedCommand { stamp_us: 9_000_000 + index, command: Command::Deltas(vec![batch]) };
-        CommittedEntry {
-            pos: LogPos { term: 1, index },
-            payload: CommittedPayload::Command(Proposal(entry_codec::encode_command(&stamped).unwrap())),
+        Entry {
+            log_id: log_id(LogPos { term: 1, index }),
+            payload: Payload::Normal(Proposal(entry_codec::encode_command(&stamped).unwrap())),
         }
     });
     let first =
@@ -146,9 +146,9 @@ async fn applies_entries_while_a_snapshot_is_taken() {
 async fn fails_at_an_unreadable_entry_and_names_it() {
     let (_dir, source) = machine(1).await;
     let later = codec::encode(*b"PXCM", 9, &0u8).unwrap();
-    let payload = CommittedPayload::Command(Proposal(later.into()));
+    let payload = Payload::Normal(Proposal(later.into()));
     let message =
-        source.state.apply(vec![CommittedEntry { pos: LogPos { term: 1, index: 2 }, payload }]).await.unwrap_err();
+        source.state.apply(vec![Entry { log_id: log_id(LogPos { term: 1, index: 2 }), payload }]).await.unwrap_err();
     assert!(message.to_string().contains("log entry 2") && message.to_string().contains("never skips"), "{message}");
     assert_eq!(source.state.published.applied_index(), 1, "earlier entries stay applied");
 }

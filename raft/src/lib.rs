@@ -40,7 +40,7 @@ pub use member::Member;
 pub use membership::change_rules::MEMBERS_MAX;
 pub use node::Node;
 pub use node::admin_extension::AdminExtension;
-pub use node_status::{DiskCondition, Histogram, MemberStatus, NodeFigures, NodeStatus, Role};
+pub use node_status::{DiskCondition, Histogram, NodeFigures, NodeStatus, Role};
 pub use recovery::assessment::{PeerLiveness, RecoveryAssessment};
 pub use recovery::{backup, recover};
 pub use state::change_history::{EntryChanges, LatestChanges};

@@ -1,5 +1,8 @@
 //! Status and metrics of a node, as plain values.
 
+use prefixd_index::EvictionCounts;
+use prefixd_proto::admin::MemberStatus;
+
 /// Condition of a node's disk.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Default)]
 pub enum DiskCondition {
@@ -59,23 +62,6 @@ impl Role {
     }
 }
 
-/// A member of the cluster as seen by one node.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct MemberStatus {
-    /// Id of its disk.
-    pub node_id: u64,
-    /// Name of the member.
-    pub name: String,
-    /// host:port of its node port.
-    pub node_addr: String,
-    /// False for a learner.
-    pub voter: bool,
-    /// Log entries behind the leader; known only on the leader.
-    pub lag: Option<u64>,
-    /// Milliseconds since the leader's last contact with it; known only on the leader.
-    pub heard_ms: Option<u64>,
-}
-
 /// Status of a node and its view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct NodeStatus {
@@ -97,7 +83,7 @@ pub struct NodeStatus {
     pub leader: Option<u64>,
     /// Leader changes since the start.
     pub leader_changes: u64,
-    /// All members.
+    /// All members, without what only they know of themselves.
     pub members: Vec<MemberStatus>,
     /// Voters that can be lost before writes stop: those heard of within the longest election timeout, minus a quorum.
     /// Known only on the leader.
@@ -204,14 +190,6 @@ pub struct NodeFigures {
     pub fsync: Histogram,
     /// Time from the proposal of a log entry by this node as leader until it is applied.
     pub proposal: Histogram,
-    /// Entries evicted at the cap, LRU tenants.
-    pub evictions_lru_cap: u64,
-    /// Entries evicted at the cap, LFU tenants.
-    pub evictions_lfu_cap: u64,
-    /// Expired entries removed, LRU tenants.
-    pub evictions_lru_ttl: u64,
-    /// Expired entries removed, LFU tenants.
-    pub evictions_lfu_ttl: u64,
-    /// Prefixes removed over quota, by tenant.
-    pub tenant_evictions: Vec<(String, u64)>,
+    /// Entries that were evicted or expired while this node led.
+    pub evictions: EvictionCounts,
 }

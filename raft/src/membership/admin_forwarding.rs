@@ -3,7 +3,7 @@
 
 use crate::member::Member;
 use crate::membership::admin_changes::{ChangeDone, ChangeError, ChangeRequest};
-use crate::membership::member_list::{list_members, member_status_to_wire};
+use crate::membership::member_list::list_members;
 use crate::membership::no_leader::no_leader_message;
 use crate::membership::raft_metrics::is_changing;
 use crate::membership::state::MembershipState;
@@ -172,8 +172,7 @@ impl MembershipState {
 
     fn members(&self) -> Vec<wire::MemberStatus> {
         let metrics = self.context.metrics();
-        let members = metrics.map(|metrics| list_members(&metrics, &self.context.dialer)).unwrap_or_default();
-        members.iter().map(member_status_to_wire).collect()
+        metrics.map(|metrics| list_members(&metrics, &self.context.dialer)).unwrap_or_default()
     }
 
     /// The members as the leader sees them, else as this node does.

@@ -1,11 +1,10 @@
 //! Status of the members as this node sees them.
 
 use crate::membership::raft_metrics::matched;
-use crate::node_status::MemberStatus;
 use crate::transport::channels::Dialer;
 use crate::types::{TypeConfig, current_members};
 use openraft::{Instant as _, RaftMetrics, ServerState};
-use prefixd_proto::admin as wire;
+use prefixd_proto::admin::MemberStatus;
 
 /// All members, by name.
 pub(crate) fn list_members(metrics: &RaftMetrics<TypeConfig>, dialer: &Dialer) -> Vec<MemberStatus> {
@@ -16,6 +15,7 @@ pub(crate) fn list_members(metrics: &RaftMetrics<TypeConfig>, dialer: &Dialer) -
         node_addr: dialer.addr(&member.name, &member.addr),
         name: member.name,
         voter: member.voter,
+        ..MemberStatus::default()
     });
     members.collect()
 }
@@ -38,16 +38,4 @@ pub(crate) fn heard_ms(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64
     }
     let at = metrics.heartbeat.as_ref()?.get(&id)?.as_ref()?;
     Some(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
-}
-
-pub(crate) fn member_status_to_wire(member: &MemberStatus) -> wire::MemberStatus {
-    wire::MemberStatus {
-        node_id: member.node_id,
-        name: member.name.clone(),
-        node_addr: member.node_addr.clone(),
-        voter: member.voter,
-        lag: member.lag,
-        heard_ms: member.heard_ms,
-        ..wire::MemberStatus::default()
-    }
 }

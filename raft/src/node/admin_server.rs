@@ -3,7 +3,6 @@
 use crate::disk::directory_monitor;
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
-use crate::membership::member_list::member_status_to_wire;
 use crate::membership::other_cluster::split_finding;
 use crate::node::admin_extension::AdminExtension;
 use crate::node::index_cap;
@@ -58,9 +57,8 @@ impl Node {
         let status = self.status();
         let totals = self.totals();
         let findings = self.findings(status.cluster_id);
-        let members = status.members.iter().map(member_status_to_wire);
         wire::StatusResponse {
-            members: members.collect(),
+            members: status.members,
             node_name: status.node_name,
             node_id: status.node_id,
             cluster_id: status.cluster_id.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default(),

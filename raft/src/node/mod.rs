@@ -262,15 +262,10 @@ impl Node {
 
     /// Metrics that are not in [`Node::status`].
     pub fn figures(&self) -> NodeFigures {
-        let evictions = self.published().summary().evictions;
         NodeFigures {
             fsync: self.inner.storage.log_callbacks.fsync.lock().clone(),
             proposal: self.inner.write.proposal_latency(),
-            evictions_lru_cap: evictions.lru_cap,
-            evictions_lfu_cap: evictions.lfu_cap,
-            evictions_lru_ttl: evictions.lru_ttl,
-            evictions_lfu_ttl: evictions.lfu_ttl,
-            tenant_evictions: evictions.over_quota.into_iter().collect(),
+            evictions: self.published().summary().evictions,
         }
     }
 

@@ -5,6 +5,7 @@ use crate::metrics::sample::{counters, gauge, gauges};
 use crate::metrics::{MAX_LABEL_VALUES, OTHER};
 use prefixd_raft::NodeFigures;
 use prometheus_client::encoding::DescriptorEncoder;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ pub(super) fn encode(
         "Distinct prefixes by model",
         models.iter().map(|(model, prefixes)| ([("model", model.as_ref())], *prefixes as f64)),
     )?;
-    let tenants = by_tenant(&figures.tenant_evictions, is_known_tenant);
+    let tenants = by_tenant(&figures.evictions.over_quota, is_known_tenant);
     counters(
         encoder,
         "inferencecache_tenant_evictions",
@@ -33,17 +34,17 @@ pub(super) fn encode(
         "inferencecache_index_evictions",
         "Entries evicted because the index was full or they were too old",
         [
-            ("lru", "cap", figures.evictions_lru_cap),
-            ("lru", "ttl", figures.evictions_lru_ttl),
-            ("lfu", "cap", figures.evictions_lfu_cap),
-            ("lfu", "ttl", figures.evictions_lfu_ttl),
+            ("lru", "cap", figures.evictions.lru_cap),
+            ("lru", "ttl", figures.evictions.lru_ttl),
+            ("lfu", "cap", figures.evictions.lfu_cap),
+            ("lfu", "ttl", figures.evictions.lfu_ttl),
         ]
         .map(|(algorithm, reason, n)| ([("algorithm", algorithm), ("reason", reason)], n)),
     )
 }
 
 /// Counts by tenant. Tenants that the index does not know, and those above the limit, are summed under [`OTHER`].
-fn by_tenant<'a>(counts: &'a [(String, u64)], is_known: &dyn Fn(&str) -> bool) -> Vec<(&'a str, u64)> {
+fn by_tenant<'a>(counts: &'a BTreeMap<String, u64>, is_known: &dyn Fn(&str) -> bool) -> Vec<(&'a str, u64)> {
     let mut named = Vec::new();
     let mut other = 0u64;
     for (tenant, n) in counts {

@@ -2,10 +2,11 @@ use super::*;
 use crate::finding_codes::FILE_REJECTED;
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::{Delta, EntryGroup, Update};
-use prefixd_index::{Gate, Index, LookupRequest, LookupScratch, Prompt, RankConfig, Reason, View};
+use prefixd_index::{EvictionCounts, Gate, Index, LookupRequest, LookupScratch, Prompt, RankConfig, Reason, View};
+use prefixd_proto::admin::MemberStatus;
 use prefixd_proto::finding::Severity;
 use prefixd_proto::ingest::{DropCounts, DropReason};
-use prefixd_raft::{Histogram, MemberStatus};
+use prefixd_raft::Histogram;
 use prometheus_client::encoding::prometheus_text;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,8 +23,11 @@ fn render(metrics: &Arc<Metrics>) -> String {
         },
         figures: NodeFigures {
             fsync: histogram.clone(),
-            evictions_lfu_cap: 2,
-            tenant_evictions: vec![("known".into(), 1), ("gone".into(), 2), ("also gone".into(), 3)],
+            evictions: EvictionCounts {
+                lfu_cap: 2,
+                over_quota: [("known".into(), 1), ("gone".into(), 2), ("also gone".into(), 3)].into(),
+                ..Default::default()
+            },
             ..Default::default()
         },
         findings: vec![Finding::new(Severity::Degraded, FILE_REJECTED, "invalid", ""); 2],
@@ -176,11 +180,12 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
     }
     assert_eq!(index.totals().prefixes, INVENTED);
     names.iter().for_each(|name| lookup(&view, &mut scratch, name));
-    let evicted: Vec<(String, u64)> = names.iter().map(|name| (name.clone(), 1)).collect();
+    let over_quota = names.iter().map(|name| (name.clone(), 1)).collect();
+    let evicted = EvictionCounts { over_quota, ..Default::default() };
     let models = view.models();
     let scrape = move || Scrape {
         status: NodeStatus::default(),
-        figures: NodeFigures { tenant_evictions: evicted.clone(), ..Default::default() },
+        figures: NodeFigures { evictions: evicted.clone(), ..Default::default() },
         findings: Vec::new(),
         published: view.status(),
         models: models.clone(),

@@ -148,6 +148,11 @@ impl DataDirError {
             _ => false,
         }
     }
+
+    fn io(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+        let path = path.to_owned();
+        move |source| DataDirError::Io { path, source }
+    }
 }
 
 impl DataDir {
@@ -156,23 +161,19 @@ impl DataDir {
     /// # Errors
     /// Another process has the lock, or the directory can't be used.
     pub fn open(path: &Path) -> Result<DataDir, DataDirError> {
-        let at = |at: &Path| {
-            let at = at.to_owned();
-            move |source| DataDirError::Io { path: at, source }
-        };
         restoring::refuse_unfinished(path)?;
         let snapshots = path.join(SNAPSHOTS_DIR_NAME);
-        fs::create_dir_all(&snapshots).map_err(at(&snapshots))?;
+        fs::create_dir_all(&snapshots).map_err(DataDirError::io(&snapshots))?;
         let lock = take_lock(path)?;
         // Again, because a restore may have begun between the first check and the lock.
         restoring::refuse_unfinished(path)?;
-        sync_dir(path).and_then(|()| sync_dir(parent(path))).map_err(at(path))?;
-        let exists = |name: &str| path.join(name).try_exists().map_err(at(&path.join(name)));
+        sync_dir(path).and_then(|()| sync_dir(parent(path))).map_err(DataDirError::io(path))?;
+        let exists = |name: &str| path.join(name).try_exists().map_err(DataDirError::io(&path.join(name)));
         let presence = Presence {
             witness: exists(WITNESS_FILE_NAME)?,
             store: exists(STORE_FILE_NAME)?,
             identity: exists(IDENTITY_FILE_NAME)?,
-            snapshots: fs::read_dir(&snapshots).map_err(at(&snapshots))?.next().is_some(),
+            snapshots: fs::read_dir(&snapshots).map_err(DataDirError::io(&snapshots))?.next().is_some(),
         };
         let dir = DataDir { path: path.to_owned(), presence, lock };
         dir.check_presence()?;

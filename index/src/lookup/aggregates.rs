@@ -123,7 +123,7 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
             continue;
         }
         for replica in directory.slots.load().iter() {
-            let id = replica_id(replica);
+            let id = replica.id();
             let row = rows.entry(id.clone()).or_insert_with(|| new(id));
             row.entries = replica.entries.get();
             row.stats = replica.stats.load().as_ref().map(|report| (report.stats, report.liveness_us));
@@ -132,7 +132,7 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
     for (_, node) in tables.names.iter(&guard) {
         let NamedItem::Scope(scope) = node else { continue };
         for replica in scope.serving.load().iter() {
-            if let Some(row) = rows.get_mut(&replica_id(replica))
+            if let Some(row) = rows.get_mut(&replica.id())
                 && (row.scheme.is_empty() || scope.scheme < row.scheme)
             {
                 row.scheme = Arc::clone(&scope.scheme);
@@ -145,11 +145,6 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
         }
     }
     rows.into_values().collect()
-}
-
-fn replica_id(replica: &Replica) -> ReplicaId {
-    let (tenant, model) = (replica.domain.tenant.name.to_string(), replica.domain.model.to_string());
-    ReplicaId { tenant, model, replica: replica.name.to_string() }
 }
 
 /// All models with their number of distinct prefixes, sorted.

@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::membership::peers::{JoinAnswer, JoinRequest, PeerAnswer, PeerState, Peers, PromiseAnswer};
 use crate::membership::promise::Promise;
 use crate::transport::channels::{Purpose, describe_error};
-use crate::types::{cluster_id_from_wire, member_from_wire};
+use crate::types::{cluster_id_from_wire, member_from_wire, member_to_wire};
 use prefixd_proto::node as wire;
 use std::sync::Arc;
 
@@ -87,15 +87,9 @@ pub(crate) fn join_answer_to_wire(answer: JoinAnswer, members: Vec<wire::Member>
 }
 
 pub(crate) fn promise_to_wire(promise: &Promise) -> wire::BootstrapPromise {
-    let members = promise.members().iter().map(|(name, node_id)| wire::Member {
-        node_id: *node_id,
-        name: name.clone(),
-        node_addr: String::new(),
-        voter: true,
-    });
     wire::BootstrapPromise {
         cluster_id: promise.cluster_id().to_be_bytes().to_vec().into(),
-        members: members.collect(),
+        members: promise.as_members().iter().map(member_to_wire).collect(),
     }
 }
 

@@ -19,6 +19,7 @@ use prefixd_proto::finding::Finding;
 use prefixd_proto::{engines, grpc_timeout, policy};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -48,6 +49,10 @@ impl AdminService {
             }
             _ => status_of(error),
         })
+    }
+
+    async fn change(&self, request: ChangeRequest, forwarded: bool, timeout: Option<Duration>) -> Changed {
+        self.0.inner.membership.change_membership(request, forwarded, timeout).await.map(Response::new)
     }
 }
 
@@ -321,53 +326,33 @@ impl Admin for AdminService {
     async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> Changed {
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::AddMemberRequest { name, node_addr: addr, forwarded } = request.into_inner();
-        self.0
-            .inner
-            .membership
-            .change_membership(ChangeRequest::Add { name, addr }, forwarded, timeout)
-            .await
-            .map(Response::new)
+        self.change(ChangeRequest::Add { name, addr }, forwarded, timeout).await
     }
 
     async fn remove_member(&self, request: Request<wire::RemoveMemberRequest>) -> Changed {
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::RemoveMemberRequest { member, forwarded } = request.into_inner();
-        self.0
-            .inner
-            .membership
-            .change_membership(ChangeRequest::Remove(member), forwarded, timeout)
-            .await
-            .map(Response::new)
+        self.change(ChangeRequest::Remove(member), forwarded, timeout).await
     }
 
     async fn promote_member(&self, request: Request<wire::PromoteMemberRequest>) -> Changed {
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::PromoteMemberRequest { member, forwarded } = request.into_inner();
-        self.0
-            .inner
-            .membership
-            .change_membership(ChangeRequest::Promote(member), forwarded, timeout)
-            .await
-            .map(Response::new)
+        self.change(ChangeRequest::Promote(member), forwarded, timeout).await
     }
 
     async fn update_member(&self, request: Request<wire::UpdateMemberRequest>) -> Changed {
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::UpdateMemberRequest { member, node_addr: addr, forwarded } = request.into_inner();
         let request = ChangeRequest::UpdateAddress { member, addr };
-        self.0.inner.membership.change_membership(request, forwarded, timeout).await.map(Response::new)
+        self.change(request, forwarded, timeout).await
     }
 
     async fn transfer_leader(&self, request: Request<wire::TransferLeaderRequest>) -> Changed {
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::TransferLeaderRequest { to, forwarded } = request.into_inner();
         let to = Some(to).filter(|to| !to.is_empty());
-        self.0
-            .inner
-            .membership
-            .change_membership(ChangeRequest::TransferLeader(to), forwarded, timeout)
-            .await
-            .map(Response::new)
+        self.change(ChangeRequest::TransferLeader(to), forwarded, timeout).await
     }
 
     async fn backup(&self, _request: Request<wire::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {

@@ -32,14 +32,10 @@ impl DataDir {
     /// # Errors
     /// The directory has data, is locked, or can't be written.
     pub fn open_for_restore(path: &Path) -> Result<DataDir, DataDirError> {
-        let at = |at: &Path| {
-            let at = at.to_owned();
-            move |source| DataDirError::Io { path: at, source }
-        };
         let marker = path.join(MARKER_FILE_NAME);
-        let check = || match marker.try_exists().map_err(at(&marker))? {
+        let check = || match marker.try_exists().map_err(DataDirError::io(&marker))? {
             true => Ok(()),
-            false => match first_entry(path).map_err(at(path))? {
+            false => match first_entry(path).map_err(DataDirError::io(path))? {
                 Some(found) => Err(DataDirError::NotEmpty { path: path.to_owned(), found }),
                 None => Ok(()),
             },
@@ -48,18 +44,18 @@ impl DataDir {
             let problem = "this is a file; --data-dir must be an empty or new directory";
             return Err(DataDirError::WrongState { path: path.to_owned(), problem });
         }
-        fs::create_dir_all(path).map_err(at(path))?;
+        fs::create_dir_all(path).map_err(DataDirError::io(path))?;
         // Before the lock, so that no lock file is created in a foreign directory, and again when nobody else can
         // change it.
         check()?;
         let lock = take_lock(path)?;
         check()?;
-        File::create(&marker).and_then(|file| file.sync_all()).map_err(at(&marker))?;
-        sync_dir(path).and_then(|()| sync_dir(parent(path))).map_err(at(path))?;
+        File::create(&marker).and_then(|file| file.sync_all()).map_err(DataDirError::io(&marker))?;
+        sync_dir(path).and_then(|()| sync_dir(parent(path))).map_err(DataDirError::io(path))?;
         let dir = DataDir { path: path.to_owned(), presence: Presence::default(), lock };
-        dir.remove_all_but_marker().map_err(at(path))?;
+        dir.remove_all_but_marker().map_err(DataDirError::io(path))?;
         let snapshots = path.join(SNAPSHOTS_DIR_NAME);
-        fs::create_dir(&snapshots).map_err(at(&snapshots))?;
+        fs::create_dir(&snapshots).map_err(DataDirError::io(&snapshots))?;
         Ok(dir)
     }
 
@@ -68,10 +64,7 @@ impl DataDir {
     /// # Errors
     /// A file can't be synced or removed.
     pub fn finish_restore(self) -> Result<(), DataDirError> {
-        let sync = |path: &Path| {
-            let synced = File::open(path).and_then(|dir| dir.sync_all());
-            synced.map_err(|source| DataDirError::Io { path: path.to_owned(), source })
-        };
+        let sync = |path: &Path| sync_dir(path).map_err(DataDirError::io(path));
         sync(&self.snapshots_path())?;
         sync(&self.path)?;
         self.remove_marker()

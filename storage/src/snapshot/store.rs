@@ -76,21 +76,16 @@ impl SnapshotStore {
                 Err(error) => return Err(error),
             }
         }
-        let generations = Mutex::new(Generations { ranked, next_number: last_number + 1 });
-        let inner = Arc::new(StoreInner {
-            dir: dir.to_owned(),
-            generations,
-            next_temporary: AtomicU64::new(1),
-            writers: Mutex::default(),
-        });
+        let store = SnapshotStore::unopened(dir);
         {
-            let mut generations = inner.generations.lock();
+            let mut generations = store.inner.generations.lock();
+            *generations = Generations { ranked, next_number: last_number + 1 };
             generations.sort();
-            inner.verify_latest(&mut generations, &mut set_aside)?;
+            store.inner.verify_latest(&mut generations, &mut set_aside)?;
             generations.prune();
         }
         sync_dir(dir).map_err(SnapshotError::io(dir))?;
-        Ok((SnapshotStore { inner }, set_aside))
+        Ok((store, set_aside))
     }
 
     /// Returns an empty store without accessing the disk, for a node that will take no snapshots.

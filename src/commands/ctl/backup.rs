@@ -2,7 +2,7 @@
 //! back and verified, and only then renamed to FILE.
 
 use crate::commands::backup::{summary, to_json};
-use crate::commands::ctl::{Args, describe_error};
+use crate::commands::ctl::Args;
 use crate::print;
 use anyhow::{Result, anyhow};
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -80,12 +80,11 @@ fn open_partial(partial: &Path) -> Result<File> {
 }
 
 async fn receive(args: &Args, mut node: AdminClient<Channel>, mut file: &File, partial: &Path) -> Result<()> {
-    let failed = |status: tonic::Status| anyhow!(describe_error(args, &status));
-    let mut parts = node.backup(BackupRequest {}).await.map_err(failed)?.into_inner();
+    let mut parts = node.backup(BackupRequest {}).await?.into_inner();
     loop {
         let part = tokio::time::timeout(args.timeout(), parts.message()).await;
         let part = part.map_err(|_| anyhow!("{} sent no data for {} seconds", args.node_port.admin, args.timeout))?;
-        match part.map_err(failed)? {
+        match part? {
             Some(part) => file.write_all(&part.data).map_err(|error| anyhow!("{}: {error}", partial.display()))?,
             None => return Ok(()),
         }

@@ -1,6 +1,7 @@
 //! `prefixd ctl compare`: starts, shows and stops a comparison of prefixd's routing with another policy.
 
 use crate::{print, table};
+use anyhow::Result;
 use prefixd_proto::admin::ManageEnginesRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_routing::journal::comparison::Report;
@@ -47,12 +48,7 @@ impl Compare {
     }
 
     /// Prints the report, after waiting for a comparison that it has started. Returns false if clients were harmed.
-    pub(super) async fn run(
-        &self,
-        mut node: AdminClient<Channel>,
-        timeout: Duration,
-        is_json: bool,
-    ) -> Result<bool, Status> {
+    pub(super) async fn run(&self, mut node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
         let command = match self.with {
             Some(baseline) => ComparisonCommand::Start {
                 baseline,
@@ -64,7 +60,7 @@ impl Compare {
             None => ComparisonCommand::Show,
         };
         let mut report = call(&mut node, command).await?;
-        let mut waited = Ok(());
+        let mut waited: Result<(), Status> = Ok(());
         if self.with.is_some() {
             eprintln!(
                 "The report is due in {}. Ctrl-C ends the comparison.",
@@ -76,7 +72,8 @@ impl Compare {
             }
         }
         print::line(&if is_json { print::pretty_json(&json!(report)) } else { text(&report) });
-        waited.map(|()| report.harm.is_none())
+        waited?;
+        Ok(report.harm.is_none())
     }
 }
 

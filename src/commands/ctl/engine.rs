@@ -2,6 +2,7 @@
 
 use crate::print;
 use crate::table::{self, known};
+use anyhow::Result;
 use clap::Subcommand;
 use prefixd_proto::admin::ManageEnginesRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -162,12 +163,7 @@ impl EngineArgs {
     }
 
     /// Runs the command and prints its result. Returns false if an engine has failed it.
-    pub(super) async fn run(
-        &self,
-        node: AdminClient<Channel>,
-        timeout: Duration,
-        is_json: bool,
-    ) -> Result<bool, Status> {
+    pub(super) async fn run(&self, node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
         let (operation, arguments) = self.command.operation();
         let waits = matches!(self.command, EngineCommand::Drain { wait: true, .. });
         let mut outcome = if waits {

@@ -4,6 +4,7 @@
 use crate::commands::ctl::{format, with_timeout};
 use crate::print::{self, pretty_json};
 use crate::table;
+use anyhow::Result;
 use clap::Subcommand;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{
@@ -74,7 +75,7 @@ pub(super) async fn run(
     command: &MemberCommand,
     timeout: Duration,
     as_json: bool,
-) -> Result<bool, Status> {
+) -> Result<bool> {
     match command {
         MemberCommand::List => {
             let list = node.list_members(ListMembersRequest { forwarded: false }).await?.into_inner();
@@ -108,7 +109,7 @@ pub(super) async fn transfer_leader(
     to: Option<&str>,
     timeout: Duration,
     as_json: bool,
-) -> Result<bool, Status> {
+) -> Result<bool> {
     let request = TransferLeaderRequest { to: to.unwrap_or_default().to_owned(), forwarded: false };
     print_change(node.transfer_leader(with_timeout(timeout, request)).await, as_json)
 }
@@ -124,7 +125,7 @@ fn accept_not_found(response: Result<Response<ChangeResponse>, Status>) -> Resul
     }
 }
 
-fn print_change(response: Result<Response<ChangeResponse>, Status>, as_json: bool) -> Result<bool, Status> {
+fn print_change(response: Result<Response<ChangeResponse>, Status>, as_json: bool) -> Result<bool> {
     let response = response?.into_inner();
     print::line(&if as_json { change_json(&response) } else { response.message });
     Ok(true)

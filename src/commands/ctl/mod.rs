@@ -157,6 +157,14 @@ pub(super) async fn run(mut args: Args) -> Result<ExitCode> {
 /// # Errors
 /// Invalid flags, no response, or an error response.
 pub async fn execute(args: &Args) -> Result<bool> {
+    send(args).await.map_err(|error| match error.downcast_ref::<Status>() {
+        Some(status) => anyhow!(describe_error(args, status)),
+        None => error,
+    })
+}
+
+/// Like [`execute`], but the error of a failed call is its [`Status`].
+async fn send(args: &Args) -> Result<bool> {
     if let Command::Policy(PolicyCommand::Validate { file }) = &args.command {
         return policy::validate(file, args.json);
     }
@@ -164,11 +172,10 @@ pub async fn execute(args: &Args) -> Result<bool> {
         backup.check_file()?;
     }
     let mut node = args.node_port.connect(args.timeout()).await?;
-    let failed = |status: Status| anyhow!(describe_error(args, &status));
     match &args.command {
         Command::Status { cluster } => {
-            let status = node.status(StatusRequest {}).await.map_err(failed)?.into_inner();
-            let list = node.list_members(ListMembersRequest::default()).await.map_err(failed)?.into_inner();
+            let status = node.status(StatusRequest {}).await?.into_inner();
+            let list = node.list_members(ListMembersRequest::default()).await?.into_inner();
             let verdict = StatusSummary::of(&status, &list);
             print::line(&match (cluster, args.json) {
                 (true, true) => member::list_json(&list, Some(&verdict)),
@@ -184,20 +191,20 @@ pub async fn execute(args: &Args) -> Result<bool> {
             Ok(is_healthy(&status) && verdict.severity().is_none_or(|severity| severity < Severity::WritesDown))
         }
         Command::Digest { at } => {
-            let digest = node.digest(DigestRequest { index: *at }).await.map_err(failed)?.into_inner();
+            let digest = node.digest(DigestRequest { index: *at }).await?.into_inner();
             print::line(&format::digest(&digest, args.json));
             Ok(true)
         }
         Command::Replicas { tenant, model } => {
-            let lists = replicas::read(node, tenant.as_deref(), model.as_deref()).await.map_err(failed)?;
+            let lists = replicas::read(node, tenant.as_deref(), model.as_deref()).await?;
             print::line(&if args.json { replicas::json(&lists) } else { replicas::text(&lists) });
             Ok(true)
         }
-        Command::Compare(command) => command.run(node, args.timeout(), args.json).await.map_err(failed),
-        Command::Engine(command) => command.run(node, args.timeout(), args.json).await.map_err(failed),
+        Command::Compare(command) => command.run(node, args.timeout(), args.json).await,
+        Command::Engine(command) => command.run(node, args.timeout(), args.json).await,
         Command::Request { id } => {
             let asked = ReadJournalRequest { request_id: Some(id.clone()) };
-            let document = node.read_journal(asked).await.map_err(failed)?.into_inner().document;
+            let document = node.read_journal(asked).await?.into_inner().document;
             if args.json {
                 print::line(&print::pretty_json(&serde_json::from_str::<serde_json::Value>(&document)?));
             } else {
@@ -207,20 +214,16 @@ pub async fn execute(args: &Args) -> Result<bool> {
         }
         Command::Sweep => {
             let request = with_timeout(args.timeout(), SweepRequest {});
-            let swept = node.sweep(request).await.map_err(failed)?.into_inner();
+            let swept = node.sweep(request).await?.into_inner();
             print::line(&format::sweep(&swept, args.json));
             Ok(true)
         }
-        Command::Member(command) => member::run(node, command, args.timeout(), args.json).await.map_err(failed),
-        Command::TransferLeader { to } => {
-            member::transfer_leader(node, to.as_deref(), args.timeout(), args.json).await.map_err(failed)
-        }
+        Command::Member(command) => member::run(node, command, args.timeout(), args.json).await,
+        Command::TransferLeader { to } => member::transfer_leader(node, to.as_deref(), args.timeout(), args.json).await,
         Command::Backup(backup) => backup::run(args, backup, node).await,
-        Command::Template(command) => template::run(node, command, args.timeout(), args.json).await?.map_err(failed),
-        Command::Policy(PolicyCommand::Get) => policy::get(node, args.json).await?.map_err(failed),
-        Command::Policy(PolicyCommand::Set { file }) => {
-            policy::set(node, file, args.timeout(), args.json).await?.map_err(failed)
-        }
+        Command::Template(command) => template::run(node, command, args.timeout(), args.json).await,
+        Command::Policy(PolicyCommand::Get) => policy::get(node, args.json).await,
+        Command::Policy(PolicyCommand::Set { file }) => policy::set(node, file, args.timeout(), args.json).await,
         Command::Policy(PolicyCommand::Validate { file }) => policy::validate(file, args.json),
     }
 }

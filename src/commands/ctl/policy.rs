@@ -13,7 +13,6 @@ use prefixd_server::config::policy_file;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tonic::Status;
 use tonic::transport::Channel;
 
 /// Maximum size of a received document.
@@ -77,17 +76,14 @@ pub(super) fn validate(file: &Path, as_json: bool) -> Result<bool> {
 }
 
 /// Prints the current policy set; as text, with its origin on standard error.
-pub(super) async fn get(node: AdminClient<Channel>, as_json: bool) -> Result<Result<bool, Status>> {
-    let response = node.max_decoding_message_size(MAX_RESPONSE_BYTES).get_policy(GetPolicyRequest {}).await;
-    let response = match response {
-        Ok(response) => response.into_inner(),
-        Err(status) => return Ok(Err(status)),
-    };
+pub(super) async fn get(node: AdminClient<Channel>, as_json: bool) -> Result<bool> {
+    let response = node.max_decoding_message_size(MAX_RESPONSE_BYTES).get_policy(GetPolicyRequest {}).await?;
+    let response = response.into_inner();
     print::line(&to_json(&response, as_json)?);
     if !as_json {
         eprintln!("source: {} (log index {})", response.source, response.applied_index);
     }
-    Ok(Ok(true))
+    Ok(true)
 }
 
 /// Formats the policy set as JSON, optionally with its origin.
@@ -101,22 +97,15 @@ fn to_json(response: &GetPolicyResponse, with_origin: bool) -> Result<String> {
 }
 
 /// Replaces the policy set.
-pub(super) async fn set(
-    mut node: AdminClient<Channel>,
-    file: &Path,
-    timeout: Duration,
-    as_json: bool,
-) -> Result<Result<bool, Status>> {
+pub(super) async fn set(mut node: AdminClient<Channel>, file: &Path, timeout: Duration, as_json: bool) -> Result<bool> {
     let document = ValidFile::read(file)?.into_document();
-    Ok(node.set_policy(with_timeout(timeout, SetPolicyRequest { document })).await.map(|response| {
-        let index = response.into_inner().index;
-        print::line(&if as_json {
-            pretty_json(&json!({"index": index}))
-        } else {
-            format!("policy set committed at log index {index}")
-        });
-        true
-    }))
+    let index = node.set_policy(with_timeout(timeout, SetPolicyRequest { document })).await?.into_inner().index;
+    print::line(&if as_json {
+        pretty_json(&json!({"index": index}))
+    } else {
+        format!("policy set committed at log index {index}")
+    });
+    Ok(true)
 }
 
 #[cfg(test)]

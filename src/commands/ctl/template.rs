@@ -12,7 +12,6 @@ use prefixd_tokenizer::check_prompt_template;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tonic::Status;
 use tonic::transport::Channel;
 
 /// Maximum size of a received list.
@@ -53,34 +52,30 @@ pub(super) async fn run(
     command: &TemplateCommand,
     timeout: Duration,
     as_json: bool,
-) -> Result<Result<bool, Status>> {
+) -> Result<bool> {
     let (name, tenant, text) = match command {
         TemplateCommand::Set { name, tenant, file } => (name, tenant, Some(read(file)?)),
         TemplateCommand::Remove { name, tenant } => (name, tenant, None),
         TemplateCommand::List { tenant } => {
             let request = ListTemplatesRequest { tenant: tenant.clone().unwrap_or_default() };
-            let list = node.max_decoding_message_size(MAX_RESPONSE_BYTES).list_templates(request).await;
-            return Ok(list.map(|list| {
-                let templates = list.into_inner().templates;
-                print::line(&if as_json { list_json(&templates) } else { list_table(&templates) });
-                true
-            }));
+            let list = node.max_decoding_message_size(MAX_RESPONSE_BYTES).list_templates(request).await?;
+            let templates = list.into_inner().templates;
+            print::line(&if as_json { list_json(&templates) } else { list_table(&templates) });
+            return Ok(true);
         }
     };
     let request = ChangeTemplateRequest { tenant: tenant.clone(), name: name.clone(), text };
-    Ok(node.change_template(with_timeout(timeout, request)).await.map(|response| {
-        let response = response.into_inner();
-        print::line(&match (as_json, response.revision, response.changed) {
-            (true, revision, changed) => pretty_json(&json!({"revision": revision, "changed": changed})),
-            (false, 0, true) => format!("removed template {name} of tenant {tenant}"),
-            (false, 0, false) => format!("tenant {tenant} has no template {name}"),
-            (false, revision, true) => format!("set template {name} of tenant {tenant}, revision {revision}"),
-            (false, revision, false) => {
-                format!("template {name} of tenant {tenant} already has this text, revision {revision}")
-            }
-        });
-        true
-    }))
+    let response = node.change_template(with_timeout(timeout, request)).await?.into_inner();
+    print::line(&match (as_json, response.revision, response.changed) {
+        (true, revision, changed) => pretty_json(&json!({"revision": revision, "changed": changed})),
+        (false, 0, true) => format!("removed template {name} of tenant {tenant}"),
+        (false, 0, false) => format!("tenant {tenant} has no template {name}"),
+        (false, revision, true) => format!("set template {name} of tenant {tenant}, revision {revision}"),
+        (false, revision, false) => {
+            format!("template {name} of tenant {tenant} already has this text, revision {revision}")
+        }
+    });
+    Ok(true)
 }
 
 /// Reads a valid template.

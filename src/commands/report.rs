@@ -100,7 +100,7 @@ pub struct Args {
 }
 
 /// Stats of the replica. Each report replaces all of its previous stats.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Default, PartialEq, clap::Args)]
 #[group(id = "stats", multiple = true, conflicts_with = "event")]
 struct Stats {
     /// Stats: bytes of KV cache in use
@@ -137,16 +137,7 @@ struct Stats {
 
 impl Stats {
     fn into_wire(self) -> Option<pb::ReplicaStats> {
-        let is_given = self.cache_memory_bytes.is_some()
-            || self.hit_rate.is_some()
-            || self.pressure.is_some()
-            || self.t2_hit_tokens.is_some()
-            || self.t2_query_tokens.is_some()
-            || self.running_requests.is_some()
-            || self.waiting_requests.is_some()
-            || self.kv_usage.is_some()
-            || self.kv_capacity_tokens.is_some()
-            || self.client_version.is_some();
+        let is_given = self != Self::default();
         is_given.then(|| pb::ReplicaStats {
             replica_id: String::new(),
             cache_memory_bytes: self.cache_memory_bytes.unwrap_or_default(),

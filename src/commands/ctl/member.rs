@@ -3,7 +3,7 @@
 
 use crate::commands::ctl::{format, with_timeout};
 use crate::print::{self, pretty_json};
-use crate::table;
+use crate::table::{self, known};
 use anyhow::Result;
 use clap::Subcommand;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -177,14 +177,14 @@ fn row(list: &ListMembersResponse, m: &MemberStatus) -> [String; 9] {
         format::id(m.node_id),
         m.node_addr.clone(),
         member_role(m, list.leader).to_owned(),
-        m.lag.map_or_else(unknown, |lag| lag.to_string()),
+        known(m.lag),
         last_contact,
         match m.ready {
             Some(true) => "yes".into(),
             Some(false) => "no".into(),
             None => "no response".into(),
         },
-        m.feature_max.map_or_else(unknown, |max| max.to_string()),
+        known(m.feature_max),
         if m.release.is_empty() { unknown() } else { m.release.clone() },
     ]
 }

@@ -1,13 +1,14 @@
 //! `prefixd ctl replicas`: lists the engines by tenant and model.
 
 use crate::print::pretty_json;
+use crate::table::known;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{ListReplicasRequest, ListReplicasResponse, Replica, TenantModel};
 use prefixd_proto::inferencecache::RegisteredReplica;
 use prefixd_proto::inferencecache::registered_replica::{Role, State};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::fmt::{Display, Write};
+use std::fmt::Write;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -134,10 +135,6 @@ fn table(list: &ListReplicasResponse) -> String {
 
 fn fraction(value: Option<f32>) -> String {
     known(value.map(|value| format!("{value:.2}")))
-}
-
-fn known(value: Option<impl Display>) -> String {
-    value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
 fn state(replica: &RegisteredReplica) -> &'static str {

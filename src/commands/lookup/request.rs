@@ -87,7 +87,37 @@ impl Args {
     /// # Errors
     /// Flags or standard input that make no valid request.
     pub fn request(&self) -> Result<pb::LookupRouteRequest, String> {
-        build_request(self)
+        let mut request = pb::LookupRouteRequest::default();
+        if !self.blocks.is_empty() {
+            let hashes = self.blocks.iter().map(|hash| hash.0.clone()).collect();
+            HashChain::from_hashes(hashes, i32::from(self.block_tokens.get())).set_input(&mut request);
+        } else if let Some(hash) = &self.prefix_hash {
+            request.prefix_hash = hash.0.clone().into();
+            request.prefix_token_count = self.prefix_tokens.unwrap_or(0);
+        } else if let Some(tokens) = &self.tokens {
+            request.token_ids.clone_from(&tokens.0);
+        } else if let Some(tokens) = &self.hash_tokens {
+            let chain = HashChain::from_tokens(&tokens.0, self.block_tokens.into());
+            if chain.is_empty() {
+                return Err(format!("{} tokens are less than one block of {}", tokens.0.len(), self.block_tokens));
+            }
+            chain.set_input(&mut request);
+        } else if let Some(text) = &self.text {
+            request.prompt_text.clone_from(text);
+        } else {
+            match input::read_stdin()? {
+                Stdin::Json(text) => request = json::lookup_request(&text)?,
+                Stdin::Tokens(tokens) => request.token_ids = tokens.0,
+            }
+        }
+        self.scope.fill_tenant(&mut request.tenant_id);
+        self.scope.fill_model(&mut request.model_id);
+        self.scope.fill_scheme(&mut request.hash_scheme);
+        self.scope.fill_adapter(&mut request.adapter_id);
+        if let Some(ttft_ms) = self.ttft_ms {
+            request.slo.get_or_insert_default().ttft_ms = ttft_ms;
+        }
+        Ok(request)
     }
 
     /// Token ids of the request's prompt text, as a node computes them for a lookup. Empty if the node has no tokenizer for it.
@@ -107,47 +137,13 @@ impl Args {
 
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
-    let (request, client) = (build_request(&args).map_err(usage)?, args.target.client().map_err(usage)?);
+    let (request, client) = (args.request().map_err(usage)?, args.target.client().map_err(usage)?);
     let answer = client.lookup(request).await.map_err(|error| anyhow!(with_next_step(&error)))?;
     match args.json {
         true => print::line(&serde_json::to_string(&LookupOutput::new(&answer))?),
         false => print::text(&to_text(&answer)),
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn build_request(args: &Args) -> Result<pb::LookupRouteRequest, String> {
-    let mut request = pb::LookupRouteRequest::default();
-    if !args.blocks.is_empty() {
-        let hashes = args.blocks.iter().map(|hash| hash.0.clone()).collect();
-        HashChain::from_hashes(hashes, i32::from(args.block_tokens.get())).set_input(&mut request);
-    } else if let Some(hash) = &args.prefix_hash {
-        request.prefix_hash = hash.0.clone().into();
-        request.prefix_token_count = args.prefix_tokens.unwrap_or(0);
-    } else if let Some(tokens) = &args.tokens {
-        request.token_ids.clone_from(&tokens.0);
-    } else if let Some(tokens) = &args.hash_tokens {
-        let chain = HashChain::from_tokens(&tokens.0, args.block_tokens.into());
-        if chain.is_empty() {
-            return Err(format!("{} tokens are less than one block of {}", tokens.0.len(), args.block_tokens));
-        }
-        chain.set_input(&mut request);
-    } else if let Some(text) = &args.text {
-        request.prompt_text.clone_from(text);
-    } else {
-        match input::read_stdin()? {
-            Stdin::Json(text) => request = json::lookup_request(&text)?,
-            Stdin::Tokens(tokens) => request.token_ids = tokens.0,
-        }
-    }
-    args.scope.fill_tenant(&mut request.tenant_id);
-    args.scope.fill_model(&mut request.model_id);
-    args.scope.fill_scheme(&mut request.hash_scheme);
-    args.scope.fill_adapter(&mut request.adapter_id);
-    if let Some(ttft_ms) = args.ttft_ms {
-        request.slo.get_or_insert_default().ttft_ms = ttft_ms;
-    }
-    Ok(request)
 }
 
 fn to_text(answer: &ClientResponse<pb::LookupRouteResponse>) -> String {
@@ -189,7 +185,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<pb::LookupRouteRequest, String> {
-        build_request(&input::parse_flags(line)?)
+        input::parse_flags::<Args>(line)?.request()
     }
 
     #[test]

@@ -11,17 +11,12 @@ use tokio::sync::Semaphore;
 type Computation<T> = BoxFuture<'static, Result<T, String>>;
 
 /// Shares the results of one kind of computation.
+#[derive(Clone)]
 pub struct SingleFlight<T: Clone> {
     /// Held while a computation runs.
     permit: Arc<Semaphore>,
     /// The computation that hasn't started yet, while a request waits for it.
     next: Arc<Mutex<Option<WeakShared<Computation<T>>>>>,
-}
-
-impl<T: Clone> Clone for SingleFlight<T> {
-    fn clone(&self) -> Self {
-        Self { permit: self.permit.clone(), next: self.next.clone() }
-    }
 }
 
 impl<T: Clone> Default for SingleFlight<T> {

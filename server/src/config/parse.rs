@@ -53,11 +53,7 @@ pub fn argument<T>(parse: fn(&str) -> Parsed<T>) -> impl Fn(&str) -> Result<T, S
 
 /// Parses `true` or `false`.
 pub fn switch(given: &str) -> Parsed<bool> {
-    match given {
-        "true" => Ok(true),
-        "false" => Ok(false),
-        _ => Err("true or false".into()),
-    }
+    given.parse().map_err(|_| "true or false".into())
 }
 
 /// Parses a whole number in a range.

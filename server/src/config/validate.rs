@@ -49,9 +49,8 @@ pub(super) fn validate(
         problems.push(Problem::new("policy_source", "must be file if and only if --policy-file is set"));
     }
     let node_name = resolve_node_name(settings, host_name, &mut problems);
-    let bootstrap = resolve_bootstrap(settings, &mut problems);
-    match (node_name, bootstrap) {
-        (Some(node_name), Some(bootstrap)) if problems.is_empty() => {
+    match resolve_bootstrap(settings, &mut problems) {
+        Some(bootstrap) if problems.is_empty() => {
             Ok(Valid { settings: settings.clone(), extension, bootstrap, node_name })
         }
         _ => Err(problems),
@@ -163,8 +162,7 @@ fn first_repeated<'a>(mut texts: impl Iterator<Item = &'a str>) -> Option<&'a st
     texts.find(|text| !seen.insert(*text))
 }
 
-fn resolve_node_name(settings: &Settings, host_name: Option<&str>, problems: &mut Vec<Problem>) -> Option<String> {
-    let names: BTreeSet<_> = settings.peers.iter().map(|p| p.name.as_str()).collect();
+fn resolve_node_name(settings: &Settings, host_name: Option<&str>, problems: &mut Vec<Problem>) -> String {
     if let Some(name) = first_repeated(settings.peers.iter().map(|p| p.name.as_str())) {
         problems.push(Problem::new("peers", &format!("has the name {name} twice")));
     }
@@ -176,11 +174,11 @@ fn resolve_node_name(settings: &Settings, host_name: Option<&str>, problems: &mu
     }
     let name = match (&settings.node_name, host_name) {
         (Some(name), _) => name.as_str(),
-        (None, Some(host)) if !names.is_empty() => host,
+        (None, Some(host)) if !settings.peers.is_empty() => host,
         (None, _) => "prefixd",
     };
     // A node that isn't in --peers joins the cluster of those that are.
-    Some(name.to_owned())
+    name.to_owned()
 }
 
 fn resolve_bootstrap(settings: &Settings, problems: &mut Vec<Problem>) -> Option<BootstrapMode> {

@@ -29,7 +29,7 @@ pub(crate) struct Replica {
     pub(crate) last_update: String,
     prefix_count: u64,
     last_event_at: String,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     stats_reported: bool,
     #[serde(skip_serializing_if = "is_zero")]
     t2_hit_tokens: i64,
@@ -44,7 +44,7 @@ pub(crate) struct Tenant {
     pub(crate) tenant_id: String,
     pub(crate) index_entries: u64,
     pub(crate) hit_rate: f64,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     hit_rate_reported: bool,
     pub(crate) memory_used: u64,
 }
@@ -94,11 +94,6 @@ fn tenants(rows: &IndexSummary) -> Vec<Tenant> {
         memory_used: 0,
     };
     by_name.into_iter().map(tenant).collect()
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_false(value: &bool) -> bool {
-    !value
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]

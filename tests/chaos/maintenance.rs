@@ -9,8 +9,9 @@ use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::ctl_ok;
 use prefixd_net::http_stream::StreamingClient;
 use prefixd_net::port_runtime::PortRuntime;
-use prefixd_simulator::engine::{self, Behavior, Config};
+use prefixd_simulator::engine::Config;
 use prefixd_simulator::model::Profile;
+use prefixd_test_simulation::engine::{self, Behavior};
 use prefixd_test_support::ports::reserve_addr;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -42,7 +43,7 @@ impl Engine {
         let config = Config { addr, model, profile: Profile::from_rates(1_000_000, 1_000_000, TOKENS_PER_SECOND) };
         let behavior = Behavior { has_events: false, ..Behavior::default() };
         let runtime = PortRuntime::start("engine").unwrap();
-        let bind = async move { engine::bind_with(&config, behavior, Default::default()).await.map(tokio::spawn) };
+        let bind = async move { engine::bind(&config, behavior, Default::default()).await.map(tokio::spawn) };
         runtime.handle().spawn(bind).await.unwrap().unwrap();
         Self { url: format!("http://{addr}"), _runtime: runtime }
     }

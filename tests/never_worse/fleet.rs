@@ -3,8 +3,9 @@
 use super::plan::EnginePlan;
 use super::requests::MODEL;
 use super::setup::Setup;
-use prefixd_simulator::cluster::{Cluster, RESTART_DELAY};
-use prefixd_simulator::engine::{self, Behavior, Config, Control};
+use prefixd_simulator::engine::Config;
+use prefixd_test_simulation::cluster::{Cluster, RESTART_DELAY};
+use prefixd_test_simulation::engine::{self, Behavior, Control};
 use prefixd_test_support::ports::reserve_addr;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -76,7 +77,7 @@ impl EngineThread {
         while !self.stop.is_cancelled() {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let server = engine::bind_with(&config, self.plan.behavior.clone(), Arc::clone(&self.control));
+                let server = engine::bind(&config, self.plan.behavior.clone(), Arc::clone(&self.control));
                 let server = server.await.unwrap();
                 if let Some(listens) = listens.take() {
                     listens.send(()).unwrap();

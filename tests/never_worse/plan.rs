@@ -5,8 +5,8 @@
 use super::requests::{Clients, Request};
 use super::setup::{DRAIN_REQUEST, ENGINES, SOURCE, Setup};
 use axum::http::StatusCode;
-use prefixd_simulator::engine::{Behavior, Fault, random_text};
 use prefixd_simulator::model::Profile;
+use prefixd_test_simulation::engine::{Behavior, Fault, random_text};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};

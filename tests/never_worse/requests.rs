@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_stream::StreamingClient;
-use prefixd_simulator::engine::random_text;
+use prefixd_test_simulation::engine::random_text;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! The ways in which the engines of a round exchange blocks.
 
-use prefixd_simulator::engine::Connector;
+use prefixd_test_simulation::engine::Connector;
 use std::net::SocketAddr;
 
 /// Engines that generate answers during a whole round. A setup adds its own engines after them.

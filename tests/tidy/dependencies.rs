@@ -21,7 +21,7 @@ const WORKSPACE: &[(&str, &[&str])] = &[
     ("sidecar", &["kinds", "client", "index", "storage", "proto", "net"]),
     ("server", &["raft", "tokenizer", "index", "storage", "proto", "net"]),
     ("routing-service", &["server", "routing", "sidecar", "kinds", "raft", "index", "storage", "proto", "net"]),
-    ("simulator", &["client", "routing", "tokenizer", "index", "proto", "net"]),
+    ("simulator", &["client", "routing", "index", "proto", "net"]),
     (
         "prefixd",
         &[
@@ -41,6 +41,7 @@ const WORKSPACE: &[(&str, &[&str])] = &[
         ],
     ),
     ("test-seeds", &[]),
+    ("test-simulation", &["simulator", "routing", "tokenizer", "index", "proto", "net"]),
     ("test-support", &[]),
     ("harness", &["server", "client", "proto", "storage", "test-seeds"]),
 ];

@@ -5,49 +5,40 @@ use prefixd_net::environment;
 use serde_json::{Value, json};
 
 /// Last event of a stream of chats or completions.
-const DONE: &str = "data: [DONE]\n\n";
-/// All that a client learns about a failed transfer.
-pub(super) const INTERNAL_ERROR: &str = "Internal server error";
+pub const DONE: &str = "data: [DONE]\n\n";
 
 /// An API that generates text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Api {
+pub enum Api {
+    /// OpenAI's completions.
     Completions,
+    /// OpenAI's chat completions.
     Chat,
+    /// OpenAI's Responses API.
     Responses,
+    /// Anthropic's Messages API.
     Messages,
 }
 
 impl Api {
     /// Returns the body of an error response.
-    pub(super) fn error(self, status: StatusCode, message: &str) -> Value {
+    pub fn error(self, status: StatusCode, message: &str) -> Value {
         let kind = format!("{}Error", status.canonical_reason().unwrap_or_default().replace(' ', ""));
         if self == Self::Messages {
             return json!({"type": "error", "error": {"type": kind, "message": message}});
         }
         json!({"error": {"message": message, "type": kind, "param": null, "code": status.as_u16()}})
     }
-
-    /// Returns a whole stream that has only an error.
-    pub(super) fn error_stream(self, status: StatusCode, message: &str) -> String {
-        match self {
-            Self::Completions | Self::Chat => format!("data: {}\n\n{DONE}", self.error(status, message)),
-            Self::Messages => named_event("error", self.error(status, message)),
-            Self::Responses => {
-                named_event("error", json!({"code": "server_error", "message": message, "sequence_number": 0}))
-            }
-        }
-    }
 }
 
 /// Writes the answer to one request, as one body or as the events of a stream.
-pub(super) struct Answer {
+pub struct Answer {
     api: Api,
     id: String,
     model: String,
     prompt_tokens: usize,
     /// Prompt tokens that were cached. It is known after the prefill.
-    pub(super) cached_tokens: usize,
+    pub cached_tokens: usize,
     answer_tokens: usize,
     /// Number of the next event in the Responses API.
     sequence_number: u64,
@@ -91,7 +82,7 @@ impl Answer {
     }
 
     /// Returns the events that are sent before the prefill. Only the Responses API has any.
-    pub(super) fn early_events(&mut self) -> String {
+    pub fn early_events(&mut self) -> String {
         if self.api != Api::Responses {
             return String::new();
         }
@@ -104,7 +95,7 @@ impl Answer {
     }
 
     /// Returns the events between the prefill and the first word.
-    pub(super) fn opening_events(&mut self) -> String {
+    pub fn opening_events(&mut self) -> String {
         match self.api {
             Api::Completions => String::new(),
             Api::Chat => {
@@ -122,18 +113,8 @@ impl Answer {
         }
     }
 
-    /// Returns the rest of a stream whose transfer has failed. `None` stands for a broken connection: the Responses API
-    /// fails to serialize its own error.
-    pub(super) fn failure_events(&mut self) -> Option<String> {
-        let error = self.api.error_stream(StatusCode::INTERNAL_SERVER_ERROR, INTERNAL_ERROR);
-        match self.api {
-            Api::Completions | Api::Chat => Some(self.opening_events() + &error),
-            Api::Messages => Some(self.message_start() + &error),
-            Api::Responses => None,
-        }
-    }
-
-    fn message_start(&self) -> String {
+    /// Returns the first event of the Messages API.
+    pub fn message_start(&self) -> String {
         let mut message = self.body("");
         message["content"] = json!([]);
         message["stop_reason"] = Value::Null;
@@ -236,7 +217,7 @@ fn output_text(text: &str) -> Value {
 }
 
 /// Returns an event whose name is also the `type` of its data.
-fn named_event(name: &str, mut data: Value) -> String {
+pub fn named_event(name: &str, mut data: Value) -> String {
     data["type"] = name.into();
     format!("event: {name}\ndata: {data}\n\n")
 }

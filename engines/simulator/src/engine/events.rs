@@ -5,12 +5,36 @@ use parking_lot::Mutex;
 use rmp::encode;
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use tokio::runtime::{Builder, Runtime};
 use zeromq::{Endpoint, PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, ZmqError, ZmqMessage};
 
 /// Messages that can be repeated.
 const MAX_REPEATED: usize = 10_000;
+/// The `medium` of the events of the host tier. Those of the GPUs have none.
+const HOST_MEDIUM: &str = "CPU";
+
+/// A change of a cache. Blocks are given by their names.
+pub enum CacheEvent {
+    /// Blocks have left the GPUs.
+    Evicted(Vec<u64>),
+    /// Blocks of a sequence are cached on the GPUs.
+    Stored {
+        /// All blocks of the sequence.
+        names: Arc<[u64]>,
+        /// Those that are new.
+        new: Range<usize>,
+        /// All tokens of the sequence.
+        tokens: Arc<[u32]>,
+        /// `None` for the base model.
+        adapter: Option<Arc<str>>,
+    },
+    /// Blocks have left the host tier.
+    EvictedFromHost(Vec<u64>),
+    /// Blocks were copied to the host tier.
+    StoredOnHost(Vec<u64>),
+}
 
 /// Messages that were sent, and the number of the first one that is kept.
 #[derive(Default)]
@@ -115,21 +139,37 @@ impl EventPublisher {
         self.events.send(ZmqMessage::try_from(parts).ok()?).await.ok()
     }
 
-    /// Announces stored blocks, which follow the block `parent`. `tokens` has those of all blocks.
-    pub async fn store(&mut self, parent: Option<u64>, names: &[u64], tokens: &[u32]) {
-        self.store_for(None, parent, names, tokens).await;
+    /// Announces a change of a cache whose blocks have `block_tokens` each.
+    pub async fn publish(&mut self, event: CacheEvent, block_tokens: usize) {
+        match event {
+            CacheEvent::Evicted(names) => self.remove(&names).await,
+            CacheEvent::Stored { names, new, tokens, adapter } => {
+                let parent = names[..new.start].last().copied();
+                let tokens = &tokens[new.start * block_tokens..new.end * block_tokens];
+                self.store_in(None, adapter.as_deref(), parent, &names[new], tokens).await;
+            }
+            CacheEvent::EvictedFromHost(names) => self.remove_from(Some(HOST_MEDIUM), &names).await,
+            // As in vLLM, the event has neither tokens nor a parent.
+            CacheEvent::StoredOnHost(names) => self.store_in(Some(HOST_MEDIUM), None, None, &names, &[]).await,
+        }
     }
 
-    /// The same for the blocks of an adapter.
-    pub(super) async fn store_for(
+    /// Announces stored blocks, which follow the block `parent`. `tokens` has those of all blocks.
+    pub async fn store(&mut self, parent: Option<u64>, names: &[u64], tokens: &[u32]) {
+        self.store_in(None, None, parent, names, tokens).await;
+    }
+
+    /// The same for any tier and adapter.
+    async fn store_in(
         &mut self,
+        medium: Option<&str>,
         adapter: Option<&str>,
         parent: Option<u64>,
         names: &[u64],
         tokens: &[u32],
     ) {
         let write = |event: &mut Vec<u8>| {
-            encode::write_map_len(event, 5 + u32::from(adapter.is_some())).ok()?;
+            encode::write_map_len(event, 5 + u32::from(adapter.is_some()) + u32::from(medium.is_some())).ok()?;
             write_text(event, "type", "BlockStored")?;
             if let Some(adapter) = adapter {
                 write_text(event, "lora_name", adapter)?;
@@ -144,45 +184,30 @@ impl EventPublisher {
             encode::write_array_len(event, u32::try_from(tokens.len()).ok()?).ok()?;
             tokens.iter().try_for_each(|token| encode::write_uint(event, (*token).into()).ok().map(drop))?;
             encode::write_str(event, "block_size").ok()?;
-            encode::write_uint(event, tokens.len().checked_div(names.len())? as u64).ok().map(drop)
-        };
-        self.send(write).await;
-    }
-
-    /// Announces copies of blocks in the host tier. As in vLLM, the event has neither tokens nor a parent.
-    pub(super) async fn store_on_host(&mut self, names: &[u64]) {
-        let write = |event: &mut Vec<u8>| {
-            encode::write_map_len(event, 6).ok()?;
-            write_text(event, "type", "BlockStored")?;
-            write_names(event, names)?;
-            encode::write_str(event, "parent_block_hash").ok()?;
-            encode::write_nil(event).ok()?;
-            encode::write_str(event, "token_ids").ok()?;
-            encode::write_array_len(event, 0).ok()?;
-            encode::write_str(event, "block_size").ok()?;
-            encode::write_uint(event, 0).ok()?;
-            write_text(event, "medium", "CPU")
-        };
-        self.send(write).await;
-    }
-
-    /// Announces that blocks have left the host tier.
-    pub(super) async fn remove_from_host(&mut self, names: &[u64]) {
-        let write = |event: &mut Vec<u8>| {
-            encode::write_map_len(event, 3).ok()?;
-            write_text(event, "type", "BlockRemoved")?;
-            write_names(event, names)?;
-            write_text(event, "medium", "CPU")
+            encode::write_uint(event, tokens.len().checked_div(names.len())? as u64).ok()?;
+            if let Some(medium) = medium {
+                write_text(event, "medium", medium)?;
+            }
+            Some(())
         };
         self.send(write).await;
     }
 
     /// Announces that blocks are gone.
     pub async fn remove(&mut self, names: &[u64]) {
+        self.remove_from(None, names).await;
+    }
+
+    /// The same for any tier.
+    async fn remove_from(&mut self, medium: Option<&str>, names: &[u64]) {
         let write = |event: &mut Vec<u8>| {
-            encode::write_map_len(event, 2).ok()?;
+            encode::write_map_len(event, 2 + u32::from(medium.is_some())).ok()?;
             write_text(event, "type", "BlockRemoved")?;
-            write_names(event, names)
+            write_names(event, names)?;
+            if let Some(medium) = medium {
+                write_text(event, "medium", medium)?;
+            }
+            Some(())
         };
         self.send(write).await;
     }

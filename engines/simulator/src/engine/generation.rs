@@ -1,187 +1,178 @@
 //! One request on its way through the API server and the scheduler.
 
+use super::answer::{Answer, Api};
 use super::steps::{Member, Update};
-use super::transfer::{Deferral, Transfer, TransferError};
-use super::{Engine, MAX_ANSWER_TOKENS, text};
-use crate::model::{self, Sequence, Source};
+use super::{Engine, text};
+use crate::model::{Sequence, Source, Transfer};
 use prefixd_index::fingerprint;
+use serde_json::Value;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
-/// Time from which a transfer counts as hung.
-const HUNG_TRANSFER: Duration = Duration::from_millis(1_800);
-/// Time from reading an engine's metrics until a cancellation arrives that is based on them. Any timeout can expire
-/// within this time after a hung transfer has continued.
-const OBSERVATION_DELAY: Duration = Duration::from_millis(250);
+/// Tokens of an answer unless the request says otherwise.
+const ANSWER_TOKENS: usize = 16;
+/// Tokens of the longest answer.
+const MAX_ANSWER_TOKENS: usize = 32_768;
 
 /// What a request asks for.
-pub(super) struct Task {
-    pub(super) prompt: Vec<u32>,
-    pub(super) answer_tokens: usize,
-    pub(super) adapter: Option<Arc<str>>,
-    pub(super) priority: u64,
-    /// True if the prompt crashes the engine.
-    pub(super) is_fatal: bool,
-    pub(super) transfer: Transfer,
+pub struct Task {
+    /// The engine's model, or an adapter.
+    pub model: String,
+    /// Tokens of the prompt.
+    pub prompt: Vec<u32>,
+    /// Length of the answer.
+    pub answer_tokens: usize,
+}
+
+impl Task {
+    /// Reads a request of any API.
+    pub fn parse(engine: &Engine, request: &Value) -> Self {
+        let model = request["model"].as_str().unwrap_or(&engine.config.model).to_owned();
+        Self { model, prompt: text::prompt(request), answer_tokens: answer_tokens(request) }
+    }
+}
+
+/// Returns the length of the answer that a request asks for.
+fn answer_tokens(request: &Value) -> usize {
+    for name in ["max_tokens", "max_completion_tokens", "max_output_tokens", "min_tokens"] {
+        if let Some(limit) = request[name].as_u64() {
+            return limit.clamp(1, MAX_ANSWER_TOKENS as u64) as usize;
+        }
+    }
+    ANSWER_TOKENS
 }
 
 /// A request that the engine has accepted. Dropping it before the end of its answer cancels it.
-pub(super) struct Generation {
+pub struct Generation {
     engine: Arc<Engine>,
     /// Number that no other answer of this engine has.
-    pub(super) number: usize,
-    task: Task,
+    pub number: usize,
+    /// Writes the response.
+    pub answer: Answer,
     /// Names of the blocks of the prompt and the answer.
-    blocks: Arc<[u64]>,
+    pub blocks: Arc<[u64]>,
+    prompt_tokens: usize,
+    adapter: Option<Arc<str>>,
     /// The whole answer, and how many of its words are generated and returned.
     words: Vec<String>,
     generated: usize,
     returned: usize,
     updates: mpsc::UnboundedReceiver<Update>,
-    cached_tokens: usize,
-    is_awaiting_blocks: bool,
-    /// When a transfer that hung has continued.
-    resumed_at: Option<Instant>,
 }
 
 impl Generation {
-    pub(super) fn new(engine: Arc<Engine>, task: Task) -> Self {
+    /// Accepts a request.
+    pub fn new(engine: Arc<Engine>, api: Api, task: Task) -> Self {
+        let Task { model, prompt, answer_tokens } = task;
         let number = engine.answers.fetch_add(1, Relaxed) as usize;
-        let words: Vec<String> =
-            (0..task.answer_tokens).map(|at| format!("w{}", number * MAX_ANSWER_TOKENS + at)).collect();
-        let answer = words.iter().flat_map(|word| text::words(word));
-        let tokens: Arc<[u32]> = task.prompt.iter().copied().chain(answer).collect();
-        let salt = text::block_salt(task.adapter.as_deref());
+        let words: Vec<String> = (0..answer_tokens).map(|at| format!("w{}", number * MAX_ANSWER_TOKENS + at)).collect();
+        let word_tokens = words.iter().flat_map(|word| text::words(word));
+        let tokens: Arc<[u32]> = prompt.iter().copied().chain(word_tokens).collect();
+        let adapter: Option<Arc<str>> = (model != engine.config.model).then(|| model.as_str().into());
+        let salt = text::block_salt(adapter.as_deref());
         let blocks = fingerprint::chain(&tokens, engine.block_tokens()).map(|hash| hash ^ salt).collect();
         let (sender, updates) = mpsc::unbounded_channel();
-        engine
-            .batch
-            .lock()
-            .members
-            .insert(number, Member { tokens, adapter: task.adapter.clone(), is_fatal: task.is_fatal, updates: sender });
-        Self {
-            is_awaiting_blocks: engine.is_sglang(),
-            engine,
-            number,
-            task,
-            blocks,
-            words,
-            generated: 0,
-            returned: 0,
-            resumed_at: None,
-            updates,
-            cached_tokens: 0,
-        }
+        engine.batch.lock().members.insert(number, Member { tokens, adapter: adapter.clone(), updates: sender });
+        let prompt_tokens = prompt.len();
+        let answer = Answer::new(api, number as u64, model, prompt_tokens, answer_tokens);
+        Self { engine, number, answer, blocks, prompt_tokens, adapter, words, generated: 0, returned: 0, updates }
     }
 
-    /// Submits the request, and waits for its first token. Returns the number of cached tokens for the usage.
-    pub(super) async fn prefill(&mut self) -> Result<usize, TransferError> {
+    /// Submits the request, and waits for its first token.
+    pub(super) async fn prefill(&mut self) {
+        self.receive().await;
+        self.submit(0, Source::Host);
+        self.wait_for_words().await;
+    }
+
+    /// Waits until the prompt has passed the API server.
+    pub async fn receive(&self) {
         let engine = &self.engine;
-        let prompt_tokens = self.task.prompt.len().max(1) as u64;
         let now_us = engine.origin.elapsed().as_micros() as u64;
-        let received_us = engine.batch.lock().scheduler.receive(now_us, prompt_tokens);
+        let received_us = engine.batch.lock().scheduler.receive(now_us, self.prompt_tokens.max(1) as u64);
         if received_us > now_us {
             tokio::time::sleep_until(engine.origin + Duration::from_micros(received_us)).await;
         }
-        let mut decoder = None;
-        if let Some((channel, room)) = engine.side_channel.as_ref().zip(self.task.transfer.room) {
-            let _deferral = Deferral::begin(engine);
-            decoder = Some(channel.wait_for_decoder(room).await);
-        }
-        engine.batch.lock().scheduler.submit(Sequence {
+    }
+
+    /// Adds the request to the scheduler's queue.
+    pub fn submit(&self, priority: u64, source: Source) {
+        self.engine.batch.lock().scheduler.submit(Sequence {
             request: self.number,
-            prompt_tokens,
+            prompt_tokens: self.prompt_tokens.max(1) as u64,
             answer_tokens: self.words.len() as u64,
             blocks: Arc::clone(&self.blocks),
-            adapter: self.task.adapter.clone(),
-            priority: self.task.priority,
-            source: self.task.transfer.kind(),
+            adapter: self.adapter.clone(),
+            priority,
+            source,
             keeps_memory: false,
         });
-        engine.has_work.notify_one();
-        self.wait_for_words().await?;
-        if let Some(decoder) = decoder {
-            _ = decoder.send(self.blocks.len().max(1));
+        self.engine.has_work.notify_one();
+    }
+
+    /// Waits until the answer has new words, and loads blocks from the host tier when the scheduler asks for them.
+    pub async fn wait_for_words(&mut self) {
+        while let Some(transfer) = self.wait_for_words_or_transfer().await {
+            let tokens = self.engine.batch.lock().scheduler.host_tokens(self.reusable_blocks());
+            let load_us = self.engine.config.profile.load_us(tokens.saturating_sub(transfer.local_tokens));
+            tokio::time::sleep(Duration::from_micros(load_us)).await;
+            self.end_transfer(tokens);
         }
-        Ok(self.task.transfer.remote_cached_tokens.unwrap_or(self.cached_tokens))
+    }
+
+    /// Waits until the answer has new words, or returns the transfer that the scheduler asks for before them.
+    pub async fn wait_for_words_or_transfer(&mut self) -> Option<Transfer> {
+        while self.generated == self.returned {
+            match self.updates.recv().await {
+                Some(Update::Fetch(transfer)) => return Some(transfer),
+                Some(Update::Admitted(tokens)) => self.answer.cached_tokens = tokens as usize,
+                Some(Update::Generated(tokens)) => self.generated = tokens as usize,
+                Some(Update::Finished) | None => self.generated = self.words.len(),
+            }
+        }
+        None
+    }
+
+    /// Returns the blocks that a transfer can provide. The last token of the prompt is always computed.
+    pub fn reusable_blocks(&self) -> &[u64] {
+        &self.blocks[..self.prompt_tokens.saturating_sub(1) / self.engine.block_tokens()]
+    }
+
+    /// Continues after a transfer that has provided the prompt up to a number of tokens.
+    pub fn end_transfer(&self, tokens: u64) {
+        self.engine.batch.lock().scheduler.end_transfer(self.number, tokens);
+        self.engine.has_work.notify_one();
     }
 
     /// Waits for the next words of the answer. Returns `None` if the answer is complete.
     pub(super) async fn next_words(&mut self) -> Option<String> {
-        if self.returned == self.words.len() {
+        if self.is_complete() {
             return None;
         }
-        self.wait_for_words().await.ok()?;
+        self.wait_for_words().await;
         let words = self.words[self.returned..self.generated].join(" ");
         self.returned = self.generated;
         Some(words)
     }
 
-    /// Ends the request, and returns the answer.
-    pub(super) fn finish(self) -> String {
+    /// True if all words were returned.
+    pub fn is_complete(&self) -> bool {
+        self.returned == self.words.len()
+    }
+
+    /// Returns the whole answer.
+    pub(super) fn text(&self) -> String {
         self.words.join(" ")
-    }
-
-    async fn wait_for_words(&mut self) -> Result<(), TransferError> {
-        while self.generated == self.returned {
-            match self.updates.recv().await {
-                Some(Update::Fetch(transfer)) => self.fetch(transfer).await?,
-                Some(Update::Admitted(tokens)) => self.cached_tokens = tokens as usize,
-                Some(Update::Generated(tokens)) => self.generated = tokens as usize,
-                Some(Update::Finished) | None => self.generated = self.words.len(),
-            }
-        }
-        Ok(())
-    }
-
-    /// Gets the blocks that the scheduler has asked for.
-    async fn fetch(&mut self, transfer: model::Transfer) -> Result<(), TransferError> {
-        let engine = &self.engine;
-        let reusable = &self.blocks[..self.task.prompt.len().saturating_sub(1) / engine.block_tokens()];
-        let tokens = if let Some(source) = self.task.transfer.source.take() {
-            self.is_awaiting_blocks = true;
-            let began = Instant::now();
-            let blocks = source.fetch(engine, reusable).await?;
-            self.resumed_at = (began.elapsed() >= HUNG_TRANSFER).then(Instant::now);
-            self.is_awaiting_blocks = false;
-            (blocks.min(reusable.len()) * engine.block_tokens()) as u64
-        } else {
-            engine.batch.lock().scheduler.host_tokens(reusable)
-        };
-        let new_tokens = tokens.saturating_sub(transfer.local_tokens);
-        if transfer.source == Source::Host {
-            tokio::time::sleep(Duration::from_micros(engine.config.profile.load_us(new_tokens))).await;
-        } else if new_tokens > 0 {
-            tokio::time::sleep(Duration::from_micros(engine.config.profile.transfer_us(new_tokens))).await;
-            engine.control.count().transfers_completed += 1;
-            engine.metrics.transferred_tokens.fetch_add(new_tokens, Relaxed);
-        }
-        engine.batch.lock().scheduler.end_transfer(self.number, tokens);
-        engine.has_work.notify_one();
-        Ok(())
     }
 }
 
 impl Drop for Generation {
     fn drop(&mut self) {
-        let engine = &self.engine;
-        let mut batch = engine.batch.lock();
-        let computed_tokens = batch.scheduler.remove(self.number);
+        let mut batch = self.engine.batch.lock();
+        batch.scheduler.remove(self.number);
         batch.dropped.push(self.number);
-        engine.has_work.notify_one();
-        if self.words.len() <= 1 {
-            return;
-        }
-        let seems_hung = self.is_awaiting_blocks || self.resumed_at.is_some_and(|at| at.elapsed() < OBSERVATION_DELAY);
-        let mut counters = engine.control.count();
-        if self.returned == self.words.len() {
-            counters.answered += 1;
-        } else if !seems_hung && !engine.crash.is_cancelled() {
-            counters.cancelled += 1;
-            counters.cancelled_tokens += computed_tokens as usize;
-        }
+        self.engine.has_work.notify_one();
     }
 }

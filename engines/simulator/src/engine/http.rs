@@ -1,93 +1,54 @@
 //! The HTTP API of the engine.
 
-use super::answer::{Answer, Api, INTERNAL_ERROR};
-use super::behavior::Fault;
+use super::answer::Api;
 use super::generation::{Generation, Task};
-use super::transfer::{self, Transfer};
-use super::{DECODE_TIME_HEADER, Engine, MAX_ANSWER_TOKENS, sglang, text};
-use crate::model::Sequence;
+use super::{DECODE_TIME_HEADER, Engine, text};
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, StatusCode};
-use axum::middleware::map_request_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::channel::mpsc;
 use futures::{StreamExt, future, stream};
-use prefixd_net::environment;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Tokens of an answer unless the request says otherwise.
-const ANSWER_TOKENS: usize = 16;
-const MAX_BODY_BYTES: usize = 64 << 20;
-const EVENT_STREAM: &str = "text/event-stream";
+/// Size limit of a request.
+pub const MAX_BODY_BYTES: usize = 64 << 20;
+/// The path of each API that generates text.
+pub const APIS: [(&str, Api); 4] = [
+    ("/v1/completions", Api::Completions),
+    ("/v1/chat/completions", Api::Chat),
+    ("/v1/responses", Api::Responses),
+    ("/v1/messages", Api::Messages),
+];
 
 /// Returns the routes of an engine.
-pub(super) fn routes(engine: Arc<Engine>) -> axum::Router {
-    let generation = |api: Api| {
-        post(move |State(engine): State<Arc<Engine>>, headers: HeaderMap, Json(request): Json<Value>| {
-            generate(engine, api, headers, request)
-        })
-    };
-    let own_pages = if engine.is_sglang() { sglang::pages() } else { vllm_pages() };
-    own_pages
+pub fn routes(engine: Arc<Engine>) -> axum::Router {
+    let mut routes = axum::Router::<Arc<Engine>>::new()
         .route("/readyz", get(async || "ready\n"))
-        .route("/health", get(health))
-        .route("/v1/models", get(models))
-        .route("/tokenize", post(tokenize))
-        .route("/v1/completions", generation(Api::Completions))
-        .route("/v1/chat/completions", generation(Api::Chat))
-        .route("/v1/responses", generation(Api::Responses))
-        .route("/v1/messages", generation(Api::Messages))
-        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(map_request_with_state(Arc::clone(&engine), wait_while_frozen))
-        .with_state(engine)
-}
-
-fn vllm_pages() -> axum::Router<Arc<Engine>> {
-    axum::Router::new()
+        .route("/health", get(async || ()))
         .route("/version", get(async || Json(json!({"version": env!("CARGO_PKG_VERSION")}))))
+        .route("/v1/models", get(models))
         .route("/kv_event_sources", get(event_sources))
         .route("/metrics", get(metrics))
-        .route("/server_info", get(server_info))
-}
-
-async fn wait_while_frozen(State(engine): State<Arc<Engine>>, request: Request) -> Request {
-    engine.control.wait_for_end_of(Fault::Frozen).await;
-    request
-}
-
-/// Returns the names of the adapters that the engine serves now.
-fn loaded_adapters(engine: &Engine) -> &[String] {
-    if engine.control.fault() == Some(Fault::AdapterUnloaded) {
-        return &[];
+        .route("/tokenize", post(tokenize));
+    for (path, api) in APIS {
+        let handler =
+            move |State(engine): State<Arc<Engine>>, Json(request): Json<Value>| generate(engine, api, request);
+        routes = routes.route(path, post(handler));
     }
-    &engine.behavior.adapters
+    routes.layer(DefaultBodyLimit::max(MAX_BODY_BYTES)).with_state(engine)
 }
 
-async fn health(State(engine): State<Arc<Engine>>) {
-    drop(engine.page_lock.lock().await);
-}
-
-async fn models(State(engine): State<Arc<Engine>>) -> Response {
-    if engine.control.fault() == Some(Fault::Status(StatusCode::UNAUTHORIZED)) {
-        return (StatusCode::UNAUTHORIZED, Json(json!({"error": "Unauthorized"}))).into_response();
-    }
-    let model = &engine.config.model;
-    let context = engine.behavior.context_tokens;
-    let mut models = vec![json!({"id": model, "object": "model", "owned_by": "simulated", "max_model_len": context})];
-    for adapter in loaded_adapters(&engine) {
-        models.push(json!({
-            "id": adapter, "object": "model", "owned_by": "simulated", "parent": model, "max_model_len": null,
-        }));
-    }
-    Json(json!({"object": "list", "data": models})).into_response()
+/// Returns the page `/v1/models`.
+pub async fn models(State(engine): State<Arc<Engine>>) -> Json<Value> {
+    let model = json!({"id": engine.config.model, "object": "model", "owned_by": "simulated", "max_model_len": null});
+    Json(json!({"object": "list", "data": [model]}))
 }
 
 async fn event_sources(State(engine): State<Arc<Engine>>) -> Json<Value> {
@@ -98,19 +59,8 @@ async fn event_sources(State(engine): State<Arc<Engine>>) -> Json<Value> {
     Json(json!({"0": source}))
 }
 
-/// vLLM has this page only in its development mode, which the guides to priorities and connectors ask for.
-async fn server_info(State(engine): State<Arc<Engine>>) -> Result<Json<Value>, StatusCode> {
-    let has_priorities = engine.config.profile.has_priorities;
-    let connector = transfer::config(&engine);
-    if connector.is_none() && !has_priorities {
-        return Err(StatusCode::NOT_FOUND);
-    }
-    let policy = if has_priorities { "priority" } else { "fcfs" };
-    Ok(Json(json!({"vllm_config": {"scheduler_config": {"policy": policy}, "kv_transfer_config": connector}})))
-}
-
-async fn metrics(State(engine): State<Arc<Engine>>) -> String {
-    drop(engine.page_lock.lock().await);
+/// Returns the page `/metrics`.
+pub async fn metrics(State(engine): State<Arc<Engine>>) -> String {
     let profile = &engine.config.profile;
     let scheduler = &engine.batch.lock().scheduler;
     let totals = scheduler.totals();
@@ -133,22 +83,7 @@ async fn metrics(State(engine): State<Arc<Engine>>) -> String {
     ] {
         page += &format!("vllm:{name} {value}\n");
     }
-    if !engine.behavior.adapters.is_empty() {
-        page += &format!(
-            "vllm:lora_requests_info{{max_lora=\"{}\",running_lora_adapters=\"{}\",waiting_lora_adapters=\"{}\"}} {}\n",
-            profile.adapter_places,
-            adapter_list(scheduler.running().map(|(sequence, _)| sequence)),
-            adapter_list(scheduler.waiting()),
-            environment::unix_time().as_secs_f64(),
-        );
-    }
-    page + &transfer::metrics(&engine)
-}
-
-/// Returns the adapters of some sequences, separated by commas.
-fn adapter_list<'s>(sequences: impl Iterator<Item = &'s Sequence>) -> String {
-    let names: BTreeSet<&str> = sequences.filter_map(|sequence| sequence.adapter.as_deref()).collect();
-    Vec::from_iter(names).join(",")
+    page
 }
 
 async fn tokenize(Json(request): Json<Value>) -> Json<Value> {
@@ -157,118 +92,67 @@ async fn tokenize(Json(request): Json<Value>) -> Json<Value> {
 }
 
 /// Answers a request of any API.
-async fn generate(engine: Arc<Engine>, api: Api, headers: HeaderMap, request: Value) -> Response {
-    let model = request["model"].as_str().unwrap_or(&engine.config.model).to_owned();
-    let is_stream = request["stream"] == true;
-    let prompt = text::prompt(&request);
-    let prompt_tokens = prompt.len();
-    let transfer = Transfer::parse(engine.behavior.connector, &request);
-    if engine.is_sglang() && transfer.room.is_none() && transfer.source.is_none() {
-        let status = StatusCode::BAD_REQUEST;
-        return (status, Json(api.error(status, "The request has no bootstrap room."))).into_response();
-    }
-    let answer_tokens = if transfer.room.is_some() { 1 } else { answer_tokens(&request) };
-    let keeps_blocks = transfer.keeps_blocks;
-
-    if let Some(Refusal { status, message }) = refusal(&engine, &model, prompt_tokens, answer_tokens) {
-        if answer_tokens > 1 {
-            engine.control.count().refused += 1;
-        }
-        if is_stream && engine.control.fault() == Some(Fault::ErrorEvent) {
-            return ([(CONTENT_TYPE, EVENT_STREAM)], api.error_stream(status, &message)).into_response();
-        }
+async fn generate(engine: Arc<Engine>, api: Api, request: Value) -> Response {
+    let task = Task::parse(&engine, &request);
+    if task.model != engine.config.model {
+        let status = StatusCode::NOT_FOUND;
+        let message = format!("The model `{}` does not exist.", task.model);
         return (status, Json(api.error(status, &message))).into_response();
     }
-
-    let adapter = (model != engine.config.model).then(|| model.as_str().into());
-    let priority = headers.get("x-vllm-priority").and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
-    let is_fatal = engine.behavior.fatal_word.as_ref().is_some_and(|word| request.to_string().contains(word));
-    let task = Task { prompt, answer_tokens, adapter, priority, is_fatal, transfer };
-    let mut generation = Generation::new(Arc::clone(&engine), task);
-    let mut answer = Answer::new(api, generation.number as u64, model, prompt_tokens, answer_tokens);
-    if is_stream {
-        return ([(CONTENT_TYPE, EVENT_STREAM)], stream_body(generation, answer)).into_response();
+    let mut generation = Generation::new(engine, api, task);
+    if request["stream"] == true {
+        return event_stream(move |sender| async move {
+            sender.send(generation.answer.early_events());
+            generation.prefill().await;
+            stream_answer(&mut generation, &sender).await;
+        });
     }
-    let Ok(cached_tokens) = generation.prefill().await else {
-        let status = StatusCode::INTERNAL_SERVER_ERROR;
-        return (status, Json(api.error(status, INTERNAL_ERROR))).into_response();
-    };
-    answer.cached_tokens = cached_tokens;
+    generation.prefill().await;
+    whole_answer(&mut generation).await.into_response()
+}
+
+/// Waits for the rest of an answer after its prefill, and returns the header and the body of the response.
+pub async fn whole_answer(generation: &mut Generation) -> ([(&'static str, String); 1], Json<Value>) {
     let first_token_at = Instant::now();
     while generation.next_words().await.is_some() {}
-    let mut body = answer.body(&generation.finish());
-    if keeps_blocks {
-        body["kv_transfer_params"] = transfer::offer_blocks(&engine, prompt_tokens, cached_tokens);
-    }
-    ([(DECODE_TIME_HEADER, first_token_at.elapsed().as_micros().to_string())], Json(body)).into_response()
+    let body = generation.answer.body(&generation.text());
+    ([(DECODE_TIME_HEADER, first_token_at.elapsed().as_micros().to_string())], Json(body))
 }
 
-/// Returns the length of the answer that a request asks for.
-fn answer_tokens(request: &Value) -> usize {
-    for name in ["max_tokens", "max_completion_tokens", "max_output_tokens", "min_tokens"] {
-        if let Some(limit) = request[name].as_u64() {
-            return limit.clamp(1, MAX_ANSWER_TOKENS as u64) as usize;
-        }
+/// Sends the events of an answer after its prefill.
+pub async fn stream_answer(generation: &mut Generation, sender: &EventSender) {
+    sender.send(generation.answer.opening_events());
+    while let Some(words) = generation.next_words().await {
+        sender.send(generation.answer.text_event(&words));
     }
-    ANSWER_TOKENS
+    let text = generation.text();
+    sender.send(generation.answer.closing_events(&text));
 }
 
-/// The reason why a request gets no answer.
-struct Refusal {
-    status: StatusCode,
-    message: String,
-}
-
-/// Returns the reason to refuse a request, if there is one.
-fn refusal(engine: &Engine, model: &str, prompt_tokens: usize, answer_tokens: usize) -> Option<Refusal> {
-    match engine.control.fault() {
-        Some(Fault::Status(status)) => return Some(Refusal { status, message: "The request was refused.".to_owned() }),
-        Some(Fault::ErrorEvent) => {
-            let message = "The request queue is full.".to_owned();
-            return Some(Refusal { status: StatusCode::SERVICE_UNAVAILABLE, message });
-        }
-        _ => {}
-    }
-    if model != engine.config.model && !loaded_adapters(engine).iter().any(|adapter| adapter == model) {
-        let message = format!("The model `{model}` does not exist.");
-        return Some(Refusal { status: StatusCode::NOT_FOUND, message });
-    }
-    if let Some(context) = engine.behavior.context_tokens
-        && prompt_tokens + answer_tokens > context
-    {
-        let message = format!(
-            "This model's maximum context length is {context} tokens. However, you requested {answer_tokens} output \
-             tokens and your prompt contains {prompt_tokens} input tokens."
-        );
-        return Some(Refusal { status: StatusCode::BAD_REQUEST, message });
-    }
-    None
-}
-
-/// Returns a body that runs a generation while it is read. Dropping the body cancels the generation.
-fn stream_body(mut generation: Generation, mut answer: Answer) -> Body {
-    // The channel holds the events of at most `MAX_ANSWER_TOKENS` words.
+/// Returns a response whose body runs the future of `write` while it is read. Dropping the body drops the future.
+pub fn event_stream<F>(write: impl FnOnce(EventSender) -> F) -> Response
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    // The channel holds the events of at most one answer.
     let (sender, events) = mpsc::unbounded::<io::Result<String>>();
-    let work = async move {
-        let send = |events: String| {
-            if !events.is_empty() {
-                // The receiver is part of the same body, so it lives as long as this future.
-                _ = sender.unbounded_send(Ok(events));
-            }
-        };
-        send(answer.early_events());
-        let Ok(cached_tokens) = generation.prefill().await else {
-            _ = sender.unbounded_send(answer.failure_events().ok_or_else(|| io::Error::other(INTERNAL_ERROR)));
-            return;
-        };
-        answer.cached_tokens = cached_tokens;
-        send(answer.opening_events());
-        while let Some(words) = generation.next_words().await {
-            send(answer.text_event(&words));
+    let work = stream::once(write(EventSender(sender))).filter_map(|()| future::ready(None));
+    ([(CONTENT_TYPE, "text/event-stream")], Body::from_stream(stream::select(events, work))).into_response()
+}
+
+/// Writes the body of an [`event_stream`]. Sending can't fail, because the receiver is part of the same body.
+pub struct EventSender(mpsc::UnboundedSender<io::Result<String>>);
+
+impl EventSender {
+    /// Sends some events.
+    pub fn send(&self, events: String) {
+        if !events.is_empty() {
+            _ = self.0.unbounded_send(Ok(events));
         }
-        let text = generation.finish();
-        send(answer.closing_events(&text));
-    };
-    let work = stream::once(work).filter_map(|()| future::ready(None));
-    Body::from_stream(stream::select(events, work))
+    }
+
+    /// Breaks the connection after the events that were sent.
+    pub fn fail(&self, error: io::Error) {
+        _ = self.0.unbounded_send(Err(error));
+    }
 }

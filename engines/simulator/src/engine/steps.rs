@@ -1,18 +1,18 @@
 //! The task that runs the steps of the scheduler, and passes their results to the requests and to the events.
 
 use super::Engine;
-use super::events::EventPublisher;
+use super::events::{CacheEvent, EventPublisher};
 use crate::model::{Scheduler, StepResult, StoredBlocks, Transfer};
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 /// The requests of an engine.
-pub(super) struct Batch {
-    pub(super) scheduler: Scheduler,
+pub struct Batch {
+    /// Their progress, and the caches.
+    pub scheduler: Scheduler,
     pub(super) members: BTreeMap<usize, Member>,
     /// Requests that were dropped. They stay members until the events of the current step are published.
     pub(super) dropped: Vec<usize>,
@@ -23,8 +23,6 @@ pub(super) struct Member {
     /// The prompt and the answer.
     pub(super) tokens: Arc<[u32]>,
     pub(super) adapter: Option<Arc<str>>,
-    /// True if the prompt crashes the engine.
-    pub(super) is_fatal: bool,
     pub(super) updates: mpsc::UnboundedSender<Update>,
 }
 
@@ -39,43 +37,12 @@ pub(super) enum Update {
     Finished,
 }
 
-/// A change of a cache. Blocks are given by their names.
-pub(crate) enum CacheEvent {
-    Evicted(Vec<u64>),
-    /// The blocks `new` of a sequence.
-    Stored {
-        names: Arc<[u64]>,
-        new: Range<usize>,
-        tokens: Arc<[u32]>,
-        adapter: Option<Arc<str>>,
-    },
-    EvictedFromHost(Vec<u64>),
-    StoredOnHost(Vec<u64>),
-}
-
-/// The destination of an engine's events.
-pub(super) enum EventSink {
-    Sockets(EventPublisher),
-    /// For a simulation.
-    Channel(mpsc::UnboundedSender<CacheEvent>),
-}
-
-/// Runs steps until a request crashes the engine.
-pub(super) async fn run(engine: &Engine, mut sink: Option<EventSink>) {
+/// Runs steps forever.
+pub(super) async fn run(engine: &Engine, mut publisher: EventPublisher) {
     // Each step is timed from the end of the previous step, so that late timers don't add up.
     let mut step_end = Instant::now();
-    let mut page_lock = None;
     loop {
-        if let Some(fault) = engine.control.fault().filter(|fault| fault.stops_work()) {
-            engine.control.wait_for_end_of(fault).await;
-            step_end = Instant::now();
-        }
         let duration = engine.batch.lock().begin_step();
-        if !engine.behavior.has_blocking_prefill || !engine.batch.lock().has_prefill() {
-            page_lock = None;
-        } else if page_lock.is_none() {
-            page_lock = Some(engine.page_lock.lock().await);
-        }
         let Some(duration) = duration else {
             engine.has_work.notified().await;
             step_end = Instant::now();
@@ -85,20 +52,11 @@ pub(super) async fn run(engine: &Engine, mut sink: Option<EventSink>) {
         tokio::time::sleep_until(step_end).await;
 
         let result = engine.batch.lock().scheduler.end_step();
-        if result.admitted.iter().any(|(request, _)| engine.batch.lock().is_fatal(*request)) {
-            engine.control.count().crashes += 1;
-            return engine.crash.cancel();
+        let events = engine.batch.lock().events(&result);
+        for event in events {
+            publisher.publish(event, engine.block_tokens()).await;
         }
-        if !result.answered.is_empty() {
-            page_lock = None;
-        }
-        if let Some(sink) = &mut sink {
-            let events = engine.batch.lock().events(&result);
-            for event in events {
-                sink.publish(event, engine.block_tokens()).await;
-            }
-        }
-        engine.batch.lock().deliver(&result, engine.behavior.stream_interval);
+        engine.batch.lock().deliver(&result, 1);
     }
 }
 
@@ -107,7 +65,8 @@ impl Batch {
         Self { scheduler, members: BTreeMap::new(), dropped: Vec::new() }
     }
 
-    fn begin_step(&mut self) -> Option<Duration> {
+    /// Begins a step, and returns its duration. `None` if there is nothing to do.
+    pub fn begin_step(&mut self) -> Option<Duration> {
         for request in self.dropped.drain(..) {
             self.members.remove(&request);
         }
@@ -118,15 +77,8 @@ impl Batch {
         duration_us.map(Duration::from_micros)
     }
 
-    fn is_fatal(&self, request: usize) -> bool {
-        self.members.get(&request).is_some_and(|member| member.is_fatal)
-    }
-
-    fn has_prefill(&self) -> bool {
-        self.scheduler.running().any(|(_, generated)| generated == 0)
-    }
-
-    fn events(&self, result: &StepResult) -> Vec<CacheEvent> {
+    /// Returns the changes of the caches by a step.
+    pub fn events(&self, result: &StepResult) -> Vec<CacheEvent> {
         let mut events = Vec::new();
         if !result.cache.evicted.is_empty() {
             events.push(CacheEvent::Evicted(result.cache.evicted.clone()));
@@ -152,7 +104,8 @@ impl Batch {
         events
     }
 
-    fn deliver(&self, result: &StepResult, stream_interval: u64) {
+    /// Passes the result of a step to the requests. Each gets its first token, and then `stream_interval` at a time.
+    pub fn deliver(&self, result: &StepResult, stream_interval: u64) {
         for (request, cached_tokens) in &result.admitted {
             self.send(*request, Update::Admitted(*cached_tokens));
         }
@@ -169,28 +122,6 @@ impl Batch {
     fn send(&self, request: usize, update: Update) {
         if let Some(member) = self.members.get(&request) {
             _ = member.updates.send(update);
-        }
-    }
-}
-
-impl EventSink {
-    async fn publish(&mut self, event: CacheEvent, block_tokens: usize) {
-        let publisher = match self {
-            Self::Sockets(publisher) => publisher,
-            Self::Channel(sender) => {
-                _ = sender.send(event);
-                return;
-            }
-        };
-        match event {
-            CacheEvent::Evicted(names) => publisher.remove(&names).await,
-            CacheEvent::Stored { names, new, tokens, adapter } => {
-                let parent = names[..new.start].last().copied();
-                let tokens = &tokens[new.start * block_tokens..new.end * block_tokens];
-                publisher.store_for(adapter.as_deref(), parent, &names[new], tokens).await;
-            }
-            CacheEvent::EvictedFromHost(names) => publisher.remove_from_host(&names).await,
-            CacheEvent::StoredOnHost(names) => publisher.store_on_host(&names).await,
         }
     }
 }

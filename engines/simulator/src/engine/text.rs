@@ -1,8 +1,6 @@
 //! Tokens of the simulated model: each word is one token, and each message begins with its role.
 
 use prefixd_index::fingerprint;
-use rand::RngExt;
-use rand::rngs::StdRng;
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -22,7 +20,7 @@ pub(super) fn words(text: &str) -> impl Iterator<Item = u32> + '_ {
 }
 
 /// The name of a block is its hash in the index, combined with this value by XOR. Adapters then share no blocks.
-pub(crate) fn block_salt(adapter: Option<&str>) -> u64 {
+pub fn block_salt(adapter: Option<&str>) -> u64 {
     adapter.map_or(0, |name| xxh3_64(name.as_bytes()))
 }
 
@@ -45,17 +43,4 @@ pub(super) fn prompt(request: &Value) -> Vec<u32> {
     }
     tokens.extend(words(if request["add_generation_prompt"] == false { "" } else { "assistant" }));
     tokens
-}
-
-/// Returns random words. Each is one token, and has the four bytes that are usual for a token.
-pub fn random_text(rng: &mut StdRng, words: usize) -> String {
-    let mut text = String::new();
-    for _ in 0..words {
-        let [letters @ .., _] = rng.random::<u32>().to_le_bytes();
-        for letter in letters {
-            text.push(char::from(b'a' + letter % 26));
-        }
-        text.push(' ');
-    }
-    text
 }

@@ -5,6 +5,6 @@ mod kv_cache;
 mod profile;
 mod scheduler;
 
-pub(crate) use kv_cache::{CacheChange, StoredBlocks};
+pub use kv_cache::{CacheChange, StoredBlocks};
 pub use profile::{LLAMA_8B, LLAMA_70B, Profile, RACE};
-pub(crate) use scheduler::{Scheduler, Sequence, Source, StepResult, Totals, Transfer};
+pub use scheduler::{Scheduler, Sequence, Source, StepResult, Totals, Transfer};

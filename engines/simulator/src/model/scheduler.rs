@@ -74,13 +74,17 @@ pub struct StepResult {
 /// Counters since the start of the engine.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Totals {
+    /// Steps that have ended.
     pub steps: u64,
+    /// Times that a running request was returned to the queue.
     pub preemptions: u64,
+    /// Tokens of all answers.
     pub generated_tokens: u64,
     /// Tokens of the prompts that are completely computed.
     pub prompt_tokens: u64,
-    /// Tokens of the prompts that were admitted, and the part that the GPUs had cached.
+    /// Tokens of the prompts that were admitted.
     pub queried_tokens: u64,
+    /// The part that the GPUs had cached.
     pub hit_tokens: u64,
     /// The part that was neither cached nor transferred.
     pub uncached_tokens: u64,

@@ -7,7 +7,7 @@ use prefixd_net::simulation;
 use prefixd_routing::journal::comparison::{Measure, Report};
 use prefixd_routing::pick::{Policy, Tuning};
 use prefixd_routing::router::ComparisonCommand;
-use prefixd_simulator::cluster::Node;
+use prefixd_test_simulation::cluster::Node;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::f64::consts::TAU;

@@ -7,7 +7,7 @@
 mod index;
 mod links;
 
-use crate::engine::{self, Behavior, Config, Control};
+use crate::engine::{self, Behavior, Control};
 use index::SharedIndex;
 use links::{Connections, Member};
 use prefixd_net::keys::{ClientId, Key, Right};
@@ -18,6 +18,7 @@ use prefixd_routing::engines::config::{DefinedPools, EngineConfig};
 use prefixd_routing::journal::JournalConfig;
 use prefixd_routing::pick::Tuning;
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig};
+use prefixd_simulator::engine::Config;
 use prefixd_tokenizer::{LocalModels, TokenLimits, Tokenizers};
 use std::net::SocketAddr;
 use std::sync::Arc;

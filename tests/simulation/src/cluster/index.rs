@@ -1,6 +1,6 @@
 //! The index that all nodes of a simulation read. A write takes effect after a delay, in place of its replication.
 
-use crate::engine::{Behavior, CacheEvent, Config, Connector, block_salt};
+use crate::engine::{Behavior, Connector};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prefixd_index::command::{Batch, Command, StampedCommand};
@@ -13,6 +13,8 @@ use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry, RegisteredReplica};
 use prefixd_routing::admin::Propose;
 use prefixd_routing::{Freshness, IndexView, ReadIndex};
+use prefixd_simulator::engine::events::CacheEvent;
+use prefixd_simulator::engine::{Config, block_salt};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tokio::sync::mpsc;

@@ -4,7 +4,7 @@
 use super::Engine;
 use super::behavior::Connector;
 use super::side_channel::{self, Query};
-use crate::model;
+use prefixd_simulator::model;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
@@ -143,7 +143,7 @@ pub(super) fn offer_blocks(engine: &Engine, prompt_tokens: usize, cached_tokens:
     engine.control.count().open_leases += 1;
     json!({
         "do_remote_prefill": true, "do_remote_decode": false, "remote_block_ids": [blocks],
-        "remote_engine_id": engine.started_at.to_string(), "remote_request_id": channel.lease(blocks.len()),
+        "remote_engine_id": engine.base.started_at.to_string(), "remote_request_id": channel.lease(blocks.len()),
         "remote_host": channel.addr.ip(), "remote_port": channel.addr.port(), "tp_size": 1, "dcp_size": 1, "pp_size": 1,
         "remote_num_tokens": prompt_tokens, "remote_blocks_expiry_time": null, "transfer_mode": "pull",
         "remote_prefill_cached_tokens": cached_tokens,

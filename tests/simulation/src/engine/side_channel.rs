@@ -117,7 +117,7 @@ async fn reply(engine: Arc<Engine>, query: Query) -> usize {
         Query::Pull(chain) if engine.behavior.connector == Some(Connector::PeerTier) => {
             // The scheduler replies between its steps.
             engine.control.wait_for_end_of(Fault::Stall).await;
-            engine.batch.lock().scheduler.host_tokens(&chain) as usize / engine.block_tokens()
+            engine.base.batch.lock().scheduler.host_tokens(&chain) as usize / engine.block_tokens()
         }
         Query::Pull(_) => 0,
         Query::Enter(room) => {

@@ -7,6 +7,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use std::borrow::Borrow;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::ops::Deref;
 
 /// Maximum number of shards of a table.
 const MAX_SHARDS: usize = 16;
@@ -19,6 +20,23 @@ pub(crate) struct Recent<K, V> {
     /// Chooses the shard of a key. The hasher has no random seed, so a table that is filled from [`Recent::iter`] of
     /// another process has the same eviction order.
     hasher: BuildHasherDefault<DefaultHasher>,
+}
+
+/// A [`Recent`] table whose size is part of its type, so that it has a default.
+pub(crate) struct FixedRecent<K, V, const MAX_ENTRIES: usize>(Recent<K, V>);
+
+impl<K: Eq + Hash, V: Clone, const MAX_ENTRIES: usize> Default for FixedRecent<K, V, MAX_ENTRIES> {
+    fn default() -> Self {
+        Self(Recent::new(MAX_ENTRIES))
+    }
+}
+
+impl<K, V, const MAX_ENTRIES: usize> Deref for FixedRecent<K, V, MAX_ENTRIES> {
+    type Target = Recent<K, V>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
 }
 
 /// The entries behind one lock.

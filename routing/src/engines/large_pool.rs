@@ -8,12 +8,11 @@
 use crate::engines::filter::{Replicas, Serving};
 use crate::engines::pool::{RegisteredModel, Replica};
 use crate::pick::Role;
-use parking_lot::Mutex;
+use crate::recent::FixedRecent;
 use prefixd_index::Holders;
 use prefixd_net::environment;
 use rand::seq::IndexedRandom;
 use std::collections::{BinaryHeap, HashMap};
-use std::hash::Hash;
 use std::sync::Arc;
 
 /// Replicas above which a pool is large.
@@ -49,27 +48,7 @@ pub(crate) struct PoolKey {
 }
 
 /// Results that are valid until the next refresh of the pools.
-pub(crate) struct Memo<K, V>(Mutex<HashMap<K, V>>);
-
-impl<K, V> Default for Memo<K, V> {
-    fn default() -> Self {
-        Self(Mutex::default())
-    }
-}
-
-impl<K: Eq + Hash, V: Clone> Memo<K, V> {
-    pub(crate) fn get(&self, key: &K) -> Option<V> {
-        self.0.lock().get(key).cloned()
-    }
-
-    pub(crate) fn insert(&self, key: K, value: V) {
-        let mut kept = self.0.lock();
-        if kept.len() >= MAX_KEPT {
-            kept.clear();
-        }
-        kept.insert(key, value);
-    }
-}
+pub(crate) type Memo<K, V> = FixedRecent<K, V, MAX_KEPT>;
 
 impl LargePool {
     pub(crate) fn new(Serving { replicas, model, is_adapter }: Serving) -> Self {

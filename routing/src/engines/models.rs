@@ -2,7 +2,7 @@
 
 use crate::engines::engine::Engine;
 use crate::engines::health::Condition;
-use crate::recent::Recent;
+use crate::recent::FixedRecent;
 use futures::StreamExt;
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_net::http_client::HttpClient;
@@ -27,29 +27,18 @@ const MISSED_LIMIT: Duration = Duration::from_secs(60);
 const ACCEPTED_LIMIT: Duration = Duration::from_secs(900);
 
 /// Remembers former models, and reads new ones on demand.
+#[derive(Default)]
 pub(crate) struct Models {
     /// When an engine last served each base model.
-    served_at: Recent<String, Instant>,
+    served_at: FixedRecent<String, Instant, MAX_KNOWN_MODELS>,
     /// When a request for such a model last found no engine. The empty name stands for all other names.
-    missed_at: Recent<String, Instant>,
+    missed_at: FixedRecent<String, Instant, MAX_KNOWN_MODELS>,
     /// The base model that each pool last had.
-    pub(crate) of_pool: Recent<String, String>,
+    pub(crate) of_pool: FixedRecent<String, String, MAX_KNOWN_MODELS>,
     /// When an engine last answered a request for a name that it doesn't list.
-    accepted_at: Recent<String, Instant>,
+    accepted_at: FixedRecent<String, Instant, MAX_KNOWN_MODELS>,
     /// Start of the last round of [`Models::read`].
     read_at: Mutex<Option<Instant>>,
-}
-
-impl Default for Models {
-    fn default() -> Self {
-        Self {
-            served_at: Recent::new(MAX_KNOWN_MODELS),
-            missed_at: Recent::new(MAX_KNOWN_MODELS),
-            of_pool: Recent::new(MAX_KNOWN_MODELS),
-            accepted_at: Recent::new(MAX_KNOWN_MODELS),
-            read_at: Mutex::default(),
-        }
-    }
 }
 
 impl Models {

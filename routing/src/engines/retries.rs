@@ -2,7 +2,7 @@
 //! engines.
 
 use crate::engines::engine::Engine;
-use crate::recent::Recent;
+use crate::recent::FixedRecent;
 use parking_lot::Mutex;
 use prefixd_net::keys::ClientId;
 use std::collections::HashMap;
@@ -29,13 +29,8 @@ const MAX_REQUESTS: usize = 100_000;
 const MAX_DELIVERIES: usize = 16;
 
 /// The retries that the clients of a tenant may still cause.
-pub(crate) struct RetryBudgets(Recent<ClientId, Arc<TpsBudget>>);
-
-impl Default for RetryBudgets {
-    fn default() -> Self {
-        Self(Recent::new(MAX_CLIENTS))
-    }
-}
+#[derive(Default)]
+pub(crate) struct RetryBudgets(FixedRecent<ClientId, Arc<TpsBudget>, MAX_CLIENTS>);
 
 impl RetryBudgets {
     /// The budget of the client with this id.

@@ -1,7 +1,7 @@
 //! Finds the ancestors of orphaned blocks by searching the prompts that were recently routed to their replica.
 
 use crate::identify::Key;
-use crate::recent::Recent;
+use crate::recent::FixedRecent;
 use parking_lot::Mutex;
 use prefixd_index::fingerprint;
 use prefixd_proto::engines::MAX_ORPHAN_BLOCKS;
@@ -18,13 +18,8 @@ type Sent = (Arc<str>, Key);
 type ReplicaKey = (Arc<str>, Arc<str>);
 
 /// The latest prompts of each replica.
-pub(super) struct RecentPrompts(Recent<ReplicaKey, Arc<Mutex<VecDeque<Sent>>>>);
-
-impl Default for RecentPrompts {
-    fn default() -> Self {
-        Self(Recent::new(MAX_REPLICAS))
-    }
-}
+#[derive(Default)]
+pub(super) struct RecentPrompts(FixedRecent<ReplicaKey, Arc<Mutex<VecDeque<Sent>>>, MAX_REPLICAS>);
 
 impl RecentPrompts {
     pub(super) fn record(&self, replica: &ReplicaKey, prompt: Sent) {

@@ -261,7 +261,7 @@ pub(super) fn pool_of_model(tenant: &Tenant, model: &str) -> Option<String> {
     if pools.len() <= LARGE || model.len() > MAX_ID_BYTES {
         return likeliest_pool(tenant, &pools, model);
     }
-    if let Some(pool) = pools.of_model.get(&model.to_owned()) {
+    if let Some(pool) = pools.of_model.get(model) {
         return pool;
     }
     let pool = likeliest_pool(tenant, &pools, model);

@@ -50,7 +50,7 @@ impl View {
     }
 
     /// Answers a lookup without copying names: `take` gets an answer that borrows from the index. `is_interrupted` is
-    /// asked now and then during a long lookup; if it returns true, the lookup ends early, and its answer is incomplete.
+    /// asked now and then during a long lookup; if it returns true, the lookup ends early with an incomplete answer.
     pub fn with_answer_unless<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,

@@ -4,7 +4,7 @@
 use crate::identify::blocks::BlockScheme;
 use crate::identify::{Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline};
-use crate::pick::{HashedPrefix, Progress, Request};
+use crate::pick::{Claim, HashedPrefix, Progress, Request};
 use crate::request::prompt::{MAX_PROMPTS, Prompt, Sequence};
 use crate::router::Router;
 use crate::router::choose::Round;
@@ -14,7 +14,7 @@ use crate::router::route::PromptRecords;
 use crate::router::select::{Candidates, Matches};
 use crate::router::selection::Selection;
 use crate::router::steps::limit_prefill_engines;
-use crate::router::waiting::{CacheNeed, NoRoute};
+use crate::router::waiting::{NoRoute, claim_of_prompt, claim_of_size};
 use crate::{IndexView, Reason};
 use std::sync::{Arc, OnceLock};
 use tokio::task::JoinHandle;
@@ -195,10 +195,10 @@ impl Router {
 
 impl IdentifiedPrompt<'_> {
     /// The cache capacity that the prompt needs.
-    fn cache_need(&self, resolved: &Resolved<'_>) -> CacheNeed {
+    fn cache_need(&self, resolved: &Resolved<'_>) -> Claim {
         let sequences = &self.found.sequences;
         if sequences.len() > 1 {
-            return CacheNeed::of_size(total_tokens(sequences, resolved.request.size()), resolved.fingerprint());
+            return claim_of_size(total_tokens(sequences, resolved.request.size()), resolved.fingerprint());
         }
         let digests = &self.first.digests;
         let mut tokens = self.first_blocks.tokens;
@@ -206,7 +206,7 @@ impl IdentifiedPrompt<'_> {
         if !self.first_blocks.is_complete && digests.option_bytes > 0 {
             tokens = tokens.max(PromptBlocks::of_size(digests.end.bytes + digests.option_bytes).tokens);
         }
-        CacheNeed::of_prompt(digests, tokens)
+        claim_of_prompt(digests, tokens)
     }
 
     /// Tokens of the tools and the system prompt if the prompt is the first turn of an agent, and otherwise 0. A

@@ -19,7 +19,7 @@ use crate::router::select::{Candidates, Matches};
 use crate::router::selection::Selection;
 use crate::router::serving::{may_serve, serving};
 use crate::router::steps::{allows_pull, check_second_engine, set_effective_roles};
-use crate::router::waiting::{CacheNeed, NoRoute};
+use crate::router::waiting::{NoRoute, claim_of_size};
 use crate::{Freshness, Reason};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
@@ -27,6 +27,7 @@ use prefixd_net::environment;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Limit of the wait for an engine to start. It ends before the first keep-alive, so that the refusal has a status.
 const MAX_START_WAIT: Duration = Duration::from_secs(25);
@@ -285,32 +286,31 @@ impl Router {
         let is_inference = resolved.may_generate() || request.size() > 0 && is_inference_path(request.path);
         if is_inference && reason != Reason::NoHealthyEngine && !resolved.is_key_doubtful {
             let bytes = if resolved.may_generate() { text_bytes } else { 0 };
-            let cache_need = CacheNeed::of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
-            wanted.claim = self.claim(resolved, candidates, cache_need, round);
+            let need = claim_of_size(PromptBlocks::of_size(bytes).tokens, resolved.fingerprint());
+            wanted.claim = self.claim(resolved, candidates, need, round);
         }
         let selection = self.select(resolved, candidates, &unknown, wanted, round.policy).await?;
         Ok(Selection { reason, ..selection })
     }
 
-    /// Builds a request's claim on the queue. All names and adapters of a model have the same queue.
-    pub(super) fn claim(
-        &self,
-        resolved: &Resolved<'_>,
-        candidates: &Candidates,
-        cache_need: CacheNeed,
-        round: Round,
-    ) -> Claim {
-        let pool = resolved.pool_name();
+    /// Extends a request's claim on cache capacity to its claim on the queue. All names and adapters of a model have
+    /// the same queue.
+    pub(super) fn claim(&self, resolved: &Resolved<'_>, candidates: &Candidates, need: Claim, round: Round) -> Claim {
         let model = candidates.all().find_map(|replica| replica.base_model()).unwrap_or_default();
         let admission = self.admission();
         let request = resolved.request;
+        let client = request.client;
         let is_tolerated = !request.is_dry_run && request.frontend.tolerates(round.waited);
-        let claim = cache_need.claim(request.client, pool, &model);
         Claim {
-            digest: claim.digest ^ round.nonce,
+            digest: need.digest ^ client.id.0 ^ round.nonce,
+            pool: xxh3_64_with_seed(model.as_bytes(), xxh3_64(resolved.pool_name().as_bytes())),
+            client: client.id.0,
+            priority: client.priority.unwrap_or(0),
+            weight: client.weight,
+            has_rivals: client.has_rivals,
             may_wait: admission.is_enabled && is_tolerated && !request.is_retry && !admission.stopping.is_cancelled(),
             waited_us: u64::try_from(round.waited.as_micros()).unwrap_or(u64::MAX),
-            ..claim
+            ..need
         }
     }
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Headers in which agents and gateways name a session.
 pub(crate) const SESSION_HEADERS: [&str; 5] =
@@ -78,9 +78,9 @@ pub(crate) struct Client {
     pub(super) priority: Option<u8>,
     /// Hash of its session header.
     pub(super) session: Option<u64>,
-    weight: u16,
+    pub(super) weight: u16,
     /// See [`Claim::has_rivals`].
-    has_rivals: bool,
+    pub(super) has_rivals: bool,
 }
 
 impl Client {
@@ -142,52 +142,31 @@ impl From<Reason> for NoRoute {
     }
 }
 
-/// The room that a request needs.
-pub(super) struct CacheNeed {
-    outline: Arc<[HashedPrefix]>,
-    tokens: u32,
-    /// A hash that is the same when the request is repeated.
-    digest: u64,
+/// The claim of a prompt with one sequence on cache capacity. [`crate::router::Router::claim`] completes it.
+pub(super) fn claim_of_prompt(digests: &Digests, tokens: u32) -> Claim {
+    let tokens_per_byte = f64::from(tokens) / digests.end.bytes.max(1) as f64;
+    // Prompts that consist mostly of deferred tools share their room only if these are equal.
+    let tools = if digests.option_bytes > digests.end.bytes { digests.deferred_tools } else { 0 };
+    let marked = digests.chain.iter().filter(|at| at.messages.is_none() && at.bytes.is_multiple_of(OUTLINE_BYTES));
+    let prefix = |at: &Checkpoint| HashedPrefix {
+        tokens: (at.bytes as f64 * tokens_per_byte) as u32,
+        hash: (at.digest ^ tools) as u64,
+    };
+    let outline: Arc<[HashedPrefix]> = marked.take(MAX_OUTLINE).map(prefix).collect();
+    let digest = digests.whole as u64;
+    if outline.is_empty() {
+        claim_of_size(tokens, digest)
+    } else {
+        Claim { outline, tokens, digest, ..Claim::default() }
+    }
 }
 
-impl CacheNeed {
-    /// The need of a prompt with one sequence.
-    pub(super) fn of_prompt(digests: &Digests, tokens: u32) -> Self {
-        let tokens_per_byte = f64::from(tokens) / digests.end.bytes.max(1) as f64;
-        // Prompts that consist mostly of deferred tools share their room only if these are equal.
-        let tools = if digests.option_bytes > digests.end.bytes { digests.deferred_tools } else { 0 };
-        let marked = digests.chain.iter().filter(|at| at.messages.is_none() && at.bytes.is_multiple_of(OUTLINE_BYTES));
-        let prefix = |at: &Checkpoint| HashedPrefix {
-            tokens: (at.bytes as f64 * tokens_per_byte) as u32,
-            hash: (at.digest ^ tools) as u64,
-        };
-        let outline: Arc<[HashedPrefix]> = marked.take(MAX_OUTLINE).map(prefix).collect();
-        let digest = digests.whole as u64;
-        if outline.is_empty() { Self::of_size(tokens, digest) } else { Self { outline, tokens, digest } }
-    }
-
-    /// The need of a request that shares nothing with others, as far as is known.
-    pub(super) fn of_size(tokens: u32, digest: u64) -> Self {
-        let needs_reservation = tokens > MAX_UNRESERVED_TOKENS;
-        let outline =
-            if needs_reservation { Arc::from([HashedPrefix { tokens: 1, hash: digest }]) } else { Arc::default() };
-        Self { outline, tokens, digest }
-    }
-
-    /// The claim of a client in the queue of a pool and a base model. It doesn't wait.
-    pub(super) fn claim(self, client: Client, pool: &str, model: &str) -> Claim {
-        Claim {
-            outline: self.outline,
-            tokens: self.tokens,
-            digest: self.digest ^ client.id.0,
-            pool: xxh3_64_with_seed(model.as_bytes(), xxh3_64(pool.as_bytes())),
-            client: client.id.0,
-            priority: client.priority.unwrap_or(0),
-            weight: client.weight,
-            has_rivals: client.has_rivals,
-            ..Claim::default()
-        }
-    }
+/// The same for a request that shares nothing with others, as far as is known. `digest` is a hash of the request.
+pub(super) fn claim_of_size(tokens: u32, digest: u64) -> Claim {
+    let needs_reservation = tokens > MAX_UNRESERVED_TOKENS;
+    let outline =
+        if needs_reservation { Arc::from([HashedPrefix { tokens: 1, hash: digest }]) } else { Arc::default() };
+    Claim { outline, tokens, digest, ..Claim::default() }
 }
 
 #[cfg(test)]

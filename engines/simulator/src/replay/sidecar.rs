@@ -65,11 +65,10 @@ pub struct Sidecars {
     acks: mpsc::Receiver<Ack>,
     /// Blocks with unacknowledged changes, and the number of these changes.
     pending: HashMap<u64, usize>,
-    changes_in_flight: usize,
     errors: u64,
 }
 
-/// Message that a change was acknowledged or has failed.
+/// Message that a batch of changes was acknowledged or has failed.
 struct Ack {
     changed: Vec<u64>,
     errors: u64,
@@ -109,7 +108,7 @@ impl Sidecars {
                 sender
             })
             .collect();
-        Self { queues, acks, pending: HashMap::new(), changes_in_flight: 0, errors: 0 }
+        Self { queues, acks, pending: HashMap::new(), errors: 0 }
     }
 
     /// Queues a change; waits while the queue is full. Cancel-safe: a dropped call has queued nothing.
@@ -127,7 +126,6 @@ impl Sidecars {
                         return;
                     };
                     permit.send(change);
-                    self.changes_in_flight += 1;
                     for id in changed {
                         *self.pending.entry(id).or_default() += 1;
                     }
@@ -145,23 +143,19 @@ impl Sidecars {
 
     /// Waits until all changes are acknowledged or have failed. Returns the number of failed reports and events.
     pub async fn finish(mut self) -> u64 {
+        // Each task ends after its last change, and the channel of acknowledgements closes with the last task.
         self.queues.clear();
-        while self.changes_in_flight > 0 && self.wait_for_ack().await {}
+        while self.wait_for_ack().await {}
         self.errors
     }
 
     async fn wait_for_ack(&mut self) -> bool {
-        match self.acks.recv().await {
-            Some(ack) => {
-                self.record(ack);
-                true
-            }
-            None => false,
-        }
+        let Some(ack) = self.acks.recv().await else { return false };
+        self.record(ack);
+        true
     }
 
     fn record(&mut self, ack: Ack) {
-        self.changes_in_flight -= 1;
         self.errors += ack.errors;
         for id in ack.changed {
             if let Some(count) = self.pending.get_mut(&id) {
@@ -204,23 +198,18 @@ struct Sidecar {
 
 impl Sidecar {
     async fn run(self, mut queue: mpsc::Receiver<CacheChange>, acks: mpsc::Sender<Ack>) {
-        let mut next = None;
+        let mut next: Option<CacheChange> = None;
         loop {
-            let first = match next.take() {
-                Some(change) => change,
-                None => match queue.recv().await {
-                    Some(change) => change,
-                    None => return,
-                },
-            };
+            if next.is_none() {
+                next = queue.recv().await;
+            }
+            let Some(first) = next else { return };
             let batch;
             (batch, next) = take_batch(first, &mut queue);
-            let mut errors = self.send(&batch).await;
-            for change in batch {
-                let ack = Ack { changed: change.changed_blocks(), errors: std::mem::take(&mut errors) };
-                if acks.send(ack).await.is_err() {
-                    return;
-                }
+            let errors = self.send(&batch).await;
+            let changed = batch.iter().flat_map(CacheChange::changed_blocks).collect();
+            if acks.send(Ack { changed, errors }).await.is_err() {
+                return;
             }
         }
     }

@@ -1,32 +1,26 @@
 //! Polls /readyz of a node until it is ready.
 
-use std::io;
+use prefixd_net::BaseUrl;
+use prefixd_net::http_client::{HttpClient, StatusCode};
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits until the node at this HTTP address is ready.
 pub async fn wait(http: SocketAddr) {
-    while !matches!(tokio::time::timeout(REQUEST_TIMEOUT, is_ready(http)).await, Ok(Ok(true))) {
+    let client = HttpClient::default();
+    let server = BaseUrl::from(http);
+    while !client.get(&server, "/readyz").status(REQUEST_TIMEOUT).await.is_ok_and(|status| status == StatusCode::OK) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-async fn is_ready(http: SocketAddr) -> io::Result<bool> {
-    let mut stream = TcpStream::connect(http).await?;
-    stream.write_all(format!("GET /readyz HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
-    let mut status = [0; "HTTP/1.1 200".len()];
-    stream.read_exact(&mut status).await?;
-    Ok(status.starts_with(b"HTTP/1.") && status.ends_with(b" 200"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     #[tokio::test]

@@ -20,7 +20,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
@@ -210,25 +209,18 @@ async fn run_workload(common: &Common, client: Client, calls: &Calls) -> Result<
     let request = pb::GetCacheStateRequest { model_id: content.model(), tenant_id: content.tenant() };
     let response = client.cache_state(request).await;
     response.map_err(|error| with_next_step_for_own_tenants(&error))?;
-    let interrupt = CancellationToken::new();
-    let watching = tokio::spawn({
-        let interrupt = interrupt.clone();
-        async move {
-            if tokio::signal::ctrl_c().await.is_ok() {
-                interrupt.cancel();
-            }
-        }
-    });
     let load = async {
         if let Some(lookups) = &calls.lookups {
             fill(&client, &content, lookups.chains).await?;
         }
         measure(common, calls, &content).await
     };
-    let outcome = interrupt.run_until_cancelled(load).await;
-    watching.abort();
+    let outcome = tokio::select! {
+        outcome = load => outcome,
+        Ok(()) = tokio::signal::ctrl_c() => Err("interrupted; the reported data was removed".into()),
+    };
     content.clear(&client).await?;
-    outcome.unwrap_or_else(|| Err("interrupted; the reported data was removed".into()))
+    outcome
 }
 
 /// Reports the first `chains` chains, with several streams at a time.

@@ -53,7 +53,7 @@ const RESTRICTED: [(&[&str], &[&str]); 10] = [
     (&["reqwest"], &["net"]),
     (&["minijinja", "minijinja-contrib", "tokenizers"], &["tokenizer"]),
     (&["rmp", "zeromq"], &["sidecar", "simulator"]),
-    (&["figment", "opentelemetry"], &["server"]),
+    (&["opentelemetry"], &["server"]),
     (&["k8s-openapi", "kube"], &["server", "routing-service"]),
     (&["prometheus-client"], &["routing", "routing-service", "sidecar", "server"]),
     (&["clap"], &["client", "server", "prefixd"]),

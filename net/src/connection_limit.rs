@@ -148,7 +148,7 @@ impl ConnectionLimiter {
 
     /// Admits a new connection, or returns `None` if it must be closed. Waits until an evicted connection has closed.
     /// Must be called by one task at a time.
-    pub(crate) async fn admit(&self) -> Option<ConnectionPermit> {
+    pub async fn admit(&self) -> Option<ConnectionPermit> {
         let free = match self.free.clone().try_acquire_owned() {
             Ok(free) => free,
             Err(_) => {
@@ -276,7 +276,7 @@ impl Drop for RequestGuard {
 
 /// Permission for one connection. Dropping it makes room for another.
 #[derive(Debug)]
-pub(crate) struct ConnectionPermit {
+pub struct ConnectionPermit {
     slot: ConnectionSlot,
     memory: Option<Arc<MemoryGuard>>,
     bytes_in_shortage: usize,
@@ -284,7 +284,8 @@ pub(crate) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    pub(crate) fn slot(&self) -> &ConnectionSlot {
+    /// The connection as its limiter sees it.
+    pub fn slot(&self) -> &ConnectionSlot {
         &self.slot
     }
 

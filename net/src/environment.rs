@@ -1,14 +1,47 @@
-//! The sources of nondeterminism besides tokio's clock and the network. A [`simulation`] replaces them.
+//! The sources of nondeterminism besides tokio's clock and the network. A [`Simulation`] replaces them.
 
-use crate::simulation;
+use crate::BaseUrl;
+use crate::http_error::HttpError;
+use axum::extract::Request;
+use axum::response::Response;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rand::distr::{Distribution, StandardUniform};
+use rand::rngs::StdRng;
 use rand::{Rng, RngExt};
+use std::cell::RefCell;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+thread_local! {
+    static SIMULATION: RefCell<Option<Arc<dyn Simulation>>> = const { RefCell::new(None) };
+}
+
+/// The random numbers, the wall clock and the network of a deterministic test. See docs/SIMULATION.md.
+pub trait Simulation: Send + Sync {
+    /// The seeded generator.
+    fn rng(&self) -> &Mutex<StdRng>;
+
+    /// Time since the Unix epoch.
+    fn unix_time(&self) -> Duration;
+
+    /// Sends a request of this crate's HTTP clients, and waits for the head of the response.
+    fn send<'a>(&'a self, server: &'a BaseUrl, request: Request) -> BoxFuture<'a, Result<Response, HttpError>>;
+}
+
+/// Begins a simulation on this thread, or ends it with `None`.
+pub fn set_simulation(simulation: Option<Arc<dyn Simulation>>) {
+    SIMULATION.set(simulation);
+}
+
+pub(crate) fn simulation() -> Option<Arc<dyn Simulation>> {
+    SIMULATION.with_borrow(Option::clone)
+}
 
 /// Calls `draw` with a generator, which is cryptographically secure unless a simulation has seeded it.
 pub fn with_rng<T>(draw: impl FnOnce(&mut dyn Rng) -> T) -> T {
-    match simulation::current() {
-        Some(world) => draw(&mut *world.rng.lock()),
+    match simulation() {
+        Some(world) => draw(&mut *world.rng().lock()),
         None => draw(&mut rand::rng()),
     }
 }
@@ -23,7 +56,7 @@ where
 
 /// Time since the Unix epoch.
 pub fn unix_time() -> Duration {
-    match simulation::current() {
+    match simulation() {
         Some(world) => world.unix_time(),
         None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
     }
@@ -31,7 +64,7 @@ pub fn unix_time() -> Duration {
 
 /// Runs work on a thread that may block, or at once in a simulation. Returns `None` if that thread panics.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    if simulation::is_running() {
+    if simulation().is_some() {
         return Some(work());
     }
     tokio::task::spawn_blocking(work).await.ok()
@@ -47,7 +80,7 @@ pub fn repeat_blocking(
     pause: Duration,
     mut work: impl FnMut() -> bool + Send + 'static,
 ) -> std::io::Result<()> {
-    if simulation::is_running() {
+    if simulation().is_some() {
         tokio::spawn(async move {
             while work() {
                 tokio::time::sleep(pause).await;

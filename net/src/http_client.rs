@@ -2,9 +2,9 @@
 //! redirect and uses no proxy, so a request only reaches the server that it names.
 
 use crate::BaseUrl;
+use crate::environment::{self, Simulation};
 pub use crate::http_error::HttpError;
 use crate::http_server::FOR_ENGINES_ONLY;
-use crate::simulation::{self, World};
 use crate::tls_config::client_config;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -201,8 +201,8 @@ impl<'a> HttpRequest<'a> {
             value.set_sensitive(true);
             request = request.header(AUTHORIZATION, value);
         }
-        match simulation::current() {
-            Some(world) => Box::pin(send_in_simulation(&world, self.server, request)).await,
+        match environment::simulation() {
+            Some(world) => Box::pin(send_in_simulation(&*world, self.server, request)).await,
             None => request.send().await.map_err(classify),
         }
     }
@@ -226,7 +226,7 @@ impl<'a> HttpRequest<'a> {
 }
 
 async fn send_in_simulation(
-    world: &World,
+    world: &dyn Simulation,
     server: &BaseUrl,
     request: reqwest::RequestBuilder,
 ) -> Result<reqwest::Response, HttpError> {

@@ -3,7 +3,7 @@
 
 use crate::http_client::{CONNECT_TIMEOUT, HttpError, IDLE_TIMEOUT, MAX_TLS_SERVERS, default_tls};
 use crate::http_server::MAX_BUFFER_BYTES;
-use crate::{BaseUrl, simulation};
+use crate::{BaseUrl, environment};
 use axum::body::Body;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response, Uri};
@@ -41,8 +41,8 @@ impl StreamingClient {
     /// # Errors
     /// The server can't be reached, or closes the connection without a response. The request's body fails.
     pub async fn send(&self, server: &BaseUrl, mut request: Request<Body>) -> Result<Response<Body>, HttpError> {
-        if let Some(world) = simulation::current() {
-            return Box::pin(world.send(server, request)).await;
+        if let Some(world) = environment::simulation() {
+            return world.send(server, request).await;
         }
         let pool = self.pool(server).map_err(HttpError::Connect)?;
         let path = request.uri().path_and_query().map(|path| path.as_str()).filter(|path| path.starts_with('/'));

@@ -28,7 +28,6 @@ mod pem;
 pub mod port_runtime;
 mod preface;
 pub mod reload;
-pub mod simulation;
 pub mod single_flight;
 pub mod tls;
 mod tls_any_name;

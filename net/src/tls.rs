@@ -3,9 +3,8 @@
 //! The TLS configurations are callbacks of the caller, so that renewed certificates take effect with the next
 //! connection. Handshakes are limited in time, and count as connections.
 
-use crate::connection_limit::ConnectionPermit;
 pub use crate::connection_limit::{
-    CONNECTION_BYTES, ConnectionLimiter, ConnectionSlot, RequestGuard, connections_for_memory,
+    CONNECTION_BYTES, ConnectionLimiter, ConnectionPermit, ConnectionSlot, RequestGuard, connections_for_memory,
 };
 use crate::failure_log::FailureLog;
 use crate::handshakes::Handshakes;

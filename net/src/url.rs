@@ -80,7 +80,7 @@ impl BaseUrl {
     }
 
     /// The address of [`BaseUrl::at`]; `None` if the host is an IP address, or clients resolve it.
-    pub(crate) fn address(&self) -> Option<SocketAddr> {
+    pub fn address(&self) -> Option<SocketAddr> {
         self.address
     }
 

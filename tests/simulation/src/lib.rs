@@ -1,5 +1,6 @@
 //! What the tests add to `prefixd-simulator`. [`engine`] gives a simulated engine limits, faults and KV connectors.
-//! [`cluster`] runs the real proxies in front of such engines, in a deterministic simulation.
+//! [`cluster`] runs the real proxies in front of such engines, in a deterministic [`simulation`].
 
 pub mod cluster;
 pub mod engine;
+pub mod simulation;

@@ -4,11 +4,11 @@
 
 use super::play::{Client, start, summarize};
 use super::scenario::{Application, ENGINE, Scenario};
-use prefixd_net::simulation;
 use prefixd_routing::admin::Caller;
 use prefixd_routing::pick::{Policy, Tuning};
 use prefixd_simulator::model::Profile;
 use prefixd_test_simulation::cluster::Node;
+use prefixd_test_simulation::simulation;
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -3,11 +3,11 @@
 use super::play::{Client, Outcome, Reply, converse, exponential, start, summarize};
 use super::scenario::{Application, ENGINE, Scenario};
 use futures::future::join_all;
-use prefixd_net::simulation;
 use prefixd_routing::journal::comparison::{Measure, Report};
 use prefixd_routing::pick::{Policy, Tuning};
 use prefixd_routing::router::ComparisonCommand;
 use prefixd_test_simulation::cluster::Node;
+use prefixd_test_simulation::simulation;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::f64::consts::TAU;

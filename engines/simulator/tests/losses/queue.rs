@@ -2,10 +2,10 @@
 
 use super::play::{Client, MODEL, Reply, start, summarize};
 use super::scenario::{Application, ENGINE, Scenario};
-use prefixd_net::simulation;
 use prefixd_routing::pick::{Policy, Tuning};
 use prefixd_simulator::model::Profile;
 use prefixd_test_simulation::cluster::Node;
+use prefixd_test_simulation::simulation;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

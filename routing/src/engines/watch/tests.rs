@@ -3,7 +3,7 @@ use crate::engines::health::Condition;
 use crate::engines::waking::Waking;
 use axum::routing::any;
 use futures::future::join_all;
-use prefixd_net::simulation;
+use prefixd_test_simulation::simulation;
 use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 use std::net::SocketAddr;

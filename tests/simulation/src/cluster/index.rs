@@ -1,12 +1,13 @@
 //! The index that all nodes of a simulation read. A write takes effect after a delay, in place of its replication.
 
 use crate::engine::{Behavior, Connector};
+use crate::simulation;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::Delta;
 use prefixd_index::{Index, View, fingerprint};
-use prefixd_net::{environment, simulation};
+use prefixd_net::environment;
 use prefixd_proto::engine::{RegisterRequest, RemovedPrefixes, ReportRequest};
 use prefixd_proto::engines;
 use prefixd_proto::inferencecache::registered_replica::Role;

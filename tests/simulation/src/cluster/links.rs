@@ -1,9 +1,9 @@
 //! The connections on which the nodes exchange their live state.
 
+use crate::simulation;
 use futures::StreamExt;
 use futures::channel::mpsc;
 use prefixd_net::links::{Frames, Links, Transport};
-use prefixd_net::simulation;
 use prefixd_routing::router::Router;
 use std::collections::BTreeMap;
 use std::sync::Arc;

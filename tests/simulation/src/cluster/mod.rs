@@ -1,5 +1,5 @@
 //! The production code of the proxy and the router, in front of simulated engines. It runs within
-//! [`prefixd_net::simulation::run`]; see docs/SIMULATION.md.
+//! [`simulation::run`]; see docs/SIMULATION.md.
 //!
 //! The nodes exchange their live state as they do in production (`links`). They read one index (`index`), since Raft
 //! has a simulation of its own.
@@ -8,10 +8,10 @@ mod index;
 mod links;
 
 use crate::engine::{self, Behavior, Control};
+use crate::simulation;
 use index::SharedIndex;
 use links::{Connections, Member};
 use prefixd_net::keys::{ClientId, Key, Right};
-use prefixd_net::simulation;
 use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::api::proxy::{InferencePaths, Proxy, ProxyConfig};
 use prefixd_routing::engines::config::{DefinedPools, EngineConfig};

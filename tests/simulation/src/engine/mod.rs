@@ -15,7 +15,7 @@ mod transfer;
 pub use behavior::{Behavior, Connector, Control, Counters, Fault};
 pub use text::random_text;
 
-use prefixd_net::simulation;
+use crate::simulation;
 use prefixd_simulator::engine::events::{CacheEvent, EventPublisher};
 use prefixd_simulator::engine::{Config, Engine as BaseEngine};
 use side_channel::SideChannel;

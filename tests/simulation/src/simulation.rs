@@ -1,19 +1,21 @@
-//! Runs async code deterministically: on one thread, with tokio's paused clock, a seeded [`crate::environment`], and an
-//! in-memory network for the HTTP clients of this crate. See docs/SIMULATION.md.
+//! Runs async code deterministically: on one thread, with tokio's paused clock, a seeded [`environment`], and an
+//! in-memory network for the HTTP clients of `prefixd-net`. See docs/SIMULATION.md.
 //!
 //! The network passes requests to a [`Handler`] without encoding them. It delays requests, responses and the news that
 //! a client has left, so these can overtake each other as they do on separate connections.
 
-use crate::BaseUrl;
-use crate::connection_limit::ConnectionLimiter;
-use crate::http_error::HttpError;
-use crate::http_server::Handler;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::HeaderValue;
 use axum::response::Response;
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
+use prefixd_net::BaseUrl;
+use prefixd_net::environment::{self, Simulation};
+use prefixd_net::http_client::HttpError;
+use prefixd_net::http_server::Handler;
+use prefixd_net::tls::ConnectionLimiter;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::RefCell;
@@ -37,8 +39,8 @@ thread_local! {
 }
 
 /// The state of one simulation.
-pub(crate) struct World {
-    pub(crate) rng: Mutex<StdRng>,
+struct World {
+    rng: Mutex<StdRng>,
     started: Instant,
     max_delay: Duration,
     servers: Mutex<BTreeMap<SocketAddr, mpsc::UnboundedSender<Connection>>>,
@@ -72,6 +74,7 @@ struct Running;
 impl Drop for Running {
     fn drop(&mut self) {
         WORLD.take();
+        environment::set_simulation(None);
     }
 }
 
@@ -83,23 +86,20 @@ pub fn run<T>(seed: u64, max_delay: Duration, main: impl Future<Output = T>) -> 
     let _running = Running;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime without IO needs no resources").block_on(async {
-        WORLD.set(Some(Arc::new(World {
+        let world = Arc::new(World {
             rng: Mutex::new(StdRng::seed_from_u64(seed)),
             started: Instant::now(),
             max_delay,
             servers: Mutex::default(),
             trace: Mutex::default(),
-        })));
+        });
+        WORLD.set(Some(Arc::clone(&world)));
+        environment::set_simulation(Some(world));
         main.await
     })
 }
 
-/// True if the caller is within [`run`].
-pub fn is_running() -> bool {
-    WORLD.with_borrow(Option::is_some)
-}
-
-pub(crate) fn current() -> Option<Arc<World>> {
+fn current() -> Option<Arc<World>> {
     WORLD.with_borrow(Option::clone)
 }
 
@@ -166,13 +166,22 @@ fn connection_closed() -> HttpError {
     HttpError::Invalid("connection closed".into())
 }
 
-impl World {
-    pub(crate) fn unix_time(&self) -> Duration {
+impl Simulation for World {
+    fn rng(&self) -> &Mutex<StdRng> {
+        &self.rng
+    }
+
+    fn unix_time(&self) -> Duration {
         EPOCH + self.started.elapsed()
     }
 
-    /// Sends a request, and waits for the head of the response.
-    pub(crate) async fn send(&self, server: &BaseUrl, request: Request) -> Result<Response, HttpError> {
+    fn send<'a>(&'a self, server: &'a BaseUrl, request: Request) -> BoxFuture<'a, Result<Response, HttpError>> {
+        Box::pin(self.deliver(server, request))
+    }
+}
+
+impl World {
+    async fn deliver(&self, server: &BaseUrl, request: Request) -> Result<Response, HttpError> {
         let server = server.address().or_else(|| server.authority().parse().ok()).ok_or(HttpError::Refused)?;
         let id = request.headers().get("x-request-id").cloned();
         self.trace.lock().push(SentRequest {

@@ -6,6 +6,7 @@
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
+mod api;
 pub mod description;
 pub mod dialect;
 pub mod instructions;
@@ -15,7 +16,7 @@ pub mod metrics;
 pub mod models;
 mod ollama;
 mod pages;
-mod profile;
+pub mod profile;
 mod reader;
 mod registry;
 pub mod rendered;
@@ -29,6 +30,7 @@ mod unknown;
 mod usage;
 mod vllm;
 
+pub use api::Api;
 pub use dialect::Dialect;
 pub use kind::Kind;
 pub use pages::Pages;

@@ -1,25 +1,13 @@
 //! How an engine is asked for the token ids of a prompt.
 
+use crate::api::Api;
 use serde_json::{Map, Value, json};
-
-/// API of a request that has a prompt.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum PromptApi {
-    /// Chat completions of OpenAI.
-    Chat,
-    /// Completions of OpenAI.
-    Completions,
-    /// Responses of OpenAI.
-    Responses,
-    /// Messages of Anthropic.
-    Messages,
-}
 
 /// A conversation in any API, with the node's conversion of it into a chat.
 #[derive(Copy, Clone, Debug)]
 pub struct Chat<'a> {
     /// API of the request.
-    pub api: PromptApi,
+    pub api: Api,
     /// The client's unchanged body, which the caller has parsed within its limits.
     pub body: &'a [u8],
     /// Name of the base model.
@@ -59,7 +47,7 @@ pub trait Tokenizer: Sync {
     }
 
     /// Path that takes the unchanged body of an API, and answers with `token_ids`. An engine may have it turned off.
-    fn render_path(&self, _api: PromptApi) -> Option<&'static str> {
+    fn render_path(&self, _api: Api) -> Option<&'static str> {
         None
     }
 

@@ -1,7 +1,7 @@
 //! The protocols by which engines transfer blocks: vLLM's `kv_transfer_params`, and SGLang's bootstrap fields.
 
+use crate::api::Api;
 use crate::instructions::{Field, field};
-use crate::tokenizer::PromptApi;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -64,7 +64,7 @@ pub struct Bootstrap {
 
 impl Transfer<'_> {
     /// The fields to set in the body. `has_own_params` is true if a trusted client has sent `kv_transfer_params`.
-    pub fn fields(self, api: Option<PromptApi>, has_own_params: bool) -> Vec<Field> {
+    pub fn fields(self, api: Api, has_own_params: bool) -> Vec<Field> {
         let mut fields = Vec::new();
         match self {
             Self::None => {}
@@ -76,7 +76,7 @@ impl Transfer<'_> {
             Self::ConcurrentPrefill(bootstrap) => {
                 fields.extend(bootstrap.fields());
                 fields.extend([field("stream", &false), field("stream_options", &())]);
-                if api == Some(PromptApi::Responses) {
+                if api == Api::Responses {
                     fields.push(field("store", &false));
                 }
             }
@@ -109,14 +109,14 @@ impl Bootstrap {
 }
 
 /// The fields that limit a request to one token, which is neither streamed nor stored.
-fn one_token_fields(api: Option<PromptApi>) -> Vec<Field> {
+fn one_token_fields(api: Api) -> Vec<Field> {
     let mut fields = vec![field("stream", &false)];
     match api {
-        Some(PromptApi::Responses) => fields.extend([field("max_output_tokens", &1), field("store", &false)]),
-        Some(PromptApi::Messages) => fields.push(field("max_tokens", &1)),
+        Api::Responses => fields.extend([field("max_output_tokens", &1), field("store", &false)]),
+        Api::Messages => fields.push(field("max_tokens", &1)),
         _ => fields.extend([field("max_tokens", &1), field("min_tokens", &0), field("stream_options", &())]),
     }
-    if api == Some(PromptApi::Chat) {
+    if api == Api::Chat {
         fields.push(field("max_completion_tokens", &1));
     }
     fields

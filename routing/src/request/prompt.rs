@@ -2,10 +2,11 @@
 
 use crate::request::memory::ParseMemory;
 use bytes::Bytes;
-use prefixd_kinds::tokenizer::PromptApi;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::sync::Arc;
+
+pub(crate) use prefixd_kinds::Api;
 
 /// Maximum number of prompts of one request that count for its routing.
 pub(crate) const MAX_PROMPTS: usize = 16;
@@ -30,37 +31,6 @@ const MEDIA_TYPES: [&str; 17] = [
     "document",
     "prompt_embeds",
 ];
-
-/// API of a request.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Api {
-    /// Chat completions of OpenAI.
-    Chat,
-    /// Completions of OpenAI.
-    Completions,
-    /// Responses of OpenAI.
-    Responses,
-    /// Messages of Anthropic.
-    Messages,
-    /// Embeddings, scores and others whose prompts gain little from a cache.
-    Other,
-    /// The body fits none.
-    #[default]
-    Unknown,
-}
-
-impl Api {
-    /// The same API for a dialect; `None` if it has no prompt.
-    pub(crate) fn with_prompt(self) -> Option<PromptApi> {
-        match self {
-            Self::Chat => Some(PromptApi::Chat),
-            Self::Completions => Some(PromptApi::Completions),
-            Self::Responses => Some(PromptApi::Responses),
-            Self::Messages => Some(PromptApi::Messages),
-            Self::Other | Self::Unknown => None,
-        }
-    }
-}
 
 /// A request, with all that decides its tokens and its cache key.
 #[derive(Debug, Default)]

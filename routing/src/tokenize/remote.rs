@@ -7,7 +7,7 @@ use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{Target, text_messages};
 use bytes::Bytes;
 use prefixd_kinds::rendered::Rendered;
-use prefixd_kinds::tokenizer::{Chat, PromptApi, TokenizeCall, Tokenizer};
+use prefixd_kinds::tokenizer::{Chat, TokenizeCall, Tokenizer};
 use prefixd_net::bounded_json::FirstElements;
 use prefixd_net::environment;
 use prefixd_net::http_client::{HttpError, StatusCode};
@@ -53,6 +53,9 @@ pub(super) fn has_spare_engine(to: &Target) -> bool {
 /// Token ids of the first sequences of a prompt, from the engine that has the fewest such calls in flight. Another
 /// engine is tried only after a failure.
 pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>> {
+    if matches!(prompt.api, Api::Other | Api::Unknown) {
+        return None;
+    }
     let mut engines: Vec<_> =
         to.engines.iter().map(|engine| (engine.tokenizer_load(), environment::random::<u32>(), engine)).collect();
     engines.sort_unstable_by_key(|(load, random, _)| (*load, *random));
@@ -60,7 +63,7 @@ pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>
     let able: Vec<_> = able.take(2).collect();
     for (engine, tokenizer) in able {
         let _in_flight = engine.start_tokenizing();
-        let render_path = tokenizer.render_path(prompt.api.with_prompt()?);
+        let render_path = tokenizer.render_path(prompt.api);
         let tokens = match render(to, engine, render_path, prompt).await {
             Some(tokens) => Ok(tokens),
             None => tokenize_each(to, engine, tokenizer, prompt).await,
@@ -78,10 +81,11 @@ pub(super) async fn tokenize(to: &Target, prompt: &Prompt) -> Option<Vec<Tokens>
 async fn render(to: &Target, engine: &Engine, path: Option<&'static str>, prompt: &Prompt) -> Option<Vec<Tokens>> {
     let path = path.filter(|_| !engine.needs_key())?;
     let question = json!([{"role": "user", "content": ""}]);
-    let (field, empty) = match prompt.api.with_prompt()? {
-        PromptApi::Chat | PromptApi::Messages => ("messages", question),
-        PromptApi::Responses => ("input", question),
-        PromptApi::Completions => ("prompt", json!("")),
+    let (field, empty) = match prompt.api {
+        Api::Chat | Api::Messages => ("messages", question),
+        Api::Responses => ("input", question),
+        Api::Completions => ("prompt", json!("")),
+        Api::Other | Api::Unknown => return None,
     };
     let call = async |body: Bytes| match prompt.api {
         Api::Completions => post(to, engine, path, body).await.map(|all: FirstElements<Rendered, MAX_PROMPTS>| all.0),
@@ -163,7 +167,7 @@ fn tokenize_call(
     };
     let (messages, is_complete) = text_messages(chat);
     let call = tokenizer.chat_call(&Chat {
-        api: prompt.api.with_prompt()?,
+        api: prompt.api,
         body: &prompt.body,
         model,
         messages,

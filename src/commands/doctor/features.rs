@@ -2,18 +2,16 @@
 //! ignores its version.
 
 use super::report::Outcome;
+use prefixd_kinds::Api;
 use prefixd_kinds::description::Description;
-use prefixd_kinds::tokenizer::{PromptApi, Tokenizer};
+use prefixd_kinds::tokenizer::Tokenizer;
 use prefixd_sidecar::engine_http::EngineApi;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-const APIS: [(PromptApi, &str); 3] = [
-    (PromptApi::Chat, "chats with images or formats"),
-    (PromptApi::Messages, "Messages"),
-    (PromptApi::Responses, "Responses"),
-];
+const APIS: [(Api, &str); 3] =
+    [(Api::Chat, "chats with images or formats"), (Api::Messages, "Messages"), (Api::Responses, "Responses")];
 
 /// Checks the engines that have answered. Each finding is reported once, with its engines.
 pub(super) async fn check(engines: &[(EngineApi, Description)]) -> Outcome {

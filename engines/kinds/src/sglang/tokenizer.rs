@@ -2,7 +2,8 @@
 //! must be converted first. Their ids are exact only for the parts that SGLang 1.0 converts in the same way for all
 //! models.
 
-use crate::tokenizer::{Chat, PromptApi, TokenizeCall, Tokenizer};
+use crate::api::Api;
+use crate::tokenizer::{Chat, TokenizeCall, Tokenizer};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ impl Tokenizer for SglangTokenizer {
     fn chat_call(&self, chat: &Chat<'_>) -> Option<TokenizeCall> {
         let mut fields: Fields<'_> = serde_json::from_slice(chat.body).ok()?;
         fields.retain(|name, value| value.get() != "null" && !OMITTED_FIELDS.contains(&name.as_str()));
-        if chat.api != PromptApi::Chat || !chat.is_complete {
+        if chat.api != Api::Chat || !chat.is_complete {
             return Some(converted_call(chat, &fields));
         }
         let is_exact = !fields.contains_key("session_params") && chat.tools.is_none_or(keep_their_order);
@@ -38,15 +39,15 @@ fn converted_call(chat: &Chat<'_>, fields: &Fields<'_>) -> TokenizeCall {
     let field = |name: &str| fields.get(name).and_then(|raw| raw.get().parse::<Value>().ok()).unwrap_or_default();
     let mut messages = chat.messages.to_vec();
     let mut tools = chat.tools.cloned().unwrap_or_default();
-    let mut is_exact = chat.api != PromptApi::Completions && chat.is_lossless && chat.add_generation_prompt;
+    let mut is_exact = chat.api != Api::Completions && chat.is_lossless && chat.add_generation_prompt;
     is_exact &= !MODEL_SPECIFIC_FIELDS.iter().any(|name| fields.contains_key(*name));
     is_exact &= chat.tools.is_none() || items(&field("tools")).iter().all(is_plain_tool);
-    if chat.api == PromptApi::Messages {
+    if chat.api == Api::Messages {
         tools.as_array_mut().into_iter().flatten().for_each(complete_messages_tool);
         replace_system(&mut messages, &field("system"));
         is_exact &= items(&field("messages")).iter().all(is_plain_message);
     }
-    if chat.api == PromptApi::Responses {
+    if chat.api == Api::Responses {
         tools.as_array_mut().into_iter().flatten().for_each(complete_responses_tool);
         is_exact &= items(&field("input")).iter().all(is_plain_item) && has_plain_roles(&messages);
     }

@@ -1,7 +1,8 @@
 //! vLLM's `/render` endpoints run the same preprocessing as a real request. The fallback, `/tokenize`, accepts only
 //! some of a chat's fields.
 
-use crate::tokenizer::{Chat, PromptApi, TokenizeCall, Tokenizer};
+use crate::api::Api;
+use crate::tokenizer::{Chat, TokenizeCall, Tokenizer};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -22,12 +23,13 @@ struct TokenizeChat<'a> {
 }
 
 impl Tokenizer for VllmTokenizer {
-    fn render_path(&self, api: PromptApi) -> Option<&'static str> {
+    fn render_path(&self, api: Api) -> Option<&'static str> {
         Some(match api {
-            PromptApi::Chat => "/v1/chat/completions/render",
-            PromptApi::Messages => "/v1/messages/render",
-            PromptApi::Responses => "/v1/responses/render",
-            PromptApi::Completions => "/v1/completions/render",
+            Api::Chat => "/v1/chat/completions/render",
+            Api::Messages => "/v1/messages/render",
+            Api::Responses => "/v1/responses/render",
+            Api::Completions => "/v1/completions/render",
+            Api::Other | Api::Unknown => return None,
         })
     }
 
@@ -41,7 +43,7 @@ impl Tokenizer for VllmTokenizer {
             continue_final_message: chat.continue_final_message,
             add_special_tokens: chat.add_special_tokens,
         };
-        let is_exact = chat.api == PromptApi::Chat && chat.is_lossless;
+        let is_exact = chat.api == Api::Chat && chat.is_lossless;
         Some(TokenizeCall { body: serde_json::to_vec(&body).ok()?, is_exact })
     }
 

@@ -53,7 +53,7 @@ pub(super) fn prepare(call: &Call, route: &Route, body: Body, transfer: Transfer
     }
     if !matches!(transfer, Transfer::None) {
         request.headers_mut().remove(ACCEPT_ENCODING);
-        fields.extend(transfer.fields(route.summary.api.with_prompt(), route.summary.has_transfer_params));
+        fields.extend(transfer.fields(route.summary.api, route.summary.has_transfer_params));
     }
     if !fields.is_empty() {
         // Only a body that was parsed is certain to get the fields.

@@ -88,28 +88,6 @@ pub trait Dialect: Sync {
     }
 }
 
-/// A path of an engine's own API, without a slash at its end, and its purpose.
-pub type NativePath = (&'static str, Purpose);
-
-/// The purpose of a [`NativePath`].
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Purpose {
-    /// POST with the messages of a chat.
-    Chat,
-    /// POST with a text or token ids to continue.
-    Completion,
-    /// POST with the body of any common API.
-    AnyInference,
-    /// POST that runs the model, and gains little from a cache.
-    OtherInference,
-    /// POST that computes nothing.
-    Query,
-    /// GET of a page that any engine can answer.
-    Page,
-    /// GET of a list of models. The lists of all engines are merged.
-    ModelList,
-}
-
 /// An administrative command.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Command<'a> {

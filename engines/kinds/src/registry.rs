@@ -1,12 +1,13 @@
 //! Connects each kind to its dialect, and searches all kinds.
 
 use crate::description::Description;
-use crate::dialect::{Dialect, NativePath, Purpose};
+use crate::dialect::Dialect;
 use crate::kind::Kind;
 use crate::llamacpp::LlamaCpp;
 use crate::models::ServedModel;
 use crate::ollama::Ollama;
 use crate::pages::Pages;
+use crate::profile::{NativePath, Purpose};
 use crate::sglang::Sglang;
 use crate::unknown::Unknown;
 use crate::vllm::Vllm;

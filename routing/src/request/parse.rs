@@ -6,7 +6,7 @@ use crate::request::prompt::{Api, Content, Conversation, Digests, MessageShape, 
 use crate::request::{cache_options, chat, completions, messages, responses};
 use bytes::Bytes;
 use prefixd_kinds::Kind;
-use prefixd_kinds::dialect::Purpose;
+use prefixd_kinds::profile::Purpose;
 use serde_json::Value;
 
 /// Fields that only embeddings, scores and reranking have.

@@ -6,10 +6,11 @@ use crate::request::parse::api_of_path;
 use crate::request::prompt::{Api, Prompt};
 use crate::router::waiting::{Client, Notes};
 use prefixd_kinds::Kind;
-use prefixd_kinds::dialect::Purpose;
+use prefixd_kinds::profile::Purpose;
 use prefixd_net::environment;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -28,6 +29,9 @@ const OTHER_INFERENCE_PATHS: [&str; 11] = [
     "/invocations",
 ];
 
+/// Wait after which a gateway's request is sent with its next poll. Envoy's routes time out after 15 s by default.
+const MAX_GATEWAY_WAIT: Duration = Duration::from_secs(3);
+
 /// Ids of engines.
 pub(crate) type EngineIds = BTreeSet<Arc<str>>;
 /// The excluded engines of a first attempt.
@@ -43,6 +47,26 @@ pub(crate) enum Frontend<'a> {
     Picker { began: &'a Notify, notes: Option<&'a Notes>, has_message_timeout: bool },
     /// Nobody else can choose, nor name the pool.
     Proxy(&'a Notes),
+}
+
+impl<'a> Frontend<'a> {
+    /// True if a request that has waited this long may continue to wait.
+    pub(super) fn tolerates(self, waited: Duration) -> bool {
+        match self {
+            Self::Proxy(_) => true,
+            Self::Picker { has_message_timeout, .. } => !has_message_timeout && waited < MAX_GATEWAY_WAIT,
+            Self::RouteApi => false,
+        }
+    }
+
+    /// The notes of a request that is recorded in the journal.
+    pub(super) fn notes(self) -> Option<&'a Notes> {
+        match self {
+            Self::Proxy(notes) => Some(notes),
+            Self::Picker { notes, .. } => notes,
+            Self::RouteApi => None,
+        }
+    }
 }
 
 /// A client's request, as a frontend describes it.
@@ -139,4 +163,18 @@ pub struct PromptRequest<'a> {
     pub cache_salt: &'a str,
     /// Hash of a prefix and the number of its tokens.
     pub prefix_hash: Option<(u64, u32)>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gateway_waits_briefly_and_only_without_a_message_timeout() {
+        let began = &Notify::new();
+        for (has_message_timeout, seconds, expected) in [(true, 0, false), (false, 2, true), (false, 4, false)] {
+            let picker = Frontend::Picker { began, notes: None, has_message_timeout };
+            assert_eq!(picker.tolerates(Duration::from_secs(seconds)), expected);
+        }
+    }
 }

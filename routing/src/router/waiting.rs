@@ -4,7 +4,6 @@ use crate::Reason;
 use crate::engines::client_keys::Validity;
 use crate::pick::{Claim, HashedPrefix, Policy, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
-use crate::router::request::Frontend;
 use axum::http::{HeaderMap, HeaderName};
 use prefixd_net::keys::{ClientId, Key};
 use std::collections::BTreeMap;
@@ -23,8 +22,6 @@ const OUTLINE_BYTES: usize = 2 << 10;
 const MAX_OUTLINE: usize = 1_024;
 /// Maximum number of tokens of a request without an outline that needs no reservation.
 const MAX_UNRESERVED_TOKENS: u32 = 1_024;
-/// Wait after which a gateway's request is sent with its next poll. Envoy's routes time out after 15 s by default.
-const MAX_GATEWAY_WAIT: Duration = Duration::from_secs(3);
 /// The name that stands for all pools.
 const ALL_POOLS: &str = "*";
 
@@ -96,26 +93,6 @@ impl Client {
     }
 }
 
-impl<'a> Frontend<'a> {
-    /// True if a request that has waited this long may continue to wait.
-    pub(super) fn tolerates(self, waited: Duration) -> bool {
-        match self {
-            Self::Proxy(_) => true,
-            Self::Picker { has_message_timeout, .. } => !has_message_timeout && waited < MAX_GATEWAY_WAIT,
-            Self::RouteApi => false,
-        }
-    }
-
-    /// The notes of a request that is recorded in the journal.
-    pub(super) fn notes(self) -> Option<&'a Notes> {
-        match self {
-            Self::Proxy(notes) => Some(notes),
-            Self::Picker { notes, .. } => notes,
-            Self::RouteApi => None,
-        }
-    }
-}
-
 /// Information collected during routing. The proxy records it even if the request is refused or abandoned.
 #[derive(Default)]
 pub(crate) struct Notes {
@@ -172,22 +149,12 @@ pub(super) fn claim_of_size(tokens: u32, digest: u64) -> Claim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::sync::Notify;
 
     #[test]
     fn a_header_cannot_exceed_the_priority_of_its_key() {
         let key = Key { priority: Some(5), ..Key::default() };
         for (priority, expected) in [(None, 5), (Some(9), 5), (Some(2), 2)] {
             assert_eq!(Client { priority, ..Client::default() }.with_key(&key).priority, Some(expected));
-        }
-    }
-
-    #[test]
-    fn a_gateway_waits_briefly_and_only_without_a_message_timeout() {
-        let began = &Notify::new();
-        for (has_message_timeout, seconds, expected) in [(true, 0, false), (false, 2, true), (false, 4, false)] {
-            let picker = Frontend::Picker { began, notes: None, has_message_timeout };
-            assert_eq!(picker.tolerates(Duration::from_secs(seconds)), expected);
         }
     }
 }

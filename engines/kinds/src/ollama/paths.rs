@@ -1,6 +1,6 @@
 //! The routes of Ollama besides the common APIs.
 
-use crate::dialect::{NativePath, Purpose};
+use crate::profile::{NativePath, Purpose};
 
 /// See [`crate::Profile::native_paths`].
 pub(super) const NATIVE: &[NativePath] = &[

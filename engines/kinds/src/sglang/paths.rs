@@ -1,7 +1,7 @@
 //! The routes of SGLang besides the common APIs and Ollama's API. `tests/engines/differential/` compares them with its
 //! OpenAPI page.
 
-use crate::dialect::{NativePath, Purpose};
+use crate::profile::{NativePath, Purpose};
 
 /// See [`crate::Profile::native_paths`].
 pub(super) const NATIVE: &[NativePath] = &[

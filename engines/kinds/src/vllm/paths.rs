@@ -1,6 +1,6 @@
 //! The routes of vLLM besides the common APIs. `tests/engines/differential/` compares them with its OpenAPI page.
 
-use crate::dialect::{NativePath, Purpose};
+use crate::profile::{NativePath, Purpose};
 
 /// See [`crate::Profile::native_paths`].
 pub(super) const NATIVE: &[NativePath] = &[

@@ -5,7 +5,7 @@ use crate::engines::responses::is_plain_segment;
 use crate::journal::bounded;
 use axum::http::Method;
 use prefixd_kinds::Kind;
-use prefixd_kinds::dialect::Purpose;
+use prefixd_kinds::profile::Purpose;
 use std::str::FromStr;
 
 /// The path at which every kind of engine lists its models.

@@ -31,11 +31,6 @@ impl Kind {
     /// The kinds that can be recognized, in the order in which they are tried.
     pub const KNOWN: [Self; 4] = [Self::Vllm, Self::Sglang, Self::LlamaCpp, Self::Ollama];
 
-    /// The kind with a [`Dialect::name`].
-    pub fn from_name(name: &str) -> Self {
-        Self::KNOWN.into_iter().find(|kind| kind.name() == name).unwrap_or_default()
-    }
-
     /// The kind that a list of models identifies, if any.
     pub fn of_models(models: &[ServedModel]) -> Option<Self> {
         let owner = &models.first()?.owned_by;

@@ -120,7 +120,8 @@ impl Dialect for Vllm {
 
     fn settings(&self, pages: &Pages) -> Settings {
         let connector = settings::connector(pages.get(METRICS).unwrap_or_default());
-        Settings { connector, peer_address: peer_tier::address(pages), ..settings::read(pages).unwrap_or_default() }
+        let scheduler = settings::scheduler(pages).unwrap_or_default();
+        Settings { scheduler, connector, peer_address: peer_tier::address(pages), ..Settings::default() }
     }
 
     fn aborts_by_id(&self, path: &str) -> bool {

@@ -105,9 +105,6 @@ impl Router {
         // A reload doesn't change the timeout of a request that already waits.
         let admission = self.admission.load_full();
         let timeout = admission.timeout;
-        if Duration::from_micros(wait.waited_us) >= timeout {
-            return Err(Reason::Overloaded);
-        }
         if let Frontend::Picker { began, .. } = request.frontend {
             began.notify_one();
         }

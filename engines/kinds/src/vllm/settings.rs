@@ -1,7 +1,7 @@
 //! vLLM's settings. It serves them only with `VLLM_SERVER_DEV_MODE=1`.
 
 use crate::pages::Pages;
-use crate::settings::{Connector, Scheduler, Settings};
+use crate::settings::{Connector, Scheduler};
 use prefixd_net::bounded_json::Lenient;
 use serde::Deserialize;
 
@@ -23,11 +23,15 @@ struct SchedulerConfig {
     long_prefill_token_threshold: Lenient<u64>,
 }
 
-pub(super) fn read(pages: &Pages) -> Option<Settings> {
-    let config = pages.json::<ServerInfo>(SERVER_INFO)?.vllm_config;
-    Some(Settings {
-        scheduler: config.scheduler_config.0.as_ref().map(scheduler).unwrap_or_default(),
-        ..Settings::default()
+/// The scheduler according to the settings; `None` if they can't be read.
+pub(super) fn scheduler(pages: &Pages) -> Option<Scheduler> {
+    let config = pages.json::<ServerInfo>(SERVER_INFO)?.vllm_config.scheduler_config.0?;
+    let shares_steps = config.long_prefill_token_threshold.0 > Some(0);
+    Some(match config.policy.0.as_deref() {
+        _ if shares_steps => Scheduler::Own,
+        None | Some("fcfs") => Scheduler::Arrival,
+        Some("priority") => Scheduler::Priority,
+        Some(_) => Scheduler::Own,
     })
 }
 
@@ -40,16 +44,6 @@ pub(super) fn connector(metrics: &[u8]) -> Connector {
     // Older versions have no metrics for their connectors.
     let would_tell = has("vllm:prompt_tokens_by_source_total") && has("vllm:iteration_tokens_total");
     if would_tell { Connector::Other } else { Connector::Unknown }
-}
-
-fn scheduler(config: &SchedulerConfig) -> Scheduler {
-    let shares_steps = config.long_prefill_token_threshold.0 > Some(0);
-    match config.policy.0.as_deref() {
-        _ if shares_steps => Scheduler::Own,
-        None | Some("fcfs") => Scheduler::Arrival,
-        Some("priority") => Scheduler::Priority,
-        Some(_) => Scheduler::Own,
-    }
 }
 
 #[cfg(test)]
@@ -67,7 +61,7 @@ mod tests {
             (json!(7), Scheduler::Arrival),
         ] {
             let page = json!({"vllm_config": {"scheduler_config": config}}).to_string();
-            assert_eq!(read(&Pages::repeated(&[SERVER_INFO], page)).unwrap().scheduler, expected);
+            assert_eq!(scheduler(&Pages::repeated(&[SERVER_INFO], page)).unwrap_or_default(), expected);
         }
     }
 }

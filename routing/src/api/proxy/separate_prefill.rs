@@ -119,9 +119,8 @@ impl Exchange {
             return self.count_separate_prefill("refused");
         }
         let has_stopped = matches!(error, StepError::Broken(_) | StepError::Silent | StepError::TimedOut);
-        if (has_stopped || error.may_be_crash())
-            && let Some(delivery) = Delivery::of_prefill(route)
-        {
+        let may_have_crashed = has_stopped || matches!(status, Some(500 | 502));
+        if may_have_crashed && let Some(delivery) = Delivery::of_prefill(route) {
             self.publish_failure(&delivery);
         }
         if matches!(error, StepError::NoBlocks) {

@@ -55,11 +55,6 @@ impl StepError {
     pub(super) fn invalid(error: &impl ToString) -> Self {
         Self::Broken(HttpError::Invalid(error.to_string()))
     }
-
-    /// True if the request may have crashed or stalled the engine.
-    pub(super) fn may_be_crash(&self) -> bool {
-        matches!(self, Self::Broken(_) | Self::Status(500 | 502) | Self::Silent)
-    }
 }
 
 impl Worker {

@@ -180,8 +180,8 @@ impl Frontends<'_> {
         let settings = self.settings;
         let authorize = self.authorize(settings.insecure_anonymous_clients || settings.insecure_endpoint_picker);
         let draining = self.lifecycle.draining.clone();
-        let picker = EndpointPicker::new(Arc::clone(self.router), &settings.default_tenant, authorize, draining);
-        let picker = ExternalProcessorServer::new(picker.with_pool(pool))
+        let picker = EndpointPicker::new(Arc::clone(self.router), pool, authorize, draining);
+        let picker = ExternalProcessorServer::new(picker)
             .max_decoding_message_size(MAX_PROCESSING_BYTES)
             .max_encoding_message_size(usize::MAX);
         let tls = match self.certificates() {

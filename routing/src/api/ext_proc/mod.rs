@@ -31,7 +31,7 @@ use tonic::{Request, Response, Status, Streaming};
 /// Maximum number of answers of a stream that wait to be written.
 const MAX_QUEUED_ANSWERS: usize = 4;
 
-/// Service that chooses engines for the requests of one tenant.
+/// Service that chooses engines for the requests of the default tenant.
 pub struct EndpointPicker {
     router: Arc<Router>,
     tenant: Arc<str>,
@@ -42,15 +42,11 @@ pub struct EndpointPicker {
 }
 
 impl EndpointPicker {
-    /// Creates the service. Once `draining` is cancelled, it leaves the responses that it needn't echo.
-    pub fn new(router: Arc<Router>, tenant: &str, authorize: Authorize, draining: CancellationToken) -> Self {
-        Self { router, tenant: tenant.into(), pool: None, authorize, draining }
-    }
-
-    /// Sets the pool of the streams that name none.
-    #[must_use]
-    pub fn with_pool(self, pool: Option<String>) -> Self {
-        Self { pool, ..self }
+    /// Creates the service. `pool` is the pool of the streams that name none. Once `draining` is cancelled, the service
+    /// leaves the responses that it needn't echo.
+    pub fn new(router: Arc<Router>, pool: Option<String>, authorize: Authorize, draining: CancellationToken) -> Self {
+        let tenant = Arc::clone(&router.pools().config().default_tenant);
+        Self { router, tenant, pool, authorize, draining }
     }
 }
 

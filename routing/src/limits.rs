@@ -2,16 +2,10 @@
 
 const MIB: usize = 1 << 20;
 
-/// Limits that follow from the memory of a node. The default is for a node with plenty of memory.
+/// Limits that follow from the memory of a node.
 #[derive(Copy, Clone, Debug)]
 pub struct MemoryLimits {
     node_bytes: usize,
-}
-
-impl Default for MemoryLimits {
-    fn default() -> Self {
-        Self::new(u64::MAX)
-    }
 }
 
 impl MemoryLimits {

@@ -50,25 +50,6 @@ pub struct EngineConfig {
     pub replica_timeout: Duration,
 }
 
-impl Default for EngineConfig {
-    fn default() -> Self {
-        Self {
-            tuning: Tuning::default(),
-            default_tenant: "default".into(),
-            pools: DefinedPools::default(),
-            pods: Arc::default(),
-            networks: Networks::default(),
-            own_ports: Vec::new(),
-            separates_tenants: false,
-            trusts_clients: false,
-            has_proxy: false,
-            memory: MemoryLimits::default(),
-            key: Arc::new(|| None),
-            replica_timeout: Duration::ZERO,
-        }
-    }
-}
-
 /// The pools of `--engines`, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DefinedPools(pub(crate) BTreeMap<String, DefinedPool>);

@@ -12,9 +12,11 @@ use crate::simulation;
 use index::SharedIndex;
 use links::{Connections, Member};
 use prefixd_net::keys::{ClientId, Key, Right};
+use prefixd_routing::MemoryLimits;
 use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::api::proxy::{InferencePaths, Proxy, ProxyConfig};
 use prefixd_routing::engines::config::{DefinedPools, EngineConfig};
+use prefixd_routing::engines::networks::Networks;
 use prefixd_routing::journal::JournalConfig;
 use prefixd_routing::pick::Tuning;
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig};
@@ -97,7 +99,14 @@ impl Cluster {
                 pools: pools.clone(),
                 has_proxy: true,
                 tuning: self.tuning,
-                ..EngineConfig::default()
+                pods: Arc::default(),
+                networks: Networks::default(),
+                own_ports: Vec::new(),
+                separates_tenants: false,
+                trusts_clients: false,
+                memory: MemoryLimits::new(u64::MAX),
+                key: Arc::new(|| None),
+                replica_timeout: Duration::ZERO,
             },
             admission: admission.clone(),
             journal: JournalConfig { node: format!("n{number}").into(), ..JournalConfig::default() },

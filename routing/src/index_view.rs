@@ -11,8 +11,6 @@ pub struct IndexView {
     pub now_us: u64,
     /// Whether the local state is up to date with the cluster.
     pub freshness: Freshness,
-    /// Time since the node last knew that it is, in microseconds.
-    pub stale_us: u64,
 }
 
 /// Whether a node has the cluster's latest state.

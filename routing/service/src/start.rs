@@ -132,12 +132,7 @@ fn index_reader(host: &Host<'_>) -> ReadIndex {
             _ if sample.has_disk_problem => Freshness::ReadOnly,
             _ => Freshness::Current,
         };
-        IndexView {
-            view: node.view(),
-            now_us: node.now_us(),
-            freshness,
-            stale_us: sample.stale_ms().saturating_mul(1_000),
-        }
+        IndexView { view: node.view(), now_us: node.now_us(), freshness }
     })
 }
 

@@ -42,12 +42,7 @@ impl Default for SharedIndex {
 impl SharedIndex {
     pub(super) fn reader(&self) -> ReadIndex {
         let view = Arc::clone(&self.view);
-        Arc::new(move || IndexView {
-            view: Arc::clone(&view),
-            now_us: now_us(),
-            freshness: Freshness::Current,
-            stale_us: 0,
-        })
+        Arc::new(move || IndexView { view: Arc::clone(&view), now_us: now_us(), freshness: Freshness::Current })
     }
 
     pub(super) fn proposer(self: Arc<Self>) -> Propose {

@@ -1,58 +1,31 @@
 //! Virtual clock: a queue of future events.
 
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 
 /// Events by time. Those with the same time come in the order in which they were added.
 pub struct EventQueue<E> {
-    events: BinaryHeap<Entry<E>>,
+    /// The key is the time, and the number of the event.
+    events: BTreeMap<(u64, u64), E>,
     added: u64,
-}
-
-struct Entry<E> {
-    at_us: u64,
-    number: u64,
-    event: E,
 }
 
 impl<E> EventQueue<E> {
     /// Creates an empty queue.
     pub fn new() -> Self {
-        Self { events: BinaryHeap::new(), added: 0 }
+        Self { events: BTreeMap::new(), added: 0 }
     }
 
     /// Adds an event.
     pub fn add(&mut self, at_us: u64, event: E) {
         self.added += 1;
-        self.events.push(Entry { at_us, number: self.added, event });
+        self.events.insert((at_us, self.added), event);
     }
 
     /// Removes the next event. Returns it with its time.
     pub fn next(&mut self) -> Option<(u64, E)> {
-        self.events.pop().map(|entry| (entry.at_us, entry.event))
+        self.events.pop_first().map(|((at_us, _), event)| (at_us, event))
     }
 }
-
-impl<E> Ord for Entry<E> {
-    fn cmp(&self, other: &Self) -> Ordering {
-        // The heap returns the greatest entry first.
-        (other.at_us, other.number).cmp(&(self.at_us, self.number))
-    }
-}
-
-impl<E> PartialOrd for Entry<E> {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl<E> PartialEq for Entry<E> {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl<E> Eq for Entry<E> {}
 
 #[cfg(test)]
 mod tests {

@@ -2,6 +2,7 @@
 //! every second.
 
 use crate::model::{CacheChange, Totals};
+use prefixd_routing::pick::LoadReport;
 use rand::{RngExt, rngs::StdRng};
 use std::collections::HashSet;
 
@@ -13,14 +14,8 @@ const DELAY_US: (f64, f64) = (10_000.0, 100_000.0);
 /// Load that an engine reported last.
 #[derive(Debug, Default, Clone, Copy, PartialEq)]
 pub struct Report {
-    /// Time of the report; 0 if there was none.
-    pub reported_us: u64,
-    /// Requests that waited.
-    pub waiting_requests: u32,
-    /// Requests that ran.
-    pub running_requests: u32,
-    /// Tokens in the KV cache that belonged to them.
-    pub running_tokens: u64,
+    /// Its requests. The time of the report is 0 if there was none.
+    pub load: LoadReport,
     /// The counters of the engine.
     pub totals: Totals,
 }

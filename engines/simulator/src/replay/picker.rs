@@ -5,8 +5,8 @@ use crate::replay::knowledge::Knowledge;
 use crate::replay::policies::NamedPolicy;
 use crate::replay::workload;
 use prefixd_routing::pick::{
-    self, Candidate, Claim, HOST_LOAD_SHARE, HashedPrefix, Ledger, LoadReport, Order, PrefixKind, Progress, Pull,
-    Reading, Request, RequestId, Role, Slots, WorkCounters, capacity_tokens,
+    self, Candidate, Claim, HOST_LOAD_SHARE, HashedPrefix, Ledger, Order, PrefixKind, Progress, Pull, Reading, Request,
+    RequestId, Role, Slots, WorkCounters, capacity_tokens,
 };
 use std::sync::Arc;
 
@@ -146,13 +146,11 @@ impl Picker {
 
     /// Reads the engines' newest reports, and does the periodic work of a router.
     pub fn tick(&mut self, now_us: u64, knowledge: &Knowledge) {
-        for (name, report) in self.names.iter().zip(&knowledge.reports).filter(|(_, report)| report.reported_us > 0) {
-            let load = LoadReport {
-                reported_us: report.reported_us,
-                waiting_requests: report.waiting_requests,
-                running_tokens: report.running_tokens as f64,
-                running_requests: report.running_requests,
-            };
+        for (name, report) in self.names.iter().zip(&knowledge.reports) {
+            let load = report.load;
+            if load.reported_us == 0 {
+                continue;
+            }
             let work = WorkCounters {
                 steps: Some(report.totals.steps as f64),
                 generated_tokens: report.totals.generated_tokens as f64,

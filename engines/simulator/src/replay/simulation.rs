@@ -9,7 +9,7 @@ use crate::replay::nodes::Nodes;
 use crate::replay::picker::{Picker, Route, View};
 use crate::replay::policies::NamedPolicy;
 use crate::replay::workload::Request;
-use prefixd_routing::pick::Progress;
+use prefixd_routing::pick::{LoadReport, Progress};
 use rand::{SeedableRng, rngs::StdRng};
 use std::ops::Range;
 use transfers::Link;
@@ -163,13 +163,14 @@ impl<'a> Simulation<'a> {
                 self.events.add(now_us + TICK_US, Event::Tick);
             }
             Event::Report(engine) => {
-                self.knowledge.reports[engine] = Report {
+                let scheduler = &self.engines[engine];
+                let load = LoadReport {
                     reported_us: now_us,
-                    waiting_requests: self.engines[engine].waiting().count() as u32,
-                    running_requests: self.engines[engine].running().count() as u32,
-                    running_tokens: self.engines[engine].running_tokens(),
-                    totals: self.engines[engine].totals(),
+                    waiting_requests: scheduler.waiting().count() as u32,
+                    running_requests: scheduler.running().count() as u32,
+                    running_tokens: scheduler.running_tokens() as f64,
                 };
+                self.knowledge.reports[engine] = Report { load, totals: scheduler.totals() };
                 self.events.add(now_us + REPORT_INTERVAL_US, Event::Report(engine));
             }
         }

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"prefixd.invalid/client/engine"
@@ -173,7 +174,7 @@ func (c *Client) GetCacheState(
 // still be, also after later calls. Reports of a [Reporter] are protected against that.
 func (c *Client) ReportCacheState(ctx context.Context, updates []*inferencecache.CacheStateUpdate, options ...grpc.CallOption) (*inferencecache.Ack, error) {
 	return accepted(call(ctx, c, write, func(ctx context.Context, node *node) (*inferencecache.Ack, error) {
-		stream, err := node.cache.ReportCacheState(ctx, options...)
+		stream, err := node.cache.ReportCacheState(committed(ctx), options...)
 		if err != nil {
 			return nil, err
 		}
@@ -190,8 +191,13 @@ func (c *Client) ReportCacheState(ctx context.Context, updates []*inferencecache
 // PublishEvent reports one event of a replica's cache. It returns, and may fail, like [Client.ReportCacheState].
 func (c *Client) PublishEvent(ctx context.Context, event *inferencecache.CacheEvent, options ...grpc.CallOption) (*inferencecache.Ack, error) {
 	return accepted(call(ctx, c, write, func(ctx context.Context, node *node) (*inferencecache.Ack, error) {
-		return node.cache.PublishEvent(ctx, event, options...)
+		return node.cache.PublishEvent(committed(ctx), event, options...)
 	}))
+}
+
+// committed asks for the acknowledgment of a write after its commit. The next write goes to another node, and must not be applied first.
+func committed(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, "x-prefixd-ack", "commit")
 }
 
 func accepted(ack *inferencecache.Ack, err error) (*inferencecache.Ack, error) {

@@ -313,3 +313,15 @@ func TestInvalidServers(t *testing.T) {
 		}
 	}
 }
+
+func TestEventsWaitForTheirCommit(t *testing.T) {
+	node := startNode(t, func(ctx context.Context) error {
+		if values := metadata.ValueFromIncomingContext(ctx, "x-prefixd-ack"); !slices.Equal(values, []string{"commit"}) {
+			return status.Errorf(codes.InvalidArgument, "%v", values)
+		}
+		return nil
+	})
+	if _, err := newClient(t, Config{}, node).PublishEvent(t.Context(), &inferencecache.CacheEvent{}); err != nil {
+		t.Error(err)
+	}
+}

@@ -51,5 +51,10 @@ pub mod server {
 /// Encoded descriptors of all packages, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// Header of a report or an event. With the value [`ACK_AFTER_COMMIT`], a removal isn't acknowledged before its commit.
+pub const ACK_HEADER: &str = "x-prefixd-ack";
+/// The only value of [`ACK_HEADER`].
+pub const ACK_AFTER_COMMIT: &str = "commit";
+
 /// Header of a gRPC call that only tests a lookup or the endpoint picker. It doesn't count as traffic.
 pub const DRY_RUN_HEADER: &str = "x-prefixd-dry-run";

@@ -81,6 +81,7 @@ async def test_a_report_is_repeated_on_the_next_node(connect: Connect, fake_node
     for _ in range(4):
         await result(client.publish_event(prefixd.EventType.ALL_CLEARED, "r", "m"))
     assert (len(full.requests), len(good.requests)) == (1, 4)
+    assert good.headers[0]["x-prefixd-ack"] == "commit"
 
     declining = fake_node(answer=lambda _request, _context: pb.Ack(reason_code="NOT_TODAY"))
     with pytest.raises(prefixd.RefusedError, match="did not accept the report: NOT_TODAY"):

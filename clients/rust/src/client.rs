@@ -7,11 +7,11 @@ pub use streams::ClientStream;
 
 use crate::health::NodeHealth;
 use crate::{ClientConfig, Error, retry, tls_channel};
-use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::call_failure::{self, CallFailure};
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::inferencecache as pb;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
+use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER, DRY_RUN_HEADER};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::metadata::AsciiMetadataValue;
@@ -122,7 +122,7 @@ impl Client {
                 let mut stub = node.stub.clone();
                 let updates = Arc::clone(&updates);
                 let stream = tokio_stream::iter((0..updates.len()).map(move |i| updates[i].clone()));
-                let request = self.timed(stream, timeout);
+                let request = self.committed(stream, timeout);
                 async move { stub.report_cache_state(request).await }
             })
             .await?;
@@ -136,7 +136,7 @@ impl Client {
     pub async fn publish(&self, event: pb::CacheEvent) -> Result<ClientResponse<pb::Ack>, Error> {
         let answer = self
             .call(Kind::Write, |node, timeout| {
-                let (mut stub, request) = (node.stub.clone(), self.timed(event.clone(), timeout));
+                let (mut stub, request) = (node.stub.clone(), self.committed(event.clone(), timeout));
                 async move { stub.publish_event(request).await }
             })
             .await?;
@@ -194,6 +194,14 @@ impl Client {
                 tokio::time::sleep(pause).await;
             }
         }
+    }
+
+    /// Creates a write that is acknowledged only after its commit. The next write goes to another node, and must not be
+    /// applied first.
+    fn committed<T>(&self, message: T, timeout: Duration) -> Request<T> {
+        let mut request = self.timed(message, timeout);
+        request.metadata_mut().insert(ACK_HEADER, AsciiMetadataValue::from_static(ACK_AFTER_COMMIT));
+        request
     }
 
     /// Creates a request with a timeout and the client's token.

@@ -7,6 +7,7 @@ use crate::options::sized;
 use prefixd_proto::call_failure::CallFailure;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::inferencecache::{CacheEvent, CacheStateUpdate, LookupRouteRequest, PrefixEntry, cache_event};
+use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 /// Blocks of each reported chain.
 const BLOCKS: u64 = 16;
@@ -197,7 +198,7 @@ impl Producer {
                 if at % 4 == 3 {
                     self.begin_call(chain, ChainState::Evicted, run);
                     let began = Instant::now();
-                    let eviction = with_timeout(client.publish_event(self.eviction(chain))).await;
+                    let eviction = with_timeout(client.publish_event(committed(self.eviction(chain)))).await;
                     let accepted = eviction.map(|ack| ack.into_inner().accepted);
                     self.record(accepted, chain, ChainState::Evicted, began, available.run(node) == Some(run));
                 }
@@ -431,6 +432,13 @@ impl Producer {
         let first = calls.partition_point(|call| call.ended < from);
         calls[first..].iter().take_while(|call| call.ended < to).map(|call| call.ended - call.began).collect()
     }
+}
+
+/// Returns a request that is acknowledged only after its commit.
+pub fn committed<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(ACK_HEADER, ACK_AFTER_COMMIT.parse().unwrap());
+    request
 }
 
 async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {

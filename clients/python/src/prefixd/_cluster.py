@@ -83,7 +83,7 @@ class Node(_Connection):
         """Makes a call. Returns the answer and its headers."""
         start, message = self._start_call(method, request)
         try:
-            response, call = start.with_call(message, timeout=timeout, metadata=self._config.metadata())
+            response, call = start.with_call(message, timeout=timeout, metadata=self._config.metadata(method.kind))
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
                 self._reconnect()
@@ -92,7 +92,7 @@ class Node(_Connection):
 
     def open_stream(self, method: Method[Response], request: Message) -> "Stream[Response]":
         """Opens a stream, and waits until the node has accepted it."""
-        call = self._start(method, "unary_stream")(request, metadata=self._config.metadata())
+        call = self._start(method, "unary_stream")(request, metadata=self._config.metadata(method.kind))
         call.initial_metadata()
         if call.done() and call.code() is not grpc.StatusCode.OK:
             self._reconnect()
@@ -112,13 +112,13 @@ class AsyncNode(_Connection):
     async def call(self, method: Method[Response], request: Message, timeout: float) -> tuple[Response, dict[str, str]]:
         """Makes a call. Returns the answer and its headers."""
         start, message = self._start_call(method, request)
-        call = start(message, timeout=timeout, metadata=self._config.metadata())
+        call = start(message, timeout=timeout, metadata=self._config.metadata(method.kind))
         response: Response = await call
         return response, _texts(await call.initial_metadata())
 
     async def open_stream(self, method: Method[Response], request: Message) -> "AsyncStream[Response]":
         """Opens a stream, and waits until the node has accepted it."""
-        call = self._start(method, "unary_stream")(request, metadata=self._config.metadata())
+        call = self._start(method, "unary_stream")(request, metadata=self._config.metadata(method.kind))
         headers = await call.initial_metadata()
         if call.done() and (code := await call.code()) is not grpc.StatusCode.OK:
             raise grpc.aio.AioRpcError(code, headers, await call.trailing_metadata(), await call.details())

@@ -49,9 +49,13 @@ class Config:
         first = random.randrange(len(self.servers))
         object.__setattr__(self, "health", {writes: NodeHealth(len(self.servers), first) for writes in (False, True)})
 
-    def metadata(self) -> tuple[tuple[str, str], ...]:
+    def metadata(self, kind: Kind) -> tuple[tuple[str, str], ...]:
         """Returns the request headers."""
-        return tuple(bearer(self.token).items())
+        headers = bearer(self.token)
+        if kind is Kind.WRITE:
+            # The next write goes to another node, and must not be applied first.
+            headers["x-prefixd-ack"] = "commit"
+        return tuple(headers.items())
 
     def attempts(self, kind: Kind, timeout: float | None = None) -> Attempts:
         """Returns the attempts of a new call."""

@@ -98,6 +98,7 @@ impl InferenceCache for Service {
     }
 
     async fn publish_event(&self, request: Request<pb::CacheEvent>) -> Result<Response<pb::Ack>, Status> {
+        assert_eq!(request.metadata().get("x-prefixd-ack").unwrap(), "commit");
         let accepted = self.0.behave().await?;
         self.0.events.lock().unwrap().push(request.into_inner());
         ack(accepted)

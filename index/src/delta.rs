@@ -255,6 +255,11 @@ impl Delta {
 }
 
 impl Update {
+    /// Number of blocks and single hashes.
+    pub fn blocks(&self) -> usize {
+        self.entries.iter().map(|group| group.singles.len() + group.chain.as_ref().map_or(0, Chain::len)).sum()
+    }
+
     /// Approximate size in memory and in the log, see [`EntryGroup::estimated_bytes`].
     pub fn estimated_bytes(&self) -> usize {
         let names = self.replica.len() + self.tenant.len() + self.model.len() + self.scheme.len();

@@ -190,6 +190,10 @@ pub struct NodeFigures {
     pub fsync: Histogram,
     /// Time from the proposal of a log entry by this node as leader until it is applied.
     pub proposal: Histogram,
+    /// Submissions of removals that were acknowledged before their commit.
+    pub early_acks: u64,
+    /// Blocks whose removal this node has acknowledged early, and has then given up.
+    pub lost_removals: u64,
     /// Entries that were evicted or expired while this node led.
     pub evictions: EvictionCounts,
 }

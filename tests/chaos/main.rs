@@ -12,6 +12,7 @@ mod comparison;
 mod corrupt_files;
 mod disk_full;
 mod dns_names;
+mod early_acks;
 mod engine_changes;
 mod error_messages;
 mod evictions;

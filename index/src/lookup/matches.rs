@@ -2,6 +2,7 @@
 
 use crate::catalog::names::{NO_SLOTS, ReplicaSlots};
 use crate::catalog::tables::Tables;
+use crate::delta::Update;
 use crate::limits::RESERVED_TENANT;
 use crate::lookup::request::LookupRequest;
 use crate::lookup::resume_points;
@@ -11,6 +12,9 @@ use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::span;
 use crate::store::work_limit::WorkLimit;
 use std::sync::Arc;
+
+/// The tiers below the engine's own cache: T2 and T3.
+const COLD_TIERS: [i32; 2] = [2, 3];
 
 /// The replicas that hold the first blocks of a chain.
 #[derive(Copy, Clone)]
@@ -45,6 +49,31 @@ impl<'a> Holders<'a> {
 
 fn held(found: &Match) -> HeldBlocks {
     HeldBlocks { blocks: found.depth, tier: span::reported_tier(found.coldness) }
+}
+
+/// See [`crate::View::is_demotion`].
+pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch: &mut LookupScratch) -> bool {
+    if update.stats.is_some() || update.entries.iter().any(|group| !COLD_TIERS.contains(&group.tier)) {
+        return false;
+    }
+    for group in &update.entries {
+        let chain = group.chain.iter().flat_map(|chain| chain.blocks());
+        for (prefix_hash, _) in chain.chain(group.singles.iter()) {
+            let request = LookupRequest::<&[u8]> {
+                tenant: &update.tenant,
+                model: &update.model,
+                scheme: &update.scheme,
+                adapter: &group.adapter,
+                prefix_hash,
+                ..LookupRequest::default()
+            };
+            let held = find(tables, &request, now_us, scratch, |holders| holders.get(&update.replica));
+            if !held.is_some_and(|held| (1..group.tier).contains(&held.tier)) {
+                return false;
+            }
+        }
+    }
+    true
 }
 
 /// See [`crate::View::matches`].

@@ -97,6 +97,11 @@ impl View {
         matches::find(&self.tables, request, now_us, scratch, take)
     }
 
+    /// True if an update only moves entries that the replica holds to a colder tier. Makes one lookup for each entry.
+    pub fn is_demotion(&self, update: &Update, now_us: u64, scratch: &mut LookupScratch) -> bool {
+        matches::is_demotion(&self.tables, update, now_us, scratch)
+    }
+
     /// Lookup timeout of a tenant in milliseconds.
     pub fn lookup_timeout_ms(&self, tenant: &str) -> Option<u32> {
         let settings = self.tables.settings.load();

@@ -20,6 +20,7 @@ use crate::node_status::{NodeFigures, NodeStatus};
 use crate::recovery::backup::take::Backups;
 use crate::state::apply_thread::Published;
 use crate::state::change_history::LatestChanges;
+use crate::write::early_acks::EarlyAck;
 use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::path::WritePath;
 use admin_extension::AdminExtension;
@@ -87,7 +88,8 @@ impl Node {
     }
 
     /// Queues deltas and returns a future of their log index. It resolves once they are committed and applied on this node. The
-    /// deltas of a replica are applied in the order of the calls. Dropping the future does not withdraw them.
+    /// deltas of a replica are applied in the order of the calls. Dropping the future withdraws the deltas that
+    /// haven't been sent to the leader.
     ///
     /// # Errors
     /// The queue is full, or the deltas were refused or not committed in time. In the last case they may still be
@@ -104,6 +106,29 @@ impl Node {
             None => self.inner.write.submit(deltas),
         };
         async move { submitted?.await }
+    }
+
+    /// Queues removals of one replica, in order with [`Node::submit`], for a caller that doesn't wait for their commit.
+    /// They are lost if the process crashes, or if they aren't committed within the time limit of a write.
+    ///
+    /// # Errors
+    /// Returns the deltas if this node doesn't expect to commit them promptly, or has too many such removals. The caller
+    /// then passes them to [`Node::submit`].
+    pub fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
+        if self.is_stopping() || self.inner.membership.removal_reason().is_some() {
+            return Err(deltas);
+        }
+        self.inner.write.submit_early(deltas)
+    }
+
+    /// True if this node has applied or given up all removals up to an early acknowledgment.
+    pub fn is_settled(&self, ack: EarlyAck) -> bool {
+        self.inner.write.queues().early_acks().is_settled(ack)
+    }
+
+    /// Sends the queued removals at once, and waits until [`Node::is_settled`] is true, or the node has stopped.
+    pub async fn flush(&self, ack: EarlyAck) {
+        self.inner.context.stopped.run_until_cancelled(self.inner.write.queues().flush(ack)).await;
     }
 
     /// Estimated size in bytes that an update may have to share a log entry with others.
@@ -265,6 +290,8 @@ impl Node {
         NodeFigures {
             fsync: self.inner.storage.log_callbacks.fsync.lock().clone(),
             proposal: self.inner.write.proposal_latency(),
+            early_acks: self.inner.write.queues().early_acks().count(),
+            lost_removals: self.inner.write.queues().early_acks().lost_blocks(),
             evictions: self.published().summary().evictions,
         }
     }

@@ -44,6 +44,8 @@ struct Issued {
     stream: u32,
     /// The log indexes at which it was applied.
     applied_at: Vec<u64>,
+    /// The removals that the process had counted as lost when it received the update.
+    lost_before: u64,
 }
 
 /// Known part of the committed log.
@@ -70,6 +72,8 @@ pub(super) struct Checker {
     entries: Entries,
     issued: BTreeMap<u64, Issued>,
     last_of_stream: BTreeMap<(u64, u32), u64>,
+    /// The updates of each client and process that were acknowledged early.
+    early_acks: BTreeMap<(u64, u32), Vec<u64>>,
 }
 
 pub(super) fn replica(client: u64) -> String {
@@ -308,15 +312,33 @@ impl Checker {
     }
 
     /// Gives a number to an update that a client sends.
-    pub(super) fn issue(&mut self, client: u64, stream: u32) -> u64 {
+    pub(super) fn issue(&mut self, client: u64, stream: u32, lost_before: u64) -> u64 {
         let id = self.issued.len() as u64 + 1;
-        self.issued.insert(id, Issued { client, stream, applied_at: Vec::new() });
+        self.issued.insert(id, Issued { client, stream, applied_at: Vec::new(), lost_before });
         id
     }
 
-    /// Checks that an acknowledged update is in the log.
+    /// Records that an update was acknowledged before its commit.
+    pub(super) fn acknowledge_early(&mut self, id: u64) {
+        let Issued { client, stream, .. } = self.issued[&id];
+        self.early_acks.entry((client, stream)).or_default().push(id);
+    }
+
+    /// True if an update is in the log.
+    pub(super) fn is_applied(&self, id: u64) -> bool {
+        !self.issued[&id].applied_at.is_empty()
+    }
+
+    /// Checks that an acknowledged update is in the log, and with it the client's earlier removals on the same process.
+    /// Only removals that were counted as lost before the update arrived may be missing.
     pub(super) fn acknowledge(&mut self, world: &World, id: u64, index: u64) {
-        let applied_at = &self.issued[&id].applied_at;
+        let Issued { client, stream, applied_at, lost_before } = &self.issued[&id];
+        for earlier in self.early_acks.get(&(*client, *stream)).into_iter().flatten().filter(|other| **other < id) {
+            let was_counted = *lost_before > self.issued[earlier].lost_before;
+            world.check(Invariant::EarlyAck, self.is_applied(*earlier) || was_counted, || {
+                format!("update {id} was acknowledged, but the earlier removal {earlier} isn't in the log")
+            });
+        }
         world.check(Invariant::Acknowledged, applied_at.iter().any(|at| *at <= index), || {
             format!("update {id} was acknowledged at {index}; it was applied at {applied_at:?}")
         });

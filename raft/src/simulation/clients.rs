@@ -1,10 +1,14 @@
 //! Clients that send updates of chains and single hashes, evictions and clearings through any node, some before the last one
-//! was answered. Each update carries its number in its stats and its token count.
+//! was answered. Each update carries its number in its stats and its token count. Half of the evictions ask for an early
+//! acknowledgment.
 
+use crate::runtime::Runtime;
 use crate::simulation::checker::{HASHES, Operation, hash_bytes, replica, tenant, tokens};
 use crate::simulation::executor;
-use crate::simulation::node::Node;
-use crate::simulation::world::World;
+use crate::simulation::node::{Node, PROPOSE_TIMEOUT};
+use crate::simulation::world::{Invariant, World};
+use crate::write::early_acks::MAX_OPEN_TIME;
+use crate::write::ingest_queue::PendingDelta;
 use prefixd_index::delta::{Chain, Delta, EntryGroup, Event, EventKind, SingleHashes, Stats, Update};
 use rand::RngExt;
 use std::sync::Arc;
@@ -84,11 +88,14 @@ fn submit(
     client: u64,
     operation: &Operation,
 ) -> Option<impl Future<Output = bool> + Send + 'static + use<>> {
-    let id = world.checker.lock().unwrap().issue(client, node.group);
-    let submitted = node.ingest_queues.get()?.submit(deltas(client, id, operation));
+    let queues = node.ingest_queues.get()?;
+    let id = world.checker.lock().unwrap().issue(client, node.group, queues.early_acks().lost_blocks());
+    let (deltas, withdrawal) = PendingDelta::of_caller(deltas(client, id, operation));
+    let submitted = queues.submit(deltas);
     let (world, node) = (world.clone(), node.id);
     world.trace("submit", node, (client, id));
     Some(async move {
+        let _withdrawal = withdrawal;
         match submitted.await {
             Ok(index) => {
                 world.count("acknowledged", node, (id, index));
@@ -103,6 +110,41 @@ fn submit(
     })
 }
 
+/// Sends a removal without waiting for its commit, and checks its fate for as long as the process runs. Returns false if
+/// the node doesn't acknowledge it early.
+fn submit_early(world: &Arc<World>, node: &Arc<Node>, client: u64, operation: &Operation) -> bool {
+    let Some(queues) = node.ingest_queues.get() else { return false };
+    let lost_before = queues.early_acks().lost_blocks();
+    let id = world.checker.lock().unwrap().issue(client, node.group, lost_before);
+    let accepted_at = node.now();
+    let Ok(ack) = queues.submit_early(deltas(client, id, operation), accepted_at) else {
+        world.count("no early acknowledgment", node.id, (id, 0));
+        return false;
+    };
+    world.count("acknowledged early", node.id, (id, 0));
+    world.checker.lock().unwrap().acknowledge_early(id);
+    let world = world.clone();
+    let watched = node.clone();
+    node.spawn(async move {
+        let early_acks = watched.ingest_queues.get().unwrap().early_acks();
+        while !early_acks.is_settled(ack) {
+            executor::sleep(Duration::from_millis(100)).await;
+        }
+        if world.checker.lock().unwrap().is_applied(id) {
+            return;
+        }
+        world.count("removal lost", watched.id, (id, 0));
+        // A removal is given up together with the oldest one of its queue, and without a last pause between attempts.
+        let least_wait = PROPOSE_TIMEOUT - MAX_OPEN_TIME - Duration::from_millis(250);
+        let waited = watched.now() - accepted_at;
+        let is_counted = early_acks.lost_blocks() > lost_before;
+        world.check(Invariant::EarlyAck, is_counted && waited >= least_wait, || {
+            format!("removal {id} was lost after {waited:?}; counted: {is_counted}")
+        });
+    });
+    true
+}
+
 /// Runs one client until the run ends.
 pub(super) async fn run(world: Arc<World>, client: u64) {
     let mut last = None;
@@ -114,8 +156,18 @@ pub(super) async fn run(world: Arc<World>, client: u64) {
         let node = last.and_then(|id| world.node(id)).or_else(|| random_node(&world));
         let Some(node) = node else { continue };
         last = Some(node.id);
-        let Some(submitted) = submit(&world, &node, client, &random_operation()) else { continue };
-        if executor::random_bool(0.4) {
+        let operation = random_operation();
+        let asks_early = matches!(operation, Operation::Evict(_)) && executor::random_bool(0.5);
+        if asks_early && submit_early(&world, &node, client, &operation) {
+            continue;
+        }
+        let Some(submitted) = submit(&world, &node, client, &operation) else { continue };
+        if executor::random_bool(0.05) {
+            let patience = executor::random_duration(Duration::ZERO, Duration::from_millis(20));
+            if executor::timeout(patience, submitted).await.is_none() {
+                world.count("given up", node.id, (client, 0));
+            }
+        } else if executor::random_bool(0.4) {
             executor::spawn(async move {
                 // `submit` records whether it was acknowledged.
                 let _acknowledged = submitted.await;

@@ -45,7 +45,7 @@ const LEADER_WAIT: Duration = Duration::from_millis(200);
 /// Time limit of a question for the wall clock.
 const CLOCK_WAIT: Duration = Duration::from_millis(200);
 /// Time in which an ingest queue retries a batch.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A member that runs.
 pub(super) struct Node {

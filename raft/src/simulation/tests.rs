@@ -10,7 +10,7 @@ const SEEDS: u64 = 1_000;
 const PLANTED_SEEDS: u64 = 4_000;
 /// Events that must happen at least once in so many seeds, so that the runs prove something.
 const EXPECTED_EVENTS_SEEDS: u64 = 200;
-const EXPECTED_EVENTS: [&str; 41] = [
+const EXPECTED_EVENTS: [&str; 45] = [
     "a disk is lost",
     "a lost disk is replaced",
     "a node is added",
@@ -18,6 +18,7 @@ const EXPECTED_EVENTS: [&str; 41] = [
     "a node is removed",
     "access counts",
     "acknowledged",
+    "acknowledged early",
     "audit",
     "clock jump",
     "cluster adopted",
@@ -27,6 +28,7 @@ const EXPECTED_EVENTS: [&str; 41] = [
     "entry evicted by a limit",
     "failed sync",
     "forward unanswered",
+    "given up",
     "leader",
     "leader isolated, others restarted",
     "leader transfer",
@@ -36,12 +38,14 @@ const EXPECTED_EVENTS: [&str; 41] = [
     "log opened again",
     "message held up",
     "message lost",
+    "no early acknowledgment",
     "not acknowledged",
     "partition",
     "policy set",
     "power loss of all",
     "process ended by a disk failure",
     "purge",
+    "removal lost",
     "repeat skipped",
     "slow link",
     "snapshot installed",

@@ -39,6 +39,7 @@ pub(super) enum PlantedBug {
 pub(super) enum Invariant {
     OneCluster,
     Acknowledged,
+    EarlyAck,
     Visible,
     Limits,
     StaysEvicted,
@@ -59,6 +60,9 @@ impl fmt::Display for Invariant {
         f.write_str(match self {
             Invariant::OneCluster => "all disks in use belong to one cluster",
             Invariant::Acknowledged => "an acknowledged update is in the log",
+            Invariant::EarlyAck => {
+                "an early acknowledgment is lost only by a crash or after the time limit, and is then counted"
+            }
             Invariant::Visible => "lookups on a node match its log",
             Invariant::Limits => "no limit is exceeded",
             Invariant::StaysEvicted => "an evicted entry stays evicted",

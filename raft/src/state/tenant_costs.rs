@@ -1,7 +1,7 @@
 //! What the reports of each tenant cost the apply thread of this node. It is measured, and no part of the state.
 
 use prefixd_index::command::Batch;
-use prefixd_index::delta::{Delta, Update};
+use prefixd_index::delta::Delta;
 use std::collections::{BTreeMap, HashMap};
 
 /// Size of a delta apart from its blocks, in blocks.
@@ -94,18 +94,11 @@ impl TenantCosts {
 
 /// Size of a delta in blocks, to which its cost is taken to be proportional.
 pub(crate) fn blocks(delta: &Delta) -> u64 {
-    let of_update = |update: &Update| -> usize {
-        update
-            .entries
-            .iter()
-            .map(|group| group.singles.len() + group.chain.as_ref().map_or(0, |chain| chain.len()))
-            .sum()
-    };
     let blocks = match delta {
-        Delta::Update(update) => of_update(update),
+        Delta::Update(update) => update.blocks(),
         Delta::Event(_) => 0,
         Delta::Engine(report) => {
-            of_update(&report.update) + report.removed.iter().map(|removed| removed.hashes.len()).sum::<usize>()
+            report.update.blocks() + report.removed.iter().map(|removed| removed.hashes.len()).sum::<usize>()
         }
     };
     DELTA_BLOCKS + blocks as u64

@@ -6,8 +6,9 @@
 
 use crate::state::apply_thread::Published;
 use crate::state::tenant_costs::blocks;
+use crate::write::early_acks::EarlyAck;
 use crate::write::error::SubmitError;
-use crate::write::ingest_queue::{IngestQueues, estimated_bytes};
+use crate::write::ingest_queue::{IngestQueues, PendingDelta, estimated_bytes};
 use futures::future::{BoxFuture, FutureExt, try_join_all};
 use parking_lot::Mutex;
 use prefixd_index::delta::{Delta, EntryGroup, Update};
@@ -15,6 +16,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 /// Smallest and largest window in microseconds.
 const MIN_WINDOW_US: f64 = 1_000.0;
@@ -27,7 +29,7 @@ const PART_BLOCKS: usize = 1_024;
 type Outcome = Result<u64, SubmitError>;
 
 /// A delta with its estimated bytes. The last one of a submission has its caller.
-type Waiting = (Delta, usize, Option<oneshot::Sender<Vec<Part>>>);
+type Waiting = (PendingDelta, usize, Option<oneshot::Sender<Vec<Part>>>);
 
 /// Waiting deltas of a tenant.
 #[derive(Default)]
@@ -47,7 +49,7 @@ type Part = futures::future::Shared<BoxFuture<'static, Outcome>>;
 
 /// The way into the ingest queues.
 pub(crate) struct FairShare {
-    queues: IngestQueues,
+    pub(crate) queues: IngestQueues,
     published: Arc<Published>,
     runtime: Handle,
     limit_bytes: usize,
@@ -64,16 +66,32 @@ impl FairShare {
     }
 
     /// See [`IngestQueues::submit`].
-    pub(crate) fn submit(self: &Arc<Self>, deltas: Vec<Delta>) -> BoxFuture<'static, Outcome> {
-        let mut by_tenant: BTreeMap<String, Vec<Delta>> = BTreeMap::new();
-        for delta in deltas {
-            match by_tenant.get_mut(delta.names().0) {
-                Some(deltas) => deltas.push(delta),
-                None => _ = by_tenant.insert(delta.names().0.to_owned(), vec![delta]),
+    pub(crate) fn submit(self: &Arc<Self>, deltas: Vec<PendingDelta>) -> BoxFuture<'static, Outcome> {
+        let mut by_tenant: BTreeMap<String, Vec<PendingDelta>> = BTreeMap::new();
+        for pending in deltas {
+            let (tenant, ..) = pending.delta.names();
+            match by_tenant.get_mut(tenant) {
+                Some(deltas) => deltas.push(pending),
+                None => _ = by_tenant.insert(tenant.to_owned(), vec![pending]),
             }
         }
         let all: Vec<_> = by_tenant.into_iter().map(|(tenant, deltas)| self.submit_of(tenant, deltas)).collect();
         highest(all).boxed()
+    }
+
+    /// See [`IngestQueues::submit_early`]. Removals must not overtake the deltas that wait here, so a tenant that exceeds
+    /// its window gets no early acknowledgment.
+    pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
+        let Some(first) = deltas.first() else { return Err(deltas) };
+        let tenant = first.names().0.to_owned();
+        let lanes = self.lanes.lock();
+        if lanes.get(&tenant).is_some_and(|lane| lane.bytes > 0) {
+            return Err(deltas);
+        }
+        let blocks = deltas.iter().map(blocks).sum();
+        let ack = self.queues.submit_early(deltas, Instant::now())?;
+        self.published.costs.lock().record_own(&tenant, blocks, self.published.mono_us());
+        Ok(ack)
     }
 
     /// Bytes that wait or are in flight.
@@ -88,14 +106,14 @@ impl FairShare {
         self.queues.drained().await;
     }
 
-    fn submit_of(self: &Arc<Self>, tenant: String, deltas: Vec<Delta>) -> BoxFuture<'static, Outcome> {
+    fn submit_of(self: &Arc<Self>, tenant: String, deltas: Vec<PendingDelta>) -> BoxFuture<'static, Outcome> {
         let mut lanes = self.lanes.lock();
         let lane_bytes = lanes.get(&tenant).map(|lane| lane.bytes);
-        let bytes: usize = deltas.iter().map(estimated_bytes).sum();
+        let bytes: usize = deltas.iter().map(|pending| estimated_bytes(&pending.delta)).sum();
         let is_alone = lane_bytes.is_none_or(|bytes| bytes == 0) && !self.published.costs.lock().has_others(&tenant);
         // The queues reject what can never fit.
         if is_alone || bytes > self.limit_bytes {
-            let blocks = deltas.iter().map(blocks).sum();
+            let blocks = deltas.iter().map(|pending| blocks(&pending.delta)).sum();
             self.published.costs.lock().record_own(&tenant, blocks, self.published.mono_us());
             return self.queues.submit(deltas).boxed();
         }
@@ -105,11 +123,13 @@ impl FairShare {
             return std::future::ready(Err(full)).boxed();
         }
         let (lane, (reply, parts)) = (lanes.entry(tenant.clone()).or_default(), oneshot::channel());
-        for delta in deltas.into_iter().flat_map(divide) {
-            let bytes = estimated_bytes(&delta);
-            lane.bytes += bytes;
-            self.waiting_bytes.send_modify(|waiting| *waiting += bytes);
-            lane.waiting.push_back((delta, bytes, None));
+        for PendingDelta { delta, withdrawn } in deltas {
+            for delta in divide(delta) {
+                let bytes = estimated_bytes(&delta);
+                lane.bytes += bytes;
+                self.waiting_bytes.send_modify(|waiting| *waiting += bytes);
+                lane.waiting.push_back((PendingDelta { delta, withdrawn: withdrawn.clone() }, bytes, None));
+            }
         }
         if let Some((.., caller)) = lane.waiting.back_mut() {
             *caller = Some(reply);
@@ -130,11 +150,11 @@ impl FairShare {
         let (mut deltas, mut callers, mut size, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
         while let Some((next, ..)) = lane.waiting.front()
             && (lane.in_flight.1 + deltas.len() == 0
-                || lane.in_flight.0 + (size + blocks(next)) as f64 * us_per_block <= window_us)
-            && let Some((delta, delta_bytes, caller)) = lane.waiting.pop_front()
+                || lane.in_flight.0 + (size + blocks(&next.delta)) as f64 * us_per_block <= window_us)
+            && let Some((pending, delta_bytes, caller)) = lane.waiting.pop_front()
         {
-            (size, bytes) = (size + blocks(&delta), bytes + delta_bytes);
-            deltas.push(delta);
+            (size, bytes) = (size + blocks(&pending.delta), bytes + delta_bytes);
+            deltas.push(pending);
             callers.push(caller);
         }
         if deltas.is_empty() {

@@ -1,9 +1,13 @@
 //! Ingest queues of a node. All deltas of a replica go through the same queue, which keeps their order. A queue has
 //! one batch in flight, identified by (session, sequence). If the answer is lost, the batch is sent again under the
 //! same number before any later one. Otherwise a retry could restore entries that were evicted in between.
+//!
+//! Removals that were [acknowledged early](crate::write::early_acks) wait briefly for more deltas, since no caller waits
+//! for them.
 
 use crate::retry::Backoff;
 use crate::runtime::Runtime;
+use crate::write::early_acks::{EarlyAck, EarlyAcks, OpenRemoval};
 use crate::write::error::{CommittedCommand, ProposeError, SubmitError};
 use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::Delta;
@@ -15,7 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Queues per node. Each has an ingest session. With fewer, events of different replicas wait for each other.
 const QUEUES: usize = 64;
@@ -23,10 +27,11 @@ const QUEUES: usize = 64;
 const QUEUE_SUBMISSIONS: usize = 8_192;
 /// Pauses between the attempts to submit a batch.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
-/// Part of a commit's duration that a queue waits for as many events as the last batch had.
-const LINGER_PART: u32 = 4;
-/// Longest such wait.
-const MAX_LINGER: Duration = Duration::from_millis(20);
+/// Interval at which the queues send the removals for which nobody waits. All queues send at the same times, so that
+/// their batches can share a log entry.
+const REMOVAL_INTERVAL: Duration = Duration::from_millis(25);
+/// Removals are acknowledged early only while the queues use less than this fraction of their limit in bytes.
+const EARLY_ACK_BYTES_DIVISOR: usize = 4;
 /// Estimated size of a delta without its hashes.
 const DELTA_OVERHEAD_BYTES: usize = 64;
 
@@ -43,23 +48,59 @@ pub(crate) trait CommandSubmitter: Runtime {
     fn applied(&self, index: u64, until: Instant) -> impl Future<Output = bool> + Send;
 }
 
-/// Receives the outcome of a submission.
-type Reply = oneshot::Sender<Result<u64, SubmitError>>;
+/// A delta on its way to the log.
+pub(crate) struct PendingDelta {
+    pub(super) delta: Delta,
+    /// Cancelled when the caller has given up. The delta isn't proposed from then on, because the caller may already
+    /// have sent later deltas to another node.
+    pub(super) withdrawn: CancellationToken,
+}
+
+impl PendingDelta {
+    /// Wraps the deltas of one caller. Dropping the guard withdraws them.
+    pub(crate) fn of_caller(deltas: Vec<Delta>) -> (Vec<Self>, DropGuard) {
+        let withdrawn = CancellationToken::new();
+        let pending = deltas.into_iter().map(|delta| Self { delta, withdrawn: withdrawn.clone() }).collect();
+        (pending, withdrawn.drop_guard())
+    }
+}
+
+/// The log index of a submission, or why it wasn't committed.
+type Outcome = Result<u64, SubmitError>;
 
 struct Submission {
-    deltas: Vec<Delta>,
+    deltas: Vec<PendingDelta>,
     bytes: usize,
-    reply: Reply,
+    caller: Caller,
+}
+
+enum Caller {
+    /// The caller waits for the outcome.
+    Waiting(oneshot::Sender<Outcome>),
+    /// The caller already has its acknowledgment.
+    Acknowledged(OpenRemoval),
 }
 
 /// Handle to the ingest queues.
-#[derive(Clone)]
 pub(crate) struct IngestQueues {
-    queues: Vec<mpsc::Sender<Submission>>,
-    waiting_bytes: Arc<AtomicUsize>,
-    limit_bytes: usize,
-    /// Submissions that haven't been answered.
+    queues: Vec<QueueHandle>,
+    shared: Arc<Shared>,
+}
+
+struct QueueHandle {
+    submissions: mpsc::Sender<Submission>,
+    /// True while a caller waits for a submission that the queue hasn't taken yet.
+    is_awaited: watch::Sender<bool>,
+}
+
+/// State of all queues of a node.
+struct Shared {
+    limits: IngestLimits,
+    started_at: Instant,
+    waiting_bytes: AtomicUsize,
+    /// Submissions that have no outcome yet.
     unanswered: watch::Sender<usize>,
+    early_acks: EarlyAcks,
 }
 
 /// Limits of the ingest queues.
@@ -78,52 +119,63 @@ impl IngestQueues {
         mut session: impl FnMut() -> u128,
         ended: &CancellationToken,
     ) -> Self {
-        let waiting_bytes = Arc::new(AtomicUsize::new(0));
-        let unanswered = watch::Sender::new(0);
-        let queues = (0..QUEUES)
-            .map(|_| {
-                let (send, submissions) = mpsc::channel(QUEUE_SUBMISSIONS);
-                let queue = IngestQueue {
-                    submissions,
-                    submitter: submitter.clone(),
-                    limits,
-                    session: session(),
-                    sequence: 0,
-                    waiting_bytes: waiting_bytes.clone(),
-                    unanswered: unanswered.clone(),
-                    held: None,
-                    last_events: 0,
-                    last_took: Duration::ZERO,
-                };
-                let ended = ended.clone();
-                submitter.spawn(async move {
-                    // The queue was either cancelled, or all of its senders were dropped.
-                    let _ended = ended.run_until_cancelled(queue.run()).await;
-                });
-                send
-            })
-            .collect();
-        Self { queues, waiting_bytes, limit_bytes: limits.queue_bytes, unanswered }
+        let shared = Arc::new(Shared {
+            limits,
+            started_at: submitter.now(),
+            waiting_bytes: AtomicUsize::new(0),
+            unanswered: watch::Sender::new(0),
+            early_acks: EarlyAcks::default(),
+        });
+        let mut queues = Vec::with_capacity(QUEUES);
+        for _ in 0..QUEUES {
+            let (sender, submissions) = mpsc::channel(QUEUE_SUBMISSIONS);
+            let is_awaited = watch::Sender::new(false);
+            queues.push(QueueHandle { submissions: sender, is_awaited: is_awaited.clone() });
+            let queue = IngestQueue {
+                submissions,
+                is_awaited,
+                submitter: submitter.clone(),
+                shared: shared.clone(),
+                session: session(),
+                sequence: 0,
+                held: None,
+            };
+            let ended = ended.clone();
+            submitter.spawn(async move {
+                // The queue was either cancelled, or all of its senders were dropped.
+                let _ended = ended.run_until_cancelled(queue.run()).await;
+            });
+        }
+        Self { queues, shared }
     }
 
     /// Bytes that wait or are in flight.
     pub(crate) fn waiting_bytes(&self) -> usize {
-        self.waiting_bytes.load(Ordering::Relaxed)
+        self.shared.waiting_bytes.load(Ordering::Relaxed)
     }
 
-    /// Waits until all submissions so far have been answered.
+    pub(crate) fn early_acks(&self) -> &EarlyAcks {
+        &self.shared.early_acks
+    }
+
+    /// Waits until all submissions so far have an outcome.
     pub(crate) async fn drained(&self) {
         // Can't fail: `self` holds the sender.
-        let mut unanswered = self.unanswered.subscribe();
+        let mut unanswered = self.shared.unanswered.subscribe();
         let _ended = unanswered.wait_for(|unanswered| *unanswered == 0).await;
     }
 
+    /// Sends the open removals at once, and waits until those up to `ack` are settled.
+    pub(crate) async fn flush(&self, ack: EarlyAck) {
+        for queue in self.early_acks().open_queues() {
+            self.queues[queue].is_awaited.send_replace(true);
+        }
+        self.early_acks().settled(ack).await;
+    }
+
     /// Queues deltas at once, after those submitted before. The future returns the highest log index that contains
-    /// any of them. Dropping it doesn't withdraw the deltas.
-    pub(crate) fn submit(
-        &self,
-        deltas: Vec<Delta>,
-    ) -> impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<> {
+    /// any of them.
+    pub(crate) fn submit(&self, deltas: Vec<PendingDelta>) -> impl Future<Output = Outcome> + Send + 'static + use<> {
         let enqueued = self.enqueue(deltas);
         async move {
             let mut index = 0;
@@ -135,43 +187,68 @@ impl IngestQueues {
         }
     }
 
-    fn enqueue(&self, deltas: Vec<Delta>) -> Result<Vec<oneshot::Receiver<Result<u64, SubmitError>>>, SubmitError> {
-        let mut by_queue: BTreeMap<usize, (Vec<Delta>, usize)> = BTreeMap::new();
+    /// Queues the removals of one replica for a caller that doesn't wait for their commit.
+    ///
+    /// # Errors
+    /// Returns the deltas if they can't be acknowledged early.
+    pub(crate) fn submit_early(&self, deltas: Vec<Delta>, now: Instant) -> Result<EarlyAck, Vec<Delta>> {
+        let Some(first) = deltas.first() else { return Err(deltas) };
+        let queue = queue_of(first);
+        let is_one_replica = deltas.iter().all(|delta| delta.names() == first.names());
+        let bytes: usize = deltas.iter().map(estimated_bytes).sum();
+        let has_room = self.waiting_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
+        if !is_one_replica || !has_room {
+            return Err(deltas);
+        }
+        let Ok(place) = self.queues[queue].submissions.try_reserve() else { return Err(deltas) };
+        let Some(removal) = self.early_acks().open(queue, deltas.iter().map(removed_blocks).sum(), now) else {
+            return Err(deltas);
+        };
+        let ack = removal.ack;
+        let (deltas, withdrawal) = PendingDelta::of_caller(deltas);
+        withdrawal.disarm();
+        self.shared.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.shared.unanswered.send_modify(|unanswered| *unanswered += 1);
+        place.send(Submission { deltas, bytes, caller: Caller::Acknowledged(removal) });
+        Ok(ack)
+    }
+
+    fn enqueue(&self, deltas: Vec<PendingDelta>) -> Result<Vec<oneshot::Receiver<Outcome>>, SubmitError> {
+        let mut by_queue: BTreeMap<usize, (Vec<PendingDelta>, usize)> = BTreeMap::new();
         let mut total = 0;
-        for delta in deltas {
-            let bytes = estimated_bytes(&delta);
+        for pending in deltas {
+            let bytes = estimated_bytes(&pending.delta);
             total += bytes;
-            let (queue, held) = by_queue.entry(queue_of(&delta)).or_default();
-            queue.push(delta);
+            let (queue, held) = by_queue.entry(queue_of(&pending.delta)).or_default();
+            queue.push(pending);
             *held += bytes;
         }
-        if total > self.limit_bytes {
-            let limit = self.limit_bytes;
+        let Shared { limits, waiting_bytes, unanswered, .. } = &*self.shared;
+        let limit = limits.queue_bytes;
+        if total > limit {
             return Err(SubmitError::Rejected(format!(
                 "an update takes {total} bytes, but the queue limit is {limit}"
             )));
         }
         let full = |what| SubmitError::QueueFull(format!("this node's {what}"));
-        if self.waiting_bytes.fetch_add(total, Ordering::Relaxed).saturating_add(total) > self.limit_bytes {
-            self.waiting_bytes.fetch_sub(total, Ordering::Relaxed);
+        let mut places = Vec::with_capacity(by_queue.len());
+        for queue in by_queue.keys() {
+            let place = self.queues[*queue].submissions.try_reserve();
+            places.push(place.map_err(|_| full("queue has reached its limit in submissions"))?);
+        }
+        if waiting_bytes.fetch_add(total, Ordering::Relaxed).saturating_add(total) > limit {
+            waiting_bytes.fetch_sub(total, Ordering::Relaxed);
             return Err(full("queue has reached its limit in bytes"));
         }
-        let mut waiting = Vec::with_capacity(by_queue.len());
-        let mut refused = None;
-        for (queue, (deltas, bytes)) in by_queue {
-            let (reply, receive) = oneshot::channel();
-            if refused.is_none() {
-                self.unanswered.send_modify(|unanswered| *unanswered += 1);
-                if self.queues[queue].try_send(Submission { deltas, bytes, reply }).is_ok() {
-                    waiting.push(receive);
-                    continue;
-                }
-                self.unanswered.send_modify(|unanswered| *unanswered -= 1);
-            }
-            self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            refused = Some(full("queue has reached its limit in submissions"));
+        unanswered.send_modify(|unanswered| *unanswered += places.len());
+        let mut outcomes = Vec::with_capacity(places.len());
+        for ((queue, (deltas, bytes)), place) in by_queue.into_iter().zip(places) {
+            let (reply, outcome) = oneshot::channel();
+            place.send(Submission { deltas, bytes, caller: Caller::Waiting(reply) });
+            self.queues[queue].is_awaited.send_replace(true);
+            outcomes.push(outcome);
         }
-        refused.map_or(Ok(waiting), Err)
+        Ok(outcomes)
     }
 }
 
@@ -180,6 +257,14 @@ fn queue_of(delta: &Delta) -> usize {
     let mut hasher = DefaultHasher::new();
     delta.names().hash(&mut hasher);
     usize::try_from(hasher.finish() % QUEUES as u64).unwrap_or(0)
+}
+
+/// Number of blocks that a removal evicts or moves to a colder tier.
+fn removed_blocks(delta: &Delta) -> u64 {
+    match delta {
+        Delta::Update(update) => update.blocks() as u64,
+        Delta::Event(_) | Delta::Engine(_) => 1,
+    }
 }
 
 /// Estimated size of a delta in the log.
@@ -193,16 +278,18 @@ pub(super) fn estimated_bytes(delta: &Delta) -> usize {
     }
 }
 
-/// Submits a command until it is committed or the time is up.
+/// Submits a command until it is committed or the time is up. `command` returns the command of each attempt.
 pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     submitter: &C,
-    command: Command,
+    command: impl Fn() -> Command,
     bytes: usize,
     until: Instant,
 ) -> Result<CommittedCommand, SubmitError> {
     let mut backoff = BACKOFF;
-    loop {
-        let last = match submitter.submit_once(command.clone(), bytes, until).await {
+    let mut last = SubmitError::Unavailable("the time limit passed before it was sent to the leader".into());
+    // The process may have been paused at any point, so the time is checked before each attempt.
+    while submitter.now() < until {
+        last = match submitter.submit_once(command(), bytes, until).await {
             Ok(done) => return Ok(done),
             Err(ProposeError::Invalid(reason)) => return Err(SubmitError::Rejected(reason)),
             // Another attempt wouldn't help. Report it now, so that the caller can try another node.
@@ -212,42 +299,80 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
         };
         let pause = backoff.pause(submitter.random_fraction());
         if submitter.now() + pause >= until {
-            return Err(last);
+            break;
         }
         submitter.sleep(pause).await;
+    }
+    Err(last)
+}
+
+/// Submissions that share a batch.
+#[derive(Default)]
+struct Gathered {
+    deltas: Vec<PendingDelta>,
+    bytes: usize,
+    replies: Vec<oneshot::Sender<Outcome>>,
+    removals: Vec<OpenRemoval>,
+}
+
+impl Gathered {
+    fn add(&mut self, submission: Submission) {
+        self.deltas.extend(submission.deltas);
+        self.bytes += submission.bytes;
+        match submission.caller {
+            Caller::Waiting(reply) => self.replies.push(reply),
+            Caller::Acknowledged(removal) => self.removals.push(removal),
+        }
+    }
+
+    /// Copies the deltas whose callers haven't given up.
+    fn wanted_deltas(&self) -> Vec<Delta> {
+        let wanted = self.deltas.iter().filter(|pending| !pending.withdrawn.is_cancelled());
+        wanted.map(|pending| pending.delta.clone()).collect()
+    }
+
+    /// Waits until all callers have given up.
+    async fn withdrawn(&self) {
+        for pending in &self.deltas {
+            pending.withdrawn.cancelled().await;
+        }
     }
 }
 
 struct IngestQueue<C> {
     submissions: mpsc::Receiver<Submission>,
+    /// See [`QueueHandle::is_awaited`].
+    is_awaited: watch::Sender<bool>,
     submitter: Arc<C>,
-    limits: IngestLimits,
+    shared: Arc<Shared>,
     session: u128,
     sequence: u64,
-    waiting_bytes: Arc<AtomicUsize>,
-    unanswered: watch::Sender<usize>,
     /// Submission that was taken from the queue but didn't fit into the last batch.
     held: Option<Submission>,
-    /// Submissions in the last batch if all were single events, else 0.
-    last_events: usize,
-    /// Time that the last batch took to be committed.
-    last_took: Duration,
 }
 
 impl<C: CommandSubmitter> IngestQueue<C> {
     async fn run(mut self) {
         while let Some(first) = self.next().await {
-            let (deltas, bytes, replies) = self.gather(first).await;
+            if let Caller::Acknowledged(removal) = &first.caller {
+                self.wait_for_more(removal.accepted_at).await;
+            }
+            let mut batch = self.gather(first);
+            // The time limit of a removal begins with its acknowledgment, which bounds how late it can be applied.
+            let began = match batch.removals.first() {
+                Some(removal) => removal.accepted_at,
+                None => self.submitter.now(),
+            };
+            let until = began + self.shared.limits.timeout;
             self.sequence += 1;
-            let batch = Batch { session: self.session, sequence: self.sequence, deltas };
-            let began = self.submitter.now();
-            let until = began + self.limits.timeout;
-            let outcome = submit_with_retry(&*self.submitter, Command::Deltas(vec![batch]), bytes, until)
-                .await
-                .map(|done| done.index);
-            self.last_took = self.submitter.now().saturating_duration_since(began);
-            self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            self.answer(outcome, until, replies);
+            let outcome = self.commit(&batch, until).await;
+            if let Err(error) = &outcome
+                && !batch.removals.is_empty()
+            {
+                self.give_up_removals(&mut batch, error);
+            }
+            self.shared.waiting_bytes.fetch_sub(batch.bytes, Ordering::Relaxed);
+            self.answer(batch, outcome, until);
         }
     }
 
@@ -258,43 +383,70 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         }
     }
 
-    /// Joins waiting submissions into one batch, including those whose caller has given up: accepted deltas are
-    /// always applied. Callers that send event after event send the next ones when the last are answered, almost at once: the
-    /// first of them waits shortly for the others, so that they don't take two log entries each time.
-    async fn gather(&mut self, first: Submission) -> (Vec<Delta>, usize, Vec<Reply>) {
-        let (mut deltas, mut bytes, mut replies) = (first.deltas, first.bytes, vec![first.reply]);
-        let linger = (self.last_took / LINGER_PART).min(MAX_LINGER);
-        let linger_until = self.submitter.now() + linger;
-        while bytes < self.limits.batch_bytes {
-            let next = match self.submissions.try_recv() {
-                Ok(next) => next,
-                Err(_) if replies.len() < self.last_events => {
-                    let left = linger_until.saturating_duration_since(self.submitter.now());
-                    tokio::select! {
-                        biased;
-                        Some(next) = self.submissions.recv() => next,
-                        () = self.submitter.sleep(left) => break,
-                    }
-                }
-                Err(_) => break,
-            };
-            if bytes + next.bytes > self.limits.batch_bytes {
+    /// Waits until a removal is due, or until a caller waits for this queue.
+    async fn wait_for_more(&self, accepted_at: Instant) {
+        let since_start = accepted_at.saturating_duration_since(self.shared.started_at);
+        let into_interval = Duration::from_nanos((since_start.as_nanos() % REMOVAL_INTERVAL.as_nanos()) as u64);
+        let due = accepted_at + (REMOVAL_INTERVAL - into_interval);
+        let mut is_awaited = self.is_awaited.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_awaited.wait_for(|is_awaited| *is_awaited) => {}
+            () = self.submitter.sleep(due.saturating_duration_since(self.submitter.now())) => {}
+        }
+    }
+
+    /// Joins the waiting submissions into one batch.
+    fn gather(&mut self, first: Submission) -> Gathered {
+        self.is_awaited.send_replace(false);
+        let mut batch = Gathered::default();
+        batch.add(first);
+        while let Ok(next) = self.submissions.try_recv() {
+            if batch.bytes + next.bytes > self.shared.limits.batch_bytes {
                 self.held = Some(next);
                 break;
             }
-            bytes += next.bytes;
-            deltas.extend(next.deltas);
-            replies.push(next.reply);
+            batch.add(next);
         }
-        let is_events = deltas.len() == replies.len() && deltas.iter().all(|delta| matches!(delta, Delta::Event(_)));
-        self.last_events = if is_events { replies.len() } else { 0 };
-        (deltas, bytes, replies)
+        batch
+    }
+
+    /// Has a batch committed. The log index is 0 if all its callers have given up.
+    async fn commit(&self, batch: &Gathered, until: Instant) -> Outcome {
+        let command = || {
+            let deltas = batch.wanted_deltas();
+            Command::Deltas(vec![Batch { session: self.session, sequence: self.sequence, deltas }])
+        };
+        tokio::select! {
+            biased;
+            () = batch.withdrawn() => Ok(0),
+            committed = submit_with_retry(&*self.submitter, command, batch.bytes, until) => {
+                self.shared.early_acks.record_batch(committed.is_ok());
+                Ok(committed?.index)
+            }
+        }
+    }
+
+    /// Counts the removals of a failed batch as lost. The submissions that wait behind them fail too, because an
+    /// acknowledgment would claim that the removals were committed.
+    fn give_up_removals(&mut self, batch: &mut Gathered, error: &SubmitError) {
+        if let Some(held) = self.held.take() {
+            batch.add(held);
+        }
+        for _ in 0..self.submissions.len() {
+            if let Ok(next) = self.submissions.try_recv() {
+                batch.add(next);
+            }
+        }
+        let blocks = self.shared.early_acks.record_loss(&batch.removals);
+        tracing::warn!(blocks, %error, "gave up acknowledged removals; their entries may remain until they expire");
     }
 
     /// Answers the callers once this node has applied the batch. The queue continues meanwhile.
-    fn answer(&self, outcome: Result<u64, SubmitError>, until: Instant, replies: Vec<Reply>) {
+    fn answer(&self, batch: Gathered, outcome: Outcome, until: Instant) {
+        let Gathered { replies, removals, .. } = batch;
         let submitter = self.submitter.clone();
-        let unanswered = self.unanswered.clone();
+        let shared = self.shared.clone();
         self.submitter.spawn(async move {
             let outcome = match outcome {
                 Ok(index) if !submitter.applied(index, until).await => {
@@ -302,12 +454,13 @@ impl<C: CommandSubmitter> IngestQueue<C> {
                 }
                 other => other,
             };
-            let answered = replies.len();
+            let answered = replies.len() + removals.len();
+            shared.early_acks.settle(removals);
             for reply in replies {
                 // The caller may have given up.
                 let _gone = reply.send(outcome.clone());
             }
-            unanswered.send_modify(|unanswered| *unanswered -= answered);
+            shared.unanswered.send_modify(|unanswered| *unanswered -= answered);
         });
     }
 }

@@ -6,6 +6,7 @@
 //! ```
 
 pub(crate) mod admission;
+pub(crate) mod early_acks;
 pub(crate) mod error;
 mod fair_share;
 pub(crate) mod forwarding;

@@ -3,9 +3,10 @@
 use crate::context::Context;
 use crate::entry_codec;
 use crate::node_status::Histogram;
+use crate::write::early_acks::EarlyAck;
 use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::fair_share::FairShare;
-use crate::write::ingest_queue::{CommandSubmitter, IngestLimits, IngestQueues, submit_with_retry};
+use crate::write::ingest_queue::{CommandSubmitter, IngestLimits, IngestQueues, PendingDelta, submit_with_retry};
 use crate::write::routing::Router;
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
@@ -38,15 +39,35 @@ impl WritePath {
     }
 
     /// Queues deltas in order of submission and returns a future of their log index. It resolves once they are committed and
-    /// applied on this node. Dropping it does not withdraw the deltas.
+    /// applied on this node. Dropping it withdraws the deltas that haven't been sent to the leader.
     pub(crate) fn submit(
         &self,
         deltas: Vec<Delta>,
     ) -> Result<impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<>, SubmitError> {
-        match self.router.disk_space_error() {
-            Some(error) => Err(error),
-            None => Ok(self.ingest.submit(deltas)),
+        if let Some(error) = self.router.disk_space_error() {
+            return Err(error);
         }
+        let (deltas, withdrawal) = PendingDelta::of_caller(deltas);
+        let submitted = self.ingest.submit(deltas);
+        Ok(async move {
+            let _withdrawal = withdrawal;
+            submitted.await
+        })
+    }
+
+    /// See [`crate::Node::submit_early`].
+    pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
+        let context = &self.router.context;
+        let is_in_contact = u128::from(context.stale_ms()) < context.config.timing.election_min.as_millis();
+        if !is_in_contact || context.reachable_leader().is_none() || self.router.disk_space_error().is_some() {
+            return Err(deltas);
+        }
+        self.ingest.submit_early(deltas)
+    }
+
+    /// The ingest queues, which track the early acknowledgments.
+    pub(crate) fn queues(&self) -> &IngestQueues {
+        &self.ingest.queues
     }
 
     /// Has a command committed, and waits until it is applied on this node. `deadline` can only shorten the configured time
@@ -62,7 +83,7 @@ impl WritePath {
         let limit = Instant::now() + self.router.context.config.timing.propose_timeout;
         let until = deadline.map_or(limit, |deadline| limit.min(deadline));
         let bytes = entry_codec::encode_forward(&command).map_or(0, |bytes| bytes.len());
-        let committed = submit_with_retry(&*self.router, command, bytes, until).await?;
+        let committed = submit_with_retry(&*self.router, || command.clone(), bytes, until).await?;
         match self.router.applied(committed.index, until).await {
             true => Ok(committed),
             false => Err(SubmitError::Unavailable("committed, but not applied on this node in time".into())),

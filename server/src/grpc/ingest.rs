@@ -1,6 +1,7 @@
 //! ReportCacheState and PublishEvent. Messages are converted to deltas and submitted in batches, in arrival order. An
-//! Ack means that every batch is committed and applied on this node. The batches of a stream are pipelined; beyond
-//! `max_unacked_bytes` the stream is not read, so that flow control slows a fast producer down.
+//! Ack means that every batch is committed and applied on this node, except for [removals](super::early_acks). The
+//! batches of a stream are pipelined; beyond `max_unacked_bytes` the stream is not read, so that flow control slows a
+//! fast producer down.
 //!
 //! A large message is converted in parts, one batch each, so that it never takes more memory than that limit, whatever
 //! it expands to.
@@ -8,6 +9,7 @@
 use crate::auth::CallerToken;
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
+use crate::grpc::early_acks::AckMode;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use prefixd_index::delta::Delta;
@@ -39,7 +41,12 @@ struct PendingBatch {
 
 impl GrpcContext {
     /// Handles one ReportCacheState stream. The first failure ends it; earlier updates may have been applied.
-    pub(super) async fn report(&self, mut stream: Streaming<Report>, token: CallerToken) -> Result<Ack, Status> {
+    pub(super) async fn report(
+        &self,
+        mut stream: Streaming<Report>,
+        token: CallerToken,
+        mode: AckMode,
+    ) -> Result<Ack, Status> {
         let _open = self.metrics.ingest.open_stream();
         let mut in_flight = FuturesOrdered::new();
         let mut unacked_bytes = 0;
@@ -64,9 +71,12 @@ impl GrpcContext {
                     ended = self.fill_batch(message, &mut stream, &mut rest, &token, &mut batch);
                     warning = warning.or(batch.warning);
                     if !batch.deltas.is_empty() {
-                        let bytes = batch.bytes;
-                        unacked_bytes += bytes;
-                        in_flight.push_back(self.node.submit(batch.deltas).map(move |result| (bytes, result)));
+                        end_if_cancelled().await;
+                        if let Err(deltas) = self.submit_early(batch.deltas, mode) {
+                            let bytes = batch.bytes;
+                            unacked_bytes += bytes;
+                            in_flight.push_back(self.node.submit(deltas).map(move |result| (bytes, result)));
+                        }
                     }
                 }
             }
@@ -77,7 +87,7 @@ impl GrpcContext {
     }
 
     /// Handles one PublishEvent call.
-    pub(super) async fn publish(&self, event: CacheEvent) -> Result<Ack, Status> {
+    pub(super) async fn publish(&self, event: CacheEvent, mode: AckMode) -> Result<Ack, Status> {
         if self.stopping.is_cancelled() {
             return Err(self.reporting.stopping_status());
         }
@@ -86,8 +96,10 @@ impl GrpcContext {
         let event = ingest::event(event, &mut drops);
         self.metrics.ingest.drops(&drops);
         if let Some(event) = event {
-            let submitted = self.node.submit(vec![Delta::Event(event)]).await;
-            submitted.map_err(|error| self.reporting.submit_status(error))?;
+            end_if_cancelled().await;
+            if let Err(deltas) = self.submit_early(vec![Delta::Event(event)], mode) {
+                self.node.submit(deltas).await.map_err(|error| self.reporting.submit_status(error))?;
+            }
         }
         Ok(accepted(None))
     }
@@ -139,6 +151,12 @@ impl GrpcContext {
         }
         Ok(())
     }
+}
+
+/// Lets the HTTP/2 server drop this call if its caller has given up. After a pause of the process, a message and its
+/// cancellation arrive together, and the server looks for a cancellation only while the call is pending.
+async fn end_if_cancelled() {
+    tokio::task::yield_now().await;
 }
 
 /// Returns the rest of the last message, or else the next one of the stream.

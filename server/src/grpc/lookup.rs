@@ -1,6 +1,6 @@
-//! LookupRoute within a deadline. Runs on the calling task, without locks and without waiting, except that long messages are
-//! decoded in parts. The index computes the result; this module checks the deadline, records metrics and adds the headers that say
-//! how current the node is.
+//! LookupRoute within a deadline. Runs on the calling task, without locks. Long messages are decoded in parts. The
+//! index computes the result; this module checks the deadline, records metrics and adds the headers that say how current the
+//! node is.
 
 use crate::grpc::call_bytes::{AnswerBytes, Caller};
 use crate::grpc::{GrpcContext, deadline};

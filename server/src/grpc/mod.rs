@@ -1,10 +1,11 @@
 //! gRPC server of the public port: InferenceCache, EngineReports, health and reflection. It validates messages (in prefixd-proto),
 //! applies deadlines and load limits, batches ingest streams and maps errors to status codes. All state of the index is
-//! in `prefixd-index`; lookups never wait here.
+//! in `prefixd-index`. A lookup waits only for the removals of its own connection.
 
 mod answers;
 mod call_bytes;
 mod deadline;
+mod early_acks;
 pub mod engine_reports;
 mod health;
 mod ingest;
@@ -28,6 +29,7 @@ use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
 use answers::CacheStates;
 use call_bytes::ByteBudget;
+use early_acks::LatestAcks;
 use engine_reports::EngineReporting;
 use futures::TryStreamExt;
 use ingest_streams::IngestStreams;
@@ -80,6 +82,7 @@ pub struct GrpcContext {
     access_counts: AccessCounts,
     call_bytes: Arc<ByteBudget>,
     cache_states: CacheStates,
+    latest_acks: LatestAcks,
     long_lookups: Semaphore,
     ingest_streams: Arc<IngestStreams>,
     open_streams: OpenStreams,
@@ -117,6 +120,7 @@ impl GrpcContext {
         Arc::new(Self {
             call_bytes: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
             cache_states: CacheStates::default(),
+            latest_acks: LatestAcks::new(),
             long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),
             ingest_streams: IngestStreams::new(max_ingest_streams, config.limits.ingest_idle_timeout, metrics.clone()),
             open_streams: OpenStreams::default(),

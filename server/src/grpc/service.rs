@@ -5,6 +5,7 @@ use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::call_bytes::Caller;
+use crate::grpc::early_acks::AckMode;
 use crate::grpc::streams::Responses;
 use crate::grpc::trace_layer::HeadersArrived;
 use crate::grpc::{ADDRESSES_HEADER, GrpcContext, deadline};
@@ -76,8 +77,12 @@ impl InferenceCache for InferenceCacheService {
         let request = Request::from_parts(metadata, extensions, message);
         self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
         let arrived = request.extensions().get::<HeadersArrived>().map_or(started, |arrived| arrived.0);
-        let caller_deadline = deadline::from_metadata(request.metadata(), arrived);
+        let mut caller_deadline = deadline::from_metadata(request.metadata(), arrived);
         let message = request.get_ref();
+        if let Some(ack) = self.0.open_removal(&request) {
+            caller_deadline =
+                Box::pin(self.0.wait_before_lookup(ack, &message.tenant_id, started, caller_deadline)).await;
+        }
         let lookup = lookups::request(message, MAX_TOKEN_IDS);
         let (tokens, caller_deadline) = match (&*message.prompt_text, &message.token_ids[..]) {
             ("", _) | (_, [_, ..]) => (None, caller_deadline),
@@ -102,6 +107,10 @@ impl InferenceCache for InferenceCacheService {
         request: Request<wire::LookupPdRouteRequest>,
     ) -> Result<Response<wire::LookupPdRouteResponse>, Status> {
         self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
+        if let Some(ack) = self.0.open_removal(&request) {
+            // This call always names engines, so after the time limit it chooses by the entries that the node has.
+            self.0.wait_before_lookup(ack, &request.get_ref().tenant_id, Instant::now(), None).await;
+        }
         Ok(Response::new(self.0.pd_route(request.into_inner())))
     }
 
@@ -110,6 +119,9 @@ impl InferenceCache for InferenceCacheService {
         request: Request<wire::GetCacheStateRequest>,
     ) -> Result<Response<wire::GetCacheStateResponse>, Status> {
         self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
+        if let Some(ack) = self.0.open_removal(&request) {
+            self.0.node.flush(ack).await;
+        }
         let caller = Caller::of(request.extensions());
         let mut response = Response::new(wire::GetCacheStateResponse::default());
         response.extensions_mut().insert(self.0.cache_state(request.into_inner(), caller)?);
@@ -121,12 +133,14 @@ impl InferenceCache for InferenceCacheService {
 
     async fn report_cache_state(&self, request: Request<Streaming<Report>>) -> Result<Response<wire::Ack>, Status> {
         let token = token_of(&request);
-        self.0.report(request.into_inner(), token).await.map(Response::new)
+        let mode = AckMode::of(&request)?;
+        self.0.report(request.into_inner(), token, mode).await.map(Response::new)
     }
 
     async fn publish_event(&self, request: Request<wire::CacheEvent>) -> Result<Response<wire::Ack>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
-        self.0.publish(request.into_inner()).await.map(Response::new)
+        let mode = AckMode::of(&request)?;
+        self.0.publish(request.into_inner(), mode).await.map(Response::new)
     }
 
     type StreamCacheEventsStream = Responses<wire::CacheEvent>;

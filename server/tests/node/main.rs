@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod call_memory;
+mod early_acks;
 mod engine_reports;
 mod grpc_api;
 mod internal_http;

@@ -32,16 +32,9 @@ async fn streams_events_of_one_tenant_and_continues_after_any() {
     let mut events = events.into_inner();
     report(&server, vec![wire::CacheStateUpdate { tenant_id: "other".into(), ..update("x", 100) }]).await;
     report(&server, vec![update("a", 100), update("b", 100)]).await;
-    let evicted = wire::CacheEvent {
-        r#type: Type::PrefixEvicted as i32,
-        replica_id: "r1".into(),
-        model_id: "m".into(),
-        tenant_id: "t".into(),
-        prefix_hash: "a".into(),
-        ..Default::default()
-    };
-    client.publish_event(evicted.clone()).await.unwrap();
-    client.publish_event(wire::CacheEvent { r#type: Type::AllCleared as i32, ..evicted }).await.unwrap();
+    // A stream has only the result of each log entry, so the eviction needs an entry of its own.
+    client.publish_event(prefixd_harness::producer::committed(eviction("a"))).await.unwrap();
+    client.publish_event(wire::CacheEvent { r#type: Type::AllCleared as i32, ..eviction("") }).await.unwrap();
     let mut all = Vec::new();
     for expected in [
         (Type::PrefixAdded, "r1", &b"a"[..]),

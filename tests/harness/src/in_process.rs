@@ -168,6 +168,18 @@ pub fn update(hash: &str, token_count: i32) -> wire::CacheStateUpdate {
     }
 }
 
+/// Eviction of one prefix hash of [`update`].
+pub fn eviction(hash: &str) -> wire::CacheEvent {
+    wire::CacheEvent {
+        r#type: wire::cache_event::Type::PrefixEvicted.into(),
+        replica_id: "r1".into(),
+        model_id: "m".into(),
+        tenant_id: "t".into(),
+        prefix_hash: hash.to_owned().into(),
+        ..Default::default()
+    }
+}
+
 /// Lookup of one prefix hash, for tenant t, model m and hash scheme vllm.
 pub fn lookup(hash: &str) -> wire::LookupRouteRequest {
     wire::LookupRouteRequest {

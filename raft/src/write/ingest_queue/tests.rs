@@ -1,6 +1,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::*;
+use crate::write::early_acks::{MAX_OPEN_BLOCKS, MAX_OPEN_TIME};
 use prefixd_index::delta::{Event, EventKind};
 use std::sync::Mutex;
 
@@ -10,8 +11,6 @@ struct Script {
     answers: Mutex<Vec<Result<u64, ProposeError>>>,
     seen: Mutex<Vec<(u128, u64, usize)>>,
     gate: Option<Arc<tokio::sync::Semaphore>>,
-    /// Duration of a commit.
-    delay: Duration,
 }
 
 impl Runtime for Script {}
@@ -27,9 +26,6 @@ impl CommandSubmitter for Script {
         if let Some(gate) = &self.gate {
             gate.acquire().await.unwrap().forget();
         }
-        if !self.delay.is_zero() {
-            tokio::time::sleep(self.delay).await;
-        }
         let batch = &batches[0];
         self.seen.lock().unwrap().push((batch.session, batch.sequence, batch.deltas.len()));
         let answer = self.answers.lock().unwrap().pop().unwrap_or(Ok(1));
@@ -44,6 +40,35 @@ impl CommandSubmitter for Script {
 fn delta(replica: &str) -> Delta {
     let (tenant, model) = ("t".into(), "m".into());
     Delta::Event(Event { kind: EventKind::AllCleared, replica: replica.into(), tenant, model })
+}
+
+/// Submits deltas for a caller that waits until it drops the future.
+fn submit(queues: &IngestQueues, deltas: Vec<Delta>) -> impl Future<Output = Outcome> + use<> {
+    let (deltas, withdrawal) = PendingDelta::of_caller(deltas);
+    let submitted = queues.submit(deltas);
+    async move {
+        let _withdrawal = withdrawal;
+        submitted.await
+    }
+}
+
+fn submit_early(queues: &IngestQueues) -> Option<EarlyAck> {
+    queues.submit_early(vec![delta("r")], Instant::now()).ok()
+}
+
+fn start(script: &Arc<Script>) -> IngestQueues {
+    IngestQueues::start(script.clone(), limits(64 << 20), sessions(), &CancellationToken::new())
+}
+
+/// The number of deltas in each attempt.
+fn sizes(script: &Script) -> Vec<usize> {
+    script.seen.lock().unwrap().iter().map(|(_, _, deltas)| *deltas).collect()
+}
+
+/// A leader that accepts nothing until its answers are cleared.
+fn without_leader() -> Arc<Script> {
+    let answers = vec![Err(ProposeError::NotLeader(None)); 10_000];
+    Arc::new(Script { answers: Mutex::new(answers), ..Script::default() })
 }
 
 fn limits(queue_bytes: usize) -> IngestLimits {
@@ -63,9 +88,9 @@ async fn retries_keep_their_sequence_number_and_order() {
     let lost = || Err(ProposeError::Submit(SubmitError::Unavailable("the answer was lost".into())));
     let script = Arc::new(Script { answers: Mutex::new(vec![Ok(9), Ok(8), lost(), lost()]), ..Script::default() });
     let queues = IngestQueues::start(script.clone(), limits(1 << 20), sessions(), &CancellationToken::new());
-    let first = queues.submit(vec![delta("r")]);
+    let first = submit(&queues, vec![delta("r")]);
     assert_eq!(first.await, Ok(8));
-    assert_eq!(queues.submit(vec![delta("r")]).await, Ok(9));
+    assert_eq!(submit(&queues, vec![delta("r")]).await, Ok(9));
     let seen = script.seen.lock().unwrap().clone();
     let numbers: Vec<u64> = seen.iter().map(|(_, sequence, _)| *sequence).collect();
     assert_eq!(numbers, [1, 1, 1, 2]);
@@ -78,7 +103,7 @@ async fn joins_waiting_submissions_and_keeps_replica_order() {
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let script = Arc::new(Script { gate: Some(gate.clone()), ..Script::default() });
     let queues = IngestQueues::start(script.clone(), limits(1 << 20), sessions(), &CancellationToken::new());
-    let waiting: Vec<_> = (0..50).map(|_| queues.submit(vec![delta("r"), delta("r")])).collect();
+    let waiting: Vec<_> = (0..50).map(|_| submit(&queues, vec![delta("r"), delta("r")])).collect();
     gate.add_permits(1_000);
     for submitted in waiting {
         assert_eq!(submitted.await, Ok(1));
@@ -89,51 +114,21 @@ async fn joins_waiting_submissions_and_keeps_replica_order() {
     assert!(seen.windows(2).all(|pair| pair[0].1 < pair[1].1));
 }
 
-/// Each caller sends an event when its last one is committed; together they need about one batch a round.
-#[tokio::test]
-async fn events_that_come_together_are_committed_together() {
-    const CALLERS: usize = 32;
-    const ROUNDS: usize = 20;
-    let script = Arc::new(Script { delay: Duration::from_millis(8), ..Script::default() });
-    let queues = IngestQueues::start(script.clone(), limits(1 << 20), sessions(), &CancellationToken::new());
-    let mut callers = tokio::task::JoinSet::new();
-    for caller in 0..CALLERS {
-        let queues = queues.clone();
-        callers.spawn(async move {
-            for _ in 0..ROUNDS {
-                // The network delays callers differently.
-                for _ in 0..caller {
-                    tokio::task::yield_now().await;
-                }
-                assert_eq!(queues.submit(vec![delta("r")]).await, Ok(1));
-            }
-        });
-    }
-    while let Some(done) = callers.join_next().await {
-        done.unwrap();
-    }
-    let sizes: Vec<usize> = script.seen.lock().unwrap().iter().map(|(_, _, deltas)| *deltas).collect();
-    // At the end some callers are a round behind and alone.
-    let half = sizes.iter().scan(0, |sum, size| Some(std::mem::replace(sum, *sum + size)));
-    let batches = half.take_while(|before| *before < CALLERS * ROUNDS / 2).count();
-    assert!(batches <= ROUNDS * 3 / 4, "{batches} batches for half of {ROUNDS} rounds: {sizes:?}");
-}
-
 #[tokio::test]
 async fn rejects_submissions_when_full() {
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let script = Arc::new(Script { gate: Some(gate.clone()), ..Script::default() });
     let one = estimated_bytes(&delta("r"));
     let queues = IngestQueues::start(script, limits(one * 3), sessions(), &CancellationToken::new());
-    let taken: Vec<_> = (0..3).map(|_| queues.submit(vec![delta("r")])).collect();
-    assert!(matches!(queues.submit(vec![delta("r")]).await, Err(SubmitError::QueueFull(_))));
+    let taken: Vec<_> = (0..3).map(|_| submit(&queues, vec![delta("r")])).collect();
+    assert!(matches!(submit(&queues, vec![delta("r")]).await, Err(SubmitError::QueueFull(_))));
     gate.add_permits(1_000);
     for submitted in taken {
         assert_eq!(submitted.await, Ok(1));
     }
     assert_eq!(queues.waiting_bytes(), 0);
-    assert_eq!(queues.submit(vec![delta("r")]).await, Ok(1));
-    let too_large = queues.submit(vec![delta("r"); 4]).await;
+    assert_eq!(submit(&queues, vec![delta("r")]).await, Ok(1));
+    let too_large = submit(&queues, vec![delta("r"); 4]).await;
     assert!(matches!(&too_large, Err(SubmitError::Rejected(why)) if why.contains("queue limit")), "{too_large:?}");
 }
 
@@ -144,5 +139,75 @@ async fn gives_up_without_a_leader_at_the_deadline() {
     let timeout = Duration::from_millis(300);
     let queues =
         IngestQueues::start(script, IngestLimits { timeout, ..limits(1 << 20) }, sessions(), &CancellationToken::new());
-    assert!(matches!(queues.submit(vec![delta("r")]).await, Err(SubmitError::Unavailable(_))));
+    assert!(matches!(submit(&queues, vec![delta("r")]).await, Err(SubmitError::Unavailable(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn removals_share_a_batch_until_somebody_waits_for_them() {
+    let script = Arc::new(Script::default());
+    let queues = start(&script);
+    let began = Instant::now();
+    for _ in 0..5 {
+        submit_early(&queues).unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(submit(&queues, vec![delta("r")]).await, Ok(1));
+    let ack = submit_early(&queues).unwrap();
+    assert!(!queues.early_acks().is_settled(ack));
+    queues.flush(ack).await;
+    assert!(began.elapsed() < REMOVAL_INTERVAL, "a caller has waited for the interval");
+    submit_early(&queues).unwrap();
+    queues.drained().await;
+    assert_eq!(sizes(&script), [6, 1, 1]);
+    assert_eq!(queues.waiting_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_removals_are_limited_in_number_and_age() {
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let script = Arc::new(Script { gate: Some(gate.clone()), ..Script::default() });
+    let queues = start(&script);
+    for _ in 0..MAX_OPEN_BLOCKS {
+        submit_early(&queues).unwrap();
+    }
+    assert_eq!(submit_early(&queues), None);
+    assert!(queues.submit_early(vec![delta("other")], Instant::now()).is_ok());
+    tokio::time::sleep(MAX_OPEN_TIME).await;
+    assert!(queues.submit_early(vec![delta("other")], Instant::now()).is_err());
+    gate.add_permits(1_000);
+    queues.drained().await;
+    assert!(submit_early(&queues).is_some());
+    assert_eq!(queues.early_acks().lost_blocks(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_removal_is_counted_and_fails_the_reports_behind_it() {
+    let script = without_leader();
+    let queues = start(&script);
+    let ack = submit_early(&queues).unwrap();
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    let report = submit(&queues, vec![delta("r")]);
+    queues.flush(ack).await;
+    script.answers.lock().unwrap().clear();
+    assert!(matches!(report.await, Err(SubmitError::Unavailable(_))));
+    assert_eq!(queues.early_acks().lost_blocks(), 1);
+    assert_eq!(submit_early(&queues), None, "nothing was committed since the failure");
+    assert_eq!(submit(&queues, vec![delta("r")]).await, Ok(1));
+    assert!(submit_early(&queues).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn deltas_whose_caller_has_given_up_are_not_proposed_again() {
+    let script = without_leader();
+    let queues = start(&script);
+    let impatient = submit(&queues, vec![delta("r"), delta("r")]);
+    let patient = submit(&queues, vec![delta("r")]);
+    assert!(tokio::time::timeout(Duration::from_secs(1), impatient).await.is_err());
+    assert_eq!(sizes(&script)[0], 3);
+    script.seen.lock().unwrap().clear();
+    script.answers.lock().unwrap().clear();
+    assert_eq!(patient.await, Ok(1));
+    drop(submit(&queues, vec![delta("r")]));
+    queues.drained().await;
+    assert_eq!(sizes(&script), [1]);
 }

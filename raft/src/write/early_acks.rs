@@ -1,0 +1,124 @@
+//! Tracks the removals that a node acknowledges before their commit.
+//!
+//! Such a removal is *open* until this node has applied it or has given it up, and *settled* from then on. A lost
+//! removal leaves a stale hint. To keep losses rare and small, a node acknowledges early only while its commits succeed
+//! promptly, and only a limited number of blocks is open at a time.
+
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// Open blocks of one ingest queue.
+pub(super) const MAX_OPEN_BLOCKS: u64 = 2_048;
+/// Age of the oldest open removal from which a node acknowledges no further removals early.
+pub(crate) const MAX_OPEN_TIME: Duration = Duration::from_secs(1);
+
+/// The number of an early acknowledgment. Later acknowledgments of a node have higher numbers.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EarlyAck(u64);
+
+/// An open removal.
+pub(super) struct OpenRemoval {
+    pub(super) ack: EarlyAck,
+    pub(super) accepted_at: Instant,
+    queue: usize,
+    blocks: u64,
+}
+
+/// The early acknowledgments of a node.
+#[derive(Default)]
+pub(crate) struct EarlyAcks {
+    state: Mutex<State>,
+    /// All removals up to this one are settled.
+    settled: watch::Sender<EarlyAck>,
+}
+
+#[derive(Default)]
+struct State {
+    last: EarlyAck,
+    /// The time at which each open removal was accepted.
+    open: BTreeMap<EarlyAck, Instant>,
+    /// Open blocks by ingest queue, for the queues that have any.
+    open_blocks: BTreeMap<usize, u64>,
+    /// True if the latest batch of any queue wasn't committed.
+    is_failing: bool,
+    lost_blocks: u64,
+}
+
+impl EarlyAcks {
+    /// Opens a removal of at least one block. Returns `None` if the caller must wait for the commit.
+    pub(super) fn open(&self, queue: usize, blocks: u64, now: Instant) -> Option<OpenRemoval> {
+        let mut state = self.state.lock();
+        let oldest = state.open.values().next();
+        let is_slow = oldest.is_some_and(|oldest| now.saturating_duration_since(*oldest) >= MAX_OPEN_TIME);
+        let open_blocks = state.open_blocks.get(&queue).unwrap_or(&0) + blocks;
+        if state.is_failing || is_slow || open_blocks > MAX_OPEN_BLOCKS {
+            return None;
+        }
+        let ack = EarlyAck(state.last.0 + 1);
+        state.last = ack;
+        state.open.insert(ack, now);
+        state.open_blocks.insert(queue, open_blocks);
+        Some(OpenRemoval { ack, accepted_at: now, queue, blocks })
+    }
+
+    /// Records whether a batch of any kind was committed.
+    pub(super) fn record_batch(&self, is_committed: bool) {
+        self.state.lock().is_failing = !is_committed;
+    }
+
+    /// Counts removals that this node has given up, and returns their number of blocks.
+    pub(super) fn record_loss(&self, removals: &[OpenRemoval]) -> u64 {
+        let blocks = removals.iter().map(|removal| removal.blocks).sum();
+        self.state.lock().lost_blocks += blocks;
+        blocks
+    }
+
+    /// Closes removals, and wakes the readers that wait for them.
+    pub(super) fn settle(&self, removals: Vec<OpenRemoval>) {
+        if removals.is_empty() {
+            return;
+        }
+        let mut state = self.state.lock();
+        for removal in removals {
+            state.open.remove(&removal.ack);
+            if let Some(open_blocks) = state.open_blocks.get_mut(&removal.queue) {
+                *open_blocks -= removal.blocks;
+            }
+        }
+        state.open_blocks.retain(|_, blocks| *blocks > 0);
+        let settled = match state.open.keys().next() {
+            Some(oldest) => EarlyAck(oldest.0 - 1),
+            None => state.last,
+        };
+        self.settled.send_replace(settled);
+    }
+
+    /// Returns the ingest queues that have open removals.
+    pub(super) fn open_queues(&self) -> Vec<usize> {
+        self.state.lock().open_blocks.keys().copied().collect()
+    }
+
+    /// True if a removal and all earlier ones are settled.
+    pub(crate) fn is_settled(&self, ack: EarlyAck) -> bool {
+        *self.settled.borrow() >= ack
+    }
+
+    /// Waits until a removal and all earlier ones are settled.
+    pub(super) async fn settled(&self, ack: EarlyAck) {
+        // Can't fail: `self` holds the sender.
+        _ = self.settled.subscribe().wait_for(|settled| *settled >= ack).await;
+    }
+
+    /// Number of early acknowledgments so far.
+    pub(crate) fn count(&self) -> u64 {
+        self.state.lock().last.0
+    }
+
+    /// Blocks whose removal was acknowledged and then given up.
+    pub(crate) fn lost_blocks(&self) -> u64 {
+        self.state.lock().lost_blocks
+    }
+}

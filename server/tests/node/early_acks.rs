@@ -1,0 +1,102 @@
+//! Which calls are acknowledged before their commit, and what their caller can read afterwards.
+
+use super::*;
+use prefixd_harness::producer::committed;
+use prefixd_proto::ACK_HEADER;
+use tonic::{Code, Request};
+
+type Client = InferenceCacheClient<Channel>;
+
+async fn early_acks(server: &Server) -> f64 {
+    server.metric("prefixd_ingest_early_acks_total").await.unwrap()
+}
+
+fn in_tier(hash: &str, tier: wire::CacheTier) -> wire::CacheStateUpdate {
+    let mut update = update(hash, 100);
+    update.prefixes[0].tier = tier.into();
+    update
+}
+
+async fn report(client: &mut Client, update: wire::CacheStateUpdate) {
+    assert!(client.report_cache_state(tokio_stream::once(update)).await.unwrap().into_inner().accepted);
+}
+
+/// Returns the tier in which a lookup finds a hash.
+async fn tier_of(client: &mut Client, hash: &str) -> Option<wire::CacheTier> {
+    let answer = client.lookup_route(lookup(hash)).await.unwrap().into_inner();
+    assert_ne!(answer.reason_code, "TIMEOUT");
+    (answer.reason_code == "PREFIX_MATCH").then(|| answer.replica_scores[0].tier())
+}
+
+#[tokio::test]
+async fn a_caller_reads_its_own_evictions() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    for hash in ["a", "b", "c"] {
+        report(&mut client, update(hash, 100)).await;
+    }
+    client.publish_event(eviction("a")).await.unwrap();
+    assert_eq!(tier_of(&mut client, "a").await, None);
+    client.publish_event(eviction("b")).await.unwrap();
+    let state = wire::GetCacheStateRequest { tenant_id: "t".into(), model_id: "m".into() };
+    let state = client.get_cache_state(state).await.unwrap().into_inner();
+    assert_eq!(state.summary.unwrap().total_prefixes, 1);
+    assert_eq!(early_acks(&server).await, 2.0);
+}
+
+#[tokio::test]
+async fn the_acknowledgment_of_a_report_covers_earlier_evictions() {
+    let server = Server::start().await;
+    let mut producer = server.client().await;
+    let mut gateway = server.client().await;
+    for hash in ["gone", "stored again"] {
+        report(&mut producer, update(hash, 100)).await;
+    }
+    for hash in ["gone", "stored again"] {
+        producer.publish_event(eviction(hash)).await.unwrap();
+    }
+    report(&mut producer, update("stored again", 100)).await;
+    assert_eq!(tier_of(&mut gateway, "gone").await, None);
+    assert_eq!(tier_of(&mut gateway, "stored again").await, Some(wire::CacheTier::T1));
+}
+
+#[tokio::test]
+async fn only_moves_of_known_entries_to_a_colder_tier_are_acknowledged_early() {
+    use wire::CacheTier::{T1, T2, T3};
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    let with_stats = wire::CacheStateUpdate { stats: Some(wire::ReplicaStats::default()), ..in_tier("a", T2) };
+    let mut with_new_entry = in_tier("a", T3);
+    with_new_entry.prefixes.extend(in_tier("b", T3).prefixes);
+    for (what, update, is_early) in [
+        ("a new entry", in_tier("a", T2), false),
+        ("a refresh", in_tier("a", T2), false),
+        ("a warmer tier", in_tier("a", T1), false),
+        ("a colder tier", in_tier("a", T2), true),
+        ("the coldest tier", in_tier("a", T3), true),
+        ("a warmer tier", in_tier("a", T1), false),
+        ("stats", with_stats, false),
+        ("a new entry beside a move", with_new_entry, false),
+    ] {
+        let before = early_acks(&server).await;
+        let tier = update.prefixes[0].tier();
+        report(&mut client, update).await;
+        assert_eq!(tier_of(&mut client, "a").await, Some(tier), "{what}");
+        assert_eq!(early_acks(&server).await > before, is_early, "{what}");
+    }
+}
+
+#[tokio::test]
+async fn a_header_asks_for_the_commit() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    report(&mut client, update("a", 100)).await;
+    client.report_cache_state(committed(tokio_stream::once(in_tier("a", wire::CacheTier::T2)))).await.unwrap();
+    client.publish_event(committed(eviction("a"))).await.unwrap();
+    assert_eq!(tier_of(&mut server.client().await, "a").await, None);
+    assert_eq!(early_acks(&server).await, 0.0);
+
+    let mut mistyped = Request::new(eviction("a"));
+    mistyped.metadata_mut().insert(ACK_HEADER, "comit".parse().unwrap());
+    assert_eq!(client.publish_event(mistyped).await.unwrap_err().code(), Code::InvalidArgument);
+}

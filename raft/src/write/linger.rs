@@ -1,5 +1,5 @@
 //! Lets the reports of engines wait briefly for each other. All engines are reported at the same times, and a log entry
-//! costs much more than a report.
+//! costs much more than a report: see "What a log entry costs" in docs/STORAGE.md.
 
 use crate::runtime::Runtime;
 use prefixd_index::command::Batch;
@@ -12,6 +12,12 @@ pub(crate) const FOLLOWER_LINGER: Duration = Duration::from_millis(1);
 pub(crate) const LEADER_LINGER: Duration = Duration::from_millis(4);
 /// Least time between two log entries with reports of engines, unless they are large.
 pub(crate) const REPORT_SPACING: Duration = Duration::from_millis(25);
+
+/// Least time between two such entries while the second is small. It is below the interval of a sidecar's reports, so it
+/// only delays engines that report at different times.
+pub(crate) const SMALL_ENTRY_SPACING: Duration = Duration::from_millis(60);
+/// Size below which an entry is a small part of the pages that its commit writes.
+pub(crate) const SMALL_ENTRY_BYTES: usize = 8 << 10;
 
 /// True if batches have reports of engines, and nothing else.
 pub(crate) fn are_engine_reports(batches: &[Batch]) -> bool {

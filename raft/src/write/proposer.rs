@@ -8,7 +8,9 @@ use crate::runtime::Runtime;
 use crate::types::{Proposal, Reply};
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
 use crate::write::in_flight::InFlight;
-use crate::write::linger::{LEADER_LINGER, REPORT_SPACING, are_engine_reports, linger};
+use crate::write::linger::{
+    LEADER_LINGER, REPORT_SPACING, SMALL_ENTRY_BYTES, SMALL_ENTRY_SPACING, are_engine_reports, linger,
+};
 use openraft::RaftTypeConfig;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::storage::RaftStateMachine;
@@ -123,21 +125,20 @@ impl ProposerTask {
     /// Runs until the last handle is dropped.
     pub(crate) async fn run(mut self, node: Arc<impl RaftWriter>) {
         let mut batches: VecDeque<EntryBatch> = VecDeque::new();
-        let (mut in_flight, mut next_reports_at) = (InFlight::new(IN_FLIGHT), node.now());
+        let mut in_flight = InFlight::new(IN_FLIGHT);
+        let mut reports_sent_at = None;
         while in_flight.wait(&mut self.queue, |item| add_to_batch(&mut batches, item, self.entry_bytes)).await {
-            let entry_bytes = self.entry_bytes;
-            let may_wait = |batches: &VecDeque<EntryBatch>| {
-                batches.len() == 1
-                    && batches.iter().all(|batch| batch.has_only_engine_reports && batch.bytes < entry_bytes / 4)
-            };
-            if in_flight.count() == 0 && may_wait(&batches) {
-                let take = |item| {
-                    add_to_batch(&mut batches, item, entry_bytes);
-                    may_wait(&batches)
+            let large_entry_bytes = self.entry_bytes / 4;
+            if in_flight.count() == 0 && are_reports_below(&batches, large_entry_bytes) {
+                let time_left = |spacing: Duration| match reports_sent_at {
+                    Some(sent_at) => spacing.saturating_sub(node.now().saturating_duration_since(sent_at)),
+                    None => Duration::ZERO,
                 };
-                let time = next_reports_at.saturating_duration_since(node.now()).max(LEADER_LINGER);
-                linger(&*node, time, &mut self.queue, take).await;
-                next_reports_at = node.now() + REPORT_SPACING;
+                let time = time_left(REPORT_SPACING).max(LEADER_LINGER);
+                self.wait_for_reports(&*node, &mut batches, time, large_entry_bytes).await;
+                let time = time_left(SMALL_ENTRY_SPACING);
+                self.wait_for_reports(&*node, &mut batches, time, SMALL_ENTRY_BYTES.min(large_entry_bytes)).await;
+                reports_sent_at = Some(node.now());
             }
             while self.may_send(&batches, &in_flight) {
                 let Some(batch) = batches.pop_front() else { break };
@@ -151,6 +152,25 @@ impl ProposerTask {
                 }
             }
         }
+    }
+
+    /// Adds the commands that arrive within `time`, as long as only reports of engines wait, of less than `max_bytes`.
+    async fn wait_for_reports(
+        &mut self,
+        runtime: &impl Runtime,
+        batches: &mut VecDeque<EntryBatch>,
+        time: Duration,
+        max_bytes: usize,
+    ) {
+        if time.is_zero() || !are_reports_below(batches, max_bytes) {
+            return;
+        }
+        let entry_bytes = self.entry_bytes;
+        let take = |item| {
+            add_to_batch(batches, item, entry_bytes);
+            are_reports_below(batches, max_bytes)
+        };
+        linger(runtime, time, &mut self.queue, take).await;
     }
 
     fn may_send(&self, batches: &VecDeque<EntryBatch>, in_flight: &InFlight) -> bool {
@@ -194,6 +214,11 @@ impl ProposerTask {
             }
         })
     }
+}
+
+/// True if one group waits, which has only reports of engines, and less than `max_bytes`.
+fn are_reports_below(batches: &VecDeque<EntryBatch>, max_bytes: usize) -> bool {
+    batches.len() == 1 && batches[0].has_only_engine_reports && batches[0].bytes < max_bytes
 }
 
 /// Adds a command to the last group if both are deltas and it has room, and otherwise starts a new group.

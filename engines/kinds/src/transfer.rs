@@ -110,11 +110,11 @@ impl Bootstrap {
 
 /// The fields that limit a request to one token, which is neither streamed nor stored.
 fn one_token_fields(api: Api) -> Vec<Field> {
-    let mut fields = vec![field("stream", &false)];
+    let mut fields = vec![field("stream", &false), field("min_tokens", &0)];
     match api {
         Api::Responses => fields.extend([field("max_output_tokens", &1), field("store", &false)]),
         Api::Messages => fields.push(field("max_tokens", &1)),
-        _ => fields.extend([field("max_tokens", &1), field("min_tokens", &0), field("stream_options", &())]),
+        _ => fields.extend([field("max_tokens", &1), field("stream_options", &())]),
     }
     if api == Api::Chat {
         fields.push(field("max_completion_tokens", &1));
@@ -189,5 +189,18 @@ impl PrefillResponse<'_> {
     pub fn usage(&self) -> Value {
         let usage = self.usage.map(RawValue::get).filter(|usage| usage.len() <= MAX_USAGE_BYTES);
         usage.and_then(|usage| serde_json::from_str(usage).ok()).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefill_step_has_no_minimum_length() {
+        for api in [Api::Chat, Api::Completions, Api::Responses, Api::Messages] {
+            let fields = Transfer::Prefill.fields(api, false);
+            assert!(fields.iter().any(|(name, value)| *name == "min_tokens" && value.get() == "0"), "{api:?}");
+        }
     }
 }

@@ -56,7 +56,7 @@ test *ARGS:
 ci:
     .ci/run
 
-# Run the long checks: new seeds, chaos, cluster, loom, miri, fuzz, advisories, race, soak
+# Run the long checks: new seeds, chaos, cluster, drift, loom, miri, fuzz, advisories, race, soak
 [group('check')]
 nightly *PARTS:
     .ci/nightly {{ PARTS }}

@@ -1,6 +1,6 @@
 //! Speed and memory of the simulated engines.
 
-/// Tokens of a block by default, as in vLLM.
+/// Tokens of a block by default, as in vLLM 0.32.
 const BLOCK_TOKENS: u64 = 16;
 /// Most tokens of a step by default. vLLM takes 2,048 on an A100 and smaller GPUs, but 8,192 on an H100.
 const STEP_TOKENS: u64 = 2048;

@@ -8,6 +8,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Seed of all hashes.
 pub const SEED: u64 = 1337;
 
+/// Length of a prefix hash on the wire, in bytes.
+pub(crate) const HASH_BYTES: usize = 8;
+
 /// Hash of the token ids of one block, as little-endian 32-bit words.
 pub fn content_hash(block: &[u32]) -> u64 {
     const STACK_TOKENS: usize = 64;

@@ -39,6 +39,7 @@ pub use apply::changes::{CacheChange, ChangeKind, RecordedChanges};
 pub use apply::restore::SnapshotLoader;
 pub use catalog::engines::EngineSummary;
 pub use lookup::aggregates::{CacheState, IndexSummary, LatestStats, ReplicaStatus, ReplicaSummary};
+pub use lookup::block_size::{BlockSize, BlockSizeConflict, BlockSizeSource};
 pub use lookup::config::RankConfig;
 pub use lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaMatch, RunEnd};
 pub use lookup::matches::{HeldBlocks, Holders};

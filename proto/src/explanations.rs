@@ -33,6 +33,7 @@ pub fn response(explanation: Explanation) -> wire::ExplainRouteResponse {
             .collect(),
         matching_block_tokens: explanation.matching_block_tokens.unwrap_or(0),
         registered_block_tokens: explanation.registered_block_tokens.unwrap_or(0),
+        reported_block_tokens: explanation.reported_block_tokens.unwrap_or(0),
     }
 }
 
@@ -99,5 +100,6 @@ pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
         "known_names": response.known_names, "known_elsewhere": elsewhere.collect::<Vec<_>>(),
         "matching_block_tokens": response.matching_block_tokens,
         "registered_block_tokens": response.registered_block_tokens,
+        "reported_block_tokens": response.reported_block_tokens,
     })
 }

@@ -5,6 +5,9 @@ use prefixd_proto::finding::Code;
 /// The cap on entries has recently evicted entries.
 pub const INDEX_FULL: Code = Code::new("index_full", "The index is full");
 
+/// The entries of some replicas have another block size than lookups by token ids use.
+pub const BLOCK_SIZES_DIFFER: Code = Code::new("block_sizes_differ", "Some replicas have another block size");
+
 /// A node in `--peers` has another cluster id.
 pub const SPLIT_CLUSTER: Code = Code::new("split_cluster", "The nodes belong to different clusters");
 

@@ -26,6 +26,7 @@ mod member;
 mod membership;
 mod node;
 mod node_status;
+mod producer_names;
 mod recovery;
 mod retry;
 mod runtime;

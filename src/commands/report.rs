@@ -71,7 +71,7 @@ pub struct Args {
     /// Token ids, hashed by this command
     #[arg(long, value_name = "N,N", group = "input")]
     tokens: Option<Tokens>,
-    /// Tokens per block of --blocks and --tokens
+    /// Tokens per block of --blocks and --tokens; must equal the block size of the model's other replicas
     #[arg(long, value_name = "N", default_value = "16", value_parser = input::block_tokens)]
     block_tokens: NonZeroU16,
     /// Number of tokens that --prefix-hash covers

@@ -487,7 +487,8 @@ type LookupRouteRequest struct {
 	BlockHashes [][]byte `protobuf:"bytes,7,rep,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Number of tokens of each block. If there are not as many as block_hashes, the answer is NO_HINT.
 	BlockTokenCounts []int32 `protobuf:"varint,8,rep,packed,name=block_token_counts,json=blockTokenCounts,proto3" json:"block_token_counts,omitempty"`
-	// Token ids of the prompt. The node hashes them in blocks of --engine-block-size tokens. This matches only if
+	// Token ids of the prompt. The node hashes them in blocks of the size that the model's engines have registered,
+	// or else of --engine-block-size tokens, or else of the size of their reported blocks. This matches only if
 	// producers report the same hashes: see "Content fingerprint" at the end of this file.
 	TokenIds []uint32 `protobuf:"varint,9,rep,packed,name=token_ids,json=tokenIds,proto3" json:"token_ids,omitempty"`
 	// Text of the prompt, without a chat template. The node takes it as the only message of a chat, from the user, and looks up the token ids

@@ -24,12 +24,14 @@ impl Index {
         } else {
             replica.digest = replica.digest.wrapping_add(edit.digest);
             self.digest = self.digest.wrapping_add(edit.digest);
+            self.count_token_changes(scope_number, number);
             if added != removed {
                 self.count_in_scope(&shared, scope_number, added, removed);
                 self.count_visible(&shared.domain, added);
                 self.uncount_visible(&shared.domain, removed);
             }
         }
+        self.store.token_changes.clear();
         if edit.prefixes_added != edit.prefixes_removed {
             self.count_prefixes(&shared.domain, u64::from(edit.prefixes_added), u64::from(edit.prefixes_removed));
         }

@@ -8,12 +8,14 @@
 //! - `registry` creates and removes tenants, partitions and replicas with their first and last entry; `replica_lists` tells lookups which
 //!   replicas there are.
 //! - `evict` chooses and removes entries at the limits; `order` keeps the order in which they go.
+//! - `block_sizes` and `token_histogram` infer the block size of each scope from its entries.
 //! - `changes` records what happened, for streams of events.
 //! - `snapshot` takes a snapshot, `restore` loads one.
 
 mod access_counts;
 mod accounting;
 mod arena;
+mod block_sizes;
 pub mod changes;
 mod crowded_slabs;
 mod engine_blocks;
@@ -32,6 +34,7 @@ mod sessions;
 mod snapshot;
 mod stats;
 mod templates;
+pub(crate) mod token_histogram;
 pub(crate) mod write;
 
 use crate::applied::{Applied, BatchOutcome, IndexStatus, Totals};
@@ -44,6 +47,7 @@ use crate::policy::PolicySet;
 use crate::snapshot::walk::SnapshotWalk;
 use crate::store::{SlabEdit, Store};
 use arena::Arena;
+use block_sizes::BlockSizes;
 use changes::RecordedChanges;
 use evict::deferred::DeferredEvictions;
 use evict::reported::PendingEviction;
@@ -76,6 +80,7 @@ pub struct Index {
     /// slot.
     freed_slots: VecDeque<(u64, u32, u64, u32)>,
     changed_lists: ChangedLists,
+    block_sizes: BlockSizes,
     /// Reusable buffers.
     edits: Vec<SlabEdit>,
     positions: Vec<(u32, u32)>,
@@ -129,6 +134,7 @@ impl Index {
             tenant_sizes: TenantSizes::default(),
             freed_slots: VecDeque::new(),
             changed_lists: ChangedLists::default(),
+            block_sizes: BlockSizes::default(),
             edits: Vec::new(),
             positions: Vec::new(),
             pending_eviction: None,
@@ -218,6 +224,7 @@ impl Index {
     pub(crate) fn publish_status(&mut self, index: u64) {
         self.applied_index = index;
         self.publish_lists();
+        self.publish_block_sizes();
         self.store.compact_sparse();
         self.store.reclaim();
         self.tables.status.store(Arc::new(IndexStatus {

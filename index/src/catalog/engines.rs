@@ -2,15 +2,13 @@
 
 use crate::delta::{Heartbeat, Stats, Update};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
+use crate::fingerprint::HASH_BYTES;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Time for which an engine is shown as displacing another one, in microseconds.
 const DISPLACED_SHOWN_US: u64 = 10 * 60 * 1_000_000;
-
-/// Length of the hashes that registered engines report: those of [`crate::fingerprint`].
-const FINGERPRINT_BYTES: usize = 8;
 
 /// Registered engine with its state, which the writer replaces with each report.
 pub(crate) struct SharedEngine {
@@ -119,9 +117,9 @@ impl EngineCatalog {
             Some(chain) => (chain.blocks().next()?.0.len(), Some(chain.blocks().next()?.1)),
             None => (first.singles.iter().next()?.0.len(), None),
         };
-        if width != FINGERPRINT_BYTES {
+        if width != HASH_BYTES {
             return Some(format!(
-                "hashes of {} have {width} bytes, but those of {engine} have {FINGERPRINT_BYTES}; lookups can't match both",
+                "hashes of {} have {width} bytes, but those of {engine} have {HASH_BYTES}; lookups can't match both",
                 update.replica
             ));
         }

@@ -225,6 +225,22 @@ pub(crate) struct Scope {
     pub(crate) serving: ArcSwap<Vec<Arc<Replica>>>,
     /// Number of replicas with visible entries.
     pub(crate) serving_count: Counter,
+    /// Block size in tokens that was inferred from the entries; 0 if they fit no size.
+    pub(crate) block_tokens: Counter,
+}
+
+impl Scope {
+    /// Block size in tokens that was inferred from the entries.
+    pub(crate) fn reported_block_tokens(&self) -> Option<u32> {
+        u32::try_from(self.block_tokens.get()).ok().filter(|tokens| *tokens > 0)
+    }
+}
+
+/// Block size that was inferred from the entries of a replica in a scope.
+pub(crate) struct ReplicaBlockSize {
+    pub(crate) scope: Arc<Scope>,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) block_tokens: u32,
 }
 
 /// Partition: a (tenant, model, hash scheme, adapter).

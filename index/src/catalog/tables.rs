@@ -3,7 +3,9 @@
 
 use crate::applied::IndexStatus;
 use crate::catalog::engines::EngineCatalog;
-use crate::catalog::names::{Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaDirectory, Scope, Tenant};
+use crate::catalog::names::{
+    Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaBlockSize, ReplicaDirectory, Scope, Tenant,
+};
 use crate::catalog::settings::LookupSettings;
 use crate::overrides::EngineOverrides;
 use crate::store::SharedStore;
@@ -24,6 +26,8 @@ pub(crate) struct Tables {
     pub(crate) store: Arc<SharedStore>,
     /// Visible entries, without the reserved tenant.
     pub(crate) entries: Counter,
+    /// Block sizes of the replicas whose entries leave no doubt, by the numbers of the scope and the replica.
+    pub(crate) block_sizes: HashMap<(u32, u32), ReplicaBlockSize, SeededHash>,
     /// Registered engines.
     pub(crate) engines: ArcSwap<EngineCatalog>,
     /// Number of heartbeats that were recorded.
@@ -50,6 +54,7 @@ impl Tables {
             names: HashMap::with_hasher(SeededHash(hash_seed)),
             store: Arc::new(SharedStore::new(hash_seed.rotate_left(32) ^ 0x9e37_79b9_7f4a_7c15)),
             entries: Counter::default(),
+            block_sizes: HashMap::with_hasher(SeededHash(hash_seed)),
             engines: ArcSwap::default(),
             heartbeats: AtomicU64::default(),
             overrides: ArcSwap::default(),

@@ -24,8 +24,9 @@ pub struct RankConfig {
     pub affinity_routing: bool,
     /// Default for the strategy settings.
     pub strategy: Strategy,
-    /// Tokens per block when a request's tokens are hashed; 0 counts as 1.
-    pub block_size: u32,
+    /// Tokens per block when a request's tokens are hashed, unless engines are registered; 0 counts as 1. With `None`,
+    /// the size is inferred from the entries of the scope.
+    pub block_size: Option<u32>,
     /// True if callers must not learn whether other tenants have entries: then a tenant without entries gets UNKNOWN_TENANT even
     /// if the index is empty.
     pub hides_other_tenants: bool,
@@ -43,7 +44,7 @@ impl Default for RankConfig {
             routing_floor_score: 0.1,
             affinity_routing: true,
             strategy: Strategy::default(),
-            block_size: 16,
+            block_size: None,
             hides_other_tenants: false,
         }
     }

@@ -9,6 +9,7 @@ use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaMat
 use crate::lookup::reason::Gate;
 use crate::lookup::request::{LookupRequest, Prompt};
 use crate::lookup::resolve::{LookupKeys, salt_root};
+use crate::lookup::scope_cache::resolve_names;
 use crate::lookup::scoring::{self, Freshness};
 use crate::lookup::scratch::LookupScratch;
 use crate::lookup::search::{Search, Steps, WeightRule};
@@ -49,6 +50,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                     _ => Vec::new(),
                 },
                 registered_block_tokens: self.registered_block_size(),
+                reported_block_tokens: resolve_names(self.tables, self.request)
+                    .and_then(|names| names.scope.reported_block_tokens()),
                 matching_block_tokens: steps
                     .filter(|_| is_unmatched)
                     .and_then(|steps| self.matching_block_tokens(steps)),

@@ -29,6 +29,8 @@ pub struct Explanation {
     pub known_elsewhere: Vec<(Arc<str>, Arc<str>)>,
     /// Tokens per block that the engines of the scope registered.
     pub registered_block_tokens: Option<u32>,
+    /// Tokens per block that were inferred from the entries of the scope, without those of registered engines.
+    pub reported_block_tokens: Option<u32>,
     /// Tokens per block with which the first block of the token ids would have matched.
     pub matching_block_tokens: Option<u32>,
 }

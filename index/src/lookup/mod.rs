@@ -3,9 +3,9 @@
 //! One lookup, [`view::View::lookup`]:
 //!
 //! 1. `config`: merge the tenant's policy with the node's defaults.
-//! 2. `resolve`: decide what to look up: the request's chain of block hashes, its single hash, or hashes computed
-//!    from its tokens. Some requests are answered here, for example with POLICY_REQUIRES_CHAIN.
-//! 3. `scope_cache`: find the names in the catalog: (tenant, model), hash scheme, adapter.
+//! 2. `scope_cache`: find the names in the catalog: (tenant, model), hash scheme, adapter.
+//! 3. `resolve`: decide what to look up: the request's chain of block hashes, its single hash, or hashes computed
+//!    from its tokens (`block_size`). Some requests are answered here, for example with POLICY_REQUIRES_CHAIN.
 //! 4. `store::chain_lookup`: find how many leading blocks each replica holds. `resume_points` shortens the matches of
 //!    hybrid models.
 //! 5. `search`, `scoring`: score each match by its tokens, freshness, the replica's pressure, and how
@@ -22,6 +22,7 @@
 
 pub(crate) mod affinity;
 pub(crate) mod aggregates;
+pub(crate) mod block_size;
 pub(crate) mod config;
 pub(crate) mod explain;
 pub(crate) mod explanation;

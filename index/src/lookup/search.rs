@@ -17,7 +17,7 @@ use crate::lookup::response::{AnswerRef, RankedMatches, Scores};
 use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
 use crate::lookup::scoring::Freshness;
 use crate::lookup::scratch::LookupScratch;
-use crate::lookup::{resume_points, scoring, thresholds};
+use crate::lookup::{block_size, resume_points, scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::work_limit::WorkLimit;
 use std::sync::atomic::Ordering;
@@ -72,11 +72,11 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
         let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
         let LookupScratch { fingerprints, ranking, tokens, scope_cache, hint } = scratch;
-        let resolved = match resolve(self.request, &rules, || self.block_size(), fingerprints) {
+        let names = scope_cache.find(self.tables, self.request);
+        let resolved = match resolve(self.request, &rules, || self.block_tokens(names), fingerprints) {
             Ok(resolved) => resolved,
             Err(gate) => return take(&AnswerRef::early(gate), None),
         };
-        let names = scope_cache.find(self.tables, self.request);
         let probe = names.and_then(|names| self.chain_probe(names));
         if let (Some((probe, _)), Some(first)) = (&probe, resolved.keys.first()) {
             probe.prefetch(&self.tables.store, first);
@@ -113,9 +113,11 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         take(&AnswerRef { reason, gate: Some(gate), adapter_echo: true, accesses, scores }, Some(&steps))
     }
 
-    /// Tokens of a block: those that the engines of the scope registered, or else the configured number.
-    fn block_size(&self) -> u32 {
-        self.registered_block_size().unwrap_or(self.config.block_size)
+    /// Tokens of a block of the request's scope.
+    fn block_tokens(&self, names: Option<&ResolvedNames>) -> u32 {
+        let LookupRequest { tenant, model, scheme, .. } = *self.request;
+        let scope = names.map(|names| &*names.scope);
+        block_size::choose(self.tables, self.config, (tenant, model, scheme), scope).tokens
     }
 
     /// Tokens of a block that the engines of the scope registered.

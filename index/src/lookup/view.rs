@@ -9,6 +9,7 @@ use crate::engine::{EngineState, RegisteredEngine, ReplicaId};
 use crate::limits::RESERVED_TENANT;
 use crate::lookup::aggregates;
 use crate::lookup::aggregates::{CacheState, IndexSummary, ReplicaStatus};
+use crate::lookup::block_size::{self, BlockSize, BlockSizeConflict};
 use crate::lookup::config::{LookupRules, RankConfig};
 use crate::lookup::explanation::Explanation;
 use crate::lookup::heartbeats;
@@ -100,6 +101,21 @@ impl View {
     /// True if an update only moves entries that the replica holds to a colder tier. Makes one lookup for each entry.
     pub fn is_demotion(&self, update: &Update, now_us: u64, scratch: &mut LookupScratch) -> bool {
         matches::is_demotion(&self.tables, update, now_us, scratch)
+    }
+
+    /// Block size with which lookups hash the token ids of a tenant, model and hash scheme.
+    pub fn block_size(&self, tenant: &str, model: &str, scheme: &str, config: &RankConfig) -> BlockSize {
+        block_size::of_names(&self.tables, config, tenant, model, scheme)
+    }
+
+    /// Replicas whose entries have another block size than lookups use, sorted by name. Doesn't scan the entries.
+    pub fn block_size_conflicts(&self, config: &RankConfig) -> Vec<BlockSizeConflict> {
+        block_size::conflicts(&self.tables, config)
+    }
+
+    /// Same as [`View::block_size_conflicts`] for one replica and hash scheme.
+    pub fn block_size_conflict(&self, id: &ReplicaId, scheme: &str, config: &RankConfig) -> Option<BlockSizeConflict> {
+        block_size::conflict_of(&self.tables, config, id, scheme)
     }
 
     /// Lookup timeout of a tenant in milliseconds.

@@ -31,7 +31,7 @@
 //!
 //! Files, from the bottom up: `memory` (the only unsafe code), `allocator`, `epoch`, `table`, `slab`, `span`,
 //! `slab_directory` (the writer's record of each slab), `insert`, `update`, `merge_slabs`, `split_slabs`, `preimages`
-//! (slabs as they were when a snapshot began). Counting, expiry and eviction are in `apply`.
+//! (slabs as they were when a snapshot began), `token_changes`. Counting, expiry and eviction are in `apply`.
 
 mod allocator;
 pub(crate) mod atomic_word;
@@ -59,6 +59,7 @@ mod table;
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests;
+pub(crate) mod token_changes;
 mod update;
 pub(crate) mod work_limit;
 
@@ -79,6 +80,7 @@ use slab_directory::{SlabDirectory, SlabRecord};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use table::{KEY_BYTES, TableWriter};
+use token_changes::TokenChanges;
 
 /// Granules of retired memory above which a change frees it at once, instead of at the end of the log entry: 1 MiB. A log entry
 /// may change a slab with many spans thousands of times, and each change can retire 2 MiB.
@@ -107,6 +109,8 @@ pub(crate) struct Store {
     pub(crate) compacts_early: bool,
     /// Pre-images for the snapshot in progress.
     pub(crate) preimages: Option<Preimages>,
+    /// Token counts of the latest changes. The caller clears them when it counts a [`SlabEdit`].
+    pub(crate) token_changes: TokenChanges,
     old: Vec<Span>,
     new: Vec<Span>,
     hashes: Vec<u64>,
@@ -147,6 +151,7 @@ impl Store {
             pending: PendingSpans::default(),
             compacts_early: false,
             preimages: None,
+            token_changes: TokenChanges::default(),
             old: Vec::new(),
             new: Vec::new(),
             hashes: Vec::new(),

@@ -119,7 +119,11 @@ impl Store {
         }
         change(&slab, &old, &mut new);
         let span_change = SpanChange { slot, low, high, old: &old, new: &new };
+        let hash_bytes = slab.shape().width;
         let edit = self.replace(number, &slab, &mut pending, &span_change, (start, end), digest);
+        if edit.is_some_and(|edit| edit.changed) {
+            self.token_changes.record(hash_bytes, (start, end), &old, &new);
+        }
         (self.old, self.new) = (old, new);
         if let Some(copy) = pending {
             self.keep_pending(number, copy);

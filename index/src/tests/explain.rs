@@ -88,7 +88,7 @@ fn token_ids_are_explained_for_each_block_size() {
     let tokens: Vec<u32> = (0..1_000).collect();
     let mut index = Index::new(1);
     apply(&mut index, 1, (1..=20).map(|blocks| Delta::Update(report(&tokens, blocks))).collect());
-    let config = |block_size| RankConfig { block_size, ..RankConfig::default() };
+    let config = |block_size| RankConfig { block_size: Some(block_size), ..RankConfig::default() };
     let explain = |block_size| index.view().explain(&lookup(&tokens), 1, &config(block_size));
     let wrong = explain(16);
     assert_eq!((wrong.answer.gate, wrong.matching_block_tokens), (Some(Gate::NoMatch), Some(32)));

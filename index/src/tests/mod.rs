@@ -1,6 +1,7 @@
 //! Tests of the index as a whole: against a simple model, through snapshots, with concurrent readers, and the rules
 //! of the contract as cases. Tests of a single module are next to its code.
 
+mod block_sizes;
 mod cases;
 mod commands;
 mod damage;

@@ -1,5 +1,6 @@
 //! Lookups of the model: the steps of the contract in order, with full scans and scores in f64.
 
+use crate::apply::token_histogram::TokenHistogram;
 use crate::engine::{EngineState, RegisteredEngine};
 use crate::tests::model::{Entry, Key, Model, PROBE, Who};
 use crate::{LookupRequest, Prompt, RankConfig, Reason};
@@ -57,6 +58,26 @@ impl Model {
         first.map(|(_, (engine, _))| engine.registration.info.block_tokens)
     }
 
+    /// Block size of the request's scope, from histograms that are built anew. The rule for a single histogram is that
+    /// of the index, and has a test of its own.
+    pub(super) fn reported_block_tokens(&self, r: &Request<'_>) -> Option<u32> {
+        let mut histograms: BTreeMap<&str, TokenHistogram> = BTreeMap::new();
+        for (((tenant, model, scheme, _, hash), replica), entry) in &self.live {
+            let is_of_scope = tenant == r.tenant && model == r.model && scheme == r.scheme;
+            let is_registered = entry.seen >> 63 == 1;
+            if is_of_scope && !is_registered && hash.len() == 8 && (1..=8_192).contains(&entry.tokens) {
+                histograms.entry(replica.as_str()).or_default().add(&[entry.tokens.cast_unsigned()]);
+            }
+        }
+        let mut votes: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
+        for size in histograms.values().filter_map(TokenHistogram::infer) {
+            let (replicas, tokens) = votes.entry(size.block_tokens).or_default();
+            *replicas += u64::from(size.links >= 2);
+            *tokens += (size.links + 1) * u64::from(size.block_tokens);
+        }
+        votes.into_iter().max_by_key(|&(size, votes)| (votes, size)).map(|(size, _)| size)
+    }
+
     /// Entry of a replica for a hash, unless it is stale.
     fn held(&self, r: &Request<'_>, hash: &[u8], replica: &str, now: u64) -> Option<&Entry> {
         let key = (r.tenant.into(), r.model.into(), r.scheme.into(), r.adapter.into(), hash.to_vec());
@@ -111,7 +132,8 @@ impl Model {
                 (tokens, _) => Some(tokens),
             };
             if let Some(tokens) = tokens {
-                let block_tokens = self.registered_block_tokens(r).unwrap_or(c.block_size);
+                let stated = self.registered_block_tokens(r).or(c.block_size);
+                let block_tokens = stated.or_else(|| self.reported_block_tokens(r)).unwrap_or(16);
                 let hashes = fingerprints(tokens, r.cache_salt, block_tokens as usize);
                 if hashes.is_empty() || tokens.len() > 1 << 20 {
                     return early(Reason::NoHint);

@@ -151,6 +151,7 @@ impl RandomRun {
         assert_eq!((tables.names.len(), store.keys(), replicas.iter().count()), (0, 0, 0), "seed {}", self.seed);
         assert!((0..store.slab_end()).all(|slab| store.partition_of(slab).is_none()));
         assert_eq!(self.index.partitions.iter().count(), 0, "seed {}", self.seed);
+        assert_eq!(tables.block_sizes.len(), 0, "seed {}", self.seed);
     }
 
     fn apply(&mut self, stamped: StampedCommand) {
@@ -297,7 +298,7 @@ impl RandomRun {
         let config = RankConfig {
             tenant_hot_max_age_us: *rng.choose(&[0, 40, 300]),
             minimum_matched_tokens: *rng.choose(&[0, 16, 64]),
-            block_size: *rng.choose(&[16, 7]),
+            block_size: *rng.choose(&[None, Some(7)]),
             ..self.config.clone()
         };
         let now = self.index.time_us() + rng.below(60) - rng.below(2).min(self.index.time_us());
@@ -310,6 +311,7 @@ impl RandomRun {
         let at =
             format!("seed {} step {}: {request:?} at {now}: {ours:?}, not {:?}", self.seed, self.step, theirs.scores);
         let explanation = self.index.view().explain(request, now, config);
+        assert_eq!(explanation.reported_block_tokens, self.model.reported_block_tokens(request), "{at}");
         explain::check(&explanation, (request, &ours), (&self.model, now), &at);
         if explanation.input.is_some_and(|input| input.kind == InputKind::BlockHashes) {
             let matches: BTreeMap<_, _> = self.index.view().matches(request, now, &mut self.scratch, |holders| {

@@ -168,5 +168,5 @@ pub(super) fn config(words: &mut Words<'_>, config: &mut RankConfig) {
         words.number::<u64>("hot_max_age").map_or(config.tenant_hot_max_age_us, |seconds| seconds * 1_000_000);
     config.pressure_weight = words.number("pressure_weight").unwrap_or(config.pressure_weight);
     config.slo_tight_bias = words.number("tight_bias").unwrap_or(config.slo_tight_bias);
-    config.block_size = words.number("block_size").unwrap_or(config.block_size);
+    config.block_size = words.number("block_size").or(config.block_size);
 }

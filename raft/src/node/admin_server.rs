@@ -5,8 +5,7 @@ use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::other_cluster::split_finding;
 use crate::node::admin_extension::AdminExtension;
-use crate::node::index_cap;
-use crate::node::{Inner, Node};
+use crate::node::{Inner, Node, block_sizes, index_cap};
 use crate::recovery::backup;
 use crate::write::error::{CommittedCommand, SubmitError};
 use prefixd_index::command::Command;
@@ -103,6 +102,7 @@ impl Node {
             findings.extend(source());
         }
         findings.extend(directory_monitor::finding(&self.inner.storage));
+        findings.extend(block_sizes::finding(&self.inner.context));
         findings
     }
 

@@ -3,6 +3,7 @@
 pub(crate) mod admin_extension;
 pub(crate) mod admin_server;
 pub(crate) mod background;
+mod block_sizes;
 pub(crate) mod index_cap;
 mod join_cluster;
 pub(crate) mod live_channel;

@@ -128,20 +128,26 @@ fn adapters(response: &ExplainRouteResponse) -> String {
 fn no_match(response: &ExplainRouteResponse) -> String {
     let blocks = i32::try_from(response.blocks).unwrap_or(i32::MAX);
     let block_tokens = response.tokens.checked_div(blocks).unwrap_or(0);
-    let (matching, registered) = (response.matching_block_tokens, response.registered_block_tokens);
+    let matching = response.matching_block_tokens;
+    let registered = response.registered_block_tokens;
+    let reported = response.reported_block_tokens;
     if matching > 0 {
-        let advice = match registered {
-            0 => format!("Start the nodes with --engine-block-size={matching}."),
-            _ => "Start all engines of the model with the same block size.".into(),
+        let advice = if registered == 0 && reported == 0 {
+            format!("Start the nodes with --engine-block-size={matching}.")
+        } else if registered == 0 && reported == matching {
+            "Start the nodes without --engine-block-size.".into()
+        } else {
+            "Start all engines of the model with the same block size.".into()
         };
         return format!(
             "The token ids were hashed in blocks of {block_tokens}, but engines have reported them in blocks of {matching}. {advice}"
         );
     }
-    if registered > 0 && i32::try_from(registered) != Ok(block_tokens) && response.input == "block_hashes" {
+    let of_engines = if registered > 0 { registered } else { reported };
+    if of_engines > 0 && i32::try_from(of_engines) != Ok(block_tokens) && response.input == "block_hashes" {
         return format!(
-            "The request has blocks of {block_tokens} tokens, but the engines use blocks of {registered}. Hash the \
-             prompt in blocks of {registered} tokens, or send token_ids."
+            "The request has blocks of {block_tokens} tokens, but the engines use blocks of {of_engines}. Hash the \
+             prompt in blocks of {of_engines} tokens, or send token_ids."
         );
     }
     if let Some(place) = response.known_elsewhere.first() {
@@ -251,6 +257,7 @@ mod tests {
             ("no_match", single_hash, "the length of the hash"),
             ("no_match", with(|response| response.matching_block_tokens = 64), "blocks of 16, but engines"),
             ("no_match", with(|response| response.registered_block_tokens = 64), "the engines use blocks of 64"),
+            ("no_match", with(|response| response.reported_block_tokens = 64), "the engines use blocks of 64"),
             ("no_match", with(elsewhere), "\"vllm\" and \"sql\""),
             ("no_match", with(|_| {}), "expired 5 s ago"),
             ("no_match", with(|response| response.replicas.clear()), "(here 16 tokens)"),

@@ -76,7 +76,7 @@ impl Config {
             tenant_hot_max_age_us: micros(settings.tenant_hot_max_age),
             minimum_matched_tokens: settings.minimum_matched_tokens,
             routing_floor_score: settings.routing_floor_score,
-            block_size: u32::try_from(settings.engine_block_size).unwrap_or(u32::MAX),
+            block_size: settings.engine_block_size.and_then(|tokens| u32::try_from(tokens).ok()),
             hides_other_tenants: settings.tenant_token_file.is_some(),
             ..RankConfig::default()
         }

@@ -124,9 +124,9 @@ settings_table! {
         sweep_interval: Duration = "60s", parse::duration(ms(100)..=days(1));
     }
     "Lookups" {
-        /// Tokens per KV cache block, for lookups by token_ids while no engine is registered. The value must match the
-        /// engines' block size.
-        engine_block_size: u64 = RankConfig::default().block_size, parse::whole(1..=65_536);
+        /// Tokens per KV cache block, for lookups by token ids or text in all models without registered engines.
+        /// Default: the block size of each model's reports, or 16 if it can't be inferred.
+        engine_block_size: Option<u64> = "", parse::optional(parse::whole(1..=65_536));
         /// Omit replicas that match fewer tokens; 0 for no minimum. Applies to tenants without a policy.
         minimum_matched_tokens: i32 = RankConfig::default().minimum_matched_tokens, parse::tokens;
         /// Minimum score of the best replica for a PREFIX_MATCH; 0 or less for no minimum. The policy field

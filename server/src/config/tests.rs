@@ -35,7 +35,7 @@ fn defaults_are_valid_and_match_the_contract() {
     assert_eq!((k.pressure_weight, k.slo_tight_ttft_ms, k.slo_tight_bias), (1.0, 200, 1.0));
     assert_eq!((k.tenant_hot_min_hit_rate, k.tenant_hot_max_age.as_secs()), (0.1, 300));
     assert_eq!((k.minimum_matched_tokens, k.routing_floor_score), (64, 0.1));
-    assert_eq!((k.engine_block_size, config.node().max_token_ids, k.max_message_bytes), (16, 1_048_576, 8 << 20));
+    assert_eq!((k.engine_block_size, config.node().max_token_ids, k.max_message_bytes), (None, 1_048_576, 8 << 20));
     let strategy = Strategy { enable_chain_matching: true, require_chain: false, enable_tenant_hot: true };
     assert_eq!((config.rank().affinity_routing, config.rank().strategy), (true, strategy));
     assert_eq!((config.bootstrap, config.node_name.as_str()), (BootstrapMode::Solo, "prefixd"));
@@ -50,7 +50,7 @@ fn the_settings_of_lookups_reach_the_index() {
     let line = "--engine-block-size 32 --minimum-matched-tokens 8 --routing-floor-score 0.5 --pressure-weight 2 \
                 --slo-tight-ttft-ms 100 --slo-tight-bias 3 --tenant-hot-min-hit-rate 0.25 --tenant-hot-max-age 4s";
     let expected = RankConfig {
-        block_size: 32,
+        block_size: Some(32),
         minimum_matched_tokens: 8,
         routing_floor_score: 0.5,
         pressure_weight: 2.0,

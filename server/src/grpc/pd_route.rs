@@ -75,6 +75,12 @@ impl GrpcContext {
         }
         let view = self.node.view();
         let mut candidates = candidates(&view, &request);
+        for Candidate { info, .. } in &mut candidates {
+            if info.block_tokens == 0 {
+                info.block_tokens =
+                    view.block_size(&request.tenant_id, &request.model_id, &info.scheme, &self.rank).tokens;
+            }
+        }
         add_cached_tokens(&mut candidates, &view, &request, self.node.now_us());
         // The first of several equal candidates is chosen.
         candidates.shuffle(&mut rand::rng());

@@ -20,7 +20,7 @@ Looks up which replicas have a prompt's prefix cached, and prints the reason cod
 Specify the prompt in one of these ways:
   --blocks HEX,HEX,...   hashes of its blocks: finds the longest cached prefix
   --prefix-hash HEX      one hash for the whole prompt: finds exact matches only
-  --tokens N,N,...       token ids: the server hashes them in blocks of --engine-block-size
+  --tokens N,N,...       token ids: the server hashes them with the engines' block size
   --hash-tokens N,N,...  token ids: hashed locally in blocks of --block-tokens
   --text TEXT            text: needs a server with a tokenizer
   standard input         token ids separated by commas or white space, or the whole request as JSON
@@ -67,7 +67,7 @@ pub struct Args {
     /// Text of the prompt
     #[arg(long, group = "input")]
     text: Option<String>,
-    /// Tokens per block of --blocks and --hash-tokens
+    /// Tokens per block of --blocks and --hash-tokens; must equal the engines' block size
     #[arg(long, value_name = "N", default_value = "16", value_parser = input::block_tokens)]
     block_tokens: NonZeroU16,
     /// Number of tokens that --prefix-hash covers

@@ -32,6 +32,7 @@ impl Index {
         for (scope, in_scope) in scopes {
             self.scopes[scope].shared.entries.sub(in_scope);
             self.set_serving(scope, replica, false);
+            self.forget_block_size(scope, replica.number);
         }
         self.totals.dead_entries += entries;
         self.register_cleared(replica, self.next_clear_number);

@@ -1,0 +1,159 @@
+//! Infers the block size of each scope from its entries, for lookups by token ids. `token_histogram` infers the size of
+//! each replica, and the size of the most replicas is that of the scope.
+//!
+//! The result depends only on the visible entries, never on their order of arrival or their layout in memory. It is
+//! therefore equal on all nodes and after loading a snapshot, although it is neither stored nor part of the digest.
+
+use crate::apply::Index;
+use crate::apply::token_histogram::{InferredSize, TokenHistogram};
+use crate::catalog::names::ReplicaBlockSize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Links from which a replica's size is certain. Two hashes of whole prefixes can form one link by chance.
+const MIN_CERTAIN_LINKS: u64 = 2;
+
+/// The writer's state for inferring block sizes. Scopes and replicas are named by their numbers.
+#[derive(Default)]
+pub(crate) struct BlockSizes {
+    /// By scope and replica. No histogram is empty.
+    replicas: BTreeMap<(u32, u32), ReplicaSize>,
+    /// By scope and block size.
+    votes: BTreeMap<(u32, u32), Votes>,
+    /// Keys of `replicas` whose histograms the current log entry has changed.
+    changed_replicas: Vec<(u32, u32)>,
+    /// Scopes whose votes the current log entry has changed.
+    changed_scopes: BTreeSet<u32>,
+}
+
+#[derive(Default)]
+struct ReplicaSize {
+    histogram: TokenHistogram,
+    /// The size that is counted in the votes of the scope.
+    inferred: Option<InferredSize>,
+    /// True if the replica is in `changed_replicas`.
+    is_changed: bool,
+}
+
+/// Support for a block size in a scope. The fields are compared in their order, so a single replica can't outvote two
+/// others, however much it reports.
+#[derive(Copy, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Votes {
+    /// Replicas whose size is certain.
+    replicas: u64,
+    /// Tokens of the linked blocks of all replicas with this size.
+    tokens: u64,
+}
+
+impl Votes {
+    fn of(size: InferredSize) -> Self {
+        Self { replicas: u64::from(is_certain(size)), tokens: (size.links + 1) * u64::from(size.block_tokens) }
+    }
+}
+
+fn is_certain(size: InferredSize) -> bool {
+    size.links >= MIN_CERTAIN_LINKS
+}
+
+fn certain_block_tokens(size: Option<InferredSize>) -> Option<u32> {
+    size.filter(|size| is_certain(*size)).map(|size| size.block_tokens)
+}
+
+impl BlockSizes {
+    fn add_vote(&mut self, scope: u32, size: InferredSize) {
+        let added = Votes::of(size);
+        let votes = self.votes.entry((scope, size.block_tokens)).or_default();
+        votes.replicas += added.replicas;
+        votes.tokens += added.tokens;
+    }
+
+    fn remove_vote(&mut self, scope: u32, size: InferredSize) {
+        let removed = Votes::of(size);
+        let key = (scope, size.block_tokens);
+        let Some(votes) = self.votes.get_mut(&key) else { return };
+        votes.replicas -= removed.replicas;
+        votes.tokens -= removed.tokens;
+        if votes.tokens == 0 {
+            self.votes.remove(&key);
+        }
+    }
+
+    /// The block size with the most votes, or the larger of two with equal votes.
+    fn winner(&self, scope: u32) -> Option<u32> {
+        let of_scope = self.votes.range((scope, 0)..=(scope, u32::MAX));
+        let (&(_, block_tokens), _) = of_scope.max_by_key(|(_, votes)| **votes)?;
+        Some(block_tokens)
+    }
+}
+
+impl Index {
+    /// Adds the store's token changes to the histogram of a replica in a scope.
+    pub(super) fn count_token_changes(&mut self, scope: u32, replica: u32) {
+        let changes = &self.store.token_changes;
+        if changes.added == changes.removed {
+            return;
+        }
+        let state = self.block_sizes.replicas.entry((scope, replica)).or_default();
+        state.histogram.add(&changes.added);
+        state.histogram.remove(&changes.removed);
+        if state.histogram.is_empty() {
+            self.forget_block_size(scope, replica);
+        } else if !state.is_changed {
+            state.is_changed = true;
+            self.block_sizes.changed_replicas.push((scope, replica));
+        }
+    }
+
+    /// Removes the histogram and the vote of a replica in a scope. This can't wait for the end of the log entry,
+    /// because both numbers may be reused before.
+    pub(super) fn forget_block_size(&mut self, scope: u32, replica: u32) {
+        if let Some(state) = self.block_sizes.replicas.remove(&(scope, replica)) {
+            self.change_vote(scope, replica, state.inferred, None);
+        }
+    }
+
+    /// Infers the sizes of the replicas and scopes that have changed, and publishes them to readers.
+    pub(super) fn publish_block_sizes(&mut self) {
+        while let Some((scope, replica)) = self.block_sizes.changed_replicas.pop() {
+            let Some(state) = self.block_sizes.replicas.get_mut(&(scope, replica)) else { continue };
+            state.is_changed = false;
+            let new = state.histogram.infer();
+            let old = std::mem::replace(&mut state.inferred, new);
+            self.change_vote(scope, replica, old, new);
+        }
+        while let Some(number) = self.block_sizes.changed_scopes.pop_first() {
+            let Some(scope) = self.scopes.get(number) else { continue };
+            scope.shared.block_tokens.set(self.block_sizes.winner(number).map_or(0, u64::from));
+        }
+    }
+
+    fn change_vote(&mut self, scope: u32, replica: u32, old: Option<InferredSize>, new: Option<InferredSize>) {
+        if old == new {
+            return;
+        }
+        if let Some(new) = new {
+            self.block_sizes.add_vote(scope, new);
+        }
+        if let Some(old) = old {
+            self.block_sizes.remove_vote(scope, old);
+        }
+        self.block_sizes.changed_scopes.insert(scope);
+        if certain_block_tokens(old) != certain_block_tokens(new) {
+            self.publish_replica_size(scope, replica, certain_block_tokens(new));
+        }
+    }
+
+    fn publish_replica_size(&self, scope: u32, replica: u32, block_tokens: Option<u32>) {
+        let published = self.tables.block_sizes.pin();
+        let Some(block_tokens) = block_tokens else {
+            published.remove(&(scope, replica));
+            return;
+        };
+        let size = ReplicaBlockSize {
+            scope: Arc::clone(&self.scopes[scope].shared),
+            replica: Arc::clone(&self.replicas[replica].shared),
+            block_tokens,
+        };
+        published.insert((scope, replica), size);
+    }
+}

@@ -1,0 +1,112 @@
+//! Chooses the block size with which token ids are hashed, and finds the replicas that report another size.
+
+use crate::catalog::names::{ReplicaBlockSize, Scope};
+use crate::catalog::tables::Tables;
+use crate::engine::ReplicaId;
+use crate::lookup::config::RankConfig;
+use std::sync::Arc;
+
+/// Block size in tokens if no other is known. The API contract defines it.
+const DEFAULT_BLOCK_TOKENS: u32 = 16;
+
+/// Origin of a scope's block size. The first origin in this list that has a size applies.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum BlockSizeSource {
+    /// The engine that registered first.
+    Registration,
+    /// [`RankConfig::block_size`].
+    Setting,
+    /// The entries of the replicas that aren't registered.
+    Reports,
+    /// The default of the API contract.
+    Default,
+}
+
+/// Block size with which the token ids of a scope's lookups are hashed.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct BlockSize {
+    /// Tokens of a block.
+    pub tokens: u32,
+    /// Origin of the size.
+    pub source: BlockSizeSource,
+}
+
+/// A replica whose entries have another block size than its scope, so that lookups by token ids can't match them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockSizeConflict {
+    /// Names of the replica.
+    pub id: ReplicaId,
+    /// Hash scheme of the entries.
+    pub scheme: Arc<str>,
+    /// Tokens of a block of the replica.
+    pub block_tokens: u32,
+    /// Block size of the scope.
+    pub expected: BlockSize,
+}
+
+/// Block size of a tenant, model and hash scheme. `scope` is `None` if they have no entries.
+pub(crate) fn choose(
+    tables: &Tables,
+    config: &RankConfig,
+    (tenant, model, scheme): (&str, &str, &str),
+    scope: Option<&Scope>,
+) -> BlockSize {
+    if let Some(tokens) = tables.engines.load().block_tokens(tenant, model, scheme) {
+        return BlockSize { tokens, source: BlockSizeSource::Registration };
+    }
+    if let Some(tokens) = config.block_size {
+        return BlockSize { tokens, source: BlockSizeSource::Setting };
+    }
+    if let Some(tokens) = scope.and_then(Scope::reported_block_tokens) {
+        return BlockSize { tokens, source: BlockSizeSource::Reports };
+    }
+    BlockSize { tokens: DEFAULT_BLOCK_TOKENS, source: BlockSizeSource::Default }
+}
+
+/// Same as [`choose`], but finds the scope by its names.
+pub(crate) fn of_names(tables: &Tables, config: &RankConfig, tenant: &str, model: &str, scheme: &str) -> BlockSize {
+    let guard = tables.names.guard();
+    let domain = tables.domain(tenant, model, &guard);
+    let scope = domain.and_then(|domain| tables.scope(domain.id, scheme, &guard));
+    choose(tables, config, (tenant, model, scheme), scope.map(|scope| &**scope))
+}
+
+/// The conflicts of all replicas, sorted by their names and the hash scheme.
+pub(crate) fn conflicts(tables: &Tables, config: &RankConfig) -> Vec<BlockSizeConflict> {
+    let sizes = tables.block_sizes.pin();
+    let mut conflicts: Vec<_> = sizes.iter().filter_map(|(_, size)| conflict(tables, config, size)).collect();
+    conflicts.sort_unstable_by(|a, b| a.id.cmp(&b.id).then_with(|| a.scheme.cmp(&b.scheme)));
+    conflicts
+}
+
+/// The conflict of one replica in a hash scheme.
+pub(crate) fn conflict_of(
+    tables: &Tables,
+    config: &RankConfig,
+    id: &ReplicaId,
+    scheme: &str,
+) -> Option<BlockSizeConflict> {
+    let guard = tables.names.guard();
+    let domain = tables.domain(&id.tenant, &id.model, &guard)?;
+    let scope = tables.scope(domain.id, scheme, &guard)?;
+    let replica = tables.replica(domain.id, &id.replica, &guard)?;
+    let sizes = tables.block_sizes.pin();
+    let size = sizes.get(&(scope.number, replica.number))?;
+    // The writer may have given the numbers to another tenant in the meantime.
+    if !Arc::ptr_eq(&size.replica, replica) {
+        return None;
+    }
+    conflict(tables, config, size)
+}
+
+fn conflict(tables: &Tables, config: &RankConfig, size: &ReplicaBlockSize) -> Option<BlockSizeConflict> {
+    let domain = &size.replica.domain;
+    let names = (&*domain.tenant.name, &*domain.model, &*size.scope.scheme);
+    let expected = choose(tables, config, names, Some(&*size.scope));
+    // The writer publishes the size of a new scope just after that of its first replica.
+    if expected.tokens == size.block_tokens || expected.source == BlockSizeSource::Default {
+        return None;
+    }
+    let scheme = Arc::clone(&size.scope.scheme);
+    Some(BlockSizeConflict { id: size.replica.id(), scheme, block_tokens: size.block_tokens, expected })
+}

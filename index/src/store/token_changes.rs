@@ -1,0 +1,47 @@
+//! Records the token counts of the entries that the writer adds and removes. `apply` infers block sizes from them.
+
+use crate::fingerprint;
+use crate::period::REGISTERED;
+use crate::store::span::Span;
+
+/// Highest token count that is recorded. It covers two blocks of 4,096 tokens, and limits the memory of a histogram.
+pub(crate) const MAX_RECORDED_TOKENS: u32 = 8_192;
+
+/// Token counts of the entries that were added and removed since the last [`TokenChanges::clear`]. An entry that was
+/// reported again is in both lists. Left out are:
+///
+/// - hashes that can't be fingerprints because of their length, since no lookup by token ids matches them;
+/// - entries of registered engines, whose block size is known;
+/// - token counts of 0, or above [`MAX_RECORDED_TOKENS`].
+#[derive(Default)]
+pub(crate) struct TokenChanges {
+    pub(crate) added: Vec<u32>,
+    pub(crate) removed: Vec<u32>,
+}
+
+impl TokenChanges {
+    /// Records that the spans `new` have replaced `old` in a range of a slab's positions.
+    pub(super) fn record(&mut self, hash_bytes: u32, range: (u32, u32), old: &[Span], new: &[Span]) {
+        if hash_bytes as usize == fingerprint::HASH_BYTES {
+            push_token_counts(&mut self.removed, old, range);
+            push_token_counts(&mut self.added, new, range);
+        }
+    }
+
+    /// Empties both lists.
+    pub(crate) fn clear(&mut self) {
+        self.added.clear();
+        self.removed.clear();
+    }
+}
+
+fn push_token_counts(list: &mut Vec<u32>, spans: &[Span], (start, end): (u32, u32)) {
+    for span in spans.iter().filter(|span| span.seen_us & REGISTERED == 0) {
+        for position in span.start.max(start)..span.end.min(end) {
+            let tokens = span.tokens(position).cast_unsigned();
+            if (1..=MAX_RECORDED_TOKENS).contains(&tokens) {
+                list.push(tokens);
+            }
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Describes the replicas whose block size differs from the size that lookups by token ids use.
+
+use crate::context::Context;
+use crate::finding_codes as codes;
+use crate::producer_names;
+use prefixd_index::{BlockSizeConflict, BlockSizeSource};
+use prefixd_proto::finding::{Finding, Severity};
+
+/// Names the replicas that lookups by token ids can't match because of their block size.
+pub(super) fn finding(context: &Context) -> Option<Finding> {
+    let conflicts = context.state.published.view.load().block_size_conflicts(&context.config.rank);
+    if conflicts.is_empty() {
+        return None;
+    }
+    let replicas = producer_names::list(&conflicts, describe);
+    let problem = format!("lookups by token ids or text can't match some replicas: {replicas}");
+    let fix = if conflicts.iter().any(|conflict| conflict.expected.source == BlockSizeSource::Setting) {
+        "remove --engine-block-size from the nodes, or start the engines with that block size"
+    } else {
+        "start all engines of a model with the same block size, or report them under different hash schemes"
+    };
+    Some(Finding::new(Severity::Degraded, codes::BLOCK_SIZES_DIFFER, problem, fix))
+}
+
+/// Describes one conflict. The text names no other replica.
+pub(super) fn describe(conflict: &BlockSizeConflict) -> String {
+    let source = match conflict.expected.source {
+        BlockSizeSource::Registration => "the registered engines have",
+        BlockSizeSource::Setting => "--engine-block-size is",
+        BlockSizeSource::Reports => "other replicas have",
+        BlockSizeSource::Default => "the default is",
+    };
+    let replica = producer_names::describe(&conflict.id);
+    format!("{replica} has blocks of {} tokens, but {source} {}", conflict.block_tokens, conflict.expected.tokens)
+}

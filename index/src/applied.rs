@@ -1,5 +1,6 @@
 //! Results of applying a log entry, for waiting streams and for metrics. They aren't part of the state.
 
+use crate::engine::ReplicaId;
 use crate::period::Period;
 use std::collections::BTreeMap;
 
@@ -35,6 +36,8 @@ pub struct Applied {
     /// Updates of tenants with too many replicas; also updates, entries and events that exceed the limits of
     /// [`crate::limits`], which servers reject before they are logged.
     pub refused: u64,
+    /// Updates and registrations in `refused` whose tenant has too many replicas, by replica.
+    pub over_replica_limit: BTreeMap<ReplicaId, u64>,
     /// Reports of registered engines that were skipped, because a later report or registration was applied before.
     pub stale_reports: u64,
     /// Evicted and expired entries.
@@ -43,6 +46,14 @@ pub struct Applied {
     pub purged: u64,
     /// Expired stats rows.
     pub expired_stats: u64,
+}
+
+impl Applied {
+    /// Counts an update or a registration that is refused because its tenant has too many replicas.
+    pub(crate) fn refuse_replica(&mut self, id: ReplicaId) {
+        self.refused += 1;
+        *self.over_replica_limit.entry(id).or_default() += 1;
+    }
 }
 
 /// Size of the index.

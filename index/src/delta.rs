@@ -260,6 +260,11 @@ impl Update {
         self.entries.iter().map(|group| group.singles.len() + group.chain.as_ref().map_or(0, Chain::len)).sum()
     }
 
+    /// Names of the replica.
+    pub fn replica_id(&self) -> ReplicaId {
+        ReplicaId { tenant: self.tenant.clone(), model: self.model.clone(), replica: self.replica.clone() }
+    }
+
     /// Approximate size in memory and in the log, see [`EntryGroup::estimated_bytes`].
     pub fn estimated_bytes(&self) -> usize {
         let names = self.replica.len() + self.tenant.len() + self.model.len() + self.scheme.len();
@@ -437,8 +442,7 @@ pub struct RemovedHashes {
 impl EngineDelta {
     /// Names of the replica.
     pub fn replica_id(&self) -> ReplicaId {
-        let Update { tenant, model, replica, .. } = &self.update;
-        ReplicaId { tenant: tenant.clone(), model: model.clone(), replica: replica.clone() }
+        self.update.replica_id()
     }
 
     /// True if it changes neither the cache nor the status of an active engine.

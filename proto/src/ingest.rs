@@ -2,6 +2,7 @@
 //! [`DropReason`]; the rest is applied. The index relies on these checks.
 
 use crate::inferencecache as wire;
+use crate::inferencecache::cache_event::Type;
 use bytes::{Buf, Bytes};
 use prefixd_index::delta::{Chain, EngineLoad, EntryGroup, Event, EventKind, Stats, Update};
 use prefixd_index::limits::{MAX_CHAIN_BLOCKS, MAX_HASH_BYTES, MAX_ID_BYTES, RESERVED_TENANT};
@@ -142,6 +143,11 @@ impl Report {
         &self.fields.tenant_id
     }
 
+    /// Tenant, model and replica of the report. They may be invalid.
+    pub fn names(&self) -> (&str, &str, &str) {
+        (&self.fields.tenant_id, &self.fields.model_id, &self.fields.replica_id)
+    }
+
     /// True once the whole message is converted.
     pub fn is_done(&self) -> bool {
         self.is_done
@@ -236,23 +242,29 @@ pub fn count_drops(report: &wire::CacheStateUpdate) -> Result<DropCounts, Decode
     Ok(drops)
 }
 
-/// Converts an event. Returns `None` if it is invalid or changes nothing.
-pub fn event(message: wire::CacheEvent, drops: &mut DropCounts) -> Option<Event> {
-    use wire::cache_event::Type;
-    let kind = Type::try_from(message.r#type).unwrap_or(Type::Unspecified);
+/// Returns the reason why an event is dropped. An event that changes nothing anyway has no reason.
+pub fn event_drop_reason(message: &wire::CacheEvent) -> Option<DropReason> {
+    let kind = message.r#type();
     if message.tenant_id == RESERVED_TENANT || matches!(kind, Type::Unspecified | Type::PrefixAdded) {
         return None;
     }
-    let bad = bad_ids(&message.replica_id, &message.tenant_id, &message.model_id).or_else(|| match kind {
+    bad_ids(&message.replica_id, &message.tenant_id, &message.model_id).or_else(|| match kind {
         Type::PrefixEvicted => bad_hash(&message.prefix_hash)
             .or_else(|| (message.adapter_id.len() > MAX_ID_BYTES).then_some(DropReason::IdTooLong)),
         _ => None,
-    });
-    if let Some(reason) = bad {
+    })
+}
+
+/// Converts an event. Returns `None` if it is invalid or changes nothing.
+pub fn event(message: wire::CacheEvent, drops: &mut DropCounts) -> Option<Event> {
+    if let Some(reason) = event_drop_reason(&message) {
         drops.count(reason);
         return None;
     }
-    let kind = match kind {
+    if message.tenant_id == RESERVED_TENANT {
+        return None;
+    }
+    let kind = match message.r#type() {
         Type::PrefixEvicted => {
             EventKind::PrefixEvicted { hash: message.prefix_hash.to_vec(), adapter: message.adapter_id }
         }

@@ -5,6 +5,9 @@ use prefixd_proto::finding::Code;
 /// The cap on entries has recently evicted entries.
 pub const INDEX_FULL: Code = Code::new("index_full", "The index is full");
 
+/// Reports were recently dropped, because they were invalid or their tenant has too many replicas.
+pub const REPORTS_DROPPED: Code = Code::new("reports_dropped", "Reports are dropped");
+
 /// The entries of some replicas have another block size than lookups by token ids use.
 pub const BLOCK_SIZES_DIFFER: Code = Code::new("block_sizes_differ", "Some replicas have another block size");
 

@@ -45,6 +45,7 @@ pub use node_status::{DiskCondition, Histogram, NodeFigures, NodeStatus, Role};
 pub use recovery::assessment::{PeerLiveness, RecoveryAssessment};
 pub use recovery::{backup, recover};
 pub use state::change_history::{EntryChanges, LatestChanges};
+pub use state::dropped_reports::Producer;
 pub use write::early_acks::EarlyAck;
 pub use write::error::SubmitError;
 

@@ -168,11 +168,15 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
             "accepted": error.is_none(),
             "updates": sent.updates,
             "events": sent.events,
+            "warnings": sent.warnings,
             "error": error,
         });
         print::line(&json.to_string());
     } else if outcome.is_ok() {
         print::line(&format!("acknowledged: {} updates, {} events", sent.updates, sent.events));
+        for warning in &sent.warnings {
+            eprintln!("warning: {warning}");
+        }
     }
     let Err(error) = outcome else { return Ok(ExitCode::SUCCESS) };
     let hint = match may_lack_quorum(&error) {
@@ -218,6 +222,8 @@ fn may_lack_quorum(error: &prefixd_client::Error) -> bool {
 struct Sent {
     updates: usize,
     events: usize,
+    /// The warnings in the acknowledgments of updates.
+    warnings: Vec<String>,
 }
 
 /// Sends all reports in order: consecutive updates in one stream, events one by one.
@@ -246,7 +252,10 @@ async fn flush(
         return Ok(());
     }
     let count = updates.len();
-    client.report(updates).await?;
+    let ack = client.report(updates).await?.message;
+    if !ack.warning.is_empty() {
+        sent.warnings.push(ack.warning);
+    }
     sent.updates += count;
     Ok(())
 }

@@ -2081,7 +2081,8 @@ type Ack struct {
 	Accepted bool `protobuf:"varint,1,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	// Reason if accepted is false.
 	ReasonCode string `protobuf:"bytes,2,opt,name=reason_code,json=reasonCode,proto3" json:"reason_code,omitempty"`
-	// Why lookups won't find some of the reported prefixes, for people; empty if nothing contradicts the registered engines.
+	// Why lookups won't find some of the reported prefixes, for people: data was dropped, or has another block size or
+	// hash length than lookups use. Empty if the node knows of no problem.
 	Warning       string `protobuf:"bytes,101,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

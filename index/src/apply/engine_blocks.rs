@@ -49,7 +49,7 @@ impl Index {
     ) {
         let update = &report.update;
         if !self.admits_replica(guard, update, applied) {
-            applied.refused += 1;
+            applied.refuse_replica(update.replica_id());
             return;
         }
         let block_tokens = i32::try_from(block_tokens).unwrap_or(0);

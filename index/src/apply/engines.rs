@@ -23,8 +23,12 @@ impl Index {
         if old.as_ref().is_some_and(|old| old.engine.registration.number == new.number) {
             return;
         }
-        if !is_valid(new) || old.is_none() && !self.make_room_for_engine(&new.id.tenant) {
+        if !is_valid(new) {
             applied.refused += 1;
+            return;
+        }
+        if old.is_none() && !self.make_room_for_engine(&new.id.tenant) {
+            applied.refuse_replica(new.id.clone());
             return;
         }
         let old = old.map(|old| (old.engine.clone(), **old.state.load()));

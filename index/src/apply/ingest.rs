@@ -130,7 +130,7 @@ impl Index {
             self.evict_deferred(guard, applied);
         }
         if !self.admits_replica(guard, update, applied) {
-            applied.refused += 1;
+            applied.refuse_replica(update.replica_id());
             return;
         }
         if !run.is_from(update, at_us) {

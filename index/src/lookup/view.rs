@@ -153,6 +153,13 @@ impl View {
         domain.and_then(|domain| tables.replica(domain.id, &id.replica, &guard)).map_or(0, |one| one.entries.get())
     }
 
+    /// True if the index has entries or stats of a replica.
+    pub fn has_replica(&self, id: &ReplicaId) -> bool {
+        let guard = self.tables.names.guard();
+        let domain = self.tables.domain(&id.tenant, &id.model, &guard);
+        domain.is_some_and(|domain| self.tables.replica(domain.id, &id.replica, &guard).is_some())
+    }
+
     /// Latest stats of the replicas of a (tenant, model), and the times of their reports in microseconds, by replica.
     pub fn replica_stats(&self, tenant: &str, model: &str) -> Vec<(Arc<str>, Stats, u64)> {
         aggregates::replica_stats(&self.tables, tenant, model)

@@ -147,8 +147,12 @@ impl Model {
             .filter(|(who, (_, state))| who.0 == new.id.tenant && state.status != EngineStatus::Active);
         let replaced = away.min_by_key(|(_, (_, state))| state.last_report_us).map(|(who, _)| who.clone());
         let has_room = !is_full || replaced.is_some();
-        if ids.iter().any(|id| id.is_empty() || id.len() > 1024) || new.id.tenant == PROBE || !has_room {
+        if ids.iter().any(|id| id.is_empty() || id.len() > 1024) || new.id.tenant == PROBE {
             out.refused += 1;
+            return;
+        }
+        if !has_room {
+            out.refuse_replica(new.id.clone());
             return;
         }
         replaced.into_iter().filter(|_| is_full).for_each(|who| self.unregister(&who));
@@ -235,7 +239,7 @@ impl Model {
         let replicas = self.members().into_iter().filter(|who| who.0 == update.tenant).count() as u64;
         let is_new = !self.members().contains(&(&update.tenant, &update.model, &update.replica));
         if limit > 0 && replicas >= limit && is_new {
-            out.refused += 1;
+            out.refuse_replica(update.replica_id());
             return;
         }
         let seen = self.at(update.timestamp_us);

@@ -102,6 +102,8 @@ impl Node {
             findings.extend(source());
         }
         findings.extend(directory_monitor::finding(&self.inner.storage));
+        let now_us = self.now_us();
+        findings.extend(self.published().dropped_reports.lock().findings(now_us));
         findings.extend(block_sizes::finding(&self.inner.context));
         findings
     }

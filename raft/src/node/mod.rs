@@ -8,6 +8,7 @@ pub(crate) mod index_cap;
 mod join_cluster;
 pub(crate) mod live_channel;
 pub(crate) mod peer_server;
+mod report_warnings;
 pub(crate) mod silent_engines;
 pub(crate) mod start;
 pub(crate) mod start_check;

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
+use crate::state::dropped_reports::{DropCause, DroppedReports, Producer};
 use crate::state::tenant_costs::TenantCosts;
 
 /// Jobs that may wait for the thread.
@@ -159,6 +160,7 @@ pub(crate) struct Published {
     digests: Mutex<VecDeque<(u64, u128)>>,
     pub(crate) changes: ChangeHistory,
     pub(crate) costs: Mutex<TenantCosts>,
+    pub(crate) dropped_reports: Mutex<DroppedReports>,
     /// True while this node leads. All nodes evict the same entries, so only the leader counts them.
     pub(crate) counts_evictions: AtomicBool,
 }
@@ -265,6 +267,7 @@ impl ApplyHandle {
             digests: Mutex::default(),
             changes: ChangeHistory::default(),
             costs: Mutex::default(),
+            dropped_reports: Mutex::default(),
             counts_evictions: AtomicBool::new(true),
         });
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS);
@@ -444,6 +447,11 @@ impl ApplyThread {
         let repeats = applied.batches.iter().filter(|batch| **batch == BatchOutcome::Duplicate).count();
         self.counters.duplicate_batches += repeats as u64;
         self.counters.refused_updates += applied.refused;
+        for (id, &count) in &applied.over_replica_limit {
+            let producer = Producer::new(&id.tenant, &id.model, &id.replica, None);
+            let time_us = self.state.index.time_us();
+            self.published.dropped_reports.lock().record(producer, DropCause::ReplicaLimit, count, time_us);
+        }
         self.counters.stale_reports += applied.stale_reports;
         if !self.published.counts_evictions.load(Ordering::Relaxed) {
             return;

@@ -3,6 +3,7 @@
 
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
+use crate::grpc::ack_warning::AckWarning;
 use crate::grpc::service::authorize;
 use crate::health::HealthSampler;
 use crate::live::Heartbeats;
@@ -166,6 +167,8 @@ impl EngineReporting {
         self.metrics.ingest.drops(&drops);
         let mut report = report.map_err(Status::invalid_argument)?;
         let (id, epoch, stats) = (report.replica_id(), report.epoch, report.update.stats.take());
+        // The response has no field for a warning, and the names identify the producer without an address.
+        AckWarning::new(None).add_drops(&self.node, (&id.tenant, &id.model, &id.replica), &drops);
         if stats.is_some() || report.is_empty() {
             let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats };
             self.heartbeats.publish(engines::heartbeat_message(id.clone(), &heartbeat));

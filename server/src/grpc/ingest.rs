@@ -9,6 +9,7 @@
 use crate::auth::CallerToken;
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
+use crate::grpc::ack_warning::AckWarning;
 use crate::grpc::early_acks::AckMode;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
@@ -35,8 +36,6 @@ struct PendingBatch {
     deltas: Vec<Delta>,
     /// Estimated size of the deltas.
     bytes: usize,
-    /// First contradiction to the registered engines.
-    warning: Option<String>,
 }
 
 impl GrpcContext {
@@ -46,6 +45,7 @@ impl GrpcContext {
         mut stream: Streaming<Report>,
         token: CallerToken,
         mode: AckMode,
+        mut warning: AckWarning,
     ) -> Result<Ack, Status> {
         let _open = self.metrics.ingest.open_stream();
         let mut in_flight = FuturesOrdered::new();
@@ -54,8 +54,6 @@ impl GrpcContext {
         let mut rest: Option<Report> = None;
         // How the producer ended the stream; None while more messages may come.
         let mut ended: Option<Result<(), Status>> = None;
-        // First contradiction to the registered engines.
-        let mut warning = None;
         loop {
             let may_read = ended.is_none() && unacked_bytes < self.limits.max_unacked_bytes;
             tokio::select! {
@@ -68,8 +66,7 @@ impl GrpcContext {
                 () = self.stopping.cancelled(), if ended.is_none() => return Err(self.reporting.stopping_status()),
                 message = next_message(&mut rest, &mut stream), if may_read => {
                     let mut batch = PendingBatch::default();
-                    ended = self.fill_batch(message, &mut stream, &mut rest, &token, &mut batch);
-                    warning = warning.or(batch.warning);
+                    ended = self.fill_batch(message, &mut stream, &mut rest, &token, &mut batch, &mut warning);
                     if !batch.deltas.is_empty() {
                         end_if_cancelled().await;
                         if let Err(deltas) = self.submit_early(batch.deltas, mode) {
@@ -81,7 +78,7 @@ impl GrpcContext {
                 }
             }
             if let Some(end) = ended.take_if(|_| in_flight.is_empty()) {
-                return end.map(|()| accepted(warning));
+                return end.map(|()| accepted(warning.finish(&self.node)));
             }
         }
     }
@@ -113,13 +110,14 @@ impl GrpcContext {
         rest: &mut Option<Report>,
         token: &CallerToken,
         batch: &mut PendingBatch,
+        warning: &mut AckWarning,
     ) -> Option<Result<(), Status>> {
         let mut next = Some(first);
         while let Some(message) = next {
             match message {
                 Ok(Some(mut report)) => {
                     let added = self.tenants.authorize(token, report.tenant(), Right::Report);
-                    if let Err(status) = added.and_then(|()| self.add_part(&mut report, batch)) {
+                    if let Err(status) = added.and_then(|()| self.add_part(&mut report, batch, warning)) {
                         return Some(Err(status));
                     }
                     if !report.is_done() {
@@ -137,15 +135,17 @@ impl GrpcContext {
         None
     }
 
-    fn add_part(&self, report: &mut Report, batch: &mut PendingBatch) -> Result<(), Status> {
+    fn add_part(&self, report: &mut Report, batch: &mut PendingBatch, warning: &mut AckWarning) -> Result<(), Status> {
         let (limit, mut drops) = (self.node.max_update_bytes(), DropCounts::default());
         let update = report.next_update(limit, &mut drops);
         self.metrics.ingest.drops(&drops);
+        warning.add_drops(&self.node, report.names(), &drops);
         if let Some(update) = update.map_err(decode_failed)? {
             if let Some(contradiction) = self.node.view().contradiction(&update) {
                 self.metrics.ingest.contradiction();
-                batch.warning.get_or_insert(contradiction);
+                warning.add(contradiction);
             }
+            warning.note_update(&update);
             batch.bytes += update.estimated_bytes();
             batch.deltas.push(Delta::Update(update));
         }

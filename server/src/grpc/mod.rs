@@ -2,6 +2,7 @@
 //! applies deadlines and load limits, batches ingest streams and maps errors to status codes. All state of the index is
 //! in `prefixd-index`. A lookup waits only for the removals of its own connection.
 
+mod ack_warning;
 mod answers;
 mod call_bytes;
 mod deadline;

@@ -4,6 +4,7 @@
 use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::config::limits::MAX_TOKEN_IDS;
+use crate::grpc::ack_warning::AckWarning;
 use crate::grpc::call_bytes::Caller;
 use crate::grpc::early_acks::AckMode;
 use crate::grpc::streams::Responses;
@@ -134,13 +135,18 @@ impl InferenceCache for InferenceCacheService {
     async fn report_cache_state(&self, request: Request<Streaming<Report>>) -> Result<Response<wire::Ack>, Status> {
         let token = token_of(&request);
         let mode = AckMode::of(&request)?;
-        self.0.report(request.into_inner(), token, mode).await.map(Response::new)
+        let warning = AckWarning::new(request.remote_addr());
+        self.0.report(request.into_inner(), token, mode, warning).await.map(Response::new)
     }
 
     async fn publish_event(&self, request: Request<wire::CacheEvent>) -> Result<Response<wire::Ack>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
         let mode = AckMode::of(&request)?;
-        self.0.publish(request.into_inner(), mode).await.map(Response::new)
+        let mut warning = AckWarning::new(request.remote_addr());
+        warning.check_event(&self.0.node, request.get_ref());
+        let mut ack = self.0.publish(request.into_inner(), mode).await?;
+        ack.warning = warning.finish(&self.0.node).unwrap_or_default();
+        Ok(Response::new(ack))
     }
 
     type StreamCacheEventsStream = Responses<wire::CacheEvent>;

@@ -15,6 +15,7 @@ mod page;
 mod pd_route;
 mod policy_file;
 mod prompt_text;
+mod report_findings;
 mod streams;
 mod tls;
 mod token_review;

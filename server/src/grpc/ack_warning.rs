@@ -1,0 +1,70 @@
+//! Collects the warning in the Ack of a call, and passes the call's drops on to the node's findings.
+
+use prefixd_index::delta::Update;
+use prefixd_index::engine::ReplicaId;
+use prefixd_proto::inferencecache::CacheEvent;
+use prefixd_proto::ingest::{self, DropCounts};
+use prefixd_raft::{Node, Producer};
+use std::net::SocketAddr;
+
+/// The first problem with the messages of a call.
+pub(super) struct AckWarning {
+    /// Address of the caller; `None` if it is unknown.
+    caller: Option<SocketAddr>,
+    text: Option<String>,
+    /// Replica and hash scheme of the last update.
+    last_update: Option<(ReplicaId, String)>,
+}
+
+impl AckWarning {
+    pub(super) fn new(caller: Option<SocketAddr>) -> Self {
+        Self { caller, text: None, last_update: None }
+    }
+
+    /// Sets the warning, unless there is an earlier one.
+    pub(super) fn add(&mut self, text: String) {
+        self.text.get_or_insert(text);
+    }
+
+    /// Records the dropped parts of a message with this tenant, model and replica.
+    pub(super) fn add_drops(&mut self, node: &Node, (tenant, model, replica): (&str, &str, &str), drops: &DropCounts) {
+        for (reason, count) in drops.iter() {
+            // Without the port, a producer that reconnects stays the same producer.
+            let address = self.caller.map(|caller| caller.ip().to_canonical());
+            self.add(node.record_drops(Producer::new(tenant, model, replica, address), reason, count));
+        }
+    }
+
+    /// Records an event as dropped if it is invalid.
+    pub(super) fn check_event(&mut self, node: &Node, event: &CacheEvent) {
+        if let Some(reason) = ingest::event_drop_reason(event) {
+            let mut drops = DropCounts::default();
+            drops.count(reason);
+            self.add_drops(node, (&event.tenant_id, &event.model_id, &event.replica_id), &drops);
+        }
+    }
+
+    /// Remembers the replica of a submitted update for [`AckWarning::finish`].
+    pub(super) fn note_update(&mut self, update: &Update) {
+        if let Some((id, scheme)) = &self.last_update
+            && id.replica == update.replica
+            && id.model == update.model
+            && id.tenant == update.tenant
+            // An update without entries has no hash scheme.
+            && (*scheme == update.scheme || update.entries.is_empty())
+        {
+            return;
+        }
+        self.last_update = Some((update.replica_id(), update.scheme.clone()));
+    }
+
+    /// Returns the warning, once the updates of the call are applied. Only the last replica is checked against the
+    /// index, since a stream can name any number of replicas and usually names one.
+    pub(super) fn finish(self, node: &Node) -> Option<String> {
+        if self.text.is_some() {
+            return self.text;
+        }
+        let (id, scheme) = self.last_update?;
+        node.replica_warning(&id, &scheme)
+    }
+}

@@ -36,6 +36,7 @@ mod tests;
 pub use applied::{Applied, BatchOutcome, EvictionCounts, IndexStatus, Totals};
 pub use apply::Index;
 pub use apply::changes::{CacheChange, ChangeKind, RecordedChanges};
+pub use apply::listing::{EntryFilter, ListedEntry, Listing, ListingPage};
 pub use apply::restore::SnapshotLoader;
 pub use catalog::engines::EngineSummary;
 pub use lookup::aggregates::{CacheState, IndexSummary, LatestStats, ReplicaStatus, ReplicaSummary};

@@ -9,7 +9,7 @@
 //!   replicas there are.
 //! - `evict` chooses and removes entries at the limits; `order` keeps the order in which they go.
 //! - `block_sizes` and `token_histogram` infer the block size of each scope from its entries.
-//! - `changes` records what happened, for streams of events.
+//! - `changes` records what happened, for streams of events; `listing` lists the current entries.
 //! - `snapshot` takes a snapshot, `restore` loads one.
 
 mod access_counts;
@@ -22,6 +22,7 @@ mod engine_blocks;
 mod engines;
 pub(crate) mod evict;
 mod ingest;
+pub mod listing;
 mod open_chains;
 pub(crate) mod order;
 mod overrides;

@@ -116,6 +116,7 @@ impl Store {
             if part.number != number {
                 self.slabs.remove(part.number);
                 self.merged += 1;
+                self.moves.record(part.number, number);
             }
             let slab = Slab::at(memory, old);
             for at in 0..part.used {

@@ -31,7 +31,8 @@
 //!
 //! Files, from the bottom up: `memory` (the only unsafe code), `allocator`, `epoch`, `table`, `slab`, `span`,
 //! `slab_directory` (the writer's record of each slab), `insert`, `update`, `merge_slabs`, `split_slabs`, `preimages`
-//! (slabs as they were when a snapshot began), `token_changes`. Counting, expiry and eviction are in `apply`.
+//! (slabs as they were when a snapshot began), `token_changes`, `slab_cursor` (the progress of a listing). Counting, expiry
+//! and eviction are in `apply`.
 
 mod allocator;
 pub(crate) mod atomic_word;
@@ -51,6 +52,7 @@ mod models;
 mod pending_spans;
 mod preimages;
 mod slab;
+mod slab_cursor;
 mod slab_directory;
 pub(crate) mod span;
 mod span_list;
@@ -67,6 +69,7 @@ pub(crate) use hash_list::HashList;
 pub(crate) use insert::{ChainTail, OwnerSlots};
 pub(crate) use preimages::{Preimages, SlabImage};
 pub(crate) use slab::HashBytes;
+pub(crate) use slab_cursor::SlabCursor;
 pub(crate) use span::{REPLICA_SLOT_BITS, Span, reported_tier};
 pub(crate) use span_list::{Block, EntryAttributes};
 pub(crate) use table::SharedStore;
@@ -76,6 +79,7 @@ use crate::block_hash::BlockHash;
 use allocator::Allocator;
 use pending_spans::PendingSpans;
 use slab::Slab;
+use slab_cursor::KeyMoves;
 use slab_directory::{SlabDirectory, SlabRecord};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -99,6 +103,8 @@ pub(crate) struct Store {
     slabs: SlabDirectory,
     /// Slabs merged into others since the last [`SlabEdit`] reported it.
     merged: u32,
+    /// The latest splits and merges, for listings.
+    moves: KeyMoves,
     /// Retired memory that readers may still use: the epoch of its retirement, first granule, number of granules.
     retired_memory: VecDeque<(u64, (u32, u32))>,
     /// Sum of these numbers of granules.
@@ -145,6 +151,7 @@ impl Store {
             keys: TableWriter::new(),
             slabs: SlabDirectory::default(),
             merged: 0,
+            moves: KeyMoves::default(),
             retired_memory: VecDeque::new(),
             retired_granules: 0,
             retired: Vec::new(),

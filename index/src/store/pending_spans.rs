@@ -119,6 +119,13 @@ impl Store {
         own.filter(|span| span.len() > 0)
     }
 
+    /// Current spans of a slab from a replica slot on, ascending by replica slot, then start.
+    pub(crate) fn spans_from(&self, number: u32, slot: u32) -> impl Iterator<Item = Span> + '_ {
+        let spans = self.span_words(number);
+        let begin = spans.partition_point(|words| span::slot(words) < slot);
+        spans.get(begin..).unwrap_or(&[]).iter().map(span::read).filter(|span| span.len() > 0)
+    }
+
     /// Keeps the changed spans of a slab until they are published.
     pub(super) fn keep_pending(&mut self, number: u32, copy: SpansCopy) {
         self.pending.put(number, copy);

@@ -54,6 +54,7 @@ impl Store {
         let record = *self.record(number)?;
         self.slabs.insert(SlabRecord { granule: second.granule, held: second.held, ..record });
         self.replace_slab(number, &slab, &[(number, first), (other, second)]);
+        self.moves.record(number, other);
         Some(other)
     }
 

@@ -8,6 +8,7 @@ mod damage;
 mod deferred_evictions;
 mod engines;
 mod explain;
+mod listing;
 mod model;
 mod model_lookup;
 mod random_commands;

@@ -1,6 +1,6 @@
 //! Applies random commands to the index and to the model, and compares everything after each one: digest, sizes,
 //! report, aggregates and lookups. Now and then a snapshot is taken while commands are applied, and the test
-//! continues with the index that was loaded from it.
+//! continues with the index that was loaded from it. Listings run all the time, one page after each command.
 //!
 //! `PREFIXD_INDEX_STEPS` sets the number of commands for each seed.
 
@@ -17,8 +17,8 @@ use crate::tests::explain;
 use crate::tests::model::{Key, Model, PROBE};
 use crate::tests::setting;
 use crate::{
-    CacheChange, ChangeKind, Gate, Index, InputKind, LookupRequest, LookupScratch, Prompt, Reason, RecordDigest,
-    ReplicaMatch, SnapshotAborted, SnapshotLoader, Totals,
+    CacheChange, ChangeKind, EntryFilter, Gate, Index, InputKind, Listing, LookupRequest, LookupScratch, Prompt,
+    Reason, RecordDigest, ReplicaMatch, SnapshotAborted, SnapshotLoader, Totals,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,6 +47,9 @@ struct RandomRun {
     snapshot: Option<Snapshot>,
     /// Prefixes and replicas according to the changes alone.
     held: BTreeSet<(Key, String)>,
+    /// Listing in progress, and the prefixes and replicas according to its pages and the changes since its start.
+    listing: Option<Listing>,
+    listed: BTreeSet<(Key, String)>,
     reasons: BTreeMap<Reason, u64>,
 }
 
@@ -70,6 +73,8 @@ impl RandomRun {
             scratch: LookupScratch::default(),
             snapshot: None,
             held: BTreeSet::new(),
+            listing: None,
+            listed: BTreeSet::new(),
             reasons: BTreeMap::new(),
         }
     }
@@ -89,6 +94,7 @@ impl RandomRun {
             for _ in 0..4 {
                 self.lookup();
             }
+            self.list();
             self.snapshot();
         }
         self.drain();
@@ -168,6 +174,7 @@ impl RandomRun {
         assert_eq!((published.applied_index, published.time_us), (self.step, self.index.time_us()));
         let changes = self.index.take_changes().sorted();
         follow(&mut self.held, &changes);
+        follow(&mut self.listed, &changes);
         assert!(self.model.live.keys().filter(|(key, _)| key.0 != PROBE).eq(&self.held), "{}: {changes:?}", at());
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.since.push((self.step, stamped, self.index.digest(), changes));
@@ -357,6 +364,27 @@ impl RandomRun {
                 (request.tenant, request.adapter),
                 "{at}"
             );
+        }
+    }
+
+    /// Reads a page of the listing. After the last page, the reader must know exactly the entries of the index.
+    fn list(&mut self) {
+        let at = format!("seed {} step {}", self.seed, self.step);
+        let listing = self.listing.take().unwrap_or_else(|| {
+            self.listed.clear();
+            Listing::new(EntryFilter::default())
+        });
+        let page = self.index.list(listing, 1 + self.step as usize % 8);
+        assert_eq!(page.log_index, self.step, "{at}");
+        for entry in page.entries() {
+            let [tenant, model, scheme, adapter] =
+                [entry.tenant, entry.model, entry.scheme, entry.adapter].map(str::to_owned);
+            self.listed.insert(((tenant, model, scheme, adapter, entry.hash.to_vec()), entry.replica.to_owned()));
+        }
+        assert!(self.listed.is_subset(&self.held), "{at}");
+        self.listing = page.rest;
+        if self.listing.is_none() {
+            assert_eq!(self.listed, self.held, "{at}");
         }
     }
 

@@ -1,0 +1,160 @@
+//! Lists the entries of the index in pages, while log entries are applied in between. A listing changes nothing.
+//!
+//! A page contains only entries that exist at its log index. An entry that exists from the first page to the last is in
+//! at least one page. A reader that also applies the changes between the pages therefore ends with exactly the entries
+//! of the index. The order of the entries differs between nodes.
+
+use crate::apply::Index;
+use crate::catalog::names::{Partition, Replica};
+use crate::store::{HashList, SlabCursor, Span};
+use std::sync::Arc;
+
+/// Cost of listing an entry or of skipping a span, in steps. Passing a slab number costs one step.
+const STEPS_PER_ENTRY: usize = 8;
+
+/// Selects entries by their names. An empty name matches all.
+#[derive(Clone, Debug, Default)]
+pub struct EntryFilter {
+    /// Tenant. The reserved tenant never matches.
+    pub tenant: String,
+    /// Model.
+    pub model: String,
+    /// Replica.
+    pub replica: String,
+}
+
+/// A listing in progress. It holds no resources of the index, and can be dropped at any time.
+pub struct Listing {
+    filter: EntryFilter,
+    cursor: SlabCursor,
+}
+
+impl Listing {
+    /// Creates a listing, which begins with its first page.
+    pub fn new(filter: EntryFilter) -> Self {
+        Self { filter, cursor: SlabCursor::default() }
+    }
+}
+
+/// Part of a listing. It may be empty.
+pub struct ListingPage {
+    /// Index of the last log entry that was applied before the page was read.
+    pub log_index: u64,
+    /// The rest of the listing; `None` in the last page.
+    pub rest: Option<Listing>,
+    spans: Vec<ListedSpan>,
+}
+
+/// Copy of a span with its names and hashes.
+struct ListedSpan {
+    replica: Arc<Replica>,
+    partition: Arc<Partition>,
+    span: Span,
+    hashes: HashList,
+}
+
+/// Entry of a [`ListingPage`]: a prefix that a replica holds.
+#[derive(Copy, Clone, Debug)]
+pub struct ListedEntry<'p> {
+    /// Tenant.
+    pub tenant: &'p str,
+    /// Model.
+    pub model: &'p str,
+    /// Replica.
+    pub replica: &'p str,
+    /// Hash scheme.
+    pub scheme: &'p str,
+    /// Adapter; empty for the base model.
+    pub adapter: &'p str,
+    /// Hash of the prefix.
+    pub hash: &'p [u8],
+    /// Number of tokens that the prefix covers.
+    pub tokens: i32,
+    /// Cache tier, as in reports.
+    pub tier: i32,
+}
+
+impl ListingPage {
+    /// Returns the entries of the page.
+    pub fn entries(&self) -> Vec<ListedEntry<'_>> {
+        let mut entries = Vec::new();
+        for ListedSpan { replica, partition, span, hashes } in &self.spans {
+            for (position, hash) in (span.start..).zip(hashes.iter()) {
+                entries.push(ListedEntry {
+                    tenant: &replica.domain.tenant.name,
+                    model: &replica.domain.model,
+                    replica: &replica.name,
+                    scheme: &partition.scheme,
+                    adapter: &partition.adapter,
+                    hash,
+                    tokens: span.tokens(position),
+                    tier: span.tier,
+                });
+            }
+        }
+        entries
+    }
+}
+
+impl Index {
+    /// Reads the next page of a listing. The work is that of `max_entries` entries, whatever the filter matches. A page
+    /// can exceed the limit by the entries of one replica in one slab, which are at most 255.
+    pub fn list(&self, mut listing: Listing, max_entries: usize) -> ListingPage {
+        let log_index = self.applied_index;
+        let mut spans = Vec::new();
+        let mut steps = max_entries.max(1).saturating_mul(STEPS_PER_ENTRY);
+        listing.cursor.follow_moves(&self.store);
+        while steps > 0 {
+            let Some((slab, first_slot)) = listing.cursor.next_visit() else {
+                return ListingPage { log_index, rest: None, spans };
+            };
+            steps -= 1;
+            let Some(partition) = self.listed_partition(slab, &listing.filter) else { continue };
+            let mut last_slot = None;
+            for span in self.store.spans_from(slab, first_slot) {
+                if steps == 0 && last_slot.is_some_and(|slot| slot != span.slot) {
+                    listing.cursor.interrupt(slab, span.slot);
+                    break;
+                }
+                last_slot = Some(span.slot);
+                let listed = self.listed_span(slab, partition, span, &listing.filter);
+                let entries = if listed.is_some() { span.len() as usize } else { 1 };
+                steps = steps.saturating_sub(entries * STEPS_PER_ENTRY);
+                spans.extend(listed);
+            }
+        }
+        ListingPage { log_index, rest: Some(listing), spans }
+    }
+
+    /// Returns the partition of a slab, if the slab exists and the filter matches its tenant and model.
+    fn listed_partition(&self, slab: u32, filter: &EntryFilter) -> Option<&Arc<Partition>> {
+        let partition = &self.partitions.get(self.store.partition_of(slab)?)?.shared;
+        let domain = &partition.domain;
+        let is_listed = !domain.tenant.reserved
+            && is_selected(&filter.tenant, &domain.tenant.name)
+            && is_selected(&filter.model, &domain.model);
+        is_listed.then_some(partition)
+    }
+
+    /// Copies a span, if the filter matches its replica and its entries aren't dead.
+    fn listed_span(
+        &self,
+        slab: u32,
+        partition: &Arc<Partition>,
+        span: Span,
+        filter: &EntryFilter,
+    ) -> Option<ListedSpan> {
+        let number = *self.domains.get(partition.domain.number)?.slots.get(span.slot as usize)?;
+        let replica = self.replicas.get(number)?;
+        if replica.clear_number.is_some() || !is_selected(&filter.replica, &replica.shared.name) {
+            return None;
+        }
+        let hashes = self.store.hashes_in(slab, &[(span.start, span.end)])?;
+        Some(ListedSpan { replica: Arc::clone(&replica.shared), partition: Arc::clone(partition), span, hashes })
+    }
+}
+
+/// True if a name of an [`EntryFilter`] matches.
+fn is_selected(wanted: &str, name: &str) -> bool {
+    wanted.is_empty() || wanted == name
+}

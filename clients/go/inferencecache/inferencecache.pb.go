@@ -1748,9 +1748,15 @@ type CacheEvent struct {
 	HashScheme string `protobuf:"bytes,103,opt,name=hash_scheme,json=hashScheme,proto3" json:"hash_scheme,omitempty"`
 	// Only in StreamCacheEvents, with TYPE_UNSPECIFIED: events up to log_index and log_position were not sent, because the reader was too slow
 	// or asked for events that the node no longer has.
-	MissedEvents  bool `protobuf:"varint,104,opt,name=missed_events,json=missedEvents,proto3" json:"missed_events,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MissedEvents bool `protobuf:"varint,104,opt,name=missed_events,json=missedEvents,proto3" json:"missed_events,omitempty"`
+	// Only in StreamCacheEvents with send_initial_entries, with TYPE_UNSPECIFIED: a listing of the current entries
+	// begins. Discard all entries that were received before.
+	ListingStarted bool `protobuf:"varint,105,opt,name=listing_started,json=listingStarted,proto3" json:"listing_started,omitempty"`
+	// Only in StreamCacheEvents with send_initial_entries, with TYPE_UNSPECIFIED: the events since listing_started add up
+	// to exactly the entries of the index at log_index.
+	ListingFinished bool `protobuf:"varint,106,opt,name=listing_finished,json=listingFinished,proto3" json:"listing_finished,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *CacheEvent) Reset() {
@@ -1860,6 +1866,20 @@ func (x *CacheEvent) GetMissedEvents() bool {
 	return false
 }
 
+func (x *CacheEvent) GetListingStarted() bool {
+	if x != nil {
+		return x.ListingStarted
+	}
+	return false
+}
+
+func (x *CacheEvent) GetListingFinished() bool {
+	if x != nil {
+		return x.ListingFinished
+	}
+	return false
+}
+
 type StreamEventsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Model to watch. Empty for all.
@@ -1871,8 +1891,16 @@ type StreamEventsRequest struct {
 	// To continue after an event, on any node: its log_index and log_position. Without them, the stream begins with the next event.
 	AfterLogIndex    uint64 `protobuf:"varint,101,opt,name=after_log_index,json=afterLogIndex,proto3" json:"after_log_index,omitempty"`
 	AfterLogPosition uint32 `protobuf:"varint,102,opt,name=after_log_position,json=afterLogPosition,proto3" json:"after_log_position,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Begins the stream with a listing: listing_started, a PREFIX_ADDED for each current entry, and listing_finished.
+	// Changes that happen meanwhile are sent among the entries, and an entry may be sent more than once. `types` selects
+	// only among the changes.
+	//
+	// A stream with after_log_index continues without a listing. Events have the log_index 0 until listing_finished, so
+	// continuing after one of them begins a new listing. The node also begins a new listing instead of sending
+	// missed_events.
+	SendInitialEntries bool `protobuf:"varint,103,opt,name=send_initial_entries,json=sendInitialEntries,proto3" json:"send_initial_entries,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *StreamEventsRequest) Reset() {
@@ -1938,6 +1966,13 @@ func (x *StreamEventsRequest) GetAfterLogPosition() uint32 {
 		return x.AfterLogPosition
 	}
 	return 0
+}
+
+func (x *StreamEventsRequest) GetSendInitialEntries() bool {
+	if x != nil {
+		return x.SendInitialEntries
+	}
+	return false
 }
 
 type StreamMetricsRequest struct {
@@ -2303,7 +2338,7 @@ const file_inferencecache_v1alpha1_inferencecache_proto_rawDesc = "" +
 	"\x06ACTIVE\x10\x01\x12\n" +
 	"\n" +
 	"\x06SILENT\x10\x02\x12\v\n" +
-	"\aLEAVING\x10\x03\"\xf4\x03\n" +
+	"\aLEAVING\x10\x03\"\xc8\x04\n" +
 	"\n" +
 	"CacheEvent\x12<\n" +
 	"\x04type\x18\x01 \x01(\x0e2(.inferencecache.v1alpha1.CacheEvent.TypeR\x04type\x12\x1d\n" +
@@ -2320,19 +2355,22 @@ const file_inferencecache_v1alpha1_inferencecache_proto_rawDesc = "" +
 	"\flog_position\x18f \x01(\rR\vlogPosition\x12\x1f\n" +
 	"\vhash_scheme\x18g \x01(\tR\n" +
 	"hashScheme\x12#\n" +
-	"\rmissed_events\x18h \x01(\bR\fmissedEvents\"h\n" +
+	"\rmissed_events\x18h \x01(\bR\fmissedEvents\x12'\n" +
+	"\x0flisting_started\x18i \x01(\bR\x0elistingStarted\x12)\n" +
+	"\x10listing_finished\x18j \x01(\bR\x0flistingFinished\"h\n" +
 	"\x04Type\x12\x14\n" +
 	"\x10TYPE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fPREFIX_ADDED\x10\x01\x12\x12\n" +
 	"\x0ePREFIX_EVICTED\x10\x02\x12\x13\n" +
 	"\x0fREPLICA_UPDATED\x10\x03\x12\x0f\n" +
-	"\vALL_CLEARED\x10\x04\"\xe3\x01\n" +
+	"\vALL_CLEARED\x10\x04\"\x95\x02\n" +
 	"\x13StreamEventsRequest\x12\x19\n" +
 	"\bmodel_id\x18\x01 \x01(\tR\amodelId\x12\x1b\n" +
 	"\ttenant_id\x18\x02 \x01(\tR\btenantId\x12>\n" +
 	"\x05types\x18\x03 \x03(\x0e2(.inferencecache.v1alpha1.CacheEvent.TypeR\x05types\x12&\n" +
 	"\x0fafter_log_index\x18e \x01(\x04R\rafterLogIndex\x12,\n" +
-	"\x12after_log_position\x18f \x01(\rR\x10afterLogPosition\"M\n" +
+	"\x12after_log_position\x18f \x01(\rR\x10afterLogPosition\x120\n" +
+	"\x14send_initial_entries\x18g \x01(\bR\x12sendInitialEntries\"M\n" +
 	"\x14StreamMetricsRequest\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12\x1f\n" +
 	"\vinterval_ms\x18e \x01(\rR\n" +

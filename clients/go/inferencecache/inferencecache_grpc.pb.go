@@ -72,7 +72,7 @@ type InferenceCacheClient interface {
 	// Reports one event of a replica's cache. Response and errors are those of ReportCacheState.
 	PublishEvent(ctx context.Context, in *CacheEvent, opts ...grpc.CallOption) (*Ack, error)
 	// Sends what was applied to one tenant's prefixes and replicas, as it happens. The response header x-prefixd-applied-index has the log index
-	// after which a new stream begins.
+	// after which a new stream begins. With send_initial_entries, the stream begins with the current entries.
 	StreamCacheEvents(ctx context.Context, in *StreamEventsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CacheEvent], error)
 	// Sends metrics of the node that is called, once at the start and then at an interval.
 	StreamMetrics(ctx context.Context, in *StreamMetricsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Metric], error)
@@ -220,7 +220,7 @@ type InferenceCacheServer interface {
 	// Reports one event of a replica's cache. Response and errors are those of ReportCacheState.
 	PublishEvent(context.Context, *CacheEvent) (*Ack, error)
 	// Sends what was applied to one tenant's prefixes and replicas, as it happens. The response header x-prefixd-applied-index has the log index
-	// after which a new stream begins.
+	// after which a new stream begins. With send_initial_entries, the stream begins with the current entries.
 	StreamCacheEvents(*StreamEventsRequest, grpc.ServerStreamingServer[CacheEvent]) error
 	// Sends metrics of the node that is called, once at the start and then at an interval.
 	StreamMetrics(*StreamMetricsRequest, grpc.ServerStreamingServer[Metric]) error

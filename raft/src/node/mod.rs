@@ -6,6 +6,7 @@ pub(crate) mod background;
 mod block_sizes;
 pub(crate) mod index_cap;
 mod join_cluster;
+mod listing;
 pub(crate) mod live_channel;
 pub(crate) mod peer_server;
 mod report_warnings;
@@ -66,6 +67,8 @@ pub(crate) struct Inner {
     pub(crate) publisher: OnceLock<Publisher>,
     /// See [`Node::set_responder`].
     pub(crate) responder: OnceLock<Responder>,
+    /// Earliest time for the next page of any listing. See [`Node::list`].
+    pub(crate) next_page_at: tokio::sync::Mutex<Instant>,
 }
 
 /// Answers a call.

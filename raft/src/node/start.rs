@@ -136,6 +136,7 @@ fn assemble(
         admin_extension: OnceLock::new(),
         publisher: OnceLock::new(),
         responder: OnceLock::new(),
+        next_page_at: tokio::sync::Mutex::new(tokio::time::Instant::now()),
     })
 }
 

@@ -1,5 +1,6 @@
 //! The thread that owns the index. Every change is a job for this thread: applying log entries, slices of a snapshot,
-//! or an installed snapshot. After each job it publishes the state for readers, which don't need the thread.
+//! or an installed snapshot. After each job it publishes the state for readers, which don't need the thread. Only the
+//! pages of a listing are read here, because each must be consistent with one log index.
 
 use crate::entry_codec;
 use crate::types::{Entry, Membership, Payload, Proposal, Reply, SnapshotMeta, log_pos};
@@ -7,7 +8,8 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prefixd_index::command::{ClusterMeta, Command};
 use prefixd_index::{
-    Applied, BatchOutcome, EvictionCounts, Index, SnapshotAborted, SnapshotInfo, SnapshotRecord, Totals, View,
+    Applied, BatchOutcome, EvictionCounts, Index, Listing, ListingPage, SnapshotAborted, SnapshotInfo, SnapshotRecord,
+    Totals, View,
 };
 use prefixd_storage::LogPos;
 use std::collections::VecDeque;
@@ -122,6 +124,7 @@ enum Job {
     NextChunk(u64, usize, oneshot::Sender<Result<SnapshotChunk, SnapshotChunkError>>),
     EndSnapshot(u64),
     Install(Box<AppliedState>, oneshot::Sender<()>),
+    List(Box<Listing>, usize, oneshot::Sender<ListingPage>),
 }
 
 /// State and counters for status and metrics, published after each job.
@@ -318,6 +321,13 @@ impl ApplyHandle {
         let _gone = self.jobs.send(Job::EndSnapshot(cut.id)).await;
     }
 
+    /// Reads the next page of a listing, after all jobs sent so far.
+    pub(crate) async fn list(&self, listing: Listing, max_entries: usize) -> io::Result<ListingPage> {
+        let (send, receive) = oneshot::channel();
+        self.jobs.send(Job::List(Box::new(listing), max_entries, send)).await.map_err(|_| thread_ended())?;
+        receive.await.map_err(|_| thread_ended())
+    }
+
     /// Replaces the whole state.
     pub(crate) async fn install(&self, start: AppliedState) -> io::Result<()> {
         let (send, receive) = oneshot::channel();
@@ -379,6 +389,7 @@ impl ApplyThread {
                 self.install(*start);
                 reply.send(()).unwrap_or_else(drop);
             }
+            Job::List(listing, max, reply) => reply.send(self.state.index.list(*listing, max)).unwrap_or_else(drop),
         }
     }
 

@@ -31,6 +31,8 @@ pub struct FixedLimits {
     pub max_unacked_bytes: usize,
     /// Maximum time that an ingest stream waits for a complete message.
     pub ingest_idle_timeout: Duration,
+    /// Time within which the reader of an event stream must take a page of a listing, with the changes before it.
+    pub listing_page_timeout: Duration,
     /// Idle time of a gRPC connection before a keepalive ping. Pings detect clients that disappeared without closing
     /// the connection.
     pub grpc_keepalive_interval: Duration,
@@ -51,6 +53,7 @@ impl Default for FixedLimits {
             call_timeout: CALL_TIMEOUT,
             max_unacked_bytes: 8 * MIB,
             ingest_idle_timeout: Duration::from_secs(60),
+            listing_page_timeout: Duration::from_secs(30),
             grpc_keepalive_interval: Duration::from_secs(20),
             max_http_connections: 512,
             max_tokenizations: 64,

@@ -12,6 +12,7 @@ mod health;
 mod ingest;
 mod ingest_streams;
 mod lfu_access_counts;
+mod listing_slots;
 mod load_shedding;
 mod lookup;
 pub mod pd_route;
@@ -35,6 +36,7 @@ use engine_reports::EngineReporting;
 use futures::TryStreamExt;
 use ingest_streams::IngestStreams;
 use lfu_access_counts::AccessCounts;
+use listing_slots::ListingSlots;
 use prefixd_index::RankConfig;
 use prefixd_net::listener::Listener;
 use prefixd_net::port_runtime::PortRuntime;
@@ -87,6 +89,7 @@ pub struct GrpcContext {
     long_lookups: Semaphore,
     ingest_streams: Arc<IngestStreams>,
     open_streams: OpenStreams,
+    listing_slots: ListingSlots,
     samples: MetricSamples,
     addresses: String,
     rank: RankConfig,
@@ -125,6 +128,7 @@ impl GrpcContext {
             long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),
             ingest_streams: IngestStreams::new(max_ingest_streams, config.limits.ingest_idle_timeout, metrics.clone()),
             open_streams: OpenStreams::default(),
+            listing_slots: ListingSlots::default(),
             samples: MetricSamples::new(registry),
             addresses,
             node: reporting.node.clone(),

@@ -1,5 +1,9 @@
 //! StreamCacheEvents and StreamMetrics. A slow reader never blocks the node: it is notified of missed events, and
 //! receives only the latest metrics.
+//!
+//! A stream of events can begin with a listing of the current entries. Each page of the listing follows the changes up
+//! to its log index. No event is therefore older than the one before it, and a long listing doesn't outlast the changes
+//! that the node retains.
 
 use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
@@ -7,11 +11,12 @@ use crate::grpc::GrpcContext;
 use crate::grpc::call_bytes::Caller;
 use crate::grpc::lookup::APPLIED_INDEX;
 use parking_lot::Mutex;
-use prefixd_index::{CacheChange, ChangeKind};
+use prefixd_index::{CacheChange, ChangeKind, EntryFilter, ListedEntry, Listing, ListingPage};
 use prefixd_net::caller_usage::CallerUsage;
 use prefixd_proto::inferencecache::cache_event::Type;
 use prefixd_proto::inferencecache::{CacheEvent, Metric, StreamEventsRequest, StreamMetricsRequest};
 use prefixd_raft::EntryChanges;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -94,7 +99,9 @@ impl GrpcContext {
             index => (index, request.after_log_position),
         };
         let tenant = request.tenant_id.clone();
-        let reader = EventReader { request, next, sender: sender.clone(), context: Arc::clone(self) };
+        let is_listing = request.send_initial_entries && request.after_log_index == 0;
+        let context = Arc::clone(self);
+        let reader = EventReader { request, caller, next, is_listing, sender: sender.clone(), context };
         tokio::spawn(serve(open, (token, tenant), sender, reader.run()));
         // Tells where another node continues if the stream breaks before its first event.
         let headers = MetadataMap::from_headers(HeaderMap::from_iter([(APPLIED_INDEX, applied_index.into())]));
@@ -113,18 +120,18 @@ impl GrpcContext {
             0 => DEFAULT_METRICS_INTERVAL,
             ms => Duration::from_millis(ms.into()).max(MIN_METRICS_INTERVAL),
         };
-        let send = send_metrics(Arc::clone(self), request.names, interval, sender.clone());
-        tokio::spawn(serve(open, (token, ALL_TENANTS.to_owned()), sender, send));
+        let stream = send_metrics(Arc::clone(self), request.names, interval, sender.clone());
+        tokio::spawn(serve(open, (token, ALL_TENANTS.to_owned()), sender, stream));
         Ok(ReceiverStream::new(responses))
     }
 }
 
-/// Runs a stream until its reader has gone, the node stops, or the token no longer allows the tenant.
+/// Runs a stream until it fails, its reader has gone, the node stops, or the token no longer allows the tenant.
 async fn serve<T>(
     open: OpenStream,
     (token, tenant): (CallerToken, String),
     sender: mpsc::Sender<Result<T, Status>>,
-    stream: impl Future<Output = ()>,
+    stream: impl Future<Output = Result<Infallible, Status>>,
 ) {
     let context = &open.context;
     let is_forbidden = async {
@@ -137,7 +144,7 @@ async fn serve<T>(
     };
     let status = tokio::select! {
         () = sender.closed() => return,
-        () = stream => return,
+        Err(status) = stream => status,
         () = context.stopping.cancelled() => context.reporting.stopping_status(),
         status = is_forbidden => status,
     };
@@ -151,7 +158,7 @@ async fn send_metrics(
     names: Vec<String>,
     interval: Duration,
     sender: mpsc::Sender<Result<Metric, Status>>,
-) {
+) -> Result<Infallible, Status> {
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -161,67 +168,139 @@ async fn send_metrics(
                 [] => sample.family.starts_with(DEFAULT_METRICS),
                 names => names.iter().any(|name| *name == sample.family || *name == sample.metric.name),
             };
-            if is_wanted && sender.send(Ok(sample.metric.clone())).await.is_err() {
-                return;
+            if is_wanted {
+                send(&sender, sample.metric.clone()).await?;
             }
         }
     }
+}
+
+/// Queues a message for the reader of a stream. Fails if the reader has gone.
+async fn send<T>(sender: &mpsc::Sender<Result<T, Status>>, message: T) -> Result<(), Status> {
+    sender.send(Ok(message)).await.map_err(|_| Status::cancelled("the reader has gone"))
+}
+
+/// Result of sending events.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Sent {
+    All,
+    /// The node no longer has some of the changes. The stream's position is after them.
+    MissedChanges,
 }
 
 /// Reads the events of one stream.
 struct EventReader {
     request: StreamEventsRequest,
+    caller: Caller,
     /// Log index of the next event, and number of its entry's events that were read.
     next: (u64, u32),
+    /// True while a listing is due or in progress.
+    is_listing: bool,
     sender: mpsc::Sender<Result<CacheEvent, Status>>,
     context: Arc<GrpcContext>,
 }
 
 impl EventReader {
-    async fn run(mut self) {
-        let context = Arc::clone(&self.context);
-        let mut applied = context.node.watch_applied();
+    async fn run(mut self) -> Result<Infallible, Status> {
+        let mut applied = self.context.node.watch_applied();
         loop {
-            let read = context.node.changes_since(self.next.0, ENTRIES_AT_ONCE);
-            if let Some(index) = read.missing_until {
-                self.next = (index + 1, 0);
-                context.metrics.connections.events_missed.fetch_add(1, Relaxed);
-                let missed = CacheEvent {
-                    missed_events: true,
-                    log_index: index,
-                    log_position: u32::MAX,
-                    ..CacheEvent::default()
-                };
-                if self.sender.send(Ok(missed)).await.is_err() {
-                    return;
-                }
-                continue;
+            if self.is_listing {
+                self.list().await?;
             }
-            for entry in &read.entries {
-                if self.send(entry).await.is_err() {
-                    return;
-                }
-            }
-            if read.entries.len() < ENTRIES_AT_ONCE {
-                tokio::time::sleep(READ_INTERVAL).await;
-                // Fails only when the node ends.
-                if applied.wait_for(|index| *index >= self.next.0).await.is_err() {
-                    return;
+            let next_index = self.next.0;
+            // Fails only when the node ends.
+            let Ok(last_index) = applied.wait_for(|index| *index >= next_index).await.map(|index| *index) else {
+                return Err(self.context.reporting.stopping_status());
+            };
+            match self.send_changes(last_index).await? {
+                Sent::All => tokio::time::sleep(READ_INTERVAL).await,
+                Sent::MissedChanges if self.request.send_initial_entries => self.is_listing = true,
+                Sent::MissedChanges => {
+                    send(&self.sender, CacheEvent { missed_events: true, ..self.bookmark() }).await?
                 }
             }
         }
     }
 
+    /// Sends a complete listing between its markers. Starts over if the reader misses changes meanwhile.
+    async fn list(&mut self) -> Result<(), Status> {
+        while self.is_listing {
+            send(&self.sender, CacheEvent { listing_started: true, ..CacheEvent::default() }).await?;
+            self.is_listing = self.send_pages().await? == Sent::MissedChanges;
+        }
+        send(&self.sender, CacheEvent { listing_finished: true, ..self.bookmark() }).await
+    }
+
+    /// Waits for a slot, and sends the pages of a listing.
+    async fn send_pages(&mut self) -> Result<Sent, Status> {
+        let context = Arc::clone(&self.context);
+        let _slot = context.listing_slots.acquire(self.caller).await;
+        self.next = (context.node.applied_index() + 1, 0);
+        let tenant = self.request.tenant_id.clone();
+        let model = self.request.model_id.clone();
+        let mut rest = Some(Listing::new(EntryFilter { tenant, model, ..EntryFilter::default() }));
+        while let Some(listing) = rest {
+            let page = context.node.list(listing).await.map_err(|_| context.reporting.stopping_status())?;
+            let Ok(sent) = tokio::time::timeout(context.limits.listing_page_timeout, self.send_page(&page)).await
+            else {
+                return Err(Status::resource_exhausted("you read the listing too slowly"));
+            };
+            if sent? == Sent::MissedChanges {
+                return Ok(Sent::MissedChanges);
+            }
+            rest = page.rest;
+        }
+        Ok(Sent::All)
+    }
+
+    /// Sends the changes up to the log index of a page, and then its entries.
+    async fn send_page(&mut self, page: &ListingPage) -> Result<Sent, Status> {
+        let sent = self.send_changes(page.log_index).await?;
+        if sent == Sent::All {
+            for entry in page.entries() {
+                send(&self.sender, listed_event(entry)).await?;
+            }
+        }
+        Ok(sent)
+    }
+
+    /// Sends the changes up to and including a log index that is applied.
+    async fn send_changes(&mut self, last_index: u64) -> Result<Sent, Status> {
+        while self.next.0 <= last_index {
+            let mut read = self.context.node.changes_since(self.next.0, ENTRIES_AT_ONCE);
+            if let Some(index) = read.missing_until {
+                self.next = (index + 1, 0);
+                self.context.metrics.connections.events_missed.fetch_add(1, Relaxed);
+                return Ok(Sent::MissedChanges);
+            }
+            read.entries.retain(|entry| entry.index <= last_index);
+            for entry in &read.entries {
+                self.send_entry(entry).await?;
+            }
+            if read.entries.len() < ENTRIES_AT_ONCE {
+                self.next = (last_index + 1, 0);
+            }
+        }
+        Ok(Sent::All)
+    }
+
     /// Sends the events of a log entry that this stream wants.
-    async fn send(&mut self, entry: &EntryChanges) -> Result<(), mpsc::error::SendError<Result<CacheEvent, Status>>> {
+    async fn send_entry(&mut self, entry: &EntryChanges) -> Result<(), Status> {
         let sent = if entry.index == self.next.0 { self.next.1 } else { 0 };
         for (position, change) in (1..).zip(entry.sorted()) {
             if position > sent && self.is_wanted(change) {
-                self.sender.send(Ok(event(change, entry.index, position))).await?;
+                // No other stream can continue a listing, so its events have no position.
+                let event = if self.is_listing { event(change, 0, 0) } else { event(change, entry.index, position) };
+                send(&self.sender, event).await?;
             }
         }
         self.next = (entry.index + 1, 0);
         Ok(())
+    }
+
+    /// Event with only the position after all log entries that the stream has read.
+    fn bookmark(&self) -> CacheEvent {
+        CacheEvent { log_index: self.next.0 - 1, log_position: u32::MAX, ..CacheEvent::default() }
     }
 
     fn is_wanted(&self, change: &CacheChange) -> bool {
@@ -253,6 +332,19 @@ fn event(change: &CacheChange, log_index: u64, log_position: u32) -> CacheEvent 
         hash_scheme: scheme.to_string(),
         log_index,
         log_position,
+        ..CacheEvent::default()
+    }
+}
+
+fn listed_event(entry: ListedEntry<'_>) -> CacheEvent {
+    CacheEvent {
+        r#type: Type::PrefixAdded as i32,
+        replica_id: entry.replica.to_owned(),
+        model_id: entry.model.to_owned(),
+        tenant_id: entry.tenant.to_owned(),
+        prefix_hash: entry.hash.to_vec().into(),
+        adapter_id: entry.adapter.to_owned(),
+        hash_scheme: entry.scheme.to_owned(),
         ..CacheEvent::default()
     }
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use prefixd_proto::inferencecache::cache_event::Type;
+use std::collections::BTreeSet;
 use tonic::{Code, Streaming};
 
 fn request() -> wire::StreamEventsRequest {
@@ -20,6 +21,21 @@ fn content(event: &wire::CacheEvent) -> (Type, &str, &[u8]) {
 async fn report(server: &Server, updates: Vec<wire::CacheStateUpdate>) {
     let ack = server.client().await.report_cache_state(tokio_stream::iter(updates)).await.unwrap().into_inner();
     assert!(ack.accepted);
+}
+
+/// Blocks of a [`chain_update`].
+const CHAIN_BLOCKS: u32 = 4_000;
+
+fn block_hash(chain: u32, block: u32) -> Vec<u8> {
+    [chain, block].map(u32::to_le_bytes).concat()
+}
+
+/// Update of replica `r1` with a long chain.
+fn chain_update(chain: u32) -> wire::CacheStateUpdate {
+    let block_hashes: Vec<_> = (0..CHAIN_BLOCKS).map(|block| block_hash(chain, block).into()).collect();
+    let entry =
+        wire::PrefixEntry { block_token_counts: vec![16; block_hashes.len()], block_hashes, ..Default::default() };
+    wire::CacheStateUpdate { prefixes: vec![entry], ..update("", 0) }
 }
 
 #[tokio::test]
@@ -81,11 +97,7 @@ async fn a_slow_reader_is_told_that_it_missed_events() {
     let mut events = client.stream_cache_events(request()).await.unwrap().into_inner();
     // More than a node keeps.
     for chain in 0..100_u32 {
-        let block_hashes: Vec<_> =
-            (0..4_000_u32).map(|block| [chain, block].map(u32::to_le_bytes).concat().into()).collect();
-        let entry =
-            wire::PrefixEntry { block_token_counts: vec![16; block_hashes.len()], block_hashes, ..Default::default() };
-        report(&server, vec![wire::CacheStateUpdate { prefixes: vec![entry], ..update("", 0) }]).await;
+        report(&server, vec![chain_update(chain)]).await;
     }
     report(&server, vec![update("last", 100)]).await;
     let (mut missed, mut received, mut before) = (0, 0, (0, 0));
@@ -101,6 +113,162 @@ async fn a_slow_reader_is_told_that_it_missed_events() {
     }
     assert!(missed > 0 && received < 100 * 4_000, "missed {missed}, received {received}");
     assert_eq!(server.metric("prefixd_event_streams_behind_total").await, Some(missed as f64));
+    server.stop().await;
+}
+
+/// Chains of a listing that is far larger than the buffers of a [`narrow_client`].
+const LISTED_CHAINS: u32 = 4;
+
+/// Replicas and hashes.
+type Entries = BTreeSet<(String, Vec<u8>)>;
+
+/// Client with a small flow-control window, so that a listing pauses when the test doesn't read.
+async fn narrow_client(server: &Server) -> InferenceCacheClient<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://{}", server.bound.grpc)).unwrap();
+    InferenceCacheClient::new(endpoint.initial_stream_window_size(16_384_u32).connect().await.unwrap())
+}
+
+/// Reports the chains for a long listing, and returns their entries.
+async fn report_listed_chains(server: &Server) -> Entries {
+    let mut entries = Entries::new();
+    for chain in 0..LISTED_CHAINS {
+        report(server, vec![chain_update(chain)]).await;
+        entries.extend((0..CHAIN_BLOCKS).map(|block| ("r1".to_owned(), block_hash(chain, block))));
+    }
+    entries
+}
+
+/// A reader that follows the rules of docs/CONTRACT.md.
+struct Watcher {
+    events: Streaming<wire::CacheEvent>,
+    entries: Entries,
+    listings: u32,
+}
+
+impl Watcher {
+    /// Opens a stream, and reads it up to the first entry of the listing.
+    async fn start(client: &mut InferenceCacheClient<Channel>) -> Self {
+        let listing = wire::StreamEventsRequest { send_initial_entries: true, ..request() };
+        let events = client.stream_cache_events(listing).await.unwrap().into_inner();
+        let mut watcher = Self { events, entries: Entries::new(), listings: 0 };
+        assert!(watcher.apply_next().await.listing_started);
+        assert_eq!(watcher.apply_next().await.r#type(), Type::PrefixAdded);
+        watcher
+    }
+
+    async fn apply_next(&mut self) -> wire::CacheEvent {
+        let event = next(&mut self.events).await;
+        let entry = (event.replica_id.clone(), event.prefix_hash.to_vec());
+        if event.listing_started {
+            self.entries.clear();
+            self.listings += 1;
+        }
+        match event.r#type() {
+            Type::PrefixAdded => _ = self.entries.insert(entry),
+            Type::PrefixEvicted => _ = self.entries.remove(&entry),
+            Type::AllCleared => self.entries.retain(|(replica, _)| *replica != event.replica_id),
+            Type::Unspecified | Type::ReplicaUpdated => {}
+        }
+        event
+    }
+
+    /// Reads the rest of the listing, and returns the event that finishes it.
+    async fn finish_listing(&mut self) -> wire::CacheEvent {
+        loop {
+            let event = self.apply_next().await;
+            if event.listing_finished {
+                return event;
+            }
+            assert_eq!((event.log_index, event.missed_events), (0, false), "{event:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_listing_includes_the_changes_during_it_and_is_continued_without_a_gap() {
+    let server = Server::start().await;
+    report(&server, vec![wire::CacheStateUpdate { replica_id: "cleared".into(), ..update("x", 100) }]).await;
+    report(&server, vec![wire::CacheStateUpdate { tenant_id: "other".into(), ..update("secret", 100) }]).await;
+    let mut expected = report_listed_chains(&server).await;
+    let mut client = narrow_client(&server).await;
+    let mut watcher = Watcher::start(&mut client).await;
+
+    // The listing has passed the first two entries, and hasn't reached the third.
+    for (kind, replica, hash) in [
+        (Type::AllCleared, "cleared", Vec::new()),
+        (Type::PrefixEvicted, "r1", block_hash(0, 0)),
+        (Type::PrefixEvicted, "r1", block_hash(LISTED_CHAINS - 1, CHAIN_BLOCKS - 1)),
+    ] {
+        expected.remove(&(replica.to_owned(), hash.clone()));
+        let event = wire::CacheEvent {
+            r#type: kind as i32,
+            replica_id: replica.into(),
+            model_id: "m".into(),
+            tenant_id: "t".into(),
+            prefix_hash: hash.into(),
+            ..Default::default()
+        };
+        client.publish_event(event).await.unwrap();
+    }
+    report(&server, vec![update("during", 100)]).await;
+    expected.insert(("r1".to_owned(), b"during".to_vec()));
+    let finished = watcher.finish_listing().await;
+    assert_eq!(watcher.entries.symmetric_difference(&expected).next(), None);
+    assert_eq!(watcher.listings, 1);
+
+    report(&server, vec![update("after", 100)]).await;
+    let after = watcher.apply_next().await;
+    assert_eq!(content(&after), (Type::PrefixAdded, "r1", &b"after"[..]));
+    let resume = wire::StreamEventsRequest {
+        send_initial_entries: true,
+        after_log_index: finished.log_index,
+        after_log_position: finished.log_position,
+        ..request()
+    };
+    let mut resumed = client.stream_cache_events(resume).await.unwrap().into_inner();
+    assert_eq!(next(&mut resumed).await, after);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_listing_starts_over_after_missed_changes() {
+    let server = Server::start().await;
+    let expected = report_listed_chains(&server).await;
+    let mut watcher = Watcher::start(&mut narrow_client(&server).await).await;
+    // More than a node keeps.
+    for _ in 0..70 {
+        report(&server, vec![wire::CacheStateUpdate { tenant_id: "other".into(), ..chain_update(99) }]).await;
+    }
+    let finished = watcher.finish_listing().await;
+    assert_eq!(watcher.entries.symmetric_difference(&expected).next(), None);
+    assert_eq!(watcher.listings, 2);
+    assert!(finished.log_index > 70, "{finished:?}");
+
+    let listing = wire::StreamEventsRequest { send_initial_entries: true, after_log_index: 1, ..request() };
+    let mut too_late = server.client().await.stream_cache_events(listing).await.unwrap().into_inner();
+    assert!(next(&mut too_late).await.listing_started);
+    drop(too_late);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn stalled_listings_delay_only_their_caller_and_are_ended() {
+    let listing_page_timeout = Duration::from_secs(3);
+    let server = Server::start_with_limits(&[], FixedLimits { listing_page_timeout, ..FixedLimits::default() }).await;
+    report_listed_chains(&server).await;
+    let mut client = narrow_client(&server).await;
+    let began = Instant::now();
+    let mut stalled = Vec::new();
+    for _ in 0..4 {
+        stalled.push(Watcher::start(&mut client).await);
+    }
+    let other_caller = Watcher::start(&mut server.client().await).await;
+    assert!(began.elapsed() < listing_page_timeout, "another caller waited for a slot");
+    drop(other_caller);
+    let mut fifth = Watcher::start(&mut client).await;
+    assert!(began.elapsed() >= listing_page_timeout, "one caller had five listings");
+    fifth.finish_listing().await;
+    drop(stalled);
     server.stop().await;
 }
 

@@ -47,6 +47,10 @@ type nodeStream[M any] struct {
 // StreamCacheEvents returns a stream of what is applied to a tenant's prefixes and replicas. It is open when the call returns: later events are
 // received once and in order, also if the node that sends them fails. An event with MissedEvents says that some were lost, because the caller was
 // too slow or the node no longer had them.
+//
+// With SendInitialEntries, the stream begins with the current entries, between events with ListingStarted and
+// ListingFinished. A new listing begins if the stream breaks during a listing, and in place of MissedEvents. Discard
+// all earlier entries at each ListingStarted.
 func (c *Client) StreamCacheEvents(ctx context.Context, request *inferencecache.StreamEventsRequest) (*Stream[inferencecache.CacheEvent], error) {
 	request = proto.CloneOf(request)
 	return newStream(&Stream[inferencecache.CacheEvent]{
@@ -57,7 +61,8 @@ func (c *Client) StreamCacheEvents(ctx context.Context, request *inferencecache.
 		},
 		opened: func(header metadata.MD) {
 			values := header.Get("x-prefixd-applied-index")
-			if request.AfterLogIndex > 0 || len(values) == 0 {
+			// A stream that breaks before its listing is finished needs a new listing.
+			if request.SendInitialEntries || request.AfterLogIndex > 0 || len(values) == 0 {
 				return
 			}
 			if index, err := strconv.ParseUint(values[0], 10, 64); err == nil {

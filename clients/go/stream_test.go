@@ -3,6 +3,7 @@ package prefixd
 import (
 	"context"
 	"errors"
+	"slices"
 	"testing"
 	"time"
 
@@ -68,6 +69,44 @@ func TestAStreamThatBreaksBeforeItsFirstEventMissesNone(t *testing.T) {
 	}
 	if event, err := stream.Recv(); err != nil || event.LogIndex != 4 {
 		t.Errorf("event %v, error %v", event, err)
+	}
+}
+
+func TestAStreamHasAPositionOnlyAfterAFinishedListing(t *testing.T) {
+	started := &inferencecache.CacheEvent{ListingStarted: true}
+	entry := &inferencecache.CacheEvent{Type: inferencecache.CacheEvent_PREFIX_ADDED}
+	finished := &inferencecache.CacheEvent{ListingFinished: true, LogIndex: 7}
+	// Each stream breaks after its events. The fourth begins a new listing, as after missed events.
+	streams := [][]*inferencecache.CacheEvent{{}, {started, entry}, {started, entry, finished}, {started}, {started}}
+	positions := make(chan uint64, len(streams))
+	node := startNode(t, nil)
+	node.events = func(request *inferencecache.StreamEventsRequest, stream eventServer) error {
+		events := streams[len(positions)]
+		positions <- request.AfterLogIndex
+		if err := stream.SendHeader(metadata.Pairs("x-prefixd-applied-index", "3")); err != nil {
+			return err
+		}
+		for _, event := range events {
+			if err := stream.Send(event); err != nil {
+				return err
+			}
+		}
+		return status.Error(codes.Unavailable, "the node stops")
+	}
+	request := &inferencecache.StreamEventsRequest{SendInitialEntries: true}
+	stream, err := newClient(t, Config{}, node).StreamCacheEvents(t.Context(), request)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range slices.Concat(streams...) {
+		if _, err := stream.Recv(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for number, want := range []uint64{0, 0, 0, 7, 0} {
+		if got := <-positions; got != want {
+			t.Errorf("stream %d continues after %d, want %d", number, got, want)
+		}
 	}
 }
 

@@ -54,6 +54,21 @@ async def test_a_stream_begins_after_a_position(connect: Connect, fake_node: Fak
     assert (fake.requests[0].after_log_index, fake.requests[0].after_log_position) == (40, 2)
 
 
+async def test_a_stream_has_a_position_only_after_a_finished_listing(connect: Connect, fake_node: Fake) -> None:
+    started = pb.CacheEvent(listing_started=True)
+    entry = pb.CacheEvent(type="PREFIX_ADDED")
+    finished = pb.CacheEvent(listing_finished=True, log_index=7)
+    # Each stream breaks after its events. The fourth begins a new listing, as after missed events.
+    streams = iter([[], [started, entry], [started, entry, finished], [started], [started]])
+    fake = fake_node(answer=applied(3), events=lambda _request: iter(next(streams)), stops_after_events=True)
+    stream = connect(fake.address).stream_cache_events(initial_entries=True)
+    kinds = [(await following(stream)).type.name for _ in range(7)]
+    assert kinds == ["LISTING_STARTED", "PREFIX_ADDED"] * 2 + ["LISTING_FINISHED"] + ["LISTING_STARTED"] * 2
+    assert [request.after_log_index for request in fake.requests] == [0, 0, 0, 7, 0]
+    assert all(request.send_initial_entries for request in fake.requests)
+    stream.close()
+
+
 async def test_a_with_statement_waits_for_a_node(fake_node: Fake, unused_address: str) -> None:
     good, after = fake_node(events=lambda _request: iter([event(2)])), prefixd.Position(1, 1)
     for _ in range(3):

@@ -212,7 +212,7 @@ class AsyncClient:
             adapter: Adapter of the evicted hash. If it is empty, the hash is removed for all adapters.
             tenant: Tenant of the event, if it isn't that of the client.
         """
-        if event in (EventType.MISSED_EVENTS, EventType.PREFIX_ADDED):
+        if event not in (EventType.PREFIX_EVICTED, EventType.REPLICA_UPDATED, EventType.ALL_CLEARED):
             raise ValueError(f"{event.name} can't be published; use report_engine or report_blocks for new blocks")
         message = pb.CacheEvent(
             type=event.name,
@@ -230,6 +230,7 @@ class AsyncClient:
         *,
         types: Iterable[EventType] = (),
         after: Position | None = None,
+        initial_entries: bool = False,
         tenant: str | None = None,
     ) -> AsyncSubscription[CacheEvent]:
         """Returns the changes of a tenant's prefixes and replicas as they are applied.
@@ -240,10 +241,16 @@ class AsyncClient:
             model: Model to watch; empty for all.
             types: Kinds of events to watch; empty for all.
             after: Position of an earlier event, to continue after it. The default is to begin with the next event.
+            initial_entries: Begin with the current entries, between `LISTING_STARTED` and `LISTING_FINISHED`, unless
+                the stream can continue at `after`. A new listing begins if the stream breaks during a listing, and in
+                place of `MISSED_EVENTS`.
             tenant: Tenant to watch, if it isn't that of the client.
         """
         request = pb.StreamEventsRequest(
-            tenant_id=self._config.tenant if tenant is None else tenant, model_id=model, types=[kind.name for kind in types]
+            tenant_id=self._config.tenant if tenant is None else tenant,
+            model_id=model,
+            types=[kind.name for kind in types],
+            send_initial_entries=initial_entries,
         )
         return AsyncEventSubscription(self._cluster, request, after)
 

@@ -103,7 +103,7 @@ class AsyncEventSubscription(AsyncSubscription[CacheEvent]):
         self._after = after
 
     async def _open(self) -> AsyncStream[pb.CacheEvent]:
-        if self._after is None:
+        if self._after is None and not self._request.send_initial_entries:
             # What was applied now is where the stream continues if the connection breaks before the first event.
             lookup = pb.LookupRouteRequest(tenant_id=self._request.tenant_id)
             _, headers, _ = await self._cluster.call(_messages.LOOKUP_ROUTE, lookup)

@@ -111,9 +111,19 @@ def chain(hashes: Sequence[bytes], block_tokens: int, tier: results.CacheTier) -
     return pb.PrefixEntry(block_hashes=hashes, block_token_counts=[block_tokens] * len(hashes), tier=f"CACHE_TIER_{tier.name}")
 
 
+def _event_type(message: pb.CacheEvent) -> results.EventType | None:
+    if message.listing_started:
+        return results.EventType.LISTING_STARTED
+    if message.listing_finished:
+        return results.EventType.LISTING_FINISHED
+    if message.missed_events:
+        return results.EventType.MISSED_EVENTS
+    return _EVENT_TYPES.get(message.type)
+
+
 def event(message: pb.CacheEvent) -> results.CacheEvent | None:
     """Converts an event. Returns None for a kind that this version doesn't know."""
-    kind = results.EventType.MISSED_EVENTS if message.missed_events else _EVENT_TYPES.get(message.type)
+    kind = _event_type(message)
     if kind is None:
         return None
     return results.CacheEvent(

@@ -182,6 +182,10 @@ class CacheState:
 class EventType(enum.IntEnum):
     """Kind of a cache event."""
 
+    LISTING_FINISHED = -2
+    """The events since `LISTING_STARTED` add up to exactly the entries of the index at `position`."""
+    LISTING_STARTED = -1
+    """A listing of the current entries begins. Discard all entries that were received before."""
     MISSED_EVENTS = 0
     """Events up to `position` were not sent: the reader was too slow, or asked for events that the node no longer has."""
     PREFIX_ADDED = 1
@@ -194,7 +198,7 @@ class EventType(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
-    """Position of an event. It is the same on all nodes."""
+    """Position of an event. It is the same on all nodes. `log_index` is 0 during a listing."""
 
     log_index: int
     log_position: int

@@ -31,6 +31,10 @@ impl StreamRequest for pb::StreamEventsRequest {
     }
 
     fn opened(&mut self, headers: &MetadataMap) {
+        // A stream that breaks before its listing is finished needs a new listing.
+        if self.send_initial_entries {
+            return;
+        }
         let applied = headers.get("x-prefixd-applied-index").and_then(|value| value.to_str().ok()?.parse().ok());
         if let (0, Some(applied)) = (self.after_log_index, applied) {
             (self.after_log_index, self.after_log_position) = (applied, u32::MAX);
@@ -64,6 +68,10 @@ pub struct ClientStream<R: StreamRequest> {
 impl Client {
     /// Opens a stream of what is applied to a tenant's prefixes and replicas. Events after the call are received once and in order, also if
     /// the node that sends them fails. One with `missed_events` says that some were lost.
+    ///
+    /// With `send_initial_entries`, the stream begins with the current entries, between events with `listing_started`
+    /// and `listing_finished`. A new listing begins if the stream breaks during a listing, and in place of
+    /// `missed_events`. Discard all earlier entries at each `listing_started`.
     ///
     /// # Errors
     /// [`Error::Exhausted`] and [`Error::Refused`].
@@ -158,5 +166,23 @@ impl<R: StreamRequest> ClientStream<R> {
         let pause = retry::backoff(attempts, inner.config.backoff_base, inner.config.backoff_max, rand::random());
         tokio::time::sleep(pause).await;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn has_a_position_only_after_a_finished_listing() {
+        let mut request = pb::StreamEventsRequest { send_initial_entries: true, ..Default::default() };
+        let mut headers = MetadataMap::new();
+        headers.insert("x-prefixd-applied-index", 3_u64.into());
+        request.opened(&headers);
+        assert_eq!(request.after_log_index, 0);
+        request.received(&pb::CacheEvent { listing_finished: true, log_index: 7, ..Default::default() });
+        assert_eq!(request.after_log_index, 7);
+        request.received(&pb::CacheEvent { listing_started: true, ..Default::default() });
+        assert_eq!(request.after_log_index, 0);
     }
 }

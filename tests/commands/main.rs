@@ -5,6 +5,7 @@
 mod compatibility;
 mod demo;
 mod doctor;
+mod entries;
 mod exit_codes;
 mod explain;
 mod replicas;

@@ -5,9 +5,11 @@ use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::other_cluster::split_finding;
 use crate::node::admin_extension::AdminExtension;
+use crate::node::listing::EntryStream;
 use crate::node::{Inner, Node, block_sizes, index_cap};
 use crate::recovery::backup;
 use crate::write::error::{CommittedCommand, SubmitError};
+use prefixd_index::EntryFilter;
 use prefixd_index::command::Command;
 use prefixd_index::engine::EngineStatus;
 use prefixd_index::limits::MAX_TEMPLATES;
@@ -163,6 +165,7 @@ fn tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId
 #[tonic::async_trait]
 impl Admin for AdminService {
     type BackupStream = backup::take::Parts;
+    type ListEntriesStream = EntryStream;
 
     async fn status(&self, _request: Request<wire::StatusRequest>) -> Result<Response<wire::StatusResponse>, Status> {
         Ok(Response::new(self.0.admin_status()))
@@ -285,6 +288,11 @@ impl Admin for AdminService {
             reported,
             without_events,
         }))
+    }
+
+    async fn list_entries(&self, request: Request<wire::ListEntriesRequest>) -> Result<Response<EntryStream>, Status> {
+        let wire::ListEntriesRequest { tenant, model, replica } = request.into_inner();
+        Ok(Response::new(self.0.stream_entries(EntryFilter { tenant, model, replica })))
     }
 
     async fn explain_route(

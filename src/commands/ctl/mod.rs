@@ -4,6 +4,7 @@
 mod backup;
 mod compare;
 mod engine;
+mod entries;
 pub(crate) mod format;
 mod input_file;
 mod member;
@@ -97,6 +98,10 @@ enum Command {
         #[arg(long, value_name = "NAME")]
         model: Option<String>,
     },
+    /// List the entries of the index: which replica holds which prefix
+    ///
+    /// Entries that are added or removed while the command runs may or may not be listed.
+    Entries(entries::Entries),
     /// Show the timings, token counts and candidate engines of a proxied request
     ///
     /// Nodes retain the most recent requests and the slowest requests of the last hour.
@@ -132,6 +137,7 @@ impl Command {
             Self::Status { .. }
             | Self::Digest { .. }
             | Self::Replicas { .. }
+            | Self::Entries(_)
             | Self::Request { .. }
             | Self::Backup(_) => false,
             Self::Compare(command) => command.changes_state(),
@@ -200,6 +206,7 @@ async fn send(args: &Args) -> Result<bool> {
             print::line(&if args.json { replicas::json(&lists) } else { replicas::text(&lists) });
             Ok(true)
         }
+        Command::Entries(command) => command.run(node, args.timeout(), args.json).await,
         Command::Compare(command) => command.run(node, args.timeout(), args.json).await,
         Command::Engine(command) => command.run(node, args.timeout(), args.json).await,
         Command::Request { id } => {

@@ -1,0 +1,117 @@
+//! `prefixd ctl entries`: lists the entries of the index.
+
+use crate::{print, table};
+use anyhow::{Result, anyhow};
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::admin::{Entry, ListEntriesRequest};
+use prefixd_proto::json::{hex, tier_name};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tonic::Status;
+use tonic::transport::Channel;
+
+/// Flags of `prefixd ctl entries`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Entries {
+    /// List only the entries of this tenant
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<String>,
+    /// List only the entries of this model
+    #[arg(long, value_name = "NAME")]
+    model: Option<String>,
+    /// List only the entries of this replica
+    #[arg(long, value_name = "NAME")]
+    replica: Option<String>,
+    /// Maximum number of entries
+    #[arg(long, value_name = "COUNT", default_value_t = 100)]
+    limit: usize,
+}
+
+/// The entries that were read.
+#[derive(Default)]
+struct EntryList {
+    entries: Vec<Entry>,
+    /// True if more entries match than the limit allows.
+    is_truncated: bool,
+}
+
+impl Entries {
+    /// Reads the entries and prints them.
+    pub(super) async fn run(&self, node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
+        let read = tokio::time::timeout(timeout, self.read(node)).await;
+        let mut list =
+            read.map_err(|_| anyhow!("the listing took more than {} seconds (--timeout)", timeout.as_secs()))??;
+        // The sort is stable, so the blocks of a chain stay together.
+        list.entries.sort_by(|a, b| (&a.tenant, &a.model, &a.replica).cmp(&(&b.tenant, &b.model, &b.replica)));
+        if is_json {
+            print::line(&to_json(&list));
+        } else {
+            print::text(&to_text(&list));
+        }
+        Ok(true)
+    }
+
+    /// Reads distinct entries up to the limit.
+    async fn read(&self, mut node: AdminClient<Channel>) -> Result<EntryList, Status> {
+        let request = ListEntriesRequest {
+            tenant: self.tenant.clone().unwrap_or_default(),
+            model: self.model.clone().unwrap_or_default(),
+            replica: self.replica.clone().unwrap_or_default(),
+        };
+        let mut stream = node.list_entries(request).await?.into_inner();
+        let mut list = EntryList::default();
+        let mut seen = BTreeSet::new();
+        while let Some(entry) = stream.message().await? {
+            let Entry { tenant, model, replica, hash_scheme, adapter, hash, .. } = entry.clone();
+            if !seen.insert((hash, tenant, model, replica, hash_scheme, adapter)) {
+                continue;
+            }
+            if list.entries.len() == self.limit {
+                list.is_truncated = true;
+                break;
+            }
+            list.entries.push(entry);
+        }
+        Ok(list)
+    }
+}
+
+fn to_text(list: &EntryList) -> String {
+    if list.entries.is_empty() && !list.is_truncated {
+        return "the index has no such entry. Run `prefixd ctl status` for advice\n".into();
+    }
+    let header = ["tenant", "model", "replica", "hash scheme", "adapter", "hash", "tokens", "tier"];
+    let mut rows = vec![header.map(str::to_owned)];
+    for entry in &list.entries {
+        let adapter = if entry.adapter.is_empty() { "-" } else { entry.adapter.as_str() };
+        rows.push([
+            entry.tenant.clone(),
+            entry.model.clone(),
+            entry.replica.clone(),
+            entry.hash_scheme.clone(),
+            adapter.to_owned(),
+            hex(&entry.hash),
+            entry.tokens.to_string(),
+            tier_name(entry.tier),
+        ]);
+    }
+    let mut text = table::render(&rows);
+    if list.is_truncated {
+        text += "more entries match; raise --limit, or filter with --tenant, --model and --replica\n";
+    }
+    text
+}
+
+fn to_json(list: &EntryList) -> String {
+    let entries: Vec<Value> = list.entries.iter().map(entry_json).collect();
+    print::pretty_json(&json!({"entries": entries, "truncated": list.is_truncated}))
+}
+
+fn entry_json(entry: &Entry) -> Value {
+    json!({
+        "tenant": entry.tenant, "model": entry.model, "replica": entry.replica,
+        "hash_scheme": entry.hash_scheme, "adapter": entry.adapter, "hash": hex(&entry.hash),
+        "tokens": entry.tokens, "tier": tier_name(entry.tier),
+    })
+}

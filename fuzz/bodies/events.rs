@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// Tests one input: messages, each after its length in two bytes.
 pub fn run(mut data: &[u8]) {
     let mut map = BlockMap::default();
-    // Number of blocks of each prefix that were reported. Different names can stand for the same tokens.
+    // Tier of each prefix that was reported.
     let mut reported: BTreeMap<(u16, u64), u8> = BTreeMap::new();
     while let Some((length, rest)) = data.split_first_chunk() {
         let (message, rest) = rest.split_at(rest.len().min(u16::from_be_bytes(*length).into()));

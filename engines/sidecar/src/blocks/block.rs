@@ -20,6 +20,14 @@ pub fn reported_block_tokens(page_tokens: u32) -> u32 {
     if page_tokens == 1 { MERGED_BLOCK_TOKENS as u32 } else { page_tokens }
 }
 
+/// What the index is told about the storage of a block or a prefix.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Residency {
+    pub(super) tier: Tier,
+    /// True if it is known to be held, but not in host memory, which is the only tier that peers can pull from.
+    pub(super) lacks_host_copy: bool,
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Block {
     /// The engine's name of the block.
@@ -32,7 +40,8 @@ pub(super) struct Block {
     pub(super) children: u32,
     /// Number of tokens from the start of the prompt to the end of the block.
     pub(super) end_tokens: u32,
-    /// Number of copies in the GPU. For an [`INFERRED`] block, the number of its children that are there.
+    /// Number of copies in the GPU. For an [`INFERRED`] block, the number of its children that are there. For the
+    /// [`SYNTHETIC`] entry of a resume point, the number of twins that are resume points.
     pub(super) gpu_copies: u16,
     /// Index of the adapter.
     pub(super) adapter: u16,
@@ -60,7 +69,7 @@ pub(super) const UNHELD: u8 = 2;
 pub(super) const LOST: u8 = 4;
 /// The slot is free.
 pub(super) const FREE: u8 = 8;
-/// No event has named the block. The engine evicts the end of a prompt first, so it is held as long as a child is.
+/// No event has named the block. The engine evicts the end of a prompt first, so it is in the GPU while a child is.
 pub(super) const INFERRED: u8 = 16;
 /// No block of the engine, but an entry that tells the index about a hybrid model or a missing copy.
 pub(super) const SYNTHETIC: u8 = 32;
@@ -120,9 +129,15 @@ impl Block {
         }
     }
 
-    /// True if the engine has the block, but not in host memory, which is the only tier that peers can pull from.
-    pub(super) fn lacks_host_copy(&self) -> bool {
-        (self.gpu_copies > 0 || self.other_media != 0) && self.host_copies == 0
+    pub(super) fn residency(&self) -> Residency {
+        let tier = self.tier();
+        // The events about an inferred block were missed, or have an unknown name.
+        Residency { tier, lacks_host_copy: tier > 0 && self.host_copies == 0 && !self.has(INFERRED) }
+    }
+
+    /// True if a hybrid model can resume a prompt after this block.
+    pub(super) fn is_resume_point(&self) -> bool {
+        self.blocks_to_resume == 0 && self.tier() > 0 && !self.has(SYNTHETIC)
     }
 
     /// True if a storage has the block.

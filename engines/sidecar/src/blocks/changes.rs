@@ -3,7 +3,7 @@
 use super::block::{CHANGED, NO_SLOT, REPEATED, Slot, Tier};
 use super::{BlockMap, slot_of};
 
-/// Changes of an engine's cache. Each prefix is in it once, with its last state.
+/// Changes of an engine's cache. Each prefix has its last state. Only a prefix with several blocks can be repeated.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Changes {
     /// True if the cache was emptied before the other changes.
@@ -61,10 +61,12 @@ impl BlockMap {
             if self.queue_ancestors(slot) {
                 continue;
             }
+            let needs_report = self.needs_report(slot);
             let block = &mut self.blocks[slot as usize];
-            block.unset(CHANGED);
-            let (tier, adapter) = (block.tier(), block.adapter);
-            if block.unset(REPEATED) && tier > 0 || tier != block.reported {
+            block.unset(CHANGED | REPEATED);
+            let tier = self.twins.residency(block).tier;
+            let adapter = block.adapter;
+            if needs_report {
                 (block.reported, block.period) = (tier, self.period);
                 if tier == 0 {
                     changes.removed.push((adapter, block.fingerprint));
@@ -89,16 +91,23 @@ impl BlockMap {
         changes
     }
 
+    /// True if a block in the queue of changes has news for the index.
+    fn needs_report(&self, slot: Slot) -> bool {
+        let block = &self.blocks[slot as usize];
+        // Any twin may have made the latest report of the prefix, so the block doesn't know what the index has.
+        self.twins.is_shared(block) || block.tier() != block.reported || block.has(REPEATED) && block.tier() > 0
+    }
+
     /// If a new block follows some of an earlier period, queues these and the block to be reported next, and returns true.
     fn queue_ancestors(&mut self, slot: Slot) -> bool {
         let block = &self.blocks[slot as usize];
-        if block.tier() == 0 || block.tier() == block.reported && !block.has(REPEATED) {
+        if self.twins.residency(block).tier == 0 || !self.needs_report(slot) {
             return false;
         }
         let (mut parent, mut is_queued) = (block.parent, false);
         while let Some(block) = self.blocks.get_mut(parent as usize)
             && block.period != self.period
-            && block.tier() > 0
+            && self.twins.residency(block).tier > 0
             && block.set(REPEATED)
         {
             // One that has changed is in the queue already.

@@ -4,9 +4,9 @@
 //! engine. A *sparse* group keeps only some blocks, under the same names. A hit needs the blocks of the last window in
 //! each group with a sliding window, and the last block in each group with a state (vLLM's `KVCacheCoordinator`). For
 //! each block that meets this, the map has a synthetic entry with the hash [`resume_point`], and the index ends its
-//! matches there.
+//! matches there. Twins share that entry, which is held while any of them is a resume point.
 
-use super::block::{Block, CHANGED, NO_SLOT, SYNTHETIC, Slot};
+use super::block::{Block, CHANGED, FREE, NO_SLOT, SYNTHETIC, Slot};
 use super::store::Dropped;
 use super::{BlockMap, slot_of};
 use crate::decode::{Attention, Medium, Removed, Stored};
@@ -173,7 +173,7 @@ impl BlockMap {
         let longest = self.hybrid.longest_window();
         for slot in 0..slot_of(self.blocks.len()) {
             let block = &self.blocks[slot as usize];
-            if !block.has(SYNTHETIC | super::FREE) {
+            if !block.has(SYNTHETIC | FREE) {
                 self.mark_hybrid(block.adapter);
                 self.set_blocks_to_resume(slot, longest);
             }
@@ -215,14 +215,45 @@ impl BlockMap {
     }
 
     /// Returns true if the value is new.
-    pub(super) fn set_blocks_to_resume(&mut self, slot: Slot, blocks: u16) -> bool {
+    fn set_blocks_to_resume(&mut self, slot: Slot, blocks: u16) -> bool {
         let block = &mut self.blocks[slot as usize];
+        let was_resume_point = block.is_resume_point();
         let before = std::mem::replace(&mut block.blocks_to_resume, blocks);
-        let (hash, end_tokens, adapter) = (resume_point(block.fingerprint), block.end_tokens, block.adapter);
-        if (before == 0) != (blocks == 0) {
-            self.set_synthetic(hash, end_tokens, adapter, blocks == 0);
-        }
+        self.count_resume_point(slot, was_resume_point);
         before != blocks
+    }
+
+    /// Updates the entry of a resume point after a block has changed.
+    pub(super) fn count_resume_point(&mut self, slot: Slot, was_resume_point: bool) {
+        if !self.hybrid.has_groups() {
+            return;
+        }
+        match (was_resume_point, self.blocks[slot as usize].is_resume_point()) {
+            (false, true) => self.change_resume_entry(slot, |twins| twins.saturating_add(1)),
+            (true, false) => self.change_resume_entry(slot, |twins| twins.saturating_sub(1)),
+            _ => {}
+        }
+    }
+
+    /// Derives the entries of all resume points from the blocks. Older state files don't count the twins.
+    pub(super) fn recount_resume_points(&mut self) {
+        if !self.hybrid.has_groups() {
+            return;
+        }
+        for slot in 0..slot_of(self.blocks.len()) {
+            if !self.blocks[slot as usize].has(SYNTHETIC | FREE) {
+                self.change_resume_entry(slot, |_| 0);
+            }
+        }
+        for slot in 0..slot_of(self.blocks.len()) {
+            self.count_resume_point(slot, false);
+        }
+    }
+
+    /// Changes the number of twins that are resume points, for the prefix of a block.
+    fn change_resume_entry(&mut self, slot: Slot, twins: fn(u16) -> u16) {
+        let Block { fingerprint, end_tokens, adapter, .. } = self.blocks[slot as usize];
+        self.change_synthetic(resume_point(fingerprint), end_tokens, adapter, twins);
     }
 
     /// Tells the index that the model is hybrid. Each report of blocks repeats it, so that it is never the oldest entry.
@@ -239,14 +270,30 @@ impl BlockMap {
     }
 
     pub(super) fn set_synthetic(&mut self, hash: u64, end_tokens: u32, adapter: u16, is_held: bool) -> Option<Slot> {
+        self.change_synthetic(hash, end_tokens, adapter, |_| is_held.into())
+    }
+
+    /// Changes the number of copies of a synthetic entry, and inserts the entry with its first copy.
+    fn change_synthetic(
+        &mut self,
+        hash: u64,
+        end_tokens: u32,
+        adapter: u16,
+        copies: impl Fn(u16) -> u16,
+    ) -> Option<Slot> {
         let name = hash ^ u64::from(adapter);
-        let slot = self.find(name).or_else(|| {
-            let mut entry = Block::new(name, hash, NO_SLOT, end_tokens, adapter);
-            entry.set(SYNTHETIC);
-            is_held.then(|| self.insert(entry))
-        })?;
+        let slot = match self.find(name) {
+            // A hostile engine can give this name to a block, whose change would change another entry in turn.
+            Some(slot) if self.blocks[slot as usize].has(SYNTHETIC) => slot,
+            None if copies(0) > 0 => {
+                let mut entry = Block::new(name, hash, NO_SLOT, end_tokens, adapter);
+                entry.set(SYNTHETIC);
+                self.insert(entry)
+            }
+            _ => return None,
+        };
         // Forgets no block, since the caller may be using any.
-        self.change_one(slot, |entry| entry.gpu_copies = is_held.into());
+        self.change_one(slot, |entry| entry.gpu_copies = copies(entry.gpu_copies));
         Some(slot)
     }
 }

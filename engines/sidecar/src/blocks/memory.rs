@@ -1,14 +1,17 @@
 //! Memory accounting for a block map. Tables don't shrink, so they are charged at their peak size.
 
 use super::BlockMap;
+use super::block::Block;
 
-/// Average memory of a slot: the block, its entry in the table of names, its place in a queue, and unused capacity.
+/// Average memory of a slot: the block, its entries in the tables of names and prefixes, its place in a queue, and
+/// unused capacity.
 const SLOT_BYTES: usize = 64;
 
 impl BlockMap {
     /// Estimated memory.
     pub fn bytes(&self) -> usize {
-        let tables = self.aliases.bytes() + self.hybrid.bytes() + self.orphans.bytes() + self.pages.bytes();
+        let of_names = self.aliases.bytes() + self.twins.bytes();
+        let tables = of_names + self.hybrid.bytes() + self.orphans.bytes() + self.pages.bytes();
         self.blocks.len() * SLOT_BYTES + tables + self.adapter_bytes + self.early_chunks.allocation_size()
     }
 
@@ -19,6 +22,11 @@ impl BlockMap {
 
     pub(super) fn is_full(&self) -> bool {
         self.max_bytes.is_some_and(|max_bytes| self.bytes() >= max_bytes)
+    }
+
+    /// True if the map may grow, or can insert a block without growing.
+    pub(super) fn has_room_for(&self, block: &Block) -> bool {
+        !self.is_full() || !self.free.is_empty() && !self.twins.grows_by(&self.blocks, block)
     }
 }
 

@@ -8,7 +8,7 @@
 //! `store` adds blocks. `chunks` tracks storage that keeps several blocks together, `hybrid` finds where a hybrid model
 //! can resume a prompt, and `orphans` recovers blocks whose parent was stored before the sidecar started. `pages`
 //! merges pages of one token into blocks. `offload` keeps the copies that survive a reset, and marks what peers can't
-//! pull.
+//! pull. `twins` combines blocks that have different names, but the same prefix hash.
 
 mod aliases;
 mod block;
@@ -22,6 +22,7 @@ mod pages;
 mod store;
 #[cfg(test)]
 mod tests;
+mod twins;
 
 pub use block::reported_block_tokens;
 pub use changes::{Chain, Changes};
@@ -39,6 +40,7 @@ use pages::Pages;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
+use twins::Twins;
 
 /// Number of blocks without storage that are always kept. Beyond it, there may be one for each four blocks held.
 const UNHELD_MIN: usize = 4096;
@@ -72,6 +74,9 @@ pub struct BlockMap {
     orphans: Orphans,
     #[serde(skip)]
     pages: Pages,
+    #[serde(skip)]
+    twins: Twins,
+    /// Number of prefixes that the engine holds.
     held: usize,
     /// Blocks whose storage differs from the last report, or did for a while.
     changed: VecDeque<Slot>,
@@ -110,7 +115,10 @@ impl BlockMap {
         let hash = |slot: &Slot| hasher.hash_one(blocks[*slot as usize].name);
         for slot in (0..slot_of(blocks.len())).filter(|slot| !blocks[*slot as usize].has(FREE)) {
             self.by_name.insert_unique(hash(&slot), slot, hash);
+            self.twins.insert(blocks, slot);
         }
+        self.held = self.twins.count_held(blocks);
+        self.recount_resume_points();
         self
     }
 
@@ -124,7 +132,7 @@ impl BlockMap {
         self.block_size
     }
 
-    /// Number of blocks that the engine holds.
+    /// Number of blocks that the engine holds. Blocks with the same prefix count once.
     pub fn held(&self) -> usize {
         self.held
     }
@@ -208,6 +216,7 @@ impl BlockMap {
         self.adapters = Vec::new();
         self.adapter_bytes = 0;
         self.pages = Pages::default();
+        self.twins = Twins::default();
         self.hybrid.clear();
         (self.aliases, self.orphans) = Default::default();
         (self.held, self.lost) = (0, 0);
@@ -224,6 +233,8 @@ impl BlockMap {
         self.pages.lose_track();
         self.hybrid.clear();
         self.orphans = Orphans::default();
+        self.twins.remove_all_copies();
+        self.held = 0;
         for slot in 0..self.blocks.len() {
             let block = &mut self.blocks[slot];
             block.blocks_to_resume = self.hybrid.longest_window();
@@ -231,7 +242,6 @@ impl BlockMap {
             block.reported = 0;
             if block.tier() > 0 {
                 block.remove_copies();
-                self.held -= usize::from(!block.has(SYNTHETIC));
                 self.lost += usize::from(!block.has(INFERRED | SYNTHETIC) && block.set(LOST));
                 self.add_unheld(slot_of(slot));
             } else if was_changed {
@@ -305,28 +315,32 @@ impl BlockMap {
     /// Changes the storage of a block. If it came into the GPU or left it, returns its parent and which of the two.
     fn change_one(&mut self, slot: Slot, change: impl FnOnce(&mut Block)) -> Option<(Slot, bool)> {
         let block = Some(&mut self.blocks[slot as usize]).filter(|block| !block.has(FREE))?;
-        let before = block.tier();
+        let before = block.residency();
+        let was_prefix_held = self.twins.residency(block).tier > 0;
+        let was_resume_point = block.is_resume_point();
         change(block);
-        let (after, parent, count) = (block.tier(), block.parent, usize::from(!block.has(SYNTHETIC)));
+        self.twins.update(block, before);
+        let tier = block.tier();
+        let parent = block.parent;
         self.lost -= usize::from(block.unset(LOST));
-        if before != after && block.set(CHANGED) {
+        if tier != before.tier && block.set(CHANGED) {
             self.changed.push_back(slot);
         }
-        match (before, after) {
-            (0, 1..) => self.held += count,
-            (1.., 0) => {
-                self.held -= count;
-                self.add_unheld(slot);
-            }
-            _ => {}
+        if !block.has(SYNTHETIC) {
+            self.held += usize::from(self.twins.residency(block).tier > 0);
+            self.held -= usize::from(was_prefix_held);
         }
-        ((before == 1) != (after == 1)).then_some((parent, after == 1))
+        if before.tier > 0 && tier == 0 {
+            self.add_unheld(slot);
+        }
+        self.count_resume_point(slot, was_resume_point);
+        ((before.tier == 1) != (tier == 1)).then_some((parent, tier == 1))
     }
 
     /// Slot of the block with this name.
     fn find(&self, name: u64) -> Option<Slot> {
         let own = self.by_name.find(self.hasher.hash_one(name), |slot| self.blocks[*slot as usize].name == name);
-        own.copied().or_else(|| self.find_alias(name))
+        own.copied().or_else(|| self.aliases.find(name))
     }
 
     fn insert(&mut self, mut block: Block) -> Slot {
@@ -349,7 +363,7 @@ impl BlockMap {
         if let Some(parent) = self.blocks.get_mut(parent as usize) {
             parent.children += 1;
         }
-        self.aliases.add(&self.blocks[slot as usize], slot);
+        self.twins.insert(&self.blocks, slot);
         let (blocks, hasher) = (&self.blocks, &self.hasher);
         self.by_name.insert_unique(hasher.hash_one(name), slot, |slot| hasher.hash_one(blocks[*slot as usize].name));
         slot
@@ -382,10 +396,8 @@ impl BlockMap {
             block.set(FREE);
             let (name, parent) = (block.name, block.parent);
             self.aliases.remove(block, slot);
+            self.twins.remove(block, slot);
             self.hybrid.unlink(parent, slot);
-            if !self.blocks[slot as usize].has(SYNTHETIC) {
-                self.set_blocks_to_resume(slot, self.hybrid.longest_window());
-            }
             if let Ok(entry) = self.by_name.find_entry(self.hasher.hash_one(name), |other| *other == slot) {
                 entry.remove();
             }

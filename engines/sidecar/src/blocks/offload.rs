@@ -31,7 +31,7 @@ impl BlockMap {
                 gpu_only_mark(block.fingerprint),
                 block.end_tokens,
                 block.adapter,
-                block.lacks_host_copy(),
+                self.twins.residency(block).lacks_host_copy,
             );
         }
     }

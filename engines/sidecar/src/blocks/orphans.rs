@@ -150,13 +150,11 @@ impl BlockMap {
         let name = event.parent.filter(|name| self.find(*name).is_none())?;
         let (parent, before) = ancestors.split_last()?;
         let mut at = Continuation::start(self.adapter(&orphan.adapter).ok()?, None);
-        self.enable_aliases();
         for hash in before {
             let slot = self.append(&mut at, None, *hash).ok()?;
-            let block = &mut self.blocks[slot as usize];
-            if block.gpu_copies == 0 {
-                block.set(INFERRED);
-                self.lost -= usize::from(block.unset(super::LOST));
+            // The block has a name if the engine names its blocks by their prefix hashes.
+            if self.blocks[slot as usize].gpu_copies == 0 {
+                self.change_one(slot, |block| _ = block.set(INFERRED));
             }
         }
         let slot = self.append(&mut at, Some(name), *parent).ok()?;

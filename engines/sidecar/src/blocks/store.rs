@@ -31,6 +31,12 @@ impl Continuation {
     fn prefix_hash(&self, content: u64) -> u64 {
         self.parent_hash.map_or(content, |parent| fingerprint::chained(parent, content))
     }
+
+    /// Moves behind the next block, which has this prefix hash.
+    fn advance(&mut self, hash: u64, block_size: u32) {
+        self.parent_hash = Some(hash);
+        self.end_tokens = self.end_tokens.saturating_add(block_size);
+    }
 }
 
 impl BlockMap {
@@ -71,18 +77,20 @@ impl BlockMap {
     /// Stores the blocks of an event whose tokens are complete.
     pub(super) fn store_after(&mut self, mut at: Continuation, event: &Stored, per_name: u8) -> Result<(), Dropped> {
         let (all, size) = (event.hashes.len(), self.block_size as usize);
-        if per_name > 1 {
-            self.enable_aliases();
-        }
         self.mark_hybrid(at.adapter);
         for (position, (name, tokens)) in
             event.hashes.iter().zip(event.tokens.chunks(size * usize::from(per_name))).enumerate()
         {
             let dropped = |reason| (reason, all - position);
             let (inner, last) = tokens.split_at(tokens.len() - size);
+            let is_known_chunk = per_name > 1 && self.find(*name).is_some();
             for tokens in inner.chunks(size) {
                 let hash = at.prefix_hash(fingerprint::content_hash(tokens));
-                self.append(&mut at, None, hash).map_err(dropped)?;
+                if is_known_chunk {
+                    at.advance(hash, self.block_size);
+                } else {
+                    self.append(&mut at, None, hash).map_err(dropped)?;
+                }
             }
             let content = content_hash(event, position, last).ok_or(dropped(DropReason::UnknownKey))?;
             let hash = at.prefix_hash(content);
@@ -114,20 +122,22 @@ impl BlockMap {
 
     /// Finds or inserts the next block of a prompt, and moves `at` behind it. Without a name, the hash is its name.
     pub(super) fn append(&mut self, at: &mut Continuation, name: Option<u64>, hash: u64) -> Result<Slot, DropReason> {
-        at.end_tokens = at.end_tokens.saturating_add(self.block_size);
-        let known = name.and_then(|name| self.find(name)).or_else(|| self.alias(name, at.adapter, hash));
-        if known.is_none() && self.free.is_empty() && self.is_full() {
-            return Err(DropReason::OverLimit);
+        at.advance(hash, self.block_size);
+        let mut new =
+            Block::new(name.unwrap_or(hash ^ u64::from(at.adapter)), hash, at.parent, at.end_tokens, at.adapter);
+        if name.is_none() {
+            new.set(INFERRED);
         }
-        let slot = known.unwrap_or_else(|| {
-            let name = name.unwrap_or(hash ^ u64::from(at.adapter));
-            self.insert(Block::new(name, hash, at.parent, at.end_tokens, at.adapter))
-        });
+        let slot = match self.find(new.name) {
+            Some(slot) => slot,
+            None if self.has_room_for(&new) => self.insert(new),
+            None => return Err(DropReason::OverLimit),
+        };
         let block = &self.blocks[slot as usize];
         if block.fingerprint != hash || block.adapter != at.adapter {
             return Err(DropReason::AmbiguousName);
         }
-        (at.parent, at.parent_hash) = (slot, Some(hash));
+        at.parent = slot;
         self.link_hybrid(slot, name);
         Ok(slot)
     }

@@ -1,6 +1,7 @@
 use super::*;
 use crate::decode::{Attention, ExtraKey, Stored};
 use prefixd_index::fingerprint::{self, HYBRID_MARKER, resume_point};
+use prefixd_storage::codec;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -284,6 +285,86 @@ fn blocks_that_peers_cannot_pull_are_marked() {
     assert!(run.index.contains_key(&mark));
     run.remove(&names(&prompt), Medium::Gpu, 0);
     assert!(run.index.is_empty());
+}
+
+/// The same blocks under other names, as if other tokens followed them.
+fn twins_of(mut event: Stored) -> Stored {
+    event.hashes.iter_mut().for_each(|name| *name ^= 1);
+    event
+}
+
+#[test]
+fn a_prefix_is_a_resume_point_while_one_twin_is_in_all_groups() {
+    let entry = resume_point(fingerprint::content_hash(&PROMPT[..BLOCK]));
+    let twins = [stored(&PROMPT, 0..1), twins_of(stored(&PROMPT, 0..1))];
+    for is_restored in [false, true] {
+        let mut run = Run::default();
+        for twin in &twins {
+            run.store(twin.clone());
+            run.store(Stored { group: 1, attention: Attention::State, ..twin.clone() });
+        }
+        if is_restored {
+            let file = codec::encode(*b"TEST", 1, &run.map).unwrap();
+            run.map = codec::decode::<BlockMap>(*b"TEST", 1..=1, &file).unwrap().restored();
+        }
+        run.remove(&twins[0].hashes, Medium::Gpu, 1);
+        assert!(run.index.contains_key(&entry));
+        run.remove(&twins[1].hashes, Medium::Gpu, 0);
+        assert_eq!(run.tiers(&PROMPT[..BLOCK]), [1]);
+        assert!(!run.index.contains_key(&entry), "one twin has only the attention, and the other only the state");
+    }
+}
+
+#[test]
+fn a_recovered_prefix_outlives_its_twins() {
+    let hashes: Vec<u64> = fingerprint::chain(&PROMPT, BLOCK).collect();
+    let twins = twins_of(stored(&PROMPT, 0..3));
+    for are_twins_first in [false, true] {
+        let mut run = Run::default();
+        if are_twins_first {
+            run.store(twins.clone());
+        }
+        run.store(stored(&PROMPT, 3..6));
+        let [orphan] = run.map.take_orphans().try_into().unwrap();
+        run.map.adopt(&orphan, &hashes[..3]);
+        if !are_twins_first {
+            run.store(twins.clone());
+        }
+        run.remove(&twins.hashes, Medium::Gpu, 0);
+        assert_eq!(run.tiers(&PROMPT), [1; 6]);
+        run.remove(&names(&PROMPT), Medium::Gpu, 0);
+        assert!(run.index.is_empty());
+    }
+}
+
+#[test]
+fn a_page_of_token_pairs_may_end_a_block_in_two_ways() {
+    let prompt: Vec<u32> = (0..16).collect();
+    let first = pages(&prompt, 0..16);
+    let second = twins_of(pages(&prompt, 15..16));
+    let mut run = Run::default();
+    run.map.declare_block_size(1);
+    run.store(first.clone());
+    run.store(second.clone());
+    run.remove(&first.hashes[15..], Medium::Gpu, 0);
+    assert_eq!(run.index.len(), 1);
+    run.remove(&second.hashes, Medium::Gpu, 0);
+    assert!(run.index.is_empty());
+}
+
+#[test]
+fn a_prefix_is_marked_while_peers_cannot_pull_one_of_its_twins() {
+    let prompt: Vec<u32> = (0..16).collect();
+    let mark = fingerprint::gpu_only_mark(fingerprint::chain(&prompt, BLOCK).last().unwrap());
+    let twin = twins_of(stored(&prompt, 7..8));
+    let mut run = Run::default();
+    run.map.declare_peer_tier(true);
+    run.store(stored(&prompt, 0..8));
+    run.store(twin.clone());
+    run.store(Stored { hashes: names(&prompt), medium: Medium::Host, ..Stored::default() });
+    assert!(run.index.contains_key(&mark));
+    run.remove(&twin.hashes, Medium::Gpu, 0);
+    assert!(!run.index.contains_key(&mark));
 }
 
 #[test]

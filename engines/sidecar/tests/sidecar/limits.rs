@@ -76,7 +76,8 @@ impl Subscribed {
 
     async fn store(&mut self, names: Range<u64>) {
         let names: Vec<u64> = names.collect();
-        self.events.store(None, &names, &vec![1; names.len() * BLOCK]).await;
+        let tokens: Vec<u32> = names.iter().flat_map(|name| [*name as u32; BLOCK]).collect();
+        self.events.store(None, &names, &tokens).await;
     }
 
     async fn wait_for(&self, metric: &str, value: f64) {
@@ -126,8 +127,9 @@ fn block(name: u64) -> Stored {
 #[test]
 fn no_kind_of_event_grows_a_full_map() {
     const MAX_BYTES: usize = 32 << 10;
-    let floods: [fn(u64) -> Stored; 4] = [
+    let floods: [fn(u64) -> Stored; 5] = [
         block,
+        |name| Stored { hashes: vec![name], ..block(name / 2) },
         |name| Stored { attention: Attention::State, group: 1, ..block(name) },
         |name| Stored { adapter: Adapter::Named(format!("{name:0500}")), ..block(0) },
         |name| Stored { parent: Some(u64::MAX), extra_keys: vec![vec![ExtraKey::Other; 100]], ..block(name) },

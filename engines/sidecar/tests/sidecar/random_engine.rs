@@ -1,5 +1,5 @@
 //! A simple engine with random requests, evictions, copies, tiers, resets, restarts and lost messages, against the index as the
-//! reports leave it. Each failure prints its seed.
+//! reports leave it. Every second engine uses speculative decoding. Each failure prints its seed.
 
 use crate::index_model::Index;
 use crate::index_node::Node;
@@ -11,6 +11,7 @@ use prefixd_sidecar::blocks::BlockMap;
 use prefixd_sidecar::decode::{Adapter, Attention, Batch, Event, ExtraKey, Medium, Removed, Stored};
 use prefixd_sidecar::reporter::{Identity, Reporter, Step};
 use prefixd_sidecar::subscription::{Position, Update};
+use prefixd_storage::codec;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
@@ -20,12 +21,14 @@ use std::time::{Duration, Instant};
 const BLOCK: usize = 4;
 const GPU_BLOCKS: usize = 40;
 
-/// What the engine's name of a block stands for: adapter, salt and all tokens up to its end.
+/// What the engine's name of a block stands for: adapter, salt, and all tokens up to its end and its lookahead.
 type Content = (String, Option<String>, Vec<u32>);
 
 /// An engine that names blocks by numbers.
 struct Engine {
     random: StdRng,
+    /// Number of tokens after a block that its name depends on.
+    lookahead: usize,
     names: BTreeMap<Content, u64>,
     /// Number of copies in the GPU.
     gpu: BTreeMap<Content, usize>,
@@ -36,7 +39,15 @@ struct Engine {
 impl Engine {
     fn new(seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        Self { random, names: BTreeMap::new(), gpu: BTreeMap::new(), host: BTreeSet::new(), events: Vec::new() }
+        let lookahead = usize::from(seed % 2 == 1);
+        Self {
+            random,
+            lookahead,
+            names: BTreeMap::new(),
+            gpu: BTreeMap::new(),
+            host: BTreeSet::new(),
+            events: Vec::new(),
+        }
     }
 
     fn name(&mut self, content: &Content) -> u64 {
@@ -50,9 +61,9 @@ impl Engine {
         let salt = [None, None, Some("s")][self.random.random_range(0..3)].map(str::to_owned);
         let blocks = self.random.random_range(1..8);
         // Few different tokens, so that prompts share their beginnings.
-        let tokens: Vec<u32> = (0..blocks).flat_map(|_| [self.random.random_range(0..3); BLOCK]).collect();
-        let contents: Vec<Content> =
-            (1..=blocks).map(|blocks| (adapter.clone(), salt.clone(), tokens[..blocks * BLOCK].to_vec())).collect();
+        let tokens: Vec<u32> = (0..=blocks).flat_map(|_| [self.random.random_range(0..3); BLOCK]).collect();
+        let ends = (1..=blocks).map(|blocks| blocks * BLOCK + self.lookahead);
+        let contents: Vec<Content> = ends.map(|end| (adapter.clone(), salt.clone(), tokens[..end].to_vec())).collect();
         let mut first = contents.iter().take_while(|content| self.gpu.contains_key(*content)).count();
         if first == blocks && self.random.random_bool(0.3) {
             first = blocks - 1;
@@ -75,7 +86,7 @@ impl Engine {
         let stored = Stored {
             hashes: contents[first..].iter().map(|content| self.name(content)).collect(),
             parent: first.checked_sub(1).map(|parent| self.name(&contents[parent])),
-            tokens: tokens[first * BLOCK..].to_vec(),
+            tokens: tokens[first * BLOCK..contents.len() * BLOCK].to_vec(),
             block_size: u32::try_from(BLOCK).unwrap(),
             adapter: if adapter.is_empty() { Adapter::Base } else { Adapter::Named(adapter) },
             extra_keys: key,
@@ -178,7 +189,12 @@ fn run(seed: u64) {
                 index = Index::default();
                 map.report_all();
             }
-            4..40 => engine.offload(),
+            4..8 => {
+                // The sidecar restarts with its state file.
+                let file = codec::encode(*b"TEST", 1, &map).unwrap();
+                map = codec::decode::<BlockMap>(*b"TEST", 1..=1, &file).unwrap().restored();
+            }
+            8..44 => engine.offload(),
             _ => engine.request(),
         }
         engine.events.drain(..).for_each(|event| map.apply(&event));

@@ -120,7 +120,7 @@ impl Block {
     pub(super) fn tier(&self) -> Tier {
         if self.gpu_copies > 0 {
             1
-        } else if self.host_copies > 0 || self.is_in(Medium::Disk) {
+        } else if self.host_copies > 0 || self.other_media & LOCAL_MEDIA != 0 {
             2
         } else if self.other_media != 0 {
             3
@@ -149,7 +149,7 @@ impl Block {
         }
     }
 
-    /// Adds a copy. Only the GPU and the machine's memory can have several.
+    /// Adds a copy. Only the GPU and the engine's own host memory can have several.
     pub(super) fn add_copy(&mut self, medium: Medium) {
         match medium {
             Medium::Gpu => self.gpu_copies = self.gpu_copies.saturating_add(1),
@@ -175,11 +175,18 @@ impl Block {
     }
 }
 
-pub(super) fn medium_bit(medium: Medium) -> u8 {
+/// The bits of other storage on the engine's machine.
+const LOCAL_MEDIA: u8 = medium_bit(Medium::Disk) | medium_bit(Medium::BackendHost) | medium_bit(Medium::BackendDisk);
+
+/// The bit of a storage. State files contain these bits.
+pub(super) const fn medium_bit(medium: Medium) -> u8 {
     match medium {
         Medium::Disk => 1,
         Medium::Remote => 2,
         Medium::Host => 4,
+        Medium::BackendHost => 8,
+        Medium::BackendDisk => 16,
+        Medium::BackendRemote => 32,
         Medium::Gpu | Medium::Unknown => 0,
     }
 }

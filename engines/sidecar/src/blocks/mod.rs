@@ -277,6 +277,9 @@ impl BlockMap {
     }
 
     fn remove(&mut self, event: &Removed) {
+        if event.medium == Medium::Unknown {
+            return;
+        }
         if self.hybrid.has_group(event.group) {
             return self.remove_sparse(event);
         }

@@ -1,12 +1,17 @@
 //! The copies in vLLM's offload tiers: which survive a reset, and which blocks have none.
 //!
-//! A reset never empties a folder. It empties the host memory only on request, and its event is the same either way.
-//! Copies in host memory are therefore withheld until the engine evicts one of them, which proves that all have survived.
+//! A reset never empties a secondary tier, such as a folder. It empties the host memory only on request, and its event
+//! is the same either way. Copies in host memory are therefore withheld until the engine evicts one of them, which
+//! proves that all have survived.
 
 use super::block::{FREE, LOST, MAYBE_IN_HOST, Slot};
 use super::{BlockMap, slot_of};
 use crate::decode::{Event, Medium};
 use prefixd_index::fingerprint::{GPU_ONLY_STRIDE, gpu_only_mark};
+
+/// The storage that a reset leaves alone.
+const SECONDARY_TIERS: [Medium; 5] =
+    [Medium::Disk, Medium::Remote, Medium::BackendHost, Medium::BackendDisk, Medium::BackendRemote];
 
 /// The events since a reset. The message of a reset may end with earlier evictions from host memory. Each message
 /// begins with the events of the GPU, so one of those after an event of the host memory is from a later message.
@@ -50,7 +55,7 @@ impl BlockMap {
             if block.is_in(Medium::Host) {
                 block.set(MAYBE_IN_HOST);
             }
-            for medium in [Medium::Disk, Medium::Remote] {
+            for medium in SECONDARY_TIERS {
                 if block.is_in(medium) {
                     persistent.push((slot_of(slot), medium));
                 }

@@ -274,6 +274,18 @@ fn a_folder_survives_a_reset_and_host_memory_only_with_proof() {
 }
 
 #[test]
+fn an_eviction_by_a_backend_proves_nothing_about_a_reset() {
+    let mut run = Run::default();
+    store_with_copies(&mut run, &PROMPT, &[Medium::Host, Medium::BackendHost]);
+    run.apply(Event::Cleared);
+    assert_eq!(run.tiers(&PROMPT), [2; 6]);
+    store_with_copies(&mut run, &[20, 20], &[Medium::Host]);
+    store_with_copies(&mut run, &[30, 30], &[]);
+    run.remove(&names(&PROMPT)[2..], Medium::BackendHost, 0);
+    assert_eq!(run.tiers(&PROMPT), [2, 2, 0, 0, 0, 0]);
+}
+
+#[test]
 fn blocks_that_peers_cannot_pull_are_marked() {
     let prompt: Vec<u32> = (0..16).collect();
     let mark = fingerprint::gpu_only_mark(fingerprint::chain(&prompt, BLOCK).last().unwrap());

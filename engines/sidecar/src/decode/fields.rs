@@ -22,6 +22,7 @@ pub(super) struct Fields<'m> {
     pub(super) adapter: Option<&'m str>,
     pub(super) medium: Option<&'m str>,
     pub(super) locality: Option<&'m str>,
+    pub(super) has_owner: bool,
     pub(super) salt: Option<&'m str>,
     pub(super) extra_keys: Vec<Vec<ExtraKey>>,
     pub(super) group: u32,
@@ -103,6 +104,7 @@ fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Field
         "lora_name" => fields.adapter = Some(adapter_name(reader)?),
         "medium" => fields.medium = Some(reader.text()?),
         "locality" => fields.locality = Some(reader.text()?),
+        "ownership" => fields.has_owner = !reader.text()?.is_empty(),
         "cache_salt" => fields.salt = Some(reader.text()?),
         "extra_keys" => {
             let length = reader.array_up_to(MAX_EXTRA_KEYS)?;

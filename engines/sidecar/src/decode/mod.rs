@@ -96,6 +96,9 @@ pub enum ExtraKey {
 }
 
 /// Kind of storage.
+///
+/// A storage backend that names itself in the field `ownership`, such as KVCR, stores and evicts its copies
+/// independently of the engine's own storage of the same kind.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub enum Medium {
     /// Memory of the GPU. Engines with only this one don't say so.
@@ -107,8 +110,26 @@ pub enum Medium {
     Disk,
     /// Storage that several engines share.
     Remote,
+    /// Memory of the machine, managed by a named backend.
+    BackendHost,
+    /// Disk of the machine, managed by a named backend.
+    BackendDisk,
+    /// Shared storage, managed by a named backend.
+    BackendRemote,
     /// Any other.
     Unknown,
+}
+
+impl Medium {
+    /// The same kind of storage, if a named backend manages it.
+    fn of_backend(self) -> Self {
+        match self {
+            Self::Host => Self::BackendHost,
+            Self::Disk => Self::BackendDisk,
+            Self::Remote => Self::BackendRemote,
+            _ => Self::Unknown,
+        }
+    }
 }
 
 /// What the layers of a group need to reuse a block.
@@ -188,6 +209,7 @@ impl<'m> Decoder<'m> {
 
 fn build_event(fields: Fields<'_>) -> Result<Event, DropReason> {
     let medium = medium(fields.medium, fields.locality);
+    let medium = if fields.has_owner { medium.of_backend() } else { medium };
     match fields.tag {
         "BlockStored" => Ok(Event::Stored(Stored {
             hashes: fields.hashes,

@@ -151,6 +151,18 @@ fn recognises_storage() {
 }
 
 #[test]
+fn a_named_owner_has_storage_of_its_own() {
+    let kvcr = &b"\xa4kvcr"[..];
+    let nil = &b"\xc0"[..];
+    for (name, owner, medium) in
+        [(b"\xa3CPU", nil, Medium::Host), (b"\xa3CPU", kvcr, Medium::BackendHost), (b"\xa3GPU", kvcr, Medium::Unknown)]
+    {
+        let message = with_fields(&[("type", b"\xacBlockRemoved"), ("medium", name), ("ownership", owner)]);
+        assert_eq!(decode(&message).unwrap().events, [Event::Removed(Removed { medium, ..Removed::default() })]);
+    }
+}
+
+#[test]
 fn a_host_store_in_the_message_of_a_reset_is_ignored() {
     let reset = &b"\x91\xb0AllBlocksCleared"[..];
     let store = b"\x97\xabBlockStored\x91\x01\xc0\x90\x00\xc0\xa3CPU";

@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 
 const BLOCK: usize = 4;
 const GPU_BLOCKS: usize = 40;
+/// Storage in the second tier.
+const OFFLOAD_MEDIA: [Medium; 2] = [Medium::Host, Medium::BackendHost];
 
 /// What the engine's name of a block stands for: adapter, salt, and all tokens up to its end and its lookahead.
 type Content = (String, Option<String>, Vec<u32>);
@@ -32,7 +34,8 @@ struct Engine {
     names: BTreeMap<Content, u64>,
     /// Number of copies in the GPU.
     gpu: BTreeMap<Content, usize>,
-    host: BTreeSet<Content>,
+    /// Offloaded blocks, each with its position in [`OFFLOAD_MEDIA`].
+    host: BTreeSet<(Content, usize)>,
     events: Vec<Event>,
 }
 
@@ -130,16 +133,18 @@ impl Engine {
     fn offload(&mut self) {
         let Some(content) = self.gpu.keys().choose(&mut self.random).cloned() else { return };
         let hashes = vec![self.name(&content)];
-        if self.host.insert(content.clone()) {
+        let position = self.random.random_range(0..OFFLOAD_MEDIA.len());
+        let medium = OFFLOAD_MEDIA[position];
+        if self.host.insert((content.clone(), position)) {
             // The event may come after the GPU has removed the block.
             if self.random.random_bool(0.5) && self.gpu[&content] == 1 {
                 self.remove(&content);
             }
             let block_size = u32::try_from(BLOCK).unwrap();
-            self.events.push(Event::Stored(Stored { hashes, block_size, medium: Medium::Host, ..Stored::default() }));
+            self.events.push(Event::Stored(Stored { hashes, block_size, medium, ..Stored::default() }));
         } else {
-            self.host.remove(&content);
-            self.events.push(Event::Removed(Removed { hashes, medium: Medium::Host, ..Removed::default() }));
+            self.host.remove(&(content, position));
+            self.events.push(Event::Removed(Removed { hashes, medium, ..Removed::default() }));
         }
     }
 
@@ -155,7 +160,7 @@ impl Engine {
             let root = salt.as_deref().map(fingerprint::salt_root);
             (adapter.clone(), fingerprint::chain_from(root, tokens, BLOCK).last().unwrap())
         };
-        let host = self.host.iter().map(|content| (hash(content), 2));
+        let host = self.host.iter().map(|(content, _)| (hash(content), 2));
         Index(host.chain(self.gpu.keys().map(|content| (hash(content), 1))).collect())
     }
 }

@@ -93,7 +93,7 @@ impl BlockMap {
                 }
             }
             let content = content_hash(event, position, last).ok_or(dropped(DropReason::UnknownKey))?;
-            let hash = at.prefix_hash(content);
+            let hash = self.offloaded_hash(event, *name).unwrap_or_else(|| at.prefix_hash(content));
             let slot = self.append(&mut at, Some(*name), hash).map_err(dropped)?;
             match event.medium {
                 Medium::Gpu => {
@@ -108,6 +108,14 @@ impl BlockMap {
             }
         }
         Ok(())
+    }
+
+    /// Prefix hash of a known block that vLLM has offloaded. These events have tokens, but lack the salt and the images.
+    fn offloaded_hash(&self, event: &Stored, name: u64) -> Option<u64> {
+        if event.medium == Medium::Gpu || event.attention != Attention::WholePrefix {
+            return None;
+        }
+        self.find(name).map(|slot| self.blocks[slot as usize].fingerprint)
     }
 
     /// Adds a copy of a block that the engine has named.
@@ -201,6 +209,8 @@ pub(super) fn content_hash(event: &Stored, position: usize, tokens: &[u32]) -> O
     let keys = keys(event, position);
     let keys = &keys[..keys.len() - usize::from(position == 0 && salt(event).is_some())];
     keys.iter().try_fold(fingerprint::content_hash(tokens), |content, key| match key {
+        // With speculative decoding, vLLM also lists an image that begins in the lookahead after the block.
+        ExtraKey::Media { offset, .. } if *offset >= i64::from(event.block_size) => Some(content),
         ExtraKey::Media { id, offset } => Some(fingerprint::with_media(content, id, *offset)),
         ExtraKey::Text(_) | ExtraKey::Other => None,
     })

@@ -149,6 +149,24 @@ fn an_image_changes_the_hashes_from_its_block_on() {
 }
 
 #[test]
+fn an_image_in_the_lookahead_does_not_change_the_hash() {
+    let mut run = Run::default();
+    let image = vec![ExtraKey::Media { id: "a".into(), offset: BLOCK as i64 }];
+    run.store(Stored { extra_keys: vec![image], ..stored(&PROMPT, 0..1) });
+    assert_eq!(run.tiers(&PROMPT[..BLOCK]), [1]);
+}
+
+#[test]
+fn an_offloaded_block_keeps_the_salt_that_its_event_lacks() {
+    let mut run = Run::default();
+    run.store(Stored { extra_keys: vec![vec![ExtraKey::Text("s".into())]], ..stored(&PROMPT, 0..6) });
+    run.store(Stored { medium: Medium::Host, ..stored(&PROMPT, 0..6) });
+    run.remove(&names(&PROMPT), Medium::Gpu, 0);
+    let salted = fingerprint::chain_from(Some(fingerprint::salt_root("s")), &PROMPT, BLOCK);
+    assert_eq!(run.index, salted.map(|hash| (hash, 2)).collect::<BTreeMap<u64, u8>>());
+}
+
+#[test]
 fn adopted_blocks_prove_their_ancestors_until_they_are_removed() {
     let (mut run, own) = (Run::default(), names(&PROMPT));
     let hashes: Vec<u64> = fingerprint::chain(&PROMPT, BLOCK).collect();

@@ -39,4 +39,4 @@ pub use pem::{Identity, roots};
 pub use tls_config::{
     ALPN_GRPC, ALPN_HTTP, client_config, client_config_from_files, server_config, unverified_client_config,
 };
-pub use url::{BaseUrl, is_link_local};
+pub use url::{BaseUrl, is_link_local, is_local};

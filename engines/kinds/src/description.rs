@@ -1,10 +1,11 @@
 //! The settings and event sockets that an engine reports.
 //!
-//! An engine chooses only the ports of its sockets. The host always comes from the engine's URL.
+//! An engine chooses only the ports of its sockets. The host always comes from the caller.
 
 use crate::kind::Kind;
 use crate::metrics::MAX_RANKS;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 /// Port of vLLM's events by default, and in the examples of all engines.
 pub const EVENTS_PORT: u16 = 5557;
@@ -36,6 +37,9 @@ pub struct Description {
     pub events: Events,
     /// False if `events` assumes the default ports, because the engine doesn't report its ports.
     pub has_told_sockets: bool,
+    /// The IP address in the engine's endpoint, unless that is a wildcard. The engine either listens only on this
+    /// address or connects to it, and its pages don't distinguish the two.
+    pub socket_ip: Option<IpAddr>,
     /// Settings that cost cache hits, or hide them.
     pub advice: Vec<Advice>,
     /// Start of the process in seconds since the Unix epoch, if reported.
@@ -46,11 +50,23 @@ impl Description {
     /// Says why there are no events.
     pub fn events_problem(&self) -> String {
         match &self.events {
+            Events::Outgoing(address) if self.socket_ip.is_some() => format!(
+                "the engine's endpoint is on {address}, which isn't the host of its URL: the engine connects to that \
+                 address instead of listening there, or it listens on another network interface"
+            ),
             Events::Outgoing(address) => format!(
                 "the engine connects to {address} instead of listening there: its endpoint must have a * for the host"
             ),
             _ => "the engine sends no events".to_owned(),
         }
+    }
+
+    /// The likely reason if the event sockets can't be reached; `None` if the description suggests none.
+    pub fn unreachable_reason(&self) -> Option<&'static str> {
+        self.socket_ip.map(|_| {
+            "a firewall blocks the port, or the engine connects to this address instead of listening on it, in which \
+             case its endpoint must have a * for the host"
+        })
     }
 }
 
@@ -92,7 +108,7 @@ pub enum Events {
     /// The engine reports that events are disabled.
     #[default]
     Off,
-    /// The engine connects to this address instead of listening on it.
+    /// The engine's endpoint has this address, at which subscribers can't reach it. Usually the engine connects to it.
     Outgoing(String),
 }
 
@@ -108,6 +124,12 @@ pub struct Sockets {
 /// Truncates and sanitizes a string from an engine for logging.
 pub(crate) fn shortened(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).filter(|c| !c.is_control()).collect()
+}
+
+/// Parses the host of an endpoint, which has brackets for IPv6; `None` for a name or `*`.
+pub(crate) fn host_ip(host: &str) -> Option<IpAddr> {
+    let ip: IpAddr = host.trim_start_matches('[').trim_end_matches(']').parse().ok()?;
+    Some(ip.to_canonical())
 }
 
 pub(crate) fn too_many_ranks() -> String {

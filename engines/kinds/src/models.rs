@@ -11,7 +11,7 @@ const MAX_ALIASES: usize = 8;
 pub const MAX_NAME_BYTES: usize = 1_024;
 
 /// A model or an adapter.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ServedModel {
     /// Name in requests.
     pub id: String,

@@ -3,7 +3,7 @@
 mod paths;
 mod tokenizer;
 
-use crate::description::{Advice, Description, Events, Phase, Sockets, shortened, too_many_ranks};
+use crate::description::{Advice, Description, Events, Phase, Sockets, host_ip, shortened, too_many_ranks};
 use crate::dialect::{Command, Dialect};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
 use crate::models::ServedModel;
@@ -60,6 +60,7 @@ struct ServerInfo {
 #[derive(Deserialize)]
 struct SglangEvents {
     publisher: Lenient<String>,
+    endpoint_host: Lenient<String>,
     endpoint_port_base: Lenient<u16>,
     replay_endpoint_port_base: Lenient<u16>,
     block_size: Lenient<u32>,
@@ -279,6 +280,8 @@ fn read_server_info(engine: &mut Description, info: ServerInfo, host: &str) -> R
     let is_on = events.publisher.0.as_deref() != Some("null");
     let Some(port) = events.endpoint_port_base.0.filter(|_| is_on) else { return Ok(()) };
     engine.block_tokens = events.block_size.0.unwrap_or(engine.block_tokens);
+    // SGLang listens on a specific address with `"bind": true`, and otherwise connects to it.
+    engine.socket_ip = events.endpoint_host.0.as_deref().and_then(host_ip).filter(|ip| !ip.is_unspecified());
     let ranks = events.dp_size.0.unwrap_or(1).max(1);
     if ranks > MAX_RANKS {
         return Err(too_many_ranks());

@@ -5,7 +5,9 @@ mod peer_tier;
 mod settings;
 pub(crate) mod tokenizer;
 
-use crate::description::{Advice, Description, EVENTS_PORT, Events, REPLAY_PORT, Sockets, shortened, too_many_ranks};
+use crate::description::{
+    Advice, Description, EVENTS_PORT, Events, REPLAY_PORT, Sockets, host_ip, shortened, too_many_ranks,
+};
 use crate::dialect::{Command, Dialect};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
 use crate::pages::Pages;
@@ -17,6 +19,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 const METRICS: &str = "/metrics";
 const VERSION: &str = "/version";
@@ -111,10 +114,10 @@ impl Dialect for Vllm {
         }
         engine.has_peer_tier = ranks.values().any(|rank| rank.pulls.has_peer_tier);
         engine.has_told_sockets = pages.json::<IgnoredAny>(EVENT_SOURCES).is_some();
-        engine.events = match pages.get(EVENT_SOURCES) {
-            Some(sources) if engine.has_told_sockets => read_sockets(sources, host)?,
-            _ => Events::On(ranks.into_keys().map(|rank| (rank, usual_sockets(host, rank))).collect()),
-        };
+        match pages.get(EVENT_SOURCES) {
+            Some(sources) if engine.has_told_sockets => read_sockets(engine, sources, host)?,
+            _ => engine.events = Events::On(ranks.into_keys().map(|rank| (rank, usual_sockets(host, rank))).collect()),
+        }
         Ok(())
     }
 
@@ -191,10 +194,10 @@ fn add_sample(rank: &mut RankMetrics, name: &str, sample: &Sample<'_>) -> bool {
     true
 }
 
-/// Reads the sockets of each rank from vLLM's page, which is valid JSON. vLLM listens only if the address says so.
-fn read_sockets(page: &[u8], host: &str) -> Result<Events, String> {
+/// Reads the sockets of each rank from vLLM's page, which is valid JSON.
+fn read_sockets(engine: &mut Description, page: &[u8], host: &str) -> Result<(), String> {
     if !page.trim_ascii_start().starts_with(b"{") {
-        return Ok(Events::Off);
+        return Ok(());
     }
     let sources: SmallMap<Lenient<EventSource>, MAX_RANKS> =
         serde_json::from_slice(page).map_err(|_| too_many_ranks())?;
@@ -202,16 +205,46 @@ fn read_sockets(page: &[u8], host: &str) -> Result<Events, String> {
     for (rank, source) in sources.0 {
         let Some(source) = source.0 else { continue };
         let Some(endpoint) = source.endpoint.0 else { continue };
-        if endpoint.starts_with("tcp") && !endpoint.contains('*') && !endpoint.contains("::") {
-            return Ok(Events::Outgoing(shortened(&endpoint)));
-        }
         let is_on = source.enable_kv_cache_events.0 == Some(true) && source.publisher.0.as_deref() != Some("null");
-        if is_on && let Ok(rank) = rank.parse() {
-            let replay = source.replay_endpoint.0.map(|address| with_host(&address, host));
-            ranks.insert(rank, Sockets { events: with_host(&endpoint, host), replay });
+        let Some(rank) = rank.parse::<u32>().ok().filter(|_| is_on) else { continue };
+        let may_listen = match direction(&endpoint) {
+            Direction::Listens => true,
+            Direction::Connects => false,
+            // Ranks with different addresses run on different hosts.
+            Direction::Either(ip) => *engine.socket_ip.get_or_insert(ip) == ip,
+        };
+        if !may_listen {
+            engine.events = Events::Outgoing(shortened(&endpoint));
+            return Ok(());
         }
+        let replay = source.replay_endpoint.0.map(|address| with_host(&address, host));
+        ranks.insert(rank, Sockets { events: with_host(&endpoint, host), replay });
     }
-    Ok(if ranks.is_empty() { Events::Off } else { Events::On(ranks) })
+    if !ranks.is_empty() {
+        engine.events = Events::On(ranks);
+    }
+    Ok(())
+}
+
+/// What vLLM does with the endpoint that it reports for its events.
+#[derive(Debug, PartialEq)]
+enum Direction {
+    Listens,
+    Connects,
+    /// vLLM connects to an address that the operator has set. For `tcp://*:0`, it listens on an address of its host and
+    /// reports that address.
+    Either(IpAddr),
+}
+
+/// Follows `ZmqEventPublisher` in vLLM's `distributed/kv_events.py`, which binds if an endpoint contains `*` or `::`.
+fn direction(endpoint: &str) -> Direction {
+    let Some(address) = endpoint.strip_prefix("tcp://") else { return Direction::Listens };
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    match host_ip(host) {
+        Some(ip) if !ip.is_unspecified() => Direction::Either(ip),
+        _ if address.contains('*') || address.contains("::") => Direction::Listens,
+        _ => Direction::Connects,
+    }
 }
 
 /// Replaces the host of a TCP address by the engine's. Other addresses can't be connected to, and are kept for the log.
@@ -249,15 +282,38 @@ mod tests {
     }
 
     #[test]
-    fn reads_the_sockets_of_vllm() {
-        let source = |port: u16| {
-            json!({"enable_kv_cache_events": true, "publisher": "zmq", "endpoint": format!("tcp://*:{port}"),
+    fn only_an_ip_address_leaves_open_whether_vllm_listens() {
+        let either = |ip: &str| Direction::Either(ip.parse().unwrap());
+        for (endpoint, expected) in [
+            ("tcp://*:5557", Direction::Listens),
+            ("tcp://[::]:5557", Direction::Listens),
+            ("tcp://0.0.0.0:5557", Direction::Connects),
+            ("tcp://collector:5557", Direction::Connects),
+            ("tcp://10.0.0.7:41000", either("10.0.0.7")),
+            ("tcp://[fd00::7]:41000", either("fd00::7")),
+            ("tcp://[fd00:1:2:3:4:5:6:7]:41000", either("fd00:1:2:3:4:5:6:7")),
+        ] {
+            assert_eq!(direction(endpoint), expected, "{endpoint}");
+        }
+    }
+
+    /// The events of an engine with two ranks.
+    fn events(endpoints: [&str; 2]) -> Events {
+        let [first, second] = endpoints.map(|endpoint| {
+            json!({"enable_kv_cache_events": true, "publisher": "zmq", "endpoint": endpoint,
                    "replay_endpoint": null, "topic": ""})
-        };
+        });
+        let mut engine = Description::default();
+        read_sockets(&mut engine, json!({"0": first, "1": second}).to_string().as_bytes(), "engine").unwrap();
+        engine.events
+    }
+
+    #[test]
+    fn reads_the_sockets_of_vllm() {
         let sockets = |port: u16| Sockets { events: format!("tcp://engine:{port}"), replay: None };
-        let events =
-            read_sockets(json!({"0": source(5557), "1": source(5558)}).to_string().as_bytes(), "engine").unwrap();
-        assert_eq!(events, Events::On([(0, sockets(5557)), (1, sockets(5558))].into()));
-        assert_eq!(read_sockets(b"{}", "engine").unwrap(), Events::Off);
+        let expected = Events::On([(0, sockets(5557)), (1, sockets(5558))].into());
+        assert_eq!(events(["tcp://*:5557", "tcp://*:5558"]), expected);
+        assert_eq!(events(["tcp://10.0.0.7:5557", "tcp://10.0.0.7:5558"]), expected);
+        assert!(matches!(events(["tcp://10.0.0.7:5557", "tcp://10.0.0.8:5558"]), Events::Outgoing(_)));
     }
 }

@@ -1,10 +1,16 @@
 //! Discovers an engine's kind, models and event sockets over HTTP.
 
 use crate::engine_http::EngineApi;
-use prefixd_kinds::description::Description;
+use prefixd_kinds::description::{Description, Events};
 use prefixd_kinds::models::{ServedModel, parse_models};
 use prefixd_net::http_client::{HttpError, StatusCode};
+use prefixd_net::{BaseUrl, is_local};
 use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// Timeout for resolving the name of an engine's host.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reason why an engine can't be used, with the next step for the operator.
 #[derive(Debug)]
@@ -39,7 +45,41 @@ pub async fn discover(api: &EngineApi) -> Result<Description, DiscoveryError> {
     let kind = api.reader().recognize(&models).await.map_err(no_answer)?;
     let paths = [kind.profile().load_pages, kind.profile().description_pages].concat();
     let pages = api.reader().pages(kind, &paths).await.map_err(no_answer)?;
-    kind.description(models, &pages, api.url.host()).map_err(DiscoveryError::Failed)
+    let describe = |host: &str| kind.description(models.clone(), &pages, host).map_err(DiscoveryError::Failed);
+    let mut engine = describe(api.url.host())?;
+    if kind.profile().events_flag.is_none() {
+        return Ok(engine);
+    }
+    let host_ips = resolve(&api.url).await;
+    if let (Some(ip), Events::On(_)) = (engine.socket_ip, &engine.events) {
+        if host_ips.is_empty() {
+            return Err(DiscoveryError::Failed(format!("{api}: can't resolve the host's name: check the DNS")));
+        }
+        if is_on_host(ip, &host_ips) {
+            let host = if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() };
+            engine = describe(&host)?;
+        } else {
+            engine.events = Events::Outgoing(ip.to_string());
+        }
+    }
+    Ok(engine)
+}
+
+/// The IP addresses of a URL's host; none if its name can't be resolved.
+async fn resolve(url: &BaseUrl) -> Vec<IpAddr> {
+    if let Some(ip) = url.ip() {
+        return vec![ip.to_canonical()];
+    }
+    match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((url.host(), url.port()))).await {
+        Ok(Ok(addresses)) => addresses.map(|address| address.ip().to_canonical()).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// True if an address belongs to the host that has `host_ips`. An engine must not direct a subscriber to another host.
+fn is_on_host(ip: IpAddr, host_ips: &[IpAddr]) -> bool {
+    let is_this_machine = host_ips.iter().any(IpAddr::is_loopback);
+    host_ips.contains(&ip) || is_this_machine && !ip.is_loopback() && is_local(ip)
 }
 
 async fn models_page(api: &EngineApi) -> Result<Vec<ServedModel>, DiscoveryError> {

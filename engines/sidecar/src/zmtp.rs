@@ -7,10 +7,11 @@
 use crate::budget::{MessageMemory, Share};
 use futures::stream::{self, BoxStream, StreamExt};
 use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
@@ -119,9 +120,21 @@ impl Socket {
 /// Connects to the port of a ZeroMQ address.
 pub(crate) async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
     let address = address.strip_prefix("tcp://").ok_or_else(|| io::Error::other("use tcp://HOST:PORT"))?;
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| no_answer())??;
+    let stream = timeout(CONNECT_TIMEOUT, connect_to_host(address)).await.map_err(|_| no_answer())??;
     stream.set_nodelay(true)?;
     Ok(stream)
+}
+
+/// Connects to `HOST:PORT`. For `[::1]` it also tries `127.0.0.1`, because an engine that serves HTTP on IPv6 still binds
+/// a `*` only on IPv4.
+async fn connect_to_host(address: &str) -> io::Result<TcpStream> {
+    let mut addresses: Vec<SocketAddr> = lookup_host(address).await?.collect();
+    if let [only] = addresses[..]
+        && only.ip() == Ipv6Addr::LOCALHOST
+    {
+        addresses.push((Ipv4Addr::LOCALHOST, only.port()).into());
+    }
+    TcpStream::connect(addresses.as_slice()).await
 }
 
 async fn exchange_greetings(stream: &mut (impl AsyncBufRead + AsyncWrite + Unpin)) -> io::Result<()> {

@@ -8,9 +8,9 @@ use crate::engines::config::EngineConfig;
 use crate::engines::dns::Hosts;
 use parking_lot::Mutex;
 use prefixd_index::engine::EngineStatus;
-use prefixd_net::BaseUrl;
+use prefixd_net::{BaseUrl, is_local};
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -180,15 +180,4 @@ fn reaches(address: SocketAddr, bound: SocketAddr) -> bool {
     }
     let ip = address.ip().to_canonical();
     ip == bound.ip().to_canonical() || bound.ip().is_unspecified() && is_local(ip)
-}
-
-/// True for an address of this machine, which is its own source address. Connecting a UDP socket sends nothing.
-fn is_local(ip: IpAddr) -> bool {
-    let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let source = || {
-        let socket = UdpSocket::bind((any, 0))?;
-        socket.connect((ip, 1))?;
-        socket.local_addr()
-    };
-    ip.is_loopback() || source().is_ok_and(|source| source.ip() == ip)
 }

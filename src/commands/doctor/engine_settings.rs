@@ -80,7 +80,7 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
     }
     let mut prompt = Vec::new();
     for (rank, sockets) in &sockets {
-        match check_sockets(sockets, *rank, api.url.is_loopback()).await {
+        match check_sockets(&found, sockets, *rank, api.url.is_loopback()).await {
             Ok(cached) if prompt.is_empty() => prompt = cached,
             Ok(_) => {}
             Err((effect, what)) => add(effect, &what, events_cure.clone()),
@@ -90,9 +90,16 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
 }
 
 /// Connects to the sockets of a rank. Returns the tokens of a prompt that it has cached, if there is one.
-async fn check_sockets(sockets: &Sockets, rank: u32, is_local: bool) -> Result<Vec<u32>, (Effect, String)> {
+async fn check_sockets(
+    engine: &Description,
+    sockets: &Sockets,
+    rank: u32,
+    is_local: bool,
+) -> Result<Vec<u32>, (Effect, String)> {
     if let Err(error) = probe_events(&sockets.events).await {
-        let reason = if is_local && connects_out(rank).await {
+        let reason = if let Some(reason) = engine.unreachable_reason() {
+            reason
+        } else if is_local && connects_out(rank).await {
             "the engine connects to this port instead of listening on it: its endpoint must have a * for the host"
         } else {
             "events are disabled, or the engine uses a different port"

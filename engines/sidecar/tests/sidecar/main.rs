@@ -10,3 +10,4 @@ mod index_node;
 mod limits;
 mod random_engine;
 mod recorded;
+mod sockets;

@@ -63,7 +63,7 @@ async fn each_wrong_setting_of_an_engine_is_named_with_its_cure() {
         (&[models("sglang"), ("/server_info", json!({}))], &[], &["sends no events", sglang, "--enable-metrics"]),
         // vLLM connects to an address without a *.
         (
-            &[models("vllm"), metrics.clone(), ("/kv_event_sources", source("tcp://127.0.0.1:5557"))],
+            &[models("vllm"), metrics.clone(), ("/kv_event_sources", source(&closed))],
             &[],
             &["instead of listening", "must have a *", vllm],
         ),

@@ -96,7 +96,8 @@ service:
   externalTrafficPolicy: ""
   ipFamilyPolicy: ""
   ipFamilies: []
-# Listen on IPv6 as well as IPv4. Clusters and Services with IPv6 need this.
+# Listen on IPv6 as well as IPv4. Clusters and Services with IPv6 need this. The engines' KV cache events then need
+# other settings too (docs/connect-engines.md).
 ipv6: false
 clusterDomain: cluster.local
 # Clients use the nodes of their own zone if there are any, and so don't notice a failure in another one. With "" they

@@ -40,6 +40,8 @@ pub struct Description {
     /// The IP address in the engine's endpoint, unless that is a wildcard. The engine either listens only on this
     /// address or connects to it, and its pages don't distinguish the two.
     pub socket_ip: Option<IpAddr>,
+    /// True if the engine's URL leads only to IPv6 addresses, other than loopback. The caller of a dialect sets it.
+    pub has_only_ipv6: bool,
     /// Settings that cost cache hits, or hide them.
     pub advice: Vec<Advice>,
     /// Start of the process in seconds since the Unix epoch, if reported.
@@ -63,10 +65,31 @@ impl Description {
 
     /// The likely reason if the event sockets can't be reached; `None` if the description suggests none.
     pub fn unreachable_reason(&self) -> Option<&'static str> {
-        self.socket_ip.map(|_| {
-            "a firewall blocks the port, or the engine connects to this address instead of listening on it, in which \
-             case its endpoint must have a * for the host"
-        })
+        if self.socket_ip.is_some() {
+            return Some(
+                "a firewall blocks the port, or the engine connects to this address instead of listening on it, in \
+                 which case its endpoint must have a * for the host",
+            );
+        }
+        self.has_only_ipv6.then_some("the engine's address is IPv6, but its endpoint listens only on IPv4")
+    }
+
+    /// How to enable events that reach a subscriber, as the words after "start it with"; `None` if this kind has no
+    /// events.
+    pub fn events_setup(&self) -> Option<String> {
+        let profile = self.kind.profile();
+        let flag = profile.events_flag?;
+        if !self.has_only_ipv6 {
+            return Some(flag.to_owned());
+        }
+        // On IPv6 the engine chooses the ports, so it must be able to report them.
+        if let Some(flag) = profile.ipv6_events_flag.filter(|_| self.has_told_sockets) {
+            return Some(flag.to_owned());
+        }
+        Some(format!(
+            "{flag}. Since this engine can't publish on IPv6, run `prefixd sidecar` on its host or in its pod, with \
+             --events tcp://127.0.0.1:{EVENTS_PORT} --replay tcp://127.0.0.1:{REPLAY_PORT}"
+        ))
     }
 }
 
@@ -134,4 +157,23 @@ pub(crate) fn host_ip(host: &str) -> Option<IpAddr> {
 
 pub(crate) fn too_many_ranks() -> String {
     format!("the engine has more than {MAX_RANKS} data-parallel ranks")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_for_events_fits_the_address_family() {
+        for (kind, has_told_sockets, has_only_ipv6, expected) in [
+            (Kind::Vllm, true, false, "tcp://*:5557"),
+            (Kind::Vllm, true, true, "tcp://*:0"),
+            (Kind::Vllm, false, true, "prefixd sidecar"),
+            (Kind::Sglang, true, true, "prefixd sidecar"),
+        ] {
+            let engine = Description { kind, has_told_sockets, has_only_ipv6, ..Description::default() };
+            let setup = engine.events_setup().unwrap();
+            assert!(setup.contains(expected), "{setup}");
+        }
+    }
 }

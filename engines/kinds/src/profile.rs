@@ -34,6 +34,8 @@ pub struct Profile {
     pub supports_separate_prefill: bool,
     /// The flags that enable KV cache events; `None` if this kind has no events.
     pub events_flag: Option<&'static str>,
+    /// The settings that publish the events on IPv6; `None` if this kind publishes only on IPv4.
+    pub ipv6_events_flag: Option<&'static str>,
     /// The engine's tokenization API; `None` if prefixd doesn't use this kind for tokenization.
     pub tokenizer: Option<&'static dyn Tokenizer>,
     /// The header with a request's priority, where lower numbers go first. An engine without priorities must ignore it.
@@ -71,6 +73,7 @@ impl Profile {
         supports_salts: false,
         supports_separate_prefill: false,
         events_flag: None,
+        ipv6_events_flag: None,
         tokenizer: None,
         priority_header: None,
         second_rank_header: None,

@@ -37,6 +37,11 @@ const PROFILE: Profile = Profile {
     events_flag: Some(
         r#"--kv-events-config '{"enable_kv_cache_events":true,"endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}'"#,
     ),
+    // vLLM enables IPv6 on a socket only for this endpoint. It fails to bind `[::]`.
+    ipv6_events_flag: Some(concat!(
+        "its IPv6 address in VLLM_HOST_IP, and with ",
+        r#"--kv-events-config '{"enable_kv_cache_events":true,"endpoint":"tcp://*:0","replay_endpoint":"tcp://*:0"}'"#,
+    )),
     tokenizer: Some(&tokenizer::VllmTokenizer),
     priority_header: Some("x-vllm-priority"),
     native_paths: paths::NATIVE,

@@ -62,6 +62,7 @@ pub async fn discover(api: &EngineApi) -> Result<Description, DiscoveryError> {
             engine.events = Events::Outgoing(ip.to_string());
         }
     }
+    engine.has_only_ipv6 = !host_ips.is_empty() && host_ips.iter().all(|ip| ip.is_ipv6() && !ip.is_loopback());
     Ok(engine)
 }
 

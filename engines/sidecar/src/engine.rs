@@ -235,13 +235,13 @@ impl Connection {
                 });
             } else {
                 let state = open_state(&self.settings, identity.clone()).await;
-                let rank = self.start_rank(rank_sockets.clone(), identity, state);
+                let rank = self.start_rank(engine, rank_sockets.clone(), identity, state);
                 self.ranks.insert(*number, rank);
             }
         }
     }
 
-    fn start_rank(&self, sockets: Sockets, identity: Identity, state: State) -> Rank {
+    fn start_rank(&self, engine: &Description, sockets: Sockets, identity: Identity, state: State) -> Rank {
         let replica_id = identity.replica.replica_id.clone();
         let counters = self.replicas.add(&replica_id);
         let (updates, received_updates) = mpsc::channel(UPDATES_MAX);
@@ -256,6 +256,9 @@ impl Connection {
             Arc::clone(&counters),
             Arc::clone(&self.share),
         );
+        if let (Some(reason), Some(setup)) = (engine.unreachable_reason(), engine.events_setup()) {
+            subscription.advice = Some(format!("{reason}: start it with {setup}"));
+        }
         let (file, saved) = state.unzip();
         let mut reporter = match saved.flatten().filter(|_| !self.has_failed) {
             Some((started_at, position, map)) => {

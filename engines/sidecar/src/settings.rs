@@ -100,7 +100,7 @@ impl EngineSettings {
     /// Returns the reason why the engine can't be reported, and what to do.
     pub fn problem(&self, engine: &Description) -> Option<String> {
         if self.sockets(engine).is_empty() {
-            let Some(flag) = engine.kind.profile().events_flag else {
+            let Some(setup) = engine.events_setup() else {
                 return Some(format!("{}: {WITHOUT_EVENTS}", engine.events_problem()));
             };
             let needs_sidecar = !engine.has_told_sockets && self.in_pool.is_some_and(|pool| pool.shares_host);
@@ -110,7 +110,7 @@ impl EngineSettings {
             } else {
                 ""
             };
-            return Some(format!("{}: start it with {flag}{more}", engine.events_problem()));
+            return Some(format!("{}: start it with {setup}{more}", engine.events_problem()));
         }
         let has_model = self.model.is_some() || !engine.models.is_empty();
         (!has_model).then(|| "the engine lists no model: name it with --model".to_owned())

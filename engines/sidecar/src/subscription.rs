@@ -85,6 +85,8 @@ pub struct Subscription {
     pub restarted: Arc<Notify>,
     /// Counts messages and gaps.
     pub counters: Arc<Counters>,
+    /// The likely reason and the remedy if the sockets can't be reached, for the log.
+    pub advice: Option<String>,
     /// The last message that was applied.
     last: Option<Position>,
     /// False while `last` comes from a file, and may be of an earlier process of the engine.
@@ -123,6 +125,7 @@ impl Subscription {
             updates,
             restarted,
             counters,
+            advice: None,
             last: None,
             is_same_process: true,
             can_replay: true,
@@ -218,6 +221,7 @@ impl Subscription {
                     replica = self.replica_id,
                     events = self.sockets.events,
                     %error,
+                    advice = self.advice.as_deref(),
                     "can't reach the engine's events: retrying; run `prefixd sidecar --check` to diagnose the problem"
                 );
             }

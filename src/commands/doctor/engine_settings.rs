@@ -64,8 +64,8 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
             "Wake the engine with `prefixd ctl engine wake`. A sleeping engine receives no requests.".into(),
         );
     }
-    let events_cure = match found.kind.profile().events_flag {
-        Some(flag) => format!("Start it with {flag}"),
+    let events_cure = match found.events_setup() {
+        Some(setup) => format!("Start it with {setup}"),
         None => format!("This kind of engine is not known to publish KV cache events: {WITHOUT_EVENTS}."),
     };
     if sockets.is_empty() {

@@ -4,6 +4,7 @@ use super::engine_settings::{Effect, Inspection, inspect};
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
 use futures::StreamExt;
+use prefixd_kinds::description::Description;
 use prefixd_net::BaseUrl;
 use prefixd_proto::admin::{ListReplicasRequest, TenantModel};
 use prefixd_proto::inferencecache::RegisteredReplica;
@@ -34,10 +35,11 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
     for url in urls {
         let api = EngineApi::new(&url, setup.engine_key.as_deref());
         let api = api.map_err(|error| Problem::new(error, "Correct --engine, or the --address of the sidecar."))?;
-        let Inspection { found, prompt, faults } = inspect(&EngineSettings::new(api.clone())).await?;
+        let Inspection { found, prompt, mut faults } = inspect(&EngineSettings::new(api.clone())).await?;
         if setup.model.is_empty() {
             setup.model = found.models.first().cloned().unwrap_or_default();
         }
+        ignore_private_sockets(setup, &api, &found, &mut faults).await;
         let is_listed = in_pools.contains(&url);
         let lacks_events =
             faults.iter().any(|(effect, _)| matches!(effect, Effect::NoEvents | Effect::EventsUnreachable));
@@ -81,6 +83,25 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
     Ok(warning.map_or(Outcome::Ok(text), Outcome::Warning))
 }
 
+/// Removes the faults about unreachable sockets if a subscriber does receive the engine's events. On IPv6, for example,
+/// only a sidecar can reach the sockets of SGLang.
+async fn ignore_private_sockets(
+    setup: &Setup,
+    api: &EngineApi,
+    found: &Description,
+    faults: &mut Vec<(Effect, Problem)>,
+) {
+    if faults.iter().all(|(effect, _)| *effect != Effect::EventsUnreachable) {
+        return;
+    }
+    let Some(model) = found.models.first() else { return };
+    let Ok(state) = setup.cache_state(model).await else { return };
+    let is_reported = |replica: &RegisteredReplica| replica.state() == State::Active && is_of(replica, &api.url);
+    if state.registered_replicas.iter().any(is_reported) {
+        faults.retain(|(effect, _)| *effect != Effect::EventsUnreachable);
+    }
+}
+
 /// Inspects the members of all pools that [`check_engines`] has left out: those of other models, and those that
 /// aren't registered. Returns one result for each.
 pub(super) async fn check_other_engines(setup: &Setup) -> Vec<Result<Outcome, Problem>> {
@@ -89,14 +110,15 @@ pub(super) async fn check_other_engines(setup: &Setup) -> Vec<Result<Outcome, Pr
     }
     let all = setup.pool_engines().into_iter().filter_map(|url| EngineApi::new(&url, setup.engine_key.as_deref()).ok());
     let others = all.filter(|api| setup.inspected.iter().all(|(known, _)| known.url != api.url));
-    futures::stream::iter(others).map(check_other_engine).buffered(CONCURRENT_ENGINES).collect().await
+    futures::stream::iter(others).map(|api| check_other_engine(setup, api)).buffered(CONCURRENT_ENGINES).collect().await
 }
 
-async fn check_other_engine(api: EngineApi) -> Result<Outcome, Problem> {
+async fn check_other_engine(setup: &Setup, api: EngineApi) -> Result<Outcome, Problem> {
     let Inspection { found, mut faults, .. } = match inspect(&EngineSettings::new(api.clone())).await {
         Ok(inspection) => inspection,
         Err(problem) => return Ok(Outcome::Warning(problem)),
     };
+    ignore_private_sockets(setup, &api, &found, &mut faults).await;
     faults.retain(|(effect, _)| !matches!(effect, Effect::NoEvents) || found.kind.profile().events_flag.is_some());
     match faults.into_iter().min_by_key(|(effect, _)| !matches!(effect, Effect::NoHits)) {
         Some((Effect::NoHits, problem)) => Err(problem),

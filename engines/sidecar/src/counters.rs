@@ -26,6 +26,8 @@ pub struct Counters {
     pub(crate) delivery_errors: Counter,
     pub(crate) prefill_rate: Gauge,
     pub(crate) reporting: Gauge,
+    /// 1 while the engine's events can't be reached. It isn't exported.
+    pub(crate) unreachable: Gauge,
     held: Gauge,
     queued: Gauge,
     drops: [Counter; DropReason::ALL.len()],

@@ -33,6 +33,8 @@ const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
 const START_PERIOD: Duration = Duration::from_secs(1);
 /// Time between two attempts if the engine answers, but sends no events.
 const NO_EVENTS_PERIOD: Duration = Duration::from_secs(5);
+/// Time between two searches for the new ports of an engine.
+const NEW_PORTS_PERIOD: Duration = Duration::from_secs(2);
 /// Limits the advice to turn events on to one line, however many engines a node has.
 static EVENTS_ADVICE: Once = Once::new();
 /// Updates that wait for the delivery. Further messages wait in the connection to the engine.
@@ -71,6 +73,8 @@ struct Connection {
     lacks_events: bool,
     /// The kind at the last successful discovery.
     kind: Kind,
+    /// True if the engine may have chosen its ports itself, so that they change when it restarts.
+    may_change_ports: bool,
     /// Start of the process at that discovery, if the engine stated whether it publishes events.
     described_start: Option<f64>,
     metrics_at: Instant,
@@ -96,6 +100,7 @@ pub async fn subscribe(
         problem: String::new(),
         lacks_events: false,
         kind: Kind::Unknown,
+        may_change_ports: false,
         described_start: None,
         metrics_at: Instant::now(),
         started_at: None,
@@ -128,7 +133,8 @@ impl Connection {
     /// Subscribes to the engine until a task of a rank has failed.
     async fn subscribe(&mut self) {
         while !self.ranks.values().any(Rank::has_failed) {
-            if self.discovered_at.is_none_or(|at| at.elapsed() >= DISCOVERY_PERIOD) && !self.still_lacks_events() {
+            let period = if self.has_lost_ports() { NEW_PORTS_PERIOD } else { DISCOVERY_PERIOD };
+            if self.discovered_at.is_none_or(|at| at.elapsed() >= period) && !self.still_lacks_events() {
                 self.discover().await;
             }
             if self.ranks.is_empty() {
@@ -138,6 +144,11 @@ impl Connection {
                 self.read_metrics().await;
             }
         }
+    }
+
+    /// True if the engine may have restarted with other ports. Its metrics don't always show a restart.
+    fn has_lost_ports(&self) -> bool {
+        self.may_change_ports && self.ranks.values().any(|rank| rank.counters.unreachable.get() == 1)
     }
 
     /// True if the node's reading of the metrics shows that another discovery would find no events either.
@@ -165,6 +176,7 @@ impl Connection {
         }
         if let Ok(engine) = &found {
             self.kind = engine.kind;
+            self.may_change_ports = engine.socket_ip.is_some();
             self.described_start = engine.started_at.filter(|_| engine.has_told_sockets);
         }
         self.lacks_events = found.as_ref().is_ok_and(|engine| self.settings.sockets(engine).is_empty());

@@ -208,7 +208,10 @@ impl Subscription {
         let mut is_down = false;
         loop {
             let error = match Socket::connect(&self.sockets.events, Request::Subscribe, Arc::clone(&self.share)).await {
-                Ok(socket) => return Ok(socket),
+                Ok(socket) => {
+                    self.counters.unreachable.set(0);
+                    return Ok(socket);
+                }
                 Err(error) => error,
             };
             if self.updates.is_closed() {
@@ -216,6 +219,7 @@ impl Subscription {
             }
             if !is_down && began.elapsed() >= DOWN_AFTER {
                 is_down = true;
+                self.counters.unreachable.set(1);
                 self.send(Update::Down).await?;
                 tracing::warn!(
                     replica = self.replica_id,

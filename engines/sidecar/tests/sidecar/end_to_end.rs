@@ -7,6 +7,8 @@ use prefixd_client::flags::Target;
 use prefixd_index::fingerprint;
 use prefixd_sidecar::EngineSettings;
 use prefixd_sidecar::engine_http::EngineApi;
+use prefixd_test_support::stub_engine::StubEngine;
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -121,6 +123,26 @@ async fn the_index_follows_the_engine() {
     drop(engine);
     wait_for("end of the engine", &cluster, |replica| replica.is_leaving).await;
     sidecar.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_engine_that_chooses_its_ports_is_found_again_after_a_restart() {
+    let http = StubEngine::start();
+    http.set_page("/v1/models", json!({"data": [{"id": "model", "owned_by": "vllm"}]}));
+    let (cluster, server) = Cluster::start().await;
+    let mut sidecar = None;
+    for token in [1, 2] {
+        let [events, replay] = reserve_socket_addrs();
+        let mut engine = publish_events([&events, &replay]).await;
+        let prompt = [token; BLOCK];
+        engine.store(None, &[1], &prompt).await;
+        let source = json!({"enable_kv_cache_events": true, "endpoint": events, "replay_endpoint": replay});
+        http.set_page("/kv_event_sources", json!({"0": source}));
+        sidecar.get_or_insert_with(|| Sidecar::start(&http.url(), server));
+        let found = wait_for("events at new ports", &cluster, |replica| replica.hashes == hashes(&[&prompt]));
+        tokio::time::timeout(Duration::from_secs(20), found).await.expect("sooner than the periodic discovery");
+    }
+    sidecar.unwrap().stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -125,8 +125,8 @@ pub(crate) async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Connects to `HOST:PORT`. For `[::1]` it also tries `127.0.0.1`, because an engine that serves HTTP on IPv6 still binds
-/// a `*` only on IPv4.
+/// Connects to `HOST:PORT`. For `[::1]` it also tries `127.0.0.1`, because an engine that serves HTTP on IPv6 still
+/// binds a `*` only on IPv4.
 async fn connect_to_host(address: &str) -> io::Result<TcpStream> {
     let mut addresses: Vec<SocketAddr> = lookup_host(address).await?.collect();
     if let [only] = addresses[..]

@@ -110,7 +110,8 @@ impl BlockMap {
         Ok(())
     }
 
-    /// Prefix hash of a known block that vLLM has offloaded. These events have tokens, but lack the salt and the images.
+    /// Prefix hash of a known block that vLLM has offloaded. These events have tokens, but lack the salt and the
+    /// images.
     fn offloaded_hash(&self, event: &Stored, name: u64) -> Option<u64> {
         if event.medium == Medium::Gpu || event.attention != Attention::WholePrefix {
             return None;

@@ -51,7 +51,7 @@ pub(crate) trait CommandSubmitter: Runtime {
 /// A delta on its way to the log.
 pub(crate) struct PendingDelta {
     pub(super) delta: Delta,
-    /// Cancelled when the caller has given up. The delta isn't proposed from then on, because the caller may already
+    /// Cancelled when the caller has given up. The delta is left out of later attempts, because the caller may already
     /// have sent later deltas to another node.
     pub(super) withdrawn: CancellationToken,
 }
@@ -331,11 +331,9 @@ impl Gathered {
         wanted.map(|pending| pending.delta.clone()).collect()
     }
 
-    /// Waits until all callers have given up.
-    async fn withdrawn(&self) {
-        for pending in &self.deltas {
-            pending.withdrawn.cancelled().await;
-        }
+    /// True if all callers have given up.
+    fn is_withdrawn(&self) -> bool {
+        self.deltas.iter().all(|pending| pending.withdrawn.is_cancelled())
     }
 }
 
@@ -411,20 +409,20 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         batch
     }
 
-    /// Has a batch committed. The log index is 0 if all its callers have given up.
+    /// Has a batch committed. The log index is 0 if all its callers have already given up.
+    ///
+    /// An attempt that has begun continues without its callers. Its work counts against the limits until it ends.
     async fn commit(&self, batch: &Gathered, until: Instant) -> Outcome {
+        if batch.is_withdrawn() {
+            return Ok(0);
+        }
         let command = || {
             let deltas = batch.wanted_deltas();
             Command::Deltas(vec![Batch { session: self.session, sequence: self.sequence, deltas }])
         };
-        tokio::select! {
-            biased;
-            () = batch.withdrawn() => Ok(0),
-            committed = submit_with_retry(&*self.submitter, command, batch.bytes, until) => {
-                self.shared.early_acks.record_batch(committed.is_ok());
-                Ok(committed?.index)
-            }
-        }
+        let committed = submit_with_retry(&*self.submitter, command, batch.bytes, until).await;
+        self.shared.early_acks.record_batch(committed.is_ok());
+        Ok(committed?.index)
     }
 
     /// Counts the removals of a failed batch as lost. The submissions that wait behind them fail too, because an

@@ -211,3 +211,12 @@ async fn deltas_whose_caller_has_given_up_are_not_proposed_again() {
     queues.drained().await;
     assert_eq!(sizes(&script), [1]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_counts_against_the_limits_after_its_caller_has_given_up() {
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let queues = start(&Arc::new(Script { gate: Some(gate), ..Script::default() }));
+    assert!(tokio::time::timeout(Duration::from_secs(1), submit(&queues, vec![delta("r")])).await.is_err());
+    assert!(tokio::time::timeout(Duration::from_secs(1), queues.drained()).await.is_err());
+    assert_eq!(queues.waiting_bytes(), estimated_bytes(&delta("r")));
+}

@@ -38,7 +38,8 @@ impl Router {
         is_current() && raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok() && is_current()
     }
 
-    fn rejection(&self) -> Option<ProposeError> {
+    /// Why this node, as the leader, accepts no command.
+    pub(super) fn rejection(&self) -> Option<ProposeError> {
         let context = &self.context;
         if let Some(problem) = context.disk_space.problem() {
             // While this leader looks for a voter that has space, another attempt may find that one leading.

@@ -5,13 +5,14 @@
 //! promptly, and only a limited number of blocks is open at a time.
 
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use prefixd_index::delta::Delta;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Open blocks of one ingest queue.
-pub(super) const MAX_OPEN_BLOCKS: u64 = 2_048;
+/// Open blocks of one tenant. They bypass the tenant's [window](super::fair_share), and take a few milliseconds to apply.
+pub(super) const MAX_OPEN_BLOCKS: u64 = 4_096;
 /// Age of the oldest open removal from which a node acknowledges no further removals early.
 pub(crate) const MAX_OPEN_TIME: Duration = Duration::from_secs(1);
 
@@ -23,7 +24,7 @@ pub struct EarlyAck(u64);
 pub(super) struct OpenRemoval {
     pub(super) ack: EarlyAck,
     pub(super) accepted_at: Instant,
-    queue: usize,
+    tenant: String,
     blocks: u64,
 }
 
@@ -38,30 +39,43 @@ pub(crate) struct EarlyAcks {
 #[derive(Default)]
 struct State {
     last: EarlyAck,
-    /// The time at which each open removal was accepted.
-    open: BTreeMap<EarlyAck, Instant>,
-    /// Open blocks by ingest queue, for the queues that have any.
-    open_blocks: BTreeMap<usize, u64>,
+    /// The time at which each open removal was accepted, and its ingest queue.
+    open: BTreeMap<EarlyAck, (Instant, usize)>,
+    /// Open blocks by tenant, for the tenants that have any.
+    open_blocks: BTreeMap<String, u64>,
+    /// The latest eviction of each ingest queue.
+    last_evictions: BTreeMap<usize, EarlyAck>,
     /// True if the latest batch of any queue wasn't committed.
     is_failing: bool,
     lost_blocks: u64,
 }
 
 impl EarlyAcks {
-    /// Opens a removal of at least one block. Returns `None` if the caller must wait for the commit.
-    pub(super) fn open(&self, queue: usize, blocks: u64, now: Instant) -> Option<OpenRemoval> {
+    /// Opens the removal that some deltas of one replica make. Returns `None` if the caller must wait for the commit.
+    pub(super) fn open(&self, queue: usize, deltas: &[Delta], now: Instant) -> Option<OpenRemoval> {
+        let (tenant, ..) = deltas.first()?.names();
+        let blocks = deltas.iter().map(removed_blocks).sum();
+        let is_eviction = deltas.iter().any(|delta| matches!(delta, Delta::Event(_)));
         let mut state = self.state.lock();
         let oldest = state.open.values().next();
-        let is_slow = oldest.is_some_and(|oldest| now.saturating_duration_since(*oldest) >= MAX_OPEN_TIME);
-        let open_blocks = state.open_blocks.get(&queue).unwrap_or(&0) + blocks;
+        let is_slow = oldest.is_some_and(|(oldest, _)| now.saturating_duration_since(*oldest) >= MAX_OPEN_TIME);
+        let open_blocks = state.open_blocks.get(tenant).unwrap_or(&0) + blocks;
         if state.is_failing || is_slow || open_blocks > MAX_OPEN_BLOCKS {
+            return None;
+        }
+        // The index still has the entries of open evictions. An update that seems to move one would in fact add it again.
+        let has_open_eviction = state.last_evictions.get(&queue).is_some_and(|ack| state.open.contains_key(ack));
+        if has_open_eviction && !is_eviction {
             return None;
         }
         let ack = EarlyAck(state.last.0 + 1);
         state.last = ack;
-        state.open.insert(ack, now);
-        state.open_blocks.insert(queue, open_blocks);
-        Some(OpenRemoval { ack, accepted_at: now, queue, blocks })
+        state.open.insert(ack, (now, queue));
+        state.open_blocks.insert(tenant.to_owned(), open_blocks);
+        if is_eviction {
+            state.last_evictions.insert(queue, ack);
+        }
+        Some(OpenRemoval { ack, accepted_at: now, tenant: tenant.to_owned(), blocks })
     }
 
     /// Records whether a batch of any kind was committed.
@@ -84,7 +98,7 @@ impl EarlyAcks {
         let mut state = self.state.lock();
         for removal in removals {
             state.open.remove(&removal.ack);
-            if let Some(open_blocks) = state.open_blocks.get_mut(&removal.queue) {
+            if let Some(open_blocks) = state.open_blocks.get_mut(&removal.tenant) {
                 *open_blocks -= removal.blocks;
             }
         }
@@ -97,8 +111,8 @@ impl EarlyAcks {
     }
 
     /// Returns the ingest queues that have open removals.
-    pub(super) fn open_queues(&self) -> Vec<usize> {
-        self.state.lock().open_blocks.keys().copied().collect()
+    pub(super) fn open_queues(&self) -> BTreeSet<usize> {
+        self.state.lock().open.values().map(|(_, queue)| *queue).collect()
     }
 
     /// True if a removal and all earlier ones are settled.
@@ -120,5 +134,13 @@ impl EarlyAcks {
     /// Blocks whose removal was acknowledged and then given up.
     pub(crate) fn lost_blocks(&self) -> u64 {
         self.state.lock().lost_blocks
+    }
+}
+
+/// Number of blocks that a removal evicts or moves to a colder tier.
+fn removed_blocks(delta: &Delta) -> u64 {
+    match delta {
+        Delta::Update(update) => update.blocks() as u64,
+        Delta::Event(_) | Delta::Engine(_) => 1,
     }
 }

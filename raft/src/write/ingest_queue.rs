@@ -196,12 +196,14 @@ impl IngestQueues {
         let queue = queue_of(first);
         let is_one_replica = deltas.iter().all(|delta| delta.names() == first.names());
         let bytes: usize = deltas.iter().map(estimated_bytes).sum();
+        // Removals leave room for the callers that wait.
         let has_room = self.waiting_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
-        if !is_one_replica || !has_room {
+        let has_places = self.queues[queue].submissions.capacity() > QUEUE_SUBMISSIONS / 2;
+        if !is_one_replica || !has_room || !has_places {
             return Err(deltas);
         }
         let Ok(place) = self.queues[queue].submissions.try_reserve() else { return Err(deltas) };
-        let Some(removal) = self.early_acks().open(queue, deltas.iter().map(removed_blocks).sum(), now) else {
+        let Some(removal) = self.early_acks().open(queue, &deltas, now) else {
             return Err(deltas);
         };
         let ack = removal.ack;
@@ -257,14 +259,6 @@ fn queue_of(delta: &Delta) -> usize {
     let mut hasher = DefaultHasher::new();
     delta.names().hash(&mut hasher);
     usize::try_from(hasher.finish() % QUEUES as u64).unwrap_or(0)
-}
-
-/// Number of blocks that a removal evicts or moves to a colder tier.
-fn removed_blocks(delta: &Delta) -> u64 {
-    match delta {
-        Delta::Update(update) => update.blocks() as u64,
-        Delta::Event(_) | Delta::Engine(_) => 1,
-    }
 }
 
 /// Estimated size of a delta in the log.

@@ -59,7 +59,7 @@ impl WritePath {
     pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         let context = &self.router.context;
         let is_in_contact = u128::from(context.stale_ms()) < context.config.timing.election_min.as_millis();
-        if !is_in_contact || context.reachable_leader().is_none() || self.router.disk_space_error().is_some() {
+        if !is_in_contact || context.reachable_leader().is_none() || self.router.rejection().is_some() {
             return Err(deltas);
         }
         self.ingest.submit_early(deltas)

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::write::early_acks::{MAX_OPEN_BLOCKS, MAX_OPEN_TIME};
-use prefixd_index::delta::{Event, EventKind};
+use prefixd_index::delta::{Event, EventKind, Update};
 use std::sync::Mutex;
 
 /// Leader with prepared answers that records the batches.
@@ -54,6 +54,15 @@ fn submit(queues: &IngestQueues, deltas: Vec<Delta>) -> impl Future<Output = Out
 
 fn submit_early(queues: &IngestQueues) -> Option<EarlyAck> {
     queues.submit_early(vec![delta("r")], Instant::now()).ok()
+}
+
+/// Returns a delta of another tenant, in another queue.
+fn of_other_tenant() -> Delta {
+    let of_tenant = |number: u32| {
+        let tenant = number.to_string();
+        Delta::Event(Event { kind: EventKind::AllCleared, replica: "r".into(), tenant, model: "m".into() })
+    };
+    (0..).map(of_tenant).find(|other| queue_of(other) != queue_of(&delta("r"))).unwrap()
 }
 
 fn start(script: &Arc<Script>) -> IngestQueues {
@@ -171,9 +180,9 @@ async fn open_removals_are_limited_in_number_and_age() {
         submit_early(&queues).unwrap();
     }
     assert_eq!(submit_early(&queues), None);
-    assert!(queues.submit_early(vec![delta("other")], Instant::now()).is_ok());
+    assert!(queues.submit_early(vec![of_other_tenant()], Instant::now()).is_ok());
     tokio::time::sleep(MAX_OPEN_TIME).await;
-    assert!(queues.submit_early(vec![delta("other")], Instant::now()).is_err());
+    assert!(queues.submit_early(vec![of_other_tenant()], Instant::now()).is_err());
     gate.add_permits(1_000);
     queues.drained().await;
     assert!(submit_early(&queues).is_some());
@@ -219,4 +228,22 @@ async fn an_attempt_counts_against_the_limits_after_its_caller_has_given_up() {
     assert!(tokio::time::timeout(Duration::from_secs(1), submit(&queues, vec![delta("r")])).await.is_err());
     assert!(tokio::time::timeout(Duration::from_secs(1), queues.drained()).await.is_err());
     assert_eq!(queues.waiting_bytes(), estimated_bytes(&delta("r")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_update_behind_an_open_eviction_waits_for_its_commit() {
+    let queues = start(&Arc::new(Script::default()));
+    let update = vec![Delta::Update(Update {
+        replica: "r".into(),
+        tenant: "t".into(),
+        model: "m".into(),
+        scheme: "s".into(),
+        timestamp_us: 0,
+        entries: Vec::new(),
+        stats: None,
+    })];
+    let eviction = submit_early(&queues).unwrap();
+    assert!(queues.submit_early(update.clone(), Instant::now()).is_err());
+    queues.flush(eviction).await;
+    assert!(queues.submit_early(update, Instant::now()).is_ok());
 }

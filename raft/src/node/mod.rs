@@ -120,7 +120,12 @@ impl Node {
     /// Returns the deltas if this node doesn't expect to commit them promptly, or has too many such removals. The caller
     /// then passes them to [`Node::submit`].
     pub fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
-        if self.is_stopping() || self.inner.membership.removal_reason().is_some() {
+        if self.inner.membership.removal_reason().is_some() {
+            return Err(deltas);
+        }
+        // A stop waits for this lock, so its drain finds every removal that was accepted before.
+        let _accepting = self.inner.write.accepting_removals.read();
+        if self.is_stopping() {
             return Err(deltas);
         }
         self.inner.write.submit_early(deltas)

@@ -47,6 +47,7 @@ impl Inner {
         let (started, phases) = (Instant::now(), Phases::within(timeout));
         let context = &self.context;
         context.stopping.cancel();
+        drop(self.write.accepting_removals.write());
         let Some((me, raft)) = context.raft() else {
             context.stopped.cancel();
             return;
@@ -59,6 +60,11 @@ impl Inner {
         let drained = tokio::time::timeout(context.config.timing.election_max, self.write.drained());
         if !matches!(timeout_at(started + phases.writes_drained, drained).await, Ok(Ok(()))) {
             tracing::warn!("some pending writes are not known to be committed");
+        }
+        // No caller will repeat an acknowledged removal, so it also waits for an election.
+        let queues = self.write.queues();
+        if timeout_at(started + phases.writes_drained, queues.flush(queues.early_acks().last())).await.is_err() {
+            tracing::warn!("gave up acknowledged removals; their entries may remain until they expire");
         }
         match timeout_at(started + phases.raft_stopped, raft.shutdown()).await {
             Ok(Ok(())) => {}

@@ -126,6 +126,11 @@ impl EarlyAcks {
         _ = self.settled.subscribe().wait_for(|settled| *settled >= ack).await;
     }
 
+    /// The latest early acknowledgment.
+    pub(crate) fn last(&self) -> EarlyAck {
+        self.state.lock().last
+    }
+
     /// Number of early acknowledgments so far.
     pub(crate) fn count(&self) -> u64 {
         self.state.lock().last.0

@@ -8,6 +8,7 @@ use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::fair_share::FairShare;
 use crate::write::ingest_queue::{CommandSubmitter, IngestLimits, IngestQueues, PendingDelta, submit_with_retry};
 use crate::write::routing::Router;
+use parking_lot::RwLock;
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
 use std::future::Future;
@@ -21,6 +22,8 @@ const BACKGROUND_COMMAND_BYTES: usize = 256;
 pub(crate) struct WritePath {
     pub(crate) router: Arc<Router>,
     ingest: Arc<FairShare>,
+    /// Held for reading from the check that the node isn't stopping until a removal is queued.
+    pub(crate) accepting_removals: RwLock<()>,
 }
 
 impl WritePath {
@@ -35,7 +38,11 @@ impl WritePath {
         let (stopped, published) = (context.stopped.clone(), context.state.published.clone());
         let router = Router::start(context);
         let ingest_queues = IngestQueues::start(router.clone(), limits, rand::random, &stopped);
-        Self { router, ingest: FairShare::new(ingest_queues, published, limits.queue_bytes) }
+        Self {
+            router,
+            ingest: FairShare::new(ingest_queues, published, limits.queue_bytes),
+            accepting_removals: RwLock::default(),
+        }
     }
 
     /// Queues deltas in order of submission and returns a future of their log index. It resolves once they are committed and

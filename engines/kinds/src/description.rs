@@ -40,6 +40,8 @@ pub struct Description {
     /// The IP address in the engine's endpoint, unless that is a wildcard. The engine either listens only on this
     /// address or connects to it, and its pages don't distinguish the two.
     pub socket_ip: Option<IpAddr>,
+    /// The data-parallel ranks whose sockets are on a `socket_ip` outside the engine's host. Only `--events` reaches them.
+    pub unreachable_ranks: Vec<u32>,
     /// True if the engine's URL leads only to IPv6 addresses, other than loopback. The caller of a dialect sets it.
     pub has_only_ipv6: bool,
     /// Settings that cost cache hits, or hide them.

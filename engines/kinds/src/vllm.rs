@@ -231,6 +231,10 @@ fn read_sockets(engine: &mut Description, page: &[u8], host: &str) -> Result<(),
     Ok(())
 }
 
+/// Lowest port that Linux chooses for `tcp://*:0` by default. A lower port was set by the operator, and whatever listens
+/// there may be another engine.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+
 /// What vLLM does with the endpoint that it reports for its events.
 #[derive(Debug, PartialEq)]
 enum Direction {
@@ -244,9 +248,10 @@ enum Direction {
 /// Follows `ZmqEventPublisher` in vLLM's `distributed/kv_events.py`, which binds if an endpoint contains `*` or `::`.
 fn direction(endpoint: &str) -> Direction {
     let Some(address) = endpoint.strip_prefix("tcp://") else { return Direction::Listens };
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+    let is_ephemeral = port.parse::<u16>().is_ok_and(|port| port >= FIRST_EPHEMERAL_PORT);
     match host_ip(host) {
-        Some(ip) if !ip.is_unspecified() => Direction::Either(ip),
+        Some(ip) if !ip.is_unspecified() && is_ephemeral => Direction::Either(ip),
         _ if address.contains('*') || address.contains("::") => Direction::Listens,
         _ => Direction::Connects,
     }
@@ -294,6 +299,7 @@ mod tests {
             ("tcp://[::]:5557", Direction::Listens),
             ("tcp://0.0.0.0:5557", Direction::Connects),
             ("tcp://collector:5557", Direction::Connects),
+            ("tcp://10.0.0.7:5557", Direction::Connects),
             ("tcp://10.0.0.7:41000", either("10.0.0.7")),
             ("tcp://[fd00::7]:41000", either("fd00::7")),
             ("tcp://[fd00:1:2:3:4:5:6:7]:41000", either("fd00:1:2:3:4:5:6:7")),
@@ -318,7 +324,8 @@ mod tests {
         let sockets = |port: u16| Sockets { events: format!("tcp://engine:{port}"), replay: None };
         let expected = Events::On([(0, sockets(5557)), (1, sockets(5558))].into());
         assert_eq!(events(["tcp://*:5557", "tcp://*:5558"]), expected);
-        assert_eq!(events(["tcp://10.0.0.7:5557", "tcp://10.0.0.7:5558"]), expected);
-        assert!(matches!(events(["tcp://10.0.0.7:5557", "tcp://10.0.0.8:5558"]), Events::Outgoing(_)));
+        let expected = Events::On([(0, sockets(41_000)), (1, sockets(42_000))].into());
+        assert_eq!(events(["tcp://10.0.0.7:41000", "tcp://10.0.0.7:42000"]), expected);
+        assert!(matches!(events(["tcp://10.0.0.7:41000", "tcp://10.0.0.8:42000"]), Events::Outgoing(_)));
     }
 }

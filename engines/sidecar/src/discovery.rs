@@ -51,7 +51,7 @@ pub async fn discover(api: &EngineApi) -> Result<Description, DiscoveryError> {
         return Ok(engine);
     }
     let host_ips = resolve(&api.url).await;
-    if let (Some(ip), Events::On(_)) = (engine.socket_ip, &engine.events) {
+    if let (Some(ip), Events::On(ranks)) = (engine.socket_ip, &engine.events) {
         if host_ips.is_empty() {
             return Err(DiscoveryError::Failed(format!("{api}: can't resolve the host's name: check the DNS")));
         }
@@ -59,6 +59,7 @@ pub async fn discover(api: &EngineApi) -> Result<Description, DiscoveryError> {
             let host = if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() };
             engine = describe(&host)?;
         } else {
+            engine.unreachable_ranks = ranks.keys().copied().collect();
             engine.events = Events::Outgoing(ip.to_string());
         }
     }

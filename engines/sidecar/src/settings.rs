@@ -87,6 +87,9 @@ impl EngineSettings {
         let known = match &engine.events {
             Events::On(sockets) => sockets.clone(),
             Events::Off | Events::Outgoing(_) if self.events.is_none() => BTreeMap::new(),
+            Events::Outgoing(_) if !engine.unreachable_ranks.is_empty() => {
+                engine.unreachable_ranks.iter().map(|rank| (*rank, Sockets::default())).collect()
+            }
             Events::Off | Events::Outgoing(_) => BTreeMap::from([(0, Sockets::default())]),
         };
         let with_flags = |(rank, sockets): (u32, Sockets)| {

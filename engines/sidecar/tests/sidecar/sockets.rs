@@ -25,7 +25,9 @@ async fn an_endpoint_with_an_ip_address_is_used_only_on_the_engine_s_host() {
         assert_eq!(discover_vllm(host, endpoint).await.events, Events::On([(0, sockets.clone())].into()), "{host}");
     }
     for endpoint in ["tcp://192.0.2.77:41000", "tcp://[2001:db8::77]:41000", "tcp://127.0.0.2:41000"] {
-        assert!(matches!(discover_vllm("127.0.0.1", endpoint).await.events, Events::Outgoing(_)), "{endpoint}");
+        let engine = discover_vllm("127.0.0.1", endpoint).await;
+        assert!(matches!(engine.events, Events::Outgoing(_)), "{endpoint}");
+        assert_eq!(engine.unreachable_ranks, [0], "{endpoint}");
     }
 }
 

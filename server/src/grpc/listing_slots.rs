@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 
 /// Maximum number of concurrent listings of a node.
 const MAX_LISTINGS: usize = 16;
-/// Maximum number of concurrent listings of one caller, so that nobody can keep others out.
+/// Maximum number of concurrent listings of one caller, which leaves slots for other callers.
 const MAX_LISTINGS_OF_CALLER: usize = 4;
 
 /// Listings in progress by caller.

@@ -19,7 +19,7 @@ use prefixd_raft::EntryChanges;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::http::HeaderMap;
@@ -36,6 +36,8 @@ const QUEUE: usize = 64;
 const ENTRIES_AT_ONCE: usize = 64;
 /// Minimum time between two reads of a stream, so that many streams read many events at a time.
 const READ_INTERVAL: Duration = Duration::from_millis(5);
+/// Average time that a reader may take for a page of a listing.
+const PAGE_ALLOWANCE: Duration = Duration::from_millis(500);
 const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_METRICS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two checks of a stream's token.
@@ -239,12 +241,16 @@ impl EventReader {
         let tenant = self.request.tenant_id.clone();
         let model = self.request.model_id.clone();
         let mut rest = Some(Listing::new(EntryFilter { tenant, model, ..EntryFilter::default() }));
+        // Only the time that the reader takes counts. A reader that is slow throughout uses up its allowance.
+        let mut allowance = context.limits.listing_page_timeout;
         while let Some(listing) = rest {
             let page = context.node.list(listing).await.map_err(|_| context.reporting.stopping_status())?;
-            let Ok(sent) = tokio::time::timeout(context.limits.listing_page_timeout, self.send_page(&page)).await
-            else {
+            let began = Instant::now();
+            let Ok(sent) = tokio::time::timeout(allowance, self.send_page(&page)).await else {
                 return Err(Status::resource_exhausted("you read the listing too slowly"));
             };
+            allowance = allowance.saturating_sub(began.elapsed()) + PAGE_ALLOWANCE;
+            allowance = allowance.min(context.limits.listing_page_timeout);
             if sent? == Sent::MissedChanges {
                 return Ok(Sent::MissedChanges);
             }

@@ -318,6 +318,8 @@ impl Ledger {
                 tracked.push(*id);
             }
         }
+        // The mean duration of a replica's requests depends on the order in which they end.
+        tracked.sort_unstable();
         for id in tracked {
             self.update(now_us, id, &Progress::Untracked);
         }
@@ -369,6 +371,7 @@ impl Ledger {
                 expired.push((*id, entry.state));
             }
         }
+        expired.sort_unstable_by_key(|(id, _)| *id);
         for (id, state) in expired {
             match state {
                 State::Proposed => self.update(now_us, id, &Progress::Rejected),

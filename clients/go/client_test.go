@@ -321,7 +321,10 @@ func TestEventsWaitForTheirCommit(t *testing.T) {
 		}
 		return nil
 	})
-	if _, err := newClient(t, Config{}, node).PublishEvent(t.Context(), &inferencecache.CacheEvent{}); err != nil {
-		t.Error(err)
+	// The fake node declines every event that passes the check of the header.
+	_, err := newClient(t, Config{}, node).PublishEvent(t.Context(), &inferencecache.CacheEvent{})
+	var declined *NotAcceptedError
+	if !errors.As(err, &declined) {
+		t.Errorf("error %v", err)
 	}
 }

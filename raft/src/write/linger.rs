@@ -13,8 +13,8 @@ pub(crate) const LEADER_LINGER: Duration = Duration::from_millis(4);
 /// Least time between two log entries with reports of engines, unless they are large.
 pub(crate) const REPORT_SPACING: Duration = Duration::from_millis(25);
 
-/// Least time between two such entries while the second is small. It is below the interval of a sidecar's reports, so it
-/// only delays engines that report at different times.
+/// Least time between two such entries while the second is small. It is below the interval of a sidecar's reports. A
+/// producer that waits for each small report can send only one report in this time.
 pub(crate) const SMALL_ENTRY_SPACING: Duration = Duration::from_millis(60);
 /// Size below which an entry is a small part of the pages that its commit writes.
 pub(crate) const SMALL_ENTRY_BYTES: usize = 8 << 10;

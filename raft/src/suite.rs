@@ -102,18 +102,24 @@ pub(crate) async fn ready(node: &Node) {
     }
 }
 
-/// Reports one entry, and returns the log index at which it is applied.
-pub(crate) async fn report_entry(node: &Node) -> u64 {
-    let singles = [(&b"h"[..], 64)].into_iter().collect();
-    let update = Update {
-        replica: "r".into(),
+/// Returns a replica's update without entries.
+pub(crate) fn empty_update(replica: &str) -> Update {
+    Update {
+        replica: replica.into(),
         tenant: "t".into(),
         model: "m".into(),
         scheme: "s".into(),
         timestamp_us: 0,
-        entries: vec![EntryGroup { adapter: "".into(), tier: 1, chain: None, singles }],
+        entries: Vec::new(),
         stats: None,
-    };
+    }
+}
+
+/// Reports one entry, and returns the log index at which it is applied.
+pub(crate) async fn report_entry(node: &Node) -> u64 {
+    let singles = [(&b"h"[..], 64)].into_iter().collect();
+    let entries = vec![EntryGroup { adapter: "".into(), tier: 1, chain: None, singles }];
+    let update = Update { entries, ..empty_update("r") };
     node.submit(vec![Delta::Update(update)]).await.unwrap()
 }
 

@@ -2,7 +2,7 @@
 //! costs much more than a report: see "What a log entry costs" in docs/STORAGE.md.
 
 use crate::runtime::Runtime;
-use prefixd_index::command::Batch;
+use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::Delta;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -13,9 +13,9 @@ pub(crate) const LEADER_LINGER: Duration = Duration::from_millis(4);
 /// Least time between two log entries with reports of engines, unless they are large.
 pub(crate) const REPORT_SPACING: Duration = Duration::from_millis(25);
 
-/// Least time between two such entries while the second is small. It is below the interval of a sidecar's reports. A
-/// producer that waits for each small report can send only one report in this time.
-pub(crate) const SMALL_ENTRY_SPACING: Duration = Duration::from_millis(60);
+/// Least time between two such entries while the second is small, and an engine of the first has not reported again. It
+/// is below the interval of a sidecar's reports.
+pub(crate) const SMALL_ENTRY_SPACING: Duration = Duration::from_millis(80);
 /// Size below which an entry is a small part of the pages that its commit writes.
 pub(crate) const SMALL_ENTRY_BYTES: usize = 8 << 10;
 
@@ -23,6 +23,18 @@ pub(crate) const SMALL_ENTRY_BYTES: usize = 8 << 10;
 pub(crate) fn are_engine_reports(batches: &[Batch]) -> bool {
     let mut deltas = batches.iter().flat_map(|batch| &batch.deltas).peekable();
     deltas.peek().is_some() && deltas.all(|delta| matches!(delta, Delta::Engine(_)))
+}
+
+/// Returns the ids of the replicas whose engines have a report in a command.
+pub(crate) fn reporting_replicas(command: &Command) -> impl Iterator<Item = &str> {
+    let batches = match command {
+        Command::Deltas(batches) => batches.as_slice(),
+        _ => &[],
+    };
+    batches.iter().flat_map(|batch| &batch.deltas).filter_map(|delta| match delta {
+        Delta::Engine(report) => Some(report.update.replica.as_str()),
+        _ => None,
+    })
 }
 
 /// Takes the items that come within a time, as long as `take` returns true.

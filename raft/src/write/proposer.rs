@@ -10,18 +10,20 @@ use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitE
 use crate::write::in_flight::InFlight;
 use crate::write::linger::{
     LEADER_LINGER, REPORT_SPACING, SMALL_ENTRY_BYTES, SMALL_ENTRY_SPACING, are_engine_reports, linger,
+    reporting_replicas,
 };
 use openraft::RaftTypeConfig;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use prefixd_index::command::{Command, StampedCommand};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 /// Commands that may wait for the task.
 const QUEUE_COMMANDS: usize = 4_096;
@@ -106,6 +108,10 @@ impl EntryBatch {
         self.items.first().is_some_and(|item| matches!(item.command, Command::Deltas(_)))
     }
 
+    fn reporting_replicas(&self) -> impl Iterator<Item = &str> {
+        self.items.iter().flat_map(|item| reporting_replicas(&item.command))
+    }
+
     /// Joins the commands into one.
     fn into_command(self) -> Option<(Command, Vec<oneshot::Sender<ProposeResult>>)> {
         let mut replies = Vec::with_capacity(self.items.len());
@@ -121,24 +127,30 @@ impl EntryBatch {
     }
 }
 
+/// The last log entry that has waited for reports of engines.
+#[derive(Default)]
+struct LastReports {
+    sent_at: Option<Instant>,
+    replicas: BTreeSet<String>,
+}
+
+impl LastReports {
+    /// Time until `spacing` has passed since the entry was sent.
+    fn time_left(&self, runtime: &impl Runtime, spacing: Duration) -> Duration {
+        let Some(sent_at) = self.sent_at else { return Duration::ZERO };
+        spacing.saturating_sub(runtime.now().saturating_duration_since(sent_at))
+    }
+}
+
 impl ProposerTask {
     /// Runs until the last handle is dropped.
     pub(crate) async fn run(mut self, node: Arc<impl RaftWriter>) {
         let mut batches: VecDeque<EntryBatch> = VecDeque::new();
         let mut in_flight = InFlight::new(IN_FLIGHT);
-        let mut reports_sent_at = None;
+        let mut last_reports = LastReports::default();
         while in_flight.wait(&mut self.queue, |item| add_to_batch(&mut batches, item, self.entry_bytes)).await {
-            let large_entry_bytes = self.entry_bytes / 4;
-            if in_flight.count() == 0 && are_reports_below(&batches, large_entry_bytes) {
-                let time_left = |spacing: Duration| match reports_sent_at {
-                    Some(sent_at) => spacing.saturating_sub(node.now().saturating_duration_since(sent_at)),
-                    None => Duration::ZERO,
-                };
-                let time = time_left(REPORT_SPACING).max(LEADER_LINGER);
-                self.wait_for_reports(&*node, &mut batches, time, large_entry_bytes).await;
-                let time = time_left(SMALL_ENTRY_SPACING);
-                self.wait_for_reports(&*node, &mut batches, time, SMALL_ENTRY_BYTES.min(large_entry_bytes)).await;
-                reports_sent_at = Some(node.now());
+            if in_flight.count() == 0 {
+                self.wait_for_reports(&*node, &mut batches, &mut last_reports).await;
             }
             while self.may_send(&batches, &in_flight) {
                 let Some(batch) = batches.pop_front() else { break };
@@ -154,23 +166,46 @@ impl ProposerTask {
         }
     }
 
-    /// Adds the commands that arrive within `time`, as long as only reports of engines wait, of less than `max_bytes`.
+    /// Adds the commands that arrive until the next entry with reports of engines is due. Returns at once if anything
+    /// else waits.
     async fn wait_for_reports(
         &mut self,
         runtime: &impl Runtime,
         batches: &mut VecDeque<EntryBatch>,
-        time: Duration,
-        max_bytes: usize,
+        last: &mut LastReports,
     ) {
-        if time.is_zero() || !are_reports_below(batches, max_bytes) {
+        let entry_bytes = self.entry_bytes;
+        let large_entry_bytes = entry_bytes / 4;
+        if !are_reports_below(batches, large_entry_bytes) {
             return;
         }
-        let entry_bytes = self.entry_bytes;
+        let time = last.time_left(runtime, REPORT_SPACING).max(LEADER_LINGER);
         let take = |item| {
             add_to_batch(batches, item, entry_bytes);
-            are_reports_below(batches, max_bytes)
+            are_reports_below(batches, large_entry_bytes)
         };
         linger(runtime, time, &mut self.queue, take).await;
+
+        // Producers that wait for each report can't add anything once all of them have reported again.
+        let mut awaited = std::mem::take(&mut last.replicas);
+        for replica in batches.iter().flat_map(EntryBatch::reporting_replicas) {
+            awaited.remove(replica);
+        }
+        let small_entry_bytes = SMALL_ENTRY_BYTES.min(large_entry_bytes);
+        let time = last.time_left(runtime, SMALL_ENTRY_SPACING);
+        if !time.is_zero() && !awaited.is_empty() && are_reports_below(batches, small_entry_bytes) {
+            let take = |item: QueuedCommand| {
+                for replica in reporting_replicas(&item.command) {
+                    awaited.remove(replica);
+                }
+                add_to_batch(batches, item, entry_bytes);
+                !awaited.is_empty() && are_reports_below(batches, small_entry_bytes)
+            };
+            linger(runtime, time, &mut self.queue, take).await;
+        }
+
+        last.sent_at = Some(runtime.now());
+        last.replicas = batches.iter().flat_map(EntryBatch::reporting_replicas).map(str::to_owned).collect();
     }
 
     fn may_send(&self, batches: &VecDeque<EntryBatch>, in_flight: &InFlight) -> bool {
@@ -259,6 +294,68 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_index::command::Batch;
+    use prefixd_index::delta::{Delta, EngineDelta};
+
+    /// Leader that commits at once, and counts its log entries.
+    #[derive(Default)]
+    struct Leader {
+        entries: AtomicUsize,
+    }
+
+    impl Runtime for Leader {}
+
+    impl RaftWriter for Leader {
+        async fn write(&self, _proposal: Proposal) -> ProposeResult {
+            self.entries.fetch_add(1, Ordering::Relaxed);
+            Ok(CommittedCommand { index: 1, reply: Reply::default() })
+        }
+
+        async fn timestamp(&self) -> u64 {
+            1
+        }
+    }
+
+    fn report(engine: u32) -> Command {
+        let update = crate::suite::empty_update(&format!("engine-{engine}"));
+        let removed = Vec::new();
+        let report =
+            EngineDelta { epoch: 1, sequence: 1, period_us: 0, is_cleared: false, removed, update, is_leaving: false };
+        Command::Deltas(vec![Batch { session: 1, sequence: 1, deltas: vec![Delta::Engine(Box::new(report))] }])
+    }
+
+    /// Lets engines send small reports for ten seconds, each at most once an `interval`. Returns the number of entries.
+    async fn entries_in_ten_seconds(engines: u32, interval: Duration) -> usize {
+        let leader = Arc::new(Leader::default());
+        let (proposer, task) = Proposer::new(1 << 20, 1 << 20);
+        tokio::spawn(task.run(leader.clone()));
+        for engine in 0..engines {
+            let proposer = proposer.clone();
+            tokio::spawn(async move {
+                let mut ticks = tokio::time::interval_at(Instant::now() + interval * engine / engines, interval);
+                loop {
+                    ticks.tick().await;
+                    assert!(proposer.propose(report(engine), 100).await.is_ok());
+                }
+            });
+        }
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        leader.entries.load(Ordering::Relaxed)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_reports_of_many_engines_share_entries() {
+        let entries = entries_in_ten_seconds(10, Duration::from_millis(100)).await;
+        assert!((100..=130).contains(&entries), "{entries} entries for 1,000 reports");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn producers_that_wait_for_each_report_are_not_held_for_others() {
+        for engines in [1, 3] {
+            let entries = entries_in_ten_seconds(engines, Duration::from_millis(1)).await;
+            assert!(entries > 380, "{entries} entries of {engines} engines");
+        }
+    }
 
     #[test]
     fn small_entries_wait_for_those_in_flight() {

@@ -79,15 +79,7 @@ async fn stops_in_time_without_a_quorum() {
     for (node, _) in &nodes[1..] {
         node.stop().await;
     }
-    let update = prefixd_index::delta::Update {
-        replica: "r".into(),
-        tenant: "t".into(),
-        model: "m".into(),
-        scheme: "s".into(),
-        timestamp_us: 0,
-        entries: Vec::new(),
-        stats: None,
-    };
+    let update = crate::suite::empty_update("r");
     let in_flight = nodes[0].0.submit(vec![prefixd_index::delta::Delta::Update(update)]);
     let timeout = Duration::from_secs(3);
     let began = Instant::now();

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::write::early_acks::{MAX_OPEN_BLOCKS, MAX_OPEN_TIME};
-use prefixd_index::delta::{Event, EventKind, Update};
+use prefixd_index::delta::{Event, EventKind};
 use std::sync::Mutex;
 
 /// Leader with prepared answers that records the batches.
@@ -233,15 +233,7 @@ async fn an_attempt_counts_against_the_limits_after_its_caller_has_given_up() {
 #[tokio::test(start_paused = true)]
 async fn an_update_behind_an_open_eviction_waits_for_its_commit() {
     let queues = start(&Arc::new(Script::default()));
-    let update = vec![Delta::Update(Update {
-        replica: "r".into(),
-        tenant: "t".into(),
-        model: "m".into(),
-        scheme: "s".into(),
-        timestamp_us: 0,
-        entries: Vec::new(),
-        stats: None,
-    })];
+    let update = vec![Delta::Update(crate::suite::empty_update("r"))];
     let eviction = submit_early(&queues).unwrap();
     assert!(queues.submit_early(update.clone(), Instant::now()).is_err());
     queues.flush(eviction).await;

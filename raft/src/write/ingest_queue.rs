@@ -29,7 +29,7 @@ const QUEUE_SUBMISSIONS: usize = 8_192;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 /// Interval at which the queues send the removals for which nobody waits. All queues send at the same times, so that
 /// their batches can share a log entry.
-const REMOVAL_INTERVAL: Duration = Duration::from_millis(25);
+const REMOVAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Removals are acknowledged early only while the queues use less than this fraction of their limit in bytes.
 const EARLY_ACK_BYTES_DIVISOR: usize = 4;
 /// Estimated size of a delta without its hashes.

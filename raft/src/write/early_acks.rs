@@ -5,7 +5,7 @@
 //! promptly, and only a limited number of blocks is open at a time.
 
 use parking_lot::Mutex;
-use prefixd_index::delta::Delta;
+use prefixd_index::delta::{Delta, Event, EventKind, Update};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -26,7 +26,12 @@ pub(super) struct OpenRemoval {
     pub(super) accepted_at: Instant,
     tenant: String,
     blocks: u64,
+    /// Its keys in [`State::open_evictions`].
+    evictions: Vec<Eviction>,
 }
+
+/// An ingest queue and an evicted hash.
+type Eviction = (usize, Vec<u8>);
 
 /// The early acknowledgments of a node.
 #[derive(Default)]
@@ -43,11 +48,27 @@ struct State {
     open: BTreeMap<EarlyAck, (Instant, usize)>,
     /// Open blocks by tenant, for the tenants that have any.
     open_blocks: BTreeMap<String, u64>,
-    /// The latest eviction of each ingest queue.
-    last_evictions: BTreeMap<usize, EarlyAck>,
+    /// The latest open removal that evicts each hash.
+    open_evictions: BTreeMap<Eviction, EarlyAck>,
     /// True if the latest batch of any queue wasn't committed.
     is_failing: bool,
     lost_blocks: u64,
+}
+
+impl State {
+    /// True if an update names a hash with an open eviction. The index still has that entry, so the update seems to
+    /// move it, but would in fact add it again.
+    fn restores_evicted_entry(&self, queue: usize, update: &Update) -> bool {
+        for group in &update.entries {
+            let chained = group.chain.iter().flat_map(|chain| chain.blocks());
+            for (hash, _) in chained.chain(group.singles.iter()) {
+                if self.open_evictions.contains_key(&(queue, hash.to_vec())) {
+                    return true;
+                }
+            }
+        }
+        false
+    }
 }
 
 impl EarlyAcks {
@@ -55,7 +76,6 @@ impl EarlyAcks {
     pub(super) fn open(&self, queue: usize, deltas: &[Delta], now: Instant) -> Option<OpenRemoval> {
         let (tenant, ..) = deltas.first()?.names();
         let blocks = deltas.iter().map(removed_blocks).sum();
-        let is_eviction = deltas.iter().any(|delta| matches!(delta, Delta::Event(_)));
         let mut state = self.state.lock();
         let oldest = state.open.values().next();
         let is_slow = oldest.is_some_and(|(oldest, _)| now.saturating_duration_since(*oldest) >= MAX_OPEN_TIME);
@@ -63,19 +83,24 @@ impl EarlyAcks {
         if state.is_failing || is_slow || open_blocks > MAX_OPEN_BLOCKS {
             return None;
         }
-        // The index still has the entries of open evictions. An update that seems to move one would in fact add it again.
-        let has_open_eviction = state.last_evictions.get(&queue).is_some_and(|ack| state.open.contains_key(ack));
-        if has_open_eviction && !is_eviction {
-            return None;
+        let mut evictions = Vec::new();
+        for delta in deltas {
+            match delta {
+                Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, .. }) => {
+                    evictions.push((queue, hash.clone()))
+                }
+                Delta::Update(update) if state.restores_evicted_entry(queue, update) => return None,
+                _ => {}
+            }
         }
         let ack = EarlyAck(state.last.0 + 1);
         state.last = ack;
         state.open.insert(ack, (now, queue));
         state.open_blocks.insert(tenant.to_owned(), open_blocks);
-        if is_eviction {
-            state.last_evictions.insert(queue, ack);
+        for eviction in &evictions {
+            state.open_evictions.insert(eviction.clone(), ack);
         }
-        Some(OpenRemoval { ack, accepted_at: now, tenant: tenant.to_owned(), blocks })
+        Some(OpenRemoval { ack, accepted_at: now, tenant: tenant.to_owned(), blocks, evictions })
     }
 
     /// Records whether a batch of any kind was committed.
@@ -98,6 +123,11 @@ impl EarlyAcks {
         let mut state = self.state.lock();
         for removal in removals {
             state.open.remove(&removal.ack);
+            for eviction in &removal.evictions {
+                if state.open_evictions.get(eviction) == Some(&removal.ack) {
+                    state.open_evictions.remove(eviction);
+                }
+            }
             if let Some(open_blocks) = state.open_blocks.get_mut(&removal.tenant) {
                 *open_blocks -= removal.blocks;
             }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::write::early_acks::{MAX_OPEN_BLOCKS, MAX_OPEN_TIME};
-use prefixd_index::delta::{Event, EventKind};
+use prefixd_index::delta::{EntryGroup, Event, EventKind, Update};
 use std::sync::Mutex;
 
 /// Leader with prepared answers that records the batches.
@@ -231,11 +231,19 @@ async fn an_attempt_counts_against_the_limits_after_its_caller_has_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_update_behind_an_open_eviction_waits_for_its_commit() {
+async fn an_update_behind_an_open_eviction_of_its_hash_waits_for_its_commit() {
     let queues = start(&Arc::new(Script::default()));
-    let update = vec![Delta::Update(crate::suite::empty_update("r"))];
-    let eviction = submit_early(&queues).unwrap();
-    assert!(queues.submit_early(update.clone(), Instant::now()).is_err());
+    let demote = |hash: &[u8]| {
+        let singles = [(hash, 64)].into_iter().collect();
+        let entries = vec![EntryGroup { adapter: "".into(), tier: 2, chain: None, singles }];
+        let update = Update { entries, ..crate::suite::empty_update("r") };
+        queues.submit_early(vec![Delta::Update(update)], Instant::now())
+    };
+    let kind = EventKind::PrefixEvicted { hash: b"evicted".to_vec(), adapter: String::new() };
+    let event = Event { kind, replica: "r".into(), tenant: "t".into(), model: "m".into() };
+    let eviction = queues.submit_early(vec![Delta::Event(event)], Instant::now()).unwrap();
+    assert!(demote(b"evicted").is_err());
+    assert!(demote(b"other").is_ok());
     queues.flush(eviction).await;
-    assert!(queues.submit_early(update, Instant::now()).is_ok());
+    assert!(demote(b"evicted").is_ok());
 }

@@ -52,6 +52,10 @@ impl Inner {
             context.stopped.cancel();
             return;
         };
+        // If all nodes are stopped at once, the quorum lasts only for a moment.
+        let queues = self.write.queues();
+        let last_removal = queues.early_acks().last();
+        _ = tokio::time::timeout(context.config.timing.heartbeat, queues.flush(last_removal)).await;
         let resigned = self.membership.resign(me.node_id, &raft);
         if timeout_at(started + phases.leadership_transferred, resigned).await.is_err() {
             tracing::warn!("could not transfer leadership in time: an election will find a leader");
@@ -62,8 +66,7 @@ impl Inner {
             tracing::warn!("some pending writes are not known to be committed");
         }
         // No caller will repeat an acknowledged removal, so it also waits for an election.
-        let queues = self.write.queues();
-        if timeout_at(started + phases.writes_drained, queues.flush(queues.early_acks().last())).await.is_err() {
+        if timeout_at(started + phases.writes_drained, queues.flush(last_removal)).await.is_err() {
             tracing::warn!("gave up acknowledged removals; their entries may remain until they expire");
         }
         match timeout_at(started + phases.raft_stopped, raft.shutdown()).await {

@@ -103,6 +103,13 @@ impl View {
         matches::is_demotion(&self.tables, update, now_us, scratch)
     }
 
+    /// True if an update has entries, and its timestamp is so old that they have expired at `now_us`.
+    pub fn has_expired(&self, update: &Update, now_us: u64) -> bool {
+        let ttl_us = self.tables.settings.load().ttl_us(&update.tenant);
+        let has_timestamp = update.timestamp_us != 0;
+        has_timestamp && !update.entries.is_empty() && now_us.saturating_sub(update.timestamp_us) > ttl_us
+    }
+
     /// Block size with which lookups hash the token ids of a tenant, model and hash scheme.
     pub fn block_size(&self, tenant: &str, model: &str, scheme: &str, config: &RankConfig) -> BlockSize {
         block_size::of_names(&self.tables, config, tenant, model, scheme)

@@ -16,6 +16,14 @@ impl Node {
         format!("invalid data was dropped ({}); {}", cause.as_str(), cause.fix())
     }
 
+    /// Records an update whose entries had expired on arrival. Returns the warning for the producer.
+    pub fn record_expired(&self, producer: Producer) -> String {
+        let cause = DropCause::Expired;
+        let now_us = self.now_us();
+        self.published().dropped_reports.lock().record(producer, cause, 1, now_us);
+        format!("the entries of an update are older than the TTL ({}); {}", cause.as_str(), cause.fix())
+    }
+
     /// Returns a warning if the index has refused a replica, or if its entries in a hash scheme have another block size
     /// than lookups use. Call it after the replica's updates are applied.
     pub fn replica_warning(&self, id: &ReplicaId, scheme: &str) -> Option<String> {

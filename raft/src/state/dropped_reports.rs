@@ -26,6 +26,8 @@ pub(crate) enum DropCause {
     Invalid(DropReason),
     /// The index refused the replica, because its tenant has too many.
     ReplicaLimit,
+    /// The timestamp of an update is older than the TTL.
+    Expired,
 }
 
 impl DropCause {
@@ -34,13 +36,18 @@ impl DropCause {
         match self {
             Self::Invalid(reason) => reason.as_str(),
             Self::ReplicaLimit => "too_many_replicas",
+            Self::Expired => "expired",
         }
     }
 
     /// What the owner of the producer or the operator should do.
     pub(crate) fn fix(self) -> String {
-        let Self::Invalid(reason) = self else {
-            return "raise --tenant-max-replicas, or keep the replica id of an engine when it restarts".into();
+        let reason = match self {
+            Self::Invalid(reason) => reason,
+            Self::ReplicaLimit => {
+                return "raise --tenant-max-replicas, or keep the replica id of an engine when it restarts".into();
+            }
+            Self::Expired => return "set timestamp_us to the current Unix time in microseconds, or to 0".into(),
         };
         match reason {
             DropReason::EmptyReplica => "set replica_id in each update and event".into(),
@@ -155,7 +162,9 @@ impl DroppedReports {
     /// One finding for each cause, which names the producers with the most drops.
     pub(crate) fn findings(&self, now_us: u64) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for cause in DropReason::ALL.map(DropCause::Invalid).into_iter().chain([DropCause::ReplicaLimit]) {
+        for cause in
+            DropReason::ALL.map(DropCause::Invalid).into_iter().chain([DropCause::ReplicaLimit, DropCause::Expired])
+        {
             let mut records: Vec<&Record> = self.recent(cause, now_us).collect();
             if records.is_empty() {
                 continue;

@@ -27,12 +27,23 @@ impl AckWarning {
     }
 
     /// Records the dropped parts of a message with this tenant, model and replica.
-    pub(super) fn add_drops(&mut self, node: &Node, (tenant, model, replica): (&str, &str, &str), drops: &DropCounts) {
+    pub(super) fn add_drops(&mut self, node: &Node, names: (&str, &str, &str), drops: &DropCounts) {
         for (reason, count) in drops.iter() {
-            // Without the port, a producer that reconnects stays the same producer.
-            let address = self.caller.map(|caller| caller.ip().to_canonical());
-            self.add(node.record_drops(Producer::new(tenant, model, replica, address), reason, count));
+            self.add(node.record_drops(self.producer(names), reason, count));
         }
+    }
+
+    /// Records an update as dropped if its entries have already expired.
+    pub(super) fn check_timestamp(&mut self, node: &Node, update: &Update) {
+        if node.view().has_expired(update, node.now_us()) {
+            self.add(node.record_expired(self.producer((&update.tenant, &update.model, &update.replica))));
+        }
+    }
+
+    fn producer(&self, (tenant, model, replica): (&str, &str, &str)) -> Producer {
+        // Without the port, a producer that reconnects stays the same producer.
+        let address = self.caller.map(|caller| caller.ip().to_canonical());
+        Producer::new(tenant, model, replica, address)
     }
 
     /// Records an event as dropped if it is invalid.

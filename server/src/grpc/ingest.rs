@@ -145,6 +145,7 @@ impl GrpcContext {
                 self.metrics.ingest.contradiction();
                 warning.add(contradiction);
             }
+            warning.check_timestamp(&self.node, &update);
             warning.note_update(&update);
             batch.bytes += update.estimated_bytes();
             batch.deltas.push(Delta::Update(update));

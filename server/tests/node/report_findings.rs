@@ -33,6 +33,9 @@ async fn dropped_reports_are_named_with_their_producer_and_reason() {
     let ack = server.client().await.publish_event(nameless).await.unwrap().into_inner();
     assert_contains(&ack.warning, &["empty_replica"]);
 
+    let in_milliseconds = wire::CacheStateUpdate { timestamp_us: 1_800_000_000_000, ..update("d", 100) };
+    assert_contains(&report(&server, in_milliseconds).await, &["expired", "microseconds"]);
+
     let second_replica = wire::CacheStateUpdate { replica_id: "r2".into(), ..update("a", 100) };
     assert_contains(&report(&server, second_replica).await, &["\"r2\"", "--tenant-max-replicas"]);
     assert_eq!(report(&server, update("c", 100)).await, "", "the first replica is not affected");
@@ -41,6 +44,7 @@ async fn dropped_reports_are_named_with_their_producer_and_reason() {
     let expected = [
         "(chain_lengths): 1 from replica \"r1\" of tenant \"t\" and model \"m\"",
         "(empty_replica): 1 from replica \"\" of tenant \"\" and model \"\" at 127.",
+        "(expired): 1 from replica \"r1\"",
         "(too_many_replicas): 1 from replica \"r2\"",
     ];
     assert_contains(&findings_text(&status), &expected);

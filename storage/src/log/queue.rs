@@ -5,7 +5,7 @@
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::failure::StorageFailure;
 use crate::log::cache::RecordCache;
@@ -75,6 +75,8 @@ pub(super) struct QueueState {
     pub epoch: u64,
     /// Start of the commit or sync that the writer is busy with.
     pub writing_since: Option<Instant>,
+    /// Durations of the last two commits or syncs, the latest first.
+    pub last_write_times: [Duration; 2],
     pub closing: bool,
     failure: Option<Arc<StorageFailure>>,
 }
@@ -100,6 +102,7 @@ impl WriteQueue {
             pending_bytes: 0,
             epoch: 0,
             writing_since: None,
+            last_write_times: [Duration::ZERO; 2],
             closing: false,
             failure: None,
         };
@@ -130,7 +133,9 @@ impl WriteQueue {
     /// Waits for the writer's next task. `witness_sync_due` is when the commit witness must be synced.
     pub fn next_task(&self, max_bytes: usize, max_records: usize, witness_sync_due: Option<Instant>) -> WriterTask {
         let mut state = self.lock();
-        state.writing_since = None;
+        if let Some(since) = state.writing_since.take() {
+            state.last_write_times = [since.elapsed(), state.last_write_times[0]];
+        }
         loop {
             if state.failure.is_some() {
                 return WriterTask::Stop;

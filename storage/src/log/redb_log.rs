@@ -296,6 +296,7 @@ impl LogStore for RedbLog {
             records: state.record_count(),
             pending_bytes: state.pending_bytes as u64,
             writing_for: state.writing_since.map(|since| since.elapsed()),
+            write_time: state.last_write_times[0].min(state.last_write_times[1]),
         }
     }
 }

@@ -31,11 +31,11 @@ pub enum BootstrapMode {
 /// Timing of Raft and of the background tasks.
 #[derive(Clone, Debug)]
 pub struct Timing {
-    /// Interval of the leader's heartbeats.
+    /// Interval of the leader's heartbeats, and of the followers' probes.
     pub heartbeat: Duration,
-    /// Minimum time without a leader before a follower starts an election.
+    /// Time after which followers replace a leader that is silent or doesn't answer, unless disk or network are slow.
     pub election_min: Duration,
-    /// Maximum time without a leader before a follower starts an election; T in the documentation.
+    /// Lease of the leader, and the duration of a stalled log write after which the leader hands over.
     pub election_max: Duration,
     /// Time limit for a batch to be committed and applied on this node.
     pub propose_timeout: Duration,

@@ -4,12 +4,13 @@
 //! Each module may import those below it in this list, never those above:
 //!
 //! - `node`: the public [`Node`], its start, stop and background tasks, and the services of the node port
-//! - `health`: readiness, status and check-quorum
+//! - `health`: readiness and status
 //! - `disk`: full and stalled disks
 //! - `recovery`: backups, and a new cluster from a surviving disk
 //! - `write`: batching, routing to the leader, proposing
 //! - `membership`: bootstrap, joining, removal and changes by operators
 //! - `context`: what the modules above share
+//! - `election`: when to hold an election, and who stands for it
 //! - `consensus`: the implementations of openraft's traits
 //! - `state`: the thread that owns the index, snapshots, and cluster time
 //! - `transport`: channels to peers
@@ -19,6 +20,7 @@ mod consensus;
 mod context;
 mod disk;
 mod disk_space;
+mod election;
 mod entry_codec;
 pub mod finding_codes;
 mod health;

@@ -79,6 +79,8 @@ pub(crate) fn config(timing: &Timing) -> openraft::Config {
     openraft::Config {
         cluster_name: "prefixd".into(),
         heartbeat_interval: millis(timing.heartbeat),
+        // Appends that a follower has just acknowledged replace a heartbeat.
+        heartbeat_min_interval: Some(millis(timing.heartbeat / 2)),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         install_snapshot_timeout: 60_000,

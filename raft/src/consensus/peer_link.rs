@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -165,15 +164,12 @@ impl PeerLink {
     }
 }
 
-/// Encodes an append request. Returns an error while this leader must not send heartbeats.
+/// Encodes an append request.
 pub(crate) fn append_to_wire(
     me: &PeerIdentity,
     target: u64,
     rpc: &AppendEntriesRequest<TypeConfig>,
 ) -> Result<wire::AppendEntriesRequest, Unreachable<TypeConfig>> {
-    if me.heartbeats_stopped.load(Ordering::Relaxed) {
-        return Err(Unreachable::new(&AnyError::error("this leader has lost its quorum and sends no heartbeats")));
-    }
     Ok(wire::AppendEntriesRequest {
         header: Some(me.header(target)),
         vote: Some(wire_vote(&rpc.vote)),

@@ -5,6 +5,7 @@ use crate::config::NodeConfig;
 use crate::consensus::instance::{Raft, RaftInstance};
 use crate::consensus::no_space::PeersWithoutSpace;
 use crate::disk_space::DiskSpace;
+use crate::election::task::ElectionState;
 use crate::state::apply_thread::ApplyHandle;
 use crate::transport::channels::Dialer;
 use crate::transport::disk_history::DiskHistory;
@@ -35,6 +36,7 @@ pub(crate) struct Context {
     pub(crate) start_id: u64,
     pub(crate) state: ApplyHandle,
     pub(crate) raft: RaftInstance,
+    pub(crate) election: ElectionState,
     /// Identity of this node in its cluster, once it belongs to one.
     pub(crate) identity: OnceLock<Arc<PeerIdentity>>,
     pub(crate) disk_space: Arc<DiskSpace>,
@@ -86,6 +88,7 @@ impl Context {
             start_id: rand::random_range(1..=u64::MAX),
             state,
             raft: RaftInstance::default(),
+            election: ElectionState::default(),
             identity: OnceLock::new(),
             disk_space,
             peers_without_space: Arc::default(),

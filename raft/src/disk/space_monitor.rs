@@ -9,15 +9,12 @@ use std::time::Duration;
 /// Interval of the measurements.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Measures the free space until the node stops. A node whose disk is low still votes, but doesn't stand for election.
+/// Measures the free space until the node stops.
 pub(crate) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
     let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
     while ticker.tick().await {
         update(&storage).await;
-        if let Some((_, raft)) = context.raft() {
-            raft.runtime_config().elect(!context.disk_space.is_low());
-        }
     }
 }
 

@@ -1,6 +1,5 @@
-//! Readiness and status of a node, stalls of its disk and process, and what a leader does that has lost its quorum.
+//! Readiness and status of a node, and stalls of its disk and process.
 
-pub(crate) mod leader_isolation;
 pub(crate) mod quorum_margin;
 pub(crate) mod readiness;
 pub(crate) mod readiness_tracker;

@@ -6,7 +6,8 @@
 use crate::context::Context;
 use crate::disk::storage::Storage;
 use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor};
-use crate::health::{leader_isolation, stall_detector};
+use crate::election;
+use crate::health::stall_detector;
 use crate::membership::feature_level::unsupported_level;
 use crate::membership::raft_metrics::is_newly_elected;
 use crate::node::silent_engines::SilenceDetector;
@@ -52,7 +53,7 @@ pub(crate) fn start(inner: &Arc<Inner>) {
         space_monitor::run(inner.storage.clone()).boxed(),
         directory_monitor::run(inner.storage.clone()).boxed(),
         leader_handoff::run(inner.membership.clone()).boxed(),
-        leader_isolation::run(inner.context.clone()).boxed(),
+        hold_elections(inner.clone()).boxed(),
         log_recovery::run(inner.storage.clone()).boxed(),
         stall_detector::run(inner.storage.clone()).boxed(),
         stop_raft_without_disk(inner.context.clone()).boxed(),
@@ -61,6 +62,12 @@ pub(crate) fn start(inner: &Arc<Inner>) {
     for task in tasks {
         tokio::spawn(task);
     }
+}
+
+/// Runs until Raft has stopped, because the pending writes of a stopping node may need an election.
+async fn hold_elections(inner: Arc<Inner>) {
+    let context = &inner.context;
+    context.stopped.run_until_cancelled(election::task::run(inner.clone(), context.config.timing.clone())).await;
 }
 
 async fn run_leader_tasks(inner: Arc<Inner>) {

@@ -12,7 +12,7 @@ use crate::types::current_members;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::AtomicU32;
 
 /// Runs until the node stops, or was refused by the cluster.
 pub(crate) async fn run(inner: Arc<Inner>) {
@@ -82,7 +82,6 @@ async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, 
             node_id: bootstrapped.node_id,
             feature_level: AtomicU32::new(context.state.published.summary().meta.feature_level),
             feature_max: context.config.feature_max,
-            heartbeats_stopped: AtomicBool::default(),
         })
     });
     if let Some(purged) = storage.missing_snapshot {

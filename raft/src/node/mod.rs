@@ -14,6 +14,7 @@ pub(crate) mod silent_engines;
 pub(crate) mod start;
 pub(crate) mod start_check;
 pub(crate) mod stop;
+mod voter;
 
 use crate::context::Context;
 use crate::disk::storage::Storage;

@@ -4,6 +4,7 @@
 use crate::consensus::instance::Raft;
 use crate::consensus::no_space::no_space_status;
 use crate::disk::snapshot_fetch::SnapshotStream;
+use crate::election::task::answer_probe;
 use crate::entry_codec;
 use crate::node::{Inner, live_channel};
 use crate::state::snapshot_codec;
@@ -191,7 +192,7 @@ impl Node for NodeService {
         let raft = self.admit(request.header.as_ref())?;
         let mut rpc: VoteRequest<TypeConfig> =
             VoteRequest::new(vote_from_wire(request.vote).ok_or_else(|| missing("vote"))?, pos_from_wire(request.last));
-        if request.leadership_transfer {
+        if request.leadership_transfer || self.0.context.election.is_leaderless() {
             rpc.leadership_transfer_from = Some(transferring_leader(&raft.metrics().borrow_watched()));
         }
         let answer = match request.pre_vote {
@@ -272,6 +273,11 @@ impl Node for NodeService {
         Ok(Response::new(wire::TransferLeaderResponse { accepted: answer.is_ok(), reason }))
     }
 
+    async fn probe(&self, request: Request<wire::ProbeRequest>) -> Result<Response<wire::ProbeResponse>, Status> {
+        let raft = self.admit(request.get_ref().header.as_ref())?;
+        Ok(Response::new(answer_probe(&*self.0, &raft).to_wire()))
+    }
+
     async fn forward(&self, request: Request<wire::ForwardRequest>) -> Result<Response<wire::ForwardResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.header.as_ref())?;
@@ -337,8 +343,11 @@ fn serve_append_stream(
     let input = stream::unfold((service, requests, for_requests), |(service, mut requests, state)| async move {
         let request = match requests.message().await {
             Ok(request) => request?,
-            // The leader is gone and reads no more responses.
-            Err(_) => return None,
+            Err(_) => {
+                // The leader reads no more responses, and may be dead.
+                service.0.context.election.report_broken_connection();
+                return None;
+            }
         };
         match service.admit_append(request) {
             Ok((_, rpc)) => {

@@ -25,6 +25,7 @@ const REPORT_LIMIT: Duration = Duration::from_secs(10);
 
 const FAULTY: Conditions = Conditions {
     loss: 0.025,
+    late_raft_calls: 0.008,
     late_bootstrap_calls: 0.1,
     latest_bootstrap_call: Duration::from_secs(3),
     bootstrap_call_timeout: Duration::from_millis(400),

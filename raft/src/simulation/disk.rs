@@ -5,6 +5,7 @@
 //! The simulated disk must not promise more than the storage crate's `LogStore` does. A full disk, a failed sync or a failed read ends the
 //! log, as in `RedbLog`; after a full disk it can be opened again.
 
+use crate::election::probe::DiskLatency;
 use crate::membership::bootstrap_decision::DiskState;
 use crate::simulation::executor;
 use crate::simulation::world::{Invariant, PlantedBug, World};
@@ -144,6 +145,12 @@ struct State {
     /// Positions that were durable before an earlier copy was put back.
     rolled_back: BTreeSet<LogPos>,
     stalled_until: Duration,
+    /// Time that each sync takes in addition to the usual one.
+    extra_sync_time: Duration,
+    /// Start of the log's sync in progress.
+    syncing_since: Option<Duration>,
+    /// Durations of the log's last two syncs.
+    last_sync_times: [Duration; 2],
 }
 
 /// The disk of one node. It outlives the node's processes.
@@ -306,7 +313,7 @@ impl Disk {
                 self.work.notified().await;
                 continue;
             }
-            self.sync(&world).await;
+            self.sync_log(&world).await;
             if let Some(failure) = self.sync_failure(&world) {
                 self.end_log(&world, failure);
                 continue;
@@ -407,6 +414,30 @@ impl Disk {
         executor::sleep(executor::random_duration(world.parameters.sync / 4, world.parameters.sync * 2)).await;
     }
 
+    /// Waits for a sync of the log, and measures it.
+    async fn sync_log(&self, world: &World) {
+        let began = executor::now();
+        self.state().syncing_since = Some(began);
+        let extra_sync_time = self.state().extra_sync_time;
+        executor::sleep(extra_sync_time).await;
+        self.sync(world).await;
+        let mut state = self.state();
+        state.syncing_since = None;
+        state.last_sync_times = [executor::now() - began, state.last_sync_times[0]];
+    }
+
+    /// Returns the latency of the log, as the product's store measures it.
+    pub(super) fn latency(&self) -> DiskLatency {
+        let state = self.state();
+        let pending = state.syncing_since.map_or(Duration::ZERO, |since| executor::now() - since);
+        DiskLatency { pending, usual: state.last_sync_times[0].min(state.last_sync_times[1]) }
+    }
+
+    /// Makes each further sync of the log take longer.
+    pub(super) fn slow_down(&self, extra_sync_time: Duration) {
+        self.state().extra_sync_time = extra_sync_time;
+    }
+
     /// Lets no sync finish for this long.
     pub(super) fn stall(&self, duration: Duration) {
         self.state().stalled_until = executor::now() + duration;
@@ -439,6 +470,8 @@ impl Disk {
         drop(lost);
         state.visible = state.durable.clone();
         state.opening += 1;
+        state.syncing_since = None;
+        state.last_sync_times = [Duration::ZERO; 2];
         (state.stalled_until, state.unsaved) = (Duration::ZERO, Vec::new());
         (state.is_full, state.fails_sync, state.fails_read, state.failure) = (false, false, false, None);
     }

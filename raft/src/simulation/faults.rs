@@ -3,7 +3,7 @@
 
 use crate::simulation::executor;
 use crate::simulation::process::{self, crash_for};
-use crate::simulation::world::World;
+use crate::simulation::world::{Link, World};
 use rand::RngExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,11 +39,20 @@ fn partition(world: &World) {
         1 => (false, true),
         _ => (true, true),
     });
+    let drops_only_calls = executor::random_bool(0.25);
+    let cut = |link: &mut Link| match drops_only_calls {
+        true => link.drops_calls = true,
+        false => link.is_cut = true,
+    };
     world.count("partition", apart[0], (count, u64::from(inward) * 2 + u64::from(outward)));
     for inner in &apart {
         for outer in hosts.iter().filter(|host| !apart.contains(host)) {
-            world.change_link(*outer, *inner, |link| link.is_cut |= inward);
-            world.change_link(*inner, *outer, |link| link.is_cut |= outward);
+            if inward {
+                world.change_link(*outer, *inner, cut);
+            }
+            if outward {
+                world.change_link(*inner, *outer, cut);
+            }
         }
     }
 }

@@ -39,7 +39,8 @@ pub(super) struct LateCalls {
     pub(super) longest: Duration,
 }
 
-const LATE_RAFT_CALLS: LateCalls = LateCalls { probability: 0.008, longest: Duration::from_millis(1_500) };
+/// Longest time that a call between members is held up.
+const LATEST_RAFT_CALL: Duration = Duration::from_millis(1_500);
 
 /// The delay of one message; `None` if it is lost.
 fn delay(world: &World, (from, to): (u64, u64), late: LateCalls) -> Option<Duration> {
@@ -70,6 +71,10 @@ where
     F: Future<Output = T> + Send + 'static,
 {
     let usual = world.parameters.delay * 2;
+    if world.link(from, to).drops_calls {
+        executor::sleep(limit).await;
+        return Err("no answer in time".into());
+    }
     let Some(there) = delay(world, (from, to), late) else {
         // The caller notices half of the losses before its time is up.
         executor::sleep(if executor::random_bool(0.5) { usual.min(limit) } else { limit }).await;
@@ -113,10 +118,8 @@ where
     F: Future<Output = T> + Send + 'static,
 {
     let hosts = (world.host_of(from), world.host_of(to));
-    call_host(world, hosts, LATE_RAFT_CALLS, limit, move |process| {
-        process.node().filter(|node| node.id == to).map(handle)
-    })
-    .await
+    let late = LateCalls { probability: world.conditions().late_raft_calls, longest: LATEST_RAFT_CALL };
+    call_host(world, hosts, late, limit, move |process| process.node().filter(|node| node.id == to).map(handle)).await
 }
 
 /// Creates openraft's clients.
@@ -171,7 +174,7 @@ impl SimClient {
         let answer = self
             .call(limit, move |target| async move {
                 let mut rpc = VoteRequest::new(vote_from_wire(Some(vote)).unwrap(), pos_from_wire(last));
-                if transfer {
+                if transfer || target.election.is_leaderless() {
                     rpc.leadership_transfer_from = Some(transferring_leader(&target.raft().metrics().borrow_watched()));
                 }
                 match is_pre_vote {

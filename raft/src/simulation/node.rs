@@ -3,6 +3,9 @@
 
 use crate::config::Timing;
 use crate::consensus::instance;
+use crate::election;
+use crate::election::probe::{DiskLatency, ProbeResult};
+use crate::election::task::{ElectionState, Voter, answer_probe};
 use crate::entry_codec;
 use crate::member::Member;
 use crate::runtime::Runtime;
@@ -44,6 +47,8 @@ const TICK: Duration = Duration::from_millis(150);
 const LEADER_WAIT: Duration = Duration::from_millis(200);
 /// Time limit of a question for the wall clock.
 const CLOCK_WAIT: Duration = Duration::from_millis(200);
+/// Time limit of a probe.
+const PROBE_WAIT: Duration = Duration::from_secs(2);
 /// Time in which an ingest queue retries a batch.
 pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -62,6 +67,7 @@ pub(super) struct Node {
     pub(super) changing: Arc<tokio::sync::Mutex<()>>,
     /// True from the end of a log on a full disk until Raft runs again.
     pub(super) is_reopening: AtomicBool,
+    pub(super) election: ElectionState,
     raft: Mutex<Raft>,
     instance: Mutex<RaftInstanceGuard>,
     hash_seed: u64,
@@ -109,6 +115,7 @@ pub(super) async fn start(world: &Arc<World>, process: &Process, cluster_id: u12
         receiving: tokio::sync::Mutex::default(),
         changing: Arc::default(),
         is_reopening: AtomicBool::new(false),
+        election: ElectionState::default(),
         raft: Mutex::new(raft),
         instance: Mutex::new(instance),
         hash_seed,
@@ -120,6 +127,7 @@ pub(super) async fn start(world: &Arc<World>, process: &Process, cluster_id: u12
     let session = || executor::random(|rng| rng.random());
     let ingest_queues = IngestQueues::start(node.clone(), limits, session, &CancellationToken::new());
     assert!(node.ingest_queues.set(ingest_queues).is_ok());
+    executor::spawn(election::task::run(node.clone(), timing()));
     executor::spawn(log_recovery::run(node.clone()));
     executor::spawn(run_periodic_tasks(node.clone()));
     executor::spawn(compact(node.clone()));
@@ -165,6 +173,35 @@ impl Runtime for Node {
 
     fn random_fraction(&self) -> f64 {
         executor::random(|rng| rng.random())
+    }
+}
+
+impl Voter for Node {
+    type Types = SimConfig;
+    type Machine = SimStateMachine;
+
+    fn running_raft(&self) -> Option<Raft> {
+        (!self.has_disk_failure()).then(|| self.raft())
+    }
+
+    fn election(&self) -> &ElectionState {
+        &self.election
+    }
+
+    fn disk_latency(&self) -> DiskLatency {
+        self.disk.latency()
+    }
+
+    fn has_disk_space(&self) -> bool {
+        true
+    }
+
+    async fn probe(&self, id: u64) -> ProbeResult {
+        let answer = |target: Arc<Node>| async move { Some(answer_probe(&*target, &target.running_raft()?)) };
+        match call(&self.world, (self.id, id), PROBE_WAIT, answer).await {
+            Ok(Some(answer)) => ProbeResult::Answered(answer),
+            Ok(None) | Err(_) => ProbeResult::Failed,
+        }
     }
 }
 

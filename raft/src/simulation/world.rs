@@ -53,6 +53,7 @@ pub(super) enum Invariant {
     Positions,
     Alive,
     Recovery,
+    Failover,
 }
 
 impl fmt::Display for Invariant {
@@ -76,6 +77,7 @@ impl fmt::Display for Invariant {
             Invariant::Positions => "purged <= snapshot <= applied <= committed",
             Invariant::Alive => "no node stops by itself",
             Invariant::Recovery => "the cluster recovers when the faults end",
+            Invariant::Failover => "a leader is replaced promptly if it can't serve, and only then",
         })
     }
 }
@@ -145,6 +147,8 @@ impl Parameters {
 pub(super) struct Conditions {
     /// Probability that a message is lost.
     pub(super) loss: f64,
+    /// Probability that a call between members is held up, in either direction.
+    pub(super) late_raft_calls: f64,
     /// Probability that a call of a node that is creating or joining a cluster is held up, in either direction.
     pub(super) late_bootstrap_calls: f64,
     /// Longest time that such a call is held up.
@@ -161,6 +165,7 @@ impl Default for Conditions {
     fn default() -> Self {
         Self {
             loss: 0.0,
+            late_raft_calls: 0.008,
             late_bootstrap_calls: 0.008,
             latest_bootstrap_call: Duration::from_millis(1_500),
             bootstrap_call_timeout: Duration::from_millis(500),
@@ -211,6 +216,8 @@ impl EventCounts {
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct Link {
     pub(super) is_cut: bool,
+    /// True if calls are lost, but not the answers to calls in the other direction.
+    pub(super) drops_calls: bool,
     pub(super) extra_delay: Duration,
 }
 

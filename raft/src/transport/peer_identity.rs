@@ -1,7 +1,7 @@
 //! Identity of this node in its calls to peers.
 
 use prefixd_proto::node as wire;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Identity of this node as a member of a cluster.
 #[derive(Debug)]
@@ -12,8 +12,6 @@ pub(crate) struct PeerIdentity {
     pub(crate) feature_level: AtomicU32,
     /// Highest feature level that this node reads.
     pub(crate) feature_max: u32,
-    /// This node leads but lost the quorum, so it sends no appends (see [`crate::health::leader_isolation`]).
-    pub(crate) heartbeats_stopped: AtomicBool,
 }
 
 impl PeerIdentity {

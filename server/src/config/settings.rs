@@ -192,11 +192,12 @@ settings_table! {
         stop_timeout: Option<Duration> = "", parse::optional(parse::duration(ms(100)..=days(1)));
         /// Interval at which the configuration, certificate, key and token files are checked for changes.
         reload_interval: Duration = "2s", parse::duration(ms(10)..=ms(3_600_000));
-        /// Interval between the Raft leader's heartbeats.
+        /// Interval between the Raft leader's heartbeats, and between the calls with which followers check the leader.
         heartbeat: Duration = "250ms", parse::duration(ms(10)..=ms(60_000));
-        /// Minimum time that a follower waits for a heartbeat before it starts an election.
+        /// Time after which followers replace a leader that is silent or doesn't answer. It grows with the latency of
+        /// the disk and the network. A dead process is replaced at once.
         election_min: Duration = "1s", parse::duration(ms(20)..=ms(600_000));
-        /// Maximum election timeout. Each timeout is chosen at random between --election-min and this value.
+        /// Lease of the leader, and the duration of a stalled log write after which the leader hands over.
         election_max: Duration = "2s", parse::duration(ms(20)..=ms(600_000));
         /// Time without contact with the leader after which a node becomes unready, provided that other nodes still
         /// reach the leader.

@@ -11,7 +11,7 @@ use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use prefixd_storage::{LogPos, SnapshotStore};
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::AtomicU32;
 use tempfile::TempDir;
 use tonic::Code;
 
@@ -19,13 +19,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 fn me(cluster_id: u128) -> Arc<PeerIdentity> {
     let feature_level = AtomicU32::new(1);
-    Arc::new(PeerIdentity {
-        cluster_id,
-        node_id: 1,
-        feature_level,
-        feature_max: crate::FEATURE_MAX,
-        heartbeats_stopped: AtomicBool::new(false),
-    })
+    Arc::new(PeerIdentity { cluster_id, node_id: 1, feature_level, feature_max: crate::FEATURE_MAX })
 }
 
 async fn link(me: Arc<PeerIdentity>, target: u64, addr: String, dir: &TempDir) -> PeerLink {
@@ -89,20 +83,4 @@ async fn checks_the_header_of_each_streamed_request() {
         assert_eq!(status.code(), Code::FailedPrecondition);
     }
     node.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sends_no_appends_after_losing_the_quorum() {
-    let dir = tempfile::tempdir().unwrap();
-    let me = me(7);
-    me.heartbeats_stopped.store(true, std::sync::atomic::Ordering::Relaxed);
-    let mut link = link(me, 2, "127.0.0.1:1".into(), &dir).await;
-    let heartbeat = AppendEntriesRequest { entries: Vec::new(), ..rpc(3, 1) };
-    for sent in [heartbeat, rpc(3, 1)] {
-        let status_error = answers(&mut link, vec![sent]).await;
-        assert!(
-            matches!(&status_error[..], [Err(error)] if error.to_string().contains("sends no heartbeats")),
-            "{status_error:?}"
-        );
-    }
 }

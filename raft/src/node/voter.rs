@@ -1,0 +1,63 @@
+//! The parts of a running node that [`crate::election`] needs.
+
+use crate::consensus::instance::Raft;
+use crate::consensus::state_machine::StateMachine;
+use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
+use crate::election::task::{ElectionState, Voter};
+use crate::node::Inner;
+use crate::runtime::Runtime;
+use crate::transport::channels::Purpose;
+use crate::types::TypeConfig;
+use openraft::async_runtime::watch::WatchReceiver;
+use prefixd_proto::node as wire;
+use prefixd_proto::node::node_client::NodeClient;
+use tonic::Code;
+use tonic::transport::Channel;
+
+/// Time limit of a probe, in multiples of `election_max`. A node counts as lost much sooner, but a late answer shows
+/// how slow the network is.
+const PROBE_TIMEOUTS: u32 = 10;
+
+impl Runtime for Inner {}
+
+impl Voter for Inner {
+    type Types = TypeConfig;
+    type Machine = StateMachine;
+
+    fn running_raft(&self) -> Option<Raft> {
+        self.context.raft().map(|(_, raft)| raft)
+    }
+
+    fn election(&self) -> &ElectionState {
+        &self.context.election
+    }
+
+    fn disk_latency(&self) -> DiskLatency {
+        let stats = self.storage.log.store().stats();
+        DiskLatency { pending: stats.writing_for.unwrap_or_default(), usual: stats.write_time }
+    }
+
+    fn has_disk_space(&self) -> bool {
+        !self.context.disk_space.is_low()
+    }
+
+    async fn probe(&self, id: u64) -> ProbeResult {
+        let Some((mut client, request)) = self.prepare_probe(id) else { return ProbeResult::Failed };
+        let limit = self.context.config.timing.election_max * PROBE_TIMEOUTS;
+        match tokio::time::timeout(limit, client.probe(request)).await {
+            Ok(Ok(response)) => ProbeResult::Answered(ProbeAnswer::from_wire(response.into_inner())),
+            Ok(Err(status)) if status.code() == Code::Unimplemented => ProbeResult::Unsupported,
+            Ok(Err(_)) | Err(_) => ProbeResult::Failed,
+        }
+    }
+}
+
+impl Inner {
+    /// Probes use the connection of forwarded writes, so they fail when those do.
+    fn prepare_probe(&self, id: u64) -> Option<(NodeClient<Channel>, wire::ProbeRequest)> {
+        let (me, raft) = self.context.raft()?;
+        let addr = self.context.addr_of(&raft.metrics().borrow_watched(), id)?;
+        let client = self.context.dialer.node_client(&addr, Purpose::Requests).ok()?;
+        Some((client, wire::ProbeRequest { header: Some(me.header(id)) }))
+    }
+}

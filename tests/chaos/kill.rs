@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 const NODES: usize = 3;
 /// Low numbers, so that snapshots and purges happen meanwhile.
 const FLAGS: [&str; 3] = ["--snapshot-log-entries=400", "--keep-log-entries=100", NO_EXPIRY];
-/// Medians of docs/RELIABILITY.md.
-const MEDIAN_WRITE_GAP: Duration = Duration::from_millis(2_000);
+/// Generous medians. A default run allows ten times as much.
+const MEDIAN_WRITE_GAP: Duration = Duration::from_millis(1_000);
 const MEDIAN_UNTIL_WRITE: Duration = Duration::from_millis(2_500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,7 +50,8 @@ async fn killing_the_leader_only_interrupts_writes() {
         lookups_before.summary(),
         lookups_after.summary()
     );
-    let limits = [(50.0, ELECTION_MAX * 2 + Duration::from_millis(200)), (99.0, ELECTION_MAX * 4)];
+    // The median shows that the survivors don't wait for `--election-min`.
+    let limits = [(50.0, Duration::from_millis(500)), (99.0, ELECTION_MAX)];
     write_gaps.assert_within("write gap", &limits, MEDIAN_WRITE_GAP);
     if is_long() {
         let (before, after) = (lookups_before.percentile(99.0), lookups_after.percentile(99.0));

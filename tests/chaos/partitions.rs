@@ -125,6 +125,7 @@ async fn run_partitions(how: &str, mut cluster: Cluster, network: &impl Network,
         until_ready.summary(),
         without_writes.summary()
     );
+    without_writes.assert_within("partition to a write on the others", &[(90.0, ELECTION_MAX)], MEDIAN_UNTIL_WRITE);
     until_write.assert_within("healed to a write on every node", &[(100.0, ELECTION_MAX * 3)], MEDIAN_UNTIL_WRITE);
 }
 

@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
 const MEDIAN_UNTIL_WRITE: Duration = Duration::from_millis(1_000);
+/// Limit of the median time without writes on the other nodes: `--election-min` and an election.
+const MAX_MEDIAN_WRITE_GAP: Duration = Duration::from_millis(1_500);
 /// Range of the pauses in ms, by default round; only the second is sure to cause an election. In a long run it is 0.5 to
 /// 20 s.
-const DEFAULT_PAUSES_MS: [(u64, u64); 3] = [(500, 900), (7_000, 10_000), (2_500, 4_000)];
+const DEFAULT_PAUSES_MS: [(u64, u64); 3] = [(500, 900), (4_000, 6_000), (1_000, 2_500)];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_leader_continues_without_stale_acknowledgements() {
@@ -43,7 +45,7 @@ async fn a_paused_leader_continues_without_stale_acknowledgements() {
         until_write.push(traffic.wait_writes_since(&[0, 1, 2], continued, &cluster).await);
         let statuses = cluster.wait_ready().await;
         traffic.lookups_up(leader);
-        if pause > ELECTION_MAX * 2 {
+        if pause > ELECTION_MAX {
             write_gaps.push(traffic.longest_write_gap(&others, paused));
         }
         replaced += u32::from(statuses.iter().all(|status| status.term > term));
@@ -52,10 +54,12 @@ async fn a_paused_leader_continues_without_stale_acknowledgements() {
     let summary = traffic.finish(&cluster).await;
     println!(
         "CHAOS 6 | leader paused for 0.5 to 20 s | {total} rounds, seed {seed} | replaced {replaced} times; from \
-         SIGCONT to a write on every node {}; write gap on the others in pauses over 4 s {} | {summary}",
+         SIGCONT to a write on every node {}; write gap on the others in pauses over 2 s {} | {summary}",
         until_write.summary(),
         write_gaps.summary()
     );
     assert!(replaced > 0, "no pause was long enough for an election");
+    let write_gap = write_gaps.percentile(50.0);
+    assert!(!is_long() || write_gap <= MAX_MEDIAN_WRITE_GAP, "the median write gap is {write_gap:?}");
     until_write.assert_within("SIGCONT to a write on every node", &[(100.0, ELECTION_MAX * 3)], MEDIAN_UNTIL_WRITE);
 }

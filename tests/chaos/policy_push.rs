@@ -6,6 +6,10 @@ use prefixd_harness::http::{has_policies_for, policies_for, push_policies};
 use prefixd_harness::options::{rounds, sized};
 use std::time::{Duration, Instant};
 
+/// A dead leader is replaced before a push times out. In every second round the leader is therefore paused first, for
+/// longer than `--propose-timeout`.
+const PAUSE_BEFORE_KILL: Duration = Duration::from_millis(900);
+
 /// A push of a set with a policy for one tenant.
 struct Push {
     tenant: String,
@@ -58,6 +62,10 @@ async fn push_during_kill(cluster: &mut Cluster, round: u32) -> (usize, usize) {
     let pushing = tokio::spawn(push_until_acknowledged(cluster.nodes[follower].host.clone(), round, is_killed));
     // The moment of the kill within a push differs from round to round.
     tokio::time::sleep(Duration::from_millis(20 + u64::from(round) * 37 % 150)).await;
+    if round % 2 == 1 {
+        cluster.nodes[leader].pause().await;
+        tokio::time::sleep(PAUSE_BEFORE_KILL).await;
+    }
     cluster.nodes[leader].kill();
     killed.send(true).unwrap();
     let pushes = pushing.await.unwrap();
@@ -98,7 +106,7 @@ async fn push_once_during_kill(cluster: &mut Cluster, round: u32) -> Result<(), 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_policy_push_during_a_leader_change_reaches_all_nodes_or_none() {
-    // Shorter than an election, so that some pushes are answered with an error.
+    // Shorter than `--election-min`, so that some pushes are answered with an error.
     let mut cluster =
         Cluster::new(3, &["--propose-timeout=600ms", "--snapshot-log-entries=50", "--keep-log-entries=10"]);
     cluster.start().await;

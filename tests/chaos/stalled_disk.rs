@@ -1,12 +1,11 @@
-//! Stalled disks: syncs neither end nor fail, as on a network volume whose server is away. On the leader this delays
-//! nobody; on a former leader it delays that node only; on a quorum nothing is acknowledged until a disk continues. All
-//! nodes answer lookups throughout, and log what they wait for.
+//! Stalled disks: syncs neither end nor fail, as on a network volume whose server is away. The leader hands over, and
+//! from then on its disk delays that node only. With a quorum of stalled disks, nothing is acknowledged until a disk
+//! continues. All nodes answer lookups throughout, and log what they wait for.
 
 use prefixd_harness::cluster::Cluster;
-use prefixd_harness::command_line::ctl;
 use prefixd_harness::durations::{Durations, ELECTION_MAX};
 use prefixd_harness::http::metric;
-use prefixd_harness::options::{is_long, rounds, seeded_rng};
+use prefixd_harness::options::{rounds, seeded_rng};
 use prefixd_harness::shim::{FsyncStall, library};
 use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
@@ -63,29 +62,23 @@ async fn a_stalled_disk_delays_its_own_node_only() {
     let traffic = Traffic::start(&cluster);
     let (mut write_gaps, mut after_leader, mut after_quorum) =
         (Durations::default(), Durations::default(), Durations::default());
-    let (mut kept_leadership, total) = (0, rounds(1, 20));
+    let mut handovers = Durations::default();
+    let total = rounds(1, 20);
     for _ in 0..total {
         traffic.wait_acknowledged(&[0, 1, 2], 10, &cluster).await;
         let leader = cluster.leader().await;
+        let leader_id = cluster.nodes[leader].status().await.unwrap().node_id;
+        let others: Vec<usize> = (0..NODES).filter(|node| *node != leader).collect();
         let began = Instant::now();
         let stalled = stall(&cluster, &disks, leader).await;
-        // The others are a quorum, and heartbeats need no disk.
-        write_gaps.push(traffic.longest_write_gap(&[0, 1, 2], began));
-        let next = (leader + 1 + rng.random_range(0..NODES - 1)) % NODES;
-        let leader_id = cluster.nodes[leader].status().await.unwrap().node_id;
-        let known_leader = cluster.nodes[next].status().await.unwrap().leader;
-        kept_leadership += u32::from(known_leader == Some(leader_id));
+        cluster
+            .wait_status(others[0], "another leader", |status| status.leader.is_some_and(|id| id != leader_id))
+            .await;
+        handovers.push(began.elapsed());
 
-        // After a transfer the former leader has a vote to store, and answers no peer until it is stored.
-        let others: Vec<usize> = (0..NODES).filter(|node| *node != leader).collect();
-        let replaced = Instant::now();
-        let attempt = async || {
-            let output = ctl(&cluster, next, &["transfer-leader", "--to", &format!("n{next}")]).await;
-            if output.succeeded { Ok(()) } else { Err(output.stderr) }
-        };
-        cluster.wait("a transfer of leadership", attempt).await;
-        traffic.wait_writes_since(&others, replaced, &cluster).await;
-        cluster.wait_status(next, "being the leader", |status| status.role == "leader").await;
+        // The former leader has a vote to store, and answers no peer until it is stored. The others are a quorum.
+        traffic.wait_writes_since(&others, Instant::now(), &cluster).await;
+        write_gaps.push(traffic.longest_write_gap(&others, began));
         let released = Instant::now();
         stalled.disk.end();
         after_leader.push(traffic.wait_writes_since(&[0, 1, 2], released, &cluster).await);
@@ -112,14 +105,15 @@ async fn a_stalled_disk_delays_its_own_node_only() {
     let summary = traffic.finish(&cluster).await;
     println!(
         "CHAOS 15 | stalled disks of the leader, a former leader, a quorum | {total} rounds, seed {seed} | \
-         {kept_leadership} leaders kept leadership; write gap with the leader's disk stalled {}; a former leader \
+         the leader hands over after {}; write gap on the others {}; a former leader \
          writes {} after its disk continues; with a quorum of disks stalled nothing acknowledged, writes on every \
          node {} after they continue | {summary}",
+        handovers.summary(),
         write_gaps.summary(),
         after_leader.summary(),
         after_quorum.summary()
     );
-    assert!(!is_long() || kept_leadership * 10 >= total * 9, "{kept_leadership} of {total} leaders kept leadership");
+    handovers.assert_within("handover of a leader with a stalled disk", &[(100.0, ELECTION_MAX * 2)], ELECTION_MAX);
     write_gaps.assert_within("write gap with the leader's disk stalled", &[(100.0, ELECTION_MAX)], MEDIAN);
     after_leader.assert_within("writes after a former leader's disk continued", &[(100.0, ELECTION_MAX * 3)], MEDIAN);
     after_quorum.assert_within("writes after a quorum of disks continued", &[(100.0, ELECTION_MAX * 3)], MEDIAN);

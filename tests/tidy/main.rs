@@ -45,6 +45,7 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
             &["write"],
             &["membership"],
             &["context"],
+            &["election"],
             &["consensus"],
             &["state"],
             &["transport"],

@@ -167,7 +167,7 @@ impl Cluster {
                 node.assert_running();
                 statuses.extend(node.status().await);
             }
-            // Survivors report a dead leader until their election timeout.
+            // Survivors may report a dead leader until they have elected another one.
             let leader = statuses.iter().find(|status| status.role == "leader").map(|status| status.node_id);
             let agree = leader.is_some() && statuses.iter().all(|status| status.ready && status.leader == leader);
             if agree && statuses.len() == running.len() { Ok(statuses) } else { Err(format!("{statuses:#?}")) }

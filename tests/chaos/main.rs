@@ -7,6 +7,7 @@
 mod address_change;
 mod backup_restore;
 mod bootstrap;
+mod client_view;
 mod clock_skew;
 mod comparison;
 mod corrupt_files;

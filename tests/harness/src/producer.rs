@@ -123,7 +123,8 @@ impl Producer {
         (0..BLOCKS).map(|block| block_hash(self.number, chain, block).into()).collect()
     }
 
-    fn update(&self, chain: u64) -> CacheStateUpdate {
+    /// The update that reports a chain.
+    pub fn update(&self, chain: u64) -> CacheStateUpdate {
         CacheStateUpdate {
             replica_id: "replica".into(),
             model_id: "model".into(),

@@ -28,6 +28,8 @@ const RETRANSMISSION_DELAY: Duration = Duration::from_millis(250);
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct LinkFaults {
     pub is_cut: bool,
+    /// Cuts only the connections that the link's sender opens, in both directions, as a firewall does.
+    pub holds_calls: bool,
     pub delay: Duration,
     /// Probability that a chunk is retransmitted, which delays it and everything behind it.
     pub loss: f64,
@@ -143,10 +145,19 @@ impl Links {
 impl Link {
     /// Waits while the link is cut.
     async fn wait_open(&self) {
+        self.wait_while(|faults| faults.is_cut).await;
+    }
+
+    /// Waits while the link holds the connections that its sender opens.
+    async fn wait_calls_pass(&self) {
+        self.wait_while(|faults| faults.holds_calls).await;
+    }
+
+    async fn wait_while(&self, is_held: fn(LinkFaults) -> bool) {
         let mut faults = self.faults.subscribe();
-        if faults.borrow_and_update().is_cut {
+        if is_held(*faults.borrow_and_update()) {
             self.affected.fetch_add(1, Ordering::SeqCst);
-            let _is_open = faults.wait_for(|faults| !faults.is_cut).await.is_ok();
+            let _is_open = faults.wait_for(|faults| !is_held(*faults)).await.is_ok();
         }
     }
 }
@@ -160,6 +171,8 @@ async fn accept(links: Arc<Links>, listener: std::net::TcpListener, from: usize,
 }
 
 async fn connect(links: Arc<Links>, client: TcpStream, from: usize, to: usize) {
+    let caller = links.get(from, to);
+    caller.wait_calls_pass().await;
     // A handshake takes both links.
     for (from, to) in [(from, to), (to, from)] {
         links.get(from, to).wait_open().await;
@@ -172,13 +185,21 @@ async fn connect(links: Arc<Links>, client: TcpStream, from: usize, to: usize) {
     let ((client_read, client_write), (server_read, server_write)) = (client.into_split(), server.into_split());
     // The end of one direction ends both: a node that died has no half-open connections.
     tokio::select! {
-        () = carry(&links, client_read, server_write, from, to) => {}
-        () = carry(&links, server_read, client_write, to, from) => {}
+        () = carry(&links, caller, client_read, server_write, from, to) => {}
+        () = carry(&links, caller, server_read, client_write, to, from) => {}
     }
 }
 
-/// Carries one direction of a connection until either end closes or a fault resets it.
-async fn carry(links: &Links, mut read: OwnedReadHalf, mut write: OwnedWriteHalf, from: usize, to: usize) {
+/// Carries one direction of a connection until either end closes or a fault resets it. `caller` is the link over which
+/// the connection was opened.
+async fn carry(
+    links: &Links,
+    caller: &Link,
+    mut read: OwnedReadHalf,
+    mut write: OwnedWriteHalf,
+    from: usize,
+    to: usize,
+) {
     let link = links.get(from, to);
     let mut rng = StdRng::seed_from_u64(links.next_seed.fetch_add(1, Ordering::SeqCst));
     let (send, mut receive) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS_IN_FLIGHT);
@@ -206,6 +227,7 @@ async fn carry(links: &Links, mut read: OwnedReadHalf, mut write: OwnedWriteHalf
         while let Some((due, chunk)) = receive.recv().await {
             tokio::time::sleep_until(due).await;
             link.wait_open().await;
+            caller.wait_calls_pass().await;
             let rate = link.faults.borrow().rate;
             if rate > 0 {
                 tokio::time::sleep(Duration::from_secs_f64(chunk.len() as f64 / rate as f64)).await;

@@ -11,6 +11,7 @@
  * it and fails with EIO. The journal is left as it is, so that the writes can be dropped, as Linux drops them.
  *
  * Stalled syncs: PREFIXD_SHIM_FSYNC_STALL=NAME:SWITCH. While the file SWITCH exists, syncs of files called NAME wait.
+ * If SWITCH isn't empty, each sync waits only one millisecond for each of its bytes.
  *
  * Wrong clocks: PREFIXD_SHIM_CLOCK names a file of eight bytes, the offset of the wall clock in microseconds. It may change at
  * any time. The monotonic clock stays right.
@@ -411,11 +412,16 @@ static int takes_error(int fd) {
     return failing_name[0] && is_named(fd, failing_name) && real_unlink(failing_switch) == 0;
 }
 
-/* Waits while the switch exists. */
+/* Waits while the switch is empty, or for as many milliseconds as the switch has bytes. */
 static void wait_while_stalled(int fd) {
     const struct timespec between = {0, 10000000};
     if (!stalled_name[0] || !is_named(fd, stalled_name)) return;
-    while (access(stalled_switch, F_OK) == 0) nanosleep(&between, NULL);
+    for (struct stat found; stat(stalled_switch, &found) == 0; nanosleep(&between, NULL)) {
+        if (found.st_size == 0) continue;
+        struct timespec left = {found.st_size / 1000, found.st_size % 1000 * 1000000};
+        while (nanosleep(&left, &left) != 0 && errno == EINTR) continue;
+        return;
+    }
 }
 
 static void journal_path(char *to, const char *kind, uint64_t inode) {

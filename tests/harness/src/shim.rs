@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 /// Bytes that a disk writes completely or not at all.
 const SECTOR_BYTES: u64 = 512;
@@ -78,7 +79,7 @@ impl FsyncError {
     }
 }
 
-/// Makes the syncs of a file wait, without an error and without an end.
+/// Makes the syncs of a file wait without an error: for a fixed time, or without an end.
 pub struct FsyncStall(PathBuf);
 
 impl FsyncStall {
@@ -92,6 +93,11 @@ impl FsyncStall {
 
     pub fn begin(&self) {
         File::create(&self.0).unwrap();
+    }
+
+    /// Delays each sync, until [`Self::end`].
+    pub fn slow_down(&self, delay: Duration) {
+        File::create(&self.0).unwrap().set_len(delay.as_millis().try_into().unwrap()).unwrap();
     }
 
     pub fn end(&self) {

@@ -1,12 +1,15 @@
-//! Nodes of an earlier version are replaced one by one, under streams and reports, and its backup is restored.
+//! Nodes of an earlier version are replaced one by one, under streams and reports, and while leaders are killed.
+//! A backup of that version is restored.
 
 use crate::operator::fleet::{Clients, ENGINE_KEY, State, start_engine};
 use crate::proxy::with_proxies;
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::prefixd;
+use prefixd_harness::durations::{Durations, ELECTION_MAX};
 use prefixd_harness::traffic::Traffic;
 use prefixd_test_support::certs::TestFiles;
 use std::process::Command;
+use std::time::Instant;
 
 const NODES: [usize; 3] = [0, 1, 2];
 
@@ -22,6 +25,49 @@ async fn start_previous(files: &TestFiles) -> Cluster {
     }
     cluster.start().await;
     cluster
+}
+
+async fn make_leader(cluster: &Cluster, node: usize) {
+    let leader = &cluster.nodes[node];
+    let transfer = async || {
+        let output = prefixd(&["ctl", "transfer-leader", "--to", &leader.name, "--admin", &leader.node_addr()]).await;
+        if output.succeeded { Ok(()) } else { Err(output.text()) }
+    };
+    cluster.wait("the next leader", transfer).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of an earlier version"]
+async fn leaders_of_both_versions_are_replaced_at_each_stage_of_an_upgrade() {
+    let files = TestFiles::new();
+    let mut cluster = start_previous(&files).await;
+    let traffic = Traffic::start(&cluster);
+    for upgraded in NODES {
+        traffic.node_down(upgraded);
+        cluster.nodes[upgraded].stop_cleanly().await;
+        cluster.nodes[upgraded].binary = prefixd_harness::binary();
+        cluster.start().await;
+        traffic.node_up(upgraded);
+        let mut write_gaps = Durations::default();
+        for leader in NODES {
+            make_leader(&cluster, leader).await;
+            traffic.wait_acknowledged(&NODES, 20, &cluster).await;
+            let survivors: Vec<usize> = NODES.into_iter().filter(|node| *node != leader).collect();
+            traffic.node_down(leader);
+            cluster.nodes[leader].kill();
+            let gap = traffic.wait_writes_since(&survivors, Instant::now(), &cluster).await;
+            let version = if leader <= upgraded { "new" } else { "old" };
+            println!(
+                "CHAOS mixed_versions | {} new nodes, {version} leader killed | no writes for {gap:?}",
+                upgraded + 1
+            );
+            write_gaps.push(gap);
+            cluster.start().await;
+            traffic.node_up(leader);
+        }
+        write_gaps.assert_within("write gap", &[(100.0, ELECTION_MAX * 4)], ELECTION_MAX);
+    }
+    println!("CHAOS mixed_versions | leaders killed | {}", traffic.finish(&cluster).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,14 +92,8 @@ async fn a_rolling_upgrade_fails_no_request_and_loses_no_report() {
             }
             traffic.node_up(node);
             // Both versions lead in turn.
-            for leader in &cluster.nodes {
-                let transfer = async || {
-                    let output =
-                        prefixd(&["ctl", "transfer-leader", "--to", &leader.name, "--admin", &leader.node_addr()])
-                            .await;
-                    if output.succeeded { Ok(()) } else { Err(output.text()) }
-                };
-                cluster.wait("the next leader", transfer).await;
+            for leader in NODES {
+                make_leader(&cluster, leader).await;
                 traffic.wait_acknowledged(&NODES, 10, &cluster).await;
                 clients.assert_served(&cluster).await;
             }

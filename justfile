@@ -161,6 +161,11 @@ soak *REQUESTS:
 scale *ARGS:
     benches/scale/run.sh {{ ARGS }}
 
+# Compare elections with those of etcd: `failover` or `stability`
+[group('measure')]
+elections +ARGS:
+    benches/scale/elections.py {{ ARGS }}
+
 # Measure the time that the picker adds to a request through Envoy
 [group('measure')]
 picker-latency:

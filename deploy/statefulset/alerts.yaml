@@ -19,7 +19,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: prefixd in {{ $labels.namespace }} changed its leader {{ $value | humanize }} times in 15 minutes
-          description: Each change delays writes by up to two election timeouts. Usual causes are a slow disk, too little CPU, or packet loss.
+          description: Each change delays writes. Usual causes are a slow disk, too little CPU, or packet loss.
           runbook: deploy/statefulset/README.md#leader-churn
       - alert: PrefixdQuorumMargin
         expr: max by (namespace, job) (prefixd_raft_quorum_margin) < 1 and max by (namespace, job) (prefixd_raft_members{kind="voter"}) > 2
@@ -184,7 +184,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: fsync takes {{ $value | humanizeDuration }} (p99) on prefixd node {{ $labels.pod }}
-          description: Every write waits for fsync on a quorum. Above 100 ms heartbeats get late as well, and leadership changes.
+          description: Every write waits for fsync on a quorum. A leader hands over if its own disk stalls.
           runbook: deploy/statefulset/README.md#slow-fsync
       - alert: PrefixdDiskStandsStill
         expr: prefixd_storage_log_write_pending_seconds > 10

@@ -13,7 +13,7 @@ use std::time::Duration;
 pub struct Peer {
     /// Name of the member, unique in the list.
     pub name: String,
-    /// host:port of its node port. The host is resolved for each connection.
+    /// host:port of its node port. A host name is resolved again every few seconds.
     pub addr: String,
 }
 

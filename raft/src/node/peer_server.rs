@@ -150,7 +150,7 @@ impl Node for NodeService {
         let context = &self.0.context;
         let caller = &request.get_ref().node_name;
         if let (Some(source), Some(addr)) = (request.remote_addr(), context.peer_addrs().get(caller)) {
-            context.dialer.recent_addresses.record(addr, source.ip());
+            context.dialer.resolver.record_source(addr, source.ip());
         }
         Ok(Response::new(self.0.health.peer_status(request.get_ref())))
     }

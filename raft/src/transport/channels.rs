@@ -1,11 +1,11 @@
 //! gRPC channels to peers.
 //!
-//! The peer list of this node overrides the address that a member announced. Host names are resolved for each
-//! connection. With mutual TLS, a peer's certificate must be valid for the host name in its address.
+//! The peer list of this node overrides the address that a member announced. The [`Resolver`] finds the IP
+//! addresses of host names. With mutual TLS, a peer's certificate must be valid for the host name in its address.
 
 use crate::config::Peer;
 use crate::transport::address_book::AddressBook;
-use crate::transport::recent_addresses::RecentAddresses;
+use crate::transport::resolver::Resolver;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use prefixd_net::tls::{self, ClientTls};
@@ -15,12 +15,14 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpStream;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 /// Maximum size of a message on the node port.
 pub(crate) const MAX_NODE_MESSAGE_BYTES: usize = 64 << 20;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit of opening a TCP connection, and then of the TLS handshake. A name lookup continues beyond it.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of cached channels. Above it, all are closed and opened again when needed.
@@ -45,20 +47,14 @@ pub(crate) struct Dialer {
     listed: HashMap<String, String>,
     tls: Option<ClientTls>,
     pub(crate) address_book: AddressBook,
-    pub(crate) recent_addresses: Arc<RecentAddresses>,
+    pub(crate) resolver: Arc<Resolver>,
     channels: Mutex<HashMap<(String, Purpose), Channel>>,
 }
 
 impl Dialer {
     pub(crate) fn new(peers: &[Peer], tls: Option<ClientTls>) -> Self {
         let listed = peers.iter().map(|peer| (peer.name.clone(), peer.addr.clone())).collect();
-        Self {
-            listed,
-            tls,
-            address_book: AddressBook::default(),
-            recent_addresses: Arc::default(),
-            channels: Mutex::default(),
-        }
+        Self { listed, tls, address_book: AddressBook::default(), resolver: Arc::default(), channels: Mutex::default() }
     }
 
     /// The address of a member: from the peer list, else the current one of the member that announced `announced`.
@@ -85,32 +81,36 @@ impl Dialer {
         }
         let endpoint = Endpoint::from_shared(format!("http://{addr}"))
             .map_err(|e| format!("is not a valid address of a node port (host:port): {e}"))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        let (addresses, target) = (self.recent_addresses.clone(), addr.to_owned());
+        let resolver = self.resolver.clone();
+        let target = addr.to_owned();
         let channel = match self.tls.clone() {
             Some(config) => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-                let (addresses, target, config) = (addresses.clone(), target.clone(), config());
+                let resolver = resolver.clone();
+                let target = target.clone();
+                let config = config();
                 async move {
-                    let tcp = addresses.connect(&target).await?;
-                    Ok::<_, io::Error>(TokioIo::new(tls::handshake(tcp, &target, None, config).await?))
+                    let tcp = connect(&resolver, &target).await?;
+                    let handshake = tls::handshake(tcp, &target, None, config);
+                    let stream = within_connect_timeout("no TLS handshake", handshake).await;
+                    stream.map(TokioIo::new).inspect_err(|_| resolver.distrust(&target))
                 }
             })),
             None => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-                let (addresses, target) = (addresses.clone(), target.clone());
-                async move { Ok::<_, io::Error>(TokioIo::new(addresses.connect(&target).await?)) }
+                let resolver = resolver.clone();
+                let target = target.clone();
+                async move { connect(&resolver, &target).await.map(TokioIo::new) }
             })),
         };
         channels.insert(key, channel.clone());
         Ok(channel)
     }
 
-    /// Closes the connections to an address, and finds its host again for the next one: another node has answered there.
+    /// Closes the connections to an address, where another node has answered. The next one prefers another IP address.
     pub(crate) fn forget(&self, addr: &str) {
-        self.recent_addresses.forget(addr);
+        self.resolver.distrust(addr);
         self.channels.lock().retain(|(cached, _), _| cached != addr);
     }
 
@@ -118,6 +118,19 @@ impl Dialer {
     pub(crate) fn node_client(&self, addr: &str, purpose: Purpose) -> Result<NodeClient<Channel>, String> {
         let client = NodeClient::new(self.channel(addr, purpose)?);
         Ok(client.max_decoding_message_size(MAX_NODE_MESSAGE_BYTES).max_encoding_message_size(MAX_NODE_MESSAGE_BYTES))
+    }
+}
+
+async fn connect(resolver: &Resolver, target: &str) -> io::Result<TcpStream> {
+    let tcp = within_connect_timeout("no connection", resolver.connect(target)).await?;
+    tcp.set_nodelay(true)?;
+    Ok(tcp)
+}
+
+async fn within_connect_timeout<T>(failure: &str, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    match tokio::time::timeout(CONNECT_TIMEOUT, step).await {
+        Ok(result) => result,
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{failure} within {CONNECT_TIMEOUT:?}"))),
     }
 }
 

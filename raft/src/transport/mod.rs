@@ -5,4 +5,4 @@ pub(crate) mod channels;
 pub(crate) mod disk_history;
 pub(crate) mod peer_identity;
 pub(crate) mod peer_statuses;
-pub(crate) mod recent_addresses;
+pub(crate) mod resolver;

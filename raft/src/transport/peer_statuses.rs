@@ -95,6 +95,9 @@ impl PeerStatuses {
     /// Asks all peers of the cluster, and forgets the status of others.
     pub(crate) async fn poll(&self, addrs: Vec<String>) {
         self.latest.lock().retain(|addr, _| addrs.contains(addr));
+        for addr in &addrs {
+            self.dialer.resolver.refresh(addr);
+        }
         // A poll may reach the peer late, when Raft runs and the peer knows of newer votes than those at the start.
         let own_disk = self.own_disk().filter(|(_, disk)| !disk.is_starting);
         futures::future::join_all(addrs.iter().map(|addr| self.ask_with(addr, own_disk))).await;

@@ -1,0 +1,192 @@
+//! Finds the IP addresses of peers and connects to them, also while DNS is slow, down or out of date.
+//!
+//! Name lookups run in the background, at most one for each peer, and a result is kept until a later lookup succeeds. A
+//! connection waits for DNS only if no address is known. A peer's own requests reveal its address too, which helps
+//! while DNS still returns the address of a replaced pod.
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+/// Shortest pause between two lookups of a name while connections are attempted.
+const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
+/// Pause between two lookups of a name otherwise.
+const REFRESH_PAUSE: Duration = Duration::from_secs(5);
+/// Head start of each address over the next one, and the interval at which a connection looks for new addresses.
+const HEAD_START: Duration = Duration::from_millis(50);
+/// Interval of further attempts at an address that doesn't answer. The kernel's own retransmissions back off.
+const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of remembered peers. Above it, all are forgotten.
+const MAX_HOSTS: usize = 256;
+
+/// Resolves host:port. Blocks.
+type Lookup = Arc<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
+
+/// The IP addresses of peers, by host:port.
+pub(crate) struct Resolver {
+    lookup: Lookup,
+    hosts: Mutex<BTreeMap<String, Arc<Mutex<Host>>>>,
+}
+
+/// What is known about one host:port.
+#[derive(Default)]
+struct Host {
+    /// Result of the last successful lookup.
+    resolved: Vec<SocketAddr>,
+    /// Source of the peer's last request.
+    source: Option<SocketAddr>,
+    /// Address of the last connection.
+    connected: Option<SocketAddr>,
+    /// Address at which another node or program has answered.
+    suspect: Option<SocketAddr>,
+    /// Start of the lookup in flight.
+    pending_since: Option<Instant>,
+    last_lookup: Option<FinishedLookup>,
+}
+
+struct FinishedLookup {
+    ended: Instant,
+    error: Option<String>,
+}
+
+impl Host {
+    /// The known addresses, the most likely first.
+    fn addresses(&self) -> Vec<SocketAddr> {
+        let mut addresses = self.resolved.clone();
+        addresses.extend(self.source);
+        addresses.sort_by_key(|addr| Some(*addr) == self.suspect);
+        addresses
+    }
+
+    /// The error of the last lookup, unless another lookup is in flight.
+    fn lookup_error(&self) -> Option<io::Error> {
+        if self.pending_since.is_some() {
+            return None;
+        }
+        self.last_lookup.as_ref()?.error.clone().map(io::Error::other)
+    }
+}
+
+impl Default for Resolver {
+    /// Uses the resolver of the operating system.
+    fn default() -> Self {
+        Self::new(|target| Ok(target.to_socket_addrs()?.collect()))
+    }
+}
+
+impl Resolver {
+    fn new(lookup: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static) -> Self {
+        Self { lookup: Arc::new(lookup), hosts: Mutex::default() }
+    }
+
+    /// Records that a request of the peer with the address `target` (host:port) came from this IP address.
+    pub(crate) fn record_source(&self, target: &str, ip: IpAddr) {
+        let port = target.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        if let Some(port) = port
+            && !is_ip_address(target)
+        {
+            self.host(target).lock().source = Some(SocketAddr::new(ip.to_canonical(), port));
+        }
+    }
+
+    /// Records that the last connection to `target` has reached another node or program. Its address is tried last from
+    /// now on, but is kept, because DNS may be down.
+    pub(crate) fn distrust(&self, target: &str) {
+        let host = self.host(target);
+        let mut host = host.lock();
+        host.suspect = host.connected;
+    }
+
+    /// Looks up a name in the background if that is due, so that its address is current when DNS goes down.
+    pub(crate) fn refresh(&self, target: &str) {
+        self.start_lookup(target, &self.host(target), REFRESH_PAUSE);
+    }
+
+    /// Connects to host:port. The caller must limit the time.
+    ///
+    /// # Errors
+    /// All known addresses have failed, even if a lookup is in flight; or no address is known, and the lookup has failed.
+    pub(crate) async fn connect(&self, target: &str) -> io::Result<TcpStream> {
+        let host = self.host(target);
+        let mut attempts = FuturesUnordered::new();
+        let mut tried_at: HashMap<SocketAddr, Instant> = HashMap::new();
+        let mut connect_error: Option<io::Error> = None;
+        loop {
+            self.start_lookup(target, &host, LOOKUP_PAUSE);
+            let addresses = host.lock().addresses();
+            let is_due = |addr: &SocketAddr| tried_at.get(addr).is_none_or(|at| at.elapsed() >= REDIAL_INTERVAL);
+            let next = addresses.into_iter().find(is_due);
+            if let Some(addr) = next {
+                tried_at.insert(addr, Instant::now());
+                attempts.push(TcpStream::connect(addr));
+            }
+            if attempts.is_empty()
+                && let Some(error) = connect_error.take().or_else(|| host.lock().lookup_error())
+            {
+                return Err(error);
+            }
+            tokio::select! {
+                Some(attempt) = attempts.next() => match attempt {
+                    Ok(tcp) => {
+                        host.lock().connected = tcp.peer_addr().ok();
+                        return Ok(tcp);
+                    }
+                    Err(error) => connect_error = Some(error),
+                },
+                () = tokio::time::sleep(HEAD_START) => {}
+            }
+        }
+    }
+
+    fn host(&self, target: &str) -> Arc<Mutex<Host>> {
+        let mut hosts = self.hosts.lock();
+        if hosts.len() >= MAX_HOSTS && !hosts.contains_key(target) {
+            hosts.clear();
+        }
+        let new_host = || {
+            let resolved = Vec::from_iter(target.parse::<SocketAddr>().ok());
+            Arc::new(Mutex::new(Host { resolved, ..Host::default() }))
+        };
+        hosts.entry(target.to_owned()).or_insert_with(new_host).clone()
+    }
+
+    /// Starts a lookup, unless one is in flight or has ended within `pause`.
+    fn start_lookup(&self, target: &str, host: &Arc<Mutex<Host>>, pause: Duration) {
+        let started = Instant::now();
+        {
+            let mut host = host.lock();
+            let is_recent = host.last_lookup.as_ref().is_some_and(|last| last.ended.elapsed() < pause);
+            if is_ip_address(target) || is_recent || host.pending_since.is_some() {
+                return;
+            }
+            host.pending_since = Some(started);
+        }
+        let lookup = self.lookup.clone();
+        let target = target.to_owned();
+        let host = host.clone();
+        tokio::task::spawn_blocking(move || {
+            let result = lookup(&target);
+            let mut host = host.lock();
+            let error = result.as_ref().err().map(ToString::to_string);
+            if let Ok(addresses) = result {
+                host.resolved = addresses;
+            }
+            host.pending_since = None;
+            host.last_lookup = Some(FinishedLookup { ended: Instant::now(), error });
+        });
+    }
+}
+
+fn is_ip_address(target: &str) -> bool {
+    target.parse::<SocketAddr>().is_ok()
+}
+
+#[cfg(test)]
+mod tests;

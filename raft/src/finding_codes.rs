@@ -11,6 +11,9 @@ pub const REPORTS_DROPPED: Code = Code::new("reports_dropped", "Reports are drop
 /// The entries of some replicas have another block size than lookups by token ids use.
 pub const BLOCK_SIZES_DIFFER: Code = Code::new("block_sizes_differ", "Some replicas have another block size");
 
+/// The lookup of a peer's host name takes more than a second.
+pub const NAME_LOOKUPS_SLOW: Code = Code::new("name_lookups_slow", "Name lookups are slow");
+
 /// A node in `--peers` has another cluster id.
 pub const SPLIT_CLUSTER: Code = Code::new("split_cluster", "The nodes belong to different clusters");
 

@@ -8,6 +8,7 @@ use crate::node::admin_extension::AdminExtension;
 use crate::node::listing::EntryStream;
 use crate::node::{Inner, Node, block_sizes, index_cap};
 use crate::recovery::backup;
+use crate::transport::resolver;
 use crate::write::error::{CommittedCommand, SubmitError};
 use prefixd_index::EntryFilter;
 use prefixd_index::command::Command;
@@ -104,6 +105,7 @@ impl Node {
             findings.extend(source());
         }
         findings.extend(directory_monitor::finding(&self.inner.storage));
+        findings.extend(resolver::finding(&self.inner.context.dialer.slow_lookups()));
         let now_us = self.now_us();
         findings.extend(self.published().dropped_reports.lock().findings(now_us));
         findings.extend(block_sizes::finding(&self.inner.context));

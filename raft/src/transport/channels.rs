@@ -5,7 +5,7 @@
 
 use crate::config::Peer;
 use crate::transport::address_book::AddressBook;
-use crate::transport::resolver::Resolver;
+use crate::transport::resolver::{Resolver, SlowLookup};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use prefixd_net::tls::{self, ClientTls};
@@ -16,6 +16,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
@@ -112,6 +113,11 @@ impl Dialer {
     pub(crate) fn forget(&self, addr: &str) {
         self.resolver.distrust(addr);
         self.channels.lock().retain(|(cached, _), _| cached != addr);
+    }
+
+    /// The names of peers whose lookups take more than a second.
+    pub(crate) fn slow_lookups(&self) -> Vec<SlowLookup> {
+        self.resolver.slow_lookups(Instant::now())
     }
 
     /// Returns a client of the node service at an address. The error text is that of [`Dialer::channel`].

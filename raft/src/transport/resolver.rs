@@ -4,9 +4,11 @@
 //! connection waits for DNS only if no address is known. A peer's own requests reveal its address too, which helps
 //! while DNS still returns the address of a replaced pod.
 
+use crate::finding_codes as codes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use prefixd_proto::finding::{Finding, Severity};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -19,6 +21,10 @@ use tokio::time::Instant;
 const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
 /// Pause between two lookups of a name otherwise.
 const REFRESH_PAUSE: Duration = Duration::from_secs(5);
+/// Duration above which a lookup is reported as slow.
+const SLOW_LOOKUP: Duration = Duration::from_secs(1);
+/// Time for which a slow lookup is reported if no other follows.
+const REPORT_PERIOD: Duration = Duration::from_secs(10);
 /// Head start of each address over the next one, and the interval at which a connection looks for new addresses.
 const HEAD_START: Duration = Duration::from_millis(50);
 /// Interval of further attempts at an address that doesn't answer. The kernel's own retransmissions back off.
@@ -53,7 +59,20 @@ struct Host {
 
 struct FinishedLookup {
     ended: Instant,
+    duration: Duration,
     error: Option<String>,
+}
+
+/// A name whose lookup takes more than a second.
+#[derive(Clone, Debug)]
+pub(crate) struct SlowLookup {
+    /// host:port of the peer.
+    pub(crate) name: String,
+    /// Time that the lookup took, or has taken so far.
+    pub(crate) duration: Duration,
+    pub(crate) is_pending: bool,
+    /// Why the lookup has failed, if it has.
+    pub(crate) error: Option<String>,
 }
 
 impl Host {
@@ -71,6 +90,19 @@ impl Host {
             return None;
         }
         self.last_lookup.as_ref()?.error.clone().map(io::Error::other)
+    }
+
+    /// The last lookup if it was slow, or else the lookup in flight if it is slow.
+    fn slow_lookup(&self, name: &str, now: Instant) -> Option<SlowLookup> {
+        let name = name.to_owned();
+        if let Some(last) = &self.last_lookup
+            && last.duration > SLOW_LOOKUP
+            && now.saturating_duration_since(last.ended) < REPORT_PERIOD
+        {
+            return Some(SlowLookup { name, duration: last.duration, is_pending: false, error: last.error.clone() });
+        }
+        let duration = now.saturating_duration_since(self.pending_since?);
+        (duration > SLOW_LOOKUP).then_some(SlowLookup { name, duration, is_pending: true, error: None })
     }
 }
 
@@ -145,6 +177,11 @@ impl Resolver {
         }
     }
 
+    /// The names whose lookups are slow at the time `now`, in alphabetical order.
+    pub(crate) fn slow_lookups(&self, now: Instant) -> Vec<SlowLookup> {
+        self.hosts.lock().iter().filter_map(|(name, host)| host.lock().slow_lookup(name, now)).collect()
+    }
+
     fn host(&self, target: &str) -> Arc<Mutex<Host>> {
         let mut hosts = self.hosts.lock();
         if hosts.len() >= MAX_HOSTS && !hosts.contains_key(target) {
@@ -179,13 +216,27 @@ impl Resolver {
                 host.resolved = addresses;
             }
             host.pending_since = None;
-            host.last_lookup = Some(FinishedLookup { ended: Instant::now(), error });
+            host.last_lookup = Some(FinishedLookup { ended: Instant::now(), duration: started.elapsed(), error });
         });
     }
 }
 
 fn is_ip_address(target: &str) -> bool {
     target.parse::<SocketAddr>().is_ok()
+}
+
+/// Reports the slowest of the slow lookups.
+pub(crate) fn finding(lookups: &[SlowLookup]) -> Option<Finding> {
+    let slowest = lookups.iter().max_by_key(|lookup| lookup.duration)?;
+    let seconds = slowest.duration.as_secs_f64();
+    let outcome = match &slowest.error {
+        Some(error) => format!("failed after {seconds:.1} s ({error})"),
+        None if slowest.is_pending => format!("has had no answer for {seconds:.1} s"),
+        None => format!("took {seconds:.1} s"),
+    };
+    let problem = format!("DNS is slow or down: the name lookup of {} {outcome}", slowest.name);
+    let fix = "check the name servers in /etc/resolv.conf; the known addresses of peers stay in use";
+    Some(Finding::new(Severity::Degraded, codes::NAME_LOOKUPS_SLOW, problem, fix))
 }
 
 #[cfg(test)]

@@ -77,3 +77,29 @@ async fn an_address_of_another_program_is_tried_last() {
     resolver.distrust(&target);
     assert_eq!(resolver.host(&target).lock().addresses(), [addr, former]);
 }
+
+#[tokio::test]
+async fn slow_lookups_are_reported_until_dns_recovers() {
+    let Fixture { resolver, answers, addr, target, .. } = fixture().await;
+    let problem_at = |now| finding(&resolver.slow_lookups(now)).map(|finding| finding.problem);
+    let start = Instant::now();
+    resolver.refresh(&target);
+    resolver.refresh(&addr.to_string());
+    assert_eq!(problem_at(start), None);
+    let later = Instant::now() + SLOW_LOOKUP * 2;
+    assert_eq!(resolver.slow_lookups(later).len(), 1, "an IP address needs no lookup");
+    assert!(problem_at(later).unwrap().contains(&format!("{target} has had no answer")));
+
+    answers.send(Err(io::Error::other("timed out"))).unwrap();
+    wait_for_lookup(&resolver, &target).await;
+    let ended = Instant::now();
+    let set_duration = |duration| {
+        let error = Some("timed out".to_owned());
+        resolver.host(&target).lock().last_lookup = Some(FinishedLookup { ended, duration, error });
+    };
+    set_duration(Duration::from_secs(5));
+    assert!(problem_at(ended).unwrap().contains("failed after 5.0 s (timed out)"));
+    assert_eq!(problem_at(ended + REPORT_PERIOD), None, "the name is no longer in use");
+    set_duration(Duration::from_millis(5));
+    assert_eq!(problem_at(ended), None, "the name of a stopped pod fails at once");
+}

@@ -21,7 +21,7 @@ const MEMBERS_INTERVAL: Duration = Duration::from_millis(250);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest and longest backoff after a subscription has failed.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Encoded messages in one direction.
 pub type Frames = BoxStream<'static, Bytes>;

@@ -14,11 +14,13 @@ use crate::membership::state::MembershipState;
 use crate::node::{Inner, Node, admin_server, background, join_cluster, peer_server};
 use crate::recovery::backup::take::Backups;
 use crate::state::apply_thread::ApplyHandle;
+use crate::transport::limits::{BULK_STALL_TIMEOUT, KEEPALIVE_TIMEOUT, limit_stalls};
 use crate::write::path::WritePath;
 use futures::future::BoxFuture;
 use prefixd_net::listener::AcceptPeriod;
 use prefixd_net::tls::{self, ConnectionLimiter};
 use prefixd_storage::{PeerDisks, peer_disks_path};
+use socket2::SockRef;
 use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::sync::atomic::AtomicU64;
@@ -29,7 +31,6 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of connections on the node port, for peers and operators.
 const MAX_CONNECTIONS: usize = 1_024;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Starts a node and serves the node port. [`Node::readiness`] tells when it has joined a cluster and caught up. Must be
@@ -156,6 +157,7 @@ fn load_disk_history(context: &Context, cluster_id: Option<u128>) {
 fn serve(node: &Node, listener: TcpListener) -> Result<(), StartError> {
     let context = node.inner.context.clone();
     let tls = context.config.tls.as_ref().map(|tls| tls.port.clone());
+    limit_stalls(&SockRef::from(&listener), BULK_STALL_TIMEOUT);
     let listener = AcceptPeriod::begun().until(&context.stopped).listener(listener);
     let incoming = tls::incoming(listener, tls, ConnectionLimiter::new(MAX_CONNECTIONS)).map_err(StartError::Port)?;
     let server = tonic::transport::Server::builder()

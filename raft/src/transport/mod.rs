@@ -3,6 +3,7 @@
 pub(crate) mod address_book;
 pub(crate) mod channels;
 pub(crate) mod disk_history;
+pub(crate) mod limits;
 pub(crate) mod peer_identity;
 pub(crate) mod peer_statuses;
 pub(crate) mod resolver;

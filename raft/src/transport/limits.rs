@@ -1,0 +1,31 @@
+//! Time limits between nodes, which must not turn a slow link or disk into a failure.
+//!
+//! A connection fails when it makes no progress, and its calls fail with it. The limits of the calls themselves are
+//! therefore generous: they only end calls to a peer that is connected but stuck.
+
+use socket2::SockRef;
+use std::time::Duration;
+
+/// Time without an acknowledgment by the peer's kernel after which a connection fails. A new connection notices a healed
+/// link sooner than TCP's retransmissions do.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for connections that carry snapshots, because an interrupted transfer starts from the beginning.
+pub(crate) const BULK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit of an HTTP/2 ping, which detects a frozen process. A ping waits behind the data on a saturated link.
+pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Makes a connection fail after `stall_timeout` without progress, and keeps the kernel from queueing megabytes ahead of
+/// a ping or a small call. Accepted connections inherit both options from their listener.
+#[cfg(target_os = "linux")]
+pub(crate) fn limit_stalls(socket: &SockRef<'_>, stall_timeout: Duration) {
+    const MAX_UNSENT_BYTES: u32 = 32 << 10;
+    let results = [socket.set_tcp_user_timeout(Some(stall_timeout)), socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)];
+    for error in results.into_iter().filter_map(Result::err) {
+        // Some sandboxes lack these options. Pings still detect a dead peer.
+        tracing::debug!(%error, "could not set a TCP option");
+    }
+}
+
+/// Other systems rely on pings alone.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn limit_stalls(_socket: &SockRef<'_>, _stall_timeout: Duration) {}

@@ -2,8 +2,8 @@
 //! learns about a commit while its disk still writes the entries after it. This is the leader's end; the follower's
 //! is in [`crate::node::peer_server`].
 //!
-//! If the first request has no entries, it is a heartbeat or probe, and is sent as a single call with a shorter
-//! timeout.
+//! If the first request has no entries, it is a heartbeat or probe, and is sent as a single call on another
+//! connection.
 
 use crate::consensus::peer_link::{PeerLink, append_to_wire};
 use crate::transport::channels::Purpose;
@@ -36,13 +36,13 @@ struct Sent {
     prev: Option<LogId>,
     last: Option<LogId>,
     has_entries: bool,
-    at: Instant,
+    limit: Duration,
 }
 
 impl Sent {
-    fn now(rpc: &AppendEntriesRequest<TypeConfig>) -> Self {
+    fn new(rpc: &AppendEntriesRequest<TypeConfig>, limit: Duration) -> Self {
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        Self { prev: rpc.prev_log_id, last, has_entries: !rpc.entries.is_empty(), at: Instant::now() }
+        Self { prev: rpc.prev_log_id, last, has_entries: !rpc.entries.is_empty(), limit }
     }
 }
 
@@ -54,10 +54,11 @@ struct Session<'s, S> {
     sending: Option<(S, mpsc::Sender<wire::AppendEntriesRequest>)>,
     answers: Streaming<wire::AppendEntriesResponse>,
     pending: VecDeque<Sent>,
-    limit: Duration,
+    /// Time since which the first of `pending` has been the oldest unanswered request.
+    waiting_since: Instant,
 }
 
-/// Sends requests as they come. Each has the timeout of an append with entries.
+/// Sends requests as they come. The time limit of a request begins when the one before it is answered.
 pub(crate) fn append<'s, S>(link: &'s mut PeerLink, mut input: S, option: RPCOption) -> BoxFuture<'s, Appending<'s>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -68,17 +69,18 @@ where
             return stream_append_sequential(link, stream::iter([first]), option).await;
         }
         let (send, outgoing) = mpsc::channel(IN_FLIGHT);
-        let pending = VecDeque::from([Sent::now(&first)]);
+        let message = append_to_wire(&link.network.me, link.target, &first)?;
+        let limit = link.append_timeout(&message);
+        let pending = VecDeque::from([Sent::new(&first, limit)]);
         // Can't fail: the channel has room for all unanswered requests.
-        let _sent = send.try_send(append_to_wire(&link.network.me, link.target, &first)?);
-        let limit = link.network.append_timeout;
+        let _sent = send.try_send(message);
         let mut client = link.client(Purpose::Raft)?;
         let answers = match tokio::time::timeout(limit, client.stream_append(ReceiverStream::new(outgoing))).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return Err(link.status_error(WHAT, &status).into()),
             Err(_) => return Err(link.timeout_error(WHAT, limit).into()),
         };
-        let session = Session { link, sending: Some((input, send)), answers, pending, limit };
+        let session = Session { link, sending: Some((input, send)), answers, pending, waiting_since: Instant::now() };
         Ok(stream::unfold(Some(session), |session| async { session?.next().await }).boxed())
     })
 }
@@ -94,10 +96,11 @@ where
             let sending = self.sending.as_mut().filter(|_| has_room);
             let is_sending = sending.is_some();
             let next = async { sending?.0.next().await };
-            let due = self.pending.front().map(|sent| sent.at + self.limit);
+            let limit = self.pending.front().map(|sent| sent.limit);
+            let waiting_since = self.waiting_since;
             let late = async {
-                tokio::time::sleep_until(due?).await;
-                Some(())
+                tokio::time::sleep_until(waiting_since + limit?).await;
+                limit
             };
             tokio::select! {
                 biased;
@@ -117,8 +120,8 @@ where
                         return None;
                     }
                 }
-                Some(()) = late, if due.is_some() => {
-                    return Some((Err(self.link.timeout_error(WHAT, self.limit).into()), None));
+                Some(missed) = late => {
+                    return Some((Err(self.link.timeout_error(WHAT, missed).into()), None));
                 }
             }
         }
@@ -127,9 +130,13 @@ where
     fn send(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), RPCError<TypeConfig>> {
         let message = append_to_wire(&self.link.network.me, self.link.target, rpc)?;
         let Some((_, send)) = &self.sending else { return Ok(()) };
+        let limit = self.link.append_timeout(&message);
         // Fails if the connection is closed; then the answers contain the error.
         let _sent = send.try_send(message);
-        self.pending.push_back(Sent::now(rpc));
+        if self.pending.is_empty() {
+            self.waiting_since = Instant::now();
+        }
+        self.pending.push_back(Sent::new(rpc, limit));
         Ok(())
     }
 
@@ -142,6 +149,7 @@ where
         let Some(sent) = self.pending.pop_front() else {
             return (Err(self.link.failed(WHAT, "answer without a request").into()), None);
         };
+        self.waiting_since = Instant::now();
         self.link.record_answer();
         if sent.has_entries {
             self.link.record_accepted();

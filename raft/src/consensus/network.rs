@@ -1,9 +1,10 @@
 //! openraft's network traits over the links to peers.
 
 use crate::consensus::append_stream::{self, Appending};
-use crate::consensus::peer_link::{self, Network, PeerLink, append_to_wire};
+use crate::consensus::peer_link::{Network, PeerLink, append_to_wire};
 use crate::state::snapshot_codec::SnapshotFile;
 use crate::transport::channels::Purpose;
+use crate::transport::limits::transfer_time;
 use crate::types::{MemberNode, RaftVote, TypeConfig, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
 use futures::Stream;
 use openraft::base::BoxFuture;
@@ -15,6 +16,10 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use prefixd_proto::node as wire;
 use std::future::Future;
+use std::time::Duration;
+
+/// Time for a peer to store, load and install a snapshot, in addition to its transfer.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerLink;
@@ -28,7 +33,7 @@ type VoteResult = Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>>;
 
 impl PeerLink {
     /// Sends a vote or pre-vote request.
-    async fn request_vote(&self, rpc: VoteRequest<TypeConfig>, option: RPCOption, pre_vote: bool) -> VoteResult {
+    async fn request_vote(&self, rpc: VoteRequest<TypeConfig>, pre_vote: bool) -> VoteResult {
         let request = wire::VoteRequest {
             header: self.header(),
             vote: Some(wire_vote(&rpc.vote)),
@@ -37,9 +42,8 @@ impl PeerLink {
             leadership_transfer: rpc.leadership_transfer_from.is_some(),
         };
         let term = request.vote.as_ref().map_or(0, |vote| vote.term);
-        // Status requests keep this connection open: an election must not wait for DNS.
         let mut client = self.client(Purpose::Requests)?;
-        let answer = self.call(option.soft_ttl(), "vote", client.vote(request)).await?;
+        let answer = self.call(self.network.call_timeout, "vote", client.vote(request)).await?;
         let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing("a vote"))?;
         if answer.granted && !pre_vote {
             self.network.disk_history.record_vote(self.target, term);
@@ -54,14 +58,13 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        let limit = match rpc.entries.is_empty() {
-            true => option.soft_ttl(),
-            false => self.network.append_timeout,
-        };
         let request = append_to_wire(&self.network.me, self.target, &rpc)?;
-        let mut client = self.client(Purpose::Raft)?;
+        let limit = self.append_timeout(&request);
+        // A heartbeat must not wait behind log entries.
+        let purpose = if rpc.entries.is_empty() { Purpose::Requests } else { Purpose::Raft };
+        let mut client = self.client(purpose)?;
         let answer = self.call(limit, "append", client.append_entries(request)).await?;
         if !rpc.entries.is_empty() {
             self.record_accepted();
@@ -77,12 +80,12 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         append_stream::append(self, input, option)
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> VoteResult {
-        self.request_vote(rpc, option, false).await
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> VoteResult {
+        self.request_vote(rpc, false).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> VoteResult {
-        self.request_vote(rpc, option, true).await
+    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> VoteResult {
+        self.request_vote(rpc, true).await
     }
 
     async fn full_snapshot(
@@ -92,7 +95,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let limit = peer_link::snapshot_timeout(snapshot.snapshot.bytes());
+        let limit = SNAPSHOT_TIMEOUT + transfer_time(snapshot.snapshot.bytes());
         let head = wire::SnapshotHead {
             header: self.header(),
             vote: Some(wire_vote(&vote)),
@@ -113,7 +116,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<openraft::raft::TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let request = wire::TransferLeaderRequest {
             header: self.header(),
@@ -121,8 +124,8 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
             successor: *req.to_node_id(),
             last: req.last_log_id().map(wire_pos),
         };
-        let mut client = self.client(Purpose::Raft)?;
-        let answer = self.call(option.soft_ttl(), "transfer", client.transfer_leader(request)).await?;
+        let mut client = self.client(Purpose::Requests)?;
+        let answer = self.call(self.network.call_timeout, "transfer", client.transfer_leader(request)).await?;
         match answer.accepted {
             true => Ok(Ok(())),
             false => Err(Unreachable::new(&AnyError::error(format!("declined: {}", answer.reason))).into()),

@@ -4,6 +4,7 @@ use crate::consensus::no_space::{PeersWithoutSpace, is_no_space};
 use crate::entry_codec;
 use crate::transport::channels::{Dialer, Purpose, describe_error};
 use crate::transport::disk_history::DiskHistory;
+use crate::transport::limits::transfer_time;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::types::{Entry, LogId, MemberNode, TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
 use openraft::AnyError;
@@ -22,23 +23,13 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// Time for a peer to receive, load and install a snapshot, in addition to its transfer at [`MIN_BULK_RATE`].
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes per second below which a snapshot transfer is aborted.
-const MIN_BULK_RATE: u64 = 1 << 20;
-
-/// Timeout of sending a snapshot of this size.
-pub(crate) fn snapshot_timeout(bytes: u64) -> Duration {
-    SNAPSHOT_TIMEOUT + Duration::from_secs(bytes / MIN_BULK_RATE)
-}
-
 /// Creates the links to other nodes.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) me: Arc<PeerIdentity>,
     pub(crate) dialer: Arc<Dialer>,
-    /// Timeout of an append with entries. Heartbeats use openraft's own.
-    pub(crate) append_timeout: Duration,
+    /// Time limit of a call, in addition to the time for the transfer of its entries.
+    pub(crate) call_timeout: Duration,
     /// Peers whose last call failed, and whether they refused it. Logged when it begins, when a timeout becomes a
     /// refusal (which an operator must resolve), and when it ends.
     pub(crate) unreachable: Arc<Mutex<BTreeMap<u64, bool>>>,
@@ -65,6 +56,12 @@ impl PeerLink {
 
     pub(crate) fn header(&self) -> Option<wire::PeerHeader> {
         Some(self.network.me.header(self.target))
+    }
+
+    /// Time limit of an append, from the moment when all earlier ones are answered.
+    pub(crate) fn append_timeout(&self, request: &wire::AppendEntriesRequest) -> Duration {
+        let bytes: usize = request.entries.iter().map(|entry| entry.body.len()).sum();
+        self.network.call_timeout + transfer_time(bytes as u64)
     }
 
     pub(crate) async fn call<T>(

@@ -6,7 +6,7 @@ use crate::consensus::instance::Raft;
 use crate::disk::storage::Storage;
 use crate::retry::Backoff;
 use crate::state::apply_thread::AppliedState;
-use crate::state::snapshot_codec::{self, SnapshotFile, blocking};
+use crate::state::snapshot_codec::{self, CHUNK_TIMEOUT, SnapshotFile, blocking};
 use crate::transport::channels::{Purpose, describe_error};
 use crate::transport::peer_identity::PeerIdentity;
 use futures::StreamExt;
@@ -23,8 +23,6 @@ pub(crate) type SnapshotStream = BoxStream<'static, Result<wire::SnapshotChunk, 
 
 /// Pauses between the rounds in which all peers are asked.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
-/// Time limit for each chunk of a snapshot.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Storage {
     /// Fetches a snapshot that reaches `purged` from a peer and installs it. Asks all peers until one has such a snapshot.
@@ -71,8 +69,6 @@ impl Storage {
         let head = tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await;
         let head = head.map_err(|_| "no data in time".to_owned())?.map_err(failed)?;
         let head = head.and_then(|chunk| chunk.head).ok_or("the snapshot has no head")?;
-        let chunks = tokio_stream::StreamExt::timeout(chunks, CHUNK_TIMEOUT)
-            .map(|chunk| chunk.unwrap_or_else(|_| Err(Status::deadline_exceeded("it stopped sending"))));
         let received =
             snapshot_codec::receive(self.snapshots.clone(), me.cluster_id, &head.manifest, Box::pin(chunks)).await;
         let file = received.map_err(|e| e.to_string())?;

@@ -7,6 +7,7 @@ use crate::consensus::state_machine::StateMachine;
 use crate::context::Context;
 use crate::disk::log_callbacks::LogCallbacks;
 use crate::transport::disk_history::DiskState;
+use crate::transport::limits::call_timeout;
 use crate::transport::peer_identity::PeerIdentity;
 use prefixd_storage::{LogPos, SnapshotStore};
 use std::sync::Arc;
@@ -64,7 +65,7 @@ impl Storage {
         let network = Network {
             me,
             dialer: context.dialer.clone(),
-            append_timeout: timing.election_max * 2,
+            call_timeout: call_timeout(timing),
             unreachable: Arc::default(),
             peers_without_space: context.peers_without_space.clone(),
             disk_history: context.disk_history.clone(),

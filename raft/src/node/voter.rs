@@ -7,16 +7,13 @@ use crate::election::task::{ElectionState, Voter};
 use crate::node::Inner;
 use crate::runtime::Runtime;
 use crate::transport::channels::Purpose;
+use crate::transport::limits::call_timeout;
 use crate::types::TypeConfig;
 use openraft::async_runtime::watch::WatchReceiver;
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_client::NodeClient;
 use tonic::Code;
 use tonic::transport::Channel;
-
-/// Time limit of a probe, in multiples of `election_max`. A node counts as lost much sooner, but a late answer shows
-/// how slow the network is.
-const PROBE_TIMEOUTS: u32 = 10;
 
 impl Runtime for Inner {}
 
@@ -43,7 +40,8 @@ impl Voter for Inner {
 
     async fn probe(&self, id: u64) -> ProbeResult {
         let Some((mut client, request)) = self.prepare_probe(id) else { return ProbeResult::Failed };
-        let limit = self.context.config.timing.election_max * PROBE_TIMEOUTS;
+        // A node counts as lost much sooner, but a late answer shows how slow the network is.
+        let limit = call_timeout(&self.context.config.timing);
         match tokio::time::timeout(limit, client.probe(request)).await {
             Ok(Ok(response)) => ProbeResult::Answered(ProbeAnswer::from_wire(response.into_inner())),
             Ok(Err(status)) if status.code() == Code::Unimplemented => ProbeResult::Unsupported,

@@ -5,10 +5,11 @@ use crate::entry_codec;
 use crate::simulation::SimConfig;
 use crate::simulation::disk::StoredSnapshot;
 use crate::simulation::executor;
-use crate::simulation::node::Node;
+use crate::simulation::node::{Node, timing};
 use crate::simulation::process::Process;
 use crate::simulation::world::World;
 use crate::state::snapshot_codec;
+use crate::transport::limits::call_timeout;
 use crate::types::{
     MemberNode, RaftVote, log_pos, pos_from_wire, transferring_leader, vote_from_wire, wire_pos, wire_vote,
 };
@@ -27,10 +28,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Time limit of an append with entries.
-const APPEND_LIMIT: Duration = Duration::from_millis(1_200);
-/// Time limit of sending and installing a snapshot.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(5);
+/// Longest time until the loss of an append with entries is noticed.
+const APPEND_LOSS_WAIT: Duration = Duration::from_millis(1_200);
+/// Longest time until the loss of a snapshot is noticed.
+const SNAPSHOT_LOSS_WAIT: Duration = Duration::from_secs(5);
+
+/// How long a caller waits.
+#[derive(Copy, Clone)]
+pub(super) struct Limits {
+    /// Time limit of a call whose request has arrived.
+    answer: Duration,
+    /// Longest time until the loss of a request is noticed. TCP retransmits it or fails long before a generous limit.
+    loss: Duration,
+}
+
+impl From<Duration> for Limits {
+    fn from(limit: Duration) -> Self {
+        Self { answer: limit, loss: limit }
+    }
+}
 
 /// Messages that are held up on their way.
 #[derive(Copy, Clone)]
@@ -63,21 +79,22 @@ pub(super) async fn call_host<T, F>(
     world: &Arc<World>,
     (from, to): (u64, u64),
     late: LateCalls,
-    limit: Duration,
+    limits: impl Into<Limits>,
     handle: impl FnOnce(Arc<Process>) -> Option<F> + Send + 'static,
 ) -> Result<T, String>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
-    let usual = world.parameters.delay * 2;
+    let limits: Limits = limits.into();
+    let usual = world.parameters.delay * 2 + world.link(from, to).extra_delay;
     if world.link(from, to).drops_calls {
-        executor::sleep(limit).await;
+        executor::sleep(limits.loss).await;
         return Err("no answer in time".into());
     }
     let Some(there) = delay(world, (from, to), late) else {
         // The caller notices half of the losses before its time is up.
-        executor::sleep(if executor::random_bool(0.5) { usual.min(limit) } else { limit }).await;
+        executor::sleep(if executor::random_bool(0.5) { usual.min(limits.loss) } else { limits.loss }).await;
         return Err("the message was lost".into());
     };
     let (send, receive) = oneshot::channel();
@@ -99,7 +116,7 @@ where
         });
     });
     let gives_up_early = there > usual && late.probability < 1.0 && executor::random_bool(0.5);
-    match executor::timeout(if gives_up_early { usual.min(limit) } else { limit }, receive).await {
+    match executor::timeout(if gives_up_early { usual.min(limits.answer) } else { limits.answer }, receive).await {
         Some(Ok(answer)) => Ok(answer),
         Some(Err(_)) => Err("the connection was reset".into()),
         None => Err("no answer in time".into()),
@@ -110,7 +127,7 @@ where
 pub(super) async fn call<T, F>(
     world: &Arc<World>,
     (from, to): (u64, u64),
-    limit: Duration,
+    limits: impl Into<Limits>,
     handle: impl FnOnce(Arc<Node>) -> F + Send + 'static,
 ) -> Result<T, String>
 where
@@ -119,7 +136,7 @@ where
 {
     let hosts = (world.host_of(from), world.host_of(to));
     let late = LateCalls { probability: world.conditions().late_raft_calls, longest: LATEST_RAFT_CALL };
-    call_host(world, hosts, late, limit, move |process| process.node().filter(|node| node.id == to).map(handle)).await
+    call_host(world, hosts, late, limits, move |process| process.node().filter(|node| node.id == to).map(handle)).await
 }
 
 /// Creates openraft's clients.
@@ -151,7 +168,7 @@ type Answer<T> = Result<T, RPCError<SimConfig>>;
 impl SimClient {
     async fn call<T, E, F>(
         &self,
-        limit: Duration,
+        loss_wait: Duration,
         handle: impl FnOnce(Arc<Node>) -> F + Send + 'static,
     ) -> Result<T, Unreachable<SimConfig>>
     where
@@ -159,20 +176,21 @@ impl SimClient {
         E: std::fmt::Display + Send + 'static,
         F: Future<Output = Result<T, E>> + Send + 'static,
     {
-        let answer = call(&self.world, self.ends, limit, handle).await.map_err(unreachable)?;
+        let limits = Limits { answer: call_timeout(&timing()), loss: loss_wait };
+        let answer = call(&self.world, self.ends, limits, handle).await.map_err(unreachable)?;
         answer.map_err(|error| unreachable(error.to_string()))
     }
 
     async fn request_vote(
         &self,
         rpc: VoteRequest<SimConfig>,
-        limit: Duration,
+        loss_wait: Duration,
         is_pre_vote: bool,
     ) -> Answer<VoteResponse<SimConfig>> {
         let (vote, last) = (wire_vote(&rpc.vote), rpc.last_log_id.as_ref().map(wire_pos));
         let (transfer, term) = (rpc.leadership_transfer_from.is_some(), rpc.vote.leader_id.term);
         let answer = self
-            .call(limit, move |target| async move {
+            .call(loss_wait, move |target| async move {
                 let mut rpc = VoteRequest::new(vote_from_wire(Some(vote)).unwrap(), pos_from_wire(last));
                 if transfer || target.election.is_leaderless() {
                     rpc.leadership_transfer_from = Some(transferring_leader(&target.raft().metrics().borrow_watched()));
@@ -201,7 +219,7 @@ impl RaftNetworkV2<SimConfig> for SimClient {
         rpc: AppendEntriesRequest<SimConfig>,
         option: RPCOption,
     ) -> Answer<AppendResult<SimConfig>> {
-        let limit = if rpc.entries.is_empty() { option.soft_ttl() } else { APPEND_LIMIT };
+        let loss_wait = if rpc.entries.is_empty() { option.soft_ttl() } else { APPEND_LOSS_WAIT };
         self.world.checker.lock().unwrap().leads(&self.world, rpc.vote.leader_id.term, self.ends.0);
         let vote = wire_vote(&rpc.vote);
         let (prev, commit) = (rpc.prev_log_id.as_ref().map(wire_pos), rpc.leader_commit.as_ref().map(wire_pos));
@@ -212,7 +230,7 @@ impl RaftNetworkV2<SimConfig> for SimClient {
             .collect::<std::io::Result<_>>()
             .map_err(|e| Unreachable::new(&e))?;
         let answer = self
-            .call(limit, move |target| async move {
+            .call(loss_wait, move |target| async move {
                 let entries =
                     bodies.into_iter().map(|(pos, body)| entry_codec::decode_entry(pos, body).unwrap()).collect();
                 let rpc = AppendEntriesRequest {
@@ -248,7 +266,7 @@ impl RaftNetworkV2<SimConfig> for SimClient {
     ) -> Result<SnapshotResponse<SimConfig>, StreamingError<SimConfig>> {
         let snapshot = snapshot.snapshot;
         self.world.count("snapshot sent", self.ends.0, (self.ends.1, snapshot.last()));
-        let sent = self.call(SNAPSHOT_LIMIT, move |target| async move {
+        let sent = self.call(SNAPSHOT_LOSS_WAIT, move |target| async move {
             let _one_at_a_time = target.receiving.lock().await;
             executor::sleep(executor::random_duration(Duration::ZERO, Duration::from_millis(300))).await;
             receive(&target, &vote, &snapshot).await

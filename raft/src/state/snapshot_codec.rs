@@ -3,6 +3,7 @@
 
 use crate::entry_codec;
 use crate::state::apply_thread::SnapshotPoint;
+use crate::transport::limits::transfer_time;
 use crate::types::{SnapshotMeta, StoredMembership, log_id};
 use futures::{Stream, StreamExt};
 use prefixd_index::{Index, RecordDigest, SnapshotLoader, SnapshotRecord};
@@ -11,6 +12,7 @@ use prefixd_storage::codec;
 use prefixd_storage::{Generation, SetAside, SnapshotError, SnapshotManifest, SnapshotStore, SnapshotWriter};
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_stream::wrappers::ReceiverStream;
 
 const RECORD: [u8; 4] = *b"PXSR";
@@ -20,6 +22,8 @@ const VERSION: u16 = 1;
 const MAX_RECORD_BYTES: usize = 1 << 20;
 /// Target size of a chunk on the network.
 const CHUNK_BYTES: usize = 256 << 10;
+/// Time limit for the next chunk of a snapshot, which is enough for the largest one.
+pub(crate) const CHUNK_TIMEOUT: Duration = transfer_time((CHUNK_BYTES + MAX_RECORD_BYTES) as u64);
 /// Chunks that are read ahead.
 const CHUNKS_AHEAD: usize = 4;
 
@@ -203,7 +207,7 @@ pub(crate) fn manifest(cluster_id: u128, cut: &SnapshotPoint, records: u64) -> i
 }
 
 /// Receives a snapshot and stores it as a generation. Returns an error unless its cluster, number of records,
-/// checksum and digest are right.
+/// checksum and digest are right, or if the sender stalls for [`CHUNK_TIMEOUT`].
 pub(crate) async fn receive<E: std::fmt::Display>(
     store: Arc<SnapshotStore>,
     cluster_id: u128,
@@ -216,7 +220,8 @@ pub(crate) async fn receive<E: std::fmt::Display>(
     }
     let mut writer = blocking(move || store.begin().map_err(invalid)).await?;
     let mut records = 0u64;
-    while let Some(chunk) = chunks.next().await {
+    let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer stopped sending the snapshot");
+    while let Some(chunk) = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await.map_err(stalled)? {
         let chunk = chunk.map_err(invalid)?;
         records += chunk.records.len() as u64;
         writer = blocking(move || put_all(writer, &chunk.records)).await?;

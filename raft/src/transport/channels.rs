@@ -35,9 +35,9 @@ const MAX_CHANNELS: usize = 256;
 /// Kind of calls on a channel. Each kind has its own connection, so that large transfers don't delay heartbeats.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Purpose {
-    /// Votes, heartbeats and log entries.
+    /// Log entries.
     Raft,
-    /// Forwarded commands, status, bootstrap and membership.
+    /// Heartbeats, votes, forwarded commands, status, bootstrap and membership. Status requests keep it open.
     Requests,
     /// Snapshots, and the saved blocks of engines.
     Bulk,

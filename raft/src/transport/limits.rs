@@ -3,6 +3,7 @@
 //! A connection fails when it makes no progress, and its calls fail with it. The limits of the calls themselves are
 //! therefore generous: they only end calls to a peer that is connected but stuck.
 
+use crate::config::Timing;
 use socket2::SockRef;
 use std::time::Duration;
 
@@ -13,6 +14,20 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const BULK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit of an HTTP/2 ping, which detects a frozen process. A ping waits behind the data on a saturated link.
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Bytes per second that the limits of transfers allow for: an eighth of a link of 1 Mbit/s.
+const MIN_RATE: u64 = 16 << 10;
+/// Time limit of a call, in multiples of `election_max`.
+const CALL_ELECTION_TIMEOUTS: u32 = 10;
+
+/// Time limit of a call with a small request. openraft's `soft_ttl` would discard answers that openraft still uses.
+pub(crate) fn call_timeout(timing: &Timing) -> Duration {
+    timing.election_max * CALL_ELECTION_TIMEOUTS
+}
+
+/// Time that a limit allows for the transfer of `bytes`.
+pub(crate) const fn transfer_time(bytes: u64) -> Duration {
+    Duration::from_secs(bytes / MIN_RATE)
+}
 
 /// Makes a connection fail after `stall_timeout` without progress, and keeps the kernel from queueing megabytes ahead of
 /// a ping or a small call. Accepted connections inherit both options from their listener.

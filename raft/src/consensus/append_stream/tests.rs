@@ -26,7 +26,7 @@ async fn link(me: Arc<PeerIdentity>, target: u64, addr: String, dir: &TempDir) -
     let mut network = Network {
         me,
         dialer: Arc::new(Dialer::new(&[], None)),
-        append_timeout: LIMIT,
+        call_timeout: LIMIT,
         unreachable: Arc::default(),
         peers_without_space: Arc::default(),
         disk_history: Arc::default(),
@@ -82,5 +82,29 @@ async fn checks_the_header_of_each_streamed_request() {
     if let Err(status) = received.message().await {
         assert_eq!(status.code(), Code::FailedPrecondition);
     }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uses_answers_that_arrive_after_the_limit_of_openraft() {
+    let disk = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (node, addr) = alone(&disk).await;
+    let (own, _) = node.inner.context.raft().unwrap();
+
+    let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut link = link(me(own.cluster_id), own.node_id, relay.local_addr().unwrap().to_string(), &dir).await;
+    let option = RPCOption::new(Duration::from_millis(10));
+    let delay = option.hard_ttl() * 10;
+    tokio::spawn(async move {
+        let (mut caller, _) = relay.accept().await.unwrap();
+        tokio::time::sleep(delay).await;
+        let mut callee = tokio::net::TcpStream::connect(addr).await.unwrap();
+        _ = tokio::io::copy_bidirectional(&mut caller, &mut callee).await;
+    });
+
+    let heartbeat = AppendEntriesRequest { entries: Vec::new(), ..rpc(0, 0) };
+    let answer = link.append_entries(heartbeat, option).await;
+    assert!(matches!(answer, Ok(Err(openraft::raft::AppendError::HigherVote(_)))), "{answer:?}");
     node.stop().await;
 }

@@ -81,7 +81,6 @@ impl Context {
         let dialer = Arc::new(Dialer::new(&config.peers, config.tls.as_ref().map(|tls| tls.client.clone())));
         Self {
             advertise_addr,
-            // A peer that doesn't answer within an election timeout is as good as unreachable.
             peer_statuses: PeerStatuses::new(dialer.clone(), config.node_name.clone(), config.timing.election_max),
             dialer,
             disk_history: Arc::default(),

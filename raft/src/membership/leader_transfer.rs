@@ -5,8 +5,9 @@ use crate::membership::state::MembershipState;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::time::Duration;
+use tokio::time::Instant;
 
-/// Number of voters that a stopping leader tries to transfer leadership to, each for an election timeout.
+/// Number of voters that a stopping leader tries to transfer leadership to.
 const MAX_SUCCESSORS: usize = 2;
 /// Time for a membership change in progress to end before a stopping leader transfers leadership.
 const CHANGE_WAIT: Duration = Duration::from_secs(1);
@@ -39,7 +40,7 @@ impl MembershipState {
     /// successor fails, an election finds another leader, possibly this node.
     ///
     /// The successor itself is asked as well, because a node with a stalled disk learns of the new leader only when it has
-    /// saved its vote.
+    /// saved its vote. While the successor answers, its election may take as long as a write: the disks may be slow.
     pub(crate) async fn transfer_leadership(&self, own_id: u64, raft: &Raft, successor: u64) -> Result<u64, String> {
         let mut watched = raft.metrics();
         let term = watched.borrow_watched().current_term;
@@ -56,11 +57,11 @@ impl MembershipState {
                 watched.changed().await.map_err(|_| "Raft has ended".to_owned())?;
             }
         };
-        let limit = self.context.config.timing.election_max;
+        let limit = self.context.config.timing.propose_timeout;
         let new_leader = async {
             tokio::select! {
                 leader = leader_elected => leader,
-                leader = self.leader_after(successor, term) => Ok(leader),
+                leader = self.leader_after(successor, term) => leader,
             }
         };
         match tokio::time::timeout(limit, new_leader).await {
@@ -71,16 +72,22 @@ impl MembershipState {
         }
     }
 
-    /// Waits until the successor knows a leader of a later term than `term`.
-    async fn leader_after(&self, successor: u64, term: u64) -> u64 {
+    /// Waits until the successor knows a leader of a later term than `term`. Returns an error if the successor doesn't answer
+    /// after an election timeout.
+    async fn leader_after(&self, successor: u64, term: u64) -> Result<u64, String> {
+        let answer_due = Instant::now() + self.context.config.timing.election_max;
         loop {
             tokio::time::sleep(ASK_INTERVAL).await;
             let metrics = self.context.metrics();
             let addr = metrics.and_then(|metrics| self.context.addr_of(&metrics, successor));
             let Some(addr) = addr else { continue };
-            let Ok(status) = self.context.peer_statuses.ask(&addr).await else { continue };
+            let status = match self.context.peer_statuses.ask(&addr).await {
+                Ok(status) => status,
+                Err(_) if Instant::now() < answer_due => continue,
+                Err(why) => return Err(format!("there is no new leader, and the successor {why}")),
+            };
             if let Some(leader) = status.leader.filter(|_| status.node_id == successor && status.term > term) {
-                return leader;
+                return Ok(leader);
             }
         }
     }

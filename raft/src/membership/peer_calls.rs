@@ -31,6 +31,8 @@ impl Peers for PeerCalls {
     }
 
     async fn join(&self, peer: &Peer, request: &JoinRequest) -> Result<JoinAnswer, String> {
+        // Peers are asked in turn, so a peer that is down must not use up the long time limit of a join.
+        self.0.peer_statuses.ask(&peer.addr).await?;
         let member = wire::Member {
             node_id: request.node_id,
             name: request.name.clone(),

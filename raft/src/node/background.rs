@@ -154,8 +154,13 @@ async fn poll_peers(context: Arc<Context>) {
         let context = context.clone();
         tokio::spawn(async move {
             let addrs: Vec<String> = context.peer_addrs().into_values().collect();
-            context.peer_statuses.poll(addrs.clone()).await;
+            let mut poll = std::pin::pin!(context.peer_statuses.poll(addrs.clone()));
+            let is_late = tokio::time::timeout(POLL_INTERVAL, &mut poll).await.is_err();
             exchange_disk_records(&context, &addrs);
+            if is_late {
+                // A later round uses the late answers.
+                context.stopping.run_until_cancelled(poll).await;
+            }
         });
     }
 }

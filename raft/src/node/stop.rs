@@ -42,6 +42,19 @@ impl Inner {
         tokio::task::spawn_blocking(release).await.map_err(|error| error.to_string())?
     }
 
+    /// Waits for the pending writes, however slow the disks are. Returns false if there is no leader after an election
+    /// timeout: the writes would then wait for their whole time limit.
+    async fn drain_writes(&self) -> bool {
+        let context = &self.context;
+        let mut drained = std::pin::pin!(self.write.drained());
+        while tokio::time::timeout(context.config.timing.election_max, &mut drained).await.is_err() {
+            if context.election.is_leaderless() || context.reachable_leader().is_none() {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Stops the node within about `timeout`.
     pub(crate) async fn stop(&self, timeout: Duration) {
         let (started, phases) = (Instant::now(), Phases::within(timeout));
@@ -60,9 +73,7 @@ impl Inner {
         if timeout_at(started + phases.leadership_transferred, resigned).await.is_err() {
             tracing::warn!("could not transfer leadership in time: an election will find a leader");
         }
-        // Without a leader the pending writes would wait for their whole time limit.
-        let drained = tokio::time::timeout(context.config.timing.election_max, self.write.drained());
-        if !matches!(timeout_at(started + phases.writes_drained, drained).await, Ok(Ok(()))) {
+        if timeout_at(started + phases.writes_drained, self.drain_writes()).await != Ok(true) {
             tracing::warn!("some pending writes are not known to be committed");
         }
         // No caller will repeat an acknowledged removal, so it also waits for an election.

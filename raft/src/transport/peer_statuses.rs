@@ -1,8 +1,8 @@
 //! Status of the peers: the one place that sends PeerStatus requests.
 //!
 //! A background task calls [`PeerStatuses::poll`] each second, which remembers the latest status of each peer. Code that
-//! must not act on an old answer calls [`PeerStatuses::ask`] or [`PeerStatuses::ask_all`] instead. Both have the same
-//! time limit.
+//! must not act on an old answer calls [`PeerStatuses::ask`] or [`PeerStatuses::ask_all`] instead. A poll waits long for
+//! its answer. The time limit of the other requests is short, but grows with the time that the peer's last answer took.
 
 use crate::transport::channels::{Dialer, Purpose, describe_error};
 use crate::transport::disk_history::DiskState;
@@ -18,6 +18,8 @@ use tokio::time::Instant;
 
 /// Interval of the requests to each peer.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit of a poll. It also bounds the number of polls in flight.
+const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Age up to which a remembered status counts as recent.
 const RECENT: Duration = Duration::from_secs(2);
 
@@ -41,34 +43,39 @@ pub(crate) struct PeerSample {
     pub(crate) status: Arc<wire::PeerStatusResponse>,
     /// When it was received.
     pub(crate) at: Instant,
+    /// Time from the request to the answer.
+    round_trip: Duration,
 }
 
 impl PeerStatuses {
-    /// `timeout` applies to each request.
+    /// `timeout` is the time limit of a request to a peer that usually answers at once.
     pub(crate) fn new(dialer: Arc<Dialer>, node_name: String, timeout: Duration) -> Self {
         Self { dialer, node_name, timeout, latest: Mutex::default(), own_disk: Mutex::default() }
     }
 
     /// Asks the peer at an address for its status, and remembers it.
     pub(crate) async fn ask(&self, addr: &str) -> PeerStatusResult {
-        self.ask_with(addr, self.own_disk()).await
+        let round_trip = self.latest.lock().get(addr).map_or(Duration::ZERO, |sample| sample.round_trip);
+        let limit = self.timeout + (round_trip * 2).min(POLL_TIMEOUT);
+        self.ask_with(addr, self.own_disk(), limit).await
     }
 
     fn own_disk(&self) -> Option<(u128, DiskState)> {
         *self.own_disk.lock()
     }
 
-    async fn ask_with(&self, addr: &str, own_disk: Option<(u128, DiskState)>) -> PeerStatusResult {
+    async fn ask_with(&self, addr: &str, own_disk: Option<(u128, DiskState)>, limit: Duration) -> PeerStatusResult {
         let request = wire::PeerStatusRequest {
             node_name: self.node_name.clone(),
             cluster_id: own_disk.map(|(id, _)| id.to_be_bytes().to_vec()).unwrap_or_default().into(),
             disk: own_disk.map(|(_, disk)| disk.to_wire()),
         };
         let mut client = self.dialer.node_client(addr, Purpose::Requests)?;
-        let response = tokio::time::timeout(self.timeout, client.peer_status(request)).await;
-        let response = response.map_err(|_| format!("did not answer within {:?}", self.timeout))?;
+        let sent_at = Instant::now();
+        let response = tokio::time::timeout(limit, client.peer_status(request)).await;
+        let response = response.map_err(|_| format!("did not answer within {limit:.1?}"))?;
         let status = response.map_err(|error| describe_error(&error))?.into_inner();
-        let sample = PeerSample { status: Arc::new(status.clone()), at: Instant::now() };
+        let sample = PeerSample { status: Arc::new(status.clone()), at: Instant::now(), round_trip: sent_at.elapsed() };
         self.latest.lock().insert(addr.to_owned(), sample);
         Ok(status)
     }
@@ -100,6 +107,6 @@ impl PeerStatuses {
         }
         // A poll may reach the peer late, when Raft runs and the peer knows of newer votes than those at the start.
         let own_disk = self.own_disk().filter(|(_, disk)| !disk.is_starting);
-        futures::future::join_all(addrs.iter().map(|addr| self.ask_with(addr, own_disk))).await;
+        futures::future::join_all(addrs.iter().map(|addr| self.ask_with(addr, own_disk, POLL_TIMEOUT))).await;
     }
 }

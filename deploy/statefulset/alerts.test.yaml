@@ -107,6 +107,18 @@ tests:
         exp_samples:
           - { labels: '{alertname="PrefixdMemberLags",namespace="p"}', value: 1 }
           - { labels: '{alertname="PrefixdLeaderChurn",namespace="p"}', value: 1 }
+  - name: a node that is cut off, one that has never caught up, and one that was stale for a moment
+    interval: 1m
+    input_series:
+      - { series: 'prefixd_stale_seconds{namespace="p",pod="cut-off"}', values: "0+60x10" }
+      - { series: 'prefixd_stale_seconds{namespace="p",pod="empty"}', values: "2147483.647x10" }
+      - { series: 'prefixd_stale_seconds{namespace="p",pod="restarted"}', values: "0.3x7 2147483.647 40 20" }
+    promql_expr_test:
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PrefixdNodeStale",pod="cut-off"}', value: 1 }
+          - { labels: '{alertname="PrefixdNodeStale",pod="empty"}', value: 1 }
   - name: a backup that is made each night is no alert; one that was missed is, and so is one that never was
     interval: 5m
     input_series:

@@ -42,15 +42,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: prefixd member {{ $labels.member }} in {{ $labels.namespace }} is {{ $value | humanize }} log entries behind
-          description: Above 10,000 log entries it becomes unready. A quorum can't use it until it has caught up.
+          description: A quorum can't use it until it has caught up.
           runbook: deploy/statefulset/README.md#member-lags
-      - alert: PrefixdApplyLags
-        expr: prefixd_raft_apply_lag_entries > 1000
+      - alert: PrefixdNodeStale
+        expr: prefixd_stale_seconds > 10
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: prefixd node {{ $labels.pod }} is {{ $value | humanize }} committed entries behind in applying them
-          description: Entries are committed faster than the node applies them, so its lookups return older data.
+          summary: The index of prefixd node {{ $labels.pod }} is more than 10 s behind the cluster
+          description: Its lookups miss recent reports. The node is cut off, or receives or applies the log too slowly.
           runbook: deploy/statefulset/README.md#member-lags
       - alert: PrefixdWritesFail
         expr: sum by (namespace, job, code) (rate(prefixd_ingest_failures_total[5m])) > 0

@@ -43,7 +43,7 @@ pub struct Timing {
     pub sweep_interval: Duration,
     /// Interval of digest audits.
     pub audit_interval: Duration,
-    /// Time without contact with a leader after which this node is not ready, if its peers have a leader.
+    /// Staleness above which this node is not ready, if it knows of a fresher peer.
     pub max_staleness: Duration,
     /// Time after which the leader hides a registered engine that doesn't report; 0 for the default TTL.
     pub replica_timeout: Duration,
@@ -58,7 +58,7 @@ impl Default for Timing {
             propose_timeout: Duration::from_secs(10),
             sweep_interval: Duration::from_secs(60),
             audit_interval: Duration::from_secs(60),
-            max_staleness: Duration::from_secs(60),
+            max_staleness: Duration::from_secs(10),
             replica_timeout: Duration::from_secs(30),
         }
     }
@@ -75,8 +75,6 @@ pub struct Limits {
     pub snapshot_log_entries: Option<u64>,
     /// Log entries kept before the last snapshot, for peers that were away for a short time.
     pub keep_log_entries: u64,
-    /// Maximum number of log entries that a ready node may lag behind.
-    pub max_lag_entries: u64,
     /// Maximum number of pre-images that a snapshot in progress may hold before it is aborted and retried,
     /// unless half of all entries are more.
     pub snapshot_preimage_entries: usize,
@@ -92,7 +90,6 @@ impl Default for Limits {
             queue_bytes: 64 << 20,
             snapshot_log_entries: None,
             keep_log_entries: 5_000,
-            max_lag_entries: 10_000,
             snapshot_preimage_entries: 1_000_000,
             disk_reserve_bytes: None,
         }

@@ -120,7 +120,7 @@ pub struct NodeStatus {
     pub wall_us: u64,
     /// Wall clock minus cluster time in microseconds.
     pub clock_skew_us: i64,
-    /// Milliseconds since this node last knew that it was current (see [`crate::Node::stale_ms`]).
+    /// Staleness in milliseconds (see [`crate::Node::stale_ms`]).
     pub stale_ms: u64,
     /// The node is ready to answer.
     pub ready: bool,

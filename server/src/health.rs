@@ -1,5 +1,5 @@
-//! Samples the readiness and the staleness of the node, for /readyz, grpc.health.v1 and the response headers of lookups.
-//! A lookup reads the latest sample without a lock instead of asking the node.
+//! Samples the readiness of the node, for /readyz and grpc.health.v1. Calls read the latest sample without a lock
+//! instead of asking the node.
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -49,7 +49,7 @@ pub struct Sample {
     pub ready_for: Option<Duration>,
     /// See [`Node::has_disk_problem`].
     pub has_disk_problem: bool,
-    stale_ms: u64,
+    leader_silence: Duration,
     taken_at: Instant,
 }
 
@@ -60,17 +60,15 @@ impl Sample {
             cluster: cluster.unwrap_or_else(|| HeaderValue::from_static("")),
             ready_for,
             has_disk_problem: node.has_disk_problem(),
-            stale_ms: node.stale_ms(),
+            leader_silence: node.leader_silence(),
             taken_at: Instant::now(),
         }
     }
 
-    /// Returns the milliseconds since the node's state was last known to be current.
-    pub fn stale_ms(&self) -> u64 {
-        match self.stale_ms {
-            0 => 0,
-            ms => ms.saturating_add(u64::try_from(self.taken_at.elapsed().as_millis()).unwrap_or(u64::MAX)),
-        }
+    /// See [`Node::leader_silence`].
+    pub fn leader_silence(&self) -> Duration {
+        // The only voter never loses contact, however old the sample is.
+        if self.leader_silence.is_zero() { Duration::ZERO } else { self.leader_silence + self.taken_at.elapsed() }
     }
 }
 

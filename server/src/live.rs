@@ -56,7 +56,7 @@ impl Heartbeats {
     fn record(&self, message: &Heartbeat) -> bool {
         let Some(heartbeat) = &message.heartbeat else { return false };
         let now_us = self.node.now_us();
-        let stale_us = self.health.sample().stale_ms().saturating_mul(1_000);
+        let stale_us = self.node.stale_ms().saturating_mul(1_000);
         let (id, mut heartbeat) = engines::heartbeat(heartbeat, now_us.saturating_sub(message.age_us));
         // The index of a node without a leader lacks the engine's changes, however well the sidecar delivers them.
         heartbeat.current_us = heartbeat.current_us.min(now_us.saturating_sub(stale_us));
@@ -230,7 +230,7 @@ impl Subscription for PeerSubscription {
 async fn set_clock(node: &Node) {
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let is_behind = wall.abs_diff(Duration::from_micros(node.now_us())) > MAX_CLOCK_LAG;
-    let has_leader = Duration::from_millis(node.stale_ms()) < CLOCK_TIMEOUT;
+    let has_leader = node.leader_silence() < CLOCK_TIMEOUT;
     if is_behind
         && has_leader
         && let Err(error) = node.set_clock(CLOCK_TIMEOUT).await

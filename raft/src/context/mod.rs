@@ -1,10 +1,16 @@
 //! State that the components of a node share: its configuration, the running Raft instance, the connections to peers, the
 //! applied state, and the signals with which a node stops.
 
+mod progress;
+pub(crate) mod staleness;
+
 use crate::config::NodeConfig;
 use crate::consensus::instance::{Raft, RaftInstance};
 use crate::consensus::no_space::PeersWithoutSpace;
+use crate::context::progress::FreshestPeer;
+use crate::context::staleness::Staleness;
 use crate::disk_space::DiskSpace;
+use crate::election::probe::DiskLatency;
 use crate::election::task::ElectionState;
 use crate::state::apply_thread::ApplyHandle;
 use crate::transport::channels::Dialer;
@@ -46,6 +52,10 @@ pub(crate) struct Context {
     /// Readiness of the node, with the reason if it isn't ready. Kept up to date by [`crate::health::readiness`].
     readiness: Mutex<(bool, String)>,
     leader_contact: Mutex<LeaderContact>,
+    staleness: Staleness,
+    freshest_peer: Mutex<Option<FreshestPeer>>,
+    /// Latency of the log at the last [`Context::update_progress`].
+    disk_latency: Mutex<DiskLatency>,
     /// Id of the last known leader; 0 before the first.
     last_known_leader: AtomicU64,
     /// Cancelled when the node begins to stop.
@@ -62,7 +72,7 @@ pub(crate) struct Context {
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct LeaderContact {
     pub(crate) at: Option<Instant>,
-    /// Highest commit index that a leader or another peer has reported.
+    /// Highest commit index that a leader has sent.
     pub(crate) commit: Option<u64>,
 }
 
@@ -94,6 +104,9 @@ impl Context {
             waiting: watch::Sender::new("starting".into()),
             readiness: Mutex::new((false, "starting".into())),
             leader_contact: Mutex::default(),
+            staleness: Staleness::new(Instant::now()),
+            freshest_peer: Mutex::default(),
+            disk_latency: Mutex::default(),
             last_known_leader: AtomicU64::default(),
             stopping: CancellationToken::new(),
             stopped: CancellationToken::new(),
@@ -174,33 +187,25 @@ impl Context {
         contact.commit = contact.commit.max(commit);
     }
 
-    /// Records the commit index that a peer other than the leader reports.
-    pub(crate) fn record_commit_index(&self, commit: Option<u64>) {
-        let mut contact = self.leader_contact.lock();
-        contact.commit = contact.commit.max(commit);
-    }
-
     pub(crate) fn leader_contact(&self) -> LeaderContact {
         *self.leader_contact.lock()
     }
 
-    /// Milliseconds since this node last knew that it was current: on a follower, since the last message of a leader; on the
-    /// leader, since the last acknowledgement of a quorum; before the first, since the start.
-    pub(crate) fn stale_ms(&self) -> u64 {
-        let since_start = self.state.published.mono_us() / 1_000;
+    /// See [`crate::Node::leader_silence`].
+    pub(crate) fn leader_silence(&self) -> Duration {
+        let since_start = Duration::from_micros(self.state.published.mono_us());
         let Some((_, raft)) = self.raft() else { return since_start };
-        let millis = |since: Duration| u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state == ServerState::Leader {
             let is_only_voter = metrics.membership_config.membership().voter_ids().count() == 1;
             return match metrics.last_quorum_acked {
-                _ if is_only_voter => 0,
-                Some(at) => millis(at.elapsed()),
+                _ if is_only_voter => Duration::ZERO,
+                Some(at) => at.elapsed(),
                 None => since_start,
             };
         }
-        self.leader_contact().at.map_or(since_start, |at| millis(at.elapsed()))
+        self.leader_contact().at.map_or(since_start, |at| at.elapsed())
     }
 
     /// The leader, if this node had contact with it recently. On the leader itself: if a quorum answered recently.
@@ -208,8 +213,7 @@ impl Context {
         let (_, raft) = self.raft()?;
         let leader = raft.metrics().borrow_watched().current_leader;
         // openraft goes on naming a leader that is gone, and a leader without a quorum names itself.
-        let max_ms = u64::try_from(self.config.timing.election_max.as_millis() * 2).unwrap_or(u64::MAX);
-        leader.filter(|_| self.stale_ms() <= max_ms)
+        leader.filter(|_| self.leader_silence() <= self.config.timing.election_max * 2)
     }
 
     pub(crate) fn set_last_known_leader(&self, id: u64) {

@@ -3,7 +3,6 @@
 //! again, with the same checks as at a start. Any other failure of the log ends the process.
 
 use crate::consensus::log_store::RaftLog;
-use crate::context::Context;
 use crate::disk::deferred_open::{self, OpenLogError};
 use crate::disk::storage::Storage;
 use crate::retry::Backoff;
@@ -75,19 +74,7 @@ async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), String> 
             }
             Err(OpenLogError::DiskFull(_)) => {}
         }
-        record_peer_commit_index(context, me.cluster_id);
         tokio::time::sleep(backoff.pause(rand::random())).await;
-    }
-}
-
-/// Takes the commit index from the statuses of the peers. Without Raft there is no contact with a leader, and the lag decides
-/// whether this node is still ready.
-fn record_peer_commit_index(context: &Context, cluster_id: u128) {
-    for addr in context.peer_addrs().values() {
-        let status = context.peer_statuses.recent(addr).map(|sample| sample.status);
-        if let Some(status) = status.filter(|status| status.cluster_id == cluster_id.to_be_bytes()[..]) {
-            context.record_commit_index(status.committed_index);
-        }
     }
 }
 

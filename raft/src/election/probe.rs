@@ -46,6 +46,7 @@ impl ProbeAnswer {
             successor: self.successor,
             last: self.last.map(|last| wire::LogPos { term: last.term, index: last.index }),
             write_time_us: u64::try_from(self.write_time.as_micros()).unwrap_or(u64::MAX),
+            progress: None,
         }
     }
 

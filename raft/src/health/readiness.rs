@@ -12,11 +12,8 @@ impl Health {
     /// Raft was started for the first time. `committed`: the commit index known to this disk.
     pub(crate) fn raft_started(&self, committed: u64) {
         let config = &self.context.config;
-        let limits = ReadinessLimits {
-            leader_wait: config.timing.election_max * 2,
-            max_lag_entries: config.limits.max_lag_entries,
-            max_staleness: config.timing.max_staleness,
-        };
+        let limits =
+            ReadinessLimits { leader_wait: config.timing.election_max * 2, max_staleness: config.timing.max_staleness };
         let tracker = ReadinessTracker::new(limits, committed);
         *self.tracker.lock() = Some((tracker, Instant::now()));
     }
@@ -62,49 +59,47 @@ impl Health {
         if context.is_standalone() && (was_ready || self.disk_problem().is_some()) {
             return (true, String::new());
         }
-        if let Some(reason) = self.lagging_for_lack_of_space() {
-            return (false, reason);
-        }
-        let Some((_, raft)) = context.raft() else {
-            // While the log is reopened there is no Raft instance, and the node stays as ready as it was.
+        // While the log is reopened there is no Raft instance. A ready node stays ready until it is too stale.
+        let raft = context.raft();
+        if raft.is_none() {
             let is_reopening = context.disk_space.is_reopening() && context.identity.get().is_some();
-            let waiting = context.waiting.borrow().clone();
-            return match is_reopening {
-                true => context.readiness(),
-                false if waiting.is_empty() => (false, "Raft is starting".into()),
-                false => (false, waiting),
-            };
-        };
+            if !is_reopening {
+                let waiting = context.waiting.borrow().clone();
+                return (false, if waiting.is_empty() { "Raft is starting".into() } else { waiting });
+            }
+            if !was_ready {
+                return context.readiness();
+            }
+        }
         if let Some(reason) = self.membership.removal_reason() {
             return (false, reason);
         }
-        let (state, own_commit) = {
+        let mut leader_commit = context.leader_contact().commit;
+        let mut learner = false;
+        if let Some((_, raft)) = raft {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
-            (metrics.state, metrics.cluster_committed.as_ref().map(|id| id.index()))
-        };
+            learner = metrics.state == ServerState::Learner;
+            if metrics.state == ServerState::Leader {
+                leader_commit = metrics.cluster_committed.as_ref().map(|id| id.index());
+            }
+        }
         let mut tracker = self.tracker.lock();
         let Some((tracker, started)) = &mut *tracker else { return (false, "starting".into()) };
         let status = tracker.observe(&Observed {
             since_start: started.elapsed(),
             applied: context.state.published.applied_index(),
-            leader_commit: if state == ServerState::Leader { own_commit } else { context.leader_contact().commit },
-            learner: state == ServerState::Learner,
-            leader_silence: Duration::from_millis(context.stale_ms()),
+            leader_commit,
+            learner,
+            staleness: Duration::from_millis(context.stale_ms()),
+            peer_staleness: context.peer_staleness(),
             peers_have_leader: self.membership.peers_have_leader(),
         });
+        if !status.ready
+            && let Some(problem) = self.disk_problem()
+        {
+            return (false, format!("{}, and {problem}", status.reason));
+        }
         (status.ready, status.reason)
-    }
-
-    /// Reason why this node isn't ready for lack of disk space: the other nodes have continued without it. If the
-    /// whole cluster lacks space, the node stays ready, so that lookups still work.
-    fn lagging_for_lack_of_space(&self) -> Option<String> {
-        let context = &self.context;
-        let problem = context.disk_space.problem()?;
-        let grace = context.config.timing.election_max * 2;
-        let is_lasting =
-            context.disk_space.is_reopening() || context.disk_space.low_for().is_some_and(|low_for| low_for >= grace);
-        let behind = context.leader_contact().commit?.saturating_sub(context.state.published.applied_index());
-        (is_lasting && behind > 0).then(|| format!("{behind} log entries behind, and {problem}"))
     }
 }

@@ -1,20 +1,24 @@
 //! Decides whether a node is ready: it must have applied everything that was committed when it started, and must keep
 //! up.
 //!
-//! Pure: the caller passes all observations and times. If the cluster has no leader, a node becomes ready after two election
-//! timeouts and stays ready, because lookups must work without a quorum. If only this node has no contact with the leader, it
-//! isn't ready: the others have newer data. A learner has no data of its own and waits for a leader.
+//! Pure: the caller passes all observations and times. If the cluster has no leader, a node becomes ready after two
+//! election timeouts and stays ready, because lookups must work without a quorum. A stale node is unready only while it
+//! knows of a much fresher peer, so the freshest node is always ready. A learner has no data of its own and waits for a
+//! leader.
 
+use crate::context::staleness::UNKNOWN_STALE_MS;
 use std::time::Duration;
+
+/// Time for which a ready node must be too stale. After an outage or a pause, the node is stale until the first
+/// entries arrive.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
 /// Limits of readiness.
 #[derive(Copy, Clone, Debug)]
 pub struct ReadinessLimits {
     /// Longest wait for a leader after the start: two election timeouts.
     pub leader_wait: Duration,
-    /// A ready node that is further behind becomes not ready. It becomes ready again at half of this.
-    pub max_lag_entries: u64,
-    /// Time without contact with a leader after which a node isn't ready if its peers have a leader.
+    /// A ready node with a higher staleness becomes unready. It becomes ready again at half of this.
     pub max_staleness: Duration,
 }
 
@@ -29,8 +33,10 @@ pub struct Observed {
     pub leader_commit: Option<u64>,
     /// True if the node has no vote.
     pub learner: bool,
-    /// Time since the last contact with a leader, or since the start.
-    pub leader_silence: Duration,
+    /// Staleness of this node.
+    pub staleness: Duration,
+    /// Time since any peer was known to be current.
+    pub peer_staleness: Duration,
     /// True if another node answers this one and has contact with a leader.
     pub peers_have_leader: bool,
 }
@@ -52,8 +58,8 @@ pub struct ReadinessTracker {
     target: u64,
     /// True if a leader was heard, so that `target` includes its commit index.
     heard: bool,
-    /// Highest known commit index.
-    commit: u64,
+    /// Value of [`Observed::since_start`] from which a ready node has been too stale.
+    too_stale_since: Option<Duration>,
     phase: Phase,
 }
 
@@ -67,28 +73,21 @@ enum Phase {
 impl ReadinessTracker {
     /// Creates a tracker. `committed` is the commit index known from the disk; 0 if there is none.
     pub fn new(limits: ReadinessLimits, committed: u64) -> ReadinessTracker {
-        ReadinessTracker { limits, target: committed, heard: false, commit: committed, phase: Phase::Loading }
+        ReadinessTracker { limits, target: committed, heard: false, too_stale_since: None, phase: Phase::Loading }
     }
 
     /// Processes an observation and returns the new status.
     pub fn observe(&mut self, observed: &Observed) -> ReadinessStatus {
-        if let Some(commit) = observed.leader_commit {
-            self.commit = self.commit.max(commit);
-            if !self.heard {
-                self.heard = true;
-                self.target = self.target.max(commit);
-            }
+        if let Some(commit) = observed.leader_commit
+            && !self.heard
+        {
+            self.heard = true;
+            self.target = self.target.max(commit);
         }
-        let lag = self.commit.saturating_sub(observed.applied);
         let reason = match self.phase {
-            Phase::Loading => self.still_loading(observed),
-            _ if observed.peers_have_leader && observed.leader_silence >= self.limits.max_staleness => Some(format!(
-                "no contact with the leader for {} s, although other nodes have one: check that they reach this node's port",
-                observed.leader_silence.as_secs()
-            )),
-            Phase::Ready if lag > self.limits.max_lag_entries => Some(self.lagging(lag)),
-            Phase::Lagging if lag > self.limits.max_lag_entries / 2 => Some(self.lagging(lag)),
-            Phase::Ready | Phase::Lagging => None,
+            Phase::Loading => self.still_loading(observed).or_else(|| self.still_behind(observed)),
+            Phase::Ready => self.fallen_behind(observed),
+            Phase::Lagging => self.still_behind(observed),
         };
         match (&reason, self.phase) {
             (None, _) => self.phase = Phase::Ready,
@@ -122,10 +121,40 @@ impl ReadinessTracker {
         Some(format!("no leader has been seen yet; becoming ready without a leader in {} ms", left.as_millis()))
     }
 
-    fn lagging(&self, lag: u64) -> String {
-        let limit = self.limits.max_lag_entries;
-        format!("this node lags {lag} log entries behind, more than {limit}; ready again at {}", limit / 2)
+    /// Returns why a ready node becomes unready.
+    fn fallen_behind(&mut self, observed: &Observed) -> Option<String> {
+        if observed.staleness <= self.limits.max_staleness || !self.has_fresher_peer(observed) {
+            self.too_stale_since = None;
+            return None;
+        }
+        let since = *self.too_stale_since.get_or_insert(observed.since_start);
+        if observed.since_start < since + CATCH_UP_TIME {
+            return None;
+        }
+        self.too_stale_since = None;
+        Some(describe_staleness(observed.staleness))
     }
+
+    /// Returns why an unready node stays unready.
+    fn still_behind(&self, observed: &Observed) -> Option<String> {
+        if observed.staleness <= self.limits.max_staleness / 2 {
+            return None;
+        }
+        // The peers may not have answered yet.
+        let is_starting = observed.since_start < self.limits.leader_wait;
+        (is_starting || self.has_fresher_peer(observed)).then(|| describe_staleness(observed.staleness))
+    }
+
+    fn has_fresher_peer(&self, observed: &Observed) -> bool {
+        observed.peer_staleness <= self.limits.max_staleness && observed.peer_staleness <= observed.staleness / 2
+    }
+}
+
+fn describe_staleness(staleness: Duration) -> String {
+    if staleness >= Duration::from_millis(UNKNOWN_STALE_MS) {
+        return "this node has not caught up with the leader since it started".into();
+    }
+    format!("this node is {} s behind the leader", staleness.as_secs())
 }
 
 #[cfg(test)]

@@ -62,6 +62,7 @@ impl Health {
             disk_records: context.disk_history.to_wire(),
             resident_bytes: resident_bytes().unwrap_or(0),
             max_index_bytes: context.config.meta.max_bytes,
+            progress: Some(context.progress()),
         }
     }
 

@@ -3,7 +3,7 @@
 use crate::consensus::instance::Raft;
 use crate::member::Member;
 use crate::membership::change_rules::{
-    Candidate, Decision, LeaderView, ResolvedChange, decide_change, fault_tolerance,
+    Candidate, Decision, LeaderView, MAX_MEMBER_LAG, ResolvedChange, decide_change, fault_tolerance,
 };
 use crate::membership::join_leader::swap;
 use crate::membership::peer_calls::peer_answer;
@@ -175,7 +175,7 @@ impl MembershipState {
             low_on_space: &low_on_space,
             matched: &matched,
             last_log: metrics.last_log_index.unwrap_or(0),
-            max_lag: config.limits.max_lag_entries / 2,
+            max_lag: MAX_MEMBER_LAG,
             feature_level: self.required_level(),
         })
     }

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 
 /// Maximum number of members, learners included.
 pub const MEMBERS_MAX: usize = 15;
+/// Log entries by which a member may lag behind the leader and still count as caught up.
+pub const MAX_MEMBER_LAG: u64 = 5_000;
 
 /// The leader's view of the cluster.
 #[derive(Clone, Debug)]

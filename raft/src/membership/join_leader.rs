@@ -1,6 +1,7 @@
 //! The leader's side of joining, one change of the membership at a time.
 
 use crate::consensus::instance::Raft;
+use crate::membership::change_rules::MAX_MEMBER_LAG;
 use crate::membership::join_rules::{JoinStep, JoinView, next_join_step, stale_learners};
 use crate::membership::peer_calls::join_answer_to_wire;
 use crate::membership::peers::{JoinAnswer, JoinRequest};
@@ -68,7 +69,7 @@ impl MembershipState {
             heard: &heard_ids(&metrics, config.timing.election_max),
             matched: matched(&metrics, request.node_id),
             last_log: metrics.last_log_index.unwrap_or(0),
-            max_lag: config.limits.max_lag_entries / 2,
+            max_lag: MAX_MEMBER_LAG,
         };
         match next_join_step(&view, &request) {
             JoinStep::AlreadyVoter => JoinAnswer::Voter,

@@ -14,7 +14,7 @@ pub(crate) fn no_leader_message(context: &Context) -> Option<String> {
             let name = node.map_or("a former member", |node| node.name.as_str());
             let addr = context.addr_of(&metrics, id).filter(|addr| !addr.is_empty());
             let addr = addr.as_deref().unwrap_or("an unknown address");
-            let silent_seconds = context.stale_ms() as f64 / 1_000.0;
+            let silent_seconds = context.leader_silence().as_secs_f64();
             format!(
                 "{name} ({id:016x}) at {addr} was the last leader, and {node_name} has not heard from it for \
                  {silent_seconds:.1} s"

@@ -7,6 +7,7 @@ use crate::context::Context;
 use crate::disk::storage::Storage;
 use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor};
 use crate::election;
+use crate::election::task::Voter as _;
 use crate::health::stall_detector;
 use crate::membership::feature_level::unsupported_level;
 use crate::membership::raft_metrics::is_newly_elected;
@@ -266,7 +267,7 @@ async fn stop_raft_without_disk(context: Arc<Context>) {
 }
 
 /// Watches Raft for failures, a new leader, new addresses and a higher feature level, logs a full index,
-/// and updates the readiness.
+/// and updates the staleness and the readiness.
 async fn watch_raft(inner: Arc<Inner>) {
     let context = &inner.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
@@ -306,6 +307,7 @@ async fn watch_raft(inner: Arc<Inner>) {
             tracing::warn!("{finding}");
             warned_at = Some(Instant::now());
         }
+        context.update_progress(inner.disk_latency());
         inner.health.update_readiness();
     }
 }

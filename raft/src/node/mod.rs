@@ -220,10 +220,16 @@ impl Node {
         self.inner.context.identity.get().map(|me| me.cluster_id)
     }
 
-    /// Milliseconds since this node last knew that it was current: on a follower, since the last message of a leader; on the
-    /// leader, since the last acknowledgement of a quorum; before the first, since the start.
+    /// Staleness of this node: an upper bound of the milliseconds since its applied index was the leader's commit
+    /// index. [`crate::UNKNOWN_STALE_MS`] if the node hasn't been current since its start. Takes no lock.
     pub fn stale_ms(&self) -> u64 {
         self.inner.context.stale_ms()
+    }
+
+    /// Time since the last message of a leader, or on the leader, since the last acknowledgment by a quorum. Before the
+    /// first, the time since the start. A node that has contact may still be far behind: see [`Node::stale_ms`].
+    pub fn leader_silence(&self) -> Duration {
+        self.inner.context.leader_silence()
     }
 
     /// Sizes of the index.

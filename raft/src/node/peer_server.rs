@@ -275,7 +275,9 @@ impl Node for NodeService {
 
     async fn probe(&self, request: Request<wire::ProbeRequest>) -> Result<Response<wire::ProbeResponse>, Status> {
         let raft = self.admit(request.get_ref().header.as_ref())?;
-        Ok(Response::new(answer_probe(&*self.0, &raft).to_wire()))
+        let mut response = answer_probe(&*self.0, &raft).to_wire();
+        response.progress = Some(self.0.context.progress());
+        Ok(Response::new(response))
     }
 
     async fn forward(&self, request: Request<wire::ForwardRequest>) -> Result<Response<wire::ForwardResponse>, Status> {

@@ -12,6 +12,7 @@ use crate::types::TypeConfig;
 use openraft::async_runtime::watch::WatchReceiver;
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_client::NodeClient;
+use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -42,8 +43,15 @@ impl Voter for Inner {
         let Some((mut client, request)) = self.prepare_probe(id) else { return ProbeResult::Failed };
         // A node counts as lost much sooner, but a late answer shows how slow the network is.
         let limit = call_timeout(&self.context.config.timing);
+        let asked_at = Instant::now();
         match tokio::time::timeout(limit, client.probe(request)).await {
-            Ok(Ok(response)) => ProbeResult::Answered(ProbeAnswer::from_wire(response.into_inner())),
+            Ok(Ok(response)) => {
+                let response = response.into_inner();
+                if let Some(progress) = &response.progress {
+                    self.context.record_progress(progress, asked_at);
+                }
+                ProbeResult::Answered(ProbeAnswer::from_wire(response))
+            }
             Ok(Err(status)) if status.code() == Code::Unimplemented => ProbeResult::Unsupported,
             Ok(Err(_)) | Err(_) => ProbeResult::Failed,
         }

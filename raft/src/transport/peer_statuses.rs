@@ -41,10 +41,10 @@ pub(crate) struct PeerStatuses {
 #[derive(Clone, Debug)]
 pub(crate) struct PeerSample {
     pub(crate) status: Arc<wire::PeerStatusResponse>,
+    /// When it was requested.
+    pub(crate) asked_at: Instant,
     /// When it was received.
     pub(crate) at: Instant,
-    /// Time from the request to the answer.
-    round_trip: Duration,
 }
 
 impl PeerStatuses {
@@ -55,7 +55,7 @@ impl PeerStatuses {
 
     /// Asks the peer at an address for its status, and remembers it.
     pub(crate) async fn ask(&self, addr: &str) -> PeerStatusResult {
-        let round_trip = self.latest.lock().get(addr).map_or(Duration::ZERO, |sample| sample.round_trip);
+        let round_trip = self.latest.lock().get(addr).map_or(Duration::ZERO, |sample| (sample.at - sample.asked_at));
         let limit = self.timeout + (round_trip * 2).min(POLL_TIMEOUT);
         self.ask_with(addr, self.own_disk(), limit).await
     }
@@ -65,17 +65,17 @@ impl PeerStatuses {
     }
 
     async fn ask_with(&self, addr: &str, own_disk: Option<(u128, DiskState)>, limit: Duration) -> PeerStatusResult {
+        let asked_at = Instant::now();
         let request = wire::PeerStatusRequest {
             node_name: self.node_name.clone(),
             cluster_id: own_disk.map(|(id, _)| id.to_be_bytes().to_vec()).unwrap_or_default().into(),
             disk: own_disk.map(|(_, disk)| disk.to_wire()),
         };
         let mut client = self.dialer.node_client(addr, Purpose::Requests)?;
-        let sent_at = Instant::now();
         let response = tokio::time::timeout(limit, client.peer_status(request)).await;
         let response = response.map_err(|_| format!("did not answer within {limit:.1?}"))?;
         let status = response.map_err(|error| describe_error(&error))?.into_inner();
-        let sample = PeerSample { status: Arc::new(status.clone()), at: Instant::now(), round_trip: sent_at.elapsed() };
+        let sample = PeerSample { status: Arc::new(status.clone()), asked_at, at: Instant::now() };
         self.latest.lock().insert(addr.to_owned(), sample);
         Ok(status)
     }

@@ -65,7 +65,7 @@ impl WritePath {
     /// See [`crate::Node::submit_early`].
     pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         let context = &self.router.context;
-        let is_in_contact = u128::from(context.stale_ms()) < context.config.timing.election_min.as_millis();
+        let is_in_contact = context.leader_silence() < context.config.timing.election_min;
         if !is_in_contact || context.reachable_leader().is_none() || self.router.rejection().is_some() {
             return Err(deltas);
         }

@@ -25,6 +25,8 @@ use std::time::Duration;
 
 /// Time that the index of a ready successor needs for the events that engines sent during the handover.
 const EVENT_BACKLOG_TIME: Duration = Duration::from_secs(3);
+/// Shortest time without a leader for which the router still uses the registered engines.
+const REGISTRATIONS_TRUSTED_FOR: Duration = Duration::from_secs(60);
 
 /// Starts the router in a node.
 ///
@@ -118,17 +120,17 @@ fn router_config(host: &Host<'_>, settings: &RouterSettings, pods: &Pods) -> Res
 fn index_reader(host: &Host<'_>) -> ReadIndex {
     let node = host.index.node.clone();
     let health = Arc::clone(&host.index.health);
-    let max_staleness = host.config.settings.max_staleness;
+    let max_leader_silence = host.config.settings.max_staleness.max(REGISTRATIONS_TRUSTED_FOR);
     let is_standalone = host.config.is_standalone();
     let is_successor = host.restore.predecessor.is_some();
     Arc::new(move || {
         let sample = health.sample();
         let has_event_backlog = is_successor && sample.ready_for.is_none_or(|time| time < EVENT_BACKLOG_TIME);
-        let freshness = match Duration::from_millis(sample.stale_ms()) {
+        let freshness = match sample.leader_silence() {
             _ if has_event_backlog => Freshness::ReadOnly,
             _ if sample.ready_for.is_none() => Freshness::Starting,
             _ if sample.has_disk_problem && is_standalone => Freshness::ReadOnly,
-            staleness if staleness > max_staleness => Freshness::Stale,
+            silence if silence > max_leader_silence => Freshness::Stale,
             _ if sample.has_disk_problem => Freshness::ReadOnly,
             _ => Freshness::Current,
         };

@@ -199,9 +199,8 @@ settings_table! {
         election_min: Duration = "1s", parse::duration(ms(20)..=ms(600_000));
         /// Lease of the leader, and the duration of a stalled log write after which the leader hands over.
         election_max: Duration = "2s", parse::duration(ms(20)..=ms(600_000));
-        /// Time without contact with the leader after which a node becomes unready, provided that other nodes still
-        /// reach the leader.
-        max_staleness: Duration = "60s", parse::duration(ms(100)..=days(1));
+        /// Staleness above which a node becomes unready, provided that it knows of a much fresher node.
+        max_staleness: Duration = "10s", parse::duration(ms(100)..=days(1));
         /// Maximum time for a write to be committed and applied on this node. The write then fails, but may still take
         /// effect.
         propose_timeout: Duration = "10s", parse::duration(ms(50)..=CALL_TIMEOUT);

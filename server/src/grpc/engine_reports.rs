@@ -19,11 +19,12 @@ use prefixd_proto::engines;
 use prefixd_proto::ingest::DropCounts;
 use prefixd_raft::{Node, SubmitError};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-/// Time without a leader after which a node doesn't trust what its index says of an engine, in milliseconds.
-const MAX_STALE_MS: u64 = 2_000;
+/// Time without a leader after which a node doesn't trust what its index says of an engine.
+const MAX_LEADER_SILENCE: Duration = Duration::from_secs(2);
 
 /// EngineReports service of one node.
 pub(super) struct EngineReportsService(pub(super) Arc<GrpcContext>);
@@ -187,7 +188,7 @@ impl EngineReporting {
 
     /// True if a report must be logged even without changes. If this node is cut off, that makes the sidecar try another.
     fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
-        self.health.sample().stale_ms() > MAX_STALE_MS
+        self.health.sample().leader_silence() > MAX_LEADER_SILENCE
             || self.epoch(id).is_none()
             || self.node.view().needs_report(id, epoch)
     }
@@ -206,7 +207,7 @@ impl EngineReporting {
     /// True if this node has caught up with the log, and has recently heard of a leader.
     pub fn has_leader(&self) -> bool {
         let sample = self.health.sample();
-        sample.ready_for.is_some() && !sample.has_disk_problem && sample.stale_ms() <= MAX_STALE_MS
+        sample.ready_for.is_some() && !sample.has_disk_problem && sample.leader_silence() <= MAX_LEADER_SILENCE
     }
 
     fn check_not_stopping(&self) -> Result<(), Status> {

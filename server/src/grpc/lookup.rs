@@ -124,7 +124,7 @@ impl GrpcContext {
         }
         headers.insert(
             STALE_MS,
-            match sample.stale_ms() {
+            match self.node.stale_ms() {
                 0 => HeaderValue::from_static("0"),
                 ms => ms.into(),
             },

@@ -133,8 +133,8 @@ fn clock(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Resul
     gauge(encoder, "prefixd_cluster_timestamp_seconds", "Cluster time in seconds since the Unix epoch", cluster)?;
     let skew = status.clock_skew_us as f64 / 1e6;
     gauge(encoder, "prefixd_clock_skew_seconds", "Wall clock of this node minus cluster time", skew)?;
-    let stale = Some(status.stale_ms).filter(|ms| *ms != u64::MAX).map(|ms| ([], ms as f64 / 1e3));
-    gauges(encoder, "prefixd_stale_seconds", "Time since this node last knew that it was up to date", stale)
+    let help = "Time since the applied index of this node was the commit index of the leader";
+    gauge(encoder, "prefixd_stale_seconds", help, status.stale_ms as f64 / 1e3)
 }
 
 fn index(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, published: &IndexStatus) -> fmt::Result {

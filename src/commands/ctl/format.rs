@@ -5,6 +5,7 @@ use crate::print::pretty_json;
 use prefixd_proto::admin::{DigestResponse, MemberStatus, StatusResponse, SweepResponse};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::json::hex;
+use prefixd_raft::UNKNOWN_STALE_MS;
 use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::http::overview::member_role;
 use serde_json::{Value, json};
@@ -23,6 +24,9 @@ pub(super) fn status(s: &StatusResponse, current: &[MemberStatus], findings: &[F
     line("role", format!("{}, term {}", s.role, s.term));
     line("leader", s.leader.map_or_else(|| "unknown".into(), |id| name_and_id(&s.members, id)));
     line("ready", readiness(s));
+    if let Some(stale_ms) = s.stale_ms {
+        line("staleness", staleness(stale_ms));
+    }
     let (last, committed, applied) = (s.last_log_index, s.committed_index, s.applied_index);
     line("log", format!("last {last}, committed {committed}, applied {applied}; {} on disk", bytes(s.log_bytes)));
     line("snapshot", snapshot(s));
@@ -52,6 +56,13 @@ fn readiness(s: &StatusResponse) -> String {
         (true, warning) => format!("yes, but {warning}"),
         (false, reason) => format!("no: {reason}"),
     }
+}
+
+fn staleness(stale_ms: u64) -> String {
+    if stale_ms >= UNKNOWN_STALE_MS {
+        return "unknown: the node has not caught up since it started".into();
+    }
+    format!("{stale_ms} ms")
 }
 
 fn snapshot(s: &StatusResponse) -> String {
@@ -86,7 +97,7 @@ pub(super) fn status_json(s: &StatusResponse, verdict: &StatusSummary) -> String
         "release": s.release,
         "cluster_id": hex(&s.cluster_id), "feature_level": s.feature_level,
         "role": s.role, "term": s.term, "leader": s.leader.map(id),
-        "ready": s.ready, "unready_reason": s.unready_reason,
+        "ready": s.ready, "unready_reason": s.unready_reason, "stale_ms": s.stale_ms,
         "last_log_index": s.last_log_index, "committed_index": s.committed_index, "applied_index": s.applied_index,
         "snapshot_index": s.snapshot_index, "purged_index": s.purged_index,
         "entries": s.entries, "prefixes": s.prefixes, "index_bytes": s.index_bytes,
@@ -181,6 +192,7 @@ mod tests {
             log_bytes: 3 << 19,
             digest: vec![1; 16],
             ready: true,
+            stale_ms: Some(120),
             cluster_time_us: 1_000,
             wall_us: 6_000,
             ..Default::default()
@@ -197,6 +209,7 @@ mod tests {
             "node      n0 (id 0000000000000007, started once",
             "leader    n0 (id 0000000000000007)",
             "ready     yes",
+            "staleness 120 ms",
             "1.5 MiB on disk",
             "snapshot  none",
             "clock     offset +5 ms",

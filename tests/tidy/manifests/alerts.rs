@@ -33,7 +33,7 @@ const TARGET_LABELS: [&str; 4] = ["namespace", "pod", "job", "le"];
 /// Series that Prometheus adds for every target.
 const UP: &str = "up";
 /// Parts of metric names, and codes of findings; there must be an alert for each.
-const REQUIRED: [&str; 15] = [
+const REQUIRED: [&str; 16] = [
     "route_prompt_tokens",
     "ingest_updates",
     "no_leader",
@@ -41,6 +41,7 @@ const REQUIRED: [&str; 15] = [
     "fsync_seconds",
     "disk_free",
     "lag_entries",
+    "stale_seconds",
     "audit_mismatches",
     "log_growth_ratio",
     "index_full",

@@ -3,18 +3,25 @@
 
 use super::*;
 
-const STALE: Duration = Duration::from_secs(60);
+const LIMITS: ReadinessLimits =
+    ReadinessLimits { leader_wait: Duration::from_secs(4), max_staleness: Duration::from_secs(10) };
+const UNKNOWN: Duration = Duration::from_millis(UNKNOWN_STALE_MS);
 
 type Row = (u64, u64, Option<u64>, bool, Result<(), &'static str>);
 
 fn run(committed: u64, rows: &[Row]) {
-    let limits = ReadinessLimits { leader_wait: Duration::from_secs(4), max_lag_entries: 100, max_staleness: STALE };
-    let mut readiness = ReadinessTracker::new(limits, committed);
+    let mut readiness = ReadinessTracker::new(LIMITS, committed);
     for (at, row) in rows.iter().enumerate() {
         let (ms, applied, leader_commit, learner, expected) = *row;
-        let since_start = Duration::from_millis(ms);
-        let (leader_silence, peers_have_leader) = (since_start, false);
-        let observed = Observed { since_start, applied, leader_commit, learner, leader_silence, peers_have_leader };
+        let observed = Observed {
+            since_start: Duration::from_millis(ms),
+            applied,
+            leader_commit,
+            learner,
+            staleness: if leader_commit.is_some() { Duration::ZERO } else { UNKNOWN },
+            peer_staleness: Duration::MAX,
+            peers_have_leader: false,
+        };
         let verdict = readiness.observe(&observed);
         match expected {
             Ok(()) => {
@@ -52,14 +59,7 @@ fn waits_for_the_committed_index_at_start() {
     run(50, &[(0, 20, Some(30), false, Err("20 of 50")), (1, 50, Some(50), false, Ok(()))]);
     // Only the first commit index from the leader is the target: otherwise a busy cluster could stay ahead of the
     // node.
-    run(
-        0,
-        &[
-            (0, 0, Some(10), false, Err("0 of 10")),
-            (1, 10, Some(5_000), false, Ok(())),
-            (2, 10, Some(5_000), false, Err("lags 4990")),
-        ],
-    );
+    run(0, &[(0, 0, Some(10), false, Err("0 of 10")), (1, 10, Some(5_000), false, Ok(()))]);
     // Without a leader: ready after two election timeouts.
     run(50, &[(3_999, 50, None, false, Err("in 1 ms")), (4_000, 50, None, false, Ok(()))]);
     run(50, &[(4_000, 49, None, false, Err("49 of 50")), (9_000, 50, None, false, Ok(()))]);
@@ -90,49 +90,59 @@ fn learner_waits_for_a_leader() {
 }
 
 #[test]
-fn stays_not_ready_until_half_the_lag_limit() {
-    run(
-        0,
-        &[
-            (0, 10, Some(10), false, Ok(())),
-            (1, 10, Some(110), false, Ok(())),
-            (2, 10, Some(111), false, Err("lags 101 log entries behind, more than 100; ready again at 50")),
-            (3, 60, Some(111), false, Err("lags 51")),
-            (4, 61, Some(111), false, Ok(())),
-            (5, 61, Some(161), false, Ok(())),
-            // Without a leader its last commit index still counts, and a lower one doesn't replace it.
-            (6, 61, None, false, Ok(())),
-            (7, 61, Some(162), false, Err("lags 101")),
-            (8, 100, Some(120), false, Err("lags 62")),
-            (9, 112, None, false, Ok(())),
-        ],
-    );
+fn a_stale_node_is_unready_while_a_peer_is_much_fresher() {
+    let mut readiness = ReadinessTracker::new(LIMITS, 10);
+    let unknown = UNKNOWN.as_secs() + 1;
+    // Seconds since the start, staleness of this node and of the freshest peer, and a part of the reason.
+    for (now, own, peer, expected) in [
+        (0, unknown, unknown, Some("has not caught up")),
+        (39, unknown, 0, Some("has not caught up")),
+        (40, 39, 0, Some("39 s behind")),
+        (41, 5, 0, None),
+        (50, 10, 0, None),
+        // After a pause, the node has a moment to catch up.
+        (70, 20, 0, None),
+        (71, 0, 0, None),
+        (82, 11, 0, None),
+        (83, 12, 0, Some("12 s behind")),
+        (84, 6, 0, Some("6 s behind")),
+        (85, 5, 0, None),
+        // The node is cut off, or all nodes are slow.
+        (90, 11, 10, None),
+        (99, 20, 19, None),
+        (100, 21, 0, None),
+        (101, 22, 0, Some("22 s behind")),
+        // The other nodes have stopped.
+        (111, 32, 10, Some("32 s behind")),
+        (112, 33, 11, None),
+    ] {
+        let status = readiness.observe(&Observed {
+            since_start: Duration::from_secs(now),
+            applied: 10,
+            leader_commit: Some(10),
+            learner: false,
+            staleness: Duration::from_secs(own),
+            peer_staleness: Duration::from_secs(peer),
+            peers_have_leader: true,
+        });
+        assert_eq!(status.ready, expected.is_none(), "at {now} s: {status:?}");
+        assert!(status.reason.contains(expected.unwrap_or_default()), "at {now} s: {status:?}");
+    }
 }
 
 #[test]
-fn isolated_node_is_not_ready_while_its_peers_have_a_leader() {
-    let limits = ReadinessLimits { leader_wait: Duration::from_secs(4), max_lag_entries: 100, max_staleness: STALE };
-    let mut readiness = ReadinessTracker::new(limits, 10);
-    let mut check = |silence: u64, leader_commit, peers_have_leader| {
-        let silence = Duration::from_secs(silence);
-        let observed = Observed {
-            since_start: silence,
-            applied: 10,
-            leader_commit,
-            learner: false,
-            leader_silence: silence,
-            peers_have_leader,
-        };
-        readiness.observe(&observed).reason
+fn a_restarted_node_waits_for_the_leader_of_its_peers() {
+    let mut readiness = ReadinessTracker::new(LIMITS, 10);
+    let mut observed = Observed {
+        since_start: Duration::from_secs(500),
+        applied: 10,
+        leader_commit: None,
+        learner: false,
+        staleness: Duration::ZERO,
+        peer_staleness: Duration::ZERO,
+        peers_have_leader: true,
     };
-    // After a restart.
-    assert!(check(5, None, true).contains("has not reached this node yet"));
-    assert!(check(500, None, true).contains("has not reached this node yet"));
-    assert_eq!(check(0, Some(10), true), "");
-    // Later.
-    assert_eq!(check(59, Some(10), true), "");
-    assert!(check(60, Some(10), true).contains("no contact with the leader for 60 s"));
-    assert_eq!(check(61, Some(10), false), "", "nobody has a leader");
-    assert!(check(62, Some(10), true).contains("no contact"));
-    assert_eq!(check(0, Some(10), true), "");
+    assert!(readiness.observe(&observed).reason.contains("has not reached this node yet"));
+    observed.leader_commit = Some(10);
+    assert!(readiness.observe(&observed).ready);
 }

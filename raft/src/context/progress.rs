@@ -1,0 +1,110 @@
+//! Exchanges commit points and [staleness](super::staleness) with the peers, in the answers to probes and status polls.
+
+use crate::context::Context;
+use crate::context::staleness::{CommitPoint, UNKNOWN_STALE_MS};
+use crate::election::probe::DiskLatency;
+use crate::types::log_pos;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, ServerState};
+use prefixd_proto::node as wire;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The peer that was current most recently.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct FreshestPeer {
+    pub(crate) current_at: Instant,
+}
+
+impl Context {
+    /// See [`crate::Node::stale_ms`].
+    pub(crate) fn stale_ms(&self) -> u64 {
+        self.staleness.millis(Instant::now())
+    }
+
+    /// Time since any peer was known to be current; [`Duration::MAX`] if none was.
+    pub(crate) fn peer_staleness(&self) -> Duration {
+        self.freshest_peer.lock().map_or(Duration::MAX, |peer| peer.current_at.elapsed())
+    }
+
+    /// What this node tells its peers.
+    pub(crate) fn progress(&self) -> wire::Progress {
+        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        let point = self.commit_point_as_leader().or_else(|| self.staleness.latest());
+        let disk = *self.disk_latency.lock();
+        wire::Progress {
+            commit_index: point.map(|point| point.index),
+            commit_age_us: point.map_or(0, |point| micros(point.at.elapsed())),
+            stale_ms: self.stale_ms(),
+            write_time_us: micros(disk.usual),
+            write_pending_us: micros(disk.pending),
+        }
+    }
+
+    /// Records the answer of a member to a call that began at `asked_at`.
+    pub(crate) fn record_progress(&self, progress: &wire::Progress, asked_at: Instant) {
+        if let Some(index) = progress.commit_index
+            && let Some(at) = asked_at.checked_sub(Duration::from_micros(progress.commit_age_us))
+        {
+            self.staleness.record(CommitPoint { at, index });
+            self.staleness.advance(self.state.published.applied_index());
+        }
+        if progress.stale_ms < UNKNOWN_STALE_MS
+            && let Some(current_at) = asked_at.checked_sub(Duration::from_millis(progress.stale_ms))
+        {
+            let mut freshest = self.freshest_peer.lock();
+            if freshest.is_none_or(|peer| peer.current_at < current_at) {
+                *freshest = Some(FreshestPeer { current_at });
+            }
+        }
+    }
+
+    /// Updates the staleness from this node's leadership and from the status polls. Must be called periodically.
+    pub(crate) fn update_progress(&self, disk: DiskLatency) {
+        *self.disk_latency.lock() = disk;
+        let Some(me) = self.identity.get() else { return };
+        for addr in self.peer_addrs().values() {
+            let Some(sample) = self.peer_statuses.recent(addr) else { continue };
+            if sample.status.cluster_id.as_ref() != me.cluster_id.to_be_bytes() {
+                continue;
+            }
+            if let Some(progress) = sample.status.progress.or_else(|| progress_of_older_leader(&sample.status)) {
+                self.record_progress(&progress, sample.asked_at);
+            }
+        }
+
+        let own = self.commit_point_as_leader();
+        let applied = self.state.published.applied_index();
+        if let Some(point) = own {
+            self.staleness.record(point);
+        }
+        self.staleness.advance(applied);
+        // The only voter acknowledges nothing that it hasn't applied.
+        let keeps_up = Duration::from_millis(self.stale_ms()) < self.config.timing.election_min;
+        if own.is_some() && keeps_up && self.other_voters().is_some_and(|others| others.is_empty()) {
+            self.staleness.hold_at_zero();
+        }
+    }
+
+    /// The commit index of this node, with the latest moment at which a quorum confirmed that it leads.
+    fn commit_point_as_leader(&self) -> Option<CommitPoint> {
+        let (_, raft) = self.raft()?;
+        let now = Instant::now();
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let committed = log_pos(metrics.cluster_committed.as_ref()?);
+        // Until it has committed an entry of its own term, a leader may not know all that is committed.
+        if metrics.state != ServerState::Leader || committed.term != metrics.current_term {
+            return None;
+        }
+        let is_only_voter = metrics.membership_config.membership().voter_ids().all(|id| id == metrics.id);
+        let age = if is_only_voter { Duration::ZERO } else { metrics.last_quorum_acked.as_ref()?.elapsed() };
+        Some(CommitPoint { at: now.checked_sub(age)?, index: committed.index })
+    }
+}
+
+/// A leader of a release without commit points doesn't say when a quorum last answered it, and is taken to be current.
+fn progress_of_older_leader(status: &wire::PeerStatusResponse) -> Option<wire::Progress> {
+    let is_leader = status.has_leader && status.leader == Some(status.node_id);
+    is_leader.then(|| wire::Progress { commit_index: status.committed_index, ..wire::Progress::default() })
+}

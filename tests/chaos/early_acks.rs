@@ -146,7 +146,12 @@ async fn without_a_quorum_evictions_are_refused_and_losses_are_counted() {
     };
     let (status, ()) = tokio::join!(evict, fault);
     assert_eq!(status.code(), Code::Unavailable, "{status}");
-    let lost = metric(&cluster.nodes[0], LOST_REMOVALS).await;
+    // Acknowledged removals keep their whole time limit, although the node already refuses new ones.
+    let has_given_up = async || {
+        let lost = metric(&cluster.nodes[0], LOST_REMOVALS).await;
+        if lost > 0.0 { Ok(lost) } else { Err("none is lost yet") }
+    };
+    let lost = cluster.wait("the acknowledged removals to be given up", has_given_up).await;
     assert!(0.0 < lost && lost <= acknowledged.get(), "{lost} of {} evictions were lost", acknowledged.get());
     assert!(client.publish_event(eviction("a")).await.is_err());
     assert_eq!(metric(&cluster.nodes[0], LOST_REMOVALS).await, lost);

@@ -38,6 +38,7 @@ mod quorum_recovery;
 mod random_faults;
 mod reload;
 mod rolling_restart;
+mod staleness;
 mod stalled_disk;
 mod start_on_full_disk;
 mod subscribed_engines;

@@ -54,6 +54,8 @@ pub(crate) struct Context {
     leader_contact: Mutex<LeaderContact>,
     staleness: Staleness,
     freshest_peer: Mutex<Option<FreshestPeer>>,
+    /// Time of the last answer of each member that has answered recently.
+    answered_at: Mutex<BTreeMap<u64, Instant>>,
     /// Latency of the log at the last [`Context::update_progress`].
     disk_latency: Mutex<DiskLatency>,
     /// Id of the last known leader; 0 before the first.
@@ -106,6 +108,7 @@ impl Context {
             leader_contact: Mutex::default(),
             staleness: Staleness::new(Instant::now()),
             freshest_peer: Mutex::default(),
+            answered_at: Mutex::default(),
             disk_latency: Mutex::default(),
             last_known_leader: AtomicU64::default(),
             stopping: CancellationToken::new(),

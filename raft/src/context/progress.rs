@@ -13,7 +13,8 @@ use tokio::time::Instant;
 /// The peer that was current most recently.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct FreshestPeer {
-    pub(crate) current_at: Instant,
+    current_at: Instant,
+    write_time: Duration,
 }
 
 impl Context {
@@ -25,6 +26,24 @@ impl Context {
     /// Time since any peer was known to be current; [`Duration::MAX`] if none was.
     pub(crate) fn peer_staleness(&self) -> Duration {
         self.freshest_peer.lock().map_or(Duration::MAX, |peer| peer.current_at.elapsed())
+    }
+
+    /// Duration of the recent log writes of the peer that was current most recently.
+    pub(crate) fn peer_write_time(&self) -> Duration {
+        self.freshest_peer.lock().map_or(Duration::ZERO, |peer| peer.write_time)
+    }
+
+    /// Records that a member has answered a probe or a status poll.
+    pub(crate) fn record_answer(&self, id: u64, at: Instant) {
+        let mut answers = self.answered_at.lock();
+        answers.retain(|_, latest| latest.elapsed() <= self.config.timing.election_max);
+        let latest = answers.entry(id).or_insert(at);
+        *latest = at.max(*latest);
+    }
+
+    /// True if a member has answered within `limit`, which is at most `election_max`.
+    pub(crate) fn has_answered(&self, id: u64, limit: Duration) -> bool {
+        self.answered_at.lock().get(&id).is_some_and(|at| at.elapsed() <= limit)
     }
 
     /// What this node tells its peers.
@@ -54,7 +73,8 @@ impl Context {
         {
             let mut freshest = self.freshest_peer.lock();
             if freshest.is_none_or(|peer| peer.current_at < current_at) {
-                *freshest = Some(FreshestPeer { current_at });
+                *freshest =
+                    Some(FreshestPeer { current_at, write_time: Duration::from_micros(progress.write_time_us) });
             }
         }
     }
@@ -68,6 +88,7 @@ impl Context {
             if sample.status.cluster_id.as_ref() != me.cluster_id.to_be_bytes() {
                 continue;
             }
+            self.record_answer(sample.status.node_id, sample.at);
             if let Some(progress) = sample.status.progress.or_else(|| progress_of_older_leader(&sample.status)) {
                 self.record_progress(&progress, sample.asked_at);
             }

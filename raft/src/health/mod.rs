@@ -6,3 +6,4 @@ pub(crate) mod readiness_tracker;
 pub(crate) mod stall_detector;
 pub(crate) mod state;
 pub(crate) mod status;
+mod write_refusal;

@@ -5,6 +5,7 @@ use crate::disk::storage::Storage;
 use crate::health::readiness_tracker::ReadinessTracker;
 use crate::membership::state::MembershipState;
 use crate::write::path::WritePath;
+use crate::write::refusal::RefusalRules;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -18,6 +19,8 @@ pub(crate) struct Health {
     pub(super) storage: Arc<Storage>,
     /// Tracker of the running node, and when Raft was started.
     pub(super) tracker: Mutex<Option<(ReadinessTracker, Instant)>>,
+    /// `None` until Raft has started.
+    pub(super) refusal_rules: Mutex<Option<RefusalRules>>,
     /// Number of leader changes since the start.
     pub(crate) leader_changes: AtomicU64,
 }
@@ -30,6 +33,7 @@ impl Health {
             write,
             storage,
             tracker: Mutex::default(),
+            refusal_rules: Mutex::default(),
             leader_changes: AtomicU64::default(),
         }
     }

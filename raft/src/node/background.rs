@@ -267,7 +267,7 @@ async fn stop_raft_without_disk(context: Arc<Context>) {
 }
 
 /// Watches Raft for failures, a new leader, new addresses and a higher feature level, logs a full index,
-/// and updates the staleness and the readiness.
+/// and updates the staleness, the readiness and the refusal of writes.
 async fn watch_raft(inner: Arc<Inner>) {
     let context = &inner.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
@@ -309,5 +309,6 @@ async fn watch_raft(inner: Arc<Inner>) {
         }
         context.update_progress(inner.disk_latency());
         inner.health.update_readiness();
+        inner.health.update_write_refusal();
     }
 }

@@ -152,10 +152,22 @@ impl Node {
     /// # Errors
     /// The command was refused, or not committed in time. In the second case it may still be applied.
     pub async fn propose(&self, command: Command) -> Result<u64, SubmitError> {
-        self.propose_until(command, None).await.map(|committed| committed.index)
+        if let Some(reason) = self.inner.membership.removal_reason() {
+            return Err(SubmitError::Unavailable(reason));
+        }
+        let router = &self.inner.write.router;
+        let refused = router.next_refusal();
+        if let Some(error) = router.disk_space_error().or_else(|| router.refusal_error()) {
+            return Err(error);
+        }
+        tokio::select! {
+            biased;
+            committed = self.inner.write.propose(command, None) => Ok(committed?.index),
+            error = refused => Err(error),
+        }
     }
 
-    /// [`Node::propose`] for a caller that waits until `deadline`, if it said so.
+    /// [`Node::propose`] for an operator, who waits until `deadline`, also while this node refuses other writes.
     pub(crate) async fn propose_until(
         &self,
         command: Command,

@@ -44,7 +44,7 @@ impl Voter for Inner {
         // A node counts as lost much sooner, but a late answer shows how slow the network is.
         let limit = call_timeout(&self.context.config.timing);
         let asked_at = Instant::now();
-        match tokio::time::timeout(limit, client.probe(request)).await {
+        let result = match tokio::time::timeout(limit, client.probe(request)).await {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
                 if let Some(progress) = &response.progress {
@@ -54,7 +54,11 @@ impl Voter for Inner {
             }
             Ok(Err(status)) if status.code() == Code::Unimplemented => ProbeResult::Unsupported,
             Ok(Err(_)) | Err(_) => ProbeResult::Failed,
+        };
+        if result != ProbeResult::Failed {
+            self.context.record_answer(id, Instant::now());
         }
+        result
     }
 }
 

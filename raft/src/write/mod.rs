@@ -15,6 +15,7 @@ pub(crate) mod ingest_queue;
 mod linger;
 pub(crate) mod path;
 pub(crate) mod proposer;
+pub(crate) mod refusal;
 pub(crate) mod routing;
 pub(crate) mod timestamps;
 pub(crate) mod voter_clocks;

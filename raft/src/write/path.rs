@@ -46,19 +46,24 @@ impl WritePath {
     }
 
     /// Queues deltas in order of submission and returns a future of their log index. It resolves once they are committed and
-    /// applied on this node. Dropping it withdraws the deltas that haven't been sent to the leader.
+    /// applied on this node. Dropping it withdraws the deltas that haven't been sent to the leader. So does a refusal.
     pub(crate) fn submit(
         &self,
         deltas: Vec<Delta>,
     ) -> Result<impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<>, SubmitError> {
-        if let Some(error) = self.router.disk_space_error() {
+        let refused = self.router.next_refusal();
+        if let Some(error) = self.router.disk_space_error().or_else(|| self.router.refusal_error()) {
             return Err(error);
         }
         let (deltas, withdrawal) = PendingDelta::of_caller(deltas);
         let submitted = self.ingest.submit(deltas);
         Ok(async move {
             let _withdrawal = withdrawal;
-            submitted.await
+            tokio::select! {
+                biased;
+                outcome = submitted => outcome,
+                error = refused => Err(error),
+            }
         })
     }
 
@@ -66,7 +71,8 @@ impl WritePath {
     pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         let context = &self.router.context;
         let is_in_contact = context.leader_silence() < context.config.timing.election_min;
-        if !is_in_contact || context.reachable_leader().is_none() || self.router.rejection().is_some() {
+        let is_refusing = self.router.refusal_error().is_some();
+        if is_refusing || !is_in_contact || context.reachable_leader().is_none() || self.router.rejection().is_some() {
             return Err(deltas);
         }
         self.ingest.submit_early(deltas)

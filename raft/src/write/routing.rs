@@ -9,12 +9,14 @@ use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitE
 use crate::write::forwarding::{ForwardQueue, LeaderForwarder};
 use crate::write::ingest_queue::CommandSubmitter;
 use crate::write::proposer::{self, Proposer, RaftWriter};
+use crate::write::refusal::Refusal;
 use crate::write::timestamps::Timestamps;
 use openraft::async_runtime::watch::WatchReceiver;
 use prefixd_index::command::Command;
 use prefixd_proto::node as wire;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Time that one attempt waits for a leader to be elected.
@@ -26,6 +28,7 @@ pub(crate) struct Router {
     pub(crate) proposer: Proposer,
     forward_queue: ForwardQueue,
     timestamps: Timestamps,
+    refusal: watch::Sender<Option<Refusal>>,
 }
 
 impl Router {
@@ -35,13 +38,50 @@ impl Router {
         let (proposer, proposer_task) = Proposer::new(limits.entry_bytes, limits.queue_bytes);
         let (forward_queue, forward_task) = ForwardQueue::new(limits.entry_bytes);
         let stopped = context.stopped.clone();
-        let router = Arc::new(Self { context, proposer, forward_queue, timestamps: Timestamps::default() });
+        let router = Arc::new(Self {
+            context,
+            proposer,
+            forward_queue,
+            timestamps: Timestamps::default(),
+            refusal: watch::Sender::new(None),
+        });
         // The tasks hold the router, which holds their queues: without `stopped` they would never end.
         let (ended, task) = (stopped.clone(), proposer_task.run(router.clone()));
         tokio::spawn(async move { ended.run_until_cancelled(task).await });
         let task = forward_task.run(router.clone());
         tokio::spawn(async move { stopped.run_until_cancelled(task).await });
         router
+    }
+
+    /// Sets why this node refuses writes, and logs a change.
+    pub(crate) fn set_refusal(&self, refusal: Option<Refusal>) {
+        if !self.refusal.send_if_modified(|current| std::mem::replace(current, refusal) != refusal) {
+            return;
+        }
+        match refusal {
+            Some(reason) => tracing::warn!(%reason, "refusing writes"),
+            None => tracing::info!("no longer refusing writes"),
+        }
+    }
+
+    /// Error for writes while this node refuses them.
+    pub(crate) fn refusal_error(&self) -> Option<SubmitError> {
+        let refusal = (*self.refusal.borrow())?;
+        Some(SubmitError::Unavailable(refusal.to_string()))
+    }
+
+    /// Returns a future that resolves when this node next begins to refuse writes.
+    pub(crate) fn next_refusal(&self) -> impl Future<Output = SubmitError> + Send + 'static + use<> {
+        let mut refusals = self.refusal.subscribe();
+        async move {
+            while refusals.changed().await.is_ok() {
+                let refusal = *refusals.borrow_and_update();
+                if let Some(refusal) = refusal {
+                    return SubmitError::Unavailable(refusal.to_string());
+                }
+            }
+            std::future::pending().await
+        }
     }
 }
 
@@ -77,9 +117,11 @@ impl CommandSubmitter for Router {
             }
         };
         if leader != me.node_id {
-            return match command {
-                Command::Deltas(batches) => self.forward_queue.send(leader, batches, bytes, until).await,
-                command => self.forward(leader, command, until).await,
+            let Command::Deltas(batches) = command else { return self.forward(leader, command, until).await };
+            // Refused callers continue on another node, so their deltas must not reach the leader later.
+            return tokio::select! {
+                result = self.forward_queue.send(leader, batches, bytes, until) => result,
+                error = self.next_refusal() => Err(ProposeError::Submit(error)),
             };
         }
         let proposed = tokio::time::timeout_at(until, self.propose_as_leader(command, bytes)).await;
@@ -116,6 +158,7 @@ impl LeaderForwarder for Router {
         let response = tokio::select! {
             response = client.forward(request) => response,
             () = leader_changed => return Err(ProposeError::NotLeader(None)),
+            error = self.next_refusal() => return Err(ProposeError::Submit(error)),
             () = tokio::time::sleep_until(until) => return Err(unavailable("the leader did not answer in time")),
         };
         let response = response.map_err(|error| {

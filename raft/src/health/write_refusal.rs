@@ -1,0 +1,41 @@
+//! Applies the [rules](crate::write::refusal) by which this node refuses writes.
+
+use crate::health::quorum_margin::quorum_margin;
+use crate::health::state::Health;
+use crate::write::refusal::{Observation, RefusalRules};
+use openraft::async_runtime::watch::WatchReceiver;
+use std::time::Duration;
+use tokio::time::Instant;
+
+impl Health {
+    /// Determines anew whether this node refuses writes. Must be called periodically.
+    pub(crate) fn update_write_refusal(&self) {
+        let mut refusal = None;
+        if let Some(own) = self.observe_write_path() {
+            let now = Instant::now();
+            let mut rules = self.refusal_rules.lock();
+            let rules = rules.get_or_insert_with(|| RefusalRules::new(self.context.config.timing.clone(), now));
+            refusal = rules.observe(&own, now);
+        }
+        self.write.router.set_refusal(refusal);
+    }
+
+    /// Returns `None` while Raft isn't running.
+    fn observe_write_path(&self) -> Option<Observation> {
+        let context = &self.context;
+        let timing = &context.config.timing;
+        let (_, raft) = context.raft()?;
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let is_heard = |id| id == metrics.id || context.has_answered(id, timing.election_max);
+        let margin = quorum_margin(metrics.membership_config.membership().get_joint_config(), is_heard);
+        let other_leader = metrics.current_leader.filter(|id| *id != metrics.id);
+        Some(Observation {
+            staleness: Duration::from_millis(context.stale_ms()),
+            peer_staleness: context.peer_staleness(),
+            peer_write_time: context.peer_write_time(),
+            reaches_quorum: margin.is_some_and(|margin| margin >= 0),
+            is_leader_unreachable: other_leader.is_some_and(|id| !context.has_answered(id, timing.election_min)),
+        })
+    }
+}

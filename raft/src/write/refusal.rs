@@ -1,0 +1,184 @@
+//! Decides when a node refuses writes instead of letting them wait. Pure.
+//!
+//! Waiting is right while the whole cluster is without a leader or slow, because no other node would do better. A node
+//! therefore refuses only with evidence that the fault is its own: it is cut off, or a peer is current and it is not.
+
+use crate::config::Timing;
+use crate::context::staleness::UNKNOWN_STALE_MS;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Gap between two observations that shows a pause of this process. The peers need time to answer afterwards.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Log writes of a healthy peer by which the time limits grow.
+const WRITE_TIME_FACTOR: u32 = 4;
+
+/// The reason why a node refuses writes.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("this node has no leader, and no quorum answers it; use another node")]
+    CutOff,
+    #[error("this node does not keep up with the leader; use another node")]
+    Behind,
+    #[error("this node can't call the leader; use another node")]
+    LeaderUnreachable,
+}
+
+/// The state of this node at one moment.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Observation {
+    pub(crate) staleness: Duration,
+    /// Time since any peer was known to be current.
+    pub(crate) peer_staleness: Duration,
+    /// Duration of the recent log writes of that peer.
+    pub(crate) peer_write_time: Duration,
+    /// True if a quorum has answered this node's calls within `election_max`.
+    pub(crate) reaches_quorum: bool,
+    /// True if another node leads, and has answered no call of this node within `election_min`.
+    pub(crate) is_leader_unreachable: bool,
+}
+
+/// The timers of the decision.
+pub(crate) struct RefusalRules {
+    timing: Timing,
+    started_at: Instant,
+    observed_at: Instant,
+    /// The start, or the end of the last pause of this process.
+    running_since: Instant,
+    behind_since: Option<Instant>,
+    unreachable_since: Option<Instant>,
+    refusal: Option<Refusal>,
+}
+
+impl RefusalRules {
+    pub(crate) fn new(timing: Timing, now: Instant) -> Self {
+        Self {
+            timing,
+            started_at: now,
+            observed_at: now,
+            running_since: now,
+            behind_since: None,
+            unreachable_since: None,
+            refusal: None,
+        }
+    }
+
+    /// Advances the timers, and returns why the node refuses writes, if it does.
+    pub(crate) fn observe(&mut self, own: &Observation, now: Instant) -> Option<Refusal> {
+        let Timing { heartbeat, election_min, election_max, propose_timeout, .. } = self.timing;
+        if now - self.observed_at > PAUSE {
+            self.running_since = now;
+        }
+        self.observed_at = now;
+
+        let is_a_peer_current = own.peer_staleness < election_max;
+        let is_behind = is_a_peer_current && own.staleness >= election_min.max(own.peer_staleness * 2);
+        let behind_for = time_while(is_behind, &mut self.behind_since, now);
+        let is_unreachable = is_a_peer_current && own.is_leader_unreachable;
+        let unreachable_for = time_while(is_unreachable, &mut self.unreachable_since, now);
+
+        // The nodes of a cluster don't start at the same moment.
+        let was_never_current = own.staleness >= Duration::from_millis(UNKNOWN_STALE_MS);
+        let awaits_peers = was_never_current && now - self.started_at < propose_timeout;
+        let is_stale = own.staleness >= election_max;
+        let limit = election_min + own.peer_write_time * WRITE_TIME_FACTOR;
+        self.refusal = if self.refusal.is_none() && now - self.running_since < election_max {
+            None
+        } else if is_stale && !own.reaches_quorum && !awaits_peers {
+            Some(Refusal::CutOff)
+        } else if is_stale && behind_for >= limit {
+            Some(Refusal::Behind)
+        } else if unreachable_for >= limit + heartbeat * 2 {
+            // A leader that no follower can call has been replaced by now.
+            Some(Refusal::LeaderUnreachable)
+        } else {
+            None
+        };
+        self.refusal
+    }
+}
+
+/// Returns for how long a condition has held. `since` remembers when it began.
+fn time_while(condition: bool, since: &mut Option<Instant>, now: Instant) -> Duration {
+    if !condition {
+        *since = None;
+        return Duration::ZERO;
+    }
+    now - *since.get_or_insert(now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEALTHY: Observation = Observation {
+        staleness: ms(300),
+        peer_staleness: ms(300),
+        peer_write_time: Duration::ZERO,
+        reaches_quorum: true,
+        is_leader_unreachable: false,
+    };
+
+    const fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    /// Returns the first refusal within 20 s of a fault, and its time in milliseconds. `fault` gets the time since the
+    /// fault began.
+    fn first_refusal(healthy_ms: u64, fault: impl Fn(u64) -> Observation) -> Option<(Refusal, u64)> {
+        let start = Instant::now();
+        let mut rules = RefusalRules::new(Timing::default(), start);
+        for at in (0..healthy_ms).step_by(100) {
+            assert_eq!(rules.observe(&HEALTHY, start + ms(at)), None);
+        }
+        for at in (0..20_000).step_by(100) {
+            if let Some(refusal) = rules.observe(&fault(at), start + ms(healthy_ms + at)) {
+                return Some((refusal, at));
+            }
+        }
+        None
+    }
+
+    fn without_leader(at: u64) -> Observation {
+        let staleness = ms(300 + at);
+        Observation { staleness, peer_staleness: staleness, is_leader_unreachable: at >= 800, ..HEALTHY }
+    }
+
+    #[test]
+    fn refuses_within_three_seconds_of_a_fault_of_this_node() {
+        let cut_off = |at: u64| Observation { reaches_quorum: at < 2_000, ..without_leader(at) };
+        assert_eq!(first_refusal(5_000, cut_off), Some((Refusal::CutOff, 2_000)));
+        let stalled_disk = |at: u64| Observation { staleness: ms(300 + at), ..HEALTHY };
+        assert_eq!(first_refusal(5_000, stalled_disk), Some((Refusal::Behind, 1_700)));
+        let one_way_link = |at: u64| Observation { is_leader_unreachable: at >= 1_000, ..HEALTHY };
+        assert_eq!(first_refusal(5_000, one_way_link), Some((Refusal::LeaderUnreachable, 2_500)));
+    }
+
+    #[test]
+    fn waits_while_no_other_node_would_do_better() {
+        assert_eq!(first_refusal(5_000, without_leader), None);
+        let uncallable_leader = |at: u64| Observation { is_leader_unreachable: (700..1_900).contains(&at), ..HEALTHY };
+        assert_eq!(first_refusal(5_000, uncallable_leader), None);
+        // The new leader is current 1.5 s before this node.
+        let slow_disks = |at: u64| match at {
+            ..6_000 => without_leader(at),
+            6_000..7_500 => Observation { staleness: ms(at), peer_write_time: ms(500), ..HEALTHY },
+            _ => HEALTHY,
+        };
+        assert_eq!(first_refusal(5_000, slow_disks), None);
+    }
+
+    #[test]
+    fn waits_for_its_peers_after_a_start_or_a_pause() {
+        let alone = Observation {
+            staleness: ms(UNKNOWN_STALE_MS),
+            peer_staleness: Duration::MAX,
+            reaches_quorum: false,
+            ..HEALTHY
+        };
+        assert_eq!(first_refusal(0, |_| alone), Some((Refusal::CutOff, 10_000)));
+        let start = Instant::now();
+        let mut rules = RefusalRules::new(Timing::default(), start);
+        assert_eq!(rules.observe(&alone, start + ms(30_000)), None);
+    }
+}

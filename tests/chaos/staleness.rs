@@ -1,0 +1,40 @@
+//! A follower that is cut off reports its true staleness, and refuses writes long before their time limit.
+
+use prefixd_harness::cluster::Cluster;
+use prefixd_harness::in_process::{lookup, update};
+use prefixd_harness::network::Network;
+use prefixd_harness::options::seeded_rng;
+use std::time::Instant;
+use tonic::Code;
+
+async fn stale_ms(cluster: &Cluster, node: usize) -> u128 {
+    let response = cluster.nodes[node].client().lookup_route(lookup("a")).await.unwrap();
+    response.metadata().get("x-prefixd-stale-ms").unwrap().to_str().unwrap().parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cut_off_follower_is_stale_and_refuses_writes_until_it_is_back() {
+    let (seed, _) = seeded_rng();
+    let (mut cluster, network) = Cluster::with_proxy(3, &["--propose-timeout=20s"], seed);
+    cluster.start().await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let mut client = cluster.nodes[follower].client();
+
+    network.isolate(&[follower]);
+    let isolated_at = Instant::now();
+    let error = client.report_cache_state(tokio_stream::once(update("a", 100))).await.unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable, "{error}");
+    assert!(error.message().contains("no quorum answers it"), "{error}");
+    let isolated_ms = isolated_at.elapsed().as_millis();
+    // The header is rounded down.
+    assert!(stale_ms(&cluster, follower).await + 1 >= isolated_ms);
+
+    network.heal();
+    let report = async || client.report_cache_state(tokio_stream::once(update("b", 100))).await;
+    cluster.wait("a report to be acknowledged", report).await;
+    let is_current = async || {
+        let stale_ms = stale_ms(&cluster, follower).await;
+        if stale_ms < 1_000 { Ok(()) } else { Err(format!("it is {stale_ms} ms stale")) }
+    };
+    cluster.wait("the follower to be current", is_current).await;
+}

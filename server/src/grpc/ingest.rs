@@ -10,6 +10,7 @@ use crate::auth::CallerToken;
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
 use crate::grpc::ack_warning::AckWarning;
+use crate::grpc::drain::drained_status;
 use crate::grpc::early_acks::AckMode;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
@@ -48,6 +49,7 @@ impl GrpcContext {
         mut warning: AckWarning,
     ) -> Result<Ack, Status> {
         let _open = self.metrics.ingest.open_stream();
+        let drained = self.drains.stream_end();
         let mut in_flight = FuturesOrdered::new();
         let mut unacked_bytes = 0;
         // Message that is only converted in part so far.
@@ -64,6 +66,7 @@ impl GrpcContext {
                     unacked_bytes -= bytes;
                 }
                 () = self.stopping.cancelled(), if ended.is_none() => return Err(self.reporting.stopping_status()),
+                () = drained.cancelled(), if ended.is_none() => ended = Some(Err(drained_status())),
                 message = next_message(&mut rest, &mut stream), if may_read => {
                     let mut batch = PendingBatch::default();
                     ended = self.fill_batch(message, &mut stream, &mut rest, &token, &mut batch, &mut warning);

@@ -6,6 +6,7 @@ mod ack_warning;
 mod answers;
 mod call_bytes;
 mod deadline;
+mod drain;
 mod early_acks;
 pub mod engine_reports;
 mod health;
@@ -31,9 +32,10 @@ use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
 use answers::CacheStates;
 use call_bytes::ByteBudget;
+use drain::Drains;
 use early_acks::LatestAcks;
 use engine_reports::EngineReporting;
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt};
 use ingest_streams::IngestStreams;
 use lfu_access_counts::AccessCounts;
 use listing_slots::ListingSlots;
@@ -50,7 +52,7 @@ use prometheus_client::registry::Registry;
 use std::io;
 use std::sync::Arc;
 use streams::OpenStreams;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -85,6 +87,7 @@ pub struct GrpcContext {
     access_counts: AccessCounts,
     call_bytes: Arc<ByteBudget>,
     cache_states: CacheStates,
+    drains: Drains,
     latest_acks: LatestAcks,
     long_lookups: Semaphore,
     ingest_streams: Arc<IngestStreams>,
@@ -124,6 +127,7 @@ impl GrpcContext {
         Arc::new(Self {
             call_bytes: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
             cache_states: CacheStates::default(),
+            drains: Drains::default(),
             latest_acks: LatestAcks::new(),
             long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),
             ingest_streams: IngestStreams::new(max_ingest_streams, config.limits.ingest_idle_timeout, metrics.clone()),
@@ -164,7 +168,7 @@ pub async fn serve(
     let incoming = tls::incoming_balanced(listener, tls, connections, &runtimes)?;
     let mut servers = JoinSet::new();
     for (incoming, runtime) in incoming.into_iter().zip(&runtimes) {
-        servers.spawn_on(serve_connections(context.clone(), health.clone(), incoming, closing.clone()), runtime);
+        servers.spawn_on(serve_runtime(context.clone(), health.clone(), incoming, closing.clone()), runtime);
     }
     let serving = async {
         while let Some(ended) = servers.join_next().await {
@@ -173,7 +177,8 @@ pub async fn serve(
         Ok(())
     };
     let background = async {
-        tokio::join!(update_health, context.access_counts.run(context.node.clone(), context.stopping.clone()));
+        let count_accesses = context.access_counts.run(context.node.clone(), context.stopping.clone());
+        tokio::join!(update_health, count_accesses, context.drains.run(context.health.readiness()));
     };
     tokio::select! {
         served = serving => served,
@@ -181,7 +186,44 @@ pub async fn serve(
     }
 }
 
-/// Serves the connections of one runtime.
+/// Serves the connections of one runtime. tonic can send GOAWAY only on all connections of a server, so each
+/// [`drain`] ends one server and starts the next.
+async fn serve_runtime(
+    context: Arc<GrpcContext>,
+    health: HealthServer<impl Health>,
+    mut incoming: Incoming,
+    closing: CancellationToken,
+) -> Result<(), ServeError> {
+    let mut drains = context.drains.subscribe();
+    let mut servers = JoinSet::new();
+    loop {
+        let (server, connections) = mpsc::channel(1);
+        servers.spawn(serve_connections(context.clone(), health.clone(), Incoming::new(connections), closing.clone()));
+        tokio::select! {
+            () = pass_connections(&mut incoming, &server) => break,
+            () = server.closed() => break,
+            Ok(()) = drains.changed() => {}
+        }
+        while let Some(ended) = servers.try_join_next() {
+            ended??;
+        }
+    }
+    drop(incoming);
+    while let Some(ended) = servers.join_next().await {
+        ended??;
+    }
+    Ok(())
+}
+
+/// Passes connections to a server until the port or the server has ended. Dropping the future loses no connection.
+async fn pass_connections(incoming: &mut Incoming, server: &mpsc::Sender<io::Result<Connection>>) {
+    while let Ok(place) = server.reserve().await {
+        let Some(connection) = incoming.next().await else { return };
+        place.send(connection);
+    }
+}
+
+/// Serves connections until `incoming` ends or `closing` is cancelled, and then closes them gracefully.
 async fn serve_connections(
     context: Arc<GrpcContext>,
     health: HealthServer<impl Health>,

@@ -9,6 +9,7 @@ use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::grpc::GrpcContext;
 use crate::grpc::call_bytes::Caller;
+use crate::grpc::drain::drained_status;
 use crate::grpc::lookup::APPLIED_INDEX;
 use parking_lot::Mutex;
 use prefixd_index::{CacheChange, ChangeKind, EntryFilter, ListedEntry, Listing, ListingPage};
@@ -128,7 +129,8 @@ impl GrpcContext {
     }
 }
 
-/// Runs a stream until it fails, its reader has gone, the node stops, or the token no longer allows the tenant.
+/// Runs a stream until it fails, its reader has gone, the node stops or drains its connection, or the token no longer
+/// allows the tenant.
 async fn serve<T>(
     open: OpenStream,
     (token, tenant): (CallerToken, String),
@@ -136,6 +138,7 @@ async fn serve<T>(
     stream: impl Future<Output = Result<Infallible, Status>>,
 ) {
     let context = &open.context;
+    let drained = context.drains.stream_end();
     let is_forbidden = async {
         loop {
             tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
@@ -148,6 +151,7 @@ async fn serve<T>(
         () = sender.closed() => return,
         Err(status) = stream => status,
         () = context.stopping.cancelled() => context.reporting.stopping_status(),
+        () = drained.cancelled() => drained_status(),
         status = is_forbidden => status,
     };
     // A reader that takes nothing sees a stream without an end.

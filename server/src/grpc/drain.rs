@@ -1,0 +1,89 @@
+//! Moves the clients of an unready node to other nodes. A Kubernetes Service moves only new connections, so the node
+//! *drains* the existing ones: it sends GOAWAY, lets their calls finish, and ends their streams after a grace period.
+//! New connections are served as always.
+
+use crate::health::Readiness;
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+/// Time for which the streams of a drained connection may continue.
+const STREAM_GRACE: Duration = Duration::from_secs(5);
+/// Time between two drains. The drain is repeated because a client may reconnect before its Service has dropped the
+/// node.
+const DRAIN_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The drains of the gRPC port.
+#[derive(Default)]
+pub(super) struct Drains {
+    begun: watch::Sender<()>,
+    /// Token of the streams that have begun since the last drain.
+    stream_end: Mutex<CancellationToken>,
+}
+
+impl Drains {
+    /// Returns a receiver that is notified when the existing connections must be closed.
+    pub(super) fn subscribe(&self) -> watch::Receiver<()> {
+        self.begun.subscribe()
+    }
+
+    /// Returns a token that is cancelled when a stream that begins now must end.
+    pub(super) fn stream_end(&self) -> CancellationToken {
+        self.stream_end.lock().clone()
+    }
+
+    /// Drains the port while the node is unready, once it has been ready. Ends with the sender of `readiness`.
+    pub(super) async fn run(&self, mut readiness: watch::Receiver<Readiness>) {
+        if readiness.wait_for(|now| *now == Readiness::Ready).await.is_err() {
+            return;
+        }
+        loop {
+            if readiness.wait_for(|now| matches!(now, Readiness::Unready(_))).await.is_err() {
+                return;
+            }
+            tracing::debug!("asking the clients of the gRPC port to reconnect, because this node is not ready");
+            let stream_end = std::mem::take(&mut *self.stream_end.lock());
+            self.begun.send_replace(());
+            tokio::time::sleep(STREAM_GRACE).await;
+            stream_end.cancel();
+            tokio::time::sleep(DRAIN_INTERVAL - STREAM_GRACE).await;
+        }
+    }
+}
+
+/// Status that ends a stream of a drained connection.
+pub(super) fn drained_status() -> Status {
+    Status::unavailable("this node has become unready; continue the stream on another node")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use tokio::time::{Instant, timeout};
+
+    #[tokio::test(start_paused = true)]
+    async fn drains_at_intervals_while_a_node_that_was_ready_is_unready() {
+        let unready = Readiness::Unready("behind".into());
+        let (readiness, receiver) = watch::channel(unready.clone());
+        let drains = Arc::new(Drains::default());
+        let mut begun = drains.subscribe();
+        let running = drains.clone();
+        tokio::spawn(async move { running.run(receiver).await });
+        assert!(timeout(DRAIN_INTERVAL * 2, begun.changed()).await.is_err(), "a starting node was drained");
+        readiness.send_replace(Readiness::Ready);
+        assert!(timeout(DRAIN_INTERVAL * 2, begun.changed()).await.is_err(), "a ready node was drained");
+
+        let old_stream = drains.stream_end();
+        readiness.send_replace(unready);
+        assert!(timeout(STREAM_GRACE, begun.changed()).await.is_ok());
+        let first_drain = Instant::now();
+        let new_stream = drains.stream_end();
+        assert!(timeout(DRAIN_INTERVAL, old_stream.cancelled()).await.is_ok());
+        assert!(first_drain.elapsed() >= STREAM_GRACE && !new_stream.is_cancelled());
+        assert!(timeout(DRAIN_INTERVAL, begun.changed()).await.is_ok());
+        assert!(first_drain.elapsed() >= DRAIN_INTERVAL);
+    }
+}

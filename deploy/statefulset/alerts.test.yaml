@@ -119,6 +119,17 @@ tests:
         exp_samples:
           - { labels: '{alertname="PrefixdNodeStale",pod="cut-off"}', value: 1 }
           - { labels: '{alertname="PrefixdNodeStale",pod="empty"}', value: 1 }
+  - name: a link in one direction has no alert of its own, but a slow disk and a node that is behind do
+    interval: 1m
+    input_series:
+      - { series: 'prefixd_findings{namespace="p",code="one_way_link",severity="degraded"}', values: "1x20" }
+      - { series: 'prefixd_findings{namespace="p",code="slow_disk",severity="degraded"}', values: "1x20" }
+      - { series: 'prefixd_findings{namespace="p",code="node_behind",severity="degraded"}', values: "1x20" }
+    promql_expr_test:
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PrefixdFinding",code="one_way_link"}', value: 1 }
   - name: a backup that is made each night is no alert; one that was missed is, and so is one that never was
     interval: 5m
     input_series:

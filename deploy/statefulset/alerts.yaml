@@ -66,6 +66,7 @@ groups:
           max by (namespace, job, code) (prefixd_findings{
           severity=~"degraded|no_hints",
           code!~"voter_missing|node_not_ready|disk_problem|data_moved_aside|index_full",
+          code!~"slow_disk|node_behind",
           code!~"certificate_expiring|certificate_expired|file_rejected|settings_rejected",
           code!~"blind_routing|pool_saturated",
           code!~"no_engines|no_ready_pods|all_engines_stopped"

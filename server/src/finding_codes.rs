@@ -29,6 +29,15 @@ pub const NODE_NOT_READY: Code = Code::new("node_not_ready", "A node is not read
 /// A member's disk accepts no writes, but the disks of a quorum do.
 pub const DISK_PROBLEM: Code = Code::new("disk_problem", "A node has a problem with its disk");
 
+/// The log writes of a member are slow, or one of them doesn't end.
+pub const SLOW_DISK: Code = Code::new("slow_disk", "The disk of a node is slow or stalled");
+
+/// A member can't call a peer that calls it.
+pub const ONE_WAY_LINK: Code = Code::new("one_way_link", "A link between nodes works in only one direction");
+
+/// The index of a member is stale, although the cluster has a leader.
+pub const NODE_BEHIND: Code = Code::new("node_behind", "A node is behind");
+
 /// The node knows no engine, and has no other finding.
 pub const NO_ENGINES: Code = Code::new("no_engines", "No engine has reported its cache yet");
 

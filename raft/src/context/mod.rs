@@ -13,6 +13,7 @@ use crate::disk_space::DiskSpace;
 use crate::election::probe::DiskLatency;
 use crate::election::task::ElectionState;
 use crate::state::apply_thread::ApplyHandle;
+use crate::transport::callers::Callers;
 use crate::transport::channels::Dialer;
 use crate::transport::disk_history::DiskHistory;
 use crate::transport::peer_identity::PeerIdentity;
@@ -37,6 +38,7 @@ pub(crate) struct Context {
     pub(crate) advertise_addr: String,
     pub(crate) dialer: Arc<Dialer>,
     pub(crate) peer_statuses: PeerStatuses,
+    pub(crate) callers: Callers,
     pub(crate) disk_history: Arc<DiskHistory>,
     /// Random id of this start.
     pub(crate) start_id: u64,
@@ -95,6 +97,7 @@ impl Context {
             advertise_addr,
             peer_statuses: PeerStatuses::new(dialer.clone(), config.node_name.clone(), config.timing.election_max),
             dialer,
+            callers: Callers::default(),
             disk_history: Arc::default(),
             start_id: rand::random_range(1..=u64::MAX),
             state,

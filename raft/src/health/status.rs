@@ -16,6 +16,7 @@ use prefixd_proto::node as wire;
 use prefixd_storage::Vote;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::Instant;
 
 impl Health {
     /// Status for a peer.
@@ -63,6 +64,7 @@ impl Health {
             resident_bytes: resident_bytes().unwrap_or(0),
             max_index_bytes: context.config.meta.max_bytes,
             progress: Some(context.progress()),
+            cannot_call: context.callers.not_answering(Instant::now()),
         }
     }
 

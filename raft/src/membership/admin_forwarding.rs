@@ -13,7 +13,7 @@ use crate::types::current_members;
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
-use prefixd_proto::node::PeerStatusResponse;
+use prefixd_proto::node::{PeerStatusResponse, Progress};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -224,6 +224,8 @@ impl MembershipState {
                     row.ready = Some(context.readiness().0);
                     row.resident_bytes = resident_bytes();
                     row.low_disk_space = context.disk_space.problem().is_some();
+                    row.cannot_call = context.callers.not_answering(Instant::now());
+                    add_progress(row, &context.progress());
                 }
                 let status = statuses.iter().find(|(member, _)| member.node_id == row.node_id);
                 if let Some((_, None)) = status
@@ -238,6 +240,10 @@ impl MembershipState {
                     row.feature_max = Some(status.feature_max);
                     row.ready = Some(status.ready);
                     row.resident_bytes = Some(status.resident_bytes).filter(|bytes| *bytes > 0);
+                    row.cannot_call.clone_from(&status.cannot_call);
+                    if let Some(progress) = &status.progress {
+                        add_progress(row, progress);
+                    }
                 }
             }
         }
@@ -267,6 +273,12 @@ impl MembershipState {
             Some(message) => Status::unavailable(message),
         }
     }
+}
+
+fn add_progress(member: &mut wire::MemberStatus, progress: &Progress) {
+    member.stale_ms = Some(progress.stale_ms);
+    member.write_time_us = progress.write_time_us;
+    member.write_pending_us = progress.write_pending_us;
 }
 
 /// Reason why the node that answers at a member's address isn't the member.

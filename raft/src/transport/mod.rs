@@ -1,6 +1,7 @@
 //! Connections between nodes: channels and calls to peers.
 
 pub(crate) mod address_book;
+pub(crate) mod callers;
 pub(crate) mod channels;
 pub(crate) mod disk_history;
 pub(crate) mod limits;

@@ -4,7 +4,16 @@
 use crate::finding_codes as codes;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
 use prefixd_proto::finding::{Finding, Severity};
+use prefixd_raft::UNKNOWN_STALE_MS;
 use std::cmp::Reverse;
+use std::time::Duration;
+
+/// Duration of consecutive log writes from which a disk is slow.
+const SLOW_WRITE: Duration = Duration::from_millis(200);
+/// Duration of an unfinished log write from which a disk is stalled.
+const STALLED_WRITE: Duration = Duration::from_secs(1);
+/// Staleness from which a member is behind, in milliseconds.
+const BEHIND_MS: u64 = 5_000;
 
 /// Returns all findings of the node with this `status`, the worst first. Among findings of equal severity, those of
 /// the cluster come first, and those of the engines' reports last.
@@ -22,13 +31,18 @@ pub fn all(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> 
     findings
 }
 
-/// Returns the findings about the quorum and the members. While writes are down, the only finding is the cause.
+/// Returns the findings about the quorum and the members, causes before their effects. While writes are down, the only
+/// findings are the outage and the links and disks that may cause it.
 pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> {
     let voters = Voters::of(list);
+    let mut findings = Vec::from_iter(list.members.iter().filter_map(one_way_link));
+    findings.extend(list.members.iter().filter_map(slow_disk));
     if let Some(outage) = outage(status, list, &voters) {
-        return vec![outage.public()];
+        findings.insert(0, outage);
+        return findings.into_iter().map(Finding::public).collect();
     }
-    let mut findings = Vec::from_iter(missing_voters(&voters));
+    findings.extend(missing_voters(&voters));
+    findings.extend(list.members.iter().filter_map(member_behind));
     for member in &list.members {
         if member.ready == Some(false) {
             findings.push(unready_member(status, member));
@@ -140,6 +154,47 @@ fn missing_voters(voters: &Voters<'_>) -> Option<Finding> {
     Some(Finding::new(Severity::Degraded, codes::VOTER_MISSING, problem, fix))
 }
 
+fn one_way_link(member: &MemberStatus) -> Option<Finding> {
+    if member.cannot_call.is_empty() {
+        return None;
+    }
+    let name = &member.name;
+    let peers = member.cannot_call.join(" or ");
+    let problem = format!("{name} can't call {peers}, although calls in the other direction arrive");
+    let fix = format!("check the firewall, the network policy and the address with which {name} reaches {peers}");
+    Some(Finding::new(Severity::Degraded, codes::ONE_WAY_LINK, problem, fix))
+}
+
+fn is_disk_stalled(member: &MemberStatus) -> bool {
+    Duration::from_micros(member.write_pending_us) >= STALLED_WRITE
+}
+
+fn slow_disk(member: &MemberStatus) -> Option<Finding> {
+    let name = &member.name;
+    let write_time = Duration::from_micros(member.write_time_us);
+    let problem = if is_disk_stalled(member) {
+        let seconds = Duration::from_micros(member.write_pending_us).as_secs_f64();
+        format!("the disk of {name} is stalled: a write of the log has taken {seconds:.1} s so far")
+    } else if write_time >= SLOW_WRITE {
+        format!("the disk of {name} is slow: a write of the log takes {} ms", write_time.as_millis())
+    } else {
+        return None;
+    };
+    let fix = "check the volume and what else uses it, or move the node to a faster disk";
+    Some(Finding::new(Severity::Degraded, codes::SLOW_DISK, problem, fix))
+}
+
+fn member_behind(member: &MemberStatus) -> Option<Finding> {
+    let name = &member.name;
+    let problem = match member.stale_ms? {
+        ..BEHIND_MS => return None,
+        UNKNOWN_STALE_MS.. => format!("{name} has not caught up with the leader since it started"),
+        stale_ms => format!("{name} is {} s behind the leader", stale_ms / 1_000),
+    };
+    let fix = "if it doesn't catch up, check its CPU, its disk and its link to the leader";
+    Some(Finding::new(Severity::Degraded, codes::NODE_BEHIND, problem, fix))
+}
+
 fn unready_member(status: &StatusResponse, member: &MemberStatus) -> Finding {
     let mut problem = format!("{} is not ready", member.name);
     let mut fix = String::new();
@@ -153,7 +208,8 @@ fn unready_member(status: &StatusResponse, member: &MemberStatus) -> Finding {
 
 fn disk_problem(status: &StatusResponse, member: &MemberStatus) -> Option<Finding> {
     let (problem, fix) = match own_disk_problem(status) {
-        Some(problem) if member.node_id == status.node_id => (problem, ""),
+        // A stall has its own finding.
+        Some(problem) if member.node_id == status.node_id && !is_disk_stalled(member) => (problem, ""),
         _ if member.voter && member.low_disk_space => {
             (format!("{} answers lookups, but its disk is low on space", member.name), "free disk space on that node")
         }

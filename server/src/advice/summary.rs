@@ -207,6 +207,30 @@ mod tests {
     }
 
     #[test]
+    fn names_the_cause_before_its_effects() {
+        let summary = |leader, members, change: fn(&mut MemberStatus)| {
+            let mut list = list(leader, members);
+            change(&mut list.members[1]);
+            StatusSummary::of_cluster(&StatusResponse::default(), &list)
+        };
+        let stalled = summary(Some(0), "n0+ n1- n2+", |n1| {
+            n1.write_pending_us = 30_000_000;
+            n1.stale_ms = Some(28_000);
+        });
+        assert_eq!(code_names(&stalled), ["slow_disk", "node_behind", "node_not_ready"]);
+        assert!(stalled.to_string().starts_with("DEGRADED: the disk of n1 is stalled"), "{stalled}");
+        let slow = summary(None, "n0+ n1+ n2+", |n1| n1.write_time_us = 500_000);
+        assert_eq!(code_names(&slow), ["no_leader", "slow_disk"]);
+        let one_way = summary(Some(1), "n0+ n1+ n2!", |n1| n1.cannot_call = vec!["n2".into()]);
+        assert!(one_way.to_string().starts_with("DEGRADED: n1 can't call n2,"), "{one_way}");
+        let healthy = summary(Some(0), "n0+ n1+ n2+", |n1| {
+            n1.write_time_us = 20_000;
+            n1.stale_ms = Some(700);
+        });
+        assert_eq!(healthy.severity(), None);
+    }
+
+    #[test]
     fn failures_of_clients_come_first_and_are_not_explained_in_public() {
         let finding = |severity, text| Finding::new(severity, Code::new(text, "A headline"), text, "").into();
         let findings = vec![finding(Severity::Degraded, "minor"), finding(Severity::Failing, "private")];

@@ -114,6 +114,8 @@ pub(super) fn members_json(members: &[MemberStatus]) -> Vec<Value> {
             "node_id": id(m.node_id), "name": m.name, "node_addr": m.node_addr, "voter": m.voter, "lag": m.lag,
             "heard_ms": m.heard_ms, "release": release, "feature_max": m.feature_max, "ready": m.ready,
             "resident_bytes": m.resident_bytes, "low_disk_space": m.low_disk_space,
+            "stale_ms": m.stale_ms, "write_time_us": m.write_time_us, "write_pending_us": m.write_pending_us,
+            "cannot_call": m.cannot_call,
             "wrong_disk": Some(&m.wrong_disk).filter(|what| !what.is_empty()),
         })
     };

@@ -4,13 +4,10 @@
 //! measured, and the failures of the log on a full disk. It does no IO itself.
 
 use crate::node_status::DiskCondition;
-use parking_lot::Mutex;
 use prefixd_storage::RejoinHelp;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
-use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 /// Largest log record. The default reserve holds two: one being written when the shortage is noticed, one accepted just
 /// before.
@@ -40,7 +37,6 @@ pub(crate) struct DiskSpace {
     free_bytes: AtomicU64,
     reserve_bytes: AtomicU64,
     is_low: AtomicBool,
-    low_since: Mutex<Option<Instant>>,
     /// This node leads, its disk is low, and so is that of each voter that answers.
     no_peer_has_space: AtomicBool,
     /// Number of log failures on a full disk, and the last error.
@@ -57,7 +53,6 @@ impl DiskSpace {
             free_bytes: AtomicU64::new(u64::MAX),
             reserve_bytes: AtomicU64::new(0),
             is_low: AtomicBool::new(false),
-            low_since: Mutex::new(None),
             no_peer_has_space: AtomicBool::new(false),
             failures: watch::Sender::new((0, String::new())),
             reopened: AtomicU64::new(0),
@@ -74,7 +69,6 @@ impl DiskSpace {
         if was_low == is_low {
             return false;
         }
-        *self.low_since.lock() = is_low.then(Instant::now);
         self.no_peer_has_space.store(false, Relaxed);
         self.is_low.store(is_low, Relaxed);
         true
@@ -83,11 +77,6 @@ impl DiskSpace {
     /// True below the reserve.
     pub(crate) fn is_low(&self) -> bool {
         self.is_low.load(Relaxed)
-    }
-
-    /// Time since the disk became low.
-    pub(crate) fn low_for(&self) -> Option<Duration> {
-        self.low_since.lock().map(|since| since.elapsed())
     }
 
     pub(crate) fn set_no_peer_has_space(&self, value: bool) {
@@ -225,14 +214,13 @@ mod tests {
         assert_eq!((disk.condition(), disk.problem()), (DiskCondition::Ok, None));
         assert!(disk.update(10, 100) && !disk.update(20, 100));
         assert!(disk.problem().is_some_and(|problem| problem.contains("20 bytes free, the reserve is 100")));
-        assert!(disk.low_for().is_some());
         disk.log_failed_disk_full("ENOSPC".into());
         assert_eq!(disk.condition(), DiskCondition::Reopening);
         disk.log_failed_disk_full("ENOSPC again".into());
         disk.log_reopened(1);
         assert!(disk.is_reopening(), "the log failed again meanwhile");
         disk.log_reopened(2);
-        assert!(disk.update(200, 100) && disk.low_for().is_none());
+        assert!(disk.update(200, 100));
         assert_eq!((disk.condition(), disk.reopenings()), (DiskCondition::Ok, 2));
     }
 }

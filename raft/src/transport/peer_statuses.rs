@@ -55,7 +55,7 @@ impl PeerStatuses {
 
     /// Asks the peer at an address for its status, and remembers it.
     pub(crate) async fn ask(&self, addr: &str) -> PeerStatusResult {
-        let round_trip = self.latest.lock().get(addr).map_or(Duration::ZERO, |sample| (sample.at - sample.asked_at));
+        let round_trip = self.latest.lock().get(addr).map_or(Duration::ZERO, |sample| sample.at - sample.asked_at);
         let limit = self.timeout + (round_trip * 2).min(POLL_TIMEOUT);
         self.ask_with(addr, self.own_disk(), limit).await
     }

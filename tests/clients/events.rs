@@ -1,7 +1,8 @@
 //! Streams of events while each node is killed once.
 
 use crate::driver::{BLOCK_TOKENS, Driver, Language, each, prompt, servers};
-use prefixd_harness::cluster::Cluster;
+use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
+use prefixd_proto::inferencecache::StreamEventsRequest;
 use serde_json::json;
 
 /// Asserts that the next events are those of one prompt with one block.
@@ -9,6 +10,21 @@ async fn expect_event(driver: &mut Driver, kind: &str, tokens: &[u32]) {
     let hashes = driver.call(json!({"op": "hashes", "tokens": tokens, "adapter": ""})).await;
     let event = json!([kind, "r1", hashes["hashes"][0]]);
     driver.expect(json!({"op": "events", "count": 1}), json!({"events": [event]})).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_node_ends_its_streams_of_events() {
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.start().await;
+    let leader = cluster.leader().await;
+    let mut client = cluster.nodes[(leader + 1) % 3].client();
+    let request = StreamEventsRequest { tenant_id: "t".into(), ..Default::default() };
+    let mut events = client.stream_cache_events(request).await.unwrap();
+    assert!(events.metadata().contains_key("x-prefixd-stale-ms"));
+    cluster.nodes[(leader + 2) % 3].kill();
+    cluster.nodes[leader].kill();
+    let status = tokio::time::timeout(WAIT_LIMIT, events.get_mut().message()).await.unwrap().unwrap_err();
+    assert!(status.message().contains("behind the cluster"), "{status}");
 }
 
 pub async fn events_arrive_once_and_in_order_while_nodes_fail(languages: &[Language]) {

@@ -22,7 +22,7 @@ thread_local! {
 
 const CLUSTER: HeaderName = HeaderName::from_static("x-prefixd-cluster");
 pub(super) const APPLIED_INDEX: HeaderName = HeaderName::from_static("x-prefixd-applied-index");
-const STALE_MS: HeaderName = HeaderName::from_static("x-prefixd-stale-ms");
+pub(super) const STALE_MS: HeaderName = HeaderName::from_static("x-prefixd-stale-ms");
 /// Initial capacity of a response's header map.
 const HEADER_CAPACITY: usize = 8;
 

@@ -34,6 +34,12 @@ impl InferenceCacheService {
     fn authorize_lookup<T>(&self, request: &Request<T>, tenant: &str) -> Result<(), Status> {
         authorize(&self.0, request, tenant, Right::Lookup)
     }
+
+    /// Adds the header by which clients prefer fresh nodes.
+    fn with_staleness<T>(&self, mut response: Response<T>) -> Response<T> {
+        response.metadata_mut().insert("x-prefixd-stale-ms", self.0.health.sample().stale_ms().into());
+        response
+    }
 }
 
 /// Checks that the caller's token allows the tenant of a unary call.
@@ -112,7 +118,7 @@ impl InferenceCache for InferenceCacheService {
             // This call always names engines, so after the time limit it chooses by the entries that the node has.
             self.0.wait_before_lookup(ack, &request.get_ref().tenant_id, Instant::now(), None).await;
         }
-        Ok(Response::new(self.0.pd_route(request.into_inner())))
+        Ok(self.with_staleness(Response::new(self.0.pd_route(request.into_inner()))))
     }
 
     async fn get_cache_state(
@@ -129,7 +135,7 @@ impl InferenceCache for InferenceCacheService {
         if let Ok(addresses) = self.0.addresses.parse() {
             response.metadata_mut().insert(ADDRESSES_HEADER, addresses);
         }
-        Ok(response)
+        Ok(self.with_staleness(response))
     }
 
     async fn report_cache_state(&self, request: Request<Streaming<Report>>) -> Result<Response<wire::Ack>, Status> {

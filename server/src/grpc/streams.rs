@@ -10,7 +10,7 @@ use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::grpc::GrpcContext;
 use crate::grpc::call_bytes::Caller;
 use crate::grpc::drain::drained_status;
-use crate::grpc::lookup::APPLIED_INDEX;
+use crate::grpc::lookup::{APPLIED_INDEX, STALE_MS};
 use parking_lot::Mutex;
 use prefixd_index::{CacheChange, ChangeKind, EntryFilter, ListedEntry, Listing, ListingPage};
 use prefixd_net::caller_usage::CallerUsage;
@@ -45,6 +45,8 @@ const MIN_METRICS_INTERVAL: Duration = Duration::from_secs(1);
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time that a reader has to take the last message.
 const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time without a log entry after which a stream of events ends, if the node is also this stale.
+const MAX_STALENESS: Duration = Duration::from_secs(3);
 /// Metrics without names in the request.
 const DEFAULT_METRICS: &str = "inferencecache_";
 
@@ -107,8 +109,14 @@ impl GrpcContext {
         let reader = EventReader { request, caller, next, is_listing, sender: sender.clone(), context };
         tokio::spawn(serve(open, (token, tenant), sender, reader.run()));
         // Tells where another node continues if the stream breaks before its first event.
-        let headers = MetadataMap::from_headers(HeaderMap::from_iter([(APPLIED_INDEX, applied_index.into())]));
-        Ok(Response::from_parts(headers, ReceiverStream::new(responses), Extensions::default()))
+        let mut headers = HeaderMap::new();
+        headers.insert(APPLIED_INDEX, applied_index.into());
+        headers.insert(STALE_MS, self.health.sample().stale_ms().into());
+        Ok(Response::from_parts(
+            MetadataMap::from_headers(headers),
+            ReceiverStream::new(responses),
+            Extensions::default(),
+        ))
     }
 
     /// Starts a stream of metrics.
@@ -214,8 +222,13 @@ impl EventReader {
                 self.list().await?;
             }
             let next_index = self.next.0;
+            let next_entry = async { applied.wait_for(|index| *index >= next_index).await.map(|index| *index) };
+            let Ok(waited) = tokio::time::timeout(MAX_STALENESS, next_entry).await else {
+                self.check_staleness()?;
+                continue;
+            };
             // Fails only when the node ends.
-            let Ok(last_index) = applied.wait_for(|index| *index >= next_index).await.map(|index| *index) else {
+            let Ok(last_index) = waited else {
                 return Err(self.context.reporting.stopping_status());
             };
             match self.send_changes(last_index).await? {
@@ -226,6 +239,14 @@ impl EventReader {
                 }
             }
         }
+    }
+
+    /// Fails on a stale node, because the reader can't tell its silence from a cluster without changes.
+    fn check_staleness(&self) -> Result<(), Status> {
+        if Duration::from_millis(self.context.health.sample().stale_ms()) > MAX_STALENESS {
+            return Err(Status::unavailable("this node is behind the cluster; continue the stream on another node"));
+        }
+        Ok(())
     }
 
     /// Sends a complete listing between its markers. Starts over if the reader misses changes meanwhile.

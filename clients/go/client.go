@@ -8,21 +8,16 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
 
 	"prefixd.invalid/client/engine"
 	"prefixd.invalid/client/inferencecache"
 )
 
 const (
-	// Limit of the random pause after the first failed attempt. It doubles with each attempt.
-	firstPause = 5 * time.Millisecond
-	maxPause   = 500 * time.Millisecond
 	// Idle time of a connection before a ping, the lowest that gRPC allows, and the timeout of its response. Data that isn't acknowledged
 	// for pingTimeout ends the connection too.
 	pingInterval = 10 * time.Second
@@ -33,8 +28,8 @@ const (
 type Client struct {
 	config Config
 	nodes  []*node
-	// The health for reads and writes is separate, because a node that can't commit still answers lookups.
-	reads, writes *nodeHealth
+	// Each kind of call has its own health, because a node that can't commit still answers lookups.
+	health [callKinds]*nodeHealth
 }
 
 type node struct {
@@ -45,17 +40,6 @@ type node struct {
 	engines    engine.EngineReportsClient
 }
 
-// callKind is a kind of calls with its own timeout and health of the nodes.
-type callKind int
-
-const (
-	read callKind = iota
-	// write has attempts that may take all of the time. If one were cancelled while it waits in a node, it could be applied after a later write.
-	write
-	// orderedWrite is a write that is applied once and in order, however often it is sent.
-	orderedWrite
-)
-
 // New returns a client. It connects when it is used. The error is a [*ConfigError].
 func New(config Config) (*Client, error) {
 	config = config.withDefaults()
@@ -63,10 +47,9 @@ func New(config Config) (*Client, error) {
 		return nil, &ConfigError{Reason: "no servers: give at least one node as host:port"}
 	}
 	first := rand.IntN(len(config.Servers))
-	client := &Client{
-		config: config,
-		reads:  newNodeHealth(len(config.Servers), first),
-		writes: newNodeHealth(len(config.Servers), first),
+	client := &Client{config: config}
+	for kind := range callKinds {
+		client.health[kind] = newNodeHealth(kind, len(config.Servers), first)
 	}
 	for index, server := range config.Servers {
 		node, err := newNode(index, server, &config)
@@ -138,7 +121,9 @@ func (c *Client) Close() error {
 func (c *Client) LookupRoute(
 	ctx context.Context, request *inferencecache.LookupRouteRequest, options ...grpc.CallOption,
 ) (*inferencecache.LookupRouteResponse, error) {
-	return call(ctx, c, read, func(ctx context.Context, node *node) (*inferencecache.LookupRouteResponse, error) {
+	return unary(ctx, c, read, options, func(
+		ctx context.Context, node *node, options []grpc.CallOption,
+	) (*inferencecache.LookupRouteResponse, error) {
 		return node.cache.LookupRoute(ctx, request, options...)
 	})
 }
@@ -147,7 +132,9 @@ func (c *Client) LookupRoute(
 func (c *Client) LookupPDRoute(
 	ctx context.Context, request *inferencecache.LookupPDRouteRequest, options ...grpc.CallOption,
 ) (*inferencecache.LookupPDRouteResponse, error) {
-	return call(ctx, c, read, func(ctx context.Context, node *node) (*inferencecache.LookupPDRouteResponse, error) {
+	return unary(ctx, c, read, options, func(
+		ctx context.Context, node *node, options []grpc.CallOption,
+	) (*inferencecache.LookupPDRouteResponse, error) {
 		return node.cache.LookupPDRoute(ctx, request, options...)
 	})
 }
@@ -156,7 +143,9 @@ func (c *Client) LookupPDRoute(
 func (c *Client) RenderTemplate(
 	ctx context.Context, request *inferencecache.RenderTemplateRequest, options ...grpc.CallOption,
 ) (*inferencecache.RenderTemplateResponse, error) {
-	return call(ctx, c, read, func(ctx context.Context, node *node) (*inferencecache.RenderTemplateResponse, error) {
+	return unary(ctx, c, read, options, func(
+		ctx context.Context, node *node, options []grpc.CallOption,
+	) (*inferencecache.RenderTemplateResponse, error) {
 		return node.cache.RenderTemplate(ctx, request, options...)
 	})
 }
@@ -165,7 +154,9 @@ func (c *Client) RenderTemplate(
 func (c *Client) GetCacheState(
 	ctx context.Context, request *inferencecache.GetCacheStateRequest, options ...grpc.CallOption,
 ) (*inferencecache.GetCacheStateResponse, error) {
-	return call(ctx, c, read, func(ctx context.Context, node *node) (*inferencecache.GetCacheStateResponse, error) {
+	return unary(ctx, c, read, options, func(
+		ctx context.Context, node *node, options []grpc.CallOption,
+	) (*inferencecache.GetCacheStateResponse, error) {
 		return node.cache.GetCacheState(ctx, request, options...)
 	})
 }
@@ -173,7 +164,9 @@ func (c *Client) GetCacheState(
 // ReportCacheState reports prefixes of any replicas, and returns when a quorum has committed them. A failed call may have been applied, or may
 // still be, also after later calls. Reports of a [Reporter] are protected against that.
 func (c *Client) ReportCacheState(ctx context.Context, updates []*inferencecache.CacheStateUpdate, options ...grpc.CallOption) (*inferencecache.Ack, error) {
-	return accepted(call(ctx, c, write, func(ctx context.Context, node *node) (*inferencecache.Ack, error) {
+	return accepted(unary(ctx, c, write, options, func(
+		ctx context.Context, node *node, options []grpc.CallOption,
+	) (*inferencecache.Ack, error) {
 		stream, err := node.cache.ReportCacheState(committed(ctx), options...)
 		if err != nil {
 			return nil, err
@@ -190,12 +183,14 @@ func (c *Client) ReportCacheState(ctx context.Context, updates []*inferencecache
 
 // PublishEvent reports one event of a replica's cache. It returns, and may fail, like [Client.ReportCacheState].
 func (c *Client) PublishEvent(ctx context.Context, event *inferencecache.CacheEvent, options ...grpc.CallOption) (*inferencecache.Ack, error) {
-	return accepted(call(ctx, c, write, func(ctx context.Context, node *node) (*inferencecache.Ack, error) {
+	return accepted(unary(ctx, c, write, options, func(
+		ctx context.Context, node *node, options []grpc.CallOption,
+	) (*inferencecache.Ack, error) {
 		return node.cache.PublishEvent(committed(ctx), event, options...)
 	}))
 }
 
-// committed asks for the acknowledgment of a write after its commit. The next write goes to another node, and must not be applied first.
+// committed asks for the acknowledgment of a write after its commit. The next write may go to another node, and must not be applied first.
 func committed(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, "x-prefixd-ack", "commit")
 }
@@ -205,80 +200,4 @@ func accepted(ack *inferencecache.Ack, err error) (*inferencecache.Ack, error) {
 		return nil, &NotAcceptedError{ReasonCode: ack.GetReasonCode()}
 	}
 	return ack, err
-}
-
-// call calls the nodes in turn until one answers, one returns an error that can't be retried, or the time is over.
-func call[T any](ctx context.Context, c *Client, kind callKind, attempt func(context.Context, *node) (T, error)) (T, error) {
-	timeout, health := c.config.ReadTimeout, c.reads
-	if kind != read {
-		timeout, health = c.config.WriteTimeout, c.writes
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	var none T
-	started := time.Now()
-	failure := &UnavailableError{}
-	for {
-		order := health.order(time.Now())
-		for position, index := range order {
-			attemptCtx, cancelAttempt := ctx, context.CancelFunc(func() {})
-			if deadline, _ := ctx.Deadline(); kind != write {
-				share := time.Until(deadline) / time.Duration(len(order)-position)
-				attemptCtx, cancelAttempt = context.WithTimeout(ctx, share)
-			}
-			node := c.nodes[index]
-			result, err := attempt(attemptCtx, node)
-			cancelAttempt()
-			if err == nil {
-				health.answered(index)
-				return result, nil
-			}
-			if !isRetryable(err) && ctx.Err() == nil {
-				return none, &RefusedError{Server: node.server, Err: err}
-			}
-			failure.Attempts++
-			failure.add(node.server, err)
-			if ctx.Err() != context.Canceled {
-				health.failed(index, time.Now().Add(c.config.Penalty))
-			}
-			if failure.Err = sleep(ctx, pause(failure.Attempts)); failure.Err != nil {
-				failure.Elapsed = time.Since(started)
-				return none, failure
-			}
-		}
-	}
-}
-
-// isRetryable returns true if another node may answer.
-func isRetryable(err error) bool {
-	switch status.Code(err) {
-	case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded:
-		return true
-	case codes.Canceled:
-		// The answer of a node that noticed the deadline first.
-		return true
-	default:
-		return false
-	}
-}
-
-// pause returns the random pause after a failed attempt, the first of which is 1.
-func pause(attempt int) time.Duration {
-	limit := min(firstPause<<min(attempt-1, 20), maxPause)
-	return rand.N(limit)
-}
-
-// sleep waits for a pause. It returns an error at once if the context ends before.
-func sleep(ctx context.Context, pause time.Duration) error {
-	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) <= pause {
-		return context.DeadlineExceeded
-	}
-	timer := time.NewTimer(pause)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-timer.C:
-		return nil
-	}
 }

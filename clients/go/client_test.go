@@ -121,7 +121,7 @@ func hangs(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// newClient returns a client that tries the nodes in this order at first.
+// newClient returns a client that tries the nodes in this order at first. A busy machine causes no hedges or probes.
 func newClient(t *testing.T, config Config, nodes ...*fakeNode) *Client {
 	t.Helper()
 	for _, node := range nodes {
@@ -132,7 +132,11 @@ func newClient(t *testing.T, config Config, nodes ...*fakeNode) *Client {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { client.Close() })
-	client.reads.turn, client.writes.turn = 0, 0
+	for _, health := range client.health {
+		health.turn = 0
+		health.minDelay = maxDelay
+		health.firstBackoff = maxBackoff
+	}
 	return client
 }
 
@@ -156,21 +160,32 @@ func TestHealthyNodesTakeTurns(t *testing.T) {
 	}
 }
 
-func TestFailedNodesAreTriedLast(t *testing.T) {
-	health, now := newNodeHealth(3, 0), time.Now()
-	health.failed(0, now.Add(3*time.Second))
-	health.failed(1, now.Add(time.Second))
-	for _, want := range [][]int{{2, 1, 0}, {2, 1, 0}} {
-		if order := health.order(now); !slices.Equal(order, want) {
-			t.Errorf("order %v, want %v", order, want)
+func TestTheBackoffOfANodeDoubles(t *testing.T) {
+	health := newNodeHealth(read, 2, 0)
+	start := time.Now()
+	health.avoid(1, start, noAnswer)
+	var probes []int
+	for second := range 100 {
+		if health.takeProbe(start.Add(time.Duration(second)*time.Second)) == 1 {
+			probes = append(probes, second)
 		}
 	}
-	if order := health.order(now.Add(2 * time.Second)); !slices.Equal(order, []int{2, 1, 0}) {
-		t.Errorf("order %v after the second penalty", order)
+	if !slices.Equal(probes, []int{1, 3, 7, 15, 31, 61, 91}) {
+		t.Errorf("probes after %v seconds", probes)
 	}
-	health.answered(0)
-	if order := health.order(now.Add(2 * time.Second)); !slices.Equal(order, []int{0, 1, 2}) {
-		t.Errorf("order %v after all penalties", order)
+}
+
+func TestOptionsReceiveTheHeaderOfTheChosenAnswer(t *testing.T) {
+	stale := func(ms string) func(context.Context) error {
+		return func(ctx context.Context) error { return grpc.SetHeader(ctx, metadata.Pairs("x-prefixd-stale-ms", ms)) }
+	}
+	client := newClient(t, Config{}, startNode(t, stale("5000")), startNode(t, stale("18446744073709551615")))
+	var header metadata.MD
+	if _, err := client.LookupRoute(t.Context(), &inferencecache.LookupRouteRequest{}, grpc.Header(&header)); err != nil {
+		t.Fatal(err)
+	}
+	if staleness(header) != 5*time.Second {
+		t.Errorf("header %v", header)
 	}
 }
 

@@ -16,15 +16,13 @@ type Config struct {
 	Token string
 	// TLS is the configuration for connections with TLS. Nil is for connections without.
 	TLS *tls.Config
-	// ReadTimeout limits a read with all its attempts; 2 seconds by default. It is divided among the nodes, so that one that doesn't answer
-	// leaves time for the others. An earlier deadline of the context replaces it.
+	// ReadTimeout limits a read with all its attempts; 2 seconds by default. An earlier deadline of the context
+	// replaces it.
 	ReadTimeout time.Duration
 	// WriteTimeout limits a write with all its attempts; 15 seconds by default.
 	WriteTimeout time.Duration
 	// ConnectTimeout limits the time for a connection; 1 second by default.
 	ConnectTimeout time.Duration
-	// Penalty is the time for which a failed node is tried after all others; 5 seconds by default.
-	Penalty time.Duration
 	// MaxResponseBytes is the size of the largest message that is received; 64 MiB by default.
 	MaxResponseBytes int
 	// DialOptions are added to the options of all connections, for instance for tracing.
@@ -35,7 +33,6 @@ func (c Config) withDefaults() Config {
 	c.ReadTimeout = cmp.Or(c.ReadTimeout, 2*time.Second)
 	c.WriteTimeout = cmp.Or(c.WriteTimeout, 15*time.Second)
 	c.ConnectTimeout = cmp.Or(c.ConnectTimeout, time.Second)
-	c.Penalty = cmp.Or(c.Penalty, 5*time.Second)
 	c.MaxResponseBytes = cmp.Or(c.MaxResponseBytes, 64<<20)
 	return c
 }

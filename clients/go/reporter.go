@@ -4,6 +4,7 @@ import (
 	"context"
 	"math/rand/v2"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"prefixd.invalid/client/engine"
@@ -45,8 +46,10 @@ func (c *Client) RegisterEngine(ctx context.Context, request *engine.RegisterReq
 	for request.RegistrationId == 0 {
 		request.RegistrationId = rand.Uint64()
 	}
-	answer, err := call(ctx, c, orderedWrite, func(ctx context.Context, node *node) (*engine.RegisterResponse, error) {
-		return node.engines.Register(ctx, request)
+	answer, err := unary(ctx, c, orderedWrite, nil, func(
+		ctx context.Context, node *node, options []grpc.CallOption,
+	) (*engine.RegisterResponse, error) {
+		return node.engines.Register(ctx, request, options...)
 	})
 	if err != nil {
 		return nil, err
@@ -86,8 +89,10 @@ func (r *Reporter) Report(ctx context.Context, changes Changes) error {
 		},
 		Leaving: changes.Leaving,
 	}
-	response, err := call(ctx, r.client, orderedWrite, func(ctx context.Context, node *node) (*engine.ReportResponse, error) {
-		return node.engines.Report(ctx, request)
+	response, err := unary(ctx, r.client, orderedWrite, nil, func(
+		ctx context.Context, node *node, options []grpc.CallOption,
+	) (*engine.ReportResponse, error) {
+		return node.engines.Report(ctx, request, options...)
 	})
 	if err != nil {
 		return err

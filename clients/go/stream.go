@@ -125,14 +125,27 @@ func (s *Stream[M]) Server() string {
 	return s.current.node.server
 }
 
-// connect opens the stream on the first node that answers.
+// connect opens the stream on the best node that accepts it.
 func (s *Stream[M]) connect() error {
-	current, err := call(s.ctx, s.client, read, s.connectTo)
-	if err != nil {
-		return err
+	opened := make([]*nodeStream[M], len(s.client.nodes))
+	best := call(s.ctx, s.client, read, func(ctx context.Context, node *node) reply[*nodeStream[M]] {
+		stream, err := s.connectTo(ctx, node)
+		if err != nil {
+			return reply[*nodeStream[M]]{err: err}
+		}
+		opened[node.index] = stream
+		return reply[*nodeStream[M]]{message: stream, header: stream.header}
+	})
+	for _, stream := range opened {
+		if stream != nil && stream != best.message {
+			stream.cancel()
+		}
 	}
-	s.current = current
-	s.opened(current.header)
+	if best.err != nil {
+		return best.err
+	}
+	s.current = best.message
+	s.opened(best.header)
 	return nil
 }
 
@@ -181,7 +194,7 @@ func (s *Stream[M]) disconnect(err error) error {
 	}
 	s.failure.Attempts++
 	s.failure.add(current.node.server, err)
-	s.client.reads.failed(current.node.index, now.Add(s.client.config.Penalty))
+	s.client.health[read].avoid(current.node.index, now, noAnswer)
 	if now.Sub(s.failingSince) > timeout {
 		failure := s.failure
 		s.failure = nil

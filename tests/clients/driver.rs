@@ -21,6 +21,7 @@ pub enum Language {
     Rust,
     Go,
     Python,
+    PythonAsync,
 }
 
 /// A running driver. It is killed when the value is dropped.
@@ -38,6 +39,7 @@ impl Language {
             Self::Rust => "Rust",
             Self::Go => "Go",
             Self::Python => "Python",
+            Self::PythonAsync => "PythonAsync",
         }
     }
 
@@ -48,7 +50,7 @@ impl Language {
         let (command, made_by) = match self {
             Self::Rust => (vec![rust_driver()], "cargo build -p prefixd-client --example driver"),
             Self::Go => (vec![GO_DRIVER.get_or_init(|| build_go_driver(root)).clone()], "go build"),
-            Self::Python => (
+            Self::Python | Self::PythonAsync => (
                 vec![root.join("target/clients/python/bin/python"), root.join("clients/python/tests/driver.py")],
                 "clients/python/check.sh",
             ),
@@ -78,11 +80,13 @@ impl Driver {
         futures::future::join_all(languages.iter().map(|language| Self::start(*language, servers, block_tokens))).await
     }
 
-    async fn start(language: Language, servers: &[String], block_tokens: u32) -> Self {
+    /// Starts the driver of one client.
+    pub async fn start(language: Language, servers: &[String], block_tokens: u32) -> Self {
         let command = language.command();
         let (file, arguments) = command.split_first().unwrap();
         let mut process = Command::new(file)
             .args(arguments)
+            .args(matches!(language, Language::PythonAsync).then_some("asyncio"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)

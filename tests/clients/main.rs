@@ -4,6 +4,8 @@
 
 mod driver;
 mod events;
+mod failover;
+mod fake_node;
 mod faults;
 mod hashes;
 
@@ -14,6 +16,11 @@ macro_rules! cases {
             use crate::driver::Language::*;
 
             cases!($(#[$attribute])* events::events_arrive_once_and_in_order_while_nodes_fail, $languages);
+            cases!($(#[$attribute])* failover::a_silent_node_stalls_a_producer_once, $languages);
+            cases!($(#[$attribute])* failover::calls_survive_goaway, $languages);
+            cases!($(#[$attribute])* failover::lookups_leave_bad_nodes_and_return, $languages);
+            cases!($(#[$attribute])* failover::the_freshest_stale_node_answers, $languages);
+            cases!($(#[$attribute])* failover::writes_succeed_on_a_slow_cluster, $languages);
             cases!($(#[$attribute])* faults::an_unreachable_cluster_gives_an_error_in_time, $languages);
             cases!($(#[$attribute])* faults::clients_work_while_nodes_fail, $languages);
             cases!($(#[$attribute])* hashes::all_clients_compute_the_same_hashes, $languages);
@@ -29,4 +36,7 @@ macro_rules! cases {
 }
 
 cases!(rust: [Rust]);
-cases!(#[ignore = "needs Go, and Python with the client: clients/python/check.sh"] go_and_python: [Go, Python]);
+cases!(
+    #[ignore = "needs Go, and Python with the client: clients/python/check.sh"]
+    go_and_python: [Go, Python, PythonAsync]
+);

@@ -1,7 +1,13 @@
-"""Makes the calls that the tests of all clients ask for: one JSON object per line on stdin, and one answer per line on stdout."""
+"""Makes the calls that the tests of all clients ask for: one JSON object per line on stdin, and one answer per line on stdout.
 
+With the argument `asyncio`, it uses the client for asyncio.
+"""
+
+import asyncio
+import inspect
 import json
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -15,11 +21,15 @@ class Driver:
     """Has one client, and an engine reporter for each replica."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
-        self.client = prefixd.Client(settings["servers"], tenant=settings["tenant"], hash_scheme=settings["hash_scheme"], lookup_timeout=5)
+        self.loop = asyncio.new_event_loop()
+        threading.Thread(target=self.loop.run_forever, daemon=True).start()
+        self.is_async = sys.argv[1:] == ["asyncio"]
+        client = prefixd.AsyncClient if self.is_async else prefixd.Client
+        self.client: Any = client(settings["servers"], tenant=settings["tenant"], hash_scheme=settings["hash_scheme"], lookup_timeout=5)
         self.model: str = settings["model"]
         self.block_tokens: int = settings["block_tokens"]
-        self.reporters: dict[str, prefixd.EngineReporter] = {}
-        self.events: prefixd.Subscription[prefixd.CacheEvent] | None = None
+        self.reporters: dict[str, Any] = {}
+        self.events: Any = None
 
     def hashes(self, tokens: list[int], adapter: str = "") -> dict[str, Any]:
         # The adapter is no part of the hashes.
@@ -28,36 +38,44 @@ class Driver:
     def report(self, replica: str, tokens: list[int]) -> dict[str, Any]:
         reporter = self._reporter(replica)
         reporter.add_tokens(tokens)
-        reporter.flush(FLUSH_TIMEOUT_S)
+        self._result(reporter.flush(FLUSH_TIMEOUT_S))
         return {"ok": True}
 
     def evict(self, replica: str, tokens: list[int]) -> dict[str, Any]:
         reporter = self._reporter(replica)
         reporter.remove(prefixd.block_hashes(tokens, self.block_tokens))
-        reporter.flush(FLUSH_TIMEOUT_S)
+        self._result(reporter.flush(FLUSH_TIMEOUT_S))
+        return {"ok": True}
+
+    def publish(self, replica: str) -> dict[str, Any]:
+        self._result(self.client.publish_event(prefixd.EventType.ALL_CLEARED, replica, self.model))
         return {"ok": True}
 
     def lookup(self, tokens: list[int]) -> dict[str, Any]:
-        route = self.client.lookup_route(self.model, tokens)
+        route = self._result(self.client.lookup_route(self.model, tokens))
         route.raise_for_error()
         return {"replicas": [[score.replica_id, score.matched_tokens] for score in route.replicas], "reason": route.reason}
 
     def state(self) -> dict[str, Any]:
-        state = self.client.get_cache_state(self.model)
+        state = self._result(self.client.get_cache_state(self.model))
         return {"replicas": sorted(state.registered.keys() | state.stats.keys())}
 
     def start_events(self) -> dict[str, Any]:
         if self.events is None:
-            self.events = self.client.stream_cache_events(self.model).__enter__()
+            stream = self.client.stream_cache_events(self.model)
+            self.events = self._result(stream.__aenter__() if self.is_async else stream.__enter__())
         return {"ok": True}
 
     def wait_for_events(self, count: int) -> dict[str, Any]:
         self.start_events()
-        assert self.events is not None
-        events = [next(self.events) for _ in range(count)]
+        events = [self._result(anext(self.events) if self.is_async else next(self.events)) for _ in range(count)]
         return {"events": [[event.type.name, event.replica_id, event.prefix_hash.hex()] for event in events]}
 
-    def _reporter(self, replica: str) -> prefixd.EngineReporter:
+    def _result(self, value: Any) -> Any:
+        """Returns the result of a call of either client."""
+        return asyncio.run_coroutine_threadsafe(value, self.loop).result() if inspect.iscoroutine(value) else value
+
+    def _reporter(self, replica: str) -> Any:
         if replica not in self.reporters:
             self.reporters[replica] = self.client.report_engine(replica, self.model, block_tokens=self.block_tokens)
         return self.reporters[replica]
@@ -71,6 +89,7 @@ def answers(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
         "hashes": driver.hashes,
         "report": driver.report,
         "evict": driver.evict,
+        "publish": driver.publish,
         "lookup": driver.lookup,
         "state": driver.state,
         "events": driver.wait_for_events,

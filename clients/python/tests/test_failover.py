@@ -8,6 +8,7 @@ import grpc
 import pytest
 
 import prefixd
+from prefixd import _health
 from prefixd._proto import inferencecache_pb2 as pb
 from tests.conftest import result
 from tests.fake_node import FakeNode
@@ -21,6 +22,14 @@ def named(name: str) -> Callable[[Any, grpc.ServicerContext], pb.LookupRouteResp
     return lambda _request, _context: pb.LookupRouteResponse(reason_code=name)
 
 
+@pytest.fixture
+def no_hedges(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps a busy machine from causing hedges and probes, for tests that count calls."""
+    monkeypatch.setattr(_health, "_MIN_DELAY_S", dict.fromkeys(_health.Kind, 10.0))
+    monkeypatch.setattr(_health, "_FIRST_BACKOFF_S", 30.0)
+
+
+@pytest.mark.usefixtures("no_hedges")
 async def test_lookups_are_distributed_over_all_nodes(connect: Connect, fake_node: Fake) -> None:
     nodes = [fake_node(answer=named(name)) for name in "ab"]
     client = connect([node.address for node in nodes])
@@ -29,6 +38,7 @@ async def test_lookups_are_distributed_over_all_nodes(connect: Connect, fake_nod
     assert [len(node.requests) for node in nodes] == [5, 5]
 
 
+@pytest.mark.usefixtures("no_hedges")
 async def test_a_failed_node_is_tried_last(connect: Connect, fake_node: Fake, unused_address: str) -> None:
     bad, good = fake_node(code=grpc.StatusCode.UNAVAILABLE), fake_node(answer=named("good"))
     client = connect([bad.address, unused_address, good.address], lookup_timeout=10)
@@ -37,6 +47,7 @@ async def test_a_failed_node_is_tried_last(connect: Connect, fake_node: Fake, un
     assert (len(bad.requests), len(good.requests)) == (1, 6)
 
 
+@pytest.mark.usefixtures("no_hedges")
 async def test_a_node_that_never_answers_leaves_time_for_the_others(connect: Connect, fake_node: Fake) -> None:
     stuck, good = fake_node(hangs=True), fake_node(answer=named("good"))
     client = connect([stuck.address, good.address], lookup_timeout=2)
@@ -78,6 +89,7 @@ async def test_a_token_that_cant_be_read_breaks_no_lookup(connect: Connect, fake
 async def test_a_report_is_repeated_on_the_next_node(connect: Connect, fake_node: Fake) -> None:
     full, good = fake_node(code=grpc.StatusCode.RESOURCE_EXHAUSTED), fake_node()
     client = connect([full.address, good.address])
+    client._config.health[_health.Kind.WRITE]._turn = 0
     for _ in range(4):
         await result(client.publish_event(prefixd.EventType.ALL_CLEARED, "r", "m"))
     assert (len(full.requests), len(good.requests)) == (1, 4)

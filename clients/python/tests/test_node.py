@@ -1,10 +1,8 @@
 """Calls to real nodes."""
 
 import json
-import signal
 import subprocess
 import sys
-import time
 import uuid
 from collections.abc import Callable
 from pathlib import Path
@@ -142,19 +140,6 @@ def test_no_change_is_lost_while_the_node_is_away(own_node: Callable[..., Node])
         own_node()
         engine.flush()
         assert client.lookup_route("m", TOKENS).replicas[0].matched_tokens == 80
-
-
-def test_a_write_survives_a_node_that_vanishes(node: Node, own_node: Callable[..., Node], tenant: str) -> None:
-    """A stopped process keeps its connections, like a machine without power. Only pings tell that nobody answers."""
-    vanishing = own_node()
-    with prefixd.Client([vanishing.grpc, node.grpc], tenant=tenant, write_timeout=60) as client:
-        for _ in range(2):
-            client.report_blocks("r", "m", [b"a"], 16)
-        vanishing.process.send_signal(signal.SIGSTOP)
-        started = time.monotonic()
-        for _ in range(2):
-            client.report_blocks("r", "m", [b"a"], 16)
-        assert time.monotonic() - started < 20
 
 
 def test_a_process_ends_that_closes_nothing(node: Node) -> None:

@@ -24,6 +24,7 @@ enum Operation {
     Hashes { tokens: Vec<u32> },
     Report { replica: String, tokens: Vec<u32> },
     Evict { replica: String, tokens: Vec<u32> },
+    Publish { replica: String },
     Lookup { tokens: Vec<u32> },
     State,
     StartEvents,
@@ -72,6 +73,17 @@ impl Driver {
                 let prefix_hashes = self.chain(&tokens).into_entry().block_hashes;
                 let removed = vec![RemovedPrefixes { prefix_hashes, ..Default::default() }];
                 self.report(replica, ReportRequest { removed, ..Default::default() }).await
+            }
+            Operation::Publish { replica } => {
+                let event = pb::CacheEvent {
+                    r#type: pb::cache_event::Type::AllCleared.into(),
+                    tenant_id: self.settings.tenant.clone(),
+                    model_id: self.settings.model.clone(),
+                    replica_id: replica,
+                    ..Default::default()
+                };
+                self.client.publish(event).await?;
+                Ok(json!({"ok": true}))
             }
             Operation::Lookup { tokens } => self.lookup(tokens).await,
             Operation::State => self.state().await,

@@ -5,16 +5,20 @@ mod streams;
 
 pub use streams::ClientStream;
 
-use crate::health::NodeHealth;
+use crate::attempts::Attempts;
+use crate::health::{Kind, NodeHealth};
 use crate::{ClientConfig, Error, retry, tls_channel};
+use futures::stream::FuturesUnordered;
 use prefixd_proto::call_failure::{self, CallFailure};
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::inferencecache as pb;
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER, DRY_RUN_HEADER};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tonic::metadata::AsciiMetadataValue;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_stream::StreamExt;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
@@ -29,10 +33,10 @@ pub struct Client {
 struct Inner {
     config: ClientConfig,
     nodes: Vec<Node>,
-    /// Health for reads and writes is separate, because a node that can't commit still answers lookups.
+    /// Each kind of call has its own health, because a node that can't commit still answers lookups.
     reads: NodeHealth,
     writes: NodeHealth,
-    origin: Instant,
+    engine_reports: NodeHealth,
 }
 
 struct Node {
@@ -52,16 +56,7 @@ pub struct ClientResponse<T> {
     pub attempts: u32,
     /// Headers of the response. For lookups, `x-prefixd-applied-index` and `x-prefixd-stale-ms` say how current the
     /// node is.
-    pub headers: tonic::metadata::MetadataMap,
-}
-
-/// Kind of a call, with its own deadline and health of nodes.
-#[derive(Clone, Copy)]
-enum Kind {
-    Read,
-    Write,
-    /// Write that the cluster applies once and in order, however often it is sent.
-    EngineReport,
+    pub headers: MetadataMap,
 }
 
 impl Client {
@@ -76,8 +71,10 @@ impl Client {
         let nodes =
             config.endpoints.iter().map(|endpoint| Node::new(endpoint, &config)).collect::<Result<Vec<_>, _>>()?;
         let first = rand::random_range(0..nodes.len());
-        let (reads, writes) = (NodeHealth::new(nodes.len(), first), NodeHealth::new(nodes.len(), first));
-        Ok(Self { inner: Arc::new(Inner { config, nodes, reads, writes, origin: Instant::now() }) })
+        let reads = NodeHealth::new(Kind::Read, nodes.len(), first);
+        let writes = NodeHealth::new(Kind::Write, nodes.len(), first);
+        let engine_reports = NodeHealth::new(Kind::EngineReport, nodes.len(), first);
+        Ok(Self { inner: Arc::new(Inner { config, nodes, reads, writes, engine_reports }) })
     }
 
     /// Looks up the replicas that hold the beginning of a prompt. If there are none, the response has no scores.
@@ -143,61 +140,77 @@ impl Client {
         accepted(answer)
     }
 
-    /// Calls the nodes in turn until one responds, one returns an error that can't be retried, or the deadline or the
-    /// limit of attempts is reached.
+    /// Makes the attempts of a call, and returns the best answer. The other attempts are cancelled.
     async fn call<T, F, Fut>(&self, kind: Kind, attempt_on: F) -> Result<ClientResponse<T>, Error>
     where
         F: Fn(&Node, Duration) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let Inner { config, nodes, reads, writes, .. } = &*self.inner;
-        let started = Instant::now();
-        let (deadline, health) = match kind {
+        let Inner { config, nodes, reads, writes, engine_reports } = &*self.inner;
+        let (timeout, health) = match kind {
             Kind::Read => (config.read_deadline, reads),
-            Kind::Write | Kind::EngineReport => (config.write_deadline, writes),
+            Kind::Write => (config.write_deadline, writes),
+            Kind::EngineReport => (config.write_deadline, engine_reports),
         };
-        let mut attempts = 0;
-        let mut earlier = None;
-        loop {
-            let order = health.order(self.now_ms());
-            for (position, &index) in order.iter().enumerate() {
-                let node = &nodes[index];
-                let remaining = deadline.saturating_sub(started.elapsed());
-                let timeout = match kind {
-                    Kind::Read | Kind::EngineReport => retry::attempt_timeout(remaining, order.len() - position),
-                    Kind::Write => remaining,
-                };
-                attempts += 1;
-                let outcome = tokio::time::timeout(timeout, attempt_on(node, timeout)).await;
-                let status = match outcome.unwrap_or_else(|_| Err(call_failure::deadline_exceeded())) {
-                    Ok(response) => {
-                        health.answered(index);
-                        return Ok(ClientResponse::new(response, node, attempts));
-                    }
-                    Err(status) if !retry::is_retryable(&status) => {
-                        return Err(Error::Refused { endpoint: Arc::clone(&node.endpoint), status: Box::new(status) });
-                    }
-                    Err(status) => status,
-                };
-                health.failed(index, self.penalty_end_ms());
-                tracing::debug!(endpoint = %node.endpoint, attempts, %status, "a call to a node failed");
-                let pause = retry::backoff(attempts, config.backoff_base, config.backoff_max, rand::random());
-                let elapsed = started.elapsed();
-                if attempts >= config.attempts_max || elapsed + pause >= deadline {
-                    let endpoint = Arc::clone(&node.endpoint);
-                    let earlier = earlier.filter(|_| CallFailure::from_status(&status) == CallFailure::Deadline);
-                    return Err(Error::Exhausted { attempts, elapsed, endpoint, status: Box::new(status), earlier });
+        let started = Instant::now();
+        let deadline = started + timeout;
+        let mut attempts = Attempts::new(health, started, deadline, config.attempts_max);
+        let mut running = FuturesUnordered::new();
+        let mut best: Option<(usize, Response<T>)> = None;
+        let mut failure: Option<(Arc<str>, Box<Status>)> = None;
+        while !attempts.is_over(Instant::now()) {
+            if let Some(index) = attempts.next_node(Instant::now()) {
+                if kind == Kind::Write {
+                    running.clear();
                 }
-                if CallFailure::from_status(&status) != CallFailure::Deadline {
-                    earlier = Some((Arc::clone(&node.endpoint), Box::new(status)));
-                }
-                tokio::time::sleep(pause).await;
+                let attempt = attempt_on(&nodes[index], deadline.saturating_duration_since(Instant::now()));
+                running.push(async move { (index, attempt.await) });
             }
+            if attempts.is_over(Instant::now()) {
+                break;
+            }
+            let (index, outcome) = tokio::select! {
+                biased;
+                Some(ended) = running.next() => ended,
+                () = tokio::time::sleep_until(attempts.wake_at()) => continue,
+            };
+            let status = match outcome {
+                Ok(response) => {
+                    if attempts.answered(index, staleness(response.metadata()), Instant::now()) {
+                        best = Some((index, response));
+                    }
+                    continue;
+                }
+                Err(status) => Box::new(status),
+            };
+            let endpoint = Arc::clone(&nodes[index].endpoint);
+            if !retry::is_retryable(&status) {
+                return Err(Error::Refused { endpoint, status });
+            }
+            tracing::debug!(%endpoint, %status, "a call to a node failed");
+            if Instant::now() >= deadline && CallFailure::from_status(&status) == CallFailure::Deadline {
+                // The attempt has ended with the call, so its node still counts as silent.
+                break;
+            }
+            let pause = retry::backoff(attempts.count(), config.backoff_base, config.backoff_max, rand::random());
+            attempts.failed(index, Instant::now(), pause);
+            failure = Some((endpoint, status));
         }
+        if let Some((index, response)) = best {
+            return Ok(ClientResponse::new(response, &nodes[index], attempts.count()));
+        }
+        let ((endpoint, status), earlier) = match (attempts.give_up(Instant::now()), failure) {
+            (None, Some(failure)) => (failure, None),
+            (silent, failure) => {
+                let endpoint = Arc::clone(&nodes[silent.unwrap_or(0)].endpoint);
+                ((endpoint, Box::new(call_failure::deadline_exceeded())), failure)
+            }
+        };
+        Err(Error::Exhausted { attempts: attempts.count(), elapsed: started.elapsed(), endpoint, status, earlier })
     }
 
-    /// Creates a write that is acknowledged only after its commit. The next write goes to another node, and must not be
-    /// applied first.
+    /// Creates a write that is acknowledged only after its commit. The next write may go to another node, and must not
+    /// be applied first.
     fn committed<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = self.timed(message, timeout);
         request.metadata_mut().insert(ACK_HEADER, AsciiMetadataValue::from_static(ACK_AFTER_COMMIT));
@@ -221,16 +234,6 @@ impl Client {
             request.metadata_mut().insert(DRY_RUN_HEADER, AsciiMetadataValue::from_static("true"));
         }
         request
-    }
-
-    /// Time until which a node that fails now is tried after the others.
-    fn penalty_end_ms(&self) -> u64 {
-        let penalty_ms = u64::try_from(self.inner.config.unhealthy_for.as_millis()).unwrap_or(u64::MAX);
-        self.now_ms().saturating_add(penalty_ms)
-    }
-
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.inner.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -278,6 +281,12 @@ impl<T> ClientResponse<T> {
         let (headers, message, _) = response.into_parts();
         Self { message, endpoint: Arc::clone(&node.endpoint), attempts, headers }
     }
+}
+
+/// Returns the staleness of an answer; zero if the node doesn't tell.
+fn staleness(headers: &MetadataMap) -> Duration {
+    let ms = headers.get("x-prefixd-stale-ms").and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+    Duration::from_millis(ms.unwrap_or(0))
 }
 
 fn accepted(answer: ClientResponse<pb::Ack>) -> Result<ClientResponse<pb::Ack>, Error> {

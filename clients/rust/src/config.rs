@@ -9,11 +9,9 @@ use tonic::metadata::AsciiMetadataValue;
 pub struct ClientConfig {
     /// gRPC addresses of the nodes, as `host:port`, `http://host:port` or, with TLS, `https://host:port`.
     pub endpoints: Vec<String>,
-    /// Timeout of a read (`lookup`, `cache_state`) with all attempts. It is divided among the nodes, so that one that
-    /// doesn't answer leaves time for the others.
+    /// Timeout of a read (`lookup`, `cache_state`, `heartbeat`, `find_ancestors`) with all attempts.
     pub read_deadline: Duration,
-    /// Timeout of a write (`report`, `publish`) with all attempts. An attempt may use all of it, because a write that
-    /// is cancelled while it waits in a node could be applied after a later one.
+    /// Timeout of a write (`report`, `publish`, `register`, `report_changes`) with all attempts.
     pub write_deadline: Duration,
     /// Timeout for connecting.
     pub connect_timeout: Duration,
@@ -23,8 +21,6 @@ pub struct ClientConfig {
     pub backoff_base: Duration,
     /// Highest upper limit of a pause.
     pub backoff_max: Duration,
-    /// Time for which a failed node is tried after all others.
-    pub unhealthy_for: Duration,
     /// Idle time before a keepalive ping, and timeout of its response.
     pub keepalive: Duration,
     /// Largest message that is sent or received.
@@ -52,7 +48,6 @@ impl ClientConfig {
             attempts_max: 100,
             backoff_base: Duration::from_millis(5),
             backoff_max: Duration::from_millis(500),
-            unhealthy_for: Duration::from_secs(5),
             keepalive: Duration::from_secs(2),
             message_bytes_max: 64 << 20,
             tls: None,

@@ -1,83 +1,190 @@
-//! Order in which the nodes are tried: healthy ones round-robin, then those that failed recently, the earliest failure
-//! first.
+//! What a client knows of the nodes, for one kind of call. The rules are in `docs/client-failover.md`.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::cmp::Reverse;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
 
-/// Recent failures of all nodes. Times are in milliseconds since any fixed moment.
+/// Shortest delay of a read, and the delay after a probe.
+pub(crate) const MIN_HEDGE_DELAY: Duration = Duration::from_millis(50);
+const MAX_DELAY: Duration = Duration::from_secs(10);
+const FIRST_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// Time for which a repeated failure of a node is assumed to last.
+const RECHECK_AFTER: Duration = Duration::from_secs(1);
+
+/// Kind of a call, with its own deadline and health of nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Call that needs no commit.
+    Read,
+    /// Write without a sequence number. A copy could be applied after a later write, so one attempt runs at a time.
+    Write,
+    /// Write that the cluster applies once and in order, however often it is sent.
+    EngineReport,
+}
+
+impl Kind {
+    fn min_delay(self) -> Duration {
+        match self {
+            Self::Read => MIN_HEDGE_DELAY,
+            Self::EngineReport => Duration::from_millis(250),
+            Self::Write => Duration::from_millis(2_500),
+        }
+    }
+}
+
+/// Health of all nodes.
 pub(crate) struct NodeHealth {
-    penalty_ends_ms: Vec<AtomicU64>,
-    turn: AtomicUsize,
+    pub(crate) kind: Kind,
+    state: Mutex<State>,
+}
+
+struct State {
+    nodes: Vec<NodeState>,
+    turn: usize,
+    delay: Duration,
+}
+
+/// Health of one node. The default is a healthy node.
+#[derive(Clone, Copy, Default)]
+struct NodeState {
+    /// Number of backoff periods since the last fresh answer.
+    failures: u32,
+    failed_at: Option<Instant>,
+    probe_at: Option<Instant>,
+    /// Time at which a stale node was last current; `None` for a node without an answer.
+    current_at: Option<Instant>,
+}
+
+impl NodeState {
+    fn is_backing_off(&self, now: Instant) -> bool {
+        self.probe_at.is_some_and(|probe_at| now < probe_at)
+    }
+
+    fn back_off(&mut self, now: Instant) {
+        let backoff = FIRST_BACKOFF.saturating_mul(1 << self.failures.min(20));
+        self.probe_at = Some(now + backoff.min(MAX_BACKOFF));
+        self.failures = self.failures.saturating_add(1);
+    }
 }
 
 impl NodeHealth {
-    /// Returns healthy nodes. `first` is the first one to be tried.
-    pub(crate) fn new(nodes: usize, first: usize) -> Self {
-        Self { penalty_ends_ms: (0..nodes).map(|_| AtomicU64::new(0)).collect(), turn: AtomicUsize::new(first) }
+    /// Returns healthy nodes, of which there must be at least one. `first` is the first one to be tried.
+    pub(crate) fn new(kind: Kind, nodes: usize, first: usize) -> Self {
+        let state = State { nodes: vec![NodeState::default(); nodes], turn: first, delay: kind.min_delay() };
+        Self { kind, state: Mutex::new(state) }
     }
 
-    /// Returns the order in which the next call tries the nodes.
-    pub(crate) fn order(&self, now_ms: u64) -> Vec<usize> {
-        let nodes = self.penalty_ends_ms.len();
-        let start = self.turn.fetch_add(1, Ordering::Relaxed) % nodes.max(1);
-        let mut order: Vec<usize> = (start..nodes).chain(0..start).collect();
-        order.sort_by_key(|&node| {
-            let ends_ms = self.penalty_ends_ms[node].load(Ordering::Relaxed);
-            if ends_ms > now_ms { ends_ms } else { 0 }
+    /// Returns the nodes in the order of a call: healthy nodes, stale nodes by freshness, failed nodes.
+    pub(crate) fn order(&self) -> Vec<usize> {
+        let mut state = self.lock();
+        let mut order: Vec<usize> = (state.turn..state.nodes.len()).chain(0..state.turn).collect();
+        order.sort_by_key(|&index| {
+            let node = state.nodes[index];
+            (node.failures > 0, Reverse(node.current_at), node.failed_at)
         });
+        state.turn = if self.kind == Kind::Write { order[0] } else { (order[0] + 1) % order.len() };
         order
     }
 
-    /// Records a failure of a node, which is tried after healthy ones until `penalty_ends_ms`.
-    pub(crate) fn failed(&self, node: usize, penalty_ends_ms: u64) {
-        self.penalty_ends_ms[node].store(penalty_ends_ms, Ordering::Relaxed);
+    /// Returns an avoided node whose backoff has ended, and starts its next backoff.
+    pub(crate) fn take_probe(&self, now: Instant) -> Option<usize> {
+        if self.kind == Kind::Write {
+            return None;
+        }
+        let mut state = self.lock();
+        let index = state.nodes.iter().position(|node| node.failures > 0 && !node.is_backing_off(now))?;
+        state.nodes[index].back_off(now);
+        Some(index)
     }
 
-    /// Records a response of a node.
-    pub(crate) fn answered(&self, node: usize) {
-        self.penalty_ends_ms[node].store(0, Ordering::Relaxed);
+    /// Records that a node has given an answer with this staleness or, with `None`, has failed or is silent.
+    pub(crate) fn avoid(&self, index: usize, now: Instant, staleness: Option<Duration>) {
+        let mut state = self.lock();
+        let node = &mut state.nodes[index];
+        node.failed_at = Some(now);
+        node.current_at = staleness.and_then(|staleness| now.checked_sub(staleness));
+        if !node.is_backing_off(now) {
+            node.back_off(now);
+        }
+    }
+
+    /// Records a fresh answer.
+    pub(crate) fn restore(&self, index: usize) {
+        self.lock().nodes[index] = NodeState::default();
+    }
+
+    /// Returns false if a node keeps failing, and is known to be no fresher than another node.
+    pub(crate) fn may_be_fresher(&self, index: usize, than: usize, now: Instant) -> bool {
+        let state = self.lock();
+        let node = state.nodes[index];
+        let keeps_failing = node.failures > 1 && node.failed_at.is_some_and(|at| now < at + RECHECK_AFTER);
+        !keeps_failing || node.current_at > state.nodes[than].current_at
+    }
+
+    /// Time for which a call waits for a node before it calls the next one.
+    pub(crate) fn delay(&self) -> Duration {
+        self.lock().delay
+    }
+
+    /// Moves the delay toward twice the duration of a call. One slow call at most doubles it.
+    pub(crate) fn adapt_delay(&self, duration: Duration) {
+        let mut state = self.lock();
+        let delay = duration.saturating_mul(2).clamp(state.delay * 7 / 8, state.delay * 2);
+        state.delay = delay.clamp(self.kind.min_delay(), MAX_DELAY);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::NodeHealth;
+    use super::*;
 
     #[test]
-    fn healthy_nodes_take_turns() {
-        let health = NodeHealth::new(3, 1);
-        assert_eq!(health.order(0), [1, 2, 0]);
-        assert_eq!(health.order(0), [2, 0, 1]);
-        assert_eq!(health.order(0), [0, 1, 2]);
+    fn healthy_nodes_take_turns_except_for_writes() {
+        let reads = NodeHealth::new(Kind::Read, 3, 1);
+        assert_eq!([reads.order(), reads.order(), reads.order()], [[1, 2, 0], [2, 0, 1], [0, 1, 2]]);
+        let writes = NodeHealth::new(Kind::Write, 3, 1);
+        assert_eq!([writes.order(), writes.order()], [[1, 2, 0], [1, 2, 0]]);
     }
 
     #[test]
-    fn a_failed_node_is_last_until_its_penalty_ends() {
-        let health = NodeHealth::new(3, 0);
-        health.failed(1, 100);
-        assert_eq!(health.order(99), [0, 2, 1]);
-        assert_eq!(health.order(99), [2, 0, 1]);
-        assert_eq!(health.order(99), [2, 0, 1]);
-        assert_eq!(health.order(100), [0, 1, 2]);
+    fn stale_nodes_follow_healthy_nodes_and_precede_failed_nodes() {
+        let health = NodeHealth::new(Kind::Read, 4, 0);
+        let now = Instant::now();
+        health.avoid(0, now, None);
+        health.avoid(1, now, Some(Duration::from_secs(9)));
+        health.avoid(2, now, Some(Duration::from_secs(5)));
+        assert_eq!(health.order(), [3, 2, 1, 0]);
+        health.restore(0);
+        assert_eq!(health.order(), [0, 3, 2, 1]);
     }
 
     #[test]
-    fn tries_the_earliest_failed_node_first() {
-        let health = NodeHealth::new(3, 0);
-        health.failed(0, 300);
-        health.failed(1, 200);
-        health.failed(2, 100);
-        assert_eq!(health.order(0), [2, 1, 0]);
-        health.answered(0);
-        assert_eq!(health.order(0), [0, 2, 1]);
+    fn the_backoff_of_a_node_doubles() {
+        let health = NodeHealth::new(Kind::Read, 2, 0);
+        let start = Instant::now();
+        health.avoid(1, start, None);
+        let has_probe = |second: &u64| health.take_probe(start + Duration::from_secs(*second)) == Some(1);
+        assert_eq!((0..100).filter(has_probe).collect::<Vec<u64>>(), [1, 3, 7, 15, 31, 61, 91]);
     }
 
     #[test]
-    fn continues_after_the_counter_overflows() {
-        let health = NodeHealth::new(3, usize::MAX);
-        for _ in 0..3 {
-            let mut order = health.order(0);
-            order.sort_unstable();
-            assert_eq!(order, [0, 1, 2], "every node, once");
+    fn the_delay_follows_slow_calls_gradually() {
+        let health = NodeHealth::new(Kind::EngineReport, 2, 0);
+        health.adapt_delay(Duration::from_secs(5));
+        assert_eq!(health.delay(), Duration::from_millis(500));
+        for _ in 0..5 {
+            health.adapt_delay(Duration::from_secs(5));
         }
+        assert_eq!(health.delay(), MAX_DELAY);
+        for _ in 0..30 {
+            health.adapt_delay(Duration::ZERO);
+        }
+        assert_eq!(health.delay(), Duration::from_millis(250));
     }
 }

@@ -1,6 +1,7 @@
-//! Client of the public API for a whole cluster. A call goes to one node and, if that fails, to the next one, until the
-//! deadline of the call.
+//! Client of the public API for a whole cluster. A call goes to one node and, if that node fails, is silent or is
+//! stale, to the next one, until the deadline of the call.
 
+mod attempts;
 mod chain;
 mod client;
 mod config;

@@ -23,12 +23,6 @@ pub(crate) fn backoff(attempt: u32, base: Duration, max: Duration, random: f64) 
     bound.mul_f64(random)
 }
 
-/// Returns the timeout for one attempt of a read: the remaining time, divided by the number of nodes that were not
-/// tried yet in this round.
-pub(crate) fn attempt_timeout(remaining: Duration, nodes_left: usize) -> Duration {
-    remaining / u32::try_from(nodes_left.max(1)).unwrap_or(u32::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -52,12 +46,5 @@ mod tests {
         assert_eq!(backoff(3, base, max, 0.5), Duration::from_millis(10));
         assert_eq!(backoff(40, base, max, 1.0), max);
         assert_eq!(backoff(u32::MAX, base, max, 0.0), Duration::ZERO);
-    }
-
-    #[test]
-    fn the_last_node_gets_all_of_the_remaining_time() {
-        assert_eq!(attempt_timeout(Duration::from_secs(3), 3), Duration::from_secs(1));
-        assert_eq!(attempt_timeout(Duration::from_secs(3), 1), Duration::from_secs(3));
-        assert_eq!(attempt_timeout(Duration::from_secs(3), 0), Duration::from_secs(3));
     }
 }

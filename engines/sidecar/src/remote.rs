@@ -40,7 +40,7 @@ impl Clients {
         let config = target.config()?;
         let node = |endpoint: &String| {
             let endpoints = vec![endpoint.clone()];
-            Client::new(ClientConfig { endpoints, attempts_max: 1, write_deadline: NODE_TIMEOUT, ..config.clone() })
+            Client::new(ClientConfig { endpoints, attempts_max: 1, read_deadline: NODE_TIMEOUT, ..config.clone() })
                 .ok()
         };
         Ok(Self { cluster: target.client()?, nodes: config.endpoints.iter().filter_map(node).collect() })

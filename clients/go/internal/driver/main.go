@@ -81,6 +81,14 @@ func (d *driver) run(ctx context.Context, operation operation) (answer, error) {
 	case "evict":
 		evicted := &engine.RemovedPrefixes{PrefixHashes: prefixd.BlockHashes(operation.Tokens, d.BlockTokens)}
 		return d.report(ctx, operation.Replica, prefixd.Changes{Evicted: []*engine.RemovedPrefixes{evicted}})
+	case "publish":
+		_, err := d.client.PublishEvent(ctx, &inferencecache.CacheEvent{
+			Type:      inferencecache.CacheEvent_ALL_CLEARED,
+			TenantId:  d.Tenant,
+			ModelId:   d.Model,
+			ReplicaId: operation.Replica,
+		})
+		return answer{"ok": true}, err
 	case "lookup":
 		return d.lookup(ctx, operation.Tokens)
 	case "state":

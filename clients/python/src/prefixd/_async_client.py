@@ -24,7 +24,7 @@ _REPEAT_LOG_S = 60.0
 class AsyncClient:
     """Client of a cluster for asyncio.
 
-    Each call goes to one node and, if that fails, to the next one, until the deadline of the call. The first call connects.
+    Each call goes to one node and, if that node fails, is silent or is stale, to the next one. The first call connects.
 
     Args:
         servers: gRPC addresses of all nodes, as host:port.

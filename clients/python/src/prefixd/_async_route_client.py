@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any
 
 from prefixd._config import Token, bearer
-from prefixd._retry import NodeHealth
+from prefixd._health import Kind, NodeHealth
 from prefixd.errors import PrefixdError, RefusedError, UnavailableError
 from prefixd.results import EngineChoice
 
@@ -45,7 +45,7 @@ class AsyncRouteClient:
             raise ValueError(f"invalid URLs {urls!r}: use http://host:port, with the port of --route-addr")
         self._token = token
         self._timeout = timeout
-        self._health = NodeHealth(len(self._urls), 0)
+        self._health = NodeHealth(Kind.READ, len(self._urls), 0)
         self._http = httpx.AsyncClient(verify=tls or True, trust_env=False)
         self._failures = (httpx.HTTPError, ValueError, LookupError)
 
@@ -80,6 +80,9 @@ class AsyncRouteClient:
         end = time.monotonic() + self._timeout
         error: PrefixdError | None = None
         order = self._health.order()
+        if (probe := self._health.take_probe(time.monotonic())) is not None:
+            order.remove(probe)
+            order.insert(0, probe)
         for position, node in enumerate(order):
             url, left = self._urls[node], max(end - time.monotonic(), 0.001) / (len(order) - position)
             try:
@@ -88,9 +91,9 @@ class AsyncRouteClient:
                     return EngineChoice(error=RefusedError(f"{url} answered {response.status_code}: {response.text}"))
                 choice = EngineChoice.from_answer(response.raise_for_status().json())
             except self._failures as failure:
-                self._health.failed(node)
+                self._health.avoid(node, time.monotonic())
                 error = UnavailableError(f"{url} gave no answer: {failure!r}")
             else:
-                self._health.answered(node)
+                self._health.restore(node)
                 return choice
         return EngineChoice(error=error)

@@ -1,10 +1,11 @@
 """Connections to the nodes of a cluster, with and without asyncio."""
 
 import asyncio
+import queue
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from types import ModuleType
 from typing import Any, Generic
 
@@ -13,8 +14,11 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from prefixd._config import CHANNEL_OPTIONS, Config
-from prefixd._messages import Method, Response
-from prefixd._retry import UNHEALTHY_S
+from prefixd._health import Kind
+from prefixd._messages import Method, Response, stale_ms
+
+_RECONNECT_S = 5.0
+"""Time for which a failed connection is repaired in the background."""
 
 
 class _Connection:
@@ -29,7 +33,7 @@ class _Connection:
         self._channel: Any = None
         self._calls: dict[str, Any] = {}
 
-    def _start(self, method: Method[Response], kind: str) -> Any:
+    def _stub(self, method: Method[Response], kind: str) -> Any:
         with self._lock:
             if method.path not in self._calls:
                 if self._channel is None:
@@ -48,10 +52,11 @@ class _Connection:
     def _on_channel(self) -> None:
         """Called after the channel was created."""
 
-    def _start_call(self, method: Method[Response], request: Message) -> tuple[Any, Message | Iterator[Message]]:
+    def _prepare(self, method: Method[Response], request: Message) -> tuple[Any, Any]:
+        """Returns the stub of a method, and its argument."""
         if method.streams_requests:
-            return self._start(method, "stream_unary"), iter([request])
-        return self._start(method, "unary_unary"), request
+            return self._stub(method, "stream_unary"), iter([request])
+        return self._stub(method, "unary_stream" if method.streams_responses else "unary_unary"), request
 
 
 class Node(_Connection):
@@ -69,7 +74,7 @@ class Node(_Connection):
     def _on_channel(self) -> None:
         self._channels.append(self._channel)
 
-    def _reconnect(self) -> None:
+    def reconnect(self) -> None:
         """Connects in the background after a failure.
 
         Many versions of grpcio (1.60 to 1.75 at least) work on a connection only while a call waits for it. They would never find out that
@@ -77,27 +82,24 @@ class Node(_Connection):
         """
         if self._probe is None or self._probe.done():
             check = self._channel.unary_unary("/grpc.health.v1.Health/Check")
-            self._probe = check.future(b"", timeout=UNHEALTHY_S, wait_for_ready=True)
+            self._probe = check.future(b"", timeout=_RECONNECT_S, wait_for_ready=True)
 
-    def call(self, method: Method[Response], request: Message, timeout: float) -> tuple[Response, dict[str, str]]:
-        """Makes a call. Returns the answer and its headers."""
-        start, message = self._start_call(method, request)
-        try:
-            response, call = start.with_call(message, timeout=timeout, metadata=self._config.metadata(method.kind))
-        except grpc.RpcError as error:
-            if error.code() is grpc.StatusCode.UNAVAILABLE:
-                self._reconnect()
-            raise
-        return response, _texts(call.initial_metadata())
+    def start(self, method: Method[Response], request: Message, timeout: float, on_outcome: Callable[[Any], None]) -> Any:
+        """Starts a call. Passes it to `on_outcome` when it has ended, or when the node has accepted its stream."""
+        stub, argument = self._prepare(method, request)
+        metadata = self._config.metadata(method.kind)
+        if not method.streams_responses:
+            call = stub.future(argument, timeout=timeout, metadata=metadata)
+            call.add_done_callback(on_outcome)
+            return call
+        stream = stub(argument, metadata=metadata)
 
-    def open_stream(self, method: Method[Response], request: Message) -> "Stream[Response]":
-        """Opens a stream, and waits until the node has accepted it."""
-        call = self._start(method, "unary_stream")(request, metadata=self._config.metadata(method.kind))
-        call.initial_metadata()
-        if call.done() and call.code() is not grpc.StatusCode.OK:
-            self._reconnect()
-            raise call
-        return Stream(call, self.address)
+        def wait_for_headers() -> None:
+            stream.initial_metadata()
+            on_outcome(stream)
+
+        threading.Thread(target=wait_for_headers, daemon=True).start()
+        return stream
 
     def close(self) -> None:
         """Closes the connection."""
@@ -109,20 +111,10 @@ class AsyncNode(_Connection):
 
     _grpc = grpc.aio
 
-    async def call(self, method: Method[Response], request: Message, timeout: float) -> tuple[Response, dict[str, str]]:
-        """Makes a call. Returns the answer and its headers."""
-        start, message = self._start_call(method, request)
-        call = start(message, timeout=timeout, metadata=self._config.metadata(method.kind))
-        response: Response = await call
-        return response, _texts(await call.initial_metadata())
-
-    async def open_stream(self, method: Method[Response], request: Message) -> "AsyncStream[Response]":
-        """Opens a stream, and waits until the node has accepted it."""
-        call = self._start(method, "unary_stream")(request, metadata=self._config.metadata(method.kind))
-        headers = await call.initial_metadata()
-        if call.done() and (code := await call.code()) is not grpc.StatusCode.OK:
-            raise grpc.aio.AioRpcError(code, headers, await call.trailing_metadata(), await call.details())
-        return AsyncStream(call, self.address)
+    def start(self, method: Method[Response], request: Message, timeout: float) -> Any:
+        """Starts a call. The timeout doesn't apply to streams."""
+        stub, argument = self._prepare(method, request)
+        return stub(argument, timeout=None if method.streams_responses else timeout, metadata=self._config.metadata(method.kind))
 
     async def close(self) -> None:
         """Closes the connection."""
@@ -138,30 +130,49 @@ class Cluster:
         self.nodes = [Node(address, config) for address in config.servers]
 
     def call(self, method: Method[Response], request: Message, timeout: float | None = None) -> tuple[Response, dict[str, str], str]:
-        """Calls one node after the other. Returns the answer, its headers and the address of the node."""
-        attempts = self.config.attempts(method.kind, timeout)
-        while True:
-            index, seconds = attempts.next()
-            try:
-                response, headers = self.nodes[index].call(method, request, seconds)
-            except grpc.RpcError as error:
-                time.sleep(attempts.failed(error))
-            else:
-                attempts.answered()
-                return response, headers, self.nodes[index].address
+        """Returns the best answer of the nodes, its headers and the address of its node."""
+        call, headers, address = self._best_call(method, request, timeout)
+        return call.result(), headers, address
 
     def open_stream(self, method: Method[Response], request: Message) -> "Stream[Response]":
-        """Opens a stream on the first node that accepts it."""
-        attempts = self.config.attempts(method.kind)
-        while True:
-            index, _ = attempts.next()
-            try:
-                stream = self.nodes[index].open_stream(method, request)
-            except grpc.RpcError as error:
-                time.sleep(attempts.failed(error))
-            else:
-                attempts.answered()
-                return stream
+        """Opens a stream on the best node that accepts it."""
+        call, _, address = self._best_call(method, request, None)
+        return Stream(call, address)
+
+    def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], str]:
+        """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
+        attempts = self.config.attempts(method.kind, timeout)
+        outcomes: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        # The node of each call that wasn't cancelled.
+        calls: dict[Any, int] = {}
+        best = None
+        try:
+            while (now := time.monotonic()) < attempts.ends_at:
+                if (index := attempts.next(now)) is not None:
+                    if method.kind is Kind.WRITE:
+                        _cancel_all(calls)
+                    calls[self.nodes[index].start(method, request, attempts.deadline - now, outcomes.put)] = index
+                try:
+                    call = outcomes.get(timeout=attempts.wait_s(time.monotonic()))
+                except queue.Empty:
+                    continue
+                if call not in calls:
+                    continue
+                index = calls[call]
+                if call.done() and call.code() is not grpc.StatusCode.OK:
+                    if call.code() is grpc.StatusCode.UNAVAILABLE:
+                        self.nodes[index].reconnect()
+                    attempts.failed(index, call, time.monotonic())
+                    continue
+                headers = _texts(call.initial_metadata())
+                if attempts.answered(index, stale_ms(headers), time.monotonic()):
+                    best = (call, headers, self.nodes[index].address)
+            if best is None:
+                raise attempts.give_up(now)
+            del calls[best[0]]
+            return best
+        finally:
+            _cancel_all(calls)
 
     def close(self) -> None:
         """Closes all connections."""
@@ -177,30 +188,52 @@ class AsyncCluster:
         self.nodes = [AsyncNode(address, config) for address in config.servers]
 
     async def call(self, method: Method[Response], request: Message, timeout: float | None = None) -> tuple[Response, dict[str, str], str]:
-        """Calls one node after the other. Returns the answer, its headers and the address of the node."""
-        attempts = self.config.attempts(method.kind, timeout)
-        while True:
-            index, seconds = attempts.next()
-            try:
-                response, headers = await self.nodes[index].call(method, request, seconds)
-            except grpc.RpcError as error:
-                await asyncio.sleep(attempts.failed(error))
-            else:
-                attempts.answered()
-                return response, headers, self.nodes[index].address
+        """Returns the best answer of the nodes, its headers and the address of its node."""
+        call, headers, address = await self._best_call(method, request, timeout)
+        return await call, headers, address
 
     async def open_stream(self, method: Method[Response], request: Message) -> "AsyncStream[Response]":
-        """Opens a stream on the first node that accepts it."""
-        attempts = self.config.attempts(method.kind)
-        while True:
-            index, _ = attempts.next()
-            try:
-                stream = await self.nodes[index].open_stream(method, request)
-            except grpc.RpcError as error:
-                await asyncio.sleep(attempts.failed(error))
-            else:
-                attempts.answered()
-                return stream
+        """Opens a stream on the best node that accepts it."""
+        call, _, address = await self._best_call(method, request, None)
+        return AsyncStream(call, address)
+
+    async def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], str]:
+        """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
+        attempts = self.config.attempts(method.kind, timeout)
+        # The node of each call that wasn't cancelled.
+        calls: dict[Any, int] = {}
+        # Tasks that end when their call has ended, or when the node has accepted its stream.
+        waiting: dict[asyncio.Task[Any], Any] = {}
+        best = None
+        try:
+            while (now := time.monotonic()) < attempts.ends_at:
+                if (index := attempts.next(now)) is not None:
+                    if method.kind is Kind.WRITE:
+                        _cancel_all(waiting)
+                        _cancel_all(calls)
+                    call = self.nodes[index].start(method, request, attempts.deadline - now)
+                    calls[call] = index
+                    waiting[asyncio.create_task(call.initial_metadata() if method.streams_responses else call.code())] = call
+                task = await _first_done(waiting, attempts.wait_s(time.monotonic()))
+                if task is None:
+                    continue
+                call = waiting.pop(task)
+                index = calls[call]
+                metadata = await call.initial_metadata()
+                if call.done() and (code := await call.code()) is not grpc.StatusCode.OK:
+                    error = grpc.aio.AioRpcError(code, metadata, await call.trailing_metadata(), await call.details())
+                    attempts.failed(index, error, time.monotonic())
+                    continue
+                headers = _texts(metadata)
+                if attempts.answered(index, stale_ms(headers), time.monotonic()):
+                    best = (call, headers, self.nodes[index].address)
+            if best is None:
+                raise attempts.give_up(now)
+            del calls[best[0]]
+            return best
+        finally:
+            _cancel_all(waiting)
+            _cancel_all(calls)
 
     async def close(self) -> None:
         """Closes all connections."""
@@ -253,6 +286,22 @@ class AsyncStream(Generic[Response]):
         """Ends the stream, also while another task reads."""
         self._is_cancelled = True
         self._call.cancel()
+
+
+async def _first_done(tasks: Collection[asyncio.Task[Any]], wait_s: float) -> asyncio.Task[Any] | None:
+    """Returns a task that ends within this time, if any."""
+    if not tasks:
+        await asyncio.sleep(wait_s)
+        return None
+    done, _ = await asyncio.wait(tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+    return next(iter(done), None)
+
+
+def _cancel_all(calls: dict[Any, Any]) -> None:
+    """Cancels and removes the keys, which are calls or tasks."""
+    for call in calls:
+        call.cancel()
+    calls.clear()
 
 
 def _close_all(channels: list[grpc.Channel]) -> None:

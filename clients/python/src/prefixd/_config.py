@@ -1,12 +1,14 @@
 """Settings of a client."""
 
 import random
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 import grpc
 
-from prefixd._retry import Attempts, Kind, NodeHealth
+from prefixd._health import Kind, NodeHealth
+from prefixd._retry import Attempts
 from prefixd.errors import RefusedError
 
 Token = str | Callable[[], str]
@@ -42,25 +44,25 @@ class Config:
     lookup_timeout: float
     timeout: float
     write_timeout: float
-    health: dict[bool, NodeHealth] = field(init=False)
-    """Health for writes (true) and for reads, because a node that can't commit still answers lookups."""
+    health: dict[Kind, NodeHealth] = field(init=False)
+    """Health for each kind of call, because a node that can't commit still answers lookups."""
 
     def __post_init__(self) -> None:
         first = random.randrange(len(self.servers))
-        object.__setattr__(self, "health", {writes: NodeHealth(len(self.servers), first) for writes in (False, True)})
+        object.__setattr__(self, "health", {kind: NodeHealth(kind, len(self.servers), first) for kind in Kind})
 
     def metadata(self, kind: Kind) -> tuple[tuple[str, str], ...]:
         """Returns the request headers."""
         headers = bearer(self.token)
         if kind is Kind.WRITE:
-            # The next write goes to another node, and must not be applied first.
+            # The next write may go to another node, and must not be applied first.
             headers["x-prefixd-ack"] = "commit"
         return tuple(headers.items())
 
     def attempts(self, kind: Kind, timeout: float | None = None) -> Attempts:
         """Returns the attempts of a new call."""
         default = self.timeout if kind is Kind.READ else self.write_timeout
-        return Attempts(self.servers, self.health[kind is not Kind.READ], kind, default if timeout is None else timeout)
+        return Attempts(self.servers, self.health[kind], kind, time.monotonic(), default if timeout is None else timeout)
 
 
 def bearer(token: Token | None) -> dict[str, str]:

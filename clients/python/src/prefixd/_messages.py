@@ -7,9 +7,9 @@ from typing import Generic, TypeVar
 from google.protobuf.message import Message
 
 from prefixd import results
+from prefixd._health import Kind
 from prefixd._proto import engine_pb2 as engine_pb
 from prefixd._proto import inferencecache_pb2 as pb
-from prefixd._retry import Kind
 
 Response = TypeVar("Response", bound=Message)
 
@@ -22,6 +22,7 @@ class Method(Generic[Response]):
     response: type[Response]
     kind: Kind = Kind.READ
     streams_requests: bool = False
+    streams_responses: bool = False
 
 
 _CACHE, _ENGINES = "/inferencecache.v1alpha1.InferenceCache/", "/prefixd.engine.v1.EngineReports/"
@@ -29,8 +30,8 @@ LOOKUP_ROUTE = Method(_CACHE + "LookupRoute", pb.LookupRouteResponse)
 GET_CACHE_STATE = Method(_CACHE + "GetCacheState", pb.GetCacheStateResponse)
 REPORT_CACHE_STATE = Method(_CACHE + "ReportCacheState", pb.Ack, Kind.WRITE, streams_requests=True)
 PUBLISH_EVENT = Method(_CACHE + "PublishEvent", pb.Ack, Kind.WRITE)
-STREAM_CACHE_EVENTS = Method(_CACHE + "StreamCacheEvents", pb.CacheEvent)
-STREAM_METRICS = Method(_CACHE + "StreamMetrics", pb.Metric)
+STREAM_CACHE_EVENTS = Method(_CACHE + "StreamCacheEvents", pb.CacheEvent, streams_responses=True)
+STREAM_METRICS = Method(_CACHE + "StreamMetrics", pb.Metric, streams_responses=True)
 REGISTER = Method(_ENGINES + "Register", engine_pb.RegisterResponse, Kind.ENGINE_REPORT)
 REPORT = Method(_ENGINES + "Report", engine_pb.ReportResponse, Kind.ENGINE_REPORT)
 
@@ -57,8 +58,14 @@ def route(response: pb.LookupRouteResponse, headers: Mapping[str, str], node: st
         reason=response.reason_code,
         token_ids=tuple(response.token_ids),
         node=node,
-        stale_ms=int(headers.get("x-prefixd-stale-ms", "0")),
+        stale_ms=stale_ms(headers),
     )
+
+
+def stale_ms(headers: Mapping[str, str]) -> int:
+    """Returns the staleness of an answer; 0 if the node doesn't tell."""
+    value = headers.get("x-prefixd-stale-ms", "")
+    return int(value) if value.isdecimal() else 0
 
 
 def cache_state(response: pb.GetCacheStateResponse) -> results.CacheState:

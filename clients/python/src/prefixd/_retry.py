@@ -1,101 +1,143 @@
-"""Decides which node gets a call, for how long, and what happens after a failure. It does no IO."""
+"""Decides which nodes get a call, and when. It does no IO. The rules are in docs/client-failover.md."""
 
-import enum
-import itertools
+import math
 import random
-import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 
 import grpc
 
+from prefixd._health import MIN_HEDGE_DELAY_S, Kind, NodeHealth
 from prefixd.errors import RefusedError, UnavailableError
 
-UNHEALTHY_S = 5.0
-"""Time for which a failed node is tried after all others."""
+_MAX_FRESH_MS = 1_500
+"""Highest staleness of a fresh answer. All nodes come close to it during an election."""
 
 _FIRST_PAUSE_S = 0.005
 _LONGEST_PAUSE_S = 0.5
 _RETRYABLE = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
-class Kind(enum.Enum):
-    """Kind of a call."""
-
-    READ = enum.auto()
-    WRITE = enum.auto()
-    """May use the whole deadline on one node: if it is cancelled while it waits there, it could be applied after a later one."""
-    ENGINE_REPORT = enum.auto()
-    """Is applied once and in order, however often it is sent."""
-
-
-class NodeHealth:
-    """Recent failures of all nodes."""
-
-    def __init__(self, nodes: int, first: int, clock: Callable[[], float] = time.monotonic) -> None:
-        self._penalty_ends = [0.0] * nodes
-        self._turns = itertools.count(first)
-        self._clock = clock
-
-    def order(self) -> list[int]:
-        """Returns the order in which a call tries the nodes: healthy ones round-robin, then the earliest failure first."""
-        nodes, now = len(self._penalty_ends), self._clock()
-        start = next(self._turns) % nodes
-        rotated = [*range(start, nodes), *range(start)]
-        return sorted(rotated, key=lambda node: ends if (ends := self._penalty_ends[node]) > now else 0.0)
-
-    def failed(self, node: int) -> None:
-        """Records a failure."""
-        self._penalty_ends[node] = self._clock() + UNHEALTHY_S
-
-    def answered(self, node: int) -> None:
-        """Records an answer."""
-        self._penalty_ends[node] = 0.0
-
-
-@dataclass(slots=True)
 class Attempts:
-    """Attempts of one call. They share its deadline."""
+    """Attempts of one call. The caller starts those that `next` names, and reports their outcomes, until `ends_at`."""
 
-    nodes: Sequence[str]
-    health: NodeHealth
-    kind: Kind
-    timeout_s: float
-    started: float = field(default_factory=time.monotonic)
-    _order: list[int] = field(default_factory=list)
-    _node: int = 0
-    _count: int = 0
-    _earlier: str = ""
+    def __init__(self, servers: Sequence[str], health: NodeHealth, kind: Kind, now: float, timeout_s: float) -> None:
+        self._servers = servers
+        self._health = health
+        self._kind = kind
+        self._started = now
+        self.deadline = now + timeout_s
+        self.ends_at = self.deadline
+        self._delay_s = health.delay_s
+        self._count = 0
+        self._next_at = now
+        # Nodes that this round hasn't called yet.
+        self._queue = health.order()
+        self._probe = health.take_probe(now)
+        if self._probe is not None:
+            self._queue.remove(self._probe)
+            self._queue.insert(0, self._probe)
+        # Start of each running attempt, by node.
+        self._running: dict[int, float] = {}
+        # Node whose delay ends at `_next_at`.
+        self._awaited: int | None = None
+        # Staleness and node of the freshest answer.
+        self._best: tuple[int, int] | None = None
+        # Last failure other than a timeout.
+        self._failure: tuple[int, grpc.RpcError] | None = None
+        self._timed_out: int | None = None
 
-    def next(self) -> tuple[int, float]:
-        """Returns the node for the next attempt, and its timeout in seconds."""
-        if not self._order:
-            self._order = self.health.order()
-        left = max(self.started + self.timeout_s - time.monotonic(), 0.001)
-        timeout = left if self.kind is Kind.WRITE else left / len(self._order)
-        self._node = self._order.pop(0)
+    def wait_s(self, now: float) -> float:
+        """Returns the time for which the caller waits for an outcome before it calls `next` again."""
+        return max(min(self._next_at, self.ends_at) - now, 0.0)
+
+    def next(self, now: float) -> int | None:
+        """Returns the node to call now, if any. The caller cancels the previous attempt of a `Kind.WRITE`."""
+        if now < self._next_at:
+            return None
+        if self._awaited is not None:
+            self._health.avoid(self._awaited, now)
+            if self._awaited != self._probe:
+                self._delay_s *= 2
+            self._awaited = None
+        self._update_queue(now)
+        if not self._queue:
+            self._next_at = math.inf
+            if not any(self._may_improve(node, now) for node in self._running):
+                self.ends_at = now
+            return None
+        node = self._queue.pop(0)
+        delay_s = MIN_HEDGE_DELAY_S if node == self._probe else self._delay_s
+        if self._kind is Kind.WRITE:
+            self._running.clear()
+        else:
+            delay_s = min(delay_s, (self.ends_at - now) / (len(self._queue) + 1))
+        self._running[node] = now
+        self._awaited = node
+        self._next_at = now + delay_s
         self._count += 1
-        return self._node, timeout
+        return node
 
-    def answered(self) -> None:
-        """Records that the last attempt succeeded."""
-        self.health.answered(self._node)
+    def answered(self, node: int, stale_ms: int, now: float) -> bool:
+        """Records an answer. Returns true if it is the freshest one so far."""
+        if stale_ms <= _MAX_FRESH_MS:
+            self._health.restore(node)
+            self._health.adapt_delay(now - self._running[node])
+            self.ends_at = now
+        else:
+            self._health.avoid(node, now, stale_ms / 1000)
+            if self._best is None:
+                # The caller must still have time to use the stale answer.
+                self.ends_at = now + (self.ends_at - now) / 2
+        self._end_attempt(node, now)
+        if self._best is not None and self._best[0] <= stale_ms:
+            return False
+        self._best = (stale_ms, node)
+        return True
 
-    def failed(self, error: grpc.RpcError) -> float:
-        """Returns the pause in seconds before the next attempt, or raises an error if there is none."""
-        name, code = self.nodes[self._node], error.code()
+    def failed(self, node: int, error: grpc.RpcError, now: float) -> None:
+        """Records a failure. Raises `RefusedError` if other nodes would fail in the same way."""
         if not is_retryable(error):
-            raise RefusedError(describe(name, error)) from error
-        self.health.failed(self._node)
-        pause = pause_after(self._count)
-        elapsed = time.monotonic() - self.started
-        if elapsed + pause >= self.timeout_s:
-            attempts = "1 attempt" if self._count == 1 else f"{self._count} attempts"
-            earlier = f"; before that {self._earlier}" if self._earlier and code is grpc.StatusCode.DEADLINE_EXCEEDED else ""
-            raise UnavailableError(f"gave up after {elapsed:.1f} s and {attempts}: {describe(name, error)}{earlier}") from error
-        if code is not grpc.StatusCode.DEADLINE_EXCEEDED:
-            self._earlier = describe(name, error)
-        return pause
+            raise RefusedError(describe(self._servers[node], error)) from error
+        self._health.avoid(node, now)
+        if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+            self._timed_out = node
+        else:
+            self._timed_out = None
+            self._failure = (node, error)
+        self._end_attempt(node, now + pause_after(self._count))
+        if not self._running and self._next_at >= self.ends_at:
+            self.ends_at = now
+
+    def give_up(self, now: float) -> UnavailableError:
+        """Ends a call without an answer, and returns its error."""
+        for node in self._running:
+            self._health.avoid(node, now)
+            self._timed_out = node
+        reasons = []
+        if self._timed_out is not None:
+            self._health.adapt_delay(now - self._started)
+            reasons.append(f"{self._servers[self._timed_out]} did not answer before the deadline of the call")
+        if self._failure is not None:
+            node, error = self._failure
+            reasons.append(describe(self._servers[node], error))
+        attempts = "1 attempt" if self._count == 1 else f"{self._count} attempts"
+        return UnavailableError(f"gave up after {now - self._started:.1f} s and {attempts}: {'; before that '.join(reasons)}")
+
+    def _end_attempt(self, node: int, next_at: float) -> None:
+        del self._running[node]
+        if self._awaited in (None, node):
+            self._awaited = None
+            self._next_at = next_at
+
+    def _update_queue(self, now: float) -> None:
+        """Begins another round, unless the call has a stale answer. Then it drops the nodes without a better one."""
+        if self._best is not None:
+            self._queue = [node for node in self._queue if self._may_improve(node, now)]
+        elif not self._queue:
+            self._queue = [node for node in self._health.order() if node not in self._running]
+
+    def _may_improve(self, node: int, now: float) -> bool:
+        return self._best is None or self._health.may_be_fresher(node, self._best[1], now)
 
 
 def is_retryable(error: grpc.RpcError) -> bool:

@@ -1,4 +1,4 @@
-//! Calls of sidecars. A repeated or late report changes nothing, so an attempt leaves time for the other nodes.
+//! Calls of sidecars. A repeated or late report changes nothing, so attempts on several nodes may overlap.
 
 use super::{Client, ClientResponse, Kind};
 use crate::Error;
@@ -37,7 +37,7 @@ impl Client {
     /// # Errors
     /// No node answers.
     pub async fn heartbeat(&self, request: HeartbeatRequest) -> Result<ClientResponse<HeartbeatResponse>, Error> {
-        self.call(Kind::EngineReport, |node, timeout| {
+        self.call(Kind::Read, |node, timeout| {
             let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
             async move { stub.heartbeat(request).await }
         })
@@ -52,7 +52,7 @@ impl Client {
         &self,
         request: FindAncestorsRequest,
     ) -> Result<ClientResponse<FindAncestorsResponse>, Error> {
-        self.call(Kind::EngineReport, |node, timeout| {
+        self.call(Kind::Read, |node, timeout| {
             let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
             async move { stub.find_ancestors(request).await }
         })

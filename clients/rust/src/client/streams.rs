@@ -152,7 +152,7 @@ impl<R: StreamRequest> ClientStream<R> {
         }
         let inner = &self.client.inner;
         if let Some(index) = inner.nodes.iter().position(|node| node.endpoint == endpoint) {
-            inner.reads.failed(index, self.client.penalty_end_ms());
+            inner.reads.avoid(index, tokio::time::Instant::now(), None);
         }
         let deadline = inner.config.read_deadline;
         let earlier = self.failing.filter(|_| self.opened_at.elapsed() < deadline);

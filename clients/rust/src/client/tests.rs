@@ -9,7 +9,6 @@ use prefixd_proto::inferencecache::inference_cache_server::{InferenceCache, Infe
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::net::TcpListener;
-use tokio_stream::StreamExt;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Streaming};
 
@@ -156,12 +155,21 @@ async fn serve(name: &'static str, mood: Behavior) -> (Arc<FakeNode>, String, to
     (fake, address, task)
 }
 
+/// Returns a client that tries the nodes in this order at first. A busy machine causes no hedges.
 fn client(endpoints: &[&String]) -> Client {
     let mut config = ClientConfig::new(endpoints.iter().map(|endpoint| endpoint.as_str()));
     config.read_deadline = Duration::from_secs(10);
     config.write_deadline = Duration::from_secs(10);
     config.backoff_max = Duration::from_millis(20);
-    Client::new(config).unwrap()
+    let mut client = Client::new(config).unwrap();
+    let inner = Arc::get_mut(&mut client.inner).unwrap();
+    for health in [&mut inner.reads, &mut inner.writes] {
+        *health = NodeHealth::new(health.kind, endpoints.len(), 0);
+        for _ in 0..10 {
+            health.adapt_delay(Duration::from_secs(10));
+        }
+    }
+    client
 }
 
 /// Returns the name of the server that answers a lookup.
@@ -216,32 +224,13 @@ async fn tries_the_next_node_after_unavailable_and_resource_exhausted() {
 }
 
 #[tokio::test]
-async fn a_node_that_never_answers_leaves_time_for_the_others() {
-    let (_, address_stuck, _s) = serve("stuck", Behavior::Hang).await;
-    let (_, address_good, _g) = serve("good", Behavior::Accept).await;
-    let mut config = ClientConfig::new([address_stuck, address_good]);
-    config.read_deadline = Duration::from_secs(4);
-    let client = Client::new(config).unwrap();
-    for _ in 0..4 {
-        assert_eq!(look_up(&client).await.unwrap(), "good");
-    }
-}
-
-#[tokio::test]
 async fn tries_the_next_node_if_one_stops_during_a_call() {
     // Shutting down its own runtime closes the server's connections, like the end of a process.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (stuck, address_stuck, _s) = runtime.spawn(serve("stuck", Behavior::Hang)).await.unwrap();
     let (_, address_good, _g) = serve("good", Behavior::Accept).await;
     let client = client(&[&address_stuck, &address_good]);
-    let pending = tokio::spawn(async move {
-        loop {
-            let answer = client.publish(pb::CacheEvent::default()).await.unwrap();
-            if answer.attempts > 1 {
-                return answer;
-            }
-        }
-    });
+    let pending = tokio::spawn(async move { client.publish(pb::CacheEvent::default()).await.unwrap() });
     while stuck.calls() == 0 {
         tokio::task::yield_now().await;
     }
@@ -353,9 +342,7 @@ async fn failed_writes_do_not_affect_the_order_for_reads() {
     let (a, address_a, _a) = serve("a", Behavior::Fail(Code::Unavailable)).await;
     let (_, address_b, _b) = serve("b", Behavior::Accept).await;
     let client = client(&[&address_a, &address_b]);
-    while a.calls() == 0 {
-        client.publish(pb::CacheEvent::default()).await.unwrap();
-    }
+    client.publish(pb::CacheEvent::default()).await.unwrap();
     a.set(Behavior::Accept);
     let mut seen = [look_up(&client).await.unwrap(), look_up(&client).await.unwrap()];
     seen.sort();

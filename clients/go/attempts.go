@@ -1,0 +1,161 @@
+package prefixd
+
+import (
+	"slices"
+	"time"
+)
+
+// maxFresh is the highest staleness of a fresh answer. All nodes come close to it during an election.
+const maxFresh = 1500 * time.Millisecond
+
+// attempts decides which nodes get one call, and when. It does no IO. The caller starts the attempts that next names,
+// and reports their outcomes, until endsAt.
+type attempts struct {
+	health *nodeHealth
+	endsAt time.Time
+	delay  time.Duration
+	count  int
+	nextAt time.Time
+	// queue has the nodes that this round hasn't called yet.
+	queue []int
+	probe int
+	// running has the start of each running attempt, by node.
+	running map[int]time.Time
+	// awaited is the node whose delay ends at nextAt.
+	awaited int
+	// best is the node with the freshest answer.
+	best          int
+	bestStaleness time.Duration
+}
+
+func newAttempts(health *nodeHealth, now, deadline time.Time) *attempts {
+	a := &attempts{
+		health:  health,
+		endsAt:  deadline,
+		delay:   health.currentDelay(),
+		nextAt:  now,
+		queue:   health.order(),
+		probe:   health.takeProbe(now),
+		running: map[int]time.Time{},
+		awaited: noNode,
+		best:    noNode,
+	}
+	if a.probe != noNode {
+		others := slices.DeleteFunc(a.queue, func(node int) bool { return node == a.probe })
+		a.queue = slices.Insert(others, 0, a.probe)
+	}
+	return a
+}
+
+// wait returns the time for which the caller waits for an outcome before it calls next again.
+func (a *attempts) wait(now time.Time) time.Duration {
+	return min(a.nextAt.Sub(now), a.endsAt.Sub(now))
+}
+
+// next returns the node to call now, or noNode. The caller cancels the previous attempt of a write.
+func (a *attempts) next(now time.Time) int {
+	if now.Before(a.nextAt) {
+		return noNode
+	}
+	if a.awaited != noNode {
+		a.health.avoid(a.awaited, now, noAnswer)
+		if a.awaited != a.probe {
+			a.delay *= 2
+		}
+		a.awaited = noNode
+	}
+	a.updateQueue(now)
+	if len(a.queue) == 0 {
+		a.nextAt = a.endsAt
+		if !a.expectsBetterAnswer(now) {
+			a.endsAt = now
+		}
+		return noNode
+	}
+	node := a.queue[0]
+	a.queue = a.queue[1:]
+	delay := a.delay
+	if node == a.probe {
+		delay = minHedgeDelay
+	}
+	if a.health.kind == write {
+		clear(a.running)
+	} else {
+		delay = min(delay, a.endsAt.Sub(now)/time.Duration(len(a.queue)+1))
+	}
+	a.running[node] = now
+	a.awaited = node
+	a.nextAt = now.Add(delay)
+	a.count++
+	return node
+}
+
+// answered records an answer. It returns true if the answer is the freshest one so far.
+func (a *attempts) answered(node int, staleness time.Duration, now time.Time) bool {
+	if staleness <= maxFresh {
+		a.health.restore(node)
+		a.health.adaptDelay(now.Sub(a.running[node]))
+		a.endsAt = now
+	} else {
+		a.health.avoid(node, now, staleness)
+		if a.best == noNode {
+			// The caller must still have time to use the stale answer.
+			a.endsAt = now.Add(a.endsAt.Sub(now) / 2)
+		}
+	}
+	a.endAttempt(node, now)
+	if a.best != noNode && a.bestStaleness <= staleness {
+		return false
+	}
+	a.best = node
+	a.bestStaleness = staleness
+	return true
+}
+
+// failed records a failure after which another node may answer.
+func (a *attempts) failed(node int, now time.Time) {
+	a.health.avoid(node, now, noAnswer)
+	a.endAttempt(node, now.Add(pause(a.count)))
+	if len(a.running) == 0 && !a.nextAt.Before(a.endsAt) {
+		a.endsAt = now
+	}
+}
+
+// giveUp ends a call that has reached its deadline without an answer.
+func (a *attempts) giveUp(started, now time.Time) {
+	for node := range a.running {
+		a.health.avoid(node, now, noAnswer)
+	}
+	if len(a.running) > 0 {
+		a.health.adaptDelay(now.Sub(started))
+	}
+}
+
+func (a *attempts) endAttempt(node int, nextAt time.Time) {
+	delete(a.running, node)
+	if a.awaited == noNode || a.awaited == node {
+		a.awaited = noNode
+		a.nextAt = nextAt
+	}
+}
+
+// updateQueue begins another round, unless the call has a stale answer. Then it drops the nodes without a better one.
+func (a *attempts) updateQueue(now time.Time) {
+	if a.best != noNode {
+		a.queue = slices.DeleteFunc(a.queue, func(node int) bool { return !a.health.mayBeFresher(node, a.best, now) })
+	} else if len(a.queue) == 0 {
+		a.queue = slices.DeleteFunc(a.health.order(), func(node int) bool {
+			_, isRunning := a.running[node]
+			return isRunning
+		})
+	}
+}
+
+func (a *attempts) expectsBetterAnswer(now time.Time) bool {
+	for node := range a.running {
+		if a.best == noNode || a.health.mayBeFresher(node, a.best, now) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,178 @@
+package prefixd
+
+import (
+	"context"
+	"errors"
+	"math"
+	"math/rand/v2"
+	"strconv"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+)
+
+const (
+	// Limit of the random pause after the first failed attempt. It doubles with each attempt.
+	firstPause = 5 * time.Millisecond
+	maxPause   = 500 * time.Millisecond
+)
+
+// reply is the outcome of one attempt.
+type reply[T any] struct {
+	message T
+	header  metadata.MD
+	trailer metadata.MD
+	peer    peer.Peer
+	err     error
+}
+
+// unary makes a call with one response. Attempts may run concurrently, so each has its own header, trailer and peer.
+// The caller's options receive those of the chosen answer.
+func unary[T any](
+	ctx context.Context, c *Client, kind callKind, options []grpc.CallOption,
+	attempt func(context.Context, *node, []grpc.CallOption) (T, error),
+) (T, error) {
+	var shared []grpc.CallOption
+	var best reply[T]
+	for _, option := range options {
+		switch option := option.(type) {
+		case grpc.HeaderCallOption:
+			defer func() { *option.HeaderAddr = best.header }()
+		case grpc.TrailerCallOption:
+			defer func() { *option.TrailerAddr = best.trailer }()
+		case grpc.PeerCallOption:
+			defer func() { *option.PeerAddr = best.peer }()
+		default:
+			shared = append(shared, option)
+		}
+	}
+	best = call(ctx, c, kind, func(ctx context.Context, node *node) (r reply[T]) {
+		own := []grpc.CallOption{grpc.Header(&r.header), grpc.Trailer(&r.trailer), grpc.Peer(&r.peer)}
+		r.message, r.err = attempt(ctx, node, append(own, shared...))
+		return r
+	})
+	return best.message, best.err
+}
+
+// call makes the attempts of a call, and returns the best answer. All attempts have ended when it returns.
+func call[T any](ctx context.Context, c *Client, kind callKind, attempt func(context.Context, *node) reply[T]) reply[T] {
+	type outcome struct {
+		reply[T]
+		node *node
+	}
+	timeout := c.config.WriteTimeout
+	if kind == read {
+		timeout = c.config.ReadTimeout
+	}
+	var group sync.WaitGroup
+	defer group.Wait()
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	started := time.Now()
+	deadline, _ := ctx.Deadline()
+	attempts := newAttempts(c.health[kind], started, deadline)
+	outcomes := make(chan outcome)
+	cancelPrevious := func() {}
+	failure := &UnavailableError{}
+	var best reply[T]
+	for now := started; now.Before(attempts.endsAt) && ctx.Err() == nil; now = time.Now() {
+		if index := attempts.next(now); index != noNode {
+			if kind == write {
+				cancelPrevious()
+				group.Wait()
+			}
+			attemptCtx, cancelAttempt := context.WithCancel(ctx)
+			cancelPrevious = cancelAttempt
+			node := c.nodes[index]
+			group.Go(func() {
+				result := outcome{attempt(attemptCtx, node), node}
+				select {
+				case outcomes <- result:
+				case <-attemptCtx.Done():
+				}
+			})
+		}
+		select {
+		case result := <-outcomes:
+			switch {
+			case result.err == nil:
+				if attempts.answered(result.node.index, staleness(result.header), time.Now()) {
+					best = result.reply
+				}
+			case ctx.Err() != nil || !time.Now().Before(deadline):
+				// The attempt has ended with the call, so its node still counts as silent.
+			case isRetryable(result.err):
+				failure.add(result.node.server, result.err)
+				attempts.failed(result.node.index, time.Now())
+			default:
+				result.err = &RefusedError{Server: result.node.server, Err: result.err}
+				return result.reply
+			}
+		case <-time.After(attempts.wait(now)):
+		case <-ctx.Done():
+		}
+	}
+	if attempts.best != noNode {
+		return best
+	}
+	failure.Attempts = attempts.count
+	failure.Elapsed = time.Since(started)
+	failure.Err = ctx.Err()
+	if !errors.Is(failure.Err, context.Canceled) {
+		failure.Err = context.DeadlineExceeded
+		for index := range attempts.running {
+			failure.add(c.nodes[index].server, status.Error(codes.DeadlineExceeded, "the node did not answer in time"))
+		}
+		attempts.giveUp(started, time.Now())
+	}
+	return reply[T]{err: failure}
+}
+
+// staleness returns the staleness of an answer; 0 if the node doesn't tell.
+func staleness(header metadata.MD) time.Duration {
+	values := header.Get("x-prefixd-stale-ms")
+	if len(values) == 0 {
+		return 0
+	}
+	ms, _ := strconv.ParseUint(values[0], 10, 64)
+	return time.Duration(min(ms, uint64(math.MaxInt64/time.Millisecond))) * time.Millisecond
+}
+
+// isRetryable returns true if another node may answer.
+func isRetryable(err error) bool {
+	switch status.Code(err) {
+	case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded:
+		return true
+	case codes.Canceled:
+		// The answer of a node that noticed the deadline first.
+		return true
+	default:
+		return false
+	}
+}
+
+// pause returns the random pause after a failed attempt, the first of which is 1.
+func pause(attempt int) time.Duration {
+	limit := min(firstPause<<min(attempt-1, 20), maxPause)
+	return rand.N(limit)
+}
+
+// sleep waits for a pause. It returns an error at once if the context ends before.
+func sleep(ctx context.Context, pause time.Duration) error {
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) <= pause {
+		return context.DeadlineExceeded
+	}
+	timer := time.NewTimer(pause)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-timer.C:
+		return nil
+	}
+}

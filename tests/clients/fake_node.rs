@@ -1,0 +1,115 @@
+//! A node whose staleness and speed a test controls. It accepts every write, and names itself in each lookup.
+
+use bytes::Bytes;
+use h2::RecvStream;
+use h2::server::SendResponse;
+use prefixd_proto::engine::{RegisterResponse, ReportResponse, report_response};
+use prefixd_proto::inferencecache::{Ack, LookupRouteResponse};
+use prost::Message;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
+
+/// How a node treats calls.
+#[derive(Clone, Copy)]
+pub enum Behavior {
+    Healthy,
+    /// Answers with this staleness in milliseconds.
+    Stale(u64),
+    Slow(Duration),
+    /// Answers pings, but no calls.
+    Silent,
+    /// Sends GOAWAY with each answer.
+    Closing,
+}
+
+/// A server that runs until the end of the test.
+pub struct FakeNode {
+    /// Address of the node, and the reason code of its lookups.
+    pub address: String,
+    behavior: Mutex<Behavior>,
+    calls: AtomicUsize,
+}
+
+impl FakeNode {
+    pub async fn start(behavior: Behavior) -> Arc<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let node = Arc::new(Self { address, behavior: Mutex::new(behavior), calls: AtomicUsize::new(0) });
+        let server = Arc::clone(&node);
+        tokio::spawn(async move {
+            while let Ok((tcp, _)) = listener.accept().await {
+                tokio::spawn(Arc::clone(&server).serve(tcp));
+            }
+        });
+        node
+    }
+
+    pub fn set(&self, behavior: Behavior) {
+        *self.behavior.lock().unwrap() = behavior;
+    }
+
+    /// Number of calls that the node has received.
+    pub fn calls(&self) -> usize {
+        self.calls.load(Ordering::SeqCst)
+    }
+
+    async fn serve(self: Arc<Self>, tcp: TcpStream) -> Result<(), h2::Error> {
+        tcp.set_nodelay(true).unwrap();
+        let mut connection = h2::server::handshake(tcp).await?;
+        while let Some(call) = connection.accept().await {
+            let (request, respond) = call?;
+            self.calls.fetch_add(1, Ordering::SeqCst);
+            let behavior = *self.behavior.lock().unwrap();
+            if matches!(behavior, Behavior::Closing) {
+                connection.graceful_shutdown();
+            }
+            let message = self.message(request.uri().path());
+            tokio::spawn(answer(request, respond, behavior, message));
+        }
+        Ok(())
+    }
+
+    /// Returns the encoded response to a call.
+    fn message(&self, path: &str) -> Vec<u8> {
+        match path.rsplit('/').next().unwrap() {
+            "LookupRoute" => {
+                LookupRouteResponse { reason_code: self.address.clone(), ..Default::default() }.encode_to_vec()
+            }
+            "Register" => RegisterResponse { epoch: 1, ..Default::default() }.encode_to_vec(),
+            "Report" => ReportResponse { result: report_response::Result::Accepted.into(), period: 0 }.encode_to_vec(),
+            _ => Ack { accepted: true, ..Default::default() }.encode_to_vec(),
+        }
+    }
+}
+
+async fn answer(
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Bytes>,
+    behavior: Behavior,
+    message: Vec<u8>,
+) -> Result<(), h2::Error> {
+    let mut body = request.into_body();
+    while let Some(data) = body.data().await {
+        body.flow_control().release_capacity(data?.len())?;
+    }
+    let mut stale_ms = 0_u64;
+    match behavior {
+        Behavior::Healthy | Behavior::Closing => {}
+        Behavior::Stale(ms) => stale_ms = ms,
+        Behavior::Slow(delay) => tokio::time::sleep(delay).await,
+        Behavior::Silent => std::future::pending::<()>().await,
+    }
+    let head = Response::builder().header("content-type", "application/grpc").header("x-prefixd-stale-ms", stale_ms);
+    let mut stream = respond.send_response(head.body(()).unwrap(), false)?;
+    // A gRPC message begins with a flag for compression, and its length.
+    let mut frame = vec![0_u8];
+    frame.extend(u32::try_from(message.len()).unwrap().to_be_bytes());
+    frame.extend(message);
+    stream.send_data(Bytes::from(frame), false)?;
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", HeaderValue::from_static("0"));
+    stream.send_trailers(trailers)
+}

@@ -11,7 +11,7 @@ use tonic::Code;
 const DEFAULT_ADDRESS: &str = "127.0.0.1:9090";
 
 /// Connection flags, shared by all clients.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Target {
     /// gRPC addresses of one or more nodes; if a node fails, the next node is tried [default: 127.0.0.1:9090]
     #[arg(long, value_name = "ADDR[,ADDR...]", env = "PREFIXD_SERVER", value_delimiter = ',', num_args = 1)]

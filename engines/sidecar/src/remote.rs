@@ -15,8 +15,9 @@ use prefixd_proto::inferencecache::registered_replica::State;
 use std::time::Duration;
 use tonic::Code;
 
-/// Timeout of a call to the cluster. All calls are repeated, and an early error shows a wrong address soon.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of calls to the cluster until the first failure, so that a wrong address shows soon. Later calls have the
+/// client's default timeouts, which allow for slow commits.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a call to one node, which is not repeated.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between two checks whether another sidecar still reports a replica.
@@ -40,8 +41,7 @@ impl Clients {
         let config = target.config()?;
         let node = |endpoint: &String| {
             let endpoints = vec![endpoint.clone()];
-            Client::new(ClientConfig { endpoints, attempts_max: 1, read_deadline: NODE_TIMEOUT, ..config.clone() })
-                .ok()
+            Client::new(ClientConfig { endpoints, attempts_max: 1, read_deadline: NODE_TIMEOUT, ..config.clone() }).ok()
         };
         Ok(Self { cluster: target.client()?, nodes: config.endpoints.iter().filter_map(node).collect() })
     }
@@ -53,8 +53,7 @@ impl RemoteCluster {
     /// # Errors
     /// An invalid address, and files that can't be read or parsed.
     pub fn new(target: Target) -> Result<Self, String> {
-        let target = target.with_default_timeout(CALL_TIMEOUT);
-        let clients = Mutex::new(Clients::new(&target)?);
+        let clients = Mutex::new(Clients::new(&target.clone().with_default_timeout(FIRST_TIMEOUT))?);
         Ok(Self { target, clients })
     }
 

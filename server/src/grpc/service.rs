@@ -37,7 +37,7 @@ impl InferenceCacheService {
 
     /// Adds the header by which clients prefer fresh nodes.
     fn with_staleness<T>(&self, mut response: Response<T>) -> Response<T> {
-        response.metadata_mut().insert("x-prefixd-stale-ms", self.0.health.sample().stale_ms().into());
+        response.metadata_mut().insert("x-prefixd-stale-ms", self.0.node.stale_ms().into());
         response
     }
 }

@@ -111,7 +111,7 @@ impl GrpcContext {
         // Tells where another node continues if the stream breaks before its first event.
         let mut headers = HeaderMap::new();
         headers.insert(APPLIED_INDEX, applied_index.into());
-        headers.insert(STALE_MS, self.health.sample().stale_ms().into());
+        headers.insert(STALE_MS, self.node.stale_ms().into());
         Ok(Response::from_parts(
             MetadataMap::from_headers(headers),
             ReceiverStream::new(responses),
@@ -243,7 +243,7 @@ impl EventReader {
 
     /// Fails on a stale node, because the reader can't tell its silence from a cluster without changes.
     fn check_staleness(&self) -> Result<(), Status> {
-        if Duration::from_millis(self.context.health.sample().stale_ms()) > MAX_STALENESS {
+        if Duration::from_millis(self.context.node.stale_ms()) > MAX_STALENESS {
             return Err(Status::unavailable("this node is behind the cluster; continue the stream on another node"));
         }
         Ok(())

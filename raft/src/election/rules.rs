@@ -246,7 +246,11 @@ impl Rules {
 
     /// Time in which a vote should result in a leader.
     fn election_limit(&self, own: &Observation) -> Duration {
-        self.lengthen(self.timing.heartbeat, own)
+        // The supporters of this node must write their votes, and their disks may be slower.
+        let answers = self.peers.values().filter_map(|peer| peer.answer);
+        let supporters = answers.filter(|answer| answer.successor == Some(own.id));
+        let write_time = supporters.map(|answer| answer.write_time).max().unwrap_or_default();
+        self.lengthen(self.timing.heartbeat, own) + write_time * LATENCY_FACTOR
     }
 
     /// Plans a probe, unless one is in flight or the last one was sent within `interval`.
@@ -362,9 +366,12 @@ impl Rules {
             let answer = self.answer(id, own, now)?;
             (answer.write_time <= own.disk.worst() / FASTER_DISK_FACTOR).then_some((answer.last, id))
         };
-        let may_transfer = self.timers.transferred_at.is_none_or(|at| now - at >= self.timing.election_max);
+        // With a stalled disk, Raft can't write the vote for the new leader, and still seems to lead.
+        let is_replaced = others.iter().any(|id| self.answer(*id, own, now).is_some_and(|answer| answer.is_leader));
+        let is_transferring = self.timers.transferred_at.is_some_and(|at| now - at < self.timing.election_max);
         if is_disk_stalled
-            && may_transfer
+            && !is_replaced
+            && !is_transferring
             && own.is_quorum(|id| with_faster_disk(id).is_some())
             && let Some((_, successor)) = others.into_iter().filter_map(with_faster_disk).max()
         {

@@ -100,11 +100,14 @@ pub(crate) async fn run<V: Voter>(node: Arc<V>, timing: Timing) {
             let node = node.clone();
             probes.push(async move { (id, node.probe(id).await) }.boxed());
         }
-        if let Some(action) = plan.action
-            && let Err(error) = act(&raft, &own, action).await
-        {
-            // Another task reports that Raft has ended.
-            tracing::debug!(%error, ?action, "Raft did not accept a command");
+        if let Some(action) = plan.action {
+            tokio::select! {
+                biased;
+                // Another task reports that Raft has ended.
+                _result = act(&raft, &own, action) => {}
+                // Raft is waiting for the disk, and the other voters must learn that this node can't lead.
+                () = node.sleep(timing.heartbeat) => {}
+            }
         }
         drop(raft);
         is_urgent = false;

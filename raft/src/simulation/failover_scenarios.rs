@@ -170,6 +170,21 @@ fn slow_disks_keep_their_leader_and_replace_a_dead_one() {
 }
 
 #[test]
+fn a_candidate_waits_for_the_vote_of_a_slow_disk() {
+    play(|world, leader| async move {
+        let first_term = term(&leader);
+        // Of voters with equal logs, the one with the highest id stands.
+        let mut voters = followers(&world, &leader);
+        let candidate = voters.pop().unwrap();
+        voters.iter().for_each(|id| world.disk(*id).slow_down(timing().election_min * 3 / 2));
+        crash(&world, leader.id);
+        expect_commit(&world, candidate).await;
+        let terms = term(&world.node(candidate).unwrap()) - first_term;
+        world.check(Invariant::Failover, terms <= 2, || format!("the election took {terms} terms"));
+    });
+}
+
+#[test]
 fn a_slow_network_settles_on_a_leader() {
     play(|world, leader| async move {
         let extra_delay = executor::random_duration(timing().election_min / 4, timing().election_min * 3 / 4);

@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::context::staleness::{CommitPoint, UNKNOWN_STALE_MS};
 use crate::election::probe::DiskLatency;
+use crate::transport::peer_statuses::POLL_INTERVAL;
 use crate::types::log_pos;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
@@ -33,15 +34,20 @@ impl Context {
         self.freshest_peer.lock().map_or(Duration::ZERO, |peer| peer.write_time)
     }
 
+    /// Time within which a reachable member answers. A leader calls its followers only to poll their status.
+    pub(crate) fn longest_answer_gap(&self) -> Duration {
+        self.config.timing.election_max.max(POLL_INTERVAL * 2)
+    }
+
     /// Records that a member has answered a probe or a status poll.
     pub(crate) fn record_answer(&self, id: u64, at: Instant) {
         let mut answers = self.answered_at.lock();
-        answers.retain(|_, latest| latest.elapsed() <= self.config.timing.election_max);
+        answers.retain(|_, latest| latest.elapsed() <= self.longest_answer_gap());
         let latest = answers.entry(id).or_insert(at);
         *latest = at.max(*latest);
     }
 
-    /// True if a member has answered within `limit`, which is at most `election_max`.
+    /// True if a member has answered within `limit`, which is at most [`Context::longest_answer_gap`].
     pub(crate) fn has_answered(&self, id: u64, limit: Duration) -> bool {
         self.answered_at.lock().get(&id).is_some_and(|at| at.elapsed() <= limit)
     }

@@ -27,7 +27,7 @@ impl Health {
         let (_, raft) = context.raft()?;
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        let is_heard = |id| id == metrics.id || context.has_answered(id, timing.election_max);
+        let is_heard = |id| id == metrics.id || context.has_answered(id, context.longest_answer_gap());
         let margin = quorum_margin(metrics.membership_config.membership().get_joint_config(), is_heard);
         let other_leader = metrics.current_leader.filter(|id| *id != metrics.id);
         Some(Observation {

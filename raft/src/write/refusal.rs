@@ -32,7 +32,7 @@ pub(crate) struct Observation {
     pub(crate) peer_staleness: Duration,
     /// Duration of the recent log writes of that peer.
     pub(crate) peer_write_time: Duration,
-    /// True if a quorum has answered this node's calls within `election_max`.
+    /// True if a quorum has answered this node's calls recently.
     pub(crate) reaches_quorum: bool,
     /// True if another node leads, and has answered no call of this node within `election_min`.
     pub(crate) is_leader_unreachable: bool,

@@ -3,6 +3,7 @@
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, ctl_ok, prefixd};
 use prefixd_harness::http::metric;
+use rustix::process::Signal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_without_a_leader_say_so() {
@@ -31,7 +32,10 @@ async fn errors_without_a_leader_say_so() {
         output.assert_refused(&["waits for a quorum"]);
         output.stderr
     };
+    // A node without a quorum refuses at once, so only a frozen one lets the deadline pass.
+    cluster.nodes[survivor].signal(Signal::STOP);
     let timed_out = report("300").await;
+    cluster.nodes[survivor].signal(Signal::CONT);
     assert!(timed_out.contains(&format!("{server} did not answer before the deadline of the call")), "{timed_out}");
     let unavailable = report("8000").await;
     assert!(unavailable.contains(&format!("{server} answered Unavailable: ")), "{unavailable}");

@@ -40,7 +40,7 @@ impl Voter for Inner {
     }
 
     async fn probe(&self, id: u64) -> ProbeResult {
-        let Some((mut client, request)) = self.prepare_probe(id) else { return ProbeResult::Failed };
+        let Some((addr, mut client, request)) = self.prepare_probe(id) else { return ProbeResult::Failed };
         // A node counts as lost much sooner, but a late answer shows how slow the network is.
         let limit = call_timeout(&self.context.config.timing);
         let asked_at = Instant::now();
@@ -53,6 +53,11 @@ impl Voter for Inner {
                 ProbeResult::Answered(ProbeAnswer::from_wire(response))
             }
             Ok(Err(status)) if status.code() == Code::Unimplemented => ProbeResult::Unsupported,
+            Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
+                // Another node has the address now, and would keep the connection open.
+                self.context.dialer.forget(&addr);
+                ProbeResult::Failed
+            }
             Ok(Err(_)) | Err(_) => ProbeResult::Failed,
         };
         if result != ProbeResult::Failed {
@@ -64,10 +69,10 @@ impl Voter for Inner {
 
 impl Inner {
     /// Probes use the connection of forwarded writes, so they fail when those do.
-    fn prepare_probe(&self, id: u64) -> Option<(NodeClient<Channel>, wire::ProbeRequest)> {
+    fn prepare_probe(&self, id: u64) -> Option<(String, NodeClient<Channel>, wire::ProbeRequest)> {
         let (me, raft) = self.context.raft()?;
         let addr = self.context.addr_of(&raft.metrics().borrow_watched(), id)?;
         let client = self.context.dialer.node_client(&addr, Purpose::Requests).ok()?;
-        Some((client, wire::ProbeRequest { header: Some(me.header(id)) }))
+        Some((addr, client, wire::ProbeRequest { header: Some(me.header(id)) }))
     }
 }

@@ -59,6 +59,8 @@ impl GrpcContext {
         write: impl FnOnce(LookupReply<'_>) -> R,
     ) -> (R, HeaderMap) {
         let view = self.node.view();
+        // The headers come first: the answer may lack a log entry that is applied during the lookup.
+        let headers = self.staleness_headers(view.status().applied_index);
         let deadline = deadline::earlier(caller_deadline, self.tenant_deadline(&view, request.tenant, started));
         let is_known = view.has_model(request.model);
         // Records the call and returns its latency in microseconds.
@@ -96,7 +98,7 @@ impl GrpcContext {
                 })
             })
         };
-        (written, self.staleness_headers(view.status().applied_index))
+        (written, headers)
     }
 
     /// Deadline by the tenant's lookup timeout.

@@ -34,12 +34,6 @@ impl InferenceCacheService {
     fn authorize_lookup<T>(&self, request: &Request<T>, tenant: &str) -> Result<(), Status> {
         authorize(&self.0, request, tenant, Right::Lookup)
     }
-
-    /// Adds the header by which clients prefer fresh nodes.
-    fn with_staleness<T>(&self, mut response: Response<T>) -> Response<T> {
-        response.metadata_mut().insert("x-prefixd-stale-ms", self.0.node.stale_ms().into());
-        response
-    }
 }
 
 /// Checks that the caller's token allows the tenant of a unary call.
@@ -55,6 +49,12 @@ pub(super) fn authorize<T>(
 /// Token of a call. [`crate::grpc::load_shedding`] has checked that it is in the file.
 fn token_of<T>(request: &Request<T>) -> CallerToken {
     request.extensions().get().copied().unwrap_or_default()
+}
+
+/// Adds the header by which clients prefer fresh nodes. `stale_ms` must be read before the index.
+fn with_staleness<T>(mut response: Response<T>, stale_ms: u64) -> Response<T> {
+    response.metadata_mut().insert("x-prefixd-stale-ms", stale_ms.into());
+    response
 }
 
 #[tonic::async_trait]
@@ -118,7 +118,8 @@ impl InferenceCache for InferenceCacheService {
             // This call always names engines, so after the time limit it chooses by the entries that the node has.
             self.0.wait_before_lookup(ack, &request.get_ref().tenant_id, Instant::now(), None).await;
         }
-        Ok(self.with_staleness(Response::new(self.0.pd_route(request.into_inner()))))
+        let stale_ms = self.0.node.stale_ms();
+        Ok(with_staleness(Response::new(self.0.pd_route(request.into_inner())), stale_ms))
     }
 
     async fn get_cache_state(
@@ -130,12 +131,13 @@ impl InferenceCache for InferenceCacheService {
             self.0.node.flush(ack).await;
         }
         let caller = Caller::of(request.extensions());
+        let stale_ms = self.0.node.stale_ms();
         let mut response = Response::new(wire::GetCacheStateResponse::default());
         response.extensions_mut().insert(self.0.cache_state(request.into_inner(), caller)?);
         if let Ok(addresses) = self.0.addresses.parse() {
             response.metadata_mut().insert(ADDRESSES_HEADER, addresses);
         }
-        Ok(self.with_staleness(response))
+        Ok(with_staleness(response, stale_ms))
     }
 
     async fn report_cache_state(&self, request: Request<Streaming<Report>>) -> Result<Response<wire::Ack>, Status> {

@@ -26,6 +26,7 @@ mod read;
 mod redb_log;
 mod schema;
 mod state_row;
+mod write_times;
 mod writer;
 
 #[cfg(test)]
@@ -103,7 +104,8 @@ pub struct LogStats {
     /// Time since the writer began its current commit or sync; `None` while it waits for work. Votes and records wait
     /// for it, so a stalled disk is visible here before any sync returns.
     pub writing_for: Option<Duration>,
-    /// Duration of the shorter of the last two commits or syncs, so that one stall doesn't make a disk look slow.
+    /// Duration of the shorter of the last two commits or syncs, so that one stall doesn't make a disk look slow. Zero
+    /// after ten seconds without a write.
     pub write_time: Duration,
 }
 

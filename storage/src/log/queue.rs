@@ -5,12 +5,13 @@
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::failure::StorageFailure;
 use crate::log::cache::RecordCache;
 use crate::log::options::FatalCallback;
 use crate::log::state_row::StateRow;
+use crate::log::write_times::WriteTimes;
 use crate::log::{LogError, LogPos, LogRecord, LogState, OnDurable, Vote};
 
 /// A change to the log.
@@ -75,8 +76,7 @@ pub(super) struct QueueState {
     pub epoch: u64,
     /// Start of the commit or sync that the writer is busy with.
     pub writing_since: Option<Instant>,
-    /// Durations of the last two commits or syncs, the latest first.
-    pub last_write_times: [Duration; 2],
+    pub write_times: WriteTimes,
     pub closing: bool,
     failure: Option<Arc<StorageFailure>>,
 }
@@ -102,7 +102,7 @@ impl WriteQueue {
             pending_bytes: 0,
             epoch: 0,
             writing_since: None,
-            last_write_times: [Duration::ZERO; 2],
+            write_times: WriteTimes::default(),
             closing: false,
             failure: None,
         };
@@ -134,7 +134,7 @@ impl WriteQueue {
     pub fn next_task(&self, max_bytes: usize, max_records: usize, witness_sync_due: Option<Instant>) -> WriterTask {
         let mut state = self.lock();
         if let Some(since) = state.writing_since.take() {
-            state.last_write_times = [since.elapsed(), state.last_write_times[0]];
+            state.write_times.record(since, Instant::now());
         }
         loop {
             if state.failure.is_some() {

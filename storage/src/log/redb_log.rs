@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use redb::Database;
 
@@ -296,7 +297,7 @@ impl LogStore for RedbLog {
             records: state.record_count(),
             pending_bytes: state.pending_bytes as u64,
             writing_for: state.writing_since.map(|since| since.elapsed()),
-            write_time: state.last_write_times[0].min(state.last_write_times[1]),
+            write_time: state.write_times.usual(state.writing_since.unwrap_or_else(Instant::now)),
         }
     }
 }

@@ -1,0 +1,45 @@
+//! Measures how long the log usually takes for a commit or a sync.
+
+use std::time::{Duration, Instant};
+
+/// Idle time after which the last writes say nothing about the disk.
+const MAX_IDLE: Duration = Duration::from_secs(10);
+
+/// The durations of the last two writes.
+#[derive(Default)]
+pub(super) struct WriteTimes {
+    latest: Duration,
+    previous: Duration,
+    ended: Option<Instant>,
+}
+
+impl WriteTimes {
+    pub fn record(&mut self, began: Instant, ended: Instant) {
+        self.previous = self.latest;
+        self.latest = ended.saturating_duration_since(began);
+        self.ended = Some(ended);
+    }
+
+    /// See [`super::LogStats::write_time`]. The log has been idle from its last write until `idle_until`.
+    pub fn usual(&self, idle_until: Instant) -> Duration {
+        let is_recent = self.ended.is_some_and(|ended| idle_until.saturating_duration_since(ended) < MAX_IDLE);
+        if is_recent { self.latest.min(self.previous) } else { Duration::ZERO }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_slow_after_two_slow_writes_and_until_the_log_is_idle() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut times = WriteTimes::default();
+        times.record(at(0), at(30));
+        assert_eq!(times.usual(at(30)), Duration::ZERO);
+        times.record(at(30), at(32));
+        assert_eq!(times.usual(at(33)), Duration::from_secs(2));
+        assert_eq!(times.usual(at(32) + MAX_IDLE), Duration::ZERO);
+    }
+}

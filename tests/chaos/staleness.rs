@@ -38,3 +38,17 @@ async fn a_cut_off_follower_is_stale_and_refuses_writes_until_it_is_back() {
     };
     cluster.wait("the follower to be current", is_current).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_node_without_its_peers_refuses_writes() {
+    let mut cluster = Cluster::new(3, &["--propose-timeout=1s"]);
+    cluster.nodes[0].start();
+    let is_refused = async || {
+        let report = cluster.nodes[0].client().report_cache_state(tokio_stream::once(update("a", 100))).await;
+        match report {
+            Err(error) if error.message().contains("no cluster yet; use another node") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    };
+    cluster.wait("a refusal", is_refused).await;
+}

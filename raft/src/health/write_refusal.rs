@@ -2,7 +2,7 @@
 
 use crate::health::quorum_margin::quorum_margin;
 use crate::health::state::Health;
-use crate::write::refusal::{Observation, RefusalRules};
+use crate::write::refusal::{Observation, Refusal, RefusalRules};
 use openraft::async_runtime::watch::WatchReceiver;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -16,8 +16,17 @@ impl Health {
             let mut rules = self.refusal_rules.lock();
             let rules = rules.get_or_insert_with(|| RefusalRules::new(self.context.config.timing.clone(), now));
             refusal = rules.observe(&own, now);
+        } else if self.is_overdue_to_join() {
+            refusal = Some(Refusal::NoCluster);
         }
         self.write.router.set_refusal(refusal);
+    }
+
+    /// True if a node with an empty disk has waited for its cluster for as long as a write would.
+    fn is_overdue_to_join(&self) -> bool {
+        let context = &self.context;
+        let since_start = Duration::from_micros(context.state.published.mono_us());
+        context.identity.get().is_none() && since_start >= context.config.timing.propose_timeout
     }
 
     /// Returns `None` while Raft isn't running.

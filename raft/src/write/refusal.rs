@@ -22,6 +22,8 @@ pub(crate) enum Refusal {
     Behind,
     #[error("this node can't call the leader; use another node")]
     LeaderUnreachable,
+    #[error("this node belongs to no cluster yet; use another node")]
+    NoCluster,
 }
 
 /// The state of this node at one moment.

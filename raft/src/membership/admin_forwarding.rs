@@ -186,7 +186,7 @@ impl MembershipState {
             if let Ok(Ok(answer)) = tokio::time::timeout(limit, client.list_members(request)).await
                 && answer.get_ref().from_leader
             {
-                return answer.into_inner();
+                return self.with_own_polls(answer.into_inner());
             }
         }
         let statuses = match context.metrics() {
@@ -194,6 +194,17 @@ impl MembershipState {
             None => Vec::new(),
         };
         self.describe_members(&statuses)
+    }
+
+    /// Adds the staleness of the members that answer this node, but not the leader.
+    fn with_own_polls(&self, mut list: wire::ListMembersResponse) -> wire::ListMembersResponse {
+        for polled in self.polled_members().members {
+            if let Some(row) = list.members.iter_mut().find(|row| row.node_id == polled.node_id && row.ready.is_none())
+            {
+                row.stale_ms = polled.stale_ms;
+            }
+        }
+        list
     }
 
     /// The members with their answers to this node's periodic polls.

@@ -37,7 +37,12 @@ pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Fi
     let voters = Voters::of(list);
     let mut findings = Vec::from_iter(list.members.iter().filter_map(one_way_link));
     findings.extend(list.members.iter().filter_map(slow_disk));
-    if let Some(outage) = outage(status, list, &voters) {
+    if let Some(mut outage) = outage(status, list, &voters) {
+        // The silent voters are running if their calls arrive.
+        let own_link = list.members.iter().find(|member| member.node_id == status.node_id).and_then(one_way_link);
+        if let Some(link) = own_link.filter(|_| voters.answering.len() < voters.quorum()) {
+            outage.fix = link.fix;
+        }
         findings.insert(0, outage);
         return findings.into_iter().map(Finding::public).collect();
     }
@@ -150,7 +155,10 @@ fn missing_voters(voters: &Voters<'_>) -> Option<Finding> {
     let has_margin = voters.answering.len() > voters.quorum();
     let consequence = if has_margin { "writes continue" } else { "writes stop if another voter fails" };
     let problem = format!("{}, {consequence}", voters.describe());
-    let fix = format!("start {}", all_of(&voters.silent));
+    let fix = match voters.silent.iter().find(|voter| voter.stale_ms.is_some()) {
+        Some(running) => format!("{} is running: check its link to the leader", running.name),
+        None => format!("start {}", all_of(&voters.silent)),
+    };
     Some(Finding::new(Severity::Degraded, codes::VOTER_MISSING, problem, fix))
 }
 
@@ -189,7 +197,7 @@ fn member_behind(member: &MemberStatus) -> Option<Finding> {
     let problem = match member.stale_ms? {
         ..BEHIND_MS => return None,
         UNKNOWN_STALE_MS.. => format!("{name} has not caught up with the leader since it started"),
-        stale_ms => format!("{name} is {} s behind the leader", stale_ms / 1_000),
+        stale_ms => format!("{name} is up to {} s behind the leader", stale_ms / 1_000),
     };
     let fix = "if it doesn't catch up, check its CPU, its disk and its link to the leader";
     Some(Finding::new(Severity::Degraded, codes::NODE_BEHIND, problem, fix))

@@ -223,6 +223,12 @@ mod tests {
         assert_eq!(code_names(&slow), ["no_leader", "slow_disk"]);
         let one_way = summary(Some(1), "n0+ n1+ n2!", |n1| n1.cannot_call = vec!["n2".into()]);
         assert!(one_way.to_string().starts_with("DEGRADED: n1 can't call n2,"), "{one_way}");
+        let cut_from_leader = summary(Some(0), "n0+ n1! n2+", |n1| n1.stale_ms = Some(12_000));
+        assert!(cut_from_leader.to_string().ends_with("n1 is running: check its link to the leader"));
+        let mut cannot_call = list(None, "n0+ n1! n2!");
+        cannot_call.members[0].cannot_call = vec!["n1".into()];
+        let own = StatusResponse { node_id: cannot_call.members[0].node_id, ..Default::default() };
+        assert!(StatusSummary::of_cluster(&own, &cannot_call).to_string().contains("answers; check the firewall"));
         let healthy = summary(Some(0), "n0+ n1+ n2+", |n1| {
             n1.write_time_us = 20_000;
             n1.stale_ms = Some(700);

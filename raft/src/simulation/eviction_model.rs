@@ -27,12 +27,15 @@ pub(super) struct Limits {
     meta: ClusterMeta,
     /// Tenants whose quota was enforced since it was last changed.
     enforced: BTreeSet<&'static str>,
+    /// True if the cap was enforced since it was last changed. Like a quota, it takes effect with an update or a sweep.
+    is_cap_enforced: bool,
 }
 
 const TENANTS: [&str; 2] = ["t0", "t1"];
 
 impl Limits {
     pub(super) fn set_meta(&mut self, meta: ClusterMeta) {
+        self.is_cap_enforced &= meta.max_entries == self.meta.max_entries;
         self.meta = meta;
     }
 
@@ -87,7 +90,8 @@ impl Limits {
 
     /// Marks the entries that are not certainly among the freshest ones that their tenant keeps. Victims come from the
     /// largest tenant, so each keeps an equal share of the cap, and what the others leave. With LFU, it marks all.
-    fn enforce_cap(&self, entries: &mut Entries) -> usize {
+    fn enforce_cap(&mut self, entries: &mut Entries) -> usize {
+        self.is_cap_enforced = true;
         let Some(cap) = self.max_entries() else { return 0 };
         if entries.len() as u64 <= cap {
             return 0;
@@ -107,9 +111,9 @@ impl Limits {
         self.enforced.contains(tenant).then(|| self.policies.quotas[tenant])
     }
 
-    /// Most entries that lookups may show.
+    /// Most entries that lookups may show; `None` while there is no cap, or it is not enforced.
     pub(super) fn max_entries(&self) -> Option<u64> {
-        Some(self.meta.max_entries).filter(|cap| *cap > 0)
+        (self.is_cap_enforced && self.meta.max_entries > 0).then_some(self.meta.max_entries)
     }
 }
 

@@ -162,7 +162,7 @@ fn detects_a_vote_that_is_not_persisted() {
 fn detects_a_vote_that_is_not_persisted_without_looking_at_disks() {
     let expected = [Invariant::OneLeader, Invariant::Committed, Invariant::Acknowledged];
     // Only one seed in some hundreds shows this, so the search starts at one that is known to.
-    assert_detected_from(238, PlantedBug::VoteNotPersisted, false, &expected);
+    assert_detected_from(296, PlantedBug::VoteNotPersisted, false, &expected);
 }
 
 #[test]

@@ -24,6 +24,8 @@ pub(crate) struct EngineCatalog {
     all: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>,
     /// The first engine with a block size in each scope, sorted by scope. The others must agree with it.
     references: Vec<Arc<SharedEngine>>,
+    /// All engines, sorted by scope and then by replica.
+    by_scope: Vec<Arc<SharedEngine>>,
 }
 
 /// Registered engine with its current state.
@@ -69,7 +71,10 @@ impl EngineCatalog {
             }
         }
         let references = references.into_values().cloned().collect();
-        Self { all, references }
+        let mut by_scope: Vec<_> = all.values().cloned().collect();
+        // The sort is stable, so the engines of a scope stay sorted by replica.
+        by_scope.sort_by(|a, b| a.scope().cmp(&b.scope()));
+        Self { all, references, by_scope }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -89,6 +94,14 @@ impl EngineCatalog {
     pub(crate) fn of_model(&self, tenant: &str, model: &str) -> impl Iterator<Item = &Arc<SharedEngine>> {
         let is_of_model = move |id: &ReplicaId| id.tenant == tenant && id.model == model;
         self.starting_at(tenant, model).take_while(move |engine| is_of_model(engine.id()))
+    }
+
+    /// Engines of a scope, sorted by replica.
+    pub(crate) fn of_scope(&self, tenant: &str, model: &str, scheme: &str) -> &[Arc<SharedEngine>] {
+        let scope = (tenant, model, scheme);
+        let start = self.by_scope.partition_point(|engine| engine.scope() < scope);
+        let end = self.by_scope.partition_point(|engine| engine.scope() <= scope);
+        &self.by_scope[start..end]
     }
 
     fn starting_at(&self, tenant: &str, model: &str) -> impl Iterator<Item = &Arc<SharedEngine>> {

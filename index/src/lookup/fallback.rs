@@ -1,6 +1,7 @@
 //! Answers to lookups without a prefix match: the replicas with a good hit rate (TENANT_HOT), or one that is chosen by the
 //! hash of the prompt (AFFINITY_HINT).
 
+use crate::catalog::engines::SharedEngine;
 use crate::catalog::names::{Replica, Scope};
 use crate::delta::Stats;
 use crate::lookup::affinity::Seed;
@@ -43,7 +44,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         scores
     }
 
-    /// Affinity pick for a request without a better answer.
+    /// Affinity pick for a request without a better answer. The candidates are the replicas that serve the scope, and the
+    /// active registered engines that have no entry yet.
     pub(crate) fn affinity(
         &self,
         resolved: &ResolvedKeys<'_, B>,
@@ -53,8 +55,13 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         if !thresholds::allows_affinity(rules, self.request) {
             return None;
         }
-        let serving = scope?.serving.load();
-        if serving.is_empty() {
+        let serving = scope.map(|scope| scope.serving.load());
+        let serving = serving.as_ref().map_or(&[][..], |serving| serving.as_slice());
+        let engines = self.tables.engines.load();
+        let registered = engines.of_scope(self.request.tenant, self.request.model, self.request.scheme);
+        let empty = empty_engines(registered, serving);
+        let candidate_count = serving.len() + empty.len();
+        if candidate_count == 0 {
             return None;
         }
         let seed = match resolved.keys {
@@ -62,8 +69,40 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             LookupKeys::Blocks { hashes, .. } => Seed::of_chain(hashes.iter().map(AsRef::as_ref)),
             LookupKeys::Exact(hash) => Seed::of_hash(hash),
         }?;
-        let replica = Arc::clone(&serving.get(seed.pick(serving.len())?)?.name);
+        let replica = candidate_at(seed.pick(candidate_count)?, serving, &empty)?;
         Some(ReplicaScore { replica, score: 0.0, matched_tokens: 0, hit_prob: 0.0, tier: 0 })
+    }
+}
+
+/// Active registered engine that has no entry in its scope.
+struct EmptyEngine<'a> {
+    replica: &'a str,
+    /// Position among all candidates of the scope, which are sorted by replica.
+    position: usize,
+}
+
+/// Returns the active engines of `registered` that aren't in `serving`. Both lists must be sorted by replica.
+fn empty_engines<'a>(registered: &'a [Arc<SharedEngine>], serving: &[Arc<Replica>]) -> Vec<EmptyEngine<'a>> {
+    let mut empty = Vec::new();
+    let mut serving_before = 0;
+    for engine in registered {
+        let replica = engine.id().replica.as_str();
+        while serving.get(serving_before).is_some_and(|next| *next.name < *replica) {
+            serving_before += 1;
+        }
+        let is_serving = serving.get(serving_before).is_some_and(|next| *next.name == *replica);
+        if !is_serving && !engine.is_hidden() {
+            empty.push(EmptyEngine { replica, position: serving_before + empty.len() });
+        }
+    }
+    empty
+}
+
+/// Returns the replica at a position among all candidates.
+fn candidate_at(position: usize, serving: &[Arc<Replica>], empty: &[EmptyEngine<'_>]) -> Option<Arc<str>> {
+    match empty.binary_search_by_key(&position, |engine| engine.position) {
+        Ok(found) => Some(Arc::from(empty[found].replica)),
+        Err(empty_before) => Some(Arc::clone(&serving.get(position - empty_before)?.name)),
     }
 }
 

@@ -267,11 +267,21 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     }
 
     /// Gate that refuses a scope without entries: the first of tenant, model and hash scheme that has none, or the empty index if
-    /// it may be seen to be empty. `None` if the scope has entries.
+    /// it may be seen to be empty, or no match if an engine is active in the scope. `None` if the scope has entries.
     fn unknown_name(&self) -> Option<Gate> {
         if self.tables.entries.get() == 0 && !self.config.hides_other_tenants {
             return Some(Gate::EmptyIndex);
         }
+        let unknown = self.name_without_entries()?;
+        // The names of an active engine are known before the engine has cached anything.
+        let LookupRequest { tenant, model, scheme, .. } = *self.request;
+        let engines = self.tables.engines.load();
+        let has_active_engine = engines.of_scope(tenant, model, scheme).iter().any(|engine| !engine.is_hidden());
+        Some(if has_active_engine { Gate::NoMatch } else { unknown })
+    }
+
+    /// Returns the gate for the first of the request's tenant, model and hash scheme that has no entries.
+    fn name_without_entries(&self) -> Option<Gate> {
         let guard = &self.tables.names.guard();
         let LookupRequest { tenant, model, scheme, .. } = *self.request;
         if self.tables.tenant(tenant, guard).is_none_or(|tenant| tenant.entries.get() == 0) {

@@ -1,10 +1,11 @@
-//! What registered engines cost in memory, and what is left of their prompts at the cap.
+//! What registered engines cost in memory, what is left of their prompts at the cap, and their affinity hints.
 
 use crate::command::{Batch, ClusterMeta, Command, StampedCommand};
 use crate::delta::{Delta, EngineDelta, EntryGroup, Update};
 use crate::engine::{EngineInfo, Registration, ReplicaId};
 use crate::tests::TestRng;
-use crate::{Index, LookupRequest, LookupScratch};
+use crate::{Index, LookupRequest, LookupScratch, RankConfig, Reason};
+use std::collections::BTreeSet;
 
 /// An index with one engine, whose blocks have 16 tokens.
 struct Run {
@@ -19,17 +20,36 @@ fn hash(prompt: u64, block: u64) -> [u8; 8] {
 impl Run {
     fn new(max_entries: u64) -> Self {
         let mut run = Self { index: Index::new(1) };
-        let id = ReplicaId { tenant: "t".into(), model: "m".into(), replica: "r".into() };
-        let info = EngineInfo { block_tokens: 16, scheme: "s".into(), ..EngineInfo::default() };
-        run.apply(Command::RegisterEngine(Box::new(Registration {
-            number: 1,
-            cluster_id: 1,
-            id,
-            is_new_cache: true,
-            info,
-        })));
+        run.register("r", "s");
         run.apply(Command::ClusterMeta(ClusterMeta { max_entries, ..ClusterMeta::default() }));
         run
+    }
+
+    fn register(&mut self, replica: &str, scheme: &str) {
+        let id = ReplicaId { tenant: "t".into(), model: "m".into(), replica: replica.into() };
+        let info = EngineInfo { block_tokens: 16, scheme: scheme.into(), ..EngineInfo::default() };
+        let registration = Registration { number: 1, cluster_id: 1, id, is_new_cache: true, info };
+        self.apply(Command::RegisterEngine(Box::new(registration)));
+    }
+
+    /// Replicas that get the affinity hints of 100 new prompts.
+    fn hinted(&self, scheme: &str) -> Vec<String> {
+        let mut replicas = BTreeSet::new();
+        for prompt in 1_000..1_100 {
+            let block_hashes = &[hash(prompt, 0)];
+            let request = LookupRequest {
+                tenant: "t",
+                model: "m",
+                scheme,
+                block_hashes,
+                block_token_counts: &[16],
+                ..LookupRequest::default()
+            };
+            let answer = self.index.view().lookup(&request, 0, &RankConfig::default(), &mut LookupScratch::default());
+            assert_eq!(answer.reason, Reason::AffinityHint);
+            replicas.insert(answer.scores[0].replica.to_string());
+        }
+        replicas.into_iter().collect()
     }
 
     fn apply(&mut self, command: Command) {
@@ -64,6 +84,18 @@ impl Run {
             self.index.view().matches(&request, 1 << 45, &mut LookupScratch::default(), |holders| holders.get("r"));
         found.map_or(0, |held| held.blocks)
     }
+}
+
+#[test]
+fn empty_engines_get_affinity_hints() {
+    let mut run = Run::new(0);
+    run.register("a", "s");
+    run.register("z", "s");
+    run.register("b", "other");
+    assert_eq!(run.hinted("s"), ["a", "r", "z"]);
+    run.report(0, [(0, 0)]);
+    assert_eq!(run.hinted("s"), ["a", "r", "z"]);
+    assert_eq!(run.hinted("other"), ["b"]);
 }
 
 #[test]

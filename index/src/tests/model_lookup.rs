@@ -48,6 +48,18 @@ impl Model {
         held.filter(|replica| !self.is_hidden(r.tenant, r.model, replica)).collect()
     }
 
+    /// Active engines that have registered for the request's scope.
+    fn active_engines(&self, r: &Request<'_>) -> BTreeSet<String> {
+        let mut active = BTreeSet::new();
+        for ((tenant, model, replica), (engine, _)) in &self.engines {
+            let is_of_scope = tenant == r.tenant && model == r.model && engine.registration.info.scheme == r.scheme;
+            if is_of_scope && !self.is_hidden(tenant, model, replica) {
+                active.insert(replica.clone());
+            }
+        }
+        active
+    }
+
     /// Tokens of a block that the engines of the scope registered.
     fn registered_block_tokens(&self, r: &Request<'_>) -> Option<u32> {
         let here = |((tenant, model, _), (engine, _)): &(&Who, &(RegisteredEngine, EngineState))| {
@@ -194,7 +206,7 @@ impl Model {
         if let Some((reason, scores)) = found {
             return Answer { reason, scores, echo: true, near_floor };
         }
-        let serving: Vec<String> = self.in_scope(r).into_iter().collect();
+        let serving: Vec<String> = self.in_scope(r).union(&self.active_engines(r)).cloned().collect();
         let seed: Vec<u8> = match chain.is_empty() {
             true => exact,
             false => chain.iter().flat_map(|(h, _)| [&(h.len() as u32).to_be_bytes()[..], h].concat()).collect(),
@@ -279,7 +291,7 @@ impl Model {
 
     fn unknown(&self, r: &Request<'_>) -> Option<Reason> {
         let any = |test: &dyn Fn(&Key) -> bool| self.live.keys().any(|(key, _)| key.0 != PROBE && test(key));
-        if !any(&|_| true) {
+        if !any(&|_| true) || !self.active_engines(r).is_empty() {
             None
         } else if !any(&|k| k.0 == r.tenant) {
             Some(Reason::UnknownTenant)

@@ -304,7 +304,6 @@ spec:
             - { name: PREFIXD_PROXY_ADDR, value: "0.0.0.0:8000" }
             - { name: PREFIXD_ROUTE_ADDR, value: "0.0.0.0:8090" }
             - { name: PREFIXD_STOP_TIMEOUT, value: "120s" }
-            - { name: PREFIXD_ADMIN, value: "127.0.0.1:9091" }
             
           ports:
             - { name: proxy, containerPort: 8000 }

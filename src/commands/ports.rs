@@ -1,19 +1,33 @@
 //! Finds the other ports of a node from its answer on the gRPC port.
 
-use crate::error::usage;
-use anyhow::{Result, anyhow};
+use crate::error::{UsageError, usage};
+use anyhow::{Result, anyhow, bail};
 use clap::{Args, Command, FromArgMatches};
-use prefixd_client::flags::Target;
+use prefixd_client::flags::{Servers, Target};
+use prefixd_client::{Client, ClientConfig, ClientResponse, Error};
 use prefixd_net::BaseUrl;
-use prefixd_proto::inferencecache::GetCacheStateRequest;
-use prefixd_server::grpc::ADDRESSES_HEADER;
+use prefixd_proto::call_failure::{ServerPort, describe_error};
+use prefixd_proto::inferencecache::{GetCacheStateRequest, GetCacheStateResponse};
+use prefixd_server::grpc::{ADDRESSES_HEADER, CLUSTER_HEADER};
 use prefixd_server::startup::listeners::BoundAddrs;
 use std::net::SocketAddr;
-use tonic::metadata::MetadataMap;
+use std::sync::Arc;
 
-/// Ports of a node as `host:port`. `None` if one is off, or only open to programs on the node's own machine.
+/// Attempts of a call to one node, in case that a connection breaks.
+const ATTEMPTS: u32 = 2;
+
+/// Ports of a node as `host:port`. A port is `None` if it is off, is only open to programs on the node's own machine,
+/// or can't be located behind a port mapping.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Ports {
+    /// The gRPC address at which the node has answered.
+    pub(super) server: String,
+    /// Id of the node's cluster in hexadecimal; empty if it belongs to no cluster yet.
+    pub(super) cluster: String,
+    /// True if the node listens at another port than the one in `server`, as behind a port-forward.
+    pub(super) is_mapped: bool,
+    /// True if the node has a port of the router, whether or not this machine can reach it.
+    pub(super) has_frontend: bool,
     pub(super) http: Option<String>,
     pub(super) internal: Option<String>,
     pub(super) node: Option<String>,
@@ -22,47 +36,148 @@ pub(super) struct Ports {
     pub(super) proxy: Option<String>,
 }
 
-impl Ports {
-    /// Asks a gRPC port for another port, which `flag` names directly. The tenant and the credentials come from the
-    /// environment, since the command's own flags are for the other port.
-    pub(super) async fn find(server: &str, flag: &str, port: fn(Self) -> Option<String>) -> Result<String> {
-        let matches = Target::augment_args(Command::new("")).try_get_matches_from(["", "--server", server])?;
-        let client = Target::from_arg_matches(&matches)?.client().map_err(usage)?;
-        let tenant_id = std::env::var("PREFIXD_TENANT").unwrap_or_else(|_| "default".to_owned());
-        let answer = client.cache_state(GetCacheStateRequest { tenant_id, model_id: String::new() }).await;
-        let answer = answer.map_err(|error| {
-            anyhow!(
-                "{error}\n--server is the address of --grpc-addr. If that port needs a token or TLS, set \
-                 PREFIXD_CLIENT_TOKEN_FILE and PREFIXD_CLIENT_TLS_CA, or use {flag}."
-            )
-        })?;
-        let found = Self::of_answer(&answer.endpoint, &answer.headers).and_then(port);
-        found
-            .ok_or_else(|| anyhow!("{server} accepts this command only from its own host: run it there, or use {flag}"))
+/// Asks the nodes in `--server` for their other ports.
+pub(super) struct Discovery {
+    /// The ways to connect to the gRPC ports, in the order in which they are tried. All have the same addresses.
+    configs: Vec<ClientConfig>,
+}
+
+impl Discovery {
+    /// For a command whose flags describe the gRPC port. Returns `None` if the user has named no cluster.
+    pub(super) fn with_target(target: &Target) -> Result<Option<Self>> {
+        if !target.is_given() {
+            return Ok(None);
+        }
+        Ok(Some(Self { configs: vec![target.config().map_err(usage)?] }))
     }
 
-    /// Reads the headers of a node's answer to GetCacheState.
-    pub(super) fn of_answer(server: &str, headers: &MetadataMap) -> Option<Self> {
-        Self::new(server, headers.get(ADDRESSES_HEADER)?.to_str().ok()?)
+    /// For a command whose flags describe another port. The TLS files of the gRPC port come from the environment. If
+    /// there are none, `other_tls` is tried after a plain connection, because a node's ports often share a CA. Returns
+    /// `None` if the user has named no cluster.
+    pub(super) fn with_servers(
+        servers: &Servers,
+        other_tls: Option<Arc<rustls::ClientConfig>>,
+    ) -> Result<Option<Self>> {
+        let Some(addresses) = servers.given() else { return Ok(None) };
+        let line = [String::new(), format!("--server={}", addresses.join(","))];
+        let matches = Target::augment_args(Command::new("")).try_get_matches_from(line).map_err(usage)?;
+        let config = Target::from_arg_matches(&matches)?.config().map_err(usage)?;
+        let mut configs = vec![config.clone()];
+        if config.tls.is_none() && other_tls.is_some() {
+            configs.push(ClientConfig { tls: other_tls, ..config });
+        }
+        Ok(Some(Self { configs }))
+    }
+
+    /// Returns the address of a port, and all ports, of the first node that offers this port. `name` is the port's name
+    /// in errors, and `flag` the flag that gives its address directly.
+    pub(super) async fn find(
+        &self,
+        name: &str,
+        flag: &str,
+        port: fn(&Ports) -> Option<String>,
+    ) -> Result<(String, Ports)> {
+        let mut problems = Vec::new();
+        for server in self.configs.iter().take(1).flat_map(|config| &config.endpoints) {
+            let ports = match self.ask(server).await {
+                Ok(ports) => ports,
+                Err(error) if error.is::<UsageError>() => return Err(error),
+                Err(error) => {
+                    problems.push(error.to_string());
+                    continue;
+                }
+            };
+            if let Some(address) = port(&ports) {
+                return Ok((address, ports));
+            }
+            if ports.is_mapped {
+                bail!(
+                    "{server} is forwarded to another port: forward the {name} too, and pass its address with {flag}"
+                );
+            }
+            bail!("the {name} of {server} accepts only its own host: run the command there, or use {flag}");
+        }
+        bail!(
+            "{}\n--server and PREFIXD_SERVER take the gRPC address of a running node (--grpc-addr). If that port uses \
+             TLS, set PREFIXD_CLIENT_TLS_CA to the file of its CA.",
+            problems.join("\n")
+        )
+    }
+
+    /// Asks one node. The error is that of the last way to connect that fits the address.
+    async fn ask(&self, server: &str) -> Result<Ports> {
+        let mut invalid = String::new();
+        let mut failure = None;
+        for config in &self.configs {
+            let client = match single_client(config, server) {
+                Ok(client) => client,
+                Err(error) => {
+                    invalid = format!("--server: {error}");
+                    continue;
+                }
+            };
+            let answer = client.cache_state(GetCacheStateRequest::default()).await;
+            if let Some(ports) = Ports::of_answer(server, &answer) {
+                return Ok(ports);
+            }
+            failure = Some(match answer.as_ref().err().and_then(Error::status) {
+                Some(status) => anyhow!("{server} {}", describe_error(status, ServerPort::Grpc)),
+                None => anyhow!("{server} doesn't name its other ports, so it isn't a node of prefixd"),
+            });
+        }
+        Err(failure.unwrap_or_else(|| usage(invalid)))
+    }
+}
+
+/// Creates a client that calls only one of the addresses in `config`, and gives up soon.
+pub(super) fn single_client(config: &ClientConfig, server: &str) -> Result<Client, Error> {
+    Client::new(ClientConfig { endpoints: vec![server.to_owned()], attempts_max: ATTEMPTS, ..config.clone() })
+}
+
+impl Ports {
+    /// Reads the headers of a node's answer to GetCacheState. A refusal of the token has them too.
+    pub(super) fn of_answer(
+        server: &str,
+        answer: &Result<ClientResponse<GetCacheStateResponse>, Error>,
+    ) -> Option<Self> {
+        let headers = match answer {
+            Ok(response) => &response.headers,
+            Err(error) => error.status()?.metadata(),
+        };
+        let cluster = headers.get(CLUSTER_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let ports = Self::new(server, headers.get(ADDRESSES_HEADER)?.to_str().ok()?)?;
+        Some(Self { cluster: cluster.to_owned(), ..ports })
     }
 
     /// `server` is the address at which the node has answered, and `header` its [`BoundAddrs`] in JSON.
     fn new(server: &str, header: &str) -> Option<Self> {
-        let (server, bound): (BaseUrl, BoundAddrs) = (server.parse().ok()?, serde_json::from_str(header).ok()?);
+        let url: BaseUrl = server.parse().ok()?;
+        let bound: BoundAddrs = serde_json::from_str(header).ok()?;
         let address = |at: SocketAddr| match at.ip() {
             // The name that was given is the one in the certificates.
-            ip if ip.is_unspecified() || ip == bound.grpc.ip() => Some(format!("{}:{}", server.host(), at.port())),
-            ip if ip.is_loopback() && !server.is_loopback() => None,
+            ip if ip.is_unspecified() || ip == bound.grpc.ip() => Some(format!("{}:{}", url.host(), at.port())),
+            ip if ip.is_loopback() && !url.is_loopback() => None,
             _ => Some(at.to_string()),
         };
+        let ports = Self {
+            server: server.to_owned(),
+            is_mapped: url.port() != bound.grpc.port(),
+            has_frontend: !bound.extension.is_empty(),
+            node: address(bound.node),
+            ..Self::default()
+        };
+        // Behind a mapping, the other port numbers may belong to another node. Only a node port names its cluster.
+        if ports.is_mapped {
+            return Some(ports);
+        }
         let of_router = |name: &str| address(*bound.extension.get(name)?);
         Some(Self {
             http: address(bound.http),
             internal: address(bound.internal),
-            node: address(bound.node),
             picker: of_router("endpoint_picker"),
             route: of_router("route"),
             proxy: of_router("proxy"),
+            ..ports
         })
     }
 }
@@ -75,6 +190,8 @@ mod tests {
     fn ports_on_all_addresses_get_the_host_of_the_server() {
         let header = r#"{"grpc": "0.0.0.0:1", "http": "[::]:2", "internal": "0.0.0.0:3", "node": "127.0.0.1:4", "proxy": "10.0.0.7:5"}"#;
         let remote = Ports {
+            server: "https://n0:1".into(),
+            has_frontend: true,
             http: Some("n0:2".into()),
             internal: Some("n0:3".into()),
             proxy: Some("10.0.0.7:5".into()),

@@ -47,6 +47,7 @@ Exit code: 0 if everything was acknowledged; 1 if not (it is safe to repeat the 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
+  prefixd report --server node1:9090 --replica engine-1 --tenant acme --model llama --tokens $(seq -s, 64)
   prefixd report --replica engine-1 --tenant acme --model llama --blocks 0a01,0a02 --block-tokens 64
   prefixd report --replica engine-1 --tenant acme --model llama --evict --blocks 0a02
   prefixd report --replica engine-1 --tenant acme --model llama --hit-rate 0.6 --pressure 0.3";

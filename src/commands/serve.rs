@@ -143,7 +143,7 @@ fn print_addresses(config: &Config, bound: &BoundAddrs) {
     let scheme = if config.settings.internal_tls_cert_file.is_some() { "https" } else { "http" };
     let mut text = format!(
         "prefixd {version}, node {node:?}, data in {data}\n\
-         \x20 gRPC      {grpc:<21}  for gateways and producers: InferenceCache, health, reflection\n\
+         \x20 gRPC      {grpc:<21}  for gateways, producers and --server: InferenceCache, health, reflection\n\
          \x20 HTTP      {http:<21}  /healthz /readyz /metrics\n\
          \x20 internal  {internal:<21}  for people: {scheme}://{internal}/, for the controller: /snapshot /policy /probe\n\
          \x20 node      {node_port:<21}  for other nodes and operators: prefixd ctl --admin {node_port}{} status\n",

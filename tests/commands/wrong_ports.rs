@@ -46,8 +46,7 @@ async fn suggests_the_right_port() {
         format!("no node answers at {unreachable}: it can't be reached: Connection refused (os error 111). Start it");
     assert!(error.contains(&start) && !error.contains("tonic"), "{error}");
     let error = ctl_error(unreachable, &["status"]).await;
-    let start =
-        format!("--admin {unreachable} can't be reached: Connection refused (os error 111)\nIs a node running there?");
+    let start = format!("{unreachable} can't be reached: Connection refused (os error 111)\nIs a node running there?");
     assert!(error.starts_with(&start), "{error}");
     server.stop().await;
 }

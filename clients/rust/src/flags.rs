@@ -10,12 +10,33 @@ use tonic::Code;
 /// Port of a node on this machine.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:9090";
 
+/// The flag that selects the cluster in every command.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Servers {
+    /// gRPC addresses of one or more nodes; if a node fails, the next node is tried [default: 127.0.0.1:9090]
+    #[arg(
+        long,
+        value_name = "ADDR[,ADDR...]",
+        env = "PREFIXD_SERVER",
+        value_delimiter = ',',
+        num_args = 1,
+        global = true
+    )]
+    server: Option<Vec<String>>,
+}
+
+impl Servers {
+    /// Returns the addresses; `None` if the user has named no cluster.
+    pub fn given(&self) -> Option<&[String]> {
+        self.server.as_deref()
+    }
+}
+
 /// Connection flags, shared by all clients.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Target {
-    /// gRPC addresses of one or more nodes; if a node fails, the next node is tried [default: 127.0.0.1:9090]
-    #[arg(long, value_name = "ADDR[,ADDR...]", env = "PREFIXD_SERVER", value_delimiter = ',', num_args = 1)]
-    server: Option<Vec<String>>,
+    #[command(flatten)]
+    servers: Servers,
     /// Timeout of a call including all retries, in milliseconds [default: 2000 for reads, 15000 for writes]
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
     timeout_ms: Option<u64>,
@@ -36,7 +57,7 @@ pub struct Target {
 impl Target {
     /// True if the user has named a cluster.
     pub fn is_given(&self) -> bool {
-        self.server.is_some()
+        self.servers.given().is_some()
     }
 
     /// Sets the timeout of calls if the user has given none.
@@ -60,7 +81,7 @@ impl Target {
     /// Files that can't be read or parsed.
     pub fn config(&self) -> Result<ClientConfig, String> {
         let default = [DEFAULT_ADDRESS.to_owned()];
-        let addresses = self.server.as_deref().unwrap_or(&default);
+        let addresses = self.servers.given().unwrap_or(&default);
         let mut config = ClientConfig::new(addresses.iter().map(|address| address.trim()));
         if let Some(timeout_ms) = self.timeout_ms {
             config.read_deadline = Duration::from_millis(timeout_ms);

@@ -59,7 +59,6 @@ spec:
             {{- range $name, $value := $settings }}
             - { name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
             {{- end }}
-            - { name: PREFIXD_ADMIN, value: "127.0.0.1:9091" }
             {{- include "prefixd.ctlVariables" . | nindent 12 }}
             {{- range $values.env }}
             - {{ toJson . }}

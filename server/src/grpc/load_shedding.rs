@@ -64,7 +64,12 @@ where
         match context.tenants.authenticate(request.headers()) {
             Ok(token) if token == CallerToken::default() => {}
             Ok(token) => drop(request.extensions_mut().insert(token)),
-            Err(status) => return Box::pin(async move { Ok(status.into_http()) }),
+            Err(mut status) => {
+                if request.uri().path().strip_prefix(INFERENCE_CACHE) == Some("GetCacheState") {
+                    context.add_discovery_headers(status.metadata_mut());
+                }
+                return Box::pin(async move { Ok(status.into_http()) });
+            }
         }
         let caller = Caller::of(request.extensions());
         let (is_admitted, open) = context.admit(kind, caller);

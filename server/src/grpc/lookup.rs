@@ -3,7 +3,7 @@
 //! node is.
 
 use crate::grpc::call_bytes::{AnswerBytes, Caller};
-use crate::grpc::{GrpcContext, deadline};
+use crate::grpc::{CLUSTER_HEADER, GrpcContext, deadline};
 use prefixd_index::limits::RESERVED_TENANT;
 use prefixd_index::{Gate, LookupRequest, LookupScratch, Prompt, Reason, View};
 use prefixd_proto::codec::decode_failed;
@@ -20,7 +20,7 @@ thread_local! {
     static SCRATCH: RefCell<LookupScratch> = RefCell::default();
 }
 
-const CLUSTER: HeaderName = HeaderName::from_static("x-prefixd-cluster");
+const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_HEADER);
 pub(super) const APPLIED_INDEX: HeaderName = HeaderName::from_static("x-prefixd-applied-index");
 pub(super) const STALE_MS: HeaderName = HeaderName::from_static("x-prefixd-stale-ms");
 /// Initial capacity of a response's header map.

@@ -55,6 +55,7 @@ use streams::OpenStreams;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::layer::layer_fn;
@@ -74,6 +75,8 @@ const MAX_LONG_LOOKUPS: usize = 4;
 
 /// Response header of GetCacheState with the addresses of all ports of the node.
 pub const ADDRESSES_HEADER: &str = "x-prefixd-addresses";
+/// Response header with the cluster id in hexadecimal. It is empty if the node belongs to no cluster yet.
+pub const CLUSTER_HEADER: &str = "x-prefixd-cluster";
 
 /// State shared by all calls.
 pub struct GrpcContext {
@@ -148,6 +151,17 @@ impl GrpcContext {
             limits: config.limits,
             max_message_bytes: settings.max_message_bytes,
         })
+    }
+
+    /// Adds the headers by which a command finds and recognizes the node's other ports. GetCacheState sends them also
+    /// when it refuses a token, because operators have no tenant, and each port checks its own credentials.
+    fn add_discovery_headers(&self, headers: &mut MetadataMap) {
+        if let Ok(addresses) = self.addresses.parse() {
+            headers.insert(ADDRESSES_HEADER, addresses);
+        }
+        if let Ok(cluster) = self.health.sample().cluster.to_str().unwrap_or_default().parse() {
+            headers.insert(CLUSTER_HEADER, cluster);
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use crate::grpc::call_bytes::Caller;
 use crate::grpc::early_acks::AckMode;
 use crate::grpc::streams::Responses;
 use crate::grpc::trace_layer::HeadersArrived;
-use crate::grpc::{ADDRESSES_HEADER, GrpcContext, deadline};
+use crate::grpc::{GrpcContext, deadline};
 use prefixd_index::{LookupRequest, Prompt};
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::ingest::Report;
@@ -126,7 +126,10 @@ impl InferenceCache for InferenceCacheService {
         &self,
         request: Request<wire::GetCacheStateRequest>,
     ) -> Result<Response<wire::GetCacheStateResponse>, Status> {
-        self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
+        if let Err(mut status) = self.authorize_lookup(&request, &request.get_ref().tenant_id) {
+            self.0.add_discovery_headers(status.metadata_mut());
+            return Err(status);
+        }
         if let Some(ack) = self.0.open_removal(&request) {
             self.0.node.flush(ack).await;
         }
@@ -134,9 +137,7 @@ impl InferenceCache for InferenceCacheService {
         let stale_ms = self.0.node.stale_ms();
         let mut response = Response::new(wire::GetCacheStateResponse::default());
         response.extensions_mut().insert(self.0.cache_state(request.into_inner(), caller)?);
-        if let Ok(addresses) = self.0.addresses.parse() {
-            response.metadata_mut().insert(ADDRESSES_HEADER, addresses);
-        }
+        self.0.add_discovery_headers(response.metadata_mut());
         Ok(with_staleness(response, stale_ms))
     }
 

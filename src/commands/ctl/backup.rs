@@ -83,7 +83,7 @@ async fn receive(args: &Args, mut node: AdminClient<Channel>, mut file: &File, p
     let mut parts = node.backup(BackupRequest {}).await?.into_inner();
     loop {
         let part = tokio::time::timeout(args.timeout(), parts.message()).await;
-        let part = part.map_err(|_| anyhow!("{} sent no data for {} seconds", args.node_port.admin, args.timeout))?;
+        let part = part.map_err(|_| anyhow!("the node sent no data for {} seconds", args.timeout))?;
         match part? {
             Some(part) => file.write_all(&part.data).map_err(|error| anyhow!("{}: {error}", partial.display()))?,
             None => return Ok(()),

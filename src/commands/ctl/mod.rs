@@ -14,15 +14,17 @@ mod replicas;
 mod request;
 mod template;
 
-use crate::commands::ports::Ports;
+use crate::commands::ports::Discovery;
+use crate::error::usage;
 use crate::{print, table};
 use anyhow::{Result, anyhow};
 use backup::Backup;
 use clap::Subcommand;
 use engine::EngineArgs;
 use member::MemberCommand;
-use node_port::NodePort;
+use node_port::{NodePort, NodeTls};
 use policy::PolicyCommand;
+use prefixd_client::flags::Servers;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{
     DigestRequest, ListMembersRequest, ReadJournalRequest, StatusRequest, StatusResponse, SweepRequest,
@@ -41,11 +43,13 @@ use tonic::{Request, Status};
 /// Flags of `prefixd ctl`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// gRPC address of a node, as for all other commands; its node port then replaces --admin
-    #[arg(long, value_name = "ADDR", global = true)]
-    server: Option<String>,
     #[command(flatten)]
-    node_port: NodePort,
+    servers: Servers,
+    /// Address of a node port (--node-addr), if the node in --server can't name it, as behind a port mapping
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port), global = true)]
+    admin: Option<String>,
+    #[command(flatten)]
+    tls: NodeTls,
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
@@ -151,10 +155,7 @@ impl Command {
 }
 
 /// Runs the subcommand. Exit code: 0 for success and a healthy node, 1 for a failure, 2 for invalid arguments.
-pub(super) async fn run(mut args: Args) -> Result<ExitCode> {
-    if let Some(server) = &args.server {
-        args.node_port.admin = Ports::find(server, "--admin", |ports| ports.node).await?;
-    }
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Ok(if execute(&args).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -163,21 +164,23 @@ pub(super) async fn run(mut args: Args) -> Result<ExitCode> {
 /// # Errors
 /// Invalid flags, no response, or an error response.
 pub async fn execute(args: &Args) -> Result<bool> {
-    send(args).await.map_err(|error| match error.downcast_ref::<Status>() {
-        Some(status) => anyhow!(describe_error(args, status)),
-        None => error,
-    })
-}
-
-/// Like [`execute`], but the error of a failed call is its [`Status`].
-async fn send(args: &Args) -> Result<bool> {
     if let Command::Policy(PolicyCommand::Validate { file }) = &args.command {
         return policy::validate(file, args.json);
     }
     if let Command::Backup(backup) = &args.command {
         backup.check_file()?;
     }
-    let mut node = args.node_port.connect(args.timeout()).await?;
+    let discovery = Discovery::with_servers(&args.servers, args.tls.config().map_err(usage)?)?;
+    let port = NodePort::select(args.admin.as_deref(), discovery, args.tls.clone()).await?;
+    let node = port.connect(args.timeout()).await?;
+    send(args, node).await.map_err(|error| match error.downcast_ref::<Status>() {
+        Some(status) => anyhow!(describe_error(args, &port, status)),
+        None => error,
+    })
+}
+
+/// Like [`execute`], but the error of a failed call is its [`Status`].
+async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<bool> {
     match &args.command {
         Command::Status { cluster } => {
             let status = node.status(StatusRequest {}).await?.into_inner();
@@ -249,8 +252,8 @@ fn with_timeout<T>(timeout: Duration, message: T) -> Request<T> {
 }
 
 /// Describes a failed call, with advice where a flag may be missing.
-fn describe_error(args: &Args, status: &Status) -> String {
-    let error = args.node_port.describe_error(status);
+fn describe_error(args: &Args, port: &NodePort, status: &Status) -> String {
+    let error = port.describe_error(status);
     match CallFailure::from_status(status) {
         CallFailure::Deadline if args.command.changes_state() => {
             format!("{error} (--timeout {}); the change may still take effect", args.timeout)

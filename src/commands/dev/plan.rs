@@ -143,10 +143,9 @@ pub fn table(nodes: &[Node]) -> String {
 /// Returns the flags to use with a ready cluster.
 pub fn hint(nodes: &[Node], engines: &[Engine]) -> String {
     let servers: Vec<String> = nodes.iter().map(|node| node.grpc.to_string()).collect();
-    let admin = nodes.first().map(|node| node.node.to_string()).unwrap_or_default();
     let overview = nodes.first().map(|node| node.internal.to_string()).unwrap_or_default();
     let mut hint = format!(
-        "all {} nodes are ready\n  for clients:    --server {}\n  for operators:  prefixd ctl --admin {admin} status\n  in a browser:   http://{overview}/",
+        "all {} nodes are ready\n  for commands:   export PREFIXD_SERVER={}\n  in a browser:   http://{overview}/",
         nodes.len(),
         servers.join(",")
     );

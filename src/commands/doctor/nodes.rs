@@ -4,9 +4,10 @@ use super::findings;
 use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
-use crate::commands::ports::Ports;
+use crate::commands::ctl::node_port::NodePort;
+use crate::commands::ports::{Ports, single_client};
 use crate::error::UsageError;
-use prefixd_client::{Client, ClientConfig, Error};
+use prefixd_client::Error;
 use prefixd_net::tls;
 use prefixd_net::{ALPN_GRPC, unverified_client_config};
 use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
@@ -21,8 +22,6 @@ use tonic::{Code, Status};
 
 /// Timeout of calls to the node port, which may ask other nodes.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Attempts of a call to one node, in case that a connection breaks.
-const ATTEMPTS: u32 = 2;
 /// Difference between clocks that is worth a warning.
 const CLOCK_TOLERANCE_S: f64 = 10.0;
 
@@ -31,12 +30,13 @@ pub(super) async fn check_access(setup: &mut Setup) -> Result<Outcome, Problem> 
     let tenant = setup.args.tenant.clone();
     let mut problems = Vec::new();
     for address in setup.config.endpoints.clone() {
-        let config = ClientConfig { endpoints: vec![address.clone()], attempts_max: ATTEMPTS, ..setup.config.clone() };
-        let Ok(client) = Client::new(config) else { continue };
+        let Ok(client) = single_client(&setup.config, &address) else { continue };
         let request = GetCacheStateRequest { tenant_id: tenant.clone(), model_id: String::new() };
-        match client.cache_state(request).await {
-            Ok(answer) => {
-                setup.ports.extend(Ports::of_answer(&address, &answer.headers));
+        let answer = client.cache_state(request).await;
+        let ports = Ports::of_answer(&address, &answer);
+        match answer {
+            Ok(_) => {
+                setup.ports.extend(ports);
                 setup.nodes.push((address, client));
             }
             Err(error) => problems.push(access_problem(setup, &address, &error).await),
@@ -133,7 +133,7 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
     let Some(address) = setup.args.admin.clone().or(first_node) else {
         return quorum_by_metrics(&setup.pages, "the node ports are only reachable from the nodes' own hosts");
     };
-    let port = setup.args.admin_tls.node_port(address.clone());
+    let port = NodePort::at(&address, setup.args.admin_tls.files());
     let mut admin = match port.connect(ADMIN_TIMEOUT).await {
         Ok(admin) => admin,
         Err(error) if error.is::<UsageError>() => {

@@ -59,7 +59,7 @@ pub struct Args {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse::argument(parse::host_port))]
     pub(super) http: Vec<String>,
     /// Address of a node port (--node-addr) [default: discovered from the first node]
-    #[arg(long, value_name = "HOST:PORT", env = "PREFIXD_ADMIN", value_parser = parse::argument(parse::host_port))]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
     pub(super) admin: Option<String>,
     #[command(flatten)]
     pub(super) admin_tls: AdminTls,

@@ -5,6 +5,7 @@ mod json;
 mod request;
 
 use crate::commands::ctl::node_port::{AdminTls, NodePort};
+use crate::commands::ports::Discovery;
 use crate::error::usage;
 use crate::print;
 use anyhow::{Result, anyhow};
@@ -34,19 +35,12 @@ pub struct Args {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Explanation")]
 struct ExplainArgs {
-    /// Print each replica's cached blocks and score, and the reason for a missing hint. Queries --admin, and uses
-    /// --server only to tokenize --text
+    /// Print each replica's cached blocks and score, and the reason for a missing hint. Needs access to the node port
     #[arg(long)]
     explain: bool,
-    /// Address of a node port (--node-addr) of the cluster, for --explain
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        default_value = "127.0.0.1:9091",
-        env = "PREFIXD_ADMIN",
-        value_parser = parse::argument(parse::host_port)
-    )]
-    admin: String,
+    /// Address of a node port (--node-addr), if the node in --server can't name it, as behind a port mapping
+    #[arg(long, value_name = "HOST:PORT", requires = "explain", value_parser = parse::argument(parse::host_port))]
+    admin: Option<String>,
     #[command(flatten)]
     tls: AdminTls,
 }
@@ -66,12 +60,17 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 /// An invalid request, no response, or an error response.
 pub async fn explain(args: &Args) -> Result<String> {
     let mut request = args.lookup.request().map_err(usage)?;
+    let admin = args.explain.admin.as_deref();
+    let discovery = Discovery::with_target(&args.lookup.target)?;
     if !request.prompt_text.is_empty() && request.token_ids.is_empty() && request.block_hashes.is_empty() {
         // The service that explains lookups has no tokenizer.
+        if admin.is_some() && discovery.is_none() {
+            return Err(usage("only the gRPC port tokenizes a text: pass its address with --server"));
+        }
         let token_ids = args.lookup.token_ids(request.clone()).await;
         request.token_ids = token_ids.map_err(|error| anyhow!("can't tokenize the text: {error}"))?;
     }
-    let port = args.explain.tls.node_port(args.explain.admin.clone());
+    let port = NodePort::select(admin, discovery, args.explain.tls.files()).await?;
     let response = ask(&port, request.clone()).await?;
     Ok(match args.lookup.prints_json() {
         true => print::pretty_json(&advice::lookup::to_json(&request, &response)),

@@ -32,24 +32,25 @@ The JSON has the fields of LookupRouteRequest in snake_case or camelCase. All ar
    \"slo\": {\"ttft_ms\": 100, \"tbt_ms\": 20}}
 Flags set the tenant, model, scheme and adapter unless the JSON contains them.
 
-To investigate an unexpected result, add --explain. The command then queries the node port (--admin) for each \
-replica's cached blocks, explains a missing hint and recommends a fix.
+To investigate an unexpected result, add --explain. The command then asks the node port for each replica's cached \
+blocks, explains a missing hint and recommends a fix.
 
 Exit code: 0 if a node answered, with or without a match; 1 if no node answered; 2 for an invalid request.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
+  prefixd lookup --server node1:9090 --tenant acme --model llama --tokens $(seq -s, 80)
   prefixd lookup --tenant acme --model llama --blocks 0a01,0a02,0a03 --block-tokens 64
   prefixd lookup --tenant acme --model llama --json < request.json
-  prefixd lookup --tenant acme --model llama --explain --admin node1:9091 < request.json";
+  prefixd lookup --tenant acme --model llama --explain < request.json";
 
 /// Flags of `prefixd lookup`.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("input").multiple(false))]
 pub struct Args {
     #[command(flatten)]
-    target: Target,
+    pub(super) target: Target,
     #[command(flatten)]
     scope: Scope,
     /// Hashes of the prompt's blocks, in order

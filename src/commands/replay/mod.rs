@@ -40,8 +40,9 @@ rate at which prefixd's mean time to first token is at most 1% of the simulated 
 
 With --target-ttft and --target-tpot, the command finds how many engines each policy needs at the trace's rate.
 
-With --server, the engines report to a temporary tenant of a real cluster, in which prefixd's policy looks up each \
-prompt. A hint is stale if the engine's cache has changed since the report, and wrong if the engine never had the blocks.
+With --server or PREFIXD_SERVER, the engines report to a temporary tenant of a real cluster, in which prefixd's \
+policy looks up each prompt. A hint is stale if the engine's cache has changed since the report, and wrong \
+if the engine never had the blocks.
 
 Other traces use the Mooncake format, with one JSON object per line: `{\"timestamp\": ms, \"input_length\": tokens, \
 \"output_length\": tokens, \"hash_ids\": [id, ...]}`. Each id identifies a block of --block-tokens tokens together \
@@ -73,7 +74,7 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     engines: Option<u16>,
     /// Compare the policies of --routing with these numbers of engines, at the trace's rate
-    #[arg(long, value_name = "N[,N...]", value_delimiter = ',', num_args = 1, conflicts_with_all = ["engines", "load", "server"], value_parser = clap::value_parser!(u16).range(1..=1024))]
+    #[arg(long, value_name = "N[,N...]", value_delimiter = ',', num_args = 1, conflicts_with_all = ["engines", "load"], value_parser = clap::value_parser!(u16).range(1..=1024))]
     fleet_sizes: Vec<u16>,
     #[command(flatten)]
     targets: sizing::TargetFlags,
@@ -87,7 +88,7 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     cache_tokens: Option<u64>,
     /// Size in tokens of each engine's host tier, from which other engines can pull [default: no host tier]
-    #[arg(long, value_name = "N", conflicts_with = "server", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     host_tokens: Option<u64>,
     /// Network bandwidth of each engine in Gb/s, for pulls and for transfers from prefill to decode engines
     #[arg(long, value_name = "N", default_value_t = LLAMA_70B.network_gbps, value_parser = parse_positive)]
@@ -147,10 +148,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Telemetry::start("text", "warn", None, "replay").map_err(usage)?;
     let (trace, recorded) = read_trace(&args).map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
     let trace::Trace { requests: trace, block_tokens } = trace;
-    let cluster = match args.target.is_given() {
-        true => Some(connect(args.target.client().map_err(usage)?).await?),
-        false => None,
-    };
+    let cluster = select_cluster(&args).await?;
     let model = match args.engine_model {
         Some(EngineModel::Llama8b) => LLAMA_8B,
         Some(EngineModel::Llama70b) | None => LLAMA_70B,
@@ -210,6 +208,19 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         0 => Ok(ExitCode::SUCCESS),
         wrong => Err(anyhow!("{wrong} hints named blocks that the engine never had")),
     }
+}
+
+/// Connects to the cluster in `--server`, if there is one and the replay can use it. The address may come from the
+/// environment, so flags that need no cluster don't conflict with it.
+async fn select_cluster(args: &Args) -> Result<Option<Cluster>> {
+    if !args.target.is_given() {
+        return Ok(None);
+    }
+    if args.targets.targets().is_some() || !args.fleet_sizes.is_empty() || args.host_tokens.is_some() {
+        eprintln!("prefixd replay: --target-ttft, --fleet-sizes and --host-tokens don't use the cluster in --server");
+        return Ok(None);
+    }
+    Ok(Some(connect(args.target.client().map_err(usage)?).await?))
 }
 
 /// Reads a trace in any format. Only a recorded trace describes its engines.

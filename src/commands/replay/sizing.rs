@@ -13,7 +13,7 @@ const MIN_RATE_SHARE: f64 = 0.8;
 #[derive(Debug, clap::Args)]
 pub(super) struct TargetFlags {
     /// Target time to first token; finds the required numbers of engines instead of comparing policies
-    #[arg(long, value_name = "DURATION", requires = "target_tpot", conflicts_with_all = ["engines", "load", "server", "fleet_sizes"], value_parser = parse::argument(target))]
+    #[arg(long, value_name = "DURATION", requires = "target_tpot", conflicts_with_all = ["engines", "load", "fleet_sizes"], value_parser = parse::argument(target))]
     target_ttft: Option<Duration>,
     /// Target for the mean time between the output tokens of a request
     #[arg(long, value_name = "DURATION", requires = "target_ttft", value_parser = parse::argument(target))]

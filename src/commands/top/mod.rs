@@ -3,10 +3,11 @@
 mod rows;
 mod screen;
 
-use crate::commands::ports::Ports;
+use crate::commands::ports::Discovery;
 use crate::error::usage;
 use crate::print;
 use anyhow::{Error, Result, anyhow};
+use prefixd_client::flags::Servers;
 use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse, StatusCode};
 use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_routing_service::overview::RouterOverview;
@@ -32,17 +33,16 @@ With --once, or if standard output is not a terminal, the command prints the ove
 pub const EXAMPLES: &str = "\
 Examples:
   prefixd top
-  prefixd top --internal node1:8081 --token-file controller.token --tls-ca ca.pem
+  prefixd top --server node1:9090 --token-file controller.token --tls-ca ca.pem
   prefixd top --once | head -3";
 
 /// Flags of `prefixd top`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// gRPC address of a node, as for all other commands; its internal port then replaces --internal
-    #[arg(long, value_name = "ADDR")]
-    server: Option<String>,
-    /// Address of a node's internal HTTP port (--internal-addr) [default: 127.0.0.1:8081, or 127.0.0.1:19002 for `prefixd dev`]
-    #[arg(long, value_name = "HOST:PORT", env = "PREFIXD_INTERNAL", value_parser = parse::argument(parse::host_port))]
+    #[command(flatten)]
+    servers: Servers,
+    /// Address of an internal HTTP port (--internal-addr), if the node in --server can't name it, as behind a port mapping
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
     internal: Option<String>,
     /// File with controller tokens, in the format of --controller-token-file; the first token is used
     #[arg(long, value_name = "FILE", env = "PREFIXD_TOP_TOKEN_FILE")]
@@ -56,11 +56,8 @@ pub struct Args {
 }
 
 /// Runs the subcommand. Exit code: 0 if the node answered, 1 if it didn't, 2 for invalid arguments.
-pub(super) async fn run(mut args: Args) -> Result<ExitCode> {
-    if let Some(server) = &args.server {
-        args.internal = Some(Ports::find(server, "--internal", |ports| ports.internal).await?);
-    }
-    let source = Source::new(&args).map_err(usage)?;
+pub(super) async fn run(args: Args) -> Result<ExitCode> {
+    let source = Source::new(&args).await?;
     // The first answer comes before the screen is cleared, so that an error stays readable.
     let overview = source.overview().await.map_err(Error::msg)?;
     if args.once || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
@@ -80,7 +77,7 @@ struct Source {
 }
 
 impl Source {
-    fn new(args: &Args) -> Result<Self, String> {
+    async fn new(args: &Args) -> Result<Self> {
         let token = FlagFile::optional("token-file", args.token_file.as_ref()).map(|file| {
             let content = file.read()?;
             let text = str::from_utf8(&content.bytes).map_err(|_| file.error("is not UTF-8 text"))?;
@@ -89,14 +86,21 @@ impl Source {
         });
         let tls = FlagFile::optional("tls-ca", args.tls_ca.as_ref())
             .map(|ca| client_config_from_files(&ca, None))
-            .transpose()?;
-        let addresses = match &args.internal {
-            Some(address) => vec![address.clone()],
-            None => DEFAULT_ADDRESSES.map(str::to_owned).to_vec(),
+            .transpose()
+            .map_err(usage)?;
+        let token = token.transpose().map_err(usage)?;
+        let addresses = match (&args.internal, Discovery::with_servers(&args.servers, tls.clone())?) {
+            (Some(address), _) => vec![address.clone()],
+            (None, Some(discovery)) => {
+                let (address, _) =
+                    discovery.find("internal port", "--internal", |ports| ports.internal.clone()).await?;
+                vec![address]
+            }
+            (None, None) => DEFAULT_ADDRESSES.map(str::to_owned).to_vec(),
         };
         Ok(Self {
             addresses,
-            authorization: token.transpose()?.map(|token| format!("Bearer {token}")),
+            authorization: token.map(|token| format!("Bearer {token}")),
             is_https: tls.is_some(),
             client: HttpClient::with_tls(tls),
         })
@@ -113,7 +117,8 @@ impl Source {
             }
         }
         Err(format!(
-            "nothing listens at {}\nIs a node running there? `prefixd serve` starts one; --internal is the address of its internal HTTP port.",
+            "nothing listens at {}\nIs a node running there? Select a node with --server or PREFIXD_SERVER. Behind a \
+             port mapping, pass the address of its internal HTTP port with --internal.",
             refused.join(" or ")
         ))
     }

@@ -32,8 +32,13 @@ impl Output {
 
 /// Runs `prefixd` with these arguments.
 pub async fn prefixd(args: &[&str]) -> Output {
+    prefixd_with(&[], args).await
+}
+
+/// Runs `prefixd` with these environment variables and arguments.
+pub async fn prefixd_with(variables: &[(&str, &str)], args: &[&str]) -> Output {
     let mut command = tokio::process::Command::new(crate::binary());
-    command.args(args).env_remove("PREFIXD_ADMIN").kill_on_drop(true);
+    command.args(args).env_remove("PREFIXD_SERVER").envs(variables.iter().copied()).kill_on_drop(true);
     let output = tokio::time::timeout(WAIT_LIMIT, command.output()).await.expect("the command ends").unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     Output { succeeded: output.status.success(), stdout: text(output.stdout), stderr: text(output.stderr) }

@@ -4,12 +4,13 @@ use crate::commands::Command;
 use clap::Subcommand;
 
 /// The headings of the help text, each with the names of its subcommands.
-pub const GROUPS: [(&str, &[&str]); 6] = [
+pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Service commands", &["serve", "sidecar"]),
+    ("Index commands", &["lookup", "report"]),
     ("Administration commands", &["top", "doctor", "ctl"]),
     ("Disaster recovery commands", &["backup", "restore", "recover"]),
     ("Evaluation commands", &["demo", "replay", "bench"]),
-    ("Development commands", &["dev", "simulated-engine", "lookup", "report"]),
+    ("Development commands", &["dev", "simulated-engine"]),
     ("Other commands", &["generate"]),
 ];
 

@@ -41,7 +41,7 @@ pub struct Cli {
 /// Subcommands of prefixd.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a node, which routes requests and stores the index
+    /// Run a node, which stores the index and can route requests
     #[command(long_about = serve::LONG_ABOUT, after_long_help = serve::EXAMPLES)]
     Serve(Box<serve::Args>),
     /// Run a demonstration with three nodes and simulated engines
@@ -69,7 +69,7 @@ pub enum Command {
     /// Diagnose missing cache hits
     #[command(long_about = doctor::LONG_ABOUT, after_long_help = doctor::EXAMPLES)]
     Doctor(Box<doctor::Args>),
-    /// Send a cache report to the index manually
+    /// Report which prefixes a replica has cached or evicted
     #[command(long_about = report::LONG_ABOUT, after_long_help = report::EXAMPLES)]
     Report(report::Args),
     /// Subscribe to engines' KV events and report them to a cluster

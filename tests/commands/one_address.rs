@@ -82,3 +82,9 @@ async fn a_port_forward_never_leads_to_another_cluster() {
     remote.stop().await;
     local.stop().await;
 }
+
+#[tokio::test]
+async fn the_short_help_of_serve_shows_the_grpc_port() {
+    let help = prefixd(&["serve", "-h"]).await.stdout;
+    assert!(help.contains("--grpc-addr <HOST:PORT>"), "{help}");
+}

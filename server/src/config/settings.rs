@@ -35,6 +35,8 @@ settings_table! {
         peers: Vec<Peer> = "", parse::peers;
         /// Name of this node in the cluster. Default: the host name if --peers is set, otherwise `prefixd`.
         node_name: Option<String> = "", parse::optional(parse::member_name);
+        /// Address of the gRPC API, which serves lookups and receives cache reports from sidecars and other producers.
+        grpc_addr: SocketAddr = "127.0.0.1:9090", parse::bind_addr;
         /// Address of the node port, which serves the other nodes and `prefixd ctl` over gRPC.
         node_addr: SocketAddr = "127.0.0.1:9091", parse::bind_addr;
         /// Address of the overview page and the controller's HTTP API. The API consists of /snapshot, /policy, /probe,
@@ -48,8 +50,6 @@ settings_table! {
         log_level: String = "info", parse::log_level, Always;
     }
     "Addresses" {
-        /// Address of the gRPC API, which serves lookups and receives cache reports from sidecars and other producers.
-        grpc_addr: SocketAddr = "127.0.0.1:9090", parse::bind_addr;
         /// Address of /healthz, /readyz and /metrics.
         http_addr: SocketAddr = "127.0.0.1:8080", parse::bind_addr;
         /// Address at which the other nodes reach this node's node port. Default: the bound address of --node-addr.

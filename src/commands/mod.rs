@@ -66,7 +66,7 @@ pub enum Command {
     /// Look up which replicas have a prompt's prefix cached
     #[command(long_about = lookup::LONG_ABOUT, after_long_help = lookup::EXAMPLES)]
     Lookup(lookup::Args),
-    /// Diagnose missing cache hits
+    /// Check a cluster, and diagnose missing cache hits
     #[command(long_about = doctor::LONG_ABOUT, after_long_help = doctor::EXAMPLES)]
     Doctor(Box<doctor::Args>),
     /// Report which prefixes a replica has cached or evicted

@@ -19,6 +19,9 @@ const SHOWN_NAMES: usize = 5;
 const CONCURRENT_ENGINES: usize = 16;
 /// Reason to skip the checks of engines.
 const NOT_REGISTERED: &str = "no node or sidecar subscribes to an engine's events";
+/// Advice for a registered address at which no engine answers, on a cluster that doesn't need the address.
+const UNINSPECTED_HINT: &str = "The index doesn't use the addresses that producers register, but gateways may. Check \
+    that they can reach the engine.";
 /// Advice for a tenant without engines, whose requests to the proxy may nevertheless succeed.
 const SHARED_ENGINES_HINT: &str = "On the proxy, a tenant without engines shares the engines in --engines. To check \
     those engines, set --tenant to the --default-tenant of the nodes. ";
@@ -32,10 +35,20 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
         return Ok(Outcome::Skipped(NOT_REGISTERED.to_owned()));
     }
     let in_pools = setup.pool_engines();
-    for url in urls {
-        let api = EngineApi::new(&url, setup.engine_key.as_deref());
-        let api = api.map_err(|error| Problem::new(error, "Correct --engine, or the --address of the sidecar."))?;
-        let Inspection { found, prompt, mut faults } = inspect(&EngineSettings::new(api.clone())).await?;
+    // The index itself never connects to an engine, and a producer may learn of its cache in any way.
+    let is_optional = !setup.has_router() && setup.args.engine.is_empty();
+    let key = setup.engine_key.clone();
+    let mut inspections =
+        futures::stream::iter(urls).map(|url| inspect_at(url, key.clone())).buffered(CONCURRENT_ENGINES);
+    while let Some(inspection) = inspections.next().await {
+        let (url, api, Inspection { found, prompt, mut faults }) = match inspection {
+            Ok(inspection) => inspection,
+            Err(problem) if is_optional => {
+                warning.get_or_insert(Problem::new(problem.what, UNINSPECTED_HINT));
+                continue;
+            }
+            Err(problem) => return Err(problem),
+        };
         if setup.model.is_empty() {
             setup.model = found.models.first().cloned().unwrap_or_default();
         }
@@ -43,6 +56,13 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
         let is_listed = in_pools.contains(&url);
         let lacks_events =
             faults.iter().any(|(effect, _)| matches!(effect, Effect::NoEvents | Effect::EventsUnreachable));
+        if is_optional && let Some((_, problem)) = faults.iter().find(|(effect, _)| *effect == Effect::NoHits) {
+            warning.get_or_insert_with(|| problem.clone());
+            continue;
+        }
+        if is_optional && lacks_events {
+            faults.clear();
+        }
         for (effect, problem) in faults {
             match effect {
                 Effect::NoEvents if found.kind.profile().events_flag.is_none() => {}
@@ -69,18 +89,27 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
         }
         names.push(format!("{api} ({})", [found.kind.name(), &found.version].join(" ").trim_end()));
         setup.inspected.push((api.clone(), found.clone()));
-        let needs_no_events = is_listed || found.kind.profile().events_flag.is_none();
+        let needs_no_events = is_optional || is_listed || found.kind.profile().events_flag.is_none();
         if !(needs_no_events && lacks_events) {
             setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });
         }
     }
     let routing = if names.len() == setup.engines.len() {
         " and send events"
+    } else if !setup.has_router() {
+        ""
     } else {
         "; engines without events are routed by conversation and load"
     };
     let text = format!("{} answer{routing}", names.join(", "));
     Ok(warning.map_or(Outcome::Ok(text), Outcome::Warning))
+}
+
+async fn inspect_at(url: String, key: Option<String>) -> Result<(String, EngineApi, Inspection), Problem> {
+    let api = EngineApi::new(&url, key.as_deref());
+    let api = api.map_err(|error| Problem::new(error, "Correct --engine, or the --address of the sidecar."))?;
+    let inspection = inspect(&EngineSettings::new(api.clone())).await?;
+    Ok((url, api, inspection))
 }
 
 /// Removes the faults about unreachable sockets if a subscriber does receive the engine's events. On IPv6, for example,
@@ -136,16 +165,8 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
     }
     let known = setup.registered_names().await;
     if setup.model.is_empty() {
-        let mut models =
-            known.iter().filter(|known| known.tenant == setup.args.tenant).map(|known| known.model.as_str());
-        let first = models.next().unwrap_or_default().to_owned();
-        // A proxy serves all models, so any of them is worth checking.
-        if let Some(second) = models.next().filter(|_| !setup.has_proxy()) {
-            return Err(Problem::new(
-                format!("the tenant has engines of several models, such as {first:?} and {second:?}"),
-                "Pass the model that the gateway requests with --model.",
-            ));
-        }
+        let first = known.iter().find(|known| known.tenant == setup.tenant);
+        let first = first.map(|known| known.model.clone()).unwrap_or_default();
         // Other producers register no engines.
         let reported =
             setup.explain(&setup.lookup_request()).await.and_then(|names| names.known_names.into_iter().next());
@@ -153,6 +174,9 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
     }
     if setup.model.is_empty() && !setup.pool_engines().is_empty() {
         return Ok(setup.pool_engines().into_iter().collect());
+    }
+    if setup.model.is_empty() && !setup.has_router() {
+        return Ok(Vec::new());
     }
     if setup.model.is_empty() && setup.admin.is_none() {
         return Err(Problem::new(
@@ -162,7 +186,7 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
     }
     let state = setup.cache_state(&setup.model).await?;
     let has_prefixes = state.summary.is_some_and(|summary| summary.total_prefixes > 0);
-    if state.registered_replicas.is_empty() && !has_prefixes {
+    if state.registered_replicas.is_empty() && !has_prefixes && setup.has_router() {
         if known.is_empty() && !setup.pool_engines().is_empty() {
             return Ok(setup.pool_engines().into_iter().collect());
         }
@@ -173,7 +197,7 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
         return Err(problem);
     }
     let addresses = current(state.registered_replicas).into_iter().map(|replica| replica.address);
-    Ok(addresses.collect::<BTreeSet<_>>().into_iter().collect())
+    Ok(addresses.filter(|address| !address.is_empty()).collect::<BTreeSet<_>>().into_iter().collect())
 }
 
 /// Leaves out engines that have stopped, unless all have. They stay registered for a while.
@@ -243,9 +267,9 @@ fn check_registration(setup: &Setup, replica: &RegisteredReplica) -> Result<(), 
             "Restart the sidecar, or check its log. `prefixd ctl replicas` shows its last report.",
         ));
     }
-    if *hash_scheme != setup.args.hash_scheme {
+    if let Some(required) = setup.required_scheme().filter(|required| *required != hash_scheme.as_str()) {
         return Err(Problem::new(
-            format!("{id} reports hashes of the scheme {hash_scheme:?}, but lookups use {:?}", setup.args.hash_scheme),
+            format!("{id} reports hashes of the scheme {hash_scheme:?}, but lookups use {required:?}"),
             format!(
                 "Configure the gateway to send the hash_scheme {hash_scheme:?}, or start the sidecars with \
                  --hash-scheme."
@@ -272,7 +296,7 @@ async fn unregistered_problem(setup: &Setup, url: &BaseUrl) -> Problem {
             return Problem::new(
                 format!(
                     "{url} is registered for the tenant {tenant:?} and the model {model:?}, but lookups ask for {:?} and {:?}",
-                    setup.args.tenant, setup.model
+                    setup.tenant, setup.model
                 ),
                 "Start its sidecar with the --tenant and --model of the gateway's requests, or change the gateway's \
                  tenant and model.",
@@ -283,7 +307,7 @@ async fn unregistered_problem(setup: &Setup, url: &BaseUrl) -> Problem {
 }
 
 fn not_registered(setup: &Setup, what: &str, url: &str, known: &[TenantModel]) -> Problem {
-    let (tenant, model) = (&setup.args.tenant, &setup.model);
+    let (tenant, model) = (&setup.tenant, &setup.model);
     let of_model = if model.is_empty() { String::new() } else { format!(" and the model {model:?}") };
     let run = format!("prefixd sidecar --engine {url} --server {} --tenant {tenant}", setup.config.endpoints.join(","));
     let what = format!("no sidecar has registered {what} for the tenant {tenant:?}{of_model}");

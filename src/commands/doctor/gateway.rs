@@ -195,7 +195,7 @@ impl Setup {
     fn http_url(&self, port: impl Fn(&Ports) -> &Option<String>) -> Option<BaseUrl> {
         let address = self.ports.iter().find_map(|ports| port(ports).as_ref())?;
         let scheme = if self.config.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{address}/t/{}", self.args.tenant).parse().ok()
+        format!("{scheme}://{address}/t/{}", self.tenant).parse().ok()
     }
 
     /// Request of the OpenAI API whose prompt an engine has cached, if one is known.
@@ -229,7 +229,7 @@ impl Setup {
     }
 
     fn other_tenant(&self, what: String) -> Problem {
-        let tenant = &self.args.tenant;
+        let tenant = &self.tenant;
         Problem::new(
             what,
             format!(

@@ -3,6 +3,7 @@
 use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
 use prefixd_index::Gate;
+use prefixd_net::metrics_text::Sample;
 use prefixd_routing::journal::Summary;
 use std::collections::BTreeMap;
 
@@ -49,6 +50,16 @@ pub(super) fn check(pages: &[MetricsPage], model: &str, recent: Option<&Summary>
         }
         None => Outcome::Ok(text),
     }
+}
+
+/// Judges the lookups on a cluster without a router, where it is no fault that there have been few. An empty `model`
+/// stands for all.
+pub(super) fn check_lookups(pages: &[MetricsPage], model: &str) -> Outcome {
+    let asked: f64 = pages.iter().map(|page| page.sum("prefixd_lookup_prompt_tokens_total", ("kind", "asked"))).sum();
+    if asked >= FEW_TOKENS {
+        return check_metrics(pages, model);
+    }
+    refusals(pages, model).map_or_else(|| Outcome::Skipped("there were too few lookups".to_owned()), Outcome::Warning)
 }
 
 /// The share of prompt tokens that the engines found in their caches, from 0 to 1; `None` if they counted none.
@@ -105,12 +116,16 @@ fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
 fn refusals(pages: &[MetricsPage], model: &str) -> Option<Problem> {
     let mut gates: BTreeMap<_, f64> = BTreeMap::new();
     let mut calls = 0.0;
+    let is_selected = |sample: &Sample<'_>| model.is_empty() || sample.has_label("model", model);
     for page in pages {
-        for refused in page.series("prefixd_lookup_refusals_total").filter(|refused| refused.has_label("model", model))
-        {
+        for refused in page.series("prefixd_lookup_refusals_total").filter(is_selected) {
             *gates.entry(refused.label("gate")?).or_default() += refused.value;
         }
-        calls += page.sum("inferencecache_lookup_route_calls_total", ("model", model));
+        calls += page
+            .series("inferencecache_lookup_route_calls_total")
+            .filter(is_selected)
+            .map(|sample| sample.value)
+            .sum::<f64>();
     }
     // These are normal for new prompts, or when any engine will do.
     let normal = [Gate::NoMatch, Gate::RoutingFloor, Gate::NoFullBlock].map(Gate::as_str);

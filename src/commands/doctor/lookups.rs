@@ -39,6 +39,9 @@ impl Setup {
     /// Looks up a prompt that an engine has cached, until the index knows it. Returns what was found.
     pub(super) async fn find(&self, engine: &Engine, tokens: &[u32]) -> Result<String, Problem> {
         let mut request = self.lookup_request();
+        if let Some(replica) = engine.replicas.first() {
+            request.hash_scheme.clone_from(&replica.hash_scheme);
+        }
         match self.args.block_tokens {
             Some(size) => HashChain::from_tokens(tokens, size.into()).set_input(&mut request),
             None => request.token_ids = tokens.to_vec(),
@@ -133,7 +136,7 @@ impl Setup {
     /// Maximum number of prefixes of the tenant.
     async fn quota(&self) -> Option<u64> {
         let document = self.admin.clone()?.get_policy(GetPolicyRequest {}).await.ok()?.into_inner().document;
-        policy::decode(document.as_bytes()).ok()?.quotas.get(&self.args.tenant).copied()
+        policy::decode(document.as_bytes()).ok()?.quotas.get(&self.tenant).copied()
     }
 }
 
@@ -145,7 +148,7 @@ fn found(engine: &Engine, tokens: &[u32], scores: &[ReplicaScore]) -> String {
 }
 
 /// True if there is no hint because all engines hold the prompt equally well.
-fn is_equal_match(explained: Option<&ExplainRouteResponse>) -> bool {
+pub(super) fn is_equal_match(explained: Option<&ExplainRouteResponse>) -> bool {
     let is_equal = |explained: &&ExplainRouteResponse| explained.gate == Gate::RoutingFloor.as_str();
     let best = explained.filter(is_equal).and_then(|explained| explained.replicas.first());
     best.is_some_and(|best| best.distinguishing_power == 0.0)

@@ -1,5 +1,6 @@
-//! `prefixd doctor`: checks everything between an engine and a gateway, in the order in which it is needed, and stops at the first thing
-//! that prevents cache hits.
+//! `prefixd doctor`: checks everything between a producer and a gateway, in the order in which it is needed, and stops
+//! at the first thing that prevents cache hits. The checks of the index come first. Those of the router run only on a
+//! cluster that has one.
 //!
 //! Each check returns what it found, or a problem with its cure. What later checks need is kept in [`setup::Setup`].
 
@@ -12,6 +13,8 @@ mod hit_rate;
 mod lookups;
 mod node_metrics;
 mod nodes;
+mod producers;
+mod replicated;
 mod report;
 mod request;
 mod setup;
@@ -21,7 +24,7 @@ mod waits;
 
 use crate::error::usage;
 use anyhow::Result;
-use report::{Failed, Outcome, Report};
+use report::{Failed, Outcome, Problem, Report};
 use setup::Setup;
 use std::process::ExitCode;
 
@@ -31,10 +34,12 @@ pub use tokenizer::TOKENIZER_TEXT;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Diagnoses why requests miss the cache. The command checks, in order, the nodes, the engines and their KV events, the \
-sidecars, the names and the policy that lookups use, and the gateway ports. It stops at the first problem that \
-prevents cache hits and recommends a fix. Pass the gRPC address of one node; the other ports are discovered \
-automatically.
+Checks a cluster, stops at the first problem that prevents cache hits, and recommends a fix. Pass the gRPC address of \
+one node; the other ports and nodes are discovered automatically.
+
+The command checks the nodes, finds the tenants and models of the index, checks their producers, and looks up a \
+cached prefix on every node. It writes nothing to the index. It then inspects the engines that have a known address. \
+If the nodes run the router, it also checks the router's ports.
 
 The command sends no inference requests unless you pass --send-request. If you use a gateway, run the command on the \
 gateway's host with the gateway's settings.
@@ -68,6 +73,42 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     for finding in setup.findings.iter().filter(|finding| !finding.is_failing) {
         report.add("status", Ok(Outcome::Warning(finding.problem.clone())))?;
     }
+    for result in producers::check(setup).await {
+        report.add("producers", result)?;
+    }
+    let has_tenant = setup.select_tenant().await;
+    if !has_tenant && setup.admin.is_none() {
+        let problem =
+            Problem::new("the token's tenant is unknown", "Pass it with --tenant, or a node port with --admin.");
+        return report.add("lookups", Err(problem));
+    }
+    for result in replicated::check(setup).await {
+        report.add("lookups", result)?;
+    }
+    if !has_tenant {
+        let problem = Problem::new(
+            "the token allows none of the tenants that were found, so no lookup was sent over gRPC",
+            "Pass the token's tenant with --tenant.",
+        );
+        return report.add("lookups", Ok(Outcome::Warning(problem)));
+    }
+    if setup.has_router() { check_router(setup, report).await } else { check_without_router(setup, report).await }
+}
+
+/// An index doesn't need to know any engine, so the checks that don't apply are left out.
+async fn check_without_router(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
+    report.add_unless_skipped("engines", engines::check_engines(setup).await)?;
+    report.add_unless_skipped("sidecars", engines::check_sidecars(setup).await)?;
+    report.add_unless_skipped("tokenizer", tokenizer::check(setup).await)?;
+    report.add_unless_skipped("lookups", lookups::check(setup).await)?;
+    if setup.args.send_request {
+        report.add("request", request::check(setup).await)?;
+    }
+    let model = setup.args.model.as_deref().unwrap_or_default();
+    report.add_unless_skipped("hit rate", Ok(hit_rate::check_lookups(&setup.pages, model)))
+}
+
+async fn check_router(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("engines", engines::check_engines(setup).await)?;
     for result in engines::check_other_engines(setup).await {
         report.add("engines", result)?;

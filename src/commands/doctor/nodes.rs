@@ -27,7 +27,7 @@ const CLOCK_TOLERANCE_S: f64 = 10.0;
 
 /// Connects to each node, and calls it with the token and the tenant.
 pub(super) async fn check_access(setup: &mut Setup) -> Result<Outcome, Problem> {
-    let tenant = setup.args.tenant.clone();
+    let tenant = setup.tenant.clone();
     let mut problems = Vec::new();
     for address in setup.config.endpoints.clone() {
         let Ok(client) = single_client(&setup.config, &address) else { continue };
@@ -35,20 +35,45 @@ pub(super) async fn check_access(setup: &mut Setup) -> Result<Outcome, Problem> 
         let answer = client.cache_state(request).await;
         let ports = Ports::of_answer(&address, &answer);
         match answer {
-            Ok(_) => {
+            Err(error) if !is_for_another_tenant(setup, &error) => {
+                problems.push(access_problem(setup, &address, &error).await);
+            }
+            _ => {
                 setup.ports.extend(ports);
                 setup.nodes.push((address, client));
             }
-            Err(error) => problems.push(access_problem(setup, &address, &error).await),
         }
     }
+    check_one_cluster(&setup.ports)?;
     match (setup.nodes.is_empty(), problems.into_iter().next()) {
         (true, Some(problem)) => Err(problem),
         (false, Some(problem)) => Ok(Outcome::Warning(problem)),
         (_, None) => {
             let names: Vec<&str> = setup.nodes.iter().map(|(address, _)| address.as_str()).collect();
-            Ok(Outcome::Ok(format!("{} can be used for the tenant {tenant:?}", names.join(", "))))
+            let purpose = match &setup.args.tenant {
+                Some(tenant) => format!(" for the tenant {tenant:?}"),
+                None => String::new(),
+            };
+            Ok(Outcome::Ok(format!("{} can be used{purpose}", names.join(", "))))
         }
+    }
+}
+
+/// True if the token is valid, but not for the tenant that this command has guessed.
+fn is_for_another_tenant(setup: &Setup, error: &Error) -> bool {
+    setup.args.tenant.is_none() && error.status().is_some_and(|status| status.code() == Code::PermissionDenied)
+}
+
+/// Fails if the addresses in `--server` lead to different clusters.
+fn check_one_cluster(nodes: &[Ports]) -> Result<(), Problem> {
+    let mut assigned = nodes.iter().filter(|node| !node.cluster.is_empty());
+    let Some(first) = assigned.next() else { return Ok(()) };
+    match assigned.find(|node| node.cluster != first.cluster) {
+        Some(other) => Err(Problem::new(
+            format!("{} and {} belong to different clusters", first.server, other.server),
+            "List only the nodes of one cluster in --server, and in the gateways and producers.",
+        )),
+        None => Ok(()),
     }
 }
 
@@ -66,7 +91,7 @@ async fn access_problem(setup: &Setup, address: &str, error: &Error) -> Problem 
         },
         CallFailure::Answered { code: Code::PermissionDenied, .. } => format!(
             "Use the token of the tenant {:?}, or add the tenant to the line of this token in the nodes' --tenant-token-file.",
-            setup.args.tenant
+            setup.tenant
         ),
         CallFailure::Unreachable(why) | CallFailure::Broken(why) => match certificate_cure(why) {
             Some(cure) => cure.to_owned(),
@@ -149,23 +174,25 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
         Ok(answer) => answer,
         Err(status) => return quorum_by_metrics(&setup.pages, &port.describe_error(&status)),
     };
-    if let Some(client) = setup.client()
-        && let Ok(answer) = client.lookup(setup.lookup_request()).await
-        && answer.headers.get("x-prefixd-cluster").is_some_and(|cluster| *cluster != hex(&status.cluster_id))
-    {
+    setup.cluster = hex(&status.cluster_id);
+    if let Some(node) = setup.ports.iter().find(|node| !node.cluster.is_empty() && node.cluster != setup.cluster) {
         return Err(Problem::new(
-            format!("the node port {address} belongs to another cluster than {}", answer.endpoint),
+            format!("the node port {address} belongs to another cluster than {}", node.server),
             "Pass the node port of a node in --server with --admin, and its HTTP port with --http.",
         ));
     }
     setup.admin = Some(admin);
+    setup.admin_name.clone_from(&status.node_name);
+    setup.members.clone_from(&list.members);
+    // Only the router has its own way to connect an engine.
+    setup.admin_has_router = status.engines.as_ref().is_some_and(|engines| !engines.how_to_connect.is_empty());
     let verdict = StatusSummary::of(&status, &list);
     let of_cluster = StatusSummary::of_cluster(&status, &list);
     let reported = of_cluster.findings().first();
     let further = verdict.findings().iter().filter(|finding| Some(*finding) != reported);
     setup.findings = further.map(findings::from_status).collect();
     setup.verdict = Some(verdict);
-    let details = format!("`prefixd ctl --admin {address} status --cluster` shows all nodes.");
+    let details = "`prefixd ctl status --cluster` shows all nodes.";
     match of_cluster.severity() {
         None => Ok(Outcome::Ok(describe_quorum(&list))),
         Some(Severity::Degraded) => Ok(Outcome::Warning(Problem::new(of_cluster.to_string(), details))),

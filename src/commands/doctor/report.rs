@@ -68,6 +68,14 @@ impl Report {
         result.map(drop).map_err(|_| Failed)
     }
 
+    /// Like [`Self::add`], for a check that is only worth mentioning if it was possible.
+    pub(super) fn add_unless_skipped(&mut self, name: &str, result: Result<Outcome, Problem>) -> Result<(), Failed> {
+        if matches!(result, Ok(Outcome::Skipped(_))) {
+            return Ok(());
+        }
+        self.add(name, result)
+    }
+
     /// Prints what is left, and returns the exit code.
     pub(super) fn finish(self, result: Result<(), Failed>, verdict: Option<&StatusSummary>) -> ExitCode {
         if self.prints_json {

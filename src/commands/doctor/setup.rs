@@ -2,6 +2,7 @@
 
 use super::findings::NodeProblem;
 use super::node_metrics::MetricsPage;
+use super::producers::Domain;
 use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
 use crate::commands::ports::Ports;
@@ -9,8 +10,8 @@ use prefixd_client::flags::Target;
 use prefixd_client::{Client, ClientConfig};
 use prefixd_kinds::description::Description;
 use prefixd_net::BaseUrl;
-use prefixd_proto::admin::ReadJournalRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::admin::{MemberStatus, ReadJournalRequest};
 use prefixd_proto::inferencecache::{
     GetCacheStateRequest, GetCacheStateResponse, LookupRouteRequest, RegisteredReplica,
 };
@@ -21,22 +22,27 @@ use prefixd_sidecar::engine_http::EngineApi;
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
+use tonic::Code;
 use tonic::transport::Channel;
+
+/// Tenant and hash scheme of `prefixd sidecar` and of the router, unless their flags name others.
+const DEFAULT_TENANT: &str = "default";
+const DEFAULT_SCHEME: &str = "vllm";
 
 /// Flags of `prefixd doctor`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
     pub(super) target: Target,
-    /// Tenant of the requests
-    #[arg(long, value_name = "ID", env = "PREFIXD_TENANT", default_value = "default")]
-    pub(super) tenant: String,
-    /// Model name in the requests [default: the tenant's only model]
+    /// Tenant of the gateway's lookups [default: the tenants in the index]
+    #[arg(long, value_name = "ID", env = "PREFIXD_TENANT")]
+    pub(super) tenant: Option<String>,
+    /// Model of the gateway's lookups [default: the models in the index]
     #[arg(long, value_name = "ID", env = "PREFIXD_MODEL")]
     pub(super) model: Option<String>,
-    /// Hash scheme of the gateway's lookups
-    #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME", default_value = "vllm")]
-    pub(super) hash_scheme: String,
+    /// Hash scheme of the gateway's lookups [default: the schemes in the index]
+    #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME")]
+    pub(super) hash_scheme: Option<String>,
     /// Tokens per block, if the gateway computes the hashes itself
     #[arg(long, value_name = "N")]
     pub(super) block_tokens: Option<NonZeroU16>,
@@ -47,19 +53,19 @@ pub struct Args {
     #[arg(long, value_name = "FILE", env = "PREFIXD_ENGINE_KEY_FILE")]
     pub(super) engine_key_file: Option<PathBuf>,
     /// Address of the endpoint picker (--endpoint-picker-addr) [default: discovered from the first node]
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
+    #[arg(long, value_name = "HOST:PORT", requires = "server", value_parser = parse::argument(parse::host_port))]
     pub(super) picker: Option<String>,
     /// URL of the port for POST /v1/route (--route-addr) [default: discovered from the first node]
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", requires = "server")]
     pub(super) route: Option<BaseUrl>,
     /// Send a short chat request to an engine twice, and check that the prompt is cached
     #[arg(long)]
     pub(super) send_request: bool,
     /// Addresses of the nodes' HTTP ports (--http-addr) [default: discovered from each node]
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse::argument(parse::host_port))]
+    #[arg(long, value_name = "HOST:PORT", requires = "server", value_delimiter = ',', value_parser = parse::argument(parse::host_port))]
     pub(super) http: Vec<String>,
     /// Address of a node port (--node-addr) [default: discovered from the first node]
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
+    #[arg(long, value_name = "HOST:PORT", requires = "server", value_parser = parse::argument(parse::host_port))]
     pub(super) admin: Option<String>,
     #[command(flatten)]
     pub(super) admin_tls: AdminTls,
@@ -80,11 +86,21 @@ pub(super) struct Setup {
     pub(super) ports: Vec<Ports>,
     /// Node port of one of them.
     pub(super) admin: Option<AdminClient<Channel>>,
+    /// Name of that node, its cluster id in hexadecimal, and the members of its cluster.
+    pub(super) admin_name: String,
+    pub(super) cluster: String,
+    pub(super) members: Vec<MemberStatus>,
+    /// True if that node runs the router.
+    pub(super) admin_has_router: bool,
     /// The status summary of that node, with all its findings.
     pub(super) verdict: Option<StatusSummary>,
     /// The findings that the check of the quorum hasn't reported.
     pub(super) findings: Vec<NodeProblem>,
     pub(super) pages: Vec<MetricsPage>,
+    /// The tenants and models that the flags select, and that have producers.
+    pub(super) domains: Vec<Domain>,
+    /// The tenant and the model whose engines are inspected.
+    pub(super) tenant: String,
     pub(super) model: String,
     /// All engines that have answered, and those of them that should have events.
     pub(super) inspected: Vec<(EngineApi, Description)>,
@@ -124,11 +140,17 @@ impl Setup {
         let engine_key = args.engine_key_file.as_ref().map(read_key).transpose()?;
         Ok(Self {
             engine_key: engine_key.map(|key| key.trim().to_owned()),
+            tenant: args.tenant.clone().unwrap_or_else(|| DEFAULT_TENANT.to_owned()),
             args,
             config,
             nodes: Vec::new(),
             ports: Vec::new(),
             admin: None,
+            admin_name: String::new(),
+            cluster: String::new(),
+            members: Vec::new(),
+            admin_has_router: false,
+            domains: Vec::new(),
             verdict: None,
             findings: Vec::new(),
             pages: Vec::new(),
@@ -142,8 +164,57 @@ impl Setup {
     /// Addresses of the tenant's engines in the pools of the nodes, whether or not they are registered.
     pub(super) fn pool_engines(&self) -> BTreeSet<String> {
         let samples = self.pages.iter().flat_map(|page| page.series("prefixd_engine_condition"));
-        let of_tenant = samples.filter(|sample| sample.has_label("tenant", &self.args.tenant));
+        let of_tenant = samples.filter(|sample| sample.has_label("tenant", &self.tenant));
         of_tenant.filter_map(|sample| Some(sample.label("endpoint")?.to_string())).collect()
+    }
+
+    /// Tenants that have engines in the pools of the nodes.
+    fn pool_tenants(&self) -> BTreeSet<String> {
+        let samples = self.pages.iter().flat_map(|page| page.series("prefixd_engine_condition"));
+        samples.filter_map(|sample| Some(sample.label("tenant")?.to_string())).collect()
+    }
+
+    /// True if a node runs the router, or the flags name one of its ports.
+    pub(super) fn has_router(&self) -> bool {
+        self.admin_has_router
+            || self.ports.iter().any(|ports| ports.has_frontend)
+            || !self.pool_tenants().is_empty()
+            || self.args.picker.is_some()
+            || self.args.route.is_some()
+    }
+
+    /// False if the nodes refuse the token for this tenant.
+    pub(super) async fn may_look_up(&self, tenant: &str) -> bool {
+        let Some(client) = self.client() else { return false };
+        let request = GetCacheStateRequest { tenant_id: tenant.to_owned(), model_id: String::new() };
+        let Err(error) = client.cache_state(request).await else { return true };
+        error.status().is_none_or(|status| status.code() != Code::PermissionDenied)
+    }
+
+    /// Without `--tenant`, selects a tenant that has engines, preferably the default one. Returns false if the token
+    /// allows no such tenant, and not the default tenant either.
+    pub(super) async fn select_tenant(&mut self) -> bool {
+        if self.args.tenant.is_some() {
+            return true;
+        }
+        let mut candidates: Vec<String> = self.pool_tenants().into_iter().collect();
+        let with_engines = self.domains.iter().filter(|domain| !domain.registered.is_empty());
+        candidates.extend(with_engines.map(|domain| domain.tenant.clone()));
+        candidates.sort_by_key(|tenant| tenant != DEFAULT_TENANT);
+        candidates.extend(self.domains.iter().map(|domain| domain.tenant.clone()));
+        candidates.push(DEFAULT_TENANT.to_owned());
+        for tenant in candidates {
+            if self.may_look_up(&tenant).await {
+                self.tenant = tenant;
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The hash scheme that all engines must report; `None` if a gateway may use any.
+    pub(super) fn required_scheme(&self) -> Option<&str> {
+        self.args.hash_scheme.as_deref().or(self.has_router().then_some(DEFAULT_SCHEME))
     }
 
     /// True if a node has a proxy port.
@@ -166,16 +237,16 @@ impl Setup {
     /// Lookup with the gateway's names and no prompt.
     pub(super) fn lookup_request(&self) -> LookupRouteRequest {
         LookupRouteRequest {
-            tenant_id: self.args.tenant.clone(),
+            tenant_id: self.tenant.clone(),
             model_id: self.model.clone(),
-            hash_scheme: self.args.hash_scheme.clone(),
+            hash_scheme: self.args.hash_scheme.clone().unwrap_or_else(|| DEFAULT_SCHEME.to_owned()),
             ..LookupRouteRequest::default()
         }
     }
 
     /// Asks the cluster for the tenant's engines of a model.
     pub(super) async fn cache_state(&self, model: &str) -> Result<GetCacheStateResponse, Problem> {
-        let request = GetCacheStateRequest { tenant_id: self.args.tenant.clone(), model_id: model.to_owned() };
+        let request = GetCacheStateRequest { tenant_id: self.tenant.clone(), model_id: model.to_owned() };
         let Some(client) = self.client() else { return Ok(GetCacheStateResponse::default()) };
         let response = client.cache_state(request).await;
         response

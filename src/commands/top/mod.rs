@@ -41,7 +41,7 @@ Examples:
 pub struct Args {
     #[command(flatten)]
     servers: Servers,
-    /// Address of an internal HTTP port (--internal-addr), if the node in --server can't name it, as behind a port mapping
+    /// Address of an internal port (--internal-addr), if the node in --server can't name it, as behind a port mapping
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::argument(parse::host_port))]
     internal: Option<String>,
     /// File with controller tokens, in the format of --controller-token-file; the first token is used

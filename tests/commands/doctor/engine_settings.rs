@@ -5,7 +5,6 @@ use super::deployment::{
     wait_for_state,
 };
 use prefixd_harness::cluster::Cluster;
-use prefixd_harness::command_line::prefixd;
 use prefixd_proto::inferencecache::GetCacheStateResponse;
 use prefixd_proto::inferencecache::registered_replica::State;
 use prefixd_simulator::engine::events::EventPublisher;
@@ -56,11 +55,7 @@ async fn names_the_tenant_and_model_under_which_an_engine_is_registered() {
     assert_names(&output, "sidecars", &[registered, "--tenant and --model"]);
     // Without an engine's address, the command tells which tenants there are.
     let output = doctor(&cluster, &[]).await;
-    assert_names(
-        &output,
-        "engines",
-        &["no sidecar has registered an engine for the tenant \"acme\"", "\"other\" with"],
-    );
+    assert_names(&output, "producers", &["no producer reports for the tenant \"acme\"", "\"other\" with"]);
     let output = doctor_for(&cluster, "other", &["--model", "llama", "--engine", &url]).await;
     assert_names(&output, "sidecars", &["but lookups ask for \"other\" and \"llama\""]);
 }
@@ -85,7 +80,7 @@ async fn names_engines_with_the_same_replica_id() {
     wait_for_state(&cluster, TENANT, MODEL, "the first twin", is_registered(engine_url(&cluster, 0))).await;
     let _second = sidecar(1);
     wait_for_state(&cluster, TENANT, MODEL, "the second twin", is_registered(engine_url(&cluster, 1))).await;
-    assert_names(&doctor(&cluster, &[]).await, "sidecars", &["twin: the engine at", "its own --replica-id"]);
+    assert_names(&doctor(&cluster, &[]).await, "producers", &["twin: the engine at", "its own --replica-id"]);
     drop(engines);
 }
 
@@ -105,7 +100,7 @@ async fn names_a_sidecar_that_has_stopped() {
     wait_for_state(&cluster, TENANT, MODEL, "a registered engine", has_state(State::Active)).await;
     sidecar.kill();
     wait_for_state(&cluster, TENANT, MODEL, "a silent engine", has_state(State::Silent)).await;
-    assert_names(&doctor(&cluster, &[]).await, "sidecars", &["has stopped", "Restart the sidecar"]);
+    assert_names(&doctor(&cluster, &[]).await, "producers", &["has stopped", "Restart the sidecar"]);
     // A sidecar with another replica id replaces it. The old registration stays for a while.
     let names = ["--tenant", TENANT, "--replica-id", "new"];
     let _sidecar =
@@ -138,20 +133,8 @@ async fn names_a_sidecar_that_subscribes_to_the_events_of_another_engine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn accepts_producers_that_register_no_engines() {
-    let mut cluster = Cluster::new(1, &[]);
-    cluster.start().await;
-    let server = servers(&cluster);
-    let names = ["--tenant", TENANT, "--model", MODEL, "--replica", "r", "--blocks", "0a01,0a02"];
-    let reported = prefixd(&[&["report", "--server", &server], &names[..]].concat()).await;
-    assert!(reported.succeeded, "{}", reported.text());
-    let output = doctor(&cluster, &[]).await;
-    assert!(output.succeeded && output.stdout.contains("no node or sidecar subscribes"), "{}", output.text());
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn names_the_features_for_which_an_engine_lacks_a_path() {
-    let mut cluster = Cluster::new(1, &[]);
+    let mut cluster = Cluster::new(1, &["--engines="]);
     cluster.start().await;
     let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
     let text = doctor(&cluster, &[]).await.text();

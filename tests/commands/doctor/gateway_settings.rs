@@ -75,6 +75,8 @@ async fn finds_nothing_wrong_with_a_sound_set_up() {
         "nodes",
         "quorum",
         "clocks",
+        "producers",
+        "lookups",
         "engines",
         "features",
         "sidecars",

@@ -51,10 +51,11 @@ async fn names_each_reason_why_a_node_refuses_the_connection() {
     for (node, flags, parts) in rows {
         assert_names(&examine(&cluster, node, flags).await, "nodes", parts);
     }
-    // The same nodes with the right files: then only an engine is missing.
+    // The same nodes with the right files: an empty index is no fault.
     let right = files.write("right", "right");
     for (node, flags) in [(0, ["--tls-ca", &ca_file]), (2, ["--token-file", &right])] {
-        assert_names(&examine(&cluster, node, &flags).await, "engines", &["no sidecar has registered an engine"]);
+        let output = examine(&cluster, node, &flags).await;
+        assert!(output.succeeded && output.stdout.contains("lookups    ok"), "{}", output.text());
     }
 }
 
@@ -83,7 +84,7 @@ async fn names_an_expired_certificate() {
 async fn names_a_lost_quorum() {
     let mut cluster = Cluster::new(3, &[]);
     cluster.start().await;
-    assert_names(&doctor(&cluster, &[]).await, "engines", &["no sidecar has registered"]);
+    assert!(doctor(&cluster, &[]).await.succeeded);
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     // The second time without a node port: then the metrics tell.

@@ -17,14 +17,16 @@ type attempts struct {
 	count  int
 	nextAt time.Time
 	// queue has the nodes that this round hasn't called yet.
-	queue []int
-	probe int
+	queue []*node
+	// version is that of the nodes in the queue.
+	version int
+	probe   *node
 	// running has the start of each running attempt, by node.
-	running map[int]time.Time
+	running map[*node]time.Time
 	// awaited is the node whose delay ends at nextAt.
-	awaited int
+	awaited *node
 	// best is the node with the freshest answer.
-	best          int
+	best          *node
 	bestStaleness time.Duration
 }
 
@@ -34,14 +36,13 @@ func newAttempts(health *nodeHealth, now, deadline time.Time) *attempts {
 		endsAt:  deadline,
 		delay:   health.currentDelay(),
 		nextAt:  now,
+		version: health.currentVersion(),
 		queue:   health.order(),
 		probe:   health.takeProbe(now),
-		running: map[int]time.Time{},
-		awaited: noNode,
-		best:    noNode,
+		running: map[*node]time.Time{},
 	}
-	if a.probe != noNode {
-		others := slices.DeleteFunc(a.queue, func(node int) bool { return node == a.probe })
+	if a.probe != nil {
+		others := slices.DeleteFunc(a.queue, func(node *node) bool { return node == a.probe })
 		a.queue = slices.Insert(others, 0, a.probe)
 	}
 	return a
@@ -52,25 +53,26 @@ func (a *attempts) wait(now time.Time) time.Duration {
 	return min(a.nextAt.Sub(now), a.endsAt.Sub(now))
 }
 
-// next returns the node to call now, or noNode. The caller cancels the previous attempt of a write.
-func (a *attempts) next(now time.Time) int {
+// next returns the node to call now, or nil. The caller cancels the previous attempt of a write.
+func (a *attempts) next(now time.Time) *node {
 	if now.Before(a.nextAt) {
-		return noNode
+		return nil
 	}
-	if a.awaited != noNode {
+	if a.awaited != nil {
 		a.health.avoid(a.awaited, now, noAnswer)
 		if a.awaited != a.probe {
 			a.delay *= 2
 		}
-		a.awaited = noNode
+		a.awaited = nil
 	}
 	a.updateQueue(now)
 	if len(a.queue) == 0 {
-		a.nextAt = a.endsAt
+		// A name may resolve to another node in the meantime.
+		a.nextAt = now.Add(minHedgeDelay)
 		if !a.expectsBetterAnswer(now) {
 			a.endsAt = now
 		}
-		return noNode
+		return nil
 	}
 	node := a.queue[0]
 	a.queue = a.queue[1:]
@@ -91,20 +93,20 @@ func (a *attempts) next(now time.Time) int {
 }
 
 // answered records an answer. It returns true if the answer is the freshest one so far.
-func (a *attempts) answered(node int, staleness time.Duration, now time.Time) bool {
+func (a *attempts) answered(node *node, staleness time.Duration, now time.Time) bool {
 	if staleness <= maxFresh {
 		a.health.restore(node)
 		a.health.adaptDelay(now.Sub(a.running[node]))
 		a.endsAt = now
 	} else {
 		a.health.avoid(node, now, staleness)
-		if a.best == noNode {
+		if a.best == nil {
 			// The caller must still have time to use the stale answer.
 			a.endsAt = now.Add(a.endsAt.Sub(now) / 2)
 		}
 	}
 	a.endAttempt(node, now)
-	if a.best != noNode && a.bestStaleness <= staleness {
+	if a.best != nil && a.bestStaleness <= staleness {
 		return false
 	}
 	a.best = node
@@ -113,7 +115,7 @@ func (a *attempts) answered(node int, staleness time.Duration, now time.Time) bo
 }
 
 // failed records a failure after which another node may answer.
-func (a *attempts) failed(node int, now time.Time) {
+func (a *attempts) failed(node *node, now time.Time) {
 	a.health.avoid(node, now, noAnswer)
 	a.endAttempt(node, now.Add(pause(a.count)))
 	if len(a.running) == 0 && !a.nextAt.Before(a.endsAt) {
@@ -131,29 +133,33 @@ func (a *attempts) giveUp(started, now time.Time) {
 	}
 }
 
-func (a *attempts) endAttempt(node int, nextAt time.Time) {
+func (a *attempts) endAttempt(node *node, nextAt time.Time) {
 	delete(a.running, node)
-	if a.awaited == noNode || a.awaited == node {
-		a.awaited = noNode
+	if a.awaited == nil || a.awaited == node {
+		a.awaited = nil
 		a.nextAt = nextAt
 	}
 }
 
-// updateQueue begins another round, unless the call has a stale answer. Then it drops the nodes without a better one.
+// updateQueue begins another round if the nodes have changed, or if a round has ended without an answer. If the call has
+// a stale answer, it drops the nodes without a better one.
 func (a *attempts) updateQueue(now time.Time) {
-	if a.best != noNode {
-		a.queue = slices.DeleteFunc(a.queue, func(node int) bool { return !a.health.mayBeFresher(node, a.best, now) })
-	} else if len(a.queue) == 0 {
-		a.queue = slices.DeleteFunc(a.health.order(), func(node int) bool {
+	version := a.health.currentVersion()
+	if version != a.version || (len(a.queue) == 0 && a.best == nil) {
+		a.version = version
+		a.queue = slices.DeleteFunc(a.health.order(), func(node *node) bool {
 			_, isRunning := a.running[node]
-			return isRunning
+			return isRunning || node == a.best
 		})
+	}
+	if a.best != nil {
+		a.queue = slices.DeleteFunc(a.queue, func(node *node) bool { return !a.health.mayBeFresher(node, a.best, now) })
 	}
 }
 
 func (a *attempts) expectsBetterAnswer(now time.Time) bool {
 	for node := range a.running {
-		if a.best == noNode || a.health.mayBeFresher(node, a.best, now) {
+		if a.best == nil || a.health.mayBeFresher(node, a.best, now) {
 			return true
 		}
 	}

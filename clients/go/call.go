@@ -75,21 +75,23 @@ func call[T any](ctx context.Context, c *Client, kind callKind, attempt func(con
 	defer cancel()
 	started := time.Now()
 	deadline, _ := ctx.Deadline()
-	attempts := newAttempts(c.health[kind], started, deadline)
+	attempts := newAttempts(c.nodes.health[kind], started, deadline)
 	outcomes := make(chan outcome)
 	cancelPrevious := func() {}
 	failure := &UnavailableError{}
 	var best reply[T]
 	for now := started; now.Before(attempts.endsAt) && ctx.Err() == nil; now = time.Now() {
-		if index := attempts.next(now); index != noNode {
+		c.nodes.refresh(now, attempts.count > 0)
+		if node := attempts.next(now); node != nil {
 			if kind == write {
 				cancelPrevious()
 				group.Wait()
 			}
 			attemptCtx, cancelAttempt := context.WithCancel(ctx)
 			cancelPrevious = cancelAttempt
-			node := c.nodes[index]
+			release := c.nodes.hold(node)
 			group.Go(func() {
+				defer release()
 				result := outcome{attempt(attemptCtx, node), node}
 				select {
 				case outcomes <- result:
@@ -101,14 +103,14 @@ func call[T any](ctx context.Context, c *Client, kind callKind, attempt func(con
 		case result := <-outcomes:
 			switch {
 			case result.err == nil:
-				if attempts.answered(result.node.index, staleness(result.header), time.Now()) {
+				if attempts.answered(result.node, staleness(result.header), time.Now()) {
 					best = result.reply
 				}
 			case ctx.Err() != nil || !time.Now().Before(deadline):
 				// The attempt has ended with the call, so its node still counts as silent.
 			case isRetryable(result.err):
 				failure.add(result.node.server, result.err)
-				attempts.failed(result.node.index, time.Now())
+				attempts.failed(result.node, time.Now())
 			default:
 				result.err = &RefusedError{Server: result.node.server, Err: result.err}
 				return result.reply
@@ -117,7 +119,7 @@ func call[T any](ctx context.Context, c *Client, kind callKind, attempt func(con
 		case <-ctx.Done():
 		}
 	}
-	if attempts.best != noNode {
+	if attempts.best != nil {
 		return best
 	}
 	failure.Attempts = attempts.count
@@ -125,8 +127,8 @@ func call[T any](ctx context.Context, c *Client, kind callKind, attempt func(con
 	failure.Err = ctx.Err()
 	if !errors.Is(failure.Err, context.Canceled) {
 		failure.Err = context.DeadlineExceeded
-		for index := range attempts.running {
-			failure.add(c.nodes[index].server, status.Error(codes.DeadlineExceeded, "the node did not answer in time"))
+		for node := range attempts.running {
+			failure.add(node.server, status.Error(codes.DeadlineExceeded, "the node did not answer in time"))
 		}
 		attempts.giveUp(started, time.Now())
 	}

@@ -2,42 +2,17 @@ package prefixd
 
 import (
 	"context"
-	"math/rand/v2"
-	"net"
-	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 
-	"prefixd.invalid/client/engine"
 	"prefixd.invalid/client/inferencecache"
-)
-
-const (
-	// Idle time of a connection before a ping, the lowest that gRPC allows, and the timeout of its response. Data that isn't acknowledged
-	// for pingTimeout ends the connection too.
-	pingInterval = 10 * time.Second
-	pingTimeout  = 2 * time.Second
 )
 
 // Client is a client of a cluster. It is safe for concurrent use.
 type Client struct {
 	config Config
-	nodes  []*node
-	// Each kind of call has its own health, because a node that can't commit still answers lookups.
-	health [callKinds]*nodeHealth
-}
-
-type node struct {
-	index      int
-	server     string
-	connection *grpc.ClientConn
-	cache      inferencecache.InferenceCacheClient
-	engines    engine.EngineReportsClient
+	nodes  *nodeSet
 }
 
 // New returns a client. It connects when it is used. The error is a [*ConfigError].
@@ -46,53 +21,11 @@ func New(config Config) (*Client, error) {
 	if len(config.Servers) == 0 {
 		return nil, &ConfigError{Reason: "no servers: give at least one node as host:port"}
 	}
-	first := rand.IntN(len(config.Servers))
-	client := &Client{config: config}
-	for kind := range callKinds {
-		client.health[kind] = newNodeHealth(kind, len(config.Servers), first)
-	}
-	for index, server := range config.Servers {
-		node, err := newNode(index, server, &config)
-		if err != nil {
-			client.Close()
-			return nil, &ConfigError{Server: server, Reason: err.Error()}
-		}
-		client.nodes = append(client.nodes, node)
-	}
-	return client, nil
-}
-
-func newNode(index int, server string, config *Config) (*node, error) {
-	if _, _, err := net.SplitHostPort(server); err != nil {
-		return nil, err
-	}
-	transport := insecure.NewCredentials()
-	if config.TLS != nil {
-		transport = credentials.NewTLS(config.TLS)
-	}
-	reconnect := backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second}
-	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(transport),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: config.ConnectTimeout}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingInterval, Timeout: pingTimeout, PermitWithoutStream: true}),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(config.MaxResponseBytes)),
-		grpc.WithDisableServiceConfig(),
-	}
-	if config.Token != "" {
-		options = append(options, grpc.WithPerRPCCredentials(bearerToken(config.Token)))
-	}
-	options = append(options, config.DialOptions...)
-	connection, err := grpc.NewClient(server, options...)
+	nodes, err := newNodeSet(&config)
 	if err != nil {
 		return nil, err
 	}
-	return &node{
-		index:      index,
-		server:     server,
-		connection: connection,
-		cache:      inferencecache.NewInferenceCacheClient(connection),
-		engines:    engine.NewEngineReportsClient(connection),
-	}, nil
+	return &Client{config: config, nodes: nodes}, nil
 }
 
 // bearerToken adds a token to the headers of all calls.
@@ -107,13 +40,7 @@ func (bearerToken) RequireTransportSecurity() bool { return false }
 
 // Close ends all connections, and with them all calls and streams.
 func (c *Client) Close() error {
-	var first error
-	for _, node := range c.nodes {
-		if err := node.connection.Close(); err != nil && first == nil {
-			first = err
-		}
-	}
-	return first
+	return c.nodes.close()
 }
 
 // LookupRoute returns the replicas that hold the beginning of a prompt, best first. The prompt is given as hashes, token ids or text. If there

@@ -39,13 +39,13 @@ type fakeNode struct {
 	events func(*inferencecache.StreamEventsRequest, grpc.ServerStreamingServer[inferencecache.CacheEvent]) error
 }
 
-func startNode(t *testing.T, answer func(context.Context) error) *fakeNode {
+func startNode(t *testing.T, answer func(context.Context) error, options ...grpc.ServerOption) *fakeNode {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	node := &fakeNode{address: listener.Addr().String(), server: grpc.NewServer(), answer: answer}
+	node := &fakeNode{address: listener.Addr().String(), server: grpc.NewServer(options...), answer: answer}
 	inferencecache.RegisterInferenceCacheServer(node.server, node)
 	engine.RegisterEngineReportsServer(node.server, node)
 	go node.server.Serve(listener)
@@ -132,7 +132,7 @@ func newClient(t *testing.T, config Config, nodes ...*fakeNode) *Client {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { client.Close() })
-	for _, health := range client.health {
+	for _, health := range client.nodes.health {
 		health.turn = 0
 		health.minDelay = maxDelay
 		health.firstBackoff = maxBackoff
@@ -161,12 +161,14 @@ func TestHealthyNodesTakeTurns(t *testing.T) {
 }
 
 func TestTheBackoffOfANodeDoubles(t *testing.T) {
-	health := newNodeHealth(read, 2, 0)
+	failed := &node{}
+	health := newNodeHealth(read)
+	health.setNodes([]*node{{}, failed}, 0)
 	start := time.Now()
-	health.avoid(1, start, noAnswer)
+	health.avoid(failed, start, noAnswer)
 	var probes []int
 	for second := range 100 {
-		if health.takeProbe(start.Add(time.Duration(second)*time.Second)) == 1 {
+		if health.takeProbe(start.Add(time.Duration(second)*time.Second)) == failed {
 			probes = append(probes, second)
 		}
 	}

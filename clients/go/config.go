@@ -10,7 +10,7 @@ import (
 
 // Config is the configuration of a [Client]. Only Servers is required. Other fields have a default, which their zero value stands for.
 type Config struct {
-	// Servers has the gRPC addresses of the nodes, as host:port.
+	// Servers has the gRPC addresses of the nodes, as host:port. Each address of a name is a node.
 	Servers []string
 	// Token is sent with all calls, if it isn't empty.
 	Token string

@@ -18,8 +18,6 @@ const (
 	recheckAfter = time.Second
 	// noAnswer is the staleness of a node that has failed or is silent.
 	noAnswer = time.Duration(math.MaxInt64)
-	// noNode stands for the index of a node where there is none.
-	noNode = -1
 )
 
 // callKind is a kind of calls with its own timeout and health of the nodes.
@@ -46,8 +44,12 @@ type nodeHealth struct {
 	minDelay     time.Duration
 	firstBackoff time.Duration
 
-	mu    sync.Mutex
-	nodes []nodeState
+	mu     sync.Mutex
+	nodes  []*node
+	states map[*node]*nodeState
+	// version changes with the list of nodes.
+	version int
+	// turn is an index of nodes.
 	turn  int
 	delay time.Duration
 }
@@ -62,52 +64,75 @@ type nodeState struct {
 	currentAt time.Time
 }
 
-func newNodeHealth(kind callKind, nodes, first int) *nodeHealth {
-	return &nodeHealth{
-		kind:         kind,
-		minDelay:     minDelays[kind],
-		firstBackoff: time.Second,
-		nodes:        make([]nodeState, nodes),
-		turn:         first,
+func newNodeHealth(kind callKind) *nodeHealth {
+	return &nodeHealth{kind: kind, minDelay: minDelays[kind], firstBackoff: time.Second}
+}
+
+// setNodes replaces the nodes, of which there must be at least one. A node that remains keeps its health and its turn.
+// Otherwise the turn passes to the index first.
+func (h *nodeHealth) setNodes(nodes []*node, first int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	states := map[*node]*nodeState{}
+	for index, node := range nodes {
+		states[node] = h.state(node)
+		if len(h.nodes) > 0 && node == h.nodes[h.turn] {
+			first = index
+		}
 	}
+	h.nodes = nodes
+	h.states = states
+	h.turn = first
+	h.version++
+}
+
+func (h *nodeHealth) currentVersion() int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.version
+}
+
+// state returns the health of a node. Changes to the health of a removed node are discarded.
+func (h *nodeHealth) state(node *node) *nodeState {
+	if state, ok := h.states[node]; ok {
+		return state
+	}
+	return &nodeState{}
 }
 
 // order returns the nodes in the order of a call: healthy nodes, stale nodes by freshness, failed nodes.
-func (h *nodeHealth) order() []int {
+func (h *nodeHealth) order() []*node {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	order := make([]int, len(h.nodes))
-	for i := range order {
-		order[i] = (h.turn + i) % len(order)
-	}
-	slices.SortStableFunc(order, func(a, b int) int {
+	order := slices.Concat(h.nodes[h.turn:], h.nodes[:h.turn])
+	slices.SortStableFunc(order, func(a, b *node) int {
 		return cmp.Or(
-			cmp.Compare(min(h.nodes[a].failures, 1), min(h.nodes[b].failures, 1)),
-			h.nodes[b].currentAt.Compare(h.nodes[a].currentAt),
-			h.nodes[a].failedAt.Compare(h.nodes[b].failedAt),
+			cmp.Compare(min(h.states[a].failures, 1), min(h.states[b].failures, 1)),
+			h.states[b].currentAt.Compare(h.states[a].currentAt),
+			h.states[a].failedAt.Compare(h.states[b].failedAt),
 		)
 	})
-	h.turn = order[0]
+	h.turn = slices.Index(h.nodes, order[0])
 	if h.kind != write {
 		h.turn = (h.turn + 1) % len(order)
 	}
 	return order
 }
 
-// takeProbe returns an avoided node whose backoff has ended, or noNode. It starts the node's next backoff.
-func (h *nodeHealth) takeProbe(now time.Time) int {
+// takeProbe returns an avoided node whose backoff has ended, or nil. It starts the node's next backoff.
+func (h *nodeHealth) takeProbe(now time.Time) *node {
 	if h.kind == write {
-		return noNode
+		return nil
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for index := range h.nodes {
-		if node := &h.nodes[index]; node.failures > 0 && !now.Before(node.probeAt) {
-			h.backOff(node, now)
-			return index
+	for _, node := range h.nodes {
+		if state := h.states[node]; state.failures > 0 && !now.Before(state.probeAt) {
+			h.backOff(state, now)
+			return node
 		}
 	}
-	return noNode
+	return nil
 }
 
 func (h *nodeHealth) backOff(node *nodeState, now time.Time) {
@@ -116,10 +141,10 @@ func (h *nodeHealth) backOff(node *nodeState, now time.Time) {
 }
 
 // avoid records that a node has failed, is silent, or has given a stale answer.
-func (h *nodeHealth) avoid(index int, now time.Time, staleness time.Duration) {
+func (h *nodeHealth) avoid(avoided *node, now time.Time, staleness time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	node := &h.nodes[index]
+	node := h.state(avoided)
 	node.failedAt = now
 	node.currentAt = time.Time{}
 	if staleness != noAnswer {
@@ -131,19 +156,19 @@ func (h *nodeHealth) avoid(index int, now time.Time, staleness time.Duration) {
 }
 
 // restore records a fresh answer.
-func (h *nodeHealth) restore(index int) {
+func (h *nodeHealth) restore(node *node) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.nodes[index] = nodeState{}
+	*h.state(node) = nodeState{}
 }
 
 // mayBeFresher returns false if a node keeps failing, and is known to be no fresher than another node.
-func (h *nodeHealth) mayBeFresher(index, than int, now time.Time) bool {
+func (h *nodeHealth) mayBeFresher(candidate, than *node, now time.Time) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	node := h.nodes[index]
+	node := h.state(candidate)
 	keepsFailing := node.failures > 1 && now.Sub(node.failedAt) < recheckAfter
-	return !keepsFailing || node.currentAt.After(h.nodes[than].currentAt)
+	return !keepsFailing || node.currentAt.After(h.state(than).currentAt)
 }
 
 // currentDelay returns the time for which a call waits for a node before it calls the next one.

@@ -6,6 +6,7 @@ import (
 	"io"
 	"math"
 	"strconv"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -127,17 +128,20 @@ func (s *Stream[M]) Server() string {
 
 // connect opens the stream on the best node that accepts it.
 func (s *Stream[M]) connect() error {
-	opened := make([]*nodeStream[M], len(s.client.nodes))
+	var mu sync.Mutex
+	var opened []*nodeStream[M]
 	best := call(s.ctx, s.client, read, func(ctx context.Context, node *node) reply[*nodeStream[M]] {
 		stream, err := s.connectTo(ctx, node)
 		if err != nil {
 			return reply[*nodeStream[M]]{err: err}
 		}
-		opened[node.index] = stream
+		mu.Lock()
+		defer mu.Unlock()
+		opened = append(opened, stream)
 		return reply[*nodeStream[M]]{message: stream, header: stream.header}
 	})
 	for _, stream := range opened {
-		if stream != nil && stream != best.message {
+		if stream != best.message {
 			stream.cancel()
 		}
 	}
@@ -152,6 +156,7 @@ func (s *Stream[M]) connect() error {
 // connectTo opens the stream on a node. attempt limits the time until it is open.
 func (s *Stream[M]) connectTo(attempt context.Context, node *node) (*nodeStream[M], error) {
 	ctx, cancel := context.WithCancel(s.ctx)
+	context.AfterFunc(ctx, s.client.nodes.hold(node))
 	keep := context.AfterFunc(attempt, cancel)
 	stream, err := s.open(ctx, node)
 	var header metadata.MD
@@ -194,7 +199,7 @@ func (s *Stream[M]) disconnect(err error) error {
 	}
 	s.failure.Attempts++
 	s.failure.add(current.node.server, err)
-	s.client.health[read].avoid(current.node.index, now, noAnswer)
+	s.client.nodes.health[read].avoid(current.node, now, noAnswer)
 	if now.Sub(s.failingSince) > timeout {
 		failure := s.failure
 		s.failure = nil

@@ -33,13 +33,18 @@ class FakeNode(grpc.GenericRpcHandler):
     code: grpc.StatusCode | None = None
     hangs: bool = False
     stops_after_events: bool = False
+    credentials: grpc.ServerCredentials | None = None
     requests: list[Any] = field(default_factory=list)
     headers: list[dict[str, str | bytes]] = field(default_factory=list)
     released: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self) -> None:
         self._server = grpc.server(ThreadPoolExecutor(16), handlers=[self])
-        self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
+        if self.credentials is None:
+            port = self._server.add_insecure_port("127.0.0.1:0")
+        else:
+            port = self._server.add_secure_port("127.0.0.1:0", self.credentials)
+        self.address = f"127.0.0.1:{port}"
         self._server.start()
 
     def stop(self) -> None:

@@ -89,7 +89,7 @@ async def test_a_token_that_cant_be_read_breaks_no_lookup(connect: Connect, fake
 async def test_a_report_is_repeated_on_the_next_node(connect: Connect, fake_node: Fake) -> None:
     full, good = fake_node(code=grpc.StatusCode.RESOURCE_EXHAUSTED), fake_node()
     client = connect([full.address, good.address])
-    client._config.health[_health.Kind.WRITE]._turn = 0
+    client._config.nodes.health[_health.Kind.WRITE]._turn = 0
     for _ in range(4):
         await result(client.publish_event(prefixd.EventType.ALL_CLEARED, "r", "m"))
     assert (len(full.requests), len(good.requests)) == (1, 4)

@@ -27,7 +27,7 @@ class AsyncClient:
     Each call goes to one node and, if that node fails, is silent or is stale, to the next one. The first call connects.
 
     Args:
-        servers: gRPC addresses of all nodes, as host:port.
+        servers: gRPC addresses of all nodes, as host:port. Each address of a name is a node.
         tenant: Tenant of all calls that name no other.
         hash_scheme: Name of the method that computes the hashes. It must be the one that the engines' sidecars report.
         token: Bearer token, or a function that returns the current one.

@@ -45,7 +45,7 @@ class AsyncRouteClient:
             raise ValueError(f"invalid URLs {urls!r}: use http://host:port, with the port of --route-addr")
         self._token = token
         self._timeout = timeout
-        self._health = NodeHealth(Kind.READ, len(self._urls), 0)
+        self._health = NodeHealth(Kind.READ, range(len(self._urls)), 0)
         self._http = httpx.AsyncClient(verify=tls or True, trust_env=False)
         self._failures = (httpx.HTTPError, ValueError, LookupError)
 

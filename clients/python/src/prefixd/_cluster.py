@@ -7,7 +7,7 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Iterable
 from types import ModuleType
-from typing import Any, Generic
+from typing import Any, Generic, TypeVar
 
 import grpc
 import grpc.aio
@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from prefixd._config import CHANNEL_OPTIONS, Config
 from prefixd._health import Kind
 from prefixd._messages import Method, Response, stale_ms
+from prefixd._nodes import Target
 
 _RECONNECT_S = 5.0
 """Time for which a failed connection is repaired in the background."""
@@ -26,8 +27,10 @@ class _Connection:
 
     _grpc: ModuleType
 
-    def __init__(self, address: str, config: Config) -> None:
-        self.address = address
+    def __init__(self, target: Target, config: Config) -> None:
+        self.users = 0
+        """Number of calls and streams that hold the connection."""
+        self._target = target
         self._config = config
         self._lock = threading.Lock()
         self._channel: Any = None
@@ -37,17 +40,20 @@ class _Connection:
         with self._lock:
             if method.path not in self._calls:
                 if self._channel is None:
-                    credentials = self._config.credentials
-                    self._channel = (
-                        self._grpc.insecure_channel(self.address, options=CHANNEL_OPTIONS)
-                        if credentials is None
-                        else self._grpc.secure_channel(self.address, credentials, options=CHANNEL_OPTIONS)
-                    )
+                    self._channel = self._create_channel()
                     self._on_channel()
                 self._calls[method.path] = getattr(self._channel, kind)(
                     method.path, request_serializer=_serialize, response_deserializer=method.response.FromString
                 )
             return self._calls[method.path]
+
+    def _create_channel(self) -> Any:
+        address = self._target.address or self._target.server
+        # TLS verifies the authority.
+        options = (*CHANNEL_OPTIONS, ("grpc.default_authority", self._target.server))
+        if self._config.credentials is None:
+            return self._grpc.insecure_channel(address, options=options)
+        return self._grpc.secure_channel(address, self._config.credentials, options=options)
 
     def _on_channel(self) -> None:
         """Called after the channel was created."""
@@ -64,8 +70,8 @@ class Node(_Connection):
 
     _grpc = grpc
 
-    def __init__(self, address: str, config: Config) -> None:
-        super().__init__(address, config)
+    def __init__(self, target: Target, config: Config) -> None:
+        super().__init__(target, config)
         # An open channel would keep a process from ending.
         self._channels: list[grpc.Channel] = []
         weakref.finalize(self, _close_all, self._channels)
@@ -122,12 +128,56 @@ class AsyncNode(_Connection):
             await self._channel.close()
 
 
+Connection = TypeVar("Connection", bound=_Connection)
+
+
+class _Connections(Generic[Connection]):
+    """Connections to the current nodes, and to removed nodes that a call or a stream still uses. It is thread-safe."""
+
+    def __init__(self, kind: type[Connection], config: Config) -> None:
+        self._kind = kind
+        self._config = config
+        self._lock = threading.Lock()
+        self._open: dict[Target, Connection] = {}
+
+    def hold(self, target: Target) -> Connection:
+        """Returns the connection to a node, which stays open until `release`."""
+        with self._lock:
+            if target not in self._open:
+                self._open[target] = self._kind(target, self._config)
+            self._open[target].users += 1
+            return self._open[target]
+
+    def hold_until_done(self, target: Target, stream: Any) -> None:
+        """Keeps the connection to a node open until a stream ends."""
+        connection = self.hold(target)
+        stream.add_done_callback(lambda _: self.release([connection]))
+
+    def release(self, connections: Iterable[Connection]) -> None:
+        """Undoes one `hold` of each connection."""
+        with self._lock:
+            for connection in connections:
+                connection.users -= 1
+
+    def take_unused(self) -> list[Connection]:
+        """Returns the connections to removed nodes that nothing holds. The caller closes them."""
+        with self._lock:
+            current = self._config.nodes.targets
+            unused = [target for target, connection in self._open.items() if connection.users == 0 and target not in current]
+            return [self._open.pop(target) for target in unused]
+
+    def all(self) -> list[Connection]:
+        """Returns all connections."""
+        with self._lock:
+            return list(self._open.values())
+
+
 class Cluster:
     """Calls the nodes of a cluster, without asyncio."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
-        self.nodes = [Node(address, config) for address in config.servers]
+        self._connections = _Connections(Node, config)
 
     def call(self, method: Method[Response], request: Message, timeout: float | None = None) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
@@ -141,42 +191,55 @@ class Cluster:
 
     def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], str]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
+        self._close_unused()
         attempts = self.config.attempts(method.kind, timeout)
+        held: dict[Target, Node] = {}
         outcomes: queue.SimpleQueue[Any] = queue.SimpleQueue()
         # The node of each call that wasn't cancelled.
-        calls: dict[Any, int] = {}
+        calls: dict[Any, Target] = {}
         best = None
         try:
             while (now := time.monotonic()) < attempts.ends_at:
-                if (index := attempts.next(now)) is not None:
+                self.config.nodes.refresh(now, after_failure=attempts.count > 0)
+                if (target := attempts.next(now)) is not None:
+                    if target not in held:
+                        held[target] = self._connections.hold(target)
                     if method.kind is Kind.WRITE:
                         _cancel_all(calls)
-                    calls[self.nodes[index].start(method, request, attempts.deadline - now, outcomes.put)] = index
+                    calls[held[target].start(method, request, attempts.deadline - now, outcomes.put)] = target
                 try:
                     call = outcomes.get(timeout=attempts.wait_s(time.monotonic()))
                 except queue.Empty:
                     continue
                 if call not in calls:
                     continue
-                index = calls[call]
+                target = calls[call]
                 if call.done() and call.code() is not grpc.StatusCode.OK:
                     if call.code() is grpc.StatusCode.UNAVAILABLE:
-                        self.nodes[index].reconnect()
-                    attempts.failed(index, call, time.monotonic())
+                        held[target].reconnect()
+                    attempts.failed(target, call, time.monotonic())
                     continue
                 headers = _texts(call.initial_metadata())
-                if attempts.answered(index, stale_ms(headers), time.monotonic()):
-                    best = (call, headers, self.nodes[index].address)
+                if attempts.answered(target, stale_ms(headers), time.monotonic()):
+                    best = (call, headers, target)
             if best is None:
                 raise attempts.give_up(now)
-            del calls[best[0]]
-            return best
+            call, headers, target = best
+            del calls[call]
+            if method.streams_responses:
+                self._connections.hold_until_done(target, call)
+            return call, headers, str(target)
         finally:
             _cancel_all(calls)
+            self._connections.release(held.values())
+
+    def _close_unused(self) -> None:
+        for node in self._connections.take_unused():
+            node.close()
 
     def close(self) -> None:
         """Closes all connections."""
-        for node in self.nodes:
+        for node in self._connections.all():
             node.close()
 
 
@@ -185,7 +248,7 @@ class AsyncCluster:
 
     def __init__(self, config: Config) -> None:
         self.config = config
-        self.nodes = [AsyncNode(address, config) for address in config.servers]
+        self._connections = _Connections(AsyncNode, config)
 
     async def call(self, method: Method[Response], request: Message, timeout: float | None = None) -> tuple[Response, dict[str, str], str]:
         """Returns the best answer of the nodes, its headers and the address of its node."""
@@ -199,45 +262,58 @@ class AsyncCluster:
 
     async def _best_call(self, method: Method[Response], request: Message, timeout: float | None) -> tuple[Any, dict[str, str], str]:
         """Makes the attempts of a call. Returns the gRPC call with the best answer, and cancels the others."""
+        await self._close_unused()
         attempts = self.config.attempts(method.kind, timeout)
+        held: dict[Target, AsyncNode] = {}
         # The node of each call that wasn't cancelled.
-        calls: dict[Any, int] = {}
+        calls: dict[Any, Target] = {}
         # Tasks that end when their call has ended, or when the node has accepted its stream.
         waiting: dict[asyncio.Task[Any], Any] = {}
         best = None
         try:
             while (now := time.monotonic()) < attempts.ends_at:
-                if (index := attempts.next(now)) is not None:
+                self.config.nodes.refresh(now, after_failure=attempts.count > 0)
+                if (target := attempts.next(now)) is not None:
+                    if target not in held:
+                        held[target] = self._connections.hold(target)
                     if method.kind is Kind.WRITE:
                         _cancel_all(waiting)
                         _cancel_all(calls)
-                    call = self.nodes[index].start(method, request, attempts.deadline - now)
-                    calls[call] = index
+                    call = held[target].start(method, request, attempts.deadline - now)
+                    calls[call] = target
                     waiting[asyncio.create_task(call.initial_metadata() if method.streams_responses else call.code())] = call
                 task = await _first_done(waiting, attempts.wait_s(time.monotonic()))
                 if task is None:
                     continue
                 call = waiting.pop(task)
-                index = calls[call]
+                target = calls[call]
                 metadata = await call.initial_metadata()
                 if call.done() and (code := await call.code()) is not grpc.StatusCode.OK:
                     error = grpc.aio.AioRpcError(code, metadata, await call.trailing_metadata(), await call.details())
-                    attempts.failed(index, error, time.monotonic())
+                    attempts.failed(target, error, time.monotonic())
                     continue
                 headers = _texts(metadata)
-                if attempts.answered(index, stale_ms(headers), time.monotonic()):
-                    best = (call, headers, self.nodes[index].address)
+                if attempts.answered(target, stale_ms(headers), time.monotonic()):
+                    best = (call, headers, target)
             if best is None:
                 raise attempts.give_up(now)
-            del calls[best[0]]
-            return best
+            call, headers, target = best
+            del calls[call]
+            if method.streams_responses:
+                self._connections.hold_until_done(target, call)
+            return call, headers, str(target)
         finally:
             _cancel_all(waiting)
             _cancel_all(calls)
+            self._connections.release(held.values())
+
+    async def _close_unused(self) -> None:
+        for node in self._connections.take_unused():
+            await node.close()
 
     async def close(self) -> None:
         """Closes all connections."""
-        for node in self.nodes:
+        for node in self._connections.all():
             await node.close()
 
 

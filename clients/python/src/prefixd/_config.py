@@ -1,13 +1,13 @@
 """Settings of a client."""
 
-import random
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 import grpc
 
-from prefixd._health import Kind, NodeHealth
+from prefixd._health import Kind
+from prefixd._nodes import Nodes
 from prefixd._retry import Attempts
 from prefixd.errors import RefusedError
 
@@ -44,12 +44,10 @@ class Config:
     lookup_timeout: float
     timeout: float
     write_timeout: float
-    health: dict[Kind, NodeHealth] = field(init=False)
-    """Health for each kind of call, because a node that can't commit still answers lookups."""
+    nodes: Nodes = field(init=False)
 
     def __post_init__(self) -> None:
-        first = random.randrange(len(self.servers))
-        object.__setattr__(self, "health", {kind: NodeHealth(kind, len(self.servers), first) for kind in Kind})
+        object.__setattr__(self, "nodes", Nodes(self.servers))
 
     def metadata(self, kind: Kind) -> tuple[tuple[str, str], ...]:
         """Returns the request headers."""
@@ -62,7 +60,7 @@ class Config:
     def attempts(self, kind: Kind, timeout: float | None = None) -> Attempts:
         """Returns the attempts of a new call."""
         default = self.timeout if kind is Kind.READ else self.write_timeout
-        return Attempts(self.servers, self.health[kind], kind, time.monotonic(), default if timeout is None else timeout)
+        return Attempts(self.nodes.health[kind], kind, time.monotonic(), default if timeout is None else timeout)
 
 
 def bearer(token: Token | None) -> dict[str, str]:

@@ -3,7 +3,12 @@
 import enum
 import math
 import threading
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+Key = TypeVar("Key", bound=Hashable)
+"""Identifies a node."""
 
 MIN_HEDGE_DELAY_S = 0.05
 """Shortest delay of a read, and the delay after a probe."""
@@ -42,56 +47,73 @@ class _Node:
         self.failures += 1
 
 
-class NodeHealth:
+class NodeHealth(Generic[Key]):
     """Health of all nodes. Times are those of `time.monotonic`. It is thread-safe."""
 
-    def __init__(self, kind: Kind, nodes: int, first: int) -> None:
+    def __init__(self, kind: Kind, nodes: Sequence[Key], first: int) -> None:
         self._kind = kind
-        self._nodes = [_Node() for _ in range(nodes)]
+        self._nodes = {key: _Node() for key in nodes}
         self._turn = first
         self._lock = threading.Lock()
         self.delay_s = _MIN_DELAY_S[kind]
         """Time for which a call waits for a node before it calls the next one."""
+        self.version = 0
+        """Changes with the set of nodes."""
 
-    def order(self) -> list[int]:
+    def set_nodes(self, nodes: Sequence[Key], first: int) -> None:
+        """Replaces the nodes. A node that remains keeps its health and its turn. Otherwise the turn passes to `nodes[first]`."""
+        with self._lock:
+            next_key = list(self._nodes)[self._turn]
+            self._turn = nodes.index(next_key) if next_key in nodes else first
+            self._nodes = {key: self._node(key) for key in nodes}
+            self.version += 1
+
+    def _node(self, key: Key) -> _Node:
+        """Returns the health of a node. Changes to the health of a removed node are discarded."""
+        return self._nodes.get(key) or _Node()
+
+    def order(self) -> list[Key]:
         """Returns the nodes in the order of a call: healthy nodes, stale nodes by freshness, failed nodes."""
         with self._lock:
-            order = [*range(self._turn, len(self._nodes)), *range(self._turn)]
+            keys = list(self._nodes)
+            order = keys[self._turn :] + keys[: self._turn]
             order.sort(key=lambda node: (-self._nodes[node].current_at, self._nodes[node].failed_at))
-            self._turn = order[0] if self._kind is Kind.WRITE else (order[0] + 1) % len(order)
+            first = keys.index(order[0])
+            self._turn = first if self._kind is Kind.WRITE else (first + 1) % len(order)
             return order
 
-    def take_probe(self, now: float) -> int | None:
+    def take_probe(self, now: float) -> Key | None:
         """Returns an avoided node whose backoff has ended, and starts its next backoff."""
         if self._kind is Kind.WRITE:
             return None
         with self._lock:
-            for index, node in enumerate(self._nodes):
+            for key, node in self._nodes.items():
                 if node.failures > 0 and now >= node.probe_at:
                     node.back_off(now)
-                    return index
+                    return key
         return None
 
-    def avoid(self, index: int, now: float, stale_s: float = math.inf) -> None:
+    def avoid(self, key: Key, now: float, stale_s: float = math.inf) -> None:
         """Records that a node has failed, is silent, or has given a stale answer."""
         with self._lock:
-            node = self._nodes[index]
+            node = self._node(key)
             node.failed_at = now
             node.current_at = now - stale_s
             if now >= node.probe_at:
                 node.back_off(now)
 
-    def restore(self, index: int) -> None:
+    def restore(self, key: Key) -> None:
         """Records a fresh answer."""
         with self._lock:
-            self._nodes[index] = _Node()
+            if key in self._nodes:
+                self._nodes[key] = _Node()
 
-    def may_be_fresher(self, index: int, than: int, now: float) -> bool:
+    def may_be_fresher(self, key: Key, than: Key, now: float) -> bool:
         """Returns false if a node keeps failing, and is known to be no fresher than another node."""
         with self._lock:
-            node = self._nodes[index]
+            node = self._node(key)
             keeps_failing = node.failures > 1 and now < node.failed_at + _RECHECK_S
-            return not keeps_failing or node.current_at > self._nodes[than].current_at
+            return not keeps_failing or node.current_at > self._node(than).current_at
 
     def adapt_delay(self, duration_s: float) -> None:
         """Moves the delay toward twice the duration of a call. One slow call at most doubles it."""

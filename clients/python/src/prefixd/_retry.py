@@ -1,12 +1,11 @@
 """Decides which nodes get a call, and when. It does no IO. The rules are in docs/client-failover.md."""
 
-import math
 import random
-from collections.abc import Sequence
 
 import grpc
 
 from prefixd._health import MIN_HEDGE_DELAY_S, Kind, NodeHealth
+from prefixd._nodes import Target
 from prefixd.errors import RefusedError, UnavailableError
 
 _MAX_FRESH_MS = 1_500
@@ -20,16 +19,16 @@ _RETRYABLE = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, g
 class Attempts:
     """Attempts of one call. The caller starts those that `next` names, and reports their outcomes, until `ends_at`."""
 
-    def __init__(self, servers: Sequence[str], health: NodeHealth, kind: Kind, now: float, timeout_s: float) -> None:
-        self._servers = servers
+    def __init__(self, health: NodeHealth[Target], kind: Kind, now: float, timeout_s: float) -> None:
         self._health = health
         self._kind = kind
         self._started = now
         self.deadline = now + timeout_s
         self.ends_at = self.deadline
         self._delay_s = health.delay_s
-        self._count = 0
+        self.count = 0
         self._next_at = now
+        self._version = health.version
         # Nodes that this round hasn't called yet.
         self._queue = health.order()
         self._probe = health.take_probe(now)
@@ -37,20 +36,20 @@ class Attempts:
             self._queue.remove(self._probe)
             self._queue.insert(0, self._probe)
         # Start of each running attempt, by node.
-        self._running: dict[int, float] = {}
+        self._running: dict[Target, float] = {}
         # Node whose delay ends at `_next_at`.
-        self._awaited: int | None = None
+        self._awaited: Target | None = None
         # Staleness and node of the freshest answer.
-        self._best: tuple[int, int] | None = None
+        self._best: tuple[int, Target] | None = None
         # Last failure other than a timeout.
-        self._failure: tuple[int, grpc.RpcError] | None = None
-        self._timed_out: int | None = None
+        self._failure: tuple[Target, grpc.RpcError] | None = None
+        self._timed_out: Target | None = None
 
     def wait_s(self, now: float) -> float:
         """Returns the time for which the caller waits for an outcome before it calls `next` again."""
         return max(min(self._next_at, self.ends_at) - now, 0.0)
 
-    def next(self, now: float) -> int | None:
+    def next(self, now: float) -> Target | None:
         """Returns the node to call now, if any. The caller cancels the previous attempt of a `Kind.WRITE`."""
         if now < self._next_at:
             return None
@@ -61,7 +60,8 @@ class Attempts:
             self._awaited = None
         self._update_queue(now)
         if not self._queue:
-            self._next_at = math.inf
+            # A name may resolve to another node in the meantime.
+            self._next_at = now + MIN_HEDGE_DELAY_S
             if not any(self._may_improve(node, now) for node in self._running):
                 self.ends_at = now
             return None
@@ -74,10 +74,10 @@ class Attempts:
         self._running[node] = now
         self._awaited = node
         self._next_at = now + delay_s
-        self._count += 1
+        self.count += 1
         return node
 
-    def answered(self, node: int, stale_ms: int, now: float) -> bool:
+    def answered(self, node: Target, stale_ms: int, now: float) -> bool:
         """Records an answer. Returns true if it is the freshest one so far."""
         if stale_ms <= _MAX_FRESH_MS:
             self._health.restore(node)
@@ -94,17 +94,17 @@ class Attempts:
         self._best = (stale_ms, node)
         return True
 
-    def failed(self, node: int, error: grpc.RpcError, now: float) -> None:
+    def failed(self, node: Target, error: grpc.RpcError, now: float) -> None:
         """Records a failure. Raises `RefusedError` if other nodes would fail in the same way."""
         if not is_retryable(error):
-            raise RefusedError(describe(self._servers[node], error)) from error
+            raise RefusedError(describe(str(node), error)) from error
         self._health.avoid(node, now)
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             self._timed_out = node
         else:
             self._timed_out = None
             self._failure = (node, error)
-        self._end_attempt(node, now + pause_after(self._count))
+        self._end_attempt(node, now + pause_after(self.count))
         if not self._running and self._next_at >= self.ends_at:
             self.ends_at = now
 
@@ -116,27 +116,31 @@ class Attempts:
         reasons = []
         if self._timed_out is not None:
             self._health.adapt_delay(now - self._started)
-            reasons.append(f"{self._servers[self._timed_out]} did not answer before the deadline of the call")
+            reasons.append(f"{self._timed_out} did not answer before the deadline of the call")
         if self._failure is not None:
             node, error = self._failure
-            reasons.append(describe(self._servers[node], error))
-        attempts = "1 attempt" if self._count == 1 else f"{self._count} attempts"
+            reasons.append(describe(str(node), error))
+        attempts = "1 attempt" if self.count == 1 else f"{self.count} attempts"
         return UnavailableError(f"gave up after {now - self._started:.1f} s and {attempts}: {'; before that '.join(reasons)}")
 
-    def _end_attempt(self, node: int, next_at: float) -> None:
+    def _end_attempt(self, node: Target, next_at: float) -> None:
         del self._running[node]
         if self._awaited in (None, node):
             self._awaited = None
             self._next_at = next_at
 
     def _update_queue(self, now: float) -> None:
-        """Begins another round, unless the call has a stale answer. Then it drops the nodes without a better one."""
-        if self._best is not None:
-            self._queue = [node for node in self._queue if self._may_improve(node, now)]
-        elif not self._queue:
-            self._queue = [node for node in self._health.order() if node not in self._running]
+        """Begins another round if the nodes have changed, or if a round has ended without an answer.
 
-    def _may_improve(self, node: int, now: float) -> bool:
+        If the call has a stale answer, drops the nodes without a better one.
+        """
+        best = None if self._best is None else self._best[1]
+        if self._version != self._health.version or (not self._queue and best is None):
+            self._version = self._health.version
+            self._queue = [node for node in self._health.order() if node not in self._running and node is not best]
+        self._queue = [node for node in self._queue if self._may_improve(node, now)]
+
+    def _may_improve(self, node: Target, now: float) -> bool:
         return self._best is None or self._health.may_be_fresher(node, self._best[1], now)
 
 

@@ -19,6 +19,8 @@ pub(crate) struct Attempts<'a> {
     next_at: Instant,
     /// Nodes that this round hasn't called yet.
     queue: Vec<usize>,
+    /// Version of the nodes in the queue.
+    version: u64,
     probe: Option<usize>,
     /// Start of each running attempt, by node.
     running: BTreeMap<usize, Instant>,
@@ -30,6 +32,7 @@ pub(crate) struct Attempts<'a> {
 
 impl<'a> Attempts<'a> {
     pub(crate) fn new(health: &'a NodeHealth, now: Instant, deadline: Instant, max_count: u32) -> Self {
+        let version = health.version();
         let mut queue = health.order();
         let probe = health.take_probe(now);
         if let Some(probe) = probe {
@@ -45,6 +48,7 @@ impl<'a> Attempts<'a> {
             max_count: max_count.max(1),
             next_at: now,
             queue,
+            version,
             probe,
             running: BTreeMap::new(),
             awaited: None,
@@ -80,7 +84,8 @@ impl<'a> Attempts<'a> {
         }
         self.update_queue(now);
         if self.queue.is_empty() || self.count >= self.max_count {
-            self.next_at = self.ends_at;
+            // A name may resolve to another node in the meantime.
+            self.next_at = now + MIN_HEDGE_DELAY;
             if !self.running.keys().any(|node| self.may_improve(*node, now)) {
                 self.ends_at = now;
             }
@@ -152,12 +157,18 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Begins another round, unless the call has a stale answer. Then it drops the nodes without a better one.
+    /// Begins another round if the nodes have changed, or if a round has ended without an answer. If the call has a
+    /// stale answer, drops the nodes without a better one.
     fn update_queue(&mut self, now: Instant) {
-        if self.best.is_some() {
+        let version = self.health.version();
+        let best = self.best.map(|(_, node)| node);
+        if version != self.version || (self.queue.is_empty() && best.is_none()) {
+            self.version = version;
+            self.queue = self.health.order();
+            self.queue.retain(|node| !self.running.contains_key(node) && Some(*node) != best);
+        }
+        if best.is_some() {
             self.queue = self.queue.iter().copied().filter(|node| self.may_improve(*node, now)).collect();
-        } else if self.queue.is_empty() {
-            self.queue = self.health.order().into_iter().filter(|node| !self.running.contains_key(node)).collect();
         }
     }
 

@@ -1,4 +1,4 @@
-//! [`Client`], with one connection for each node, and the retry loop of its calls.
+//! [`Client`], and the retry loop of its calls.
 
 mod engine_reports;
 mod streams;
@@ -6,43 +6,25 @@ mod streams;
 pub use streams::ClientStream;
 
 use crate::attempts::Attempts;
-use crate::health::{Kind, NodeHealth};
-use crate::{ClientConfig, Error, retry, tls_channel};
+use crate::health::Kind;
+use crate::nodes::{Node, NodeSet};
+use crate::{ClientConfig, Error, retry};
 use futures::stream::FuturesUnordered;
 use prefixd_proto::call_failure::{self, CallFailure};
-use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::inferencecache as pb;
-use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
 use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER, DRY_RUN_HEADER};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_stream::StreamExt;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
-
-type Stub = InferenceCacheClient<Channel>;
 
 /// Client of a cluster. Clones share connections and the health of nodes. Dropping the future of a call cancels it.
 #[derive(Clone)]
 pub struct Client {
-    inner: Arc<Inner>,
-}
-
-struct Inner {
-    config: ClientConfig,
-    nodes: Vec<Node>,
-    /// Each kind of call has its own health, because a node that can't commit still answers lookups.
-    reads: NodeHealth,
-    writes: NodeHealth,
-    engine_reports: NodeHealth,
-}
-
-struct Node {
-    endpoint: Arc<str>,
-    stub: Stub,
-    engine_stub: EngineReportsClient<Channel>,
+    inner: Arc<NodeSet>,
 }
 
 /// Response of a node.
@@ -50,8 +32,10 @@ struct Node {
 pub struct ClientResponse<T> {
     /// Message of the response.
     pub message: T,
-    /// Node that responded, as in [`ClientConfig::endpoints`].
+    /// Endpoint that responded, as in [`ClientConfig::endpoints`].
     pub endpoint: Arc<str>,
+    /// Node that responded, as errors name it: the endpoint and, for a resolved name, the address in parentheses.
+    pub node: Arc<str>,
     /// Number of attempts; 1 if the first node responded.
     pub attempts: u32,
     /// Headers of the response. For lookups, `x-prefixd-applied-index` and `x-prefixd-stale-ms` say how current the
@@ -65,16 +49,13 @@ impl Client {
     /// # Errors
     /// [`Error::NoEndpoints`], [`Error::BadEndpoint`] and [`Error::NoRuntime`].
     pub fn new(config: ClientConfig) -> Result<Self, Error> {
-        if config.endpoints.is_empty() {
-            return Err(Error::NoEndpoints);
-        }
-        let nodes =
-            config.endpoints.iter().map(|endpoint| Node::new(endpoint, &config)).collect::<Result<Vec<_>, _>>()?;
-        let first = rand::random_range(0..nodes.len());
-        let reads = NodeHealth::new(Kind::Read, nodes.len(), first);
-        let writes = NodeHealth::new(Kind::Write, nodes.len(), first);
-        let engine_reports = NodeHealth::new(Kind::EngineReport, nodes.len(), first);
-        Ok(Self { inner: Arc::new(Inner { config, nodes, reads, writes, engine_reports }) })
+        Ok(Self { inner: Arc::new(NodeSet::new(config)?) })
+    }
+
+    /// Takes over the addresses that another client has resolved, in case that the names no longer resolve. Use this
+    /// when replacing a client, for example to renew its credentials. Must be called within a tokio runtime.
+    pub fn copy_addresses(&self, previous: &Self) {
+        self.inner.copy_addresses(&previous.inner);
     }
 
     /// Looks up the replicas that hold the beginning of a prompt. If there are none, the response has no scores.
@@ -146,7 +127,7 @@ impl Client {
         F: Fn(&Node, Duration) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let Inner { config, nodes, reads, writes, engine_reports } = &*self.inner;
+        let NodeSet { config, reads, writes, engine_reports, .. } = &*self.inner;
         let (timeout, health) = match kind {
             Kind::Read => (config.read_deadline, reads),
             Kind::Write => (config.write_deadline, writes),
@@ -156,34 +137,42 @@ impl Client {
         let deadline = started + timeout;
         let mut attempts = Attempts::new(health, started, deadline, config.attempts_max);
         let mut running = FuturesUnordered::new();
+        let mut called: BTreeMap<usize, Arc<Node>> = BTreeMap::new();
         let mut best: Option<(usize, Response<T>)> = None;
         let mut failure: Option<(Arc<str>, Box<Status>)> = None;
         while !attempts.is_over(Instant::now()) {
-            if let Some(index) = attempts.next_node(Instant::now()) {
+            self.inner.refresh(Instant::now(), attempts.count() > 0);
+            if let Some(id) = attempts.next_node(Instant::now()) {
                 if kind == Kind::Write {
                     running.clear();
                 }
-                let attempt = attempt_on(&nodes[index], deadline.saturating_duration_since(Instant::now()));
-                running.push(async move { (index, attempt.await) });
+                let Some(node) = self.inner.get(id) else {
+                    // The node's address was removed a moment ago.
+                    attempts.failed(id, Instant::now(), Duration::ZERO);
+                    continue;
+                };
+                let attempt = attempt_on(&node, deadline.saturating_duration_since(Instant::now()));
+                called.insert(id, node);
+                running.push(async move { (id, attempt.await) });
             }
             if attempts.is_over(Instant::now()) {
                 break;
             }
-            let (index, outcome) = tokio::select! {
+            let (id, outcome) = tokio::select! {
                 biased;
                 Some(ended) = running.next() => ended,
                 () = tokio::time::sleep_until(attempts.wake_at()) => continue,
             };
             let status = match outcome {
                 Ok(response) => {
-                    if attempts.answered(index, staleness(response.metadata()), Instant::now()) {
-                        best = Some((index, response));
+                    if attempts.answered(id, staleness(response.metadata()), Instant::now()) {
+                        best = Some((id, response));
                     }
                     continue;
                 }
                 Err(status) => Box::new(status),
             };
-            let endpoint = Arc::clone(&nodes[index].endpoint);
+            let endpoint = Arc::clone(&called[&id].description);
             if !retry::is_retryable(&status) {
                 return Err(Error::Refused { endpoint, status });
             }
@@ -193,16 +182,19 @@ impl Client {
                 break;
             }
             let pause = retry::backoff(attempts.count(), config.backoff_base, config.backoff_max, rand::random());
-            attempts.failed(index, Instant::now(), pause);
+            attempts.failed(id, Instant::now(), pause);
             failure = Some((endpoint, status));
         }
-        if let Some((index, response)) = best {
-            return Ok(ClientResponse::new(response, &nodes[index], attempts.count()));
+        if let Some((id, response)) = best {
+            return Ok(ClientResponse::new(response, &called[&id], attempts.count()));
         }
         let ((endpoint, status), earlier) = match (attempts.give_up(Instant::now()), failure) {
             (None, Some(failure)) => (failure, None),
             (silent, failure) => {
-                let endpoint = Arc::clone(&nodes[silent.unwrap_or(0)].endpoint);
+                let endpoint = match silent {
+                    Some(id) => Arc::clone(&called[&id].description),
+                    None => Arc::from(config.endpoints[0].as_str()),
+                };
                 ((endpoint, Box::new(call_failure::deadline_exceeded())), failure)
             }
         };
@@ -237,49 +229,10 @@ impl Client {
     }
 }
 
-impl Node {
-    fn new(endpoint: &str, config: &ClientConfig) -> Result<Self, Error> {
-        let bad = |reason: String| Error::BadEndpoint { endpoint: endpoint.to_owned(), reason };
-        let address = match endpoint.split_once("://") {
-            None => format!("http://{endpoint}"),
-            Some(("http", _)) if config.tls.is_none() => endpoint.to_owned(),
-            // TLS is part of the connector, so the URI has the scheme http in either case.
-            Some(("https", address)) if config.tls.is_some() => format!("http://{address}"),
-            Some(("https", _)) => return Err(bad("https needs a TLS configuration".into())),
-            Some(("http", _)) => return Err(bad("TLS is configured: use host:port or https://host:port".into())),
-            Some(_) => return Err(bad("use host:port, http://host:port or https://host:port".into())),
-        };
-        let target = Endpoint::from_shared(address).map_err(|error| bad(error.to_string()))?;
-        if target.uri().port_u16().is_none() {
-            return Err(bad("the port is missing: use host:port".into()));
-        }
-        if tokio::runtime::Handle::try_current().is_err() {
-            return Err(Error::NoRuntime);
-        }
-        let target = target
-            .connect_timeout(config.connect_timeout)
-            .http2_keep_alive_interval(config.keepalive)
-            .keep_alive_timeout(config.keepalive)
-            .keep_alive_while_idle(true)
-            .tcp_nodelay(true);
-        let channel = match &config.tls {
-            Some(tls) => tls_channel::connect_lazy(&target, tls.clone()),
-            None => target.connect_lazy(),
-        };
-        let engine_stub = EngineReportsClient::new(channel.clone())
-            .max_decoding_message_size(config.message_bytes_max)
-            .max_encoding_message_size(config.message_bytes_max);
-        let stub = InferenceCacheClient::new(channel)
-            .max_decoding_message_size(config.message_bytes_max)
-            .max_encoding_message_size(config.message_bytes_max);
-        Ok(Self { endpoint: endpoint.into(), stub, engine_stub })
-    }
-}
-
 impl<T> ClientResponse<T> {
     fn new(response: Response<T>, node: &Node, attempts: u32) -> Self {
         let (headers, message, _) = response.into_parts();
-        Self { message, endpoint: Arc::clone(&node.endpoint), attempts, headers }
+        Self { message, endpoint: Arc::clone(&node.endpoint), node: Arc::clone(&node.description), attempts, headers }
     }
 }
 
@@ -293,7 +246,7 @@ fn accepted(answer: ClientResponse<pb::Ack>) -> Result<ClientResponse<pb::Ack>, 
     if answer.message.accepted {
         return Ok(answer);
     }
-    Err(Error::NotAccepted { endpoint: answer.endpoint, reason_code: answer.message.reason_code })
+    Err(Error::NotAccepted { endpoint: answer.node, reason_code: answer.message.reason_code })
 }
 
 #[cfg(test)]

@@ -7,9 +7,10 @@ use tonic::metadata::AsciiMetadataValue;
 /// Configuration of a [`Client`](crate::Client).
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// gRPC addresses of the nodes, as `host:port`, `http://host:port` or, with TLS, `https://host:port`.
+    /// gRPC addresses of the nodes, as `host:port`, `http://host:port` or, with TLS, `https://host:port`. Each
+    /// address of a name is a node.
     pub endpoints: Vec<String>,
-    /// Timeout of a read (`lookup`, `cache_state`, `heartbeat`, `find_ancestors`) with all attempts.
+    /// Timeout of a read (`lookup`, `cache_state`, `heartbeat`) with all attempts.
     pub read_deadline: Duration,
     /// Timeout of a write (`report`, `publish`, `register`, `report_changes`) with all attempts.
     pub write_deadline: Duration,

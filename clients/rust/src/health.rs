@@ -1,6 +1,7 @@
 //! What a client knows of the nodes, for one kind of call. The rules are in `docs/client-failover.md`.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -41,7 +42,11 @@ pub(crate) struct NodeHealth {
 }
 
 struct State {
-    nodes: Vec<NodeState>,
+    /// Health by the id of the node.
+    nodes: BTreeMap<usize, NodeState>,
+    /// Changes with the set of nodes.
+    version: u64,
+    /// The next call begins at the first node with at least this id.
     turn: usize,
     delay: Duration,
 }
@@ -69,22 +74,51 @@ impl NodeState {
     }
 }
 
+impl State {
+    /// Returns the health of a node. An unknown node counts as healthy.
+    fn node(&self, id: usize) -> NodeState {
+        self.nodes.get(&id).copied().unwrap_or_default()
+    }
+}
+
 impl NodeHealth {
-    /// Returns healthy nodes, of which there must be at least one. `first` is the first one to be tried.
-    pub(crate) fn new(kind: Kind, nodes: usize, first: usize) -> Self {
-        let state = State { nodes: vec![NodeState::default(); nodes], turn: first, delay: kind.min_delay() };
+    /// Returns healthy nodes with the ids `0..count`. There must be at least one. `first` is the first one to be tried.
+    pub(crate) fn new(kind: Kind, count: usize, first: usize) -> Self {
+        let nodes = (0..count).map(|id| (id, NodeState::default())).collect();
+        let state = State { nodes, version: 0, turn: first, delay: kind.min_delay() };
         Self { kind, state: Mutex::new(state) }
+    }
+
+    /// Replaces the nodes, of which there must be at least one. A node that remains keeps its health and its turn.
+    /// Otherwise the turn passes to `first`.
+    pub(crate) fn set_nodes(&self, ids: &[usize], first: usize) {
+        let mut state = self.lock();
+        let nodes: BTreeMap<usize, NodeState> = ids.iter().map(|&id| (id, state.node(id))).collect();
+        if nodes.keys().eq(state.nodes.keys()) {
+            return;
+        }
+        if !nodes.contains_key(&state.turn) {
+            state.turn = first;
+        }
+        state.nodes = nodes;
+        state.version += 1;
+    }
+
+    /// Returns a number that changes with the set of nodes.
+    pub(crate) fn version(&self) -> u64 {
+        self.lock().version
     }
 
     /// Returns the nodes in the order of a call: healthy nodes, stale nodes by freshness, failed nodes.
     pub(crate) fn order(&self) -> Vec<usize> {
         let mut state = self.lock();
-        let mut order: Vec<usize> = (state.turn..state.nodes.len()).chain(0..state.turn).collect();
-        order.sort_by_key(|&index| {
-            let node = state.nodes[index];
+        let mut order: Vec<usize> =
+            state.nodes.range(state.turn..).chain(state.nodes.range(..state.turn)).map(|(id, _)| *id).collect();
+        order.sort_by_key(|&id| {
+            let node = state.node(id);
             (node.failures > 0, Reverse(node.current_at), node.failed_at)
         });
-        state.turn = if self.kind == Kind::Write { order[0] } else { (order[0] + 1) % order.len() };
+        state.turn = if self.kind == Kind::Write { order[0] } else { order[0] + 1 };
         order
     }
 
@@ -94,15 +128,15 @@ impl NodeHealth {
             return None;
         }
         let mut state = self.lock();
-        let index = state.nodes.iter().position(|node| node.failures > 0 && !node.is_backing_off(now))?;
-        state.nodes[index].back_off(now);
-        Some(index)
+        let (id, node) = state.nodes.iter_mut().find(|(_, node)| node.failures > 0 && !node.is_backing_off(now))?;
+        node.back_off(now);
+        Some(*id)
     }
 
     /// Records that a node has given an answer with this staleness or, with `None`, has failed or is silent.
-    pub(crate) fn avoid(&self, index: usize, now: Instant, staleness: Option<Duration>) {
+    pub(crate) fn avoid(&self, id: usize, now: Instant, staleness: Option<Duration>) {
         let mut state = self.lock();
-        let node = &mut state.nodes[index];
+        let Some(node) = state.nodes.get_mut(&id) else { return };
         node.failed_at = Some(now);
         node.current_at = staleness.and_then(|staleness| now.checked_sub(staleness));
         if !node.is_backing_off(now) {
@@ -111,16 +145,18 @@ impl NodeHealth {
     }
 
     /// Records a fresh answer.
-    pub(crate) fn restore(&self, index: usize) {
-        self.lock().nodes[index] = NodeState::default();
+    pub(crate) fn restore(&self, id: usize) {
+        if let Some(node) = self.lock().nodes.get_mut(&id) {
+            *node = NodeState::default();
+        }
     }
 
     /// Returns false if a node keeps failing, and is known to be no fresher than another node.
-    pub(crate) fn may_be_fresher(&self, index: usize, than: usize, now: Instant) -> bool {
+    pub(crate) fn may_be_fresher(&self, id: usize, than: usize, now: Instant) -> bool {
         let state = self.lock();
-        let node = state.nodes[index];
+        let node = state.node(id);
         let keeps_failing = node.failures > 1 && node.failed_at.is_some_and(|at| now < at + RECHECK_AFTER);
-        !keeps_failing || node.current_at > state.nodes[than].current_at
+        !keeps_failing || node.current_at > state.node(than).current_at
     }
 
     /// Time for which a call waits for a node before it calls the next one.

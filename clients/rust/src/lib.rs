@@ -9,6 +9,7 @@ mod error;
 #[cfg(feature = "flags")]
 pub mod flags;
 mod health;
+mod nodes;
 mod retry;
 mod tls_channel;
 

@@ -2,10 +2,9 @@
 
 use crate::cluster::{CallError, Cluster};
 use crate::reporter::Identity;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use prefixd_client::flags::Target;
-use prefixd_client::{Client, ClientConfig, ClientResponse, Error};
+use prefixd_client::{Client, ClientResponse, Error};
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
     RegisterResponse, ReportRequest, ReportResponse,
@@ -26,25 +25,7 @@ const TAKEOVER_INTERVAL: Duration = Duration::from_secs(2);
 /// Client that all replicas share.
 pub struct RemoteCluster {
     target: Target,
-    clients: Mutex<Clients>,
-}
-
-struct Clients {
-    /// Calls any node.
-    cluster: Client,
-    /// Each calls only one.
-    nodes: Vec<Client>,
-}
-
-impl Clients {
-    fn new(target: &Target) -> Result<Self, String> {
-        let config = target.config()?;
-        let node = |endpoint: &String| {
-            let endpoints = vec![endpoint.clone()];
-            Client::new(ClientConfig { endpoints, attempts_max: 1, read_deadline: NODE_TIMEOUT, ..config.clone() }).ok()
-        };
-        Ok(Self { cluster: target.client()?, nodes: config.endpoints.iter().filter_map(node).collect() })
-    }
+    client: Mutex<Client>,
 }
 
 impl RemoteCluster {
@@ -53,13 +34,13 @@ impl RemoteCluster {
     /// # Errors
     /// An invalid address, and files that can't be read or parsed.
     pub fn new(target: Target) -> Result<Self, String> {
-        let clients = Mutex::new(Clients::new(&target.clone().with_default_timeout(FIRST_TIMEOUT))?);
-        Ok(Self { target, clients })
+        let client = Mutex::new(target.clone().with_default_timeout(FIRST_TIMEOUT).client()?);
+        Ok(Self { target, client })
     }
 
     /// Returns the current client.
     pub fn client(&self) -> Client {
-        self.clients.lock().cluster.clone()
+        self.client.lock().clone()
     }
 
     /// Converts the outcome of a call.
@@ -75,8 +56,11 @@ impl RemoteCluster {
 
     /// Creates a new client with the current files. The old one stays if they are invalid.
     fn reload(&self) {
-        match Clients::new(&self.target) {
-            Ok(clients) => *self.clients.lock() = clients,
+        match self.target.client() {
+            Ok(client) => {
+                client.copy_addresses(&self.client());
+                *self.client.lock() = client;
+            }
             Err(error) => {
                 tracing::error!(error, "can't reload the credentials for the cluster: using the previous credentials")
             }
@@ -99,9 +83,7 @@ impl Cluster for RemoteCluster {
     }
 
     async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse> {
-        let nodes = self.clients.lock().nodes.clone();
-        let answers = join_all(nodes.iter().map(|node| node.find_ancestors(request.clone()))).await;
-        answers.into_iter().flatten().map(|answer| answer.message).collect()
+        self.client().find_ancestors(request, NODE_TIMEOUT).await
     }
 
     /// Waits until the cluster gets no reports of this replica from another sidecar.

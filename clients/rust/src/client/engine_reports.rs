@@ -2,10 +2,13 @@
 
 use super::{Client, ClientResponse, Kind};
 use crate::Error;
+use futures::future::join_all;
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
     RegisterResponse, ReportRequest, ReportResponse,
 };
+use std::time::Duration;
+use tonic::Response;
 
 impl Client {
     /// Registers an engine, and waits until a quorum has committed it.
@@ -44,18 +47,16 @@ impl Client {
         .await
     }
 
-    /// Asks one node for the blocks before stored ones whose parent is unknown.
-    ///
-    /// # Errors
-    /// No node answers, or the request has too many orphans.
-    pub async fn find_ancestors(
-        &self,
-        request: FindAncestorsRequest,
-    ) -> Result<ClientResponse<FindAncestorsResponse>, Error> {
-        self.call(Kind::Read, |node, timeout| {
-            let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
-            async move { stub.find_ancestors(request).await }
-        })
-        .await
+    /// Asks every node, once, for the blocks before stored ones whose parent is unknown. Returns the answers that
+    /// arrive within `timeout`.
+    pub async fn find_ancestors(&self, request: FindAncestorsRequest, timeout: Duration) -> Vec<FindAncestorsResponse> {
+        let mut calls = Vec::new();
+        for node in self.inner.all() {
+            let mut stub = node.engine_stub.clone();
+            let request = self.timed(request.clone(), timeout);
+            calls.push(async move { tokio::time::timeout(timeout, stub.find_ancestors(request)).await.ok()?.ok() });
+        }
+        let answers = join_all(calls).await;
+        answers.into_iter().flatten().map(Response::into_inner).collect()
     }
 }

@@ -1,6 +1,7 @@
 //! Streams from one node that continue on another one.
 
-use super::{Client, ClientResponse, Kind, Stub};
+use super::{Client, ClientResponse, Kind};
+use crate::nodes::Stub;
 use crate::{Error, retry};
 use prefixd_proto::inferencecache as pb;
 use std::sync::Arc;
@@ -123,15 +124,15 @@ impl<R: StreamRequest> ClientStream<R> {
                 Ok(None) => Status::unavailable("the node ended the stream"),
                 Err(status) => status,
             };
-            let endpoint = Arc::clone(&current.endpoint);
+            let endpoint = Arc::clone(&current.node);
             self.current = None;
             self.failed(endpoint, status).await?;
         }
     }
 
-    /// Address of the node that sent the last message; `None` after an error.
+    /// Node that sent the last message, as in [`ClientResponse::node`]; `None` after an error.
     pub fn endpoint(&self) -> Option<&str> {
-        self.current.as_ref().map(|current| &*current.endpoint)
+        self.current.as_ref().map(|current| &*current.node)
     }
 
     async fn open(&mut self) -> Result<&mut ClientResponse<Streaming<R::Message>>, Error> {
@@ -151,8 +152,8 @@ impl<R: StreamRequest> ClientStream<R> {
             return Err(Error::Refused { endpoint, status: Box::new(status) });
         }
         let inner = &self.client.inner;
-        if let Some(index) = inner.nodes.iter().position(|node| node.endpoint == endpoint) {
-            inner.reads.avoid(index, tokio::time::Instant::now(), None);
+        if let Some(node) = inner.all().into_iter().find(|node| node.description == endpoint) {
+            inner.reads.avoid(node.id, tokio::time::Instant::now(), None);
         }
         let deadline = inner.config.read_deadline;
         let earlier = self.failing.filter(|_| self.opened_at.elapsed() < deadline);

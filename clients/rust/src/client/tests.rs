@@ -2,9 +2,12 @@
 
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
+mod names;
+
 use prefixd_test_support::ports;
 
 use super::*;
+use crate::health::NodeHealth;
 use prefixd_proto::inferencecache::inference_cache_server::{InferenceCache, InferenceCacheServer};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,16 +1,18 @@
 """Client of prefixd, the index of which inference engine has the beginning of a prompt in its KV cache.
 
-Gateways ask with `Client.lookup_route`, and engines report with `Client.report_engine`. `AsyncClient` has the same methods for asyncio.
+Gateways ask with `Client.lookup_route` and choose with `EngineChooser`, and engines report with `Client.report_engine`.
+`AsyncClient` has the same methods as `Client` for asyncio.
 """
 
 from prefixd._async_client import AsyncClient
 from prefixd._async_route_client import AsyncRouteClient
 from prefixd._async_streams import AsyncSubscription
+from prefixd._chooser import EngineChooser, InFlightRequest
 from prefixd._client import Client
 from prefixd._reporter import AsyncEngineReporter, EngineReporter
 from prefixd._route_client import RouteClient
 from prefixd._streams import Subscription
-from prefixd.errors import PrefixdError, RefusedError, ReplacedError, UnavailableError
+from prefixd.errors import NoEngineError, PrefixdError, RefusedError, ReplacedError, UnavailableError
 from prefixd.fingerprint import block_hashes
 from prefixd.results import (
     CacheEvent,
@@ -40,9 +42,12 @@ __all__ = [
     "CacheTier",
     "Client",
     "EngineChoice",
+    "EngineChooser",
     "EngineReporter",
     "EventType",
+    "InFlightRequest",
     "Metric",
+    "NoEngineError",
     "Position",
     "PrefixdError",
     "RefusedError",

@@ -18,3 +18,7 @@ class RefusedError(PrefixdError):
 
 class ReplacedError(PrefixdError):
     """Another process has registered the same replica."""
+
+
+class NoEngineError(PrefixdError):
+    """An `EngineChooser` has no engines, or all of them are excluded."""

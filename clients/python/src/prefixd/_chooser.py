@@ -1,0 +1,176 @@
+"""Choice of an engine by a lookup and by the gateway's own requests in flight."""
+
+import threading
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from types import TracebackType
+
+from prefixd.errors import NoEngineError
+from prefixd.fingerprint import block_hashes
+from prefixd.results import Route
+
+_UNCACHED_WEIGHT = 4
+"""Cost of an uncached token in queued tokens. It is above 1 because computing a token again also delays later requests."""
+_BLOCK_TOKENS = 64
+"""Prompts in flight are compared in blocks of this size, which is independent of the engines' block size."""
+_POPULAR_REQUESTS = 4
+"""A prefix is popular if this many requests that share it are past their first token."""
+
+
+@dataclass(slots=True)
+class _Load:
+    """The gateway's requests in flight on one engine."""
+
+    requests: int = 0
+    queued_tokens: int = 0
+    blocks: Counter[bytes] = field(default_factory=Counter)
+    """Number of requests whose prompt has each block."""
+    last_choice: int = 0
+    """Serial number of the latest choice of this engine; 0 if it was never chosen."""
+
+
+class EngineChooser:
+    """Chooses among all engines of one model, by their caches and by the requests that this gateway has sent to them.
+
+    The engine with the lowest cost wins, and among equal costs the engine that was chosen least recently:
+
+        (queued tokens + 4 * uncached tokens) * (requests in flight + 1)
+
+    A prefix counts as cached on an engine if the lookup found it there, or if a request in flight on that engine has it. A popular
+    prefix, such as a common system prompt, counts as cached on all engines, so that its requests spread.
+
+    The chooser is thread-safe and makes no calls, so it also serves asyncio.
+
+    Args:
+        engines: Replica ids of the engines, as their producers report them.
+    """
+
+    def __init__(self, engines: Iterable[str] = ()) -> None:
+        self._lock = threading.Lock()
+        self._engines: list[str] = []
+        self._loads: dict[str, _Load] = {}
+        # Number of requests past their first token whose prompt has each block.
+        self._decoding_blocks: Counter[bytes] = Counter()
+        self._choices = 0
+        self.set_engines(engines)
+
+    def set_engines(self, engines: Iterable[str]) -> None:
+        """Replaces the list of engines. Requests in flight still count, also on an engine that is removed and added again."""
+        listed = list(engines)
+        with self._lock:
+            loads = {engine: load for engine, load in self._loads.items() if load.requests > 0}
+            for engine in listed:
+                loads[engine] = self._loads.get(engine) or _Load()
+            self._engines = listed
+            self._loads = loads
+
+    def choose(self, token_ids: Sequence[int], route: Route | None = None, *, exclude: Collection[str] = ()) -> "InFlightRequest":
+        """Chooses an engine, and counts the request as in flight on that engine. Use the result in a `with` statement.
+
+        Args:
+            token_ids: Token ids of the prompt; empty if they are unknown.
+            route: Answer to the lookup of the prompt, whatever its reason. Replicas that are not among the engines are ignored.
+            exclude: Engines that must not get this request, for example because they have failed.
+
+        Raises:
+            NoEngineError: There are no engines, or all are excluded.
+        """
+        matched: dict[str, int] = {}
+        if route is not None and route.reason == "PREFIX_MATCH":
+            matched = {replica.replica_id: replica.matched_tokens for replica in route.replicas}
+        prompt_tokens = len(token_ids) or max(matched.values(), default=0)
+        try:
+            blocks = block_hashes(token_ids, _BLOCK_TOKENS)
+        except ValueError:
+            # Prompts come from users, and it is the engine that rejects invalid token ids.
+            blocks = []
+
+        def missing_tokens(cached_tokens: int) -> int:
+            # An engine always computes the last token. With 0, the requests in flight would not count.
+            return max(prompt_tokens - cached_tokens, 1)
+
+        with self._lock:
+            popular_tokens = _leading_tokens(blocks, self._decoding_blocks, _POPULAR_REQUESTS)
+            cached: dict[str, int] = {}
+            ranks: dict[str, tuple[int, int]] = {}
+            for engine in self._engines:
+                if engine in exclude:
+                    continue
+                load = self._loads[engine]
+                cached[engine] = max(matched.get(engine, 0), _leading_tokens(blocks, load.blocks, 1))
+                uncached_tokens = missing_tokens(max(cached[engine], popular_tokens))
+                cost = (load.queued_tokens + _UNCACHED_WEIGHT * uncached_tokens) * (load.requests + 1)
+                ranks[engine] = (cost, load.last_choice)
+            if not ranks:
+                raise NoEngineError("there is no engine to choose from")
+
+            chosen = min(ranks, key=ranks.__getitem__)
+            queued_tokens = missing_tokens(cached[chosen])
+            self._choices += 1
+            load = self._loads[chosen]
+            load.last_choice = self._choices
+            load.requests += 1
+            load.queued_tokens += queued_tokens
+            load.blocks.update(blocks)
+            return InFlightRequest(chosen, self, load, blocks, queued_tokens)
+
+
+class InFlightRequest:
+    """A request that counts towards the load of its engine until the end of its `with` statement."""
+
+    def __init__(self, engine: str, chooser: EngineChooser, load: _Load, blocks: list[bytes], queued_tokens: int) -> None:
+        self.engine = engine
+        """Replica id of the chosen engine."""
+        self._chooser = chooser
+        self._load = load
+        self._blocks = blocks
+        self._queued_tokens = queued_tokens
+        self._is_decoding = False
+        self._is_finished = False
+
+    def __enter__(self) -> "InFlightRequest":
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.finish()
+
+    def first_token(self) -> None:
+        """Records that the response has begun, so that the prompt is no longer queued. Further calls do nothing."""
+        with self._chooser._lock:
+            if self._is_decoding or self._is_finished:
+                return
+            self._is_decoding = True
+            self._load.queued_tokens -= self._queued_tokens
+            self._chooser._decoding_blocks.update(self._blocks)
+
+    def finish(self) -> None:
+        """Records that the request has ended, with or without success. Further calls do nothing."""
+        with self._chooser._lock:
+            if self._is_finished:
+                return
+            self._is_finished = True
+            self._load.requests -= 1
+            _remove(self._load.blocks, self._blocks)
+            if self._is_decoding:
+                _remove(self._chooser._decoding_blocks, self._blocks)
+            else:
+                self._load.queued_tokens -= self._queued_tokens
+
+
+def _leading_tokens(blocks: list[bytes], counts: Counter[bytes], min_count: int) -> int:
+    """Returns the number of tokens in the leading blocks that have a count of at least `min_count`."""
+    tokens = 0
+    for block in blocks:
+        if counts[block] < min_count:
+            break
+        tokens += _BLOCK_TOKENS
+    return tokens
+
+
+def _remove(counts: Counter[bytes], blocks: list[bytes]) -> None:
+    """Decrements the count of each block, and deletes the counts that reach 0."""
+    for block in blocks:
+        counts[block] -= 1
+        if counts[block] == 0:
+            del counts[block]

@@ -36,7 +36,7 @@ pub struct Args {
 #[command(next_help_heading = "Explanation")]
 struct ExplainArgs {
     /// Print each replica's cached blocks and score, and the reason for a missing hint. Needs access to the node port
-    #[arg(long)]
+    #[arg(long, conflicts_with = "require_match")]
     explain: bool,
     /// Address of a node port (--node-addr), if the node in --server can't name it, as behind a port mapping
     #[arg(long, value_name = "HOST:PORT", requires = "explain", value_parser = parse::argument(parse::host_port))]

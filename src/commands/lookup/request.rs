@@ -35,7 +35,8 @@ Flags set the tenant, model, scheme and adapter unless the JSON contains them.
 To investigate an unexpected result, add --explain. The command then asks the node port for each replica's cached \
 blocks, explains a missing hint and recommends a fix.
 
-Exit code: 0 if a node answered, with or without a match; 1 if no node answered; 2 for an invalid request.";
+Exit code: 0 if a node answered, with or without a match; 1 if no node answered, or if --require-match found no \
+match; 2 for an invalid request.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
@@ -77,6 +78,9 @@ pub struct Args {
     /// Target for the time to first token (slo.ttft_ms), in milliseconds
     #[arg(long, value_name = "MS")]
     ttft_ms: Option<i32>,
+    /// Exit with code 1 unless the reason is PREFIX_MATCH
+    #[arg(long)]
+    require_match: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -143,6 +147,9 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     match args.json {
         true => print::line(&serde_json::to_string(&LookupOutput::new(&answer))?),
         false => print::text(&to_text(&answer)),
+    }
+    if args.require_match && answer.message.reason_code != "PREFIX_MATCH" {
+        return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)
 }

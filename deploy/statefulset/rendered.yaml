@@ -6,16 +6,16 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: router
+  name: prefixd
   namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
 spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/name: prefixd
-      app.kubernetes.io/instance: "router"
+      app.kubernetes.io/instance: "prefixd"
       app.kubernetes.io/component: node
   policyTypes: [Ingress, Egress]
   ingress:
@@ -25,7 +25,7 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: prefixd
-              app.kubernetes.io/instance: "router"
+              app.kubernetes.io/instance: "prefixd"
     # Clients and gateways.
     - ports:
         - { port: 8000 }
@@ -46,7 +46,7 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: prefixd
-              app.kubernetes.io/instance: "router"
+              app.kubernetes.io/instance: "prefixd"
               app.kubernetes.io/component: node
     # DNS and the API server, whose addresses differ between clusters.
     - ports:
@@ -64,18 +64,18 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: router
+  name: prefixd
   namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/name: prefixd
-      app.kubernetes.io/instance: "router"
+      app.kubernetes.io/instance: "prefixd"
       app.kubernetes.io/component: node
 
 ---
@@ -83,19 +83,19 @@ spec:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: router
+  name: prefixd
   namespace: "default"
-  labels: {"app.kubernetes.io/instance":"router","app.kubernetes.io/name":"prefixd"}
+  labels: {"app.kubernetes.io/instance":"prefixd","app.kubernetes.io/name":"prefixd"}
 ---
 # Source: prefixd/templates/statefulset.yaml
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: router-settings
+  name: prefixd-settings
   namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
 data:
   prefixd.toml: |
     engines = "llama=pods://default:8000?app=vllm-llama"
@@ -108,17 +108,17 @@ data:
 # Source: prefixd/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: { name: "prefixd:default:router", namespace: "default", labels: {"app.kubernetes.io/instance":"router","app.kubernetes.io/name":"prefixd"} }
+metadata: { name: "prefixd:default:prefixd", namespace: "default", labels: {"app.kubernetes.io/instance":"prefixd","app.kubernetes.io/name":"prefixd"} }
 rules:
   - { apiGroups: [""], resources: [pods], verbs: [list, watch] }
 ---
 # Source: prefixd/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata: { name: "prefixd:default:router", namespace: "default", labels: {"app.kubernetes.io/instance":"router","app.kubernetes.io/name":"prefixd"} }
+metadata: { name: "prefixd:default:prefixd", namespace: "default", labels: {"app.kubernetes.io/instance":"prefixd","app.kubernetes.io/name":"prefixd"} }
 subjects:
-  - { kind: ServiceAccount, name: router, namespace: "default" }
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: "prefixd:default:router" }
+  - { kind: ServiceAccount, name: prefixd, namespace: "default" }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: "prefixd:default:prefixd" }
 
 ---
 # Source: prefixd/templates/services.yaml
@@ -126,17 +126,17 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: "prefixd:defau
 apiVersion: v1
 kind: Service
 metadata:
-  name: router
+  name: prefixd
   namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
 spec:
   type: "ClusterIP"
   trafficDistribution: PreferClose
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
     app.kubernetes.io/component: node
   ports:
     - { name: proxy, port: 8000, targetPort: proxy, appProtocol: http }
@@ -148,16 +148,16 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: router-endpoint-picker
+  name: prefixd-endpoint-picker
   namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
 spec:
   clusterIP: None
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
     app.kubernetes.io/component: node
   ports:
     - { name: picker, port: 9002, targetPort: picker, appProtocol: kubernetes.io/h2c }
@@ -167,18 +167,18 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: router-nodes
+  name: prefixd-nodes
   namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
     app.kubernetes.io/component: node
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
     app.kubernetes.io/component: node
   ports:
     - { name: node, port: 9091, targetPort: node }
@@ -189,15 +189,15 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: router-admin
+  name: prefixd-admin
   namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
 spec:
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
     app.kubernetes.io/component: node
   ports:
     - { name: node, port: 9091, targetPort: node }
@@ -207,16 +207,16 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: router-pool-llama
+  name: prefixd-pool-llama
   namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
 spec:
   trafficDistribution: PreferClose
   selector:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
     app.kubernetes.io/component: node
   ports:
     # The port has TLS, but Istio would speak HTTP/1.1 to the protocol `https`.
@@ -227,13 +227,13 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: router
+  name: prefixd
   namespace: "default"
   labels:
     app.kubernetes.io/name: prefixd
-    app.kubernetes.io/instance: "router"
+    app.kubernetes.io/instance: "prefixd"
 spec:
-  serviceName: router-nodes
+  serviceName: prefixd-nodes
   replicas: 3
   # All pods start at once: a new cluster needs every founding member.
   podManagementPolicy: Parallel
@@ -243,19 +243,19 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: prefixd
-      app.kubernetes.io/instance: "router"
+      app.kubernetes.io/instance: "prefixd"
       app.kubernetes.io/component: node
   template:
     metadata:
       labels:
         app.kubernetes.io/component: node
-        app.kubernetes.io/instance: router
+        app.kubernetes.io/instance: prefixd
         app.kubernetes.io/name: prefixd
     spec:
       # Kubernetes would add variables for each Service, which prefixd could read as settings.
       enableServiceLinks: false
       securityContext: {"fsGroup":65532,"fsGroupChangePolicy":"OnRootMismatch","runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532,"seccompProfile":{"type":"RuntimeDefault"}}
-      serviceAccountName: router
+      serviceAccountName: prefixd
       # preStop, the stop timeout, and the time to close connections and to flush traces.
       terminationGracePeriodSeconds: 145
       affinity:
@@ -265,7 +265,7 @@ spec:
               labelSelector:
                 matchLabels:
                   app.kubernetes.io/component: node
-                  app.kubernetes.io/instance: router
+                  app.kubernetes.io/instance: prefixd
                   app.kubernetes.io/name: prefixd
               topologyKey: kubernetes.io/hostname
             weight: 100
@@ -273,7 +273,7 @@ spec:
               labelSelector:
                 matchLabels:
                   app.kubernetes.io/component: node
-                  app.kubernetes.io/instance: router
+                  app.kubernetes.io/instance: prefixd
                   app.kubernetes.io/name: prefixd
               topologyKey: topology.kubernetes.io/zone
             weight: 100
@@ -284,7 +284,7 @@ spec:
             - serve
             - --config=/settings/prefixd.toml
             - --node-name=$(POD_NAME)
-            - --node-advertise-addr=$(POD_NAME).router-nodes:9091
+            - --node-advertise-addr=$(POD_NAME).prefixd-nodes:9091
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -299,7 +299,7 @@ spec:
             - { name: PREFIXD_INSECURE_DISABLE_AUTH, value: "true" }
             - { name: PREFIXD_LOG_FORMAT, value: "json" }
             - { name: PREFIXD_NODE_ADDR, value: "0.0.0.0:9091" }
-            - { name: PREFIXD_PEERS, value: "router-0=router-0.router-nodes:9091,router-1=router-1.router-nodes:9091,router-2=router-2.router-nodes:9091" }
+            - { name: PREFIXD_PEERS, value: "prefixd-0=prefixd-0.prefixd-nodes:9091,prefixd-1=prefixd-1.prefixd-nodes:9091,prefixd-2=prefixd-2.prefixd-nodes:9091" }
             - { name: PREFIXD_POLICY_SOURCE, value: "push" }
             - { name: PREFIXD_PROXY_ADDR, value: "0.0.0.0:8000" }
             - { name: PREFIXD_ROUTE_ADDR, value: "0.0.0.0:8090" }
@@ -351,7 +351,7 @@ spec:
             - { name: node-tls, mountPath: /secrets/node, readOnly: true }
       # The nodes reload the settings file, secrets and the policy file when they change.
       volumes:
-        - { name: settings, configMap: { name: router-settings } }
+        - { name: settings, configMap: { name: prefixd-settings } }
         - name: node-tls
           emptyDir: {}
   volumeClaimTemplates:

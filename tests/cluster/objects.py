@@ -57,7 +57,7 @@ def inference_pool(pool):
     return {
         "apiVersion": "inference.networking.k8s.io/v1", "kind": "InferencePool", "metadata": {"name": pool},
         "spec": {"selector": {"matchLabels": {"app": f"vllm-{pool}"}}, "targetPorts": [{"number": 8000}],
-                 "endpointPickerRef": {"name": f"router-pool-{pool}", "port": {"number": 9002}}},
+                 "endpointPickerRef": {"name": f"prefixd-pool-{pool}", "port": {"number": 9002}}},
     }
 
 
@@ -94,7 +94,7 @@ def gateway(namespace, machine, image):
         dns = {"type": "STRICT_DNS", "dns_refresh_rate": "1s", "dns_lookup_family": "V4_ONLY"}
         return {**copy.deepcopy(cluster), **dns, "name": service, "load_assignment": assignment}
 
-    pickers = {"llama": "router-endpoint-picker", "canary": "router-pool-canary"}
+    pickers = {"llama": "prefixd-endpoint-picker", "canary": "prefixd-pool-canary"}
     clusters = [by_name(of_pickers, service, 9002) for service in pickers.values()]
     clusters += [by_name(of_engines, f"vllm-{pool}", 8000) for pool in pickers]
     clusters.append({"name": "named", "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", "connect_timeout": "1s",

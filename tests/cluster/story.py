@@ -16,7 +16,7 @@ import time
 import objects
 
 RUNBOOK = (objects.ROOT / "deploy/statefulset/README.md").read_text()
-NODES = "app.kubernetes.io/instance=router,app.kubernetes.io/component=node"
+NODES = "app.kubernetes.io/instance=prefixd,app.kubernetes.io/component=node"
 # Time for the news of a pod to reach the nodes and Envoy.
 DELAY = 3
 # The ids that OpenShift would give a pod. The image doesn't know this user.
@@ -42,7 +42,7 @@ def apply(*items, **options):
 
 
 def on_node(number, line, **options):
-    return kubectl(f"exec router-{number} -- prefixd {line}", **options)
+    return kubectl(f"exec prefixd-{number} -- prefixd {line}", **options)
 
 
 def of_nodes(field):
@@ -117,7 +117,7 @@ class Story:
     def start_clients(self, pool):
         gateway = kubectl("get pod gateway -o jsonpath={.status.podIP}")
         urls = {kind: f"http://{gateway}:{port}" for (of_pool, kind), port in objects.PORTS.items() if of_pool == pool}
-        for kind, url in {"proxy": "http://router:8000", **urls}.items():
+        for kind, url in {"proxy": "http://prefixd:8000", **urls}.items():
             name = f"{pool}-{kind.lower().replace('_', '-')}"
             self.clients[name] = pool
             apply(objects.client(name, self.machine, url, pool))
@@ -195,10 +195,10 @@ class Story:
     def reload(self):
         with self.step("refuse to lose the quorum, and reload the settings"):
             pods = of_nodes("metadata.uid")
-            refusal = run("helm", "upgrade", "router", self.chart, "--reset-then-reuse-values", "--set=replicas=1", check=False)
+            refusal = run("helm", "upgrade", "prefixd", self.chart, "--reset-then-reuse-values", "--set=replicas=1", check=False)
             assert "could lose the quorum" in refusal, refusal
             self.runbook("Reload settings")
-            wait_until("every node reloads", lambda: all("reloaded the settings file" in kubectl(f"logs router-{n}") for n in range(3)))
+            wait_until("every node reloads", lambda: all("reloaded the settings file" in kubectl(f"logs prefixd-{n}") for n in range(3)))
             assert of_nodes("metadata.uid") == pods
 
     def connect_gateway(self):
@@ -206,7 +206,7 @@ class Story:
             define("inference.networking.k8s.io", "InferencePool", "inferencepools")
             define("networking.istio.io", "DestinationRule", "destinationrules")
             self.runbook("Connect a gateway")
-            kubectl("get inferencepool/router-llama destinationrule/router-pool-llama")
+            kubectl("get inferencepool/prefixd-llama destinationrule/prefixd-pool-llama")
 
     def roll_engines(self):
         with self.step("roll the engines"):
@@ -253,12 +253,12 @@ class Story:
 
     def roll_nodes(self):
         with self.step("upgrade the nodes with a newer chart"):
-            certificate = kubectl("get secret router-node-tls -o jsonpath={.data}")
+            certificate = kubectl("get secret prefixd-node-tls -o jsonpath={.data}")
             tag = self.args.next_tag or self.args.image.rsplit(":", 1)[1]
             self.package_chart(tag)
             self.runbook("Roll out a change")
             assert of_nodes("spec.containers[0].image") == [f"{self.repository}:{tag}"] * 3
-            assert kubectl("get secret router-node-tls -o jsonpath={.data}") == certificate
+            assert kubectl("get secret prefixd-node-tls -o jsonpath={.data}") == certificate
 
     def scale_nodes(self):
         with self.step("scale the nodes to 5 and back"):
@@ -367,7 +367,7 @@ def main():
             raise
         finally:
             story.watch.kill()
-            run("helm", "uninstall", "router", check=False)
+            run("helm", "uninstall", "prefixd", check=False)
             kubectl(f"delete namespace {namespace} --wait=false")
     print("== every step has passed")
 

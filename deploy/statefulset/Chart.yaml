@@ -1,6 +1,6 @@
 apiVersion: v2
 name: prefixd
-description: Routes LLM requests to the inference engine that has their prefix in its KV cache
+description: A replicated index of the prefixes in the KV caches of inference engines, and a router that uses it
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -77,6 +77,31 @@ groups:
           summary: prefixd in {{ $labels.namespace }} reports the finding {{ $labels.code }}
           description: prefixd ctl status describes the problem and its fix.
           runbook: deploy/statefulset/README.md#other-findings
+      - alert: PrefixdRequestsFail
+        expr: max by (namespace, job) (prefixd_findings{severity="failing"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Clients of prefixd in {{ $labels.namespace }} get errors
+          description: More than 5% of a model's requests fail, or clients refuse the certificate.
+          runbook: deploy/statefulset/README.md#requests-fail
+      - alert: PrefixdIndexFull
+        expr: max by (namespace, job) (prefixd_findings{code="index_full"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The index of prefixd in {{ $labels.namespace }} is full
+          description: It evicts blocks that engines still have, so hits are lost. Give the nodes more memory, or raise --max-index-bytes or --max-index-entries if one is set.
+          runbook: deploy/statefulset/README.md#index-full
+      - alert: PrefixdReportsStopped
+        expr: sum by (namespace, job) (rate(prefixd_ingest_updates_total[10m])) == 0 and sum by (namespace, job) (rate(prefixd_ingest_updates_total[10m] offset 30m)) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: No engine reports its cache to prefixd in {{ $labels.namespace }} any more
+          description: Hints end with the time to live of the entries. Requests are still answered, but with more prefill.
+          runbook: deploy/statefulset/README.md#reports-stopped
+  # The chart installs this group only with the router.
   - name: prefixd-routing
     rules:
       - alert: PrefixdHitsFell
@@ -91,14 +116,6 @@ groups:
           summary: Only {{ $value | humanizePercentage }} of the prompt tokens in {{ $labels.namespace }} are cached, less than half of yesterday
           description: Engines compute more of the prompts, so answers begin later.
           runbook: deploy/statefulset/README.md#hits-fell
-      - alert: PrefixdRequestsFail
-        expr: max by (namespace, job) (prefixd_findings{severity="failing"}) > 0
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          summary: Clients of prefixd in {{ $labels.namespace }} get errors
-          description: More than 5% of a model's requests fail, or clients refuse the certificate.
-          runbook: deploy/statefulset/README.md#requests-fail
       - alert: PrefixdRoutesBlindly
         expr: max by (namespace, job) (prefixd_findings{code="blind_routing"}) > 0
         for: 10m
@@ -145,22 +162,20 @@ groups:
           summary: Requests keep waiting for saturated engines in {{ $labels.namespace }}
           description: prefixd_pool_needed_engines says how many engines each pool needs, and the overview names the scarce resource.
           runbook: deploy/statefulset/README.md#requests-wait
-      - alert: PrefixdIndexFull
-        expr: max by (namespace, job) (prefixd_findings{code="index_full"}) > 0
-        for: 15m
+      - alert: PrefixdDiskFailed
+        expr: prefixd_storage_disk_condition{condition="failed"} > 0
+        labels: { severity: critical }
+        annotations:
+          summary: prefixd node {{ $labels.pod }} runs without its disk
+          description: It rejects writes, and routes by conversation and load until it is restarted with a working disk.
+          runbook: deploy/statefulset/README.md#disk-failed
+      - alert: PrefixdDataMovedAside
+        expr: max by (namespace, job, pod) (prefixd_findings{code="data_moved_aside"}) > 0
         labels: { severity: warning }
         annotations:
-          summary: The index of prefixd in {{ $labels.namespace }} is full
-          description: It evicts blocks that engines still have, so hits are lost. Give the nodes more memory, or raise --max-index-bytes or --max-index-entries if one is set.
-          runbook: deploy/statefulset/README.md#index-full
-      - alert: PrefixdReportsStopped
-        expr: sum by (namespace, job) (rate(prefixd_ingest_updates_total[10m])) == 0 and sum by (namespace, job) (rate(prefixd_ingest_updates_total[10m] offset 30m)) > 0
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: No engine reports its cache to prefixd in {{ $labels.namespace }} any more
-          description: Hints end with the time to live of the entries. Requests are still answered, but with more prefill.
-          runbook: deploy/statefulset/README.md#reports-stopped
+          summary: prefixd node {{ $labels.pod }} found its data directory damaged
+          description: It moved the files aside and started with an empty index, without its policies and templates.
+          runbook: deploy/statefulset/README.md#disk-failed
   - name: prefixd-node
     rules:
       - alert: PrefixdNodeDown
@@ -202,20 +217,6 @@ groups:
           summary: 'prefixd node {{ $labels.pod }} rejects writes: disk space is below the reserve'
           description: It still answers lookups and can't lead. With two such nodes of three, all writes stop. It resumes by itself when there is space.
           runbook: deploy/statefulset/README.md#disk-low
-      - alert: PrefixdDiskFailed
-        expr: prefixd_storage_disk_condition{condition="failed"} > 0
-        labels: { severity: critical }
-        annotations:
-          summary: prefixd node {{ $labels.pod }} runs without its disk
-          description: It rejects writes, and routes by conversation and load until it is restarted with a working disk.
-          runbook: deploy/statefulset/README.md#disk-failed
-      - alert: PrefixdDataMovedAside
-        expr: max by (namespace, job, pod) (prefixd_findings{code="data_moved_aside"}) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: prefixd node {{ $labels.pod }} found its data directory damaged
-          description: It moved the files aside and started with an empty index, without its policies and templates.
-          runbook: deploy/statefulset/README.md#disk-failed
       - alert: PrefixdDiskLow
         expr: prefixd_storage_disk_free_bytes < 2 * prefixd_storage_disk_reserve_bytes
         for: 5m

@@ -28,11 +28,11 @@ spec:
               app.kubernetes.io/instance: "prefixd"
     # Clients and gateways.
     - ports:
+        - { port: 9090 }
         - { port: 8000 }
         - { port: 8090 }
         - { port: 9002 }
         - { port: 9003 }
-        - { port: 9090 }
         - { port: pool-fc5a1047f5 }
       from:
         - namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: "default" } }
@@ -98,12 +98,12 @@ metadata:
     app.kubernetes.io/instance: "prefixd"
 data:
   prefixd.toml: |
+    log_level = "info"
     engines = "llama=pods://default:8000?app=vllm-llama"
     pool_picker_addrs = "llama=0.0.0.0:9100"
     admission_timeout = "540s"
     priority_header = ""
     max_waiting_requests = 0
-    log_level = "info"
 ---
 # Source: prefixd/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -122,7 +122,26 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: "prefixd:defau
 
 ---
 # Source: prefixd/templates/services.yaml
-# For clients: the proxy, POST /v1/route and the gRPC API.
+# For gRPC clients, which get the addresses of all ready nodes and choose among them.
+apiVersion: v1
+kind: Service
+metadata:
+  name: prefixd-grpc
+  namespace: "default"
+  labels:
+    app.kubernetes.io/name: prefixd
+    app.kubernetes.io/instance: "prefixd"
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: prefixd
+    app.kubernetes.io/instance: "prefixd"
+    app.kubernetes.io/component: node
+  ports:
+    - { name: grpc, port: 9090, targetPort: grpc, appProtocol: kubernetes.io/h2c }
+---
+# Source: prefixd/templates/services.yaml
+# One address for all ready nodes. Each connection stays with one node.
 apiVersion: v1
 kind: Service
 metadata:
@@ -139,9 +158,9 @@ spec:
     app.kubernetes.io/instance: "prefixd"
     app.kubernetes.io/component: node
   ports:
+    - { name: grpc, port: 9090, targetPort: grpc, appProtocol: kubernetes.io/h2c }
     - { name: proxy, port: 8000, targetPort: proxy, appProtocol: http }
     - { name: route, port: 8090, targetPort: route, appProtocol: http }
-    - { name: grpc, port: 9090, targetPort: grpc, appProtocol: kubernetes.io/h2c }
 ---
 # Source: prefixd/templates/services.yaml
 # For Envoy, which gets the addresses of all nodes and checks their health itself.
@@ -306,13 +325,13 @@ spec:
             - { name: PREFIXD_STOP_TIMEOUT, value: "120s" }
             
           ports:
-            - { name: proxy, containerPort: 8000 }
             - { name: http, containerPort: 8080 }
+            - { name: grpc, containerPort: 9090 }
+            - { name: node, containerPort: 9091 }
+            - { name: proxy, containerPort: 8000 }
             - { name: route, containerPort: 8090 }
             - { name: picker, containerPort: 9002 }
             - { name: picker-health, containerPort: 9003 }
-            - { name: grpc, containerPort: 9090 }
-            - { name: node, containerPort: 9091 }
             - { name: pool-fc5a1047f5, containerPort: 9100 }
           startupProbe:
             httpGet: { path: /healthz, port: http }
@@ -325,7 +344,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready means caught up with the leader. Without any leader all nodes stay ready, since they still route.
+          # Ready means caught up with the leader. Without any leader all nodes stay ready, since they still answer.
           readinessProbe:
             httpGet: { path: /readyz, port: http }
             periodSeconds: 2

@@ -1,6 +1,8 @@
+# With these defaults, the chart deploys the index alone. `pools`, `engineNetworks` or `gateway.provider` adds the router.
+
 # No image is published yet: build it with deploy/Dockerfile. The default tag is the chart's appVersion.
 image: { registry: "", repository: prefixd, tag: "", digest: "", pullPolicy: "" }
-# Image with a shell, for `helm test` and for deleting old backups.
+# Image with a shell, for the router's `helm test` and for deleting old backups.
 toolsImage: { registry: "", repository: busybox, tag: 1.37.0, digest: "", pullPolicy: "" }
 imagePullSecrets: []
 # Shared with a parent chart. The registry replaces the registries of both images.
@@ -11,6 +13,8 @@ global: { imageRegistry: "", imagePullSecrets: [] }
 nameOverride: ""
 fullnameOverride: ""
 
+# The values from here to `engineKeySecret` apply only to the router.
+#
 # The engines, by the name of their pool. Each pool has one of `selector`, `inferencePool` and `urls`.
 #   llama:
 #     selector: { app: vllm-llama }   # labels of the pods
@@ -48,19 +52,19 @@ admission:
 proxyPaths: []
 # Pass on the fields with which clients can instruct an engine, such as kv_transfer_params (docs/secure-a-cluster.md).
 trustClients: false
-
-logLevel: info
 # One line of JSON for each request, on standard output (docs/inspect-requests.md).
 accessLog: false
-# Collector of traces (OTLP over gRPC), such as http://collector.monitoring:4317.
-otlpEndpoint: ""
-
 # Tenant of the pools' engines and of the gateways' requests. Default: the namespace of the release.
 tenant: ""
 # Secret whose entry `key` is the API key of the pools' engines, if they need one.
 engineKeySecret: ""
+
+logLevel: info
+# Collector of traces (OTLP over gRPC), such as http://collector.monitoring:4317.
+otlpEndpoint: ""
 # Secret whose entry `tokens` has the keys that clients then need, with their rights, names and cache salts
-# (docs/secure-a-cluster.md). Its entry `test-token` is the key for `helm test`.
+# (docs/secure-a-cluster.md). Its entry `test-token` is the key for `helm test`: a key of the tenant `helm-test`, or
+# with pools a key of their tenant.
 tenantTokensSecret: ""
 
 # Number of nodes. To use fewer later, remove members first: README.md, "Scale the nodes".
@@ -72,11 +76,12 @@ stopped: false
 resources:
   requests: { cpu: 500m, memory: 1Gi }
   limits: { memory: 4Gi }
-# Volume of each node. Kubernetes refuses to change these later: README.md, "Disk low".
+# Volume of each node. The default holds the snapshots and the log of the largest index that the default memory limit
+# allows, 1.6 GiB. Kubernetes refuses to change these values later: README.md, "Disk low".
 storage: { size: 20Gi, class: "" }
 # Time for which a terminating pod still accepts requests, until every gateway has dropped its endpoint.
 stopDelaySeconds: 15
-# Time for which it then lets the responses end that pass through its proxy or its endpoint picker.
+# Time for which the router then lets the responses end that pass through its proxy or its endpoint picker.
 stopTimeoutSeconds: 120
 # Further settings of the nodes, as environment variables (docs/CONFIGURATION.md).
 # They override the values above.
@@ -86,8 +91,9 @@ settings: {}
 #   - { name: NAME, valueFrom: { secretKeyRef: { name: SECRET, key: KEY } } }
 env: []
 
-# The Service of the proxy, POST /v1/route and the gRPC API. Before you expose it, set tenantTokensSecret and
-# tls.clientPortsSecret, and add the callers to networkPolicy.clients.
+# The Service RELEASE, with the gRPC API, and with the router's proxy and POST /v1/route. Before you expose it, set
+# tenantTokensSecret and tls.clientPortsSecret, and add the callers to networkPolicy.clients. gRPC clients inside the
+# cluster use the headless Service RELEASE-grpc instead.
 service:
   type: ClusterIP
   annotations: {}
@@ -135,15 +141,18 @@ tls:
   #   none          no TLS, for a service mesh
   nodes: helm
   # Secret with tls.crt and tls.key for the ports of clients. Without one only the endpoint picker has TLS.
+  # `helm test` of the index also needs the secret's ca.crt, and the name *.RELEASE-nodes.NAMESPACE.svc in the certificate.
   clientPortsSecret: ""
   # If true, clients need a certificate of the CA in that secret's ca.crt.
   requireClientCertificates: false
 
 networkPolicy:
   enabled: true
-  # Who may use the proxy, the endpoint picker and the gRPC API, besides all pods in the namespaces of the release and
-  # of its pools. These are peers of a NetworkPolicy:
-  #   - namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: istio-system } }
+  # Namespaces whose pods may use the gRPC API and the router, besides the namespaces of the release and of its pools.
+  clientNamespaces: []
+  # Further clients, as peers of a NetworkPolicy:
+  #   - namespaceSelector: {}            # all namespaces
+  #   - ipBlock: { cidr: 10.1.0.0/16 }
   clients: []
   # Ports of the Kubernetes API server, before and after the translation of its Service.
   apiServerPorts: [443, 6443]

@@ -98,7 +98,7 @@ class Story:
         """Runs a block of commands. Only the image and the user id differ from the runbook."""
         text = re.search(rf"^#+ {section}\n(.*?)^## ", RUNBOOK, re.S | re.M)[1]
         commands = re.findall(r"```sh\n(.*?)```", text, re.S)[block].replace("deploy/statefulset", self.chart)
-        commands = commands.replace("helm install ", f"helm install --set image.repository={self.repository},{ARBITRARY_USER} ")
+        commands = re.sub("helm (install|upgrade --install) ", rf"\g<0>--set image.repository={self.repository},{ARBITRARY_USER} ", commands)
         output = run("bash", "-euo", "pipefail", "-c", f"backup={self.backup}\n{commands}echo backup=$backup")
         self.backup = output.rsplit("backup=", 1)[1].strip()
         return output
@@ -185,9 +185,10 @@ class Story:
         kubectl("rollout status deployment/vllm-llama --timeout=5m")
         with self.step("install"):
             with self.uneven_machines_without_zones():
-                assert "in its cache" in self.runbook("Run prefixd on Kubernetes")
+                assert "in its cache" in self.runbook("Add the router")
             assert of_nodes("spec.securityContext.runAsUser") == [str(USER)] * 3
             wait_until("three voters", self.is_healthy)
+            self.runbook("Connect to the index")
             apply(objects.gateway(self.namespace, self.machine, self.args.envoy_image))
             kubectl("wait --for=condition=Ready --timeout=2m pod/gateway")
             self.start_clients("llama")

@@ -9,6 +9,28 @@
 {{- end }}
 {{- end }}
 
+{{/* "true" if the values ask for the router, otherwise empty. */}}
+{{- define "prefixd.hasRouter" -}}
+{{- if or .Values.pools .Values.engineNetworks .Values.gateway.provider }}true{{ end }}
+{{- end }}
+
+{{/* "true" if the nodes may call the Kubernetes API server, otherwise empty. */}}
+{{- define "prefixd.usesApiServer" -}}
+{{- if or (include "prefixd.hasRouter" .) (eq .Values.policies.source "kubernetes") }}true{{ end }}
+{{- end }}
+
+{{/* The longest graceful shutdown of a node, in seconds. Only the router has long responses to finish. */}}
+{{- define "prefixd.stopTimeout" -}}
+{{ include "prefixd.hasRouter" . | empty | ternary 10 (int .Values.stopTimeoutSeconds) }}
+{{- end }}
+
+{{/* The address of one node's gRPC port. Takes the chart's context and the number of the node. */}}
+{{- define "prefixd.nodeServer" -}}
+{{- $ := first . }}
+{{- $name := include "prefixd.name" $ }}
+{{- printf "%s-%d.%s-nodes.%s.svc:9090" $name (last .) $name $.Release.Namespace }}
+{{- end }}
+
 {{/* "true" on OpenShift, otherwise empty. */}}
 {{- define "prefixd.isOpenShift" -}}
 {{- if or .Values.openShift (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}true{{ end }}

@@ -1,5 +1,13 @@
 {{/* The settings file, which the nodes reload. docs/CONFIGURATION.md explains each setting. */}}
 {{- define "prefixd.settingsFile" -}}
+log_level = {{ quote .Values.logLevel }}
+{{- if include "prefixd.hasRouter" . }}
+{{ include "prefixd.routerSettingsFile" . }}
+{{- end }}
+{{- end }}
+
+{{/* The router's part of the settings file. */}}
+{{- define "prefixd.routerSettingsFile" -}}
 {{- $engines := list }}
 {{- $pickers := list }}
 {{- range $name, $pool := include "prefixd.pools" . | fromYaml }}
@@ -27,24 +35,15 @@ pool_picker_addrs = {{ join "," $pickers | quote }}
 admission_timeout = "{{ int .Values.admission.timeoutSeconds }}s"
 priority_header = {{ quote .Values.admission.priorityHeader }}
 max_waiting_requests = {{ int .Values.admission.maxWaitingRequests }}
-log_level = {{ quote .Values.logLevel }}
 {{- end }}
 
-{{/* The settings that need a restart, as YAML. They become environment variables, so a change replaces the pods. */}}
-{{- define "prefixd.settings" -}}
+{{/* The router's settings that need a restart, as YAML. */}}
+{{- define "prefixd.routerSettings" -}}
 {{- $host := include "prefixd.host" . -}}
-PREFIXD_PEERS: {{ include "prefixd.peers" . }}
-# A subdirectory, since the root of a new volume may contain lost+found.
-PREFIXD_DATA_DIR: /data/prefixd
-PREFIXD_LOG_FORMAT: json
-PREFIXD_STOP_TIMEOUT: {{ .Values.stopTimeoutSeconds }}s
 PREFIXD_PROXY_ADDR: "{{ $host }}:8000"
-PREFIXD_HTTP_ADDR: "{{ $host }}:8080"
 PREFIXD_ROUTE_ADDR: "{{ $host }}:8090"
 PREFIXD_ENDPOINT_PICKER_ADDR: "{{ $host }}:9002"
 PREFIXD_ENDPOINT_PICKER_HEALTH_ADDR: "{{ $host }}:9003"
-PREFIXD_GRPC_ADDR: "{{ $host }}:9090"
-PREFIXD_NODE_ADDR: "{{ $host }}:9091"
 PREFIXD_DEFAULT_TENANT: {{ .Values.tenant | default .Release.Namespace | quote }}
 {{- if or .Values.pools .Values.engineNetworks }}
 # By default only the engines of the pools get prompts, whatever is registered on the gRPC port.
@@ -52,9 +51,6 @@ PREFIXD_ENGINE_NETWORKS: {{ join "," .Values.engineNetworks | default "none" | q
 {{- end }}
 {{- if .Values.accessLog }}
 PREFIXD_ACCESS_LOG: "-"
-{{- end }}
-{{- with .Values.otlpEndpoint }}
-PREFIXD_OTLP_ENDPOINT: {{ quote . }}
 {{- end }}
 {{- with .Values.proxyPaths }}
 PREFIXD_PROXY_PATHS: {{ join "," . | quote }}
@@ -66,12 +62,33 @@ PREFIXD_TRUST_CLIENTS: true
 PREFIXD_ENGINE_KEY_FILE: /secrets/engine/key
 {{- end }}
 {{- if .Values.tenantTokensSecret }}
-PREFIXD_TENANT_TOKEN_FILE: /secrets/tenants/tokens
 {{- if .Values.gateway.provider }}
 PREFIXD_INSECURE_ENDPOINT_PICKER: true
 {{- end }}
 {{- else }}
 PREFIXD_INSECURE_ANONYMOUS_CLIENTS: true
+{{- end }}
+{{- end }}
+
+{{/* The settings that need a restart, as YAML. They become environment variables, so a change replaces the pods. */}}
+{{- define "prefixd.settings" -}}
+{{- $host := include "prefixd.host" . -}}
+PREFIXD_PEERS: {{ include "prefixd.peers" . }}
+# A subdirectory, since the root of a new volume may contain lost+found.
+PREFIXD_DATA_DIR: /data/prefixd
+PREFIXD_LOG_FORMAT: json
+PREFIXD_STOP_TIMEOUT: {{ include "prefixd.stopTimeout" . }}s
+PREFIXD_HTTP_ADDR: "{{ $host }}:8080"
+PREFIXD_GRPC_ADDR: "{{ $host }}:9090"
+PREFIXD_NODE_ADDR: "{{ $host }}:9091"
+{{- if include "prefixd.hasRouter" . }}
+{{ include "prefixd.routerSettings" . }}
+{{- end }}
+{{- with .Values.otlpEndpoint }}
+PREFIXD_OTLP_ENDPOINT: {{ quote . }}
+{{- end }}
+{{- if .Values.tenantTokensSecret }}
+PREFIXD_TENANT_TOKEN_FILE: /secrets/tenants/tokens
 {{- end }}
 {{- if eq .Values.tls.nodes "none" }}
 PREFIXD_INSECURE_DISABLE_AUTH: true

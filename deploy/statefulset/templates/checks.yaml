@@ -5,6 +5,9 @@
 {{- end }}
 
 {{- $gateway := .Values.gateway }}
+{{- if and (or $gateway.namespaces $gateway.networks) (not (include "prefixd.hasRouter" .)) }}
+{{- fail "gateway.namespaces and gateway.networks open the router's endpoint picker. For a gateway that calls the index, set networkPolicy.clientNamespaces" }}
+{{- end }}
 {{- if and .Values.tls.requireClientCertificates (not (has $gateway.provider (list "" "envoy"))) }}
 {{- fail (printf "tls.requireClientCertificates would lock out the gateway: the chart gives %s no client certificate" $gateway.provider) }}
 {{- end }}

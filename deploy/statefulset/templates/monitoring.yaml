@@ -16,5 +16,11 @@ kind: PrometheusRule
 {{ include "prefixd.metadata" (list . "") }}
     {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  {{- .Files.Get "alerts.yaml" | replace "job=\"prefixd-" (printf "job=\"%s-" (include "prefixd.name" $)) | nindent 2 }}
+  {{- $alerts := .Files.Get "alerts.yaml" | replace "job=\"prefixd-" (printf "job=\"%s-" (include "prefixd.name" $)) | fromYaml }}
+  groups:
+    {{- range $alerts.groups }}
+    {{- if or (ne .name "prefixd-routing") (include "prefixd.hasRouter" $) }}
+    - {{ toYaml . | indent 6 | trim }}
+    {{- end }}
+    {{- end }}
 {{- end }}

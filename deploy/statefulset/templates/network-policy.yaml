@@ -7,7 +7,8 @@ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: {{ quote . }} }
 {{- end }}
 {{- if .Values.networkPolicy.enabled }}
 {{- $pools := include "prefixd.pools" . | fromYaml }}
-{{- $namespaces := list .Release.Namespace }}
+{{- $namespaces := prepend .Values.networkPolicy.clientNamespaces .Release.Namespace }}
+{{- $hasRouter := include "prefixd.hasRouter" . }}
 {{- range $pools }}
 {{- $namespaces = append $namespaces .namespace }}
 {{- end -}}
@@ -26,11 +27,13 @@ spec:
             matchLabels: {{- include "prefixd.labels" . | nindent 14 }}
     # Clients and gateways.
     - ports:
+        - { port: 9090 }
+        {{- if $hasRouter }}
         - { port: 8000 }
         - { port: 8090 }
         - { port: 9002 }
         - { port: 9003 }
-        - { port: 9090 }
+        {{- end }}
         {{- range $pools }}
         - { port: {{ .pickerPortName }} }
         {{- end }}
@@ -84,8 +87,10 @@ spec:
         - { port: 5353, protocol: UDP }
         - { port: 5353, protocol: TCP }
         {{- end }}
+        {{- if include "prefixd.usesApiServer" . }}
         {{- range .Values.networkPolicy.apiServerPorts }}
         - { port: {{ . }} }
+        {{- end }}
         {{- end }}
     {{- range $pools }}
     {{- if .urls }}

@@ -1,6 +1,17 @@
 {{- $hasTls := not (empty .Values.tls.clientPortsSecret) }}
-{{- $http := ternary "https" "http" $hasTls -}}
-# For clients: the proxy, POST /v1/route and the gRPC API.
+{{- $http := ternary "https" "http" $hasTls }}
+{{- $grpc := ternary "https" "kubernetes.io/h2c" $hasTls -}}
+# For gRPC clients, which get the addresses of all ready nodes and choose among them.
+apiVersion: v1
+kind: Service
+{{ include "prefixd.metadata" (list . "-grpc") }}
+spec:
+  clusterIP: None
+  selector: {{- include "prefixd.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: grpc, port: 9090, targetPort: grpc, appProtocol: {{ $grpc }} }
+---
+# One address for all ready nodes. Each connection stays with one node.
 apiVersion: v1
 kind: Service
 {{ include "prefixd.metadata" (list . "") }}
@@ -18,9 +29,10 @@ spec:
   {{- end }}
   selector: {{- include "prefixd.nodeLabels" . | nindent 4 }}
   ports:
+    - { name: grpc, port: 9090, targetPort: grpc, appProtocol: {{ $grpc }} }
+{{- if include "prefixd.hasRouter" . }}
     - { name: proxy, port: 8000, targetPort: proxy, appProtocol: {{ $http }} }
     - { name: route, port: 8090, targetPort: route, appProtocol: {{ $http }} }
-    - { name: grpc, port: 9090, targetPort: grpc, appProtocol: {{ ternary "https" "kubernetes.io/h2c" $hasTls }} }
 ---
 # For Envoy, which gets the addresses of all nodes and checks their health itself.
 apiVersion: v1
@@ -31,6 +43,7 @@ spec:
   selector: {{- include "prefixd.nodeLabels" . | nindent 4 }}
   ports:
     - { name: picker, port: 9002, targetPort: picker, appProtocol: kubernetes.io/h2c }
+{{- end }}
 ---
 # A DNS name for each pod, also for unready ones: for the other nodes and for Prometheus.
 apiVersion: v1

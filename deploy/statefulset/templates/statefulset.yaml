@@ -40,7 +40,7 @@ spec:
       {{- include "prefixd.pod" . | nindent 6 }}
       serviceAccountName: {{ include "prefixd.serviceAccount" . }}
       # preStop, the stop timeout, and the time to close connections and to flush traces.
-      terminationGracePeriodSeconds: {{ add $values.stopDelaySeconds $values.stopTimeoutSeconds 10 }}
+      terminationGracePeriodSeconds: {{ add $values.stopDelaySeconds (include "prefixd.stopTimeout" .) 10 }}
       affinity: {{- toYaml $affinity | nindent 8 }}
       {{- with $values.topologySpreadConstraints }}
       topologySpreadConstraints: {{ toJson . }}
@@ -64,13 +64,15 @@ spec:
             - {{ toJson . }}
             {{- end }}
           ports:
-            - { name: proxy, containerPort: 8000 }
             - { name: http, containerPort: 8080 }
+            - { name: grpc, containerPort: 9090 }
+            - { name: node, containerPort: 9091 }
+            {{- if include "prefixd.hasRouter" . }}
+            - { name: proxy, containerPort: 8000 }
             - { name: route, containerPort: 8090 }
             - { name: picker, containerPort: 9002 }
             - { name: picker-health, containerPort: 9003 }
-            - { name: grpc, containerPort: 9090 }
-            - { name: node, containerPort: 9091 }
+            {{- end }}
             {{- if $values.policies.controller.namespace }}
             - { name: internal, containerPort: 8081 }
             {{- end }}
@@ -88,7 +90,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready means caught up with the leader. Without any leader all nodes stay ready, since they still route.
+          # Ready means caught up with the leader. Without any leader all nodes stay ready, since they still answer.
           readinessProbe:
             httpGet: { path: /readyz, port: http }
             periodSeconds: 2

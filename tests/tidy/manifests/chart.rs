@@ -104,6 +104,36 @@ fn all_optional_parts_are_valid() {
 
 #[test]
 #[ignore = "needs helm: .ci/install helm"]
+fn the_index_alone_has_nothing_of_the_router() {
+    let objects = documents(&template("prefixd", &json!({"monitoring": {"enabled": true}})));
+    let services: BTreeSet<_> = of_kind(&objects, "Service").into_iter().map(kind_and_name).collect();
+    let expected = ["Service prefixd", "Service prefixd-admin", "Service prefixd-grpc", "Service prefixd-nodes"];
+    assert_eq!(Vec::from_iter(services), expected);
+    let ports = items(at(node_pod(&objects), "spec/containers/0/ports"));
+    assert_eq!(ports.iter().map(|port| &port["name"]).collect::<Vec<_>>(), ["http", "grpc", "node"]);
+    assert_eq!(at(of_kind(&objects, "ConfigMap")[0], "data/prefixd.toml"), "log_level = \"info\"\n");
+    assert!(of_kind(&objects, "Role").is_empty());
+    let alerts = of_kind(&objects, "PrometheusRule")[0].to_string();
+    assert!(alerts.contains("PrefixdIndexFull") && !alerts.contains("prefixd_route_"), "{alerts}");
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
+fn the_test_of_the_index_requires_a_match_on_every_node() {
+    let values = json!({"replicas": 5, "tenantTokensSecret": "tokens", "tls": {"clientPortsSecret": "clients"}});
+    let command = ["template", "prefixd", "--namespace=default", "--show-only=templates/test-index.yaml"];
+    let objects = documents(&render(&command, &folder(), &values));
+    commands::assert_flags_exist(&objects);
+    pods::assert_pods_are_restricted(&objects);
+    for node in 0..5 {
+        let lookup = items(&objects[0]["spec"]["initContainers"][node + 1]["args"]);
+        let server = format!("--server=prefixd-{node}.prefixd-nodes.default.svc:9090");
+        assert!(lookup.contains(&json!(server)) && lookup.contains(&json!("--require-match")), "{lookup:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs helm: .ci/install helm"]
 fn roles_only_read_in_the_namespaces_of_the_pools() {
     let objects = documents(&template("router", &everything()));
     let roles = of_kind(&objects, "Role");
@@ -136,6 +166,7 @@ fn reloadable_values_replace_no_pod() {
         "pools": {"a": {"urls": ["http://gpu1:8000"]}},
         "admission": {"timeoutSeconds": 60, "priorityHeader": "x-priority", "maxWaitingRequests": 8},
         "logLevel": "info,prefixd=debug",
+        "networkPolicy": {"clientNamespaces": ["gateway"]},
     });
     let old = documents(&template("router", &old));
     let new = documents(&template("router", &new));
@@ -207,6 +238,7 @@ fn wrong_values_are_refused() {
         (json!({"logLevel": "loud"}), "logLevel"),
         (json!({"fullnameOverride": "1st"}), "begins the names of Services"),
         (json!({"gateway": {"provider": "gke"}}), "proxy-only subnet"),
+        (json!({"gateway": {"namespaces": ["edge"]}}), "networkPolicy.clientNamespaces"),
         (json!({"policies": {"document": {"policies": [{"namespace": "a", "evictionTTL": "1m"}]}}}), "evictionTTL"),
         (json!({"tls": {"requireClientCertificates": true}}), "needs tls.clientPortsSecret"),
     ] {

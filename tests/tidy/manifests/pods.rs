@@ -7,8 +7,11 @@ use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The pod template of a document, if it has one.
+/// The specification of a pod, or of the pods that a document creates.
 pub(super) fn pod(document: &Value) -> Option<&Value> {
+    if document["kind"] == "Pod" {
+        return Some(&document["spec"]);
+    }
     let paths = ["spec/template/spec", "spec/jobTemplate/spec/template/spec"];
     paths.into_iter().map(|path| at(document, path)).find(|pod| pod.is_object())
 }

@@ -28,6 +28,24 @@ async fn exits_with_2_for_a_missing_file_and_with_1_for_an_unreachable_node() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn lookup_fails_on_a_miss_only_if_a_match_is_required() {
+    let server = Server::start().await;
+    let address = server.bound.grpc.to_string();
+    for (command, code) in [
+        ("report --replica r --blocks 0a", 0),
+        ("lookup --blocks 0a --require-match", 0),
+        ("lookup --blocks 0b", 0),
+        ("lookup --blocks 0b --require-match", 1),
+    ] {
+        let line = format!("{command} --block-tokens 64 --server {address}");
+        let words: Vec<_> = line.split(' ').collect();
+        let exit_code = run(parse(&words).unwrap()).await;
+        assert_eq!(format!("{exit_code:?}"), format!("{:?}", ExitCode::from(code)), "{line}");
+    }
+    server.stop().await;
+}
+
 #[test]
 fn ctl_backup_requires_a_file() {
     let error = parse(&["ctl", "backup", "-"]).unwrap_err();

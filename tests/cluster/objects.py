@@ -76,6 +76,13 @@ def reservation(machine):
     return pod(f"reservation-{name}", name, {"image": "busybox:1.37.0", "command": ["sleep", "inf"], "resources": {"requests": requests}})
 
 
+def idle_client(namespace, machine, image):
+    """A pod in which the story runs commands. The image has no `sleep`, so a simulated engine keeps the pod alive."""
+    idle = pod("client", machine, {"image": image, "args": ["simulated-engine", "--addr=127.0.0.1:8000", "--no-sidecar"]})
+    idle["metadata"]["namespace"] = namespace
+    return idle
+
+
 def client(name, machine, url, pool):
     script = (ROOT / "tests/cluster/load.sh").read_text().replace("$(", "$$(")
     variables = [{"name": "URL", "value": url}, {"name": "POOL", "value": pool}]

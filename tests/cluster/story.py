@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Follows the runbook under load, in a new namespace of the cluster that the kubeconfig names. See README.md."""
+"""Follows the guide of the index and the runbook under load, in a new namespace of the cluster that the kubeconfig names. See README.md."""
 
 import argparse
 import collections
+import concurrent.futures
 import contextlib
 import datetime
 import json
@@ -16,12 +17,15 @@ import time
 import objects
 
 RUNBOOK = (objects.ROOT / "deploy/statefulset/README.md").read_text()
+GUIDE = (objects.ROOT / "docs/index/run-the-index.md").read_text()
 NODES = "app.kubernetes.io/instance=prefixd,app.kubernetes.io/component=node"
 # Time for the news of a pod to reach the nodes and Envoy.
 DELAY = 3
 # The ids that OpenShift would give a pod. The image doesn't know this user.
 USER = 1000680000
 ARBITRARY_USER = f"podSecurityContext.runAsUser={USER},podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup={USER}"
+# The flags of the guide's first lookup.
+FIRST_CALL = "--tenant demo --model llama --blocks 0a01,0a02 --block-tokens 64"
 ZONE = "topology.kubernetes.io/zone"
 Request = collections.namedtuple("Request", "client pool start end turn status engine reason cached error")
 
@@ -49,6 +53,15 @@ def of_nodes(field):
     return kubectl(f"get pods -l {NODES} -o jsonpath={{.items[*].{field}}}").split()
 
 
+def every_node_matches(flags):
+    return all("PREFIX_MATCH" in on_node(number, f"lookup --server 127.0.0.1:9090 {flags}", check=False) for number in range(3))
+
+
+def leader():
+    status = json.loads(on_node(0, "ctl --json member list"))
+    return next(one["name"] for one in status["members"] if one["node_id"] == status["leader"])
+
+
 def define(group, kind, plural):
     if f"{plural}.{group}" not in kubectl("get crd -o name"):
         apply(objects.definition(group, kind, plural))
@@ -65,6 +78,8 @@ def wait_until(what, condition, seconds=120):
 class Story:
     def __init__(self, args, namespace):
         self.args, self.namespace, self.clients, self.backup = args, namespace, {}, ""
+        self.client_namespace = f"{namespace}-gateway"
+        self.server = f"prefixd-grpc.{namespace}.svc:9090"
         machines = json.loads(kubectl("get nodes -o json"))["items"]
         self.machine = next(one["metadata"]["name"] for one in machines if not one["spec"].get("taints"))
         self.machines = machines
@@ -94,11 +109,13 @@ class Story:
             elif was_candidate:
                 periods[-1][3] = time.time()
 
-    def runbook(self, section, block=0):
-        """Runs a block of commands. Only the image and the user id differ from the runbook."""
-        text = re.search(rf"^#+ {section}\n(.*?)^## ", RUNBOOK, re.S | re.M)[1]
+    def runbook(self, section, block=0, page=RUNBOOK, values=""):
+        """Runs a block of commands. Only the image, the user id, a namespace and `values` differ from the page."""
+        text = re.search(rf"^#+ {section}\n(.*?)(^## |\Z)", page, re.S | re.M)[1]
         commands = re.findall(r"```sh\n(.*?)```", text, re.S)[block].replace("deploy/statefulset", self.chart)
-        commands = re.sub("helm (install|upgrade --install) ", rf"\g<0>--set image.repository={self.repository},{ARBITRARY_USER} ", commands)
+        values = f"--set image.repository={self.repository},{ARBITRARY_USER} {values} "
+        commands = re.sub("helm (install|upgrade --install) ", rf"\g<0>{values}", commands)
+        commands = commands.replace("{gateway,", f"{{{self.client_namespace},")
         output = run("bash", "-euo", "pipefail", "-c", f"backup={self.backup}\n{commands}echo backup=$backup")
         self.backup = output.rsplit("backup=", 1)[1].strip()
         return output
@@ -158,7 +175,8 @@ class Story:
         requests = self.requests(start)
         failed, later = [one for one in requests if one.status != "200"], [one for one in requests if one.status == "200" and one.turn > 1]
         share = sum(one.cached > 0 for one in later) / max(1, len(later))
-        print(f"   {end - start:.0f} s, {len(requests)} requests, {len(failed)} failed; {share:.0%} of the later turns were hits", flush=True)
+        summary = f", {len(requests)} requests, {len(failed)} failed; {share:.0%} of the later turns were hits"
+        print(f"   {end - start:.0f} s{summary if self.clients else ''}", flush=True)
         unexpected = [one for one in failed if not may_fail(one)]
         assert not unexpected, f"{len(unexpected)} requests failed: {unexpected[:5]}"
         misrouted = [one for one in requests if one.status == "200" and not self.went_to_candidate(one)]
@@ -180,15 +198,101 @@ class Story:
         for one in self.machines:
             kubectl(f"label node {one['metadata']['name']} {ZONE}={one['metadata']['labels'][ZONE]}")
 
-    def install(self):
-        apply(*objects.engines("llama", 3, self.args.image), *objects.engines("canary", 2 * self.args.all, self.args.image))
-        kubectl("rollout status deployment/vllm-llama --timeout=5m")
-        with self.step("install"):
+    def install_index(self):
+        # Without the delay of a terminating pod, the router is added 42 s sooner.
+        values = "" if self.args.all else "--set stopDelaySeconds=1"
+        with self.step("install the index alone, and test it"):
             with self.uneven_machines_without_zones():
-                assert "in its cache" in self.runbook("Add the router")
+                assert "Succeeded" in self.runbook("On Kubernetes", page=GUIDE, values=values)
             assert of_nodes("spec.securityContext.runAsUser") == [str(USER)] * 3
             wait_until("three voters", self.is_healthy)
+            notes = run("helm", "get", "notes", "prefixd")
+            assert self.server in notes, notes
+            first_call = [line for line in notes.splitlines() if " exec " in line]
+            assert "PREFIX_MATCH" in run("bash", "-ec", "\n".join(first_call))
+            assert "PREFIX_MATCH" in self.runbook("On Kubernetes", 1, GUIDE)
+
+    def on_client(self, line, **options):
+        return kubectl(f"exec -n {self.client_namespace} client -- prefixd {line} --server {self.server}", **options)
+
+    def admit_namespace(self):
+        with self.step("admit a client in another namespace"):
+            kubectl(f"create namespace {self.client_namespace}")
+            wait_until("a service account", lambda: kubectl(f"get serviceaccounts -n {self.client_namespace} -o name"))
+            apply(objects.idle_client(self.client_namespace, self.machine, self.args.image))
+            kubectl(f"wait -n {self.client_namespace} --for=condition=Ready --timeout=2m pod/client")
+            matches = lambda: "PREFIX_MATCH" in self.on_client(f"lookup {FIRST_CALL}", check=False)
+            assert not matches(), "the network policy admits every namespace"
             self.runbook("Connect to the index")
+            wait_until("the client gets a match", matches)
+
+    @contextlib.contextmanager
+    def lookups_and_reports(self, tenant):
+        """Checks that no call fails meanwhile, and that every node has all acknowledged reports afterwards."""
+        is_done = threading.Event()
+
+        def report():
+            blocks = []
+            while not is_done.is_set():
+                blocks.append(f"{len(blocks):08x}")
+                self.on_client(f"report --tenant {tenant} --replica a --blocks {blocks[-1]} --block-tokens 64")
+                is_done.wait(0.2)
+            return blocks
+
+        with concurrent.futures.ThreadPoolExecutor() as threads:
+            bench = threads.submit(self.on_client, "bench mixed --seconds 40 --rate 200 --block-rate 2000 --chains 256")
+            reports = threads.submit(report)
+            try:
+                # The benchmark first reports its chains, and warms up.
+                time.sleep(5)
+                yield
+            finally:
+                is_done.set()
+            print(bench.result(), end="")
+            blocks = reports.result()
+        lookup = f"lookup --server 127.0.0.1:9090 --json --tenant {tenant} --blocks {','.join(blocks)} --block-tokens 64"
+        has_all = lambda number: f'"matched_tokens":{64 * len(blocks)},' in on_node(number, lookup)
+        wait_until(f"every node has {len(blocks)} reports", lambda: all(map(has_all, range(3))))
+        print(f"   every node has all {len(blocks)} acknowledged reports")
+
+    def lose_leader(self):
+        with self.step("delete the leader's pod under lookups and reports"), self.lookups_and_reports("deleted"):
+            old_leader = leader()
+            assert "PREFIX_MATCH" in self.runbook("Lose the leader", page=GUIDE)
+            assert leader() != old_leader
+            wait_until("three voters", self.is_healthy)
+        if not self.args.power:
+            return
+        # The client must keep its power.
+        number, machine = next(one for one in enumerate(of_nodes("spec.nodeName")) if one[1] != self.machine)
+        if leader() != f"prefixd-{number}":
+            on_node(0, f"ctl transfer-leader --to prefixd-{number}")
+        wait_until("the chosen node leads", lambda: leader() == f"prefixd-{number}")
+        with self.step("cut the power of the leader's machine under lookups and reports"), self.lookups_and_reports("cut"):
+            run(self.args.power, "stop-node", machine.removeprefix("node"))
+            kubectl(f"wait --for=condition=Ready=Unknown --timeout=3m node/{machine}")
+            run(self.args.power, "start-node", machine.removeprefix("node"))
+            wait_until("three voters", self.is_healthy, 300)
+
+    def restore_index(self):
+        later = "--tenant later --blocks 0b01 --block-tokens 64"
+        with self.step("back up the index, and restore it"):
+            self.runbook("Back up")
+            self.on_client(f"report {later} --replica a")
+            self.runbook("Restore a backup")
+            assert self.is_healthy() and every_node_matches(FIRST_CALL)
+            assert "PREFIX_MATCH" not in self.on_client(f"lookup {later}"), "the old volumes are still in use"
+            run("helm", "test", "prefixd")
+
+    def add_router(self):
+        apply(*objects.engines("llama", 3, self.args.image), *objects.engines("canary", 2 * self.args.all, self.args.image))
+        with self.step("add the router"):
+            assert "in its cache" in self.runbook("Add the router")
+            wait_until("three voters with the old entries", lambda: self.is_healthy() and every_node_matches(FIRST_CALL))
+
+    def start_load(self):
+        kubectl("rollout status deployment/vllm-llama --timeout=5m")
+        with self.step("send requests through the proxy and through Envoy"):
             apply(objects.gateway(self.namespace, self.machine, self.args.envoy_image))
             kubectl("wait --for=condition=Ready --timeout=2m pod/gateway")
             self.start_clients("llama")
@@ -300,9 +404,9 @@ class Story:
             assert {one.reason for one in first} <= {"cached_prefix", "load"} and sum(one.cached > 0 for one in first) >= 3, first
 
     def restore_and_recover(self):
-        entry = "--server 127.0.0.1:9090 --tenant kept --model m --scheme s --blocks 0a0b --block-tokens 64"
-        is_kept = lambda: all("PREFIX_MATCH" in on_node(n, f"lookup {entry}", check=False) for n in range(3))
-        on_node(0, f"report {entry} --replica a")
+        entry = "--tenant kept --model m --scheme s --blocks 0a0b --block-tokens 64"
+        is_kept = lambda: every_node_matches(entry)
+        on_node(0, f"report --server 127.0.0.1:9090 {entry} --replica a")
         with self.step("back up"):
             self.runbook("Back up")
         with self.step("a restore with a mistyped file name changes nothing"):
@@ -336,8 +440,9 @@ class Story:
         self.runbook("Uninstall")
 
 
-SHORT = [Story.install, Story.reload, Story.roll_engines]
-ALL = [Story.install, Story.reload, Story.connect_gateway, Story.second_pool, Story.scale_engines, Story.roll_engines, Story.policies,
+SHORT = [Story.install_index, Story.admit_namespace, Story.add_router]
+ALL = [Story.install_index, Story.admit_namespace, Story.lose_leader, Story.restore_index, Story.add_router, Story.start_load,
+       Story.reload, Story.connect_gateway, Story.second_pool, Story.scale_engines, Story.roll_engines, Story.policies,
        Story.roll_nodes, Story.scale_nodes, Story.power_failure, Story.lose_disk, Story.delete_all_nodes, Story.restore_and_recover,
        Story.second_release]
 
@@ -369,7 +474,7 @@ def main():
         finally:
             story.watch.kill()
             run("helm", "uninstall", "prefixd", check=False)
-            kubectl(f"delete namespace {namespace} --wait=false")
+            kubectl(f"delete namespace {namespace} {story.client_namespace} --ignore-not-found --wait=false")
     print("== every step has passed")
 
 

@@ -169,8 +169,17 @@ policies:
   document: { version: 7 }
   # With the source kubernetes: install the definitions of the resources, unless the cluster has them from elsewhere.
   installDefinitions: true
-  # Opens port 8081 to an external controller. The secret has tls.crt, tls.key, policy-tokens and controller-tokens.
-  controller: { namespace: "", secret: "" }
+  # An external controller (docs/secure-a-cluster.md, "Controller tokens"). It needs `secret`, `serviceAccount` or both.
+  controller:
+    # Opens port 8081 to the pods of this namespace that have all of `podLabels`.
+    namespace: ""
+    podLabels: {}
+    # Secret with policy-tokens and controller-tokens, and with tls.crt and tls.key for the port.
+    secret: ""
+    # Service account in that namespace whose tokens are accepted. The nodes get a ClusterRole to create TokenReviews.
+    serviceAccount: ""
+    # If true, the port has no TLS, and the tokens are sent unencrypted. Required if there is no secret.
+    plaintext: false
 
 # A ServiceMonitor and alerts, for the Prometheus operator.
 monitoring:

@@ -16,7 +16,7 @@
 
 {{/* "true" if the nodes may call the Kubernetes API server, otherwise empty. */}}
 {{- define "prefixd.usesApiServer" -}}
-{{- if or (include "prefixd.hasRouter" .) (eq .Values.policies.source "kubernetes") }}true{{ end }}
+{{- if or (include "prefixd.hasRouter" .) (eq .Values.policies.source "kubernetes") .Values.policies.controller.serviceAccount }}true{{ end }}
 {{- end }}
 
 {{/* The longest graceful shutdown of a node, in seconds. Only the router has long responses to finish. */}}

@@ -109,12 +109,20 @@ PREFIXD_POLICY_SOURCE: {{ .Values.policies.source }}
 {{- if eq .Values.policies.source "file" }}
 PREFIXD_POLICY_FILE: /policy/policy.json
 {{- end }}
-{{- if .Values.policies.controller.namespace }}
-{{- $_ := required "policies.controller needs a secret" .Values.policies.controller.secret }}
+{{- $controller := .Values.policies.controller }}
+{{- if $controller.namespace }}
 PREFIXD_INTERNAL_ADDR: "{{ $host }}:8081"
+{{- if not $controller.plaintext }}
 PREFIXD_INTERNAL_TLS_CERT_FILE: /secrets/controller/tls.crt
 PREFIXD_INTERNAL_TLS_KEY_FILE: /secrets/controller/tls.key
+{{- end }}
+{{- if $controller.secret }}
 PREFIXD_POLICY_TOKEN_FILE: /secrets/controller/policy-tokens
 PREFIXD_CONTROLLER_TOKEN_FILE: /secrets/controller/controller-tokens
+{{- end }}
+{{- if $controller.serviceAccount }}
+PREFIXD_TOKEN_REVIEW_URL: https://kubernetes.default.svc
+PREFIXD_TOKEN_REVIEW_USERS: system:serviceaccount:{{ $controller.namespace }}:{{ $controller.serviceAccount }}
+{{- end }}
 {{- end }}
 {{- end }}

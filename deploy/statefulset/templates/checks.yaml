@@ -15,6 +15,14 @@
 {{- fail "gateway.provider=gke needs the proxy-only subnet of the region in gateway.networks" }}
 {{- end }}
 
+{{- $controller := .Values.policies.controller }}
+{{- if and $controller.serviceAccount (not $controller.namespace) }}
+{{- fail "policies.controller.serviceAccount needs policies.controller.namespace" }}
+{{- end }}
+{{- if and $controller.namespace (not $controller.secret) (not (and $controller.serviceAccount $controller.plaintext)) }}
+{{- fail "policies.controller needs a secret, or a serviceAccount and plaintext=true" }}
+{{- end }}
+
 {{- range $number := until 7 }}
 {{- $node := printf "%s-%d" $name $number }}
 {{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (print "data-" $node) }}

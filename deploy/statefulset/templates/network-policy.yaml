@@ -73,6 +73,9 @@ spec:
     - ports: [{ port: 8081 }]
       from:
         - {{ include "prefixd.namespace" . }}
+          {{- with $.Values.policies.controller.podLabels }}
+          podSelector: { matchLabels: {{ toJson . }} }
+          {{- end }}
     {{- end }}
   egress:
     - ports: [{ port: 9091 }]

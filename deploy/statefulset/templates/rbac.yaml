@@ -39,15 +39,22 @@ kind: RoleBinding
 metadata: { name: {{ $name }}, namespace: {{ $namespace | quote }}, labels: {{ $labels }} }
 {{ include "prefixd.binding" (list $ "Role") }}
 {{- end }}
-{{- if eq .Values.policies.source "kubernetes" }}
+{{- $readsPolicies := eq .Values.policies.source "kubernetes" }}
+{{- $reviewsTokens := .Values.policies.controller.serviceAccount }}
+{{- if or $readsPolicies $reviewsTokens }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: {{ $name }}, labels: {{ $labels }} }
 rules:
+  {{- if $readsPolicies }}
   - { apiGroups: [inferencecache.io], resources: [cachepolicies, cachetenants], verbs: [list, watch] }
   - { apiGroups: [inferencecache.io], resources: [cacheindices], verbs: [create] }
   - { apiGroups: [inferencecache.io], resources: [cachepolicies/status, cachetenants/status, cacheindices/status], verbs: [patch] }
+  {{- end }}
+  {{- if $reviewsTokens }}
+  - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -240,6 +240,9 @@ fn wrong_values_are_refused() {
         (json!({"gateway": {"provider": "gke"}}), "proxy-only subnet"),
         (json!({"gateway": {"namespaces": ["edge"]}}), "networkPolicy.clientNamespaces"),
         (json!({"policies": {"document": {"policies": [{"namespace": "a", "evictionTTL": "1m"}]}}}), "evictionTTL"),
+        (json!({"policies": {"controller": {"serviceAccount": "a"}}}), "needs policies.controller.namespace"),
+        (json!({"policies": {"controller": {"namespace": "a", "serviceAccount": "a"}}}), "needs a secret"),
+        (json!({"policies": {"controller": {"namespace": "a", "plaintext": true}}}), "needs a secret"),
         (json!({"tls": {"requireClientCertificates": true}}), "needs tls.clientPortsSecret"),
     ] {
         let output = helm(&["template", "router"], &folder(), &values);

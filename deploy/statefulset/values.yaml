@@ -95,6 +95,11 @@ env: []
 # tenantTokensSecret and tls.clientPortsSecret, and add the callers to networkPolicy.clients. gRPC clients inside the
 # cluster use the headless Service RELEASE-grpc instead.
 service:
+  # Another name for this Service alone.
+  name: ""
+  # Further ports of the Service. Their targets are `http` (8080) and, with policies.controller, `internal` (8081).
+  #   - { name: controller, port: 8081, targetPort: internal }
+  extraPorts: []
   type: ClusterIP
   annotations: {}
   loadBalancerClass: ""
@@ -188,6 +193,9 @@ monitoring:
   namespace: monitoring
   # Labels by which Prometheus selects the two objects.
   labels: {}
+  # Labels of the Service RELEASE, for a ServiceMonitor of your own. They are left out if `enabled` is true, so that no
+  # node is scraped twice.
+  serviceLabels: {}
 
 # Verified backups on a volume of their own.
 backup:

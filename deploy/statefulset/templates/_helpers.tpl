@@ -9,6 +9,11 @@
 {{- end }}
 {{- end }}
 
+{{/* The name of the Service with one address for all ready nodes. */}}
+{{- define "prefixd.service" -}}
+{{ .Values.service.name | default (include "prefixd.name" .) }}
+{{- end }}
+
 {{/* "true" if the values ask for the router, otherwise empty. */}}
 {{- define "prefixd.hasRouter" -}}
 {{- if or .Values.pools .Values.engineNetworks .Values.gateway.provider }}true{{ end }}

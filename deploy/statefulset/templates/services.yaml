@@ -14,12 +14,19 @@ spec:
 # One address for all ready nodes. Each connection stays with one node.
 apiVersion: v1
 kind: Service
-{{ include "prefixd.metadata" (list . "") }}
+metadata:
+  name: {{ include "prefixd.service" . }}
+  namespace: {{ quote .Release.Namespace }}
+  {{- if and .Values.monitoring.serviceLabels (not .Values.monitoring.enabled) }}
+  labels: {{- merge (dict) .Values.monitoring.serviceLabels (include "prefixd.labels" . | fromYaml) | toYaml | nindent 4 }}
+  {{- else }}
+  labels: {{- include "prefixd.labels" . | nindent 4 }}
+  {{- end }}
   {{- with .Values.service.annotations }}
   annotations: {{ toJson . }}
   {{- end }}
 spec:
-  {{- range $field, $value := omit .Values.service "annotations" }}
+  {{- range $field, $value := omit .Values.service "name" "extraPorts" "annotations" }}
   {{- if $value }}
   {{ $field }}: {{ toJson $value }}
   {{- end }}
@@ -30,6 +37,9 @@ spec:
   selector: {{- include "prefixd.nodeLabels" . | nindent 4 }}
   ports:
     - { name: grpc, port: 9090, targetPort: grpc, appProtocol: {{ $grpc }} }
+    {{- range .Values.service.extraPorts }}
+    - {{ toJson . }}
+    {{- end }}
 {{- if include "prefixd.hasRouter" . }}
     - { name: proxy, port: 8000, targetPort: proxy, appProtocol: {{ $http }} }
     - { name: route, port: 8090, targetPort: route, appProtocol: {{ $http }} }

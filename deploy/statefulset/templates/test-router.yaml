@@ -15,7 +15,7 @@ spec:
         - -c
         - | {{- .Files.Get "cache-hit.sh" | replace "$(" "$$(" | nindent 10 }}
       env:
-        - { name: PROXY, value: "http{{ if .Values.tls.clientPortsSecret }}s{{ end }}://{{ include "prefixd.name" $ }}:8000" }
+        - { name: PROXY, value: "http{{ if .Values.tls.clientPortsSecret }}s{{ end }}://{{ include "prefixd.service" $ }}:8000" }
         - { name: POOLS, value: {{ keys .Values.pools | sortAlpha | join " " | quote }} }
         {{- if .Values.tenantTokensSecret }}
         - { name: KEY, valueFrom: { secretKeyRef: { name: {{ .Values.tenantTokensSecret }}, key: test-token } } }

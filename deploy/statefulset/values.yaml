@@ -196,6 +196,9 @@ monitoring:
   # Labels of the Service RELEASE, for a ServiceMonitor of your own. They are left out if `enabled` is true, so that no
   # node is scraped twice.
   serviceLabels: {}
+  # Every node reports the whole index in inferencecache_index_entries. If true, Prometheus stores the nodes' series as
+  # inferencecache_node_index_entries, and records their maximum under the original name, so that a sum is correct.
+  countEntriesOnce: false
 
 # Verified backups on a volume of their own.
 backup:

@@ -8,7 +8,18 @@ spec:
   selector:
     matchLabels: {{- include "prefixd.nodeLabels" . | nindent 6 }}
   endpoints:
-    - { port: http, path: /metrics, interval: 15s, scrapeTimeout: 10s }
+    - port: http
+      path: /metrics
+      interval: 15s
+      scrapeTimeout: 10s
+      {{- if .Values.monitoring.countEntriesOnce }}
+      metricRelabelings:
+        - action: replace
+          sourceLabels: [__name__]
+          regex: inferencecache_index_entries
+          targetLabel: __name__
+          replacement: inferencecache_node_index_entries
+      {{- end }}
   sampleLimit: 60000
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -22,5 +33,12 @@ spec:
     {{- if or (ne .name "prefixd-routing") (include "prefixd.hasRouter" $) }}
     - {{ toYaml . | indent 6 | trim }}
     {{- end }}
+    {{- end }}
+    {{- if .Values.monitoring.countEntriesOnce }}
+    - name: prefixd-entries
+      interval: 15s
+      rules:
+        - record: inferencecache_index_entries
+          expr: max without (instance, pod) (inferencecache_node_index_entries{namespace="{{ .Release.Namespace }}", job="{{ include "prefixd.name" . }}-nodes"})
     {{- end }}
 {{- end }}

@@ -22,7 +22,7 @@ fn template(release: &str, values: &Value) -> String {
 }
 
 /// Output of a command of helm that must succeed.
-fn render(command: &[&str], chart: &Path, values: &Value) -> String {
+pub(super) fn render(command: &[&str], chart: &Path, values: &Value) -> String {
     let output = helm(command, chart, values);
     assert!(output.status.success(), "{values}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).expect("UTF-8")

@@ -164,6 +164,9 @@ pub(super) fn checked_settings(documents: &[Value]) -> BTreeMap<String, String> 
         let (Some(name), Some(value)) = (variable["name"].as_str(), variable["value"].as_str()) else { continue };
         command.env(name, value.replace("/secrets/", &root).replace("/data/", &root));
     }
+    // These files stand in for the CA and the token of the pod's service account.
+    command.env("PREFIXD_TOKEN_REVIEW_CA_FILE", folder.path().join("node/ca.crt"));
+    command.env("PREFIXD_TOKEN_REVIEW_TOKEN_FILE", folder.path().join("engine/key"));
     let file = documents.iter().find_map(|document| document["data"]["prefixd.toml"].as_str());
     std::fs::write(folder.path().join("prefixd.toml"), file.expect("a settings file")).expect("a file");
     for word in words(&container["args"]) {

@@ -5,6 +5,7 @@
 mod alerts;
 mod chart;
 mod commands;
+mod inference_cache;
 mod pods;
 mod schema;
 

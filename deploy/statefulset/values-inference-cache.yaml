@@ -1,0 +1,30 @@
+# Replaces the server of cachebox-project/inference-cache. Install the chart in the namespace inference-cache-system.
+# docs/index/replace-inference-cache.md has the steps, and lists the access that these values allow.
+
+# The controller, the subscribers and the doctor call this Service.
+service:
+  name: inference-cache-server
+  extraPorts:
+    - { name: http, port: 8080, targetPort: http }
+    - { name: snapshot, port: 8081, targetPort: internal }
+
+policies:
+  source: push
+  # The controller sends service account tokens, and doesn't use TLS.
+  controller:
+    namespace: inference-cache-system
+    podLabels: { app.kubernetes.io/name: inference-cache, app.kubernetes.io/component: controller }
+    serviceAccount: inference-cache-controller-manager
+    plaintext: true
+
+# Subscribers run in the namespaces of the tenants, and have neither tokens nor TLS.
+networkPolicy:
+  clients:
+    - namespaceSelector: {}
+
+monitoring:
+  # The ServiceMonitor of inference-cache selects these labels.
+  serviceLabels: { app.kubernetes.io/name: inference-cache, app.kubernetes.io/component: server }
+  # The remaining values take effect with `enabled: true`.
+  labels: { prometheus: k8s, role: alert-rules }
+  countEntriesOnce: true

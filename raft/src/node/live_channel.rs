@@ -4,6 +4,7 @@ use crate::node::{Inner, Node};
 use crate::transport::channels::{Purpose, describe_error};
 use crate::types::current_members;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, Stream, StreamExt};
 use prefixd_proto::node::node_client::NodeClient;
 use prefixd_proto::node::{Frame, PeerHeader};
@@ -25,6 +26,15 @@ impl Node {
     /// effect.
     pub fn set_responder(&self, responder: impl Fn(Bytes) -> Option<Frames> + Send + Sync + 'static) {
         _ = self.inner.responder.set(Box::new(responder));
+    }
+
+    /// Sets the function that answers [`Node::activity_of`] on this node, or refuses with `None`. The function gets the
+    /// node as an argument, because it must not hold the node. Only the first call has an effect.
+    pub fn set_activity_source(
+        &self,
+        source: impl Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync + 'static,
+    ) {
+        _ = self.inner.activity.set(Box::new(source));
     }
 
     /// The id of this node, and the names of the other members by id; `None` while it belongs to no cluster.
@@ -56,6 +66,16 @@ impl Node {
         Ok(messages(answer.map_err(|status| describe_error(&status))?.into_inner()))
     }
 
+    /// Returns the answer of a member's activity source.
+    ///
+    /// # Errors
+    /// Why the member can't be reached or refuses, as the end of a sentence that begins with it.
+    pub async fn activity_of(&self, member: u64) -> Result<Bytes, String> {
+        let (mut client, header) = self.live_client(member, Purpose::Requests)?;
+        let answer = client.activity(Frame { header, message: Bytes::new() }).await;
+        Ok(answer.map_err(|status| describe_error(&status))?.into_inner().message)
+    }
+
     fn live_client(&self, member: u64, purpose: Purpose) -> Result<(NodeClient<Channel>, Option<PeerHeader>), String> {
         let context = &self.inner.context;
         let (me, _) = context.raft().ok_or_else(|| context.no_raft_reason())?;
@@ -77,8 +97,18 @@ pub(super) fn answer(node: &Inner, message: Bytes) -> Result<Response, Status> {
     response(node, node.responder.get().and_then(|respond| respond(message)))
 }
 
+/// Answers a call of Activity that was admitted.
+pub(super) async fn activity(node: Node) -> Result<Frame, Status> {
+    let source = node.inner.activity.get().ok_or_else(not_running)?;
+    source(node.clone()).await.map(frame).ok_or_else(not_running)
+}
+
+fn not_running() -> Status {
+    Status::unavailable("this node is starting or stopping")
+}
+
 fn response(node: &Inner, frames: Option<Frames>) -> Result<Response, Status> {
-    let frames = frames.ok_or_else(|| Status::unavailable("this node is starting or stopping"))?;
+    let frames = frames.ok_or_else(not_running)?;
     Ok(frames.map(frame).map(Ok).take_until(node.context.stopping.clone().cancelled_owned()).boxed())
 }
 

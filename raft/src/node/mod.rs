@@ -29,6 +29,7 @@ use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::path::WritePath;
 use admin_extension::AdminExtension;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
@@ -68,12 +69,17 @@ pub(crate) struct Inner {
     pub(crate) publisher: OnceLock<Publisher>,
     /// See [`Node::set_responder`].
     pub(crate) responder: OnceLock<Responder>,
+    /// See [`Node::set_activity_source`].
+    pub(crate) activity: OnceLock<ActivitySource>,
     /// Earliest time for the next page of any listing. See [`Node::list`].
     pub(crate) next_page_at: tokio::sync::Mutex<Instant>,
 }
 
 /// Answers a call.
 pub(crate) type Responder = Box<dyn Fn(Bytes) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
+
+/// Encodes the activity of a node.
+pub(crate) type ActivitySource = Box<dyn Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 /// Serves a subscriber.
 pub(crate) type Publisher = Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;

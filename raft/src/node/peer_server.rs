@@ -250,6 +250,12 @@ impl Node for NodeService {
         live_channel::answer(&self.0, message).map(Response::new)
     }
 
+    async fn activity(&self, request: Request<wire::Frame>) -> Result<Response<wire::Frame>, Status> {
+        self.admit(request.get_ref().header.as_ref())?;
+        let node = crate::node::Node { inner: Arc::clone(&self.0) };
+        live_channel::activity(node).await.map(Response::new)
+    }
+
     type FetchSnapshotStream = SnapshotStream;
 
     async fn fetch_snapshot(

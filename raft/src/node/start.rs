@@ -137,6 +137,7 @@ fn assemble(
         admin_extension: OnceLock::new(),
         publisher: OnceLock::new(),
         responder: OnceLock::new(),
+        activity: OnceLock::new(),
         next_page_at: tokio::sync::Mutex::new(tokio::time::Instant::now()),
     })
 }

@@ -8,7 +8,7 @@ use prefixd_routing::journal::{RECENT, RequestRecord, Summary};
 use prefixd_routing::metrics::TokenKind;
 use prefixd_routing::router::{Router, UnregisteredReplica};
 use prefixd_server::advice::lookup::gate_label;
-use prefixd_server::metrics::traffic::{TrafficHistory, TrafficTotals};
+use prefixd_server::metrics::traffic::{LastHour, TrafficHistory, TrafficTotals};
 use prefixd_server::overview::events::{EVENT_INTERVAL, Event, EventLog};
 use prefixd_server::overview::{EngineRow, MAX_ENGINES, Overview, Window};
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,6 @@ impl RouterOverview {
     pub(crate) fn new(mut index: Overview, router: &Router, history: &History, window: Window) -> Self {
         add_engines(&mut index.engines, router);
         index.has_lookups |= router.has_gateways();
-        index.traffic.add(history.traffic.until(&traffic_totals(router)));
         history.events.lock().merge_into(&mut index.events);
         let mut requests = router.journal().summary(match window {
             Window::Recent => RECENT,
@@ -125,6 +124,11 @@ pub(crate) struct History {
 type EngineProblems = BTreeMap<[Arc<str>; 2], &'static str>;
 
 impl History {
+    /// Returns the router's traffic on this node.
+    pub(crate) fn last_hour(&self, router: &Router) -> LastHour {
+        self.traffic.until(traffic_totals(router))
+    }
+
     /// Observes the router, also while nobody asks for an overview. It never ends.
     pub(crate) async fn record(self: Arc<Self>, router: Arc<Router>) {
         let observe_engines = async {

@@ -18,6 +18,7 @@ use prefixd_routing::router::{Router, UnregisteredReplica};
 use prefixd_server::config::Config;
 use prefixd_server::config::credentials::read_authorization;
 use prefixd_server::extension::{Extension, UpgradeStatus};
+use prefixd_server::metrics::traffic::LastHour;
 use prefixd_server::overview::{Overview, Window};
 use prefixd_sidecar::Replicas;
 use prometheus_client::registry::Registry;
@@ -63,6 +64,10 @@ impl Extension for RouterService {
     fn register_metrics(&self, registry: &mut Registry) {
         registry.register_collector(Box::new(RouterCollector(Arc::clone(&self.router))));
         Arc::clone(&self.subscribed).register(registry);
+    }
+
+    fn last_hour(&self) -> LastHour {
+        self.history.last_hour(&self.router)
     }
 
     fn encode_overview(&self, overview: Overview, window: Window) -> serde_json::Result<Vec<u8>> {

@@ -6,6 +6,7 @@
 //! works without an extension.
 
 use crate::config::Config;
+use crate::metrics::traffic::LastHour;
 use crate::overview::{Overview, Window};
 use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
@@ -24,6 +25,9 @@ pub trait Extension: AdminExtension {
 
     /// Adds the metrics of the extension to a page.
     fn register_metrics(&self, registry: &mut Registry);
+
+    /// Returns the extension's traffic on this node, which overviews add to the lookups. Blocking.
+    fn last_hour(&self) -> LastHour;
 
     /// Adds the extension's part to an overview, and encodes the whole as JSON. Blocking.
     ///

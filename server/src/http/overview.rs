@@ -1,14 +1,17 @@
-//! Makes the [overview](crate::overview) of the cluster: the status summary, the engines, recent events and the nodes.
+//! Makes the [overview](crate::overview) of the cluster: the status summary, the index, the engines, recent events
+//! and the nodes.
 
 use crate::advice::summary::StatusSummary;
 use crate::http::loaded::LoadedNode;
 use crate::metrics::Metrics;
+use crate::overview::activity::{ClusterActivity, NodeActivity};
 use crate::overview::events::{EVENT_INTERVAL, Event, Events, Observation};
 use crate::overview::{EngineRow, MAX_ENGINES, NodeRow, Overview, SummaryText, Window};
 use bytes::Bytes;
 use prefixd_index::ReplicaStatus;
 use prefixd_index::engine::EngineStatus;
 use prefixd_proto::admin::{ListMembersResponse, MemberStatus};
+use prefixd_raft::UNKNOWN_STALE_MS;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
@@ -66,14 +69,13 @@ impl Overviews {
         if let Some((_, overview)) = latest.as_ref().filter(|(made_at, _)| made_at.elapsed() < MAX_AGE) {
             return Some(overview.clone());
         }
-        let members = node.list_members().await;
+        let (members, activity) = tokio::join!(node.list_members(), ClusterActivity::ask_peers(node));
         let loaded = Arc::clone(&self.loaded);
         let metrics = Arc::clone(&self.metrics);
         let events = self.events.lock().latest();
         // Thousands of engines take some milliseconds, and one thread serves both HTTP ports.
-        let overview = tokio::task::spawn_blocking(move || encode(loaded.get()?, &members, &metrics, events, window))
-            .await
-            .ok()??;
+        let make = move || encode(loaded.get()?, &members, activity, &metrics, events, window);
+        let overview = tokio::task::spawn_blocking(make).await.ok()??;
         *latest = Some((Instant::now(), overview.clone()));
         Some(overview)
     }
@@ -82,6 +84,7 @@ impl Overviews {
 fn encode(
     loaded: &LoadedNode,
     members: &ListMembersResponse,
+    mut activity: ClusterActivity,
     metrics: &Metrics,
     events: Vec<Event>,
     window: Window,
@@ -89,6 +92,8 @@ fn encode(
     let node = &loaded.node;
     let status = node.admin_status();
     let verdict = StatusSummary::of(&status, members);
+    let extension_traffic = loaded.extension.as_ref().map(|extension| extension.last_hour());
+    activity.insert(status.node_id, NodeActivity::read(node, metrics, extension_traffic));
     let overview = Overview {
         node: status.node_name,
         release: status.release,
@@ -99,13 +104,14 @@ fn encode(
             next_step: verdict.next_step(),
         },
         findings: verdict.findings().to_vec(),
-        nodes: members.members.iter().map(|member| node_row(member, members.leader)).collect(),
+        nodes: members.members.iter().map(|member| node_row(member, members.leader, &activity)).collect(),
         engines: engines(node.view().replicas(), node.now_us()),
         engine_count: status.engines.as_ref().map_or(0, |counts| counts.total + counts.without_events),
-        has_lookups: metrics.has_lookups(),
+        has_lookups: activity.has_lookups(),
         has_extension: loaded.extension.is_some(),
         events,
-        traffic: metrics.last_hour(),
+        index_summary: activity.index(),
+        traffic: activity.last_hour(),
     };
     let json = match &loaded.extension {
         Some(extension) => extension.encode_overview(overview, window),
@@ -114,13 +120,17 @@ fn encode(
     Some(EncodedOverview { verdict, json: json.ok()?.into() })
 }
 
-fn node_row(member: &MemberStatus, leader: Option<u64>) -> NodeRow {
+fn node_row(member: &MemberStatus, leader: Option<u64>, activity: &ClusterActivity) -> NodeRow {
+    // A leader that has never heard from a member takes its log to be empty.
+    let is_lag_known = member.ready.is_some() || member.heard_ms.is_some();
     NodeRow {
         name: member.name.clone(),
         role: member_role(member, leader).to_owned(),
         ready: member.ready,
-        lag: member.lag.filter(|_| member.ready.is_some()),
+        lag: member.lag.filter(|_| is_lag_known),
+        stale_ms: member.stale_ms.filter(|stale_ms| *stale_ms < UNKNOWN_STALE_MS),
         memory_bytes: member.resident_bytes,
+        usage: activity.usage(member.node_id),
     }
 }
 

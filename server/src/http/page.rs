@@ -26,10 +26,11 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = include_str!("page/page.css");
 
 /// Path, type and content of the files on the internal port.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 9] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/page.css", CSS, STYLE),
     ("/page.js", SCRIPT, include_str!("page/page.js")),
+    ("/index.js", SCRIPT, include_str!("page/index.js")),
     ("/elements.js", SCRIPT, include_str!("page/elements.js")),
     ("/charts.js", SCRIPT, include_str!("page/charts.js")),
     ("/uplot/uPlot.iife.min.js", SCRIPT, include_str!("page/uplot/uPlot.iife.min.js")),

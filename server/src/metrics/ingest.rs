@@ -40,6 +40,11 @@ impl IngestCounters {
         self.open_streams.load(Relaxed)
     }
 
+    /// Number of received updates, heartbeats and events.
+    pub(super) fn received(&self) -> u64 {
+        self.updates.load(Relaxed) + self.events.load(Relaxed)
+    }
+
     /// Counts a received update.
     pub fn update(&self) {
         self.updates.fetch_add(1, Relaxed);

@@ -100,7 +100,14 @@ impl LookupCounters {
             ..TrafficTotals::default()
         };
         for model in pinned.values().map(|model| &**model).chain([&self.other]) {
-            totals.lookups += model.calls.iter().flatten().map(|n| n.load(Relaxed)).sum::<u64>();
+            for (reason, pair) in Reason::ALL.into_iter().zip(&model.calls) {
+                let calls: u64 = pair.iter().map(|n| n.load(Relaxed)).sum();
+                totals.lookups += calls;
+                *totals.reason_codes.entry(reason.as_str()).or_default() += calls;
+            }
+            for (total, n) in totals.latency.iter_mut().zip(&model.latency) {
+                *total += n.load(Relaxed);
+            }
             for (gate, n) in Gate::ALL.into_iter().zip(&model.refusals) {
                 *totals.without_hint.entry(gate_label(gate)).or_default() += n.load(Relaxed);
             }

@@ -1,10 +1,12 @@
-//! Prompt tokens and lookups of the last hour, for the overview. Keeps a sample of the counters every [`INTERVAL`], a few KiB in total.
+//! Lookups, their prompt tokens, and reports of the last hour, for the overview. Keeps a sample of the counters every
+//! [`INTERVAL`].
 
 use crate::metrics::Metrics;
+use crate::metrics::lookups::LATENCY_BOUNDS;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -26,10 +28,29 @@ pub struct TrafficTotals {
     pub lookups: u64,
     /// Lookups without a match by reason, in words for people.
     pub without_hint: BTreeMap<&'static str, u64>,
+    /// LookupRoute calls by reason code.
+    pub reason_codes: BTreeMap<&'static str, u64>,
+    /// LookupRoute calls in each bucket of [`LATENCY_BOUNDS`], and above the last bound.
+    pub latency: [u64; LATENCY_BOUNDS.len() + 1],
+    /// Updates, heartbeats and events of producers.
+    pub reports: u64,
+}
+
+/// Traffic of the last 30 to 60 seconds.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LastMinute {
+    /// LookupRoute calls per second.
+    pub lookups_per_s: f64,
+    /// Updates, heartbeats and events per second.
+    pub reports_per_s: f64,
+    /// LookupRoute calls per second in each bucket of [`TrafficTotals::latency`].
+    pub latency: Vec<f64>,
 }
 
 /// Traffic of the last hour.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct LastHour {
     /// Length of an interval in seconds.
     pub interval_s: u64,
@@ -38,18 +59,22 @@ pub struct LastHour {
     /// Those of them that a recommended engine was expected to have cached.
     pub matched: Vec<u64>,
     /// Prompt tokens that the engines in the pools have looked for in their caches in the whole hour.
-    #[serde(default)]
     pub engines_queried: u64,
     /// Those of them that they have found.
-    #[serde(default)]
     pub engines_found: u64,
     /// Lookups in the whole hour.
     pub lookups: u64,
     /// Lookups without a match by reason, the most frequent first.
     pub without_hint: Vec<ReasonCount>,
+    /// LookupRoute calls by reason code, the most frequent first.
+    pub reason_codes: Vec<ReasonCount>,
+    /// LookupRoute calls per second, by interval; `None` before the start of the node.
+    pub lookups_per_s: Vec<Option<f64>>,
+    /// Updates, heartbeats and events per second, by interval; `None` before the start of the node.
+    pub reports_per_s: Vec<Option<f64>>,
 }
 
-/// Number of lookups without a match.
+/// Number of lookups with one reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReasonCount {
     /// Reason for people.
@@ -58,9 +83,38 @@ pub struct ReasonCount {
     pub count: u64,
 }
 
+/// The totals at one time.
+#[derive(Debug)]
+struct Sample {
+    at: Instant,
+    totals: TrafficTotals,
+}
+
+impl Sample {
+    fn now(totals: TrafficTotals) -> Self {
+        Self { at: Instant::now(), totals }
+    }
+
+    /// Returns the rates between this sample and a later one.
+    fn rates_until(&self, end: &Self) -> LastMinute {
+        // A shorter time would turn a few calls into a high rate.
+        let seconds = end.at.duration_since(self.at).as_secs_f64().max(1.0);
+        let rate = |before: u64, after: u64| after.saturating_sub(before) as f64 / seconds;
+        let mut latency = Vec::new();
+        for (before, after) in self.totals.latency.into_iter().zip(end.totals.latency) {
+            latency.push(rate(before, after));
+        }
+        LastMinute {
+            lookups_per_s: latency.iter().sum(),
+            reports_per_s: rate(self.totals.reports, end.totals.reports),
+            latency,
+        }
+    }
+}
+
 /// Samples of the last hour, the oldest first.
 #[derive(Debug, Default)]
-pub struct TrafficHistory(Mutex<VecDeque<TrafficTotals>>);
+pub struct TrafficHistory(Mutex<VecDeque<Sample>>);
 
 impl TrafficHistory {
     /// Takes a sample of the `totals` in every interval. Never ends.
@@ -69,72 +123,145 @@ impl TrafficHistory {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            self.record(totals());
+            self.record(Sample::now(totals()));
         }
     }
 
     /// Adds a sample.
-    fn record(&self, totals: TrafficTotals) {
+    fn record(&self, sample: Sample) {
         let mut samples = self.0.lock();
         if samples.len() == INTERVALS {
             samples.pop_front();
         }
-        samples.push_back(totals);
+        samples.push_back(sample);
     }
 
-    /// Traffic since the oldest sample.
-    pub fn until(&self, now: &TrafficTotals) -> LastHour {
-        let samples = self.0.lock();
-        let ends = samples.iter().skip(1).chain([now]);
-        let missing = INTERVALS.saturating_sub(samples.len());
-        let intervals = |total: fn(&TrafficTotals) -> u64| {
-            // Counters of models that the index no longer has are dropped, so totals may shrink.
-            let counts = samples.iter().zip(ends.clone()).map(|(start, end)| total(end).saturating_sub(total(start)));
-            std::iter::repeat_n(0, missing).chain(counts).collect()
-        };
-        let first = samples.front().cloned().unwrap_or_default();
-        let mut without_hint: Vec<ReasonCount> = now
-            .without_hint
-            .iter()
-            .map(|(reason, count)| {
-                let count = count.saturating_sub(first.without_hint.get(reason).copied().unwrap_or(0));
-                ReasonCount { reason: (*reason).to_owned(), count }
-            })
-            .filter(|row| row.count > 0)
-            .collect();
-        without_hint.sort_by_key(|row| std::cmp::Reverse(row.count));
-        LastHour {
-            interval_s: INTERVAL.as_secs(),
-            asked: intervals(|totals| totals.asked),
-            matched: intervals(|totals| totals.matched),
-            engines_queried: now.engines_queried.saturating_sub(first.engines_queried),
-            engines_found: now.engines_found.saturating_sub(first.engines_found),
-            lookups: now.lookups.saturating_sub(first.lookups),
-            without_hint,
+    /// Returns the traffic between the oldest sample and the current totals.
+    pub fn until(&self, now: TrafficTotals) -> LastHour {
+        last_hour(&self.0.lock(), &Sample::now(now))
+    }
+}
+
+/// Returns the rates over the last complete interval and the current one.
+fn last_minute(samples: &VecDeque<Sample>, now: &Sample) -> LastMinute {
+    let start = samples.get(samples.len().saturating_sub(2)).unwrap_or(now);
+    start.rates_until(now)
+}
+
+fn last_hour(samples: &VecDeque<Sample>, now: &Sample) -> LastHour {
+    let first = &samples.front().unwrap_or(now).totals;
+    let missing = INTERVALS.saturating_sub(samples.len());
+    // Counters of models that the index no longer has are dropped, so totals may shrink.
+    let mut hour = LastHour {
+        interval_s: INTERVAL.as_secs(),
+        asked: vec![0; missing],
+        matched: vec![0; missing],
+        engines_queried: now.totals.engines_queried.saturating_sub(first.engines_queried),
+        engines_found: now.totals.engines_found.saturating_sub(first.engines_found),
+        lookups: now.totals.lookups.saturating_sub(first.lookups),
+        without_hint: increases(&first.without_hint, &now.totals.without_hint),
+        reason_codes: increases(&first.reason_codes, &now.totals.reason_codes),
+        lookups_per_s: vec![None; missing],
+        reports_per_s: vec![None; missing],
+    };
+    for (position, start) in samples.iter().enumerate() {
+        let next = samples.get(position + 1);
+        let end = next.unwrap_or(now);
+        hour.asked.push(end.totals.asked.saturating_sub(start.totals.asked));
+        hour.matched.push(end.totals.matched.saturating_sub(start.totals.matched));
+        // The current interval may have just begun, and is then too short for a rate.
+        let rates = if next.is_some() { start.rates_until(end) } else { last_minute(samples, now) };
+        hour.lookups_per_s.push(Some(rates.lookups_per_s));
+        hour.reports_per_s.push(Some(rates.reports_per_s));
+    }
+    hour
+}
+
+/// Returns the reasons whose count has increased, the most frequent first.
+fn increases(before: &BTreeMap<&'static str, u64>, after: &BTreeMap<&'static str, u64>) -> Vec<ReasonCount> {
+    let mut rows = Vec::new();
+    for (reason, total) in after {
+        let count = total.saturating_sub(before.get(reason).copied().unwrap_or(0));
+        if count > 0 {
+            rows.push(ReasonCount { reason: (*reason).to_owned(), count });
         }
+    }
+    rows.sort_by_key(|row| std::cmp::Reverse(row.count));
+    rows
+}
+
+impl LastMinute {
+    /// Adds the traffic of another node.
+    pub fn add(&mut self, other: &Self) {
+        self.lookups_per_s += other.lookups_per_s;
+        self.reports_per_s += other.reports_per_s;
+        add_series(&mut self.latency, &other.latency, |own, more| own + more);
+    }
+
+    /// Estimates a quantile (0 to 1) of the latency in microseconds, by linear interpolation within its bucket, like
+    /// `histogram_quantile` of Prometheus. The result is at most the last bound, and `None` without lookups.
+    pub fn latency_quantile_us(&self, quantile: f64) -> Option<f64> {
+        let total: f64 = self.latency.iter().sum();
+        if total <= 0.0 {
+            return None;
+        }
+        let mut rank = quantile * total;
+        let mut lower_s = 0.0;
+        for (upper_s, &count) in LATENCY_BOUNDS.into_iter().zip(&self.latency) {
+            if count > 0.0 && rank <= count {
+                return Some(1e6 * (lower_s + (upper_s - lower_s) * rank / count));
+            }
+            rank -= count;
+            lower_s = upper_s;
+        }
+        Some(1e6 * lower_s)
     }
 }
 
 impl LastHour {
-    /// Adds the traffic of another source, whose samples were taken at about the same times.
-    pub fn add(&mut self, other: Self) {
-        for (own, more) in self.asked.iter_mut().zip(other.asked) {
-            *own += more;
+    /// Adds the traffic of another node or of an extension. Their intervals may be shifted by up to one interval.
+    pub fn add(&mut self, other: &Self) {
+        self.interval_s = INTERVAL.as_secs();
+        add_series(&mut self.asked, &other.asked, u64::saturating_add);
+        add_series(&mut self.matched, &other.matched, u64::saturating_add);
+        add_series(&mut self.lookups_per_s, &other.lookups_per_s, add_known);
+        add_series(&mut self.reports_per_s, &other.reports_per_s, add_known);
+        // Every node reads the counters of all engines, so a sum would count them repeatedly.
+        if other.engines_queried > self.engines_queried {
+            self.engines_queried = other.engines_queried;
+            self.engines_found = other.engines_found;
         }
-        for (own, more) in self.matched.iter_mut().zip(other.matched) {
-            *own += more;
-        }
-        self.engines_queried += other.engines_queried;
-        self.engines_found += other.engines_found;
-        self.lookups += other.lookups;
-        for row in other.without_hint {
-            match self.without_hint.iter_mut().find(|own| own.reason == row.reason) {
-                Some(own) => own.count += row.count,
-                None => self.without_hint.push(row),
-            }
-        }
-        self.without_hint.sort_by_key(|row| std::cmp::Reverse(row.count));
+        self.lookups = self.lookups.saturating_add(other.lookups);
+        add_reasons(&mut self.without_hint, &other.without_hint);
+        add_reasons(&mut self.reason_codes, &other.reason_codes);
     }
+}
+
+/// Adds the values at the same positions. `own` grows to the length of `other`.
+fn add_series<T: Copy + Default>(own: &mut Vec<T>, other: &[T], add: impl Fn(T, T) -> T) {
+    if own.len() < other.len() {
+        own.resize(other.len(), T::default());
+    }
+    for (value, more) in own.iter_mut().zip(other) {
+        *value = add(*value, *more);
+    }
+}
+
+fn add_known(own: Option<f64>, other: Option<f64>) -> Option<f64> {
+    match (own, other) {
+        (Some(own), Some(other)) => Some(own + other),
+        _ => own.or(other),
+    }
+}
+
+fn add_reasons(own: &mut Vec<ReasonCount>, other: &[ReasonCount]) {
+    for row in other {
+        match own.iter_mut().find(|known| known.reason == row.reason) {
+            Some(known) => known.count = known.count.saturating_add(row.count),
+            None => own.push(row.clone()),
+        }
+    }
+    own.sort_by_key(|row| std::cmp::Reverse(row.count));
 }
 
 impl Metrics {
@@ -143,14 +270,24 @@ impl Metrics {
         self.lookups.traffic().lookups > 0
     }
 
-    /// Traffic of the last hour.
-    pub fn last_hour(&self) -> LastHour {
-        self.traffic.until(&self.lookups.traffic())
+    /// Traffic of the last 30 to 60 seconds.
+    pub fn last_minute(&self) -> LastMinute {
+        let now = Sample::now(self.traffic_totals());
+        last_minute(&self.traffic.0.lock(), &now)
     }
 
-    /// Takes samples for [`Metrics::last_hour`]. Never ends.
+    /// Traffic of the last hour.
+    pub fn last_hour(&self) -> LastHour {
+        self.traffic.until(self.traffic_totals())
+    }
+
+    /// Takes samples for [`Metrics::last_minute`] and [`Metrics::last_hour`]. Never ends.
     pub async fn record_traffic(&self) {
-        self.traffic.keep_recording(|| self.lookups.traffic()).await;
+        self.traffic.keep_recording(|| self.traffic_totals()).await;
+    }
+
+    fn traffic_totals(&self) -> TrafficTotals {
+        TrafficTotals { reports: self.ingest.received(), ..self.lookups.traffic() }
     }
 }
 
@@ -166,9 +303,9 @@ mod tests {
     #[test]
     fn keeps_an_hour() {
         let history = TrafficHistory::default();
-        history.record(totals(0));
-        history.record(totals(2));
-        let hour = history.until(&totals(3));
+        history.record(Sample::now(totals(0)));
+        history.record(Sample::now(totals(2)));
+        let hour = history.until(totals(3));
         assert_eq!(
             (hour.asked.len(), &hour.asked[117..], &hour.matched[118..]),
             (120, &[0, 200, 100][..], &[100, 50][..])
@@ -176,17 +313,45 @@ mod tests {
         let reasons: Vec<_> = hour.without_hint.iter().map(|row| (&*row.reason, row.count)).collect();
         assert_eq!((hour.lookups, reasons), (6, vec![("common", 3), ("rare", 1)]));
         for n in 3..1_000 {
-            history.record(totals(n));
+            history.record(Sample::now(totals(n)));
         }
-        let hour = history.until(&totals(1_000));
+        let hour = history.until(totals(1_000));
         assert_eq!((hour.asked.len(), hour.asked.iter().sum::<u64>(), hour.lookups), (120, 12_000, 240));
     }
 
     #[test]
     fn a_total_that_shrinks_counts_as_0() {
         let history = TrafficHistory::default();
-        history.record(totals(9));
-        let hour = history.until(&totals(1));
+        history.record(Sample::now(totals(9)));
+        let hour = history.until(totals(1));
         assert_eq!((hour.asked.iter().sum::<u64>(), hour.lookups, hour.without_hint.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn rates_are_unknown_before_the_start_and_add_up_over_nodes() {
+        let start = Instant::now();
+        let sample = |seconds, reports| Sample {
+            at: start + Duration::from_secs(seconds),
+            totals: TrafficTotals { reports, ..TrafficTotals::default() },
+        };
+        let mut hour = last_hour(&[sample(0, 0), sample(30, 300), sample(60, 900)].into(), &sample(70, 1_500));
+        assert_eq!(hour.reports_per_s[116..], [None, Some(10.0), Some(20.0), Some(30.0)]);
+        hour.add(&last_hour(&[sample(60, 0)].into(), &sample(70, 50)));
+        assert_eq!(hour.reports_per_s[116..], [None, Some(10.0), Some(20.0), Some(35.0)]);
+    }
+
+    #[test]
+    fn a_quantile_covers_the_lookups_of_all_nodes() {
+        let node = |bucket: usize, rate| {
+            let mut latency = vec![0.0; LATENCY_BOUNDS.len() + 1];
+            latency[bucket] = rate;
+            LastMinute { latency, ..LastMinute::default() }
+        };
+        let mut total = LastMinute::default();
+        // From 5 to 10 µs, and above 100 ms.
+        total.add(&node(3, 80.0));
+        total.add(&node(LATENCY_BOUNDS.len(), 20.0));
+        assert_eq!(total.latency_quantile_us(0.32).map(f64::round), Some(7.0));
+        assert_eq!(total.latency_quantile_us(0.99).map(f64::round), Some(100_000.0));
     }
 }

@@ -1,6 +1,7 @@
 //! The JSON document of GET /overview, for the page of the internal port and `prefixd top`. An extension adds fields of
 //! its own.
 
+pub(crate) mod activity;
 pub mod events;
 
 use crate::metrics::traffic::LastHour;
@@ -38,9 +39,11 @@ pub struct Overview {
     pub engines: Vec<EngineRow>,
     /// Number of all engines.
     pub engine_count: u64,
-    /// Traffic of this node in the last hour.
+    /// Size and current traffic of the index. Absent in earlier releases.
+    pub index_summary: Option<IndexSummary>,
+    /// Traffic in the last hour, of all nodes whose [`NodeRow::usage`] is known.
     pub traffic: LastHour,
-    /// True if gateways have made lookups at this node.
+    /// True if gateways have made lookups at any node.
     #[serde(default)]
     pub has_lookups: bool,
     /// True if the node has an extension, whose part of the page the browser then loads.
@@ -63,6 +66,43 @@ pub struct SummaryText {
     pub next_step: String,
 }
 
+/// Size and current traffic of the index.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct IndexSummary {
+    /// Entries on the most current node.
+    pub entries: u64,
+    /// Limit of the entries; null if there is none.
+    pub max_entries: Option<u64>,
+    /// Memory of the entries on that node.
+    pub bytes: u64,
+    /// Traffic of all nodes whose [`NodeRow::usage`] is known.
+    pub rates: Rates,
+}
+
+/// Traffic of the last 30 to 60 seconds.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Rates {
+    /// LookupRoute calls per second.
+    pub lookups_per_s: f64,
+    /// Updates, heartbeats and events per second.
+    pub reports_per_s: f64,
+    /// Median duration of the LookupRoute handler; null without lookups.
+    pub lookup_p50_us: Option<f64>,
+    /// 99th percentile of that duration.
+    pub lookup_p99_us: Option<f64>,
+}
+
+/// Traffic and storage of one node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NodeUsage {
+    /// Calls that the node has received.
+    pub rates: Rates,
+    /// Age of its newest snapshot; null if it has none.
+    pub snapshot_age_s: Option<u64>,
+    /// Free space on the filesystem of its data directory.
+    pub disk_free_bytes: u64,
+}
+
 /// Member of the cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeRow {
@@ -74,8 +114,12 @@ pub struct NodeRow {
     pub ready: Option<bool>,
     /// Log entries behind the leader.
     pub lag: Option<u64>,
+    /// Staleness; unknown if the node hasn't caught up since its start.
+    pub stale_ms: Option<u64>,
     /// Resident memory.
     pub memory_bytes: Option<u64>,
+    /// Traffic and storage; unknown if the node doesn't answer, or runs an earlier release.
+    pub usage: Option<NodeUsage>,
 }
 
 /// Engine with its latest report.

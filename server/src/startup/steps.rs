@@ -10,10 +10,13 @@ use crate::http::overview::Overviews;
 use crate::kubernetes::watch::Failures;
 use crate::live::Heartbeats;
 use crate::metrics::{self, Metrics};
+use crate::overview::activity::NodeActivity;
 use crate::startup::host::{BoxError, IndexService, Lifecycle, Tasks};
 use crate::startup::listeners::BoundAddrs;
 use crate::startup::local_models;
 use crate::{grpc, http, kubernetes};
+use bytes::Bytes;
+use futures::FutureExt;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server;
 use prefixd_net::port_runtime::PortRuntime;
@@ -127,7 +130,7 @@ impl<'a> Startup<'a> {
         Ok(failures)
     }
 
-    /// Gives the admin service the findings of the other parts, and the calls of the extension.
+    /// Gives the node port the findings of the other parts, the node's activity, and the calls of the extension.
     pub(super) fn complete_admin_service(
         &self,
         node: &Node,
@@ -137,6 +140,7 @@ impl<'a> Startup<'a> {
         // The extension holds the node, so the node must not hold the extension.
         let extension = extension.map(Arc::downgrade);
         node.set_admin_extension(extension.clone().map(|extension| extension as Weak<dyn AdminExtension>));
+        self.serve_activity(node, extension.clone());
         let settings = Arc::clone(&self.metrics.settings);
         let credentials = Arc::clone(&self.credentials);
         node.set_findings(move || {
@@ -147,6 +151,21 @@ impl<'a> Startup<'a> {
                 findings.extend(extension.findings());
             }
             findings
+        });
+    }
+
+    /// Answers the peers that make an overview.
+    fn serve_activity(&self, node: &Node, extension: Option<Weak<dyn Extension>>) {
+        let metrics = Arc::clone(&self.metrics);
+        node.set_activity_source(move |node: Node| {
+            let metrics = Arc::clone(&metrics);
+            let extension = extension.as_ref().and_then(Weak::upgrade);
+            let encoding = tokio::task::spawn_blocking(move || {
+                let extension_traffic = extension.map(|extension| extension.last_hour());
+                let activity = NodeActivity::read(&node, &metrics, extension_traffic);
+                serde_json::to_vec(&activity).ok().map(Bytes::from)
+            });
+            async move { encoding.await.ok().flatten() }.boxed()
         });
     }
 

@@ -25,6 +25,7 @@ async fn shows_the_cluster_and_explains_a_lookup() {
     browser.open(&format!("http://{}/", server.bound.internal)).await;
     browser.wait_for("document.querySelector('h1').textContent === 'Healthy'").await;
     browser.wait_for("document.querySelectorAll('#engines tbody tr').length === 2").await;
+    assert_eq!(browser.value("document.querySelector('#entries .figure').textContent").await, "4");
     let names = browser.value("[...document.querySelectorAll('#engines tbody th')].map((th) => th.innerText)").await;
     assert_eq!(names, json!([MARKUP, "r1"]), "names must be shown as text");
     let cells =

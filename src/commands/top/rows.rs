@@ -6,7 +6,7 @@ use prefixd_routing::journal::format_us;
 use prefixd_routing_service::overview::RouterOverview;
 use prefixd_server::advice::lookup::duration;
 use prefixd_server::metrics::traffic::LastHour;
-use prefixd_server::overview::EngineRow;
+use prefixd_server::overview::{EngineRow, NodeUsage};
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -14,23 +14,36 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const MAX_ROWS: usize = 3;
 
 /// Rows of the nodes, with a header.
-pub(super) fn nodes(overview: &RouterOverview) -> Vec<[String; 5]> {
-    let mut rows = vec![["node", "role", "ready", "behind", "memory"].map(str::to_owned)];
+pub(super) fn nodes(overview: &RouterOverview) -> Vec<[String; 9]> {
+    let header = ["node", "role", "ready", "behind", "staleness", "lookups/s", "snapshot", "disk free", "memory"];
+    let mut rows = vec![header.map(str::to_owned)];
     rows.extend(overview.index.nodes.iter().map(|node| {
         let ready = match node.ready {
             Some(true) => "yes",
             Some(false) => "no",
             None => "no answer",
         };
+        let usage = node.usage.as_ref();
         [
             node.name.clone(),
             node.role.clone(),
             ready.to_owned(),
             known(node.lag),
+            known(node.stale_ms.map(|stale_ms| duration(stale_ms.saturating_mul(1_000)))),
+            known(usage.map(|usage| format!("{:.1}", usage.rates.lookups_per_s))),
+            known(usage.map(snapshot_age)),
+            known(usage.map(|usage| format::bytes(usage.disk_free_bytes))),
             known(node.memory_bytes.map(format::bytes)),
         ]
     }));
     rows
+}
+
+fn snapshot_age(usage: &NodeUsage) -> String {
+    match usage.snapshot_age_s {
+        Some(seconds) => format!("{} ago", duration(seconds.max(1).saturating_mul(1_000_000))),
+        None => "none yet".to_owned(),
+    }
 }
 
 /// Rows of the engines, with a header. Those with a problem come first.
@@ -83,12 +96,12 @@ pub(super) fn has_problem(engine: &EngineRow) -> bool {
         || engine.problem.is_some()
 }
 
-/// Lines on the requests to the proxies, or without any on the lookups.
+/// Lines on the requests to the proxies, or without any on the index and its lookups.
 pub(super) fn traffic(overview: &RouterOverview) -> String {
     let requests = &overview.requests;
     let totals = requests.totals;
     if totals.requests == 0 {
-        return lookups(overview) + "\n";
+        return format!("{}{}\n", index(overview), lookups(overview));
     }
     let of_prompts = |tokens| share(tokens, totals.prompt_tokens);
     let median = known(requests.wait_p50_us.map(format_us));
@@ -133,13 +146,32 @@ fn line(name: &str, text: &str) -> String {
     format!("{name:<13}{}\n", table::escape(text))
 }
 
-/// Summary of what gateways have asked this node.
+/// Lines on the size and the current traffic of the index.
+fn index(overview: &RouterOverview) -> String {
+    let Some(index) = &overview.index.index_summary else { return String::new() };
+    let limit = match index.max_entries {
+        Some(limit) => format!("{} of the limit of {limit}", share(index.entries, limit)),
+        None => "no limit".to_owned(),
+    };
+    let rates = &index.rates;
+    let mut traffic = format!("{:.1} reports/s, {:.1} lookups/s", rates.reports_per_s, rates.lookups_per_s);
+    if let (Some(median), Some(p99)) = (rates.lookup_p50_us, rates.lookup_p99_us) {
+        traffic += &format!(" (median {median:.0} µs, p99 {p99:.0} µs)");
+    }
+    let unknown = overview.index.nodes.iter().filter(|node| node.usage.is_none()).count();
+    if unknown > 0 {
+        traffic += &format!("; unknown for {unknown} of {} nodes", overview.index.nodes.len());
+    }
+    [line("index", &format!("{} entries, {limit}", index.entries)), line("traffic", &traffic)].concat()
+}
+
+/// Summary of what gateways have asked the nodes.
 fn lookups(overview: &RouterOverview) -> String {
     let LastHour { asked, matched, engines_queried, engines_found, lookups, without_hint, .. } =
         &overview.index.traffic;
     let (asked, matched) = (asked.iter().sum::<u64>(), matched.iter().sum::<u64>());
     if asked == 0 {
-        return format!("{} has looked up no prompt tokens in the last hour", overview.index.node);
+        return "No prompt tokens were looked up in the last hour".to_owned();
     }
     let misses: u64 = without_hint.iter().map(|row| row.count).sum();
     let share = percent(matched as f32 / asked as f32);

@@ -240,9 +240,11 @@ mod tests {
         });
         let engines =
             [engine("engine-1", "active"), engine("engine-2", "silent"), engine("engine-\u{1b}[2J", "active")];
+        let rates = json!({"lookups_per_s": 12.0, "reports_per_s": 3.0});
+        let index = json!({"entries": 250, "max_entries": 1_000, "bytes": 9_000, "rates": rates});
         let overview = json!({
             "node": "n0", "release": "0.1.0", "verdict": verdict, "nodes": [node("n0", Some(true)), node("n2", None)],
-            "engines": engines, "engine_count": 3, "traffic": traffic,
+            "engines": engines, "engine_count": 3, "traffic": traffic, "index_summary": index,
             "requests": Summary::default(), "slowest": [], "latest": [], "events": [], "findings": findings,
         });
         serde_json::from_value(overview).unwrap()
@@ -264,6 +266,8 @@ mod tests {
                 "engine-2",
                 "silent",
                 "70% of 150 prompt tokens",
+                "250 entries, 25% of the limit of 1000",
+                "12.0 lookups/s; unknown for 2 of 2 nodes",
             ];
             assert!(width < 110 || parts.iter().all(|part| text.contains(part)), "{text}");
         }

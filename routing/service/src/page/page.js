@@ -69,9 +69,9 @@ function showComparison(report) {
 export function show(overview) {
   showRequests(overview);
   showComparison(overview.comparison);
-  // The lookups are those of this node alone, so the requests to the proxies come first.
+  // If clients use the proxy, their requests come before the index.
   const next = overview.latest.length ? $("explain") : $("proxy");
-  if ($("lookups").nextElementSibling !== next) next.before($("lookups"));
+  if ($("index").nextElementSibling !== next) next.before($("index"));
 }
 
 /** Connects the forms to the page. `call` sends a request to the node, and `refresh` reads the overview again. */

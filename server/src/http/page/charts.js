@@ -21,7 +21,7 @@ function isolatedPoints(plot, series) {
 
 export class Chart {
   /** Each line has a `label`, a `color` and optionally a `dash`. Without `max`, the axis follows the values. */
-  constructor(id, format, lines, max) {
+  constructor(id, format, lines, max, height = HEIGHT) {
     const axis = { stroke: () => resolve("--muted"), grid: { stroke: () => resolve("--line"), width: 1 }, ticks: { show: false } };
     const series = ({ label, color, dash }) => ({
       label,
@@ -33,6 +33,7 @@ export class Chart {
     });
     const times = (_plot, ticks, _axis, _space, step) => ticks.map((tick) => clock(tick).slice(0, step < 60 ? 8 : 5));
     this.parent = $(id);
+    this.height = height;
     this.options = {
       padding: [10, 26, 0, 0],
       cursor: { y: false, drag: { x: false } },
@@ -52,7 +53,7 @@ export class Chart {
   }
 
   size() {
-    return { width: this.parent.clientWidth, height: HEIGHT };
+    return { width: this.parent.clientWidth, height: this.height };
   }
 
   /** Removes the chart from the page. */

@@ -1,8 +1,8 @@
 // Overview of a cluster. Reads GET overview every few seconds and explains lookups with POST explain.
 // Names come from clients of the node, so they are only ever inserted as text.
 
-import { Chart } from "./charts.js";
-import { $, bar, bytes, clock, compact, duration, element, fill, known, percent, plural, prose, update } from "./elements.js";
+import { showIndex } from "./index.js";
+import { $, clock, compact, duration, element, fill, known, percent, plural, prose, update } from "./elements.js";
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 10000;
@@ -26,18 +26,6 @@ let overview;
 let extension;
 let showsAll = false;
 let sorting = { column: null, direction: 1 };
-
-const NODE_COLUMNS = [
-  { name: "Node", cell: (node) => node.name },
-  { name: "Role", cell: (node) => node.role },
-  {
-    name: "Ready",
-    cell: ({ ready }) =>
-      ready === null ? { text: "no answer", state: "bad" } : ready ? { text: "ready", state: "ok" } : { text: "not ready", state: "warning" },
-  },
-  { name: "Entries behind", isNumber: true, cell: (node) => known(node.lag, (lag) => lag.toLocaleString("en")) },
-  { name: "Memory", isNumber: true, cell: (node) => known(node.memory_bytes, bytes) },
-];
 
 const STATES = { active: "ok", silent: "bad", down: "bad", leaving: "warning" };
 
@@ -114,31 +102,6 @@ function showEngines() {
   $("more").textContent = showsAll ? "Show fewer" : `Show ${all}`;
 }
 
-const lookupChart = new Chart("lookup-chart", compact.format, [
-  { label: "Asked", color: "--second" },
-  { label: "Predicted to be cached", color: "--accent" },
-]);
-
-function showTraffic({ interval_s, asked, matched, engines_queried: queried, engines_found: found, lookups, without_hint: reasons }) {
-  const total = (values) => values.reduce((sum, value) => sum + value, 0);
-  const [all, cached] = [total(asked), total(matched)];
-  $("share").textContent = queried ? percent(found / queried) : all ? percent(cached / all) : "–";
-  const counted = queried ? ` The engines found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.` : "";
-  $("traffic").textContent = (all
-    ? `In the last hour ${overview.node} looked up ${compact.format(all)} prompt tokens. It predicted ${percent(cached / all)} of these tokens to be cached.`
-    : `No client or gateway has sent requests to ${overview.node} in the last hour.`) + counted;
-  $("lookup-chart").hidden = !all;
-  const times = asked.map((_, i) => Math.floor(Date.now() / 1000) - (asked.length - 1 - i) * interval_s);
-  const first = Math.max(0, asked.findIndex((tokens) => tokens > 0) - 1);
-  if (all) lookupChart.show([times, asked, matched].map((values) => values.slice(first)));
-
-  const misses = total(reasons.map((reason) => reason.count));
-  $("misses-share").textContent = lookups ? percent(misses / lookups) : "–";
-  $("misses-summary").textContent = lookups ? `${compact.format(misses)} of ${plural(lookups, "lookup")} in the last hour` : "No lookups in the last hour";
-  const rows = reasons.map(({ reason, count }) => element("li", {}, element("span", {}, reason), element("span", {}, compact.format(count)), bar(count / misses)));
-  $("reasons").replaceChildren(...rows);
-}
-
 function showEvents(events) {
   const item = ({ time_s, text, is_problem }) => {
     const date = new Date(time_s * 1000);
@@ -147,15 +110,6 @@ function showEvents(events) {
     return element("li", {}, element("time", { title: date.toString() }, time), element("span", { className: is_problem ? "state warning" : "" }, text));
   };
   update("events", ...events.map(item));
-}
-
-/** The nodes come last, unless something is wrong with them. */
-function showNodes({ nodes, verdict }) {
-  fill($("nodes"), NODE_COLUMNS, nodes);
-  const isWrong = nodes.some((node) => !node.ready) || ["writes_down", "not_ready"].includes(verdict.level);
-  const card = $("nodes-card");
-  if (isWrong && card.previousElementSibling) $("overview").prepend(card);
-  if (!isWrong && card.nextElementSibling) $("overview").append(card);
 }
 
 function findingItem({ severity, headline, problem, fix }) {
@@ -193,11 +147,9 @@ function show(received) {
   $("sign-in").hidden = true;
   $("updated").textContent = `${overview.node}, release ${overview.release}`;
   showSummary(overview.verdict, overview.findings.slice(1));
-  $("lookups").hidden = !overview.has_lookups;
-  showTraffic(overview.traffic);
+  showIndex(overview);
   extension?.show(overview);
   showEvents(overview.events);
-  showNodes(overview);
   showEngines();
   showScopes(overview.engines);
 }

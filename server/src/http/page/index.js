@@ -1,0 +1,132 @@
+// The index of the whole cluster: its size, its lookups and reports, and its nodes.
+
+import { Chart } from "./charts.js";
+import { $, bar, bytes, compact, duration, element, fill, known, latency, percent, plural, update, whole } from "./elements.js";
+
+/** Height of the charts of the rates in pixels. */
+const RATE_CHART_HEIGHT = 120;
+/** Staleness from which a node is marked as behind. */
+const BEHIND_MS = 5000;
+
+const total = (values) => values.reduce((sum, value) => sum + value, 0);
+const figure = (text) => element("p", { className: "figure" }, text);
+const note = (text) => element("p", { className: "muted" }, text);
+const rate = (perSecond) => (perSecond > 0 && perSecond < 0.1 ? "< 0.1" : compact.format(perSecond));
+/** Most lookups take less than a millisecond. */
+const shortLatency = (us) => (us < 1000 ? `${Number(us.toPrecision(2))} µs` : latency(us));
+
+function readyCell({ ready }) {
+  if (ready === null) return { text: "no answer", state: "bad" };
+  return ready ? { text: "ready", state: "ok" } : { text: "not ready", state: "warning" };
+}
+
+function stalenessCell({ stale_ms }) {
+  if (stale_ms === null) return "–";
+  const text = stale_ms < 1000 ? `${stale_ms} ms` : duration(stale_ms / 1000);
+  return stale_ms < BEHIND_MS ? text : { text, state: "warning" };
+}
+
+const snapshotAge = ({ snapshot_age_s: age }) => (age === null ? "none yet" : `${duration(age)} ago`);
+
+const NODE_COLUMNS = [
+  { name: "Node", cell: (node) => node.name },
+  { name: "Role", cell: (node) => node.role },
+  { name: "Ready", cell: readyCell },
+  { name: "Log entries behind", isNumber: true, cell: (node) => known(node.lag, whole) },
+  { name: "Staleness", isNumber: true, cell: stalenessCell },
+  { name: "Lookups/s", isNumber: true, cell: (node) => known(node.usage?.rates.lookups_per_s, rate) },
+  { name: "Lookup p99", isNumber: true, cell: (node) => known(node.usage?.rates.lookup_p99_us, shortLatency) },
+  { name: "Snapshot", isNumber: true, cell: (node) => known(node.usage, snapshotAge) },
+  { name: "Disk free", isNumber: true, cell: (node) => known(node.usage?.disk_free_bytes, bytes) },
+  { name: "Memory", isNumber: true, cell: (node) => known(node.memory_bytes, bytes) },
+];
+
+/** The nodes move to the top of the page while something is wrong with them. */
+function showNodes({ nodes, verdict }) {
+  fill($("nodes"), NODE_COLUMNS, nodes);
+  const hasProblem = (node) => !node.ready || node.stale_ms >= BEHIND_MS;
+  const isWrong = nodes.some(hasProblem) || ["writes_down", "not_ready"].includes(verdict.level);
+  const card = $("nodes-card");
+  if (isWrong && card.parentElement !== $("overview")) $("overview").prepend(card);
+  if (!isWrong && card.parentElement !== $("index")) $("index-card").after(card);
+}
+
+/** Names the nodes whose traffic is missing from the sums. */
+function showCoverage(nodes) {
+  const missing = nodes.filter((node) => !node.usage).map((node) => node.name);
+  if (missing.length) {
+    update("coverage", element("span", { className: "state warning" }, `The traffic of ${missing.join(", ")} is unknown, and not included`));
+  } else {
+    update("coverage", nodes.length > 1 ? `All ${nodes.length} nodes, last minute` : "Last minute");
+  }
+}
+
+function showEntries({ entries, max_entries: limit, bytes: size }) {
+  const ofLimit = limit === null ? "No limit" : `${percent(entries / limit)} of the limit of ${compact.format(limit)}`;
+  const memory = entries ? `, ${bytes(size)} on each node` : "";
+  update("entries", figure(compact.format(entries)), note(ofLimit + memory), limit === null ? "" : bar(entries / limit));
+}
+
+const rateChart = (id, color) => new Chart(id, compact.format, [{ label: "Per second", color }], undefined, RATE_CHART_HEIGHT);
+const lookupRateChart = rateChart("lookup-rate-chart", "--accent");
+const reportRateChart = rateChart("report-rate-chart", "--second");
+const tokenChart = new Chart("lookup-chart", compact.format, [
+  { label: "Asked", color: "--second" },
+  { label: "Predicted to be cached", color: "--accent" },
+]);
+
+/** Draws series that end now, from the interval before the first value above 0. Hides a chart without such a value. */
+function draw(chart, intervalSeconds, ...series) {
+  const [values] = series;
+  const firstPositive = values.findIndex((value) => value > 0);
+  chart.parent.hidden = firstPositive < 0;
+  if (chart.parent.hidden) return;
+  const now = Math.floor(Date.now() / 1000);
+  const times = values.map((_, i) => now - (values.length - 1 - i) * intervalSeconds);
+  chart.show([times, ...series].map((all) => all.slice(Math.max(0, firstPositive - 1))));
+}
+
+function showRates({ lookups_per_s, reports_per_s, lookup_p50_us: median, lookup_p99_us: p99 }, traffic) {
+  update("latency", figure(known(median, shortLatency)), note(median === null ? "No lookups" : `Median in the node; p99 ${shortLatency(p99)}`));
+  update("lookup-rate", figure(`${rate(lookups_per_s)}/s`), note("From gateways"));
+  update("report-rate", figure(`${rate(reports_per_s)}/s`), note("Updates, events and heartbeats"));
+  draw(lookupRateChart, traffic.interval_s, traffic.lookups_per_s);
+  draw(reportRateChart, traffic.interval_s, traffic.reports_per_s);
+}
+
+function showTokens({ interval_s, asked, matched, engines_queried: queried, engines_found: found }) {
+  const all = total(asked);
+  const cached = total(matched);
+  $("share").textContent = queried ? percent(found / queried) : all ? percent(cached / all) : "–";
+  const predicted = all
+    ? `Of the ${compact.format(all)} prompt tokens in the lookups of the last hour, ${percent(cached / all)} were predicted to be cached.`
+    : "No prompt tokens were looked up in the last hour.";
+  const counted = queried ? ` The engines found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.` : "";
+  update("traffic", predicted + counted);
+  draw(tokenChart, interval_s, asked, matched);
+}
+
+/** Lists reasons with their shares of the list's total, which it returns. */
+function showCounts(id, reasons) {
+  const all = total(reasons.map((row) => row.count));
+  const item = ({ reason, count }) => element("li", {}, element("span", {}, reason), element("span", {}, compact.format(count)), bar(count / all));
+  update(id, ...reasons.map(item));
+  return all;
+}
+
+function showReasons({ lookups, without_hint, reason_codes }) {
+  const misses = showCounts("reasons", without_hint);
+  $("misses-share").textContent = lookups ? percent(misses / lookups) : "–";
+  update("misses-summary", lookups ? `${compact.format(misses)} of ${plural(lookups, "lookup")} in the last hour` : "No lookups in the last hour");
+  $("codes").hidden = !showCounts("reason-codes", reason_codes);
+}
+
+export function showIndex(overview) {
+  showCoverage(overview.nodes);
+  showEntries(overview.index_summary);
+  showRates(overview.index_summary.rates, overview.traffic);
+  showNodes(overview);
+  $("lookups").hidden = !overview.has_lookups;
+  showTokens(overview.traffic);
+  showReasons(overview.traffic);
+}

@@ -1,0 +1,148 @@
+//! The traffic and the storage of every node. For an overview, a node asks its peers on the node port, and adds up
+//! their answers. A peer that is late, or whose release lacks the call, is left out.
+
+use crate::metrics::Metrics;
+use crate::metrics::traffic::{LastHour, LastMinute};
+use crate::overview::{IndexSummary, NodeUsage, Rates};
+use futures::future::join_all;
+use prefixd_raft::Node;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Maximum wait for the answer of a peer.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The answer of one node, which is sent as JSON. Adjacent releases exchange it, so fields are only added.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct NodeActivity {
+    applied_index: u64,
+    entries: u64,
+    /// 0 for no limit.
+    max_entries: u64,
+    index_bytes: u64,
+    snapshot_age_s: Option<u64>,
+    disk_free_bytes: u64,
+    has_lookups: bool,
+    last_minute: LastMinute,
+    last_hour: LastHour,
+}
+
+impl NodeActivity {
+    /// Reads the activity of this node, and adds the traffic of its extension. Blocking.
+    pub(crate) fn read(node: &Node, metrics: &Metrics, extension_traffic: Option<LastHour>) -> Self {
+        let status = node.status();
+        let index = node.view().status();
+        let mut last_hour = metrics.last_hour();
+        if let Some(traffic) = extension_traffic {
+            last_hour.add(&traffic);
+        }
+        Self {
+            applied_index: status.applied_index,
+            entries: index.totals.entries,
+            max_entries: status.max_entries,
+            index_bytes: index.bytes,
+            snapshot_age_s: status.snapshot_age_seconds,
+            disk_free_bytes: status.disk_free_bytes,
+            has_lookups: metrics.has_lookups(),
+            last_minute: metrics.last_minute(),
+            last_hour,
+        }
+    }
+}
+
+/// The activity of the nodes that have answered, by node id.
+pub(crate) struct ClusterActivity(BTreeMap<u64, NodeActivity>);
+
+impl ClusterActivity {
+    /// Asks all other members at the same time.
+    pub(crate) async fn ask_peers(node: &Node) -> Self {
+        let (_, peers) = node.other_members().unwrap_or_default();
+        let mut calls = Vec::new();
+        for member in peers.into_keys() {
+            calls.push(ask_peer(node, member));
+        }
+        let answers = join_all(calls).await;
+        Self(answers.into_iter().flatten().collect())
+    }
+
+    /// Adds the activity of a node.
+    pub(crate) fn insert(&mut self, node_id: u64, activity: NodeActivity) {
+        self.0.insert(node_id, activity);
+    }
+
+    /// Returns true if a gateway has called LookupRoute on any node.
+    pub(crate) fn has_lookups(&self) -> bool {
+        self.0.values().any(|node| node.has_lookups)
+    }
+
+    /// Returns the sum of the nodes' traffic.
+    pub(crate) fn last_hour(&self) -> LastHour {
+        let mut total = LastHour::default();
+        for node in self.0.values() {
+            total.add(&node.last_hour);
+        }
+        total
+    }
+
+    /// Returns the sum of the nodes' rates. Every node has all entries, so the size is that of the most current node.
+    pub(crate) fn index(&self) -> Option<IndexSummary> {
+        let most_current = self.0.values().max_by_key(|node| node.applied_index)?;
+        let mut total = LastMinute::default();
+        for node in self.0.values() {
+            total.add(&node.last_minute);
+        }
+        Some(IndexSummary {
+            entries: most_current.entries,
+            max_entries: Some(most_current.max_entries).filter(|limit| *limit > 0),
+            bytes: most_current.index_bytes,
+            rates: rates(&total),
+        })
+    }
+
+    /// Returns the usage of a node; `None` if the node hasn't answered.
+    pub(crate) fn usage(&self, node_id: u64) -> Option<NodeUsage> {
+        let node = self.0.get(&node_id)?;
+        Some(NodeUsage {
+            rates: rates(&node.last_minute),
+            snapshot_age_s: node.snapshot_age_s,
+            disk_free_bytes: node.disk_free_bytes,
+        })
+    }
+}
+
+async fn ask_peer(node: &Node, member: u64) -> Option<(u64, NodeActivity)> {
+    let answer = tokio::time::timeout(PEER_TIMEOUT, node.activity_of(member)).await.ok()?.ok()?;
+    let activity = serde_json::from_slice(&answer).ok()?;
+    Some((member, activity))
+}
+
+fn rates(traffic: &LastMinute) -> Rates {
+    Rates {
+        lookups_per_s: traffic.lookups_per_s,
+        reports_per_s: traffic.reports_per_s,
+        lookup_p50_us: traffic.latency_quantile_us(0.5),
+        lookup_p99_us: traffic.latency_quantile_us(0.99),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adds_the_rates_and_takes_the_size_from_the_most_current_node() {
+        let node = |applied_index, entries, lookups_per_s| NodeActivity {
+            applied_index,
+            entries,
+            last_minute: LastMinute { lookups_per_s, ..LastMinute::default() },
+            ..NodeActivity::default()
+        };
+        let cluster = ClusterActivity([(1, node(5, 900, 1.0)), (2, node(9, 700, 2.0)), (3, node(8, 800, 4.0))].into());
+        let index = cluster.index().unwrap();
+        assert_eq!((index.entries, index.max_entries), (700, None));
+        assert_eq!((index.rates.lookups_per_s, index.rates.lookup_p99_us), (7.0, None));
+        assert!(cluster.usage(4).is_none());
+    }
+}

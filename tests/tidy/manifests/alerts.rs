@@ -289,9 +289,15 @@ fn promtool_accepts_the_alerts_and_their_tests() {
 }
 
 #[test]
-fn the_dashboard_uses_documented_metrics() {
-    let dashboard: Value = serde_json::from_str(&text("deploy/grafana/routing.json")).expect("JSON");
-    let targets = items(&dashboard["panels"]).iter().flat_map(|panel| items(&panel["targets"]));
+fn the_dashboards_use_documented_metrics() {
+    assert_uses_documented_metrics("deploy/grafana/index.json");
+    assert_uses_documented_metrics("deploy/grafana/routing.json");
+}
+
+fn assert_uses_documented_metrics(path: &str) {
+    let dashboard: Value = serde_json::from_str(&text(path)).expect("JSON");
+    let panels = items(&dashboard["panels"]).iter().filter(|panel| panel["type"] != "row");
+    let targets = panels.flat_map(|panel| items(&panel["targets"]));
     let documented = documented_series();
     let mut count = 0;
     for expression in targets.map(|target| target["expr"].as_str().expect("an expression")) {
@@ -303,5 +309,5 @@ fn the_dashboard_uses_documented_metrics() {
             count += 1;
         }
     }
-    assert!(count > 10, "only {count} metrics");
+    assert!(count > 10, "only {count} metrics in {path}");
 }

@@ -13,15 +13,15 @@ import time
 
 from wire import Grpc, Http
 
-PORTS = ("grpc", "http", "internal", "node", "route", "endpoint-picker")
+ROUTER_FLAGS = ("--route-addr=127.0.0.1:0", "--endpoint-picker-addr=127.0.0.1:0", "--endpoint-picker-tls=false")
 
 
 class Node:
     def __init__(self, binary, folder, host, flags):
         os.mkdir(folder)
         self.log, self.addresses, self.host = f"{folder}/log", f"{folder}/addresses", host
-        self.command = [binary, "serve", f"--data-dir={folder}/data", f"--addr-file={self.addresses}", "--endpoint-picker-tls=false"]
-        self.command += [f"--{name}-addr=127.0.0.1:0" for name in PORTS if name != "node"] + [f"--node-addr={host}", *flags]
+        self.command = [binary, "serve", f"--data-dir={folder}/data", f"--addr-file={self.addresses}"]
+        self.command += [f"--{name}-addr=127.0.0.1:0" for name in ("grpc", "http", "internal")] + [f"--node-addr={host}", *flags]
 
     def start(self):
         if os.path.exists(self.addresses):
@@ -92,12 +92,14 @@ class Node:
 class Cluster:
     """Nodes in a temporary folder; `nodes[0]` is the leader. Engines don't time out, since most send no heartbeats."""
 
-    def __init__(self, binary, size, *flags):
+    def __init__(self, binary, size, *flags, router=True):
         self.root, self.connections = tempfile.mkdtemp(prefix="prefixd-scale-"), []
         # The nodes must know each other's ports before they start, so each has a loopback address of its own.
         hosts = [f"127.{64 + os.getpid() % 64}.{os.getpid() >> 6 & 255}.{1 + n}:9091" for n in range(size)]
         peers = "--peers=" + ",".join(f"n{n}={host}" for n, host in enumerate(hosts))
         flags = ["--replica-timeout=1h", *([peers] if size > 1 else []), *flags]
+        if router:
+            flags += ROUTER_FLAGS
         self.nodes = [Node(binary, f"{self.root}/n{n}", host, [f"--node-name=n{n}", *flags]) for n, host in enumerate(hosts)]
 
     async def __aenter__(self):

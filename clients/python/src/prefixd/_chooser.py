@@ -136,7 +136,10 @@ class InFlightRequest:
         self.finish()
 
     def first_token(self) -> None:
-        """Records that the response has begun, so that the prompt is no longer queued. Further calls do nothing."""
+        """Records that the first token has arrived, so that the prompt is no longer queued. Further calls do nothing.
+
+        If the response is not streamed, call this method when you send the request.
+        """
         with self._chooser._lock:
             if self._is_decoding or self._is_finished:
                 return

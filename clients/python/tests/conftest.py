@@ -9,7 +9,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -109,7 +109,14 @@ def fake_node() -> Iterator[Callable[..., FakeNode]]:
 
 @pytest.fixture
 def unused_address() -> Iterator[str]:
-    """An address without a server. The kernel assigns its port to nobody else during the test."""
+    """An address without a server."""
+    with reserve_address() as address:
+        yield address
+
+
+@contextmanager
+def reserve_address() -> Iterator[str]:
+    """Yields an address on which a server can listen. Meanwhile, the kernel assigns its port to nobody else."""
     with socket.socket() as server:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         server.bind(("127.0.0.1", 0))

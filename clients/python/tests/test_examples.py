@@ -1,0 +1,181 @@
+"""Runs examples/gateway.py and examples/producer.py against a node and simulated engines."""
+
+import asyncio
+import json
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from prefixd import Client, ReplicaState
+from tests.conftest import BINARY, ROOT, Node, reserve_address, wait_until
+
+MODEL = "simulated"
+EXCLUSION_S = 5.0
+SYSTEM = {"role": "system", "content": " ".join(f"rule{number}" for number in range(1000))}
+
+Start = Callable[..., subprocess.Popen[str]]
+
+
+@pytest.fixture
+def start() -> Iterator[Start]:
+    """Starts programs that end with the test."""
+    with ExitStack() as stack:
+
+        def start(*command: object, pipe: int | None = None) -> subprocess.Popen[str]:
+            process = stack.enter_context(subprocess.Popen(list(map(str, command)), stdin=pipe, stdout=pipe, text=True))
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+@dataclass
+class Answer:
+    engine: str
+    text: str
+    prompt_tokens: int
+    cached_tokens: int
+
+
+@dataclass
+class Fleet:
+    """A gateway in front of three engines."""
+
+    node: Node
+    engines: dict[str, str]
+    """URLs by replica id."""
+    processes: dict[str, subprocess.Popen[str]]
+    """Engines by URL."""
+    url: str
+    http: aiohttp.ClientSession
+
+    async def send(self, messages: list[dict[str, str]], max_tokens: int) -> aiohttp.ClientResponse:
+        """Returns at the first token."""
+        body = {"model": MODEL, "messages": messages, "max_tokens": max_tokens, "stream": True, "stream_options": {"include_usage": True}}
+        return await self.http.post(f"{self.url}/v1/chat/completions", json=body, raise_for_status=True)
+
+    async def ask(self, messages: list[dict[str, str]]) -> Answer:
+        async with await self.send(messages, max_tokens=4) as response:
+            lines = (await response.text()).splitlines()
+        chunks = [json.loads(line.removeprefix("data: ")) for line in lines if line.startswith("data: {")]
+        text = "".join(choice["delta"].get("content") or "" for chunk in chunks for choice in chunk["choices"])
+        usage = chunks[-1]["usage"]
+        return Answer(response.headers["x-engine"], text, usage["prompt_tokens"], usage["prompt_tokens_details"]["cached_tokens"])
+
+
+def question(name: object, words: int = 10) -> dict[str, str]:
+    return {"role": "user", "content": " ".join(f"{name}-{number}" for number in range(words))}
+
+
+async def wait_for_engines(http: aiohttp.ClientSession, url: str, count: int) -> dict[str, str]:
+    """Waits until the gateway knows all engines, and returns their URLs by replica id."""
+    while True:
+        with suppress(aiohttp.ClientError):
+            async with http.get(f"{url}/health") as response:
+                urls: dict[str, str] = (await response.json())["engines"]
+            if len(urls) == count:
+                return urls
+        await asyncio.sleep(0.02)
+
+
+@pytest.fixture
+def lookup_timeout() -> float:
+    """Long enough for every lookup on a busy machine."""
+    return 10.0
+
+
+@pytest.fixture
+async def fleet(own_node: Callable[[], Node], start: Start, lookup_timeout: float) -> AsyncIterator[Fleet]:
+    node = own_node()
+    with ExitStack() as stack:
+        gateway, *addresses = [stack.enter_context(reserve_address()) for _ in range(4)]
+        processes = {}
+        for address in addresses:
+            flags = [f"--addr={address}", f"--server={node.grpc}", "--prefill-rate=100000"]
+            processes[f"http://{address}"] = start(BINARY, "simulated-engine", *flags)
+        flags = [f"--server={node.grpc}", f"--model={MODEL}", f"--lookup-timeout={lookup_timeout}", "--port", gateway.split(":")[1]]
+        start(sys.executable, ROOT / "examples/gateway.py", *flags)
+        async with aiohttp.ClientSession() as http:
+            urls = await wait_for_engines(http, f"http://{gateway}", len(processes))
+            yield Fleet(node, urls, processes, f"http://{gateway}", http)
+
+
+async def test_the_gateway_spreads_requests_with_one_system_prompt(fleet: Fleet) -> None:
+    # The responses are so long that all requests stay in flight.
+    responses = [await fleet.send([SYSTEM, question(number, words=100)], max_tokens=10_000) for number in range(18)]
+    counts = Counter(response.headers["x-engine"] for response in responses)
+    for response in responses:
+        response.close()
+    assert min(counts[engine] for engine in fleet.engines) >= 4, counts
+
+
+async def test_the_gateway_keeps_conversations_on_their_caches(fleet: Fleet) -> None:
+    # Without the lookup, the engines would take turns, and each of the four conversations would move.
+    conversations = [[question(number, words=300)] for number in range(4)]
+    first_answers = [await fleet.ask(messages) for messages in conversations]
+    assert {answer.engine for answer in first_answers} == fleet.engines.keys()
+
+    with Client(fleet.node.grpc, lookup_timeout=10) as client:
+        for messages, first in zip(conversations, first_answers, strict=True):
+            async with fleet.http.post(f"{fleet.engines[first.engine]}/tokenize", json={"model": MODEL, "messages": messages}) as response:
+                token_ids = (await response.json())["tokens"]
+            wait_until("the prompt is reported", partial(is_matched, client, token_ids))
+
+            second = await fleet.ask([*messages, {"role": "assistant", "content": first.text}, question("next")])
+            assert second.engine == first.engine
+            assert second.cached_tokens > 0.9 * first.prompt_tokens
+
+
+def is_matched(client: Client, token_ids: list[int]) -> bool:
+    return client.lookup_route(MODEL, token_ids).reason == "PREFIX_MATCH"
+
+
+@pytest.mark.parametrize("lookup_timeout", [0.02])
+async def test_the_gateway_serves_without_the_index_and_avoids_a_failing_engine(fleet: Fleet) -> None:
+    failing, *healthy = fleet.engines
+    for process in (fleet.node.process, fleet.processes[fleet.engines[failing]]):
+        process.kill()
+        process.wait()
+    failures = []
+
+    async def fail(request: web.BaseRequest) -> web.Response:
+        failures.append(request.path)
+        return web.Response(status=500)
+
+    runner = web.ServerRunner(web.Server(fail))
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", int(fleet.engines[failing].split(":")[-1])).start()
+    began = time.monotonic()
+    answers = [await fleet.ask([question(number)]) for number in range(9)]
+    exclusions = 1 + (time.monotonic() - began) // EXCLUSION_S
+    await runner.cleanup()
+    assert {answer.engine for answer in answers} == set(healthy)
+    assert 1 <= len(failures) <= exclusions, failures
+
+
+def test_the_producer_reports_stored_and_evicted_blocks(node: Node, start: Start) -> None:
+    flags = [f"--server={node.grpc}", "--tenant=producer", "--replica=engine-0", f"--model={MODEL}", "--capacity-blocks=12"]
+    producer = start(sys.executable, ROOT / "examples/producer.py", *flags, pipe=subprocess.PIPE)
+    assert producer.stdin is not None
+    assert producer.stdout is not None
+    first = list(range(128))
+    second = list(range(1000, 1128))
+    for prompt, blocks in ((first, 8), (second, 12)):
+        print(",".join(map(str, prompt)), file=producer.stdin, flush=True)
+        assert producer.stdout.readline() == f"{blocks} blocks are cached\n"
+
+    with Client(node.grpc, tenant="producer", lookup_timeout=10) as client:
+        assert client.lookup_route(MODEL, first).replicas[0].matched_tokens == 64
+        assert client.lookup_route(MODEL, second).replicas[0].matched_tokens == 128
+        producer.stdin.close()
+        assert producer.wait() == 0
+        assert client.get_cache_state(MODEL).registered["engine-0"].state == ReplicaState.LEAVING

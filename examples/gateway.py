@@ -1,0 +1,206 @@
+"""An OpenAI-compatible gateway that routes by cache and load, and uses only the index of prefixd.
+
+    pip install ./clients/python aiohttp
+    python3 examples/gateway.py --server 127.0.0.1:9090 --model llama
+
+The gateway finds the engines of the model in the index. They must provide vLLM's /tokenize. Adapters, data-parallel
+ranks, separate prefill and the authentication of clients are left out.
+"""
+
+import argparse
+import asyncio
+import logging
+import os
+import random
+import time
+from typing import Any
+
+import aiohttp
+from aiohttp import web
+
+from prefixd import AsyncClient, EngineChooser, InFlightRequest, PrefixdError, ReplicaState
+
+ATTEMPTS = 3
+DISCOVERY_INTERVAL_S = 1.0
+EXCLUSION_S = 5.0
+TOKENIZE_TIMEOUT = aiohttp.ClientTimeout(total=2)
+RESPONSE_TIMEOUT = aiohttp.ClientTimeout(sock_connect=2, sock_read=600)
+MAX_BODY_BYTES = 32 << 20
+# The fields of a request that determine its token ids.
+PROMPT_FIELDS = ("model", "prompt", "messages", "tools", "chat_template_kwargs")
+ENGINE_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError)
+
+
+class Gateway:
+    """Sends each request to the engine that the chooser selects, and to another engine if that one fails."""
+
+    def __init__(self, index: AsyncClient, http: aiohttp.ClientSession, model: str) -> None:
+        self.index = index
+        self.http = http
+        self.model = model
+        self.chooser = EngineChooser()
+        # Both are keyed by replica id.
+        self.urls: dict[str, str] = {}
+        self.excluded_until: dict[str, float] = {}
+
+    async def discover_engines(self) -> None:
+        """Keeps the list of engines current. While the index fails or lists no engine, the last list remains."""
+        while True:
+            urls = {}
+            try:
+                state = await self.index.get_cache_state(self.model)
+                for engine, replica in state.registered.items():
+                    if replica.state == ReplicaState.ACTIVE and replica.address:
+                        urls[engine] = replica.address.rstrip("/")
+            except PrefixdError as error:
+                logging.warning("can't list the engines: %s", error)
+            if urls:
+                self.urls = urls
+                self.chooser.set_engines(urls)
+                self.excluded_until = {engine: self.excluded_until.get(engine, 0.0) for engine in urls}
+            await asyncio.sleep(DISCOVERY_INTERVAL_S)
+
+    async def health(self, _: web.Request) -> web.Response:
+        """Lists the engines. The gateway is ready once it knows an engine."""
+        return web.json_response({"engines": self.urls}, status=200 if self.urls else 503)
+
+    async def complete(self, request: web.Request) -> web.StreamResponse:
+        """Handles a request for a completion or a chat completion."""
+        try:
+            body = await request.json()
+        except ValueError:
+            body = None
+        if not isinstance(body, dict) or body.get("model") != self.model:
+            return error_response(400, f"the body must be a JSON object with the model {self.model}")
+        if not self.urls:
+            return error_response(503, f"the index has listed no engine for the model {self.model}")
+
+        token_ids = await self.tokenize(request, body)
+        route = None
+        if token_ids:
+            # A failed lookup raises no exception. The chooser then uses only the requests in flight.
+            route = await self.index.lookup_route(self.model, token_ids, cache_salt=body.get("cache_salt") or "")
+
+        for _ in range(ATTEMPTS):
+            with self.chooser.choose(token_ids, route, exclude=self.excluded()) as in_flight:
+                if not body.get("stream"):
+                    # The first token won't be visible, and the prompt must not stay queued for the whole response.
+                    in_flight.first_token()
+                try:
+                    return await self.forward(request, in_flight)
+                except ENGINE_ERRORS as error:
+                    self.exclude(in_flight.engine, error)
+        return error_response(503, "no engine could serve the request")
+
+    async def tokenize(self, request: web.Request, body: dict[str, Any]) -> list[int]:
+        """Returns the token ids of the prompt, or an empty list if no engine provides them."""
+        prompt = {name: body[name] for name in PROMPT_FIELDS if name in body}
+        for _ in range(ATTEMPTS):
+            engine = random.choice(list(self.urls.keys() - self.excluded()))
+            url = self.urls[engine] + "/tokenize"
+            call = self.http.post(url, json=prompt, headers=headers(request), timeout=TOKENIZE_TIMEOUT)
+            try:
+                async with call as answer:
+                    raise_for_engine_failure(answer)
+                    return list((await answer.json())["tokens"]) if answer.ok else []
+            except ENGINE_ERRORS as error:
+                self.exclude(engine, error)
+        return []
+
+    async def forward(self, request: web.Request, in_flight: InFlightRequest) -> web.StreamResponse:
+        """Relays the engine's response. Raises one of `ENGINE_ERRORS` only while the client has received nothing."""
+        url = self.urls[in_flight.engine] + request.path
+        async with self.http.post(url, data=await request.read(), headers=headers(request)) as answer:
+            raise_for_engine_failure(answer)
+            # An engine sends the headers before the prefill, and the first chunk with the first token.
+            chunk = await answer.content.readany()
+            in_flight.first_token()
+
+            response = web.StreamResponse(status=answer.status, headers={"x-engine": in_flight.engine})
+            response.content_type = answer.content_type
+            try:
+                await response.prepare(request)
+                while chunk:
+                    await response.write(chunk)
+                    chunk = await answer.content.readany()
+            except ConnectionResetError:
+                pass  # The client has disconnected.
+            except ENGINE_ERRORS as error:
+                self.exclude(in_flight.engine, error)
+                # Without the final chunk, the client can tell that the response is incomplete.
+                if request.transport is not None:
+                    request.transport.close()
+            return response
+
+    def exclude(self, engine: str, error: Exception) -> None:
+        """Avoids an engine for a while. An engine that fails at once has no load, and would attract all requests."""
+        logging.warning("%s failed, and is excluded for %s s: %s %s", engine, EXCLUSION_S, type(error).__name__, error)
+        self.excluded_until[engine] = time.monotonic() + EXCLUSION_S
+
+    def excluded(self) -> set[str]:
+        """Returns the engines to avoid. If all engines have failed, the one that failed first gets another attempt."""
+        now = time.monotonic()
+        engines = {engine for engine in self.urls if self.excluded_until[engine] > now}
+        if len(engines) == len(self.urls):
+            engines.remove(min(engines, key=self.excluded_until.__getitem__))
+        return engines
+
+
+def headers(request: web.Request) -> dict[str, str]:
+    """Returns the headers of a call to an engine, with the client's API key."""
+    forwarded = {"content-type": "application/json"}
+    if "authorization" in request.headers:
+        forwarded["authorization"] = request.headers["authorization"]
+    return forwarded
+
+
+def raise_for_engine_failure(answer: aiohttp.ClientResponse) -> None:
+    """Raises an error if the status blames the engine and not the request."""
+    if answer.status >= 500 or answer.status == 429:
+        answer.raise_for_status()
+
+
+def error_response(status: int, message: str) -> web.Response:
+    """Returns an error in the format of the OpenAI API."""
+    return web.json_response({"error": {"message": message}}, status=status)
+
+
+async def create_app(options: argparse.Namespace) -> web.Application:
+    """Creates the clients and the routes."""
+    index = AsyncClient(options.server, tenant=options.tenant, lookup_timeout=options.lookup_timeout)
+    # vLLM closes an idle connection after 5 s. A request on a closed connection would count as a failure.
+    connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=2)
+    http = aiohttp.ClientSession(connector=connector, timeout=RESPONSE_TIMEOUT)
+    gateway = Gateway(index, http, options.model)
+    discovery = asyncio.create_task(gateway.discover_engines())
+
+    async def close(_: web.Application) -> None:
+        discovery.cancel()
+        await http.close()
+        await index.close()
+
+    app = web.Application(client_max_size=MAX_BODY_BYTES)
+    app.router.add_post("/v1/chat/completions", gateway.complete)
+    app.router.add_post("/v1/completions", gateway.complete)
+    app.router.add_get("/health", gateway.health)
+    app.on_cleanup.append(close)
+    return app
+
+
+def main() -> None:
+    """Runs the gateway until SIGINT or SIGTERM."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    server = os.environ.get("PREFIXD_SERVER", "127.0.0.1:9090")
+    parser.add_argument("--server", default=server, help="gRPC addresses of the nodes, separated by commas")
+    parser.add_argument("--model", required=True, help="name under which the engines are reported")
+    parser.add_argument("--tenant", default="default")
+    parser.add_argument("--lookup-timeout", type=float, default=0.1, help="in seconds")
+    parser.add_argument("--host", default="127.0.0.1")
+    parser.add_argument("--port", type=int, default=8100)
+    options = parser.parse_args()
+    # With handler_cancellation, a client that disconnects also ends its request on the engine.
+    web.run_app(create_app(options), host=options.host, port=options.port, handler_cancellation=True)
+
+
+if __name__ == "__main__":
+    main()

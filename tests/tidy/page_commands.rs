@@ -2,6 +2,7 @@
 //! page shows.
 
 use crate::pages::{CodeBlock, Page, pages};
+use crate::root;
 use clap::Parser;
 use prefixd::commands::Cli;
 use std::path::Path;
@@ -82,6 +83,8 @@ fn script(page: &Page) -> String {
 fn run(page: &Page) {
     let (folder, script) = (tempfile::tempdir().expect("a folder"), script(page));
     let binaries = Path::new(BINARY).parent().expect("a folder").display().to_string();
+    let tools = root().join("target/ci-tools/bin").display().to_string();
+    let path = [binaries, tools, std::env::var("PATH").expect("PATH")].join(":");
     let output = Command::new("timeout")
         .args([
             "--signal=KILL",
@@ -96,7 +99,7 @@ fn run(page: &Page) {
         ])
         .args(["bash", "-c", &script])
         .current_dir(&folder)
-        .env("PATH", binaries + ":" + &std::env::var("PATH").expect("PATH"))
+        .env("PATH", path)
         .output()
         .expect("timeout runs");
     let error = String::from_utf8_lossy(&output.stderr);
@@ -112,8 +115,17 @@ fn the_commands_of_the_first_page_work() {
 }
 
 #[test]
-fn the_commands_of_the_contract_work() {
+#[ignore = "needs grpcurl: .ci/install grpcurl"]
+fn the_commands_of_the_api_reference_work() {
     run(&Page::read(Path::new("docs/CONTRACT.md")));
+}
+
+#[test]
+fn the_commands_for_a_local_index_work() {
+    let mut page = Page::read(Path::new("docs/index/run-the-index.md"));
+    let end = page.blocks.iter().position(|block| block.text.contains("openssl")).expect("the next section exists");
+    page.blocks.truncate(end);
+    run(&page);
 }
 
 #[test]

@@ -50,7 +50,7 @@ def documented_channel(addresses: list[str]) -> Any:
     """Returns the channel of the page's example, with these nodes instead of the Service."""
     page = (ROOT / "docs/CONTRACT.md").read_text()
     (example,) = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
-    example = example.replace("dns:///prefixd-nodes:9090", "ipv4:" + ",".join(addresses))
+    example = example.replace("dns:///prefixd-grpc:9090", "ipv4:" + ",".join(addresses))
     example = example.replace("options=[", 'options=[("grpc.default_authority", "prefixd"),')
     names: dict[str, Any] = {}
     exec(example, names)

@@ -1,4 +1,4 @@
-"""Runs the examples of the README against a node."""
+"""Runs the examples of the README and of the guides against a node."""
 
 import contextlib
 import io
@@ -7,25 +7,35 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import Node
-
-README = (Path(__file__).parents[1] / "README.md").read_text()
+from tests.conftest import ROOT, Node
 
 
-def test_examples_print_what_they_say(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("ca.pem").touch()
-    blocks = re.findall(r"^```python( no-run)?\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
-    assert len(blocks) > 5
+def run_examples(page: Path, node: Node) -> dict[str, object]:
+    """Runs the Python blocks of a page, compares what they print with their comments, and returns their variables."""
+    blocks = re.findall(r"^```python( no-run)?\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+    assert blocks
     names: dict[str, object] = {}
     for flag, block in blocks:
         text = block.replace("127.0.0.1:9090", node.grpc).replace("127.0.0.1:9004", node.addresses["route"])
-        code = compile(text, "README.md", "exec")
+        text = text.replace('tenant="acme"', f'tenant="{page.stem}"')
+        code = compile(text, page.name, "exec")
         if flag:
             continue
         expected = re.findall(r"^ *print\(.*\)  # (.*)$", block, re.MULTILINE)
         with contextlib.redirect_stdout(io.StringIO()) as output:
             exec(code, names)
         assert output.getvalue().splitlines() == expected, block
+    return names
+
+
+def test_examples_print_what_they_say(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("ca.pem").touch()
+    names = run_examples(ROOT / "clients/python/README.md", node)
     for name in ("engine", "client", "router"):
         names[name].close()  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("guide", ["write-a-gateway.md", "write-a-producer.md"])
+def test_the_examples_of_a_guide_print_what_they_say(node: Node, guide: str) -> None:
+    run_examples(ROOT / "docs/index" / guide, node)

@@ -20,7 +20,8 @@ class Node:
     def __init__(self, binary, folder, host, flags):
         os.mkdir(folder)
         self.log, self.addresses, self.host = f"{folder}/log", f"{folder}/addresses", host
-        self.command = [binary, "serve", f"--data-dir={folder}/data", f"--addr-file={self.addresses}"]
+        self.data = f"{folder}/data"
+        self.command = [binary, "serve", f"--data-dir={self.data}", f"--addr-file={self.addresses}"]
         self.command += [f"--{name}-addr=127.0.0.1:0" for name in ("grpc", "http", "internal")] + [f"--node-addr={host}", *flags]
 
     def start(self):
@@ -76,6 +77,12 @@ class Node:
 
     def memory(self, name="VmRSS"):
         return self.proc("status", name) * 1024
+
+    def data_bytes(self):
+        """Disk space that the data directory occupies."""
+        # du complains about files that the node deletes meanwhile, but still prints the total.
+        usage = subprocess.run(["du", "--summarize", "--block-size=1", self.data], capture_output=True, check=False)
+        return int(usage.stdout.split()[0])
 
     def counters(self):
         """CPU seconds of the process and of its apply thread, bytes written to the disk, and the time."""

@@ -192,14 +192,34 @@ async def large(args):
         row("  resident memory then", node.memory() / entries, "bytes an entry")
 
 
-SECTIONS = {section.__name__: section for section in (choice, idle, busy, cap, memory, large)}
+async def disk(args):
+    """One node. Each engine holds 100,000 blocks, and replaces them until the node has taken four more snapshots."""
+    async with Cluster(args.binary, 1) as cluster:
+        node = cluster.nodes[0]
+        engines = await register(cluster, range(args.engines))
+        await each(engines, lambda engine: engine.fill(100_000), 8)
+        metrics = await node.metrics()
+        snapshots = {metrics["prefixd_raft_snapshot_index"]}
+        peak_bytes = 0
+        while len(snapshots) < 5:
+            await random.choice(engines).work(50, 100_000)
+            peak_bytes = max(peak_bytes, node.data_bytes())
+            metrics = await node.metrics()
+            snapshots.add(metrics["prefixd_raft_snapshot_index"])
+        row(f"{args.engines:,} engines: entries", metrics["prefixd_index_entries"])
+        row("  prefixd_index_bytes", metrics["prefixd_index_bytes"] / 1e6, "MB")
+        row("  newest snapshot", metrics["prefixd_storage_snapshot_bytes"] / 1e6, "MB")
+        row("  data directory at its peak", peak_bytes / 1e6, "MB")
+
+
+SECTIONS = {section.__name__: section for section in (choice, idle, busy, cap, memory, large, disk)}
 
 
 async def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="a release build of prefixd")
     parser.add_argument("sections", nargs="*", help=f"some of {', '.join(SECTIONS)}; default: all")
-    parser.add_argument("--engines", type=int, default=100, help="engines of the section `large`")
+    parser.add_argument("--engines", type=int, default=100, help="engines of the sections `large` and `disk`")
     args = parser.parse_intermixed_args()
     if unknown := set(args.sections) - set(SECTIONS):
         parser.error(f"no such section: {', '.join(unknown)}")

@@ -1,8 +1,8 @@
 // Package prefixd is a client of a prefixd cluster, which knows the prompt prefixes that inference engines have in their KV caches.
 //
 // A [Client] calls one node and, if that fails, the next one, until the timeout of the call. Requests and responses are those of the gRPC
-// API, in the package inferencecache. Gateways use [Client.LookupRoute]. Producers, which report what an engine has cached, register it with
-// [Client.RegisterEngine].
+// API, in the package inferencecache. Gateways use [Client.LookupRoute] and an [EngineChooser]. Producers, which report
+// what an engine has cached, register it with [Client.RegisterEngine].
 package prefixd
 
 //go:generate ./generate.sh

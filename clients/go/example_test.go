@@ -54,6 +54,24 @@ func Example() {
 	// Output: engine-1 has 64 tokens
 }
 
+func ExampleEngineChooser() {
+	chooser := prefixd.NewEngineChooser("engine-0", "engine-1")
+	prompt := make([]uint32, 64)
+	response := &inferencecache.LookupRouteResponse{
+		ReasonCode:    "PREFIX_MATCH",
+		ReplicaScores: []*inferencecache.ReplicaScore{{ReplicaId: "engine-1", MatchedTokens: 64}},
+	}
+	request, err := chooser.Choose(prompt, response)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer request.Finish()
+	fmt.Println("send the request to", request.Engine)
+	// When the response begins:
+	request.FirstToken()
+	// Output: send the request to engine-1
+}
+
 func ExampleReporter_Report() {
 	ctx := context.Background()
 	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVERS"), ",")})

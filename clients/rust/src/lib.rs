@@ -3,6 +3,7 @@
 
 mod attempts;
 mod chain;
+mod chooser;
 mod client;
 mod config;
 mod error;
@@ -14,6 +15,7 @@ mod retry;
 mod tls_channel;
 
 pub use chain::HashChain;
+pub use chooser::{EngineChooser, InFlightRequest};
 pub use client::{Client, ClientResponse, ClientStream};
 pub use config::ClientConfig;
 pub use error::Error;

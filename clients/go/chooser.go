@@ -1,0 +1,204 @@
+package prefixd
+
+import (
+	"errors"
+	"slices"
+	"sync"
+
+	"prefixd.invalid/client/inferencecache"
+)
+
+const (
+	// uncachedWeight is the cost of an uncached token in queued tokens. It is above 1 because computing a token again
+	// also delays later requests.
+	uncachedWeight = 4
+	// Prompts in flight are compared in blocks of this size, which is independent of the engines' block size.
+	chooserBlockTokens = 64
+	// A prefix is popular if this many requests that share it are past their first token.
+	popularRequests = 4
+)
+
+// ErrNoEngine is returned by [EngineChooser.Choose] if there are no engines, or if all are excluded.
+var ErrNoEngine = errors.New("prefixd: there is no engine to choose from")
+
+// EngineChooser chooses among all engines of one model, by their caches and by the requests that this gateway has sent
+// to them. It is safe for concurrent use, and makes no calls.
+//
+// The engine with the lowest cost wins, and among equal costs the engine that was chosen least recently:
+//
+//	(queued tokens + 4 * uncached tokens) * (requests in flight + 1)
+//
+// A prefix counts as cached on an engine if the lookup found it there, or if a request in flight on that engine has it.
+// A popular prefix, such as a common system prompt, counts as cached on all engines, so that its requests spread.
+type EngineChooser struct {
+	mu      sync.Mutex
+	engines []string
+	loads   map[string]*engineLoad
+	// decodingBlocks counts the requests that are past their first token.
+	decodingBlocks blockCounts
+	choices        uint64
+}
+
+// engineLoad describes the gateway's requests in flight on one engine.
+type engineLoad struct {
+	requests     int64
+	queuedTokens int64
+	blocks       blockCounts
+	// lastChoice is the serial number of the latest choice of this engine; 0 if it was never chosen.
+	lastChoice uint64
+}
+
+// InFlightRequest counts towards the load of its engine until [InFlightRequest.Finish] is called.
+type InFlightRequest struct {
+	// Engine is the replica id of the chosen engine.
+	Engine string
+
+	chooser      *EngineChooser
+	load         *engineLoad
+	blocks       [][]byte
+	queuedTokens int64
+	isDecoding   bool
+	isFinished   bool
+}
+
+// NewEngineChooser returns a chooser for the engines with these replica ids.
+func NewEngineChooser(engines ...string) *EngineChooser {
+	chooser := &EngineChooser{decodingBlocks: blockCounts{}}
+	chooser.SetEngines(engines...)
+	return chooser
+}
+
+// SetEngines replaces the list of engines. Requests in flight still count, also on an engine that is removed and added
+// again.
+func (c *EngineChooser) SetEngines(engines ...string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	loads := map[string]*engineLoad{}
+	for _, engine := range engines {
+		loads[engine] = &engineLoad{blocks: blockCounts{}}
+	}
+	for engine, load := range c.loads {
+		if _, isListed := loads[engine]; isListed || load.requests > 0 {
+			loads[engine] = load
+		}
+	}
+	c.engines = slices.Clone(engines)
+	c.loads = loads
+}
+
+// Choose chooses an engine that isn't excluded, and counts the request as in flight on that engine. The token ids are
+// empty if they are unknown, and the lookup is nil if it has failed. The only error is [ErrNoEngine].
+func (c *EngineChooser) Choose(
+	tokenIDs []uint32, lookup *inferencecache.LookupRouteResponse, exclude ...string,
+) (*InFlightRequest, error) {
+	matched := matchedTokens(lookup)
+	promptTokens := int64(len(tokenIDs))
+	if promptTokens == 0 {
+		for _, tokens := range matched {
+			promptTokens = max(promptTokens, tokens)
+		}
+	}
+	// An engine always computes the last token. With 0, the requests in flight would not count.
+	missingTokens := func(cachedTokens int64) int64 { return max(promptTokens-cachedTokens, 1) }
+	blocks := BlockHashes(tokenIDs, chooserBlockTokens)
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	popularTokens := c.decodingBlocks.leadingTokens(blocks, popularRequests)
+	request := &InFlightRequest{chooser: c, blocks: blocks}
+	var lowestCost int64
+	for _, engine := range c.engines {
+		if slices.Contains(exclude, engine) {
+			continue
+		}
+		load := c.loads[engine]
+		cachedTokens := max(matched[engine], load.blocks.leadingTokens(blocks, 1))
+		uncachedTokens := missingTokens(max(cachedTokens, popularTokens))
+		cost := (load.queuedTokens + uncachedWeight*uncachedTokens) * (load.requests + 1)
+		if request.load == nil || cost < lowestCost || (cost == lowestCost && load.lastChoice < request.load.lastChoice) {
+			lowestCost = cost
+			request.Engine = engine
+			request.load = load
+			request.queuedTokens = missingTokens(cachedTokens)
+		}
+	}
+	if request.load == nil {
+		return nil, ErrNoEngine
+	}
+	c.choices++
+	request.load.lastChoice = c.choices
+	request.load.requests++
+	request.load.queuedTokens += request.queuedTokens
+	request.load.blocks.add(blocks)
+	return request, nil
+}
+
+// FirstToken records that the response has begun, so that the prompt is no longer queued. Further calls do nothing.
+func (r *InFlightRequest) FirstToken() {
+	r.chooser.mu.Lock()
+	defer r.chooser.mu.Unlock()
+	if r.isDecoding || r.isFinished {
+		return
+	}
+	r.isDecoding = true
+	r.load.queuedTokens -= r.queuedTokens
+	r.chooser.decodingBlocks.add(r.blocks)
+}
+
+// Finish records that the request has ended, with or without success. Further calls do nothing.
+func (r *InFlightRequest) Finish() {
+	r.chooser.mu.Lock()
+	defer r.chooser.mu.Unlock()
+	if r.isFinished {
+		return
+	}
+	r.isFinished = true
+	r.load.requests--
+	r.load.blocks.remove(r.blocks)
+	if r.isDecoding {
+		r.chooser.decodingBlocks.remove(r.blocks)
+	} else {
+		r.load.queuedTokens -= r.queuedTokens
+	}
+}
+
+// matchedTokens returns the cached tokens of each replica. Only a prefix match describes the caches.
+func matchedTokens(lookup *inferencecache.LookupRouteResponse) map[string]int64 {
+	matched := map[string]int64{}
+	if lookup.GetReasonCode() == "PREFIX_MATCH" {
+		for _, replica := range lookup.GetReplicaScores() {
+			matched[replica.GetReplicaId()] = int64(replica.GetMatchedTokens())
+		}
+	}
+	return matched
+}
+
+// blockCounts has the number of requests whose prompt has each block.
+type blockCounts map[string]int
+
+func (counts blockCounts) add(blocks [][]byte) {
+	for _, block := range blocks {
+		counts[string(block)]++
+	}
+}
+
+func (counts blockCounts) remove(blocks [][]byte) {
+	for _, block := range blocks {
+		counts[string(block)]--
+		if counts[string(block)] == 0 {
+			delete(counts, string(block))
+		}
+	}
+}
+
+// leadingTokens returns the number of tokens in the leading blocks that have a count of at least minCount.
+func (counts blockCounts) leadingTokens(blocks [][]byte, minCount int) int64 {
+	var tokens int64
+	for _, block := range blocks {
+		if counts[string(block)] < minCount {
+			break
+		}
+		tokens += chooserBlockTokens
+	}
+	return tokens
+}

@@ -1,0 +1,207 @@
+//! Choice of an engine by a lookup and by the gateway's own requests in flight. It does no IO.
+
+use prefixd_index::fingerprint;
+use prefixd_proto::inferencecache::LookupRouteResponse;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Cost of an uncached token in queued tokens. It is above 1 because computing a token again also delays later
+/// requests.
+const UNCACHED_WEIGHT: u64 = 4;
+/// Prompts in flight are compared in blocks of this size, which is independent of the engines' block size.
+const BLOCK_TOKENS: usize = 64;
+/// A prefix is popular if this many requests that share it are past their first token.
+const POPULAR_REQUESTS: u64 = 4;
+
+/// Chooses among all engines of one model, by their caches and by the requests that this gateway has sent to them.
+/// Clones share the engines and the requests.
+///
+/// The engine with the lowest cost wins, and among equal costs the engine that was chosen least recently:
+///
+/// ```text
+/// (queued tokens + 4 * uncached tokens) * (requests in flight + 1)
+/// ```
+///
+/// A prefix counts as cached on an engine if the lookup found it there, or if a request in flight on that engine has
+/// it. A popular prefix, such as a common system prompt, counts as cached on all engines, so that its requests spread.
+#[derive(Clone, Debug, Default)]
+pub struct EngineChooser {
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    engines: Vec<String>,
+    /// Load of each listed engine, and of removed engines that had requests in flight.
+    loads: HashMap<String, Load>,
+    /// Blocks of the requests that are past their first token.
+    decoding_blocks: BlockCounts,
+    choices: u64,
+}
+
+/// The gateway's requests in flight on one engine.
+#[derive(Debug, Default)]
+struct Load {
+    requests: u64,
+    queued_tokens: u64,
+    blocks: BlockCounts,
+    /// Serial number of the latest choice of this engine; 0 if it was never chosen.
+    last_choice: u64,
+}
+
+/// A request that counts towards the load of its engine until it is dropped.
+#[derive(Debug)]
+#[must_use = "the request ends when it is dropped"]
+pub struct InFlightRequest {
+    chooser: EngineChooser,
+    engine: String,
+    blocks: Vec<u64>,
+    queued_tokens: u64,
+    is_decoding: bool,
+}
+
+impl EngineChooser {
+    /// Creates a chooser for the engines with these replica ids.
+    pub fn new(engines: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let chooser = Self::default();
+        chooser.set_engines(engines);
+        chooser
+    }
+
+    /// Replaces the list of engines. Requests in flight still count, also on an engine that is removed and added again.
+    pub fn set_engines(&self, engines: impl IntoIterator<Item = impl Into<String>>) {
+        let engines: Vec<String> = engines.into_iter().map(Into::into).collect();
+        let listed: HashSet<&String> = engines.iter().collect();
+        let mut state = self.lock();
+        state.loads.retain(|engine, load| load.requests > 0 || listed.contains(engine));
+        for engine in listed {
+            state.loads.entry(engine.clone()).or_default();
+        }
+        state.engines = engines;
+    }
+
+    /// Chooses an engine, and counts the request as in flight on that engine. `token_ids` is empty if they are unknown,
+    /// and `lookup` is `None` if the lookup has failed. Returns `None` if there are no engines, or all are excluded.
+    pub fn choose(
+        &self,
+        token_ids: &[u32],
+        lookup: Option<&LookupRouteResponse>,
+        exclude: &[&str],
+    ) -> Option<InFlightRequest> {
+        let matched = matched_tokens(lookup);
+        let longest_match = matched.values().copied().max().unwrap_or(0);
+        let prompt_tokens = if token_ids.is_empty() { longest_match } else { token_ids.len() as u64 };
+        // An engine always computes the last token. With 0, the requests in flight would not count.
+        let missing_tokens = |cached_tokens: u64| prompt_tokens.saturating_sub(cached_tokens).max(1);
+        let blocks: Vec<u64> = fingerprint::chain(token_ids, BLOCK_TOKENS).collect();
+
+        let mut guard = self.lock();
+        let state = &mut *guard;
+        let popular_tokens = state.decoding_blocks.leading_tokens(&blocks, POPULAR_REQUESTS);
+        let mut candidates = Vec::new();
+        for engine in &state.engines {
+            if exclude.contains(&engine.as_str()) {
+                continue;
+            }
+            let load = &state.loads[engine];
+            let matched_tokens = matched.get(engine.as_str()).copied().unwrap_or(0);
+            let cached_tokens = matched_tokens.max(load.blocks.leading_tokens(&blocks, 1));
+            let uncached_tokens = missing_tokens(cached_tokens.max(popular_tokens));
+            let cost = (load.queued_tokens + UNCACHED_WEIGHT * uncached_tokens).saturating_mul(load.requests + 1);
+            let rank = (cost, load.last_choice);
+            candidates.push((rank, engine, cached_tokens));
+        }
+        let (_, engine, cached_tokens) = candidates.into_iter().min_by_key(|(rank, _, _)| *rank)?;
+
+        let queued_tokens = missing_tokens(cached_tokens);
+        let load = state.loads.get_mut(engine)?;
+        state.choices += 1;
+        load.last_choice = state.choices;
+        load.requests += 1;
+        load.queued_tokens += queued_tokens;
+        load.blocks.add(&blocks);
+        let engine = engine.clone();
+        Some(InFlightRequest { chooser: self.clone(), engine, blocks, queued_tokens, is_decoding: false })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl InFlightRequest {
+    /// Returns the replica id of the chosen engine.
+    pub fn engine(&self) -> &str {
+        &self.engine
+    }
+
+    /// Records that the response has begun, so that the prompt is no longer queued. Further calls do nothing.
+    pub fn first_token(&mut self) {
+        if self.is_decoding {
+            return;
+        }
+        self.is_decoding = true;
+        let mut state = self.chooser.lock();
+        state.decoding_blocks.add(&self.blocks);
+        if let Some(load) = state.loads.get_mut(&self.engine) {
+            load.queued_tokens -= self.queued_tokens;
+        }
+    }
+}
+
+impl Drop for InFlightRequest {
+    fn drop(&mut self) {
+        let mut guard = self.chooser.lock();
+        let state = &mut *guard;
+        let Some(load) = state.loads.get_mut(&self.engine) else { return };
+        load.requests -= 1;
+        load.blocks.remove(&self.blocks);
+        if self.is_decoding {
+            state.decoding_blocks.remove(&self.blocks);
+        } else {
+            load.queued_tokens -= self.queued_tokens;
+        }
+    }
+}
+
+/// Returns the cached tokens of each replica. Only a prefix match describes the caches.
+fn matched_tokens(lookup: Option<&LookupRouteResponse>) -> HashMap<&str, u64> {
+    let mut matched = HashMap::new();
+    if let Some(lookup) = lookup.filter(|lookup| lookup.reason_code == "PREFIX_MATCH") {
+        for replica in &lookup.replica_scores {
+            matched.insert(replica.replica_id.as_str(), u64::try_from(replica.matched_tokens).unwrap_or(0));
+        }
+    }
+    matched
+}
+
+/// Number of requests whose prompt has each block.
+#[derive(Debug, Default)]
+struct BlockCounts(HashMap<u64, u64>);
+
+impl BlockCounts {
+    fn add(&mut self, blocks: &[u64]) {
+        for block in blocks {
+            *self.0.entry(*block).or_default() += 1;
+        }
+    }
+
+    fn remove(&mut self, blocks: &[u64]) {
+        for block in blocks {
+            let Some(count) = self.0.get_mut(block) else { continue };
+            *count -= 1;
+            if *count == 0 {
+                self.0.remove(block);
+            }
+        }
+    }
+
+    /// Returns the number of tokens in the leading blocks that have a count of at least `min_count`.
+    fn leading_tokens(&self, blocks: &[u64], min_count: u64) -> u64 {
+        let leading = blocks.iter().take_while(|block| self.0.get(*block).is_some_and(|count| *count >= min_count));
+        (leading.count() * BLOCK_TOKENS) as u64
+    }
+}
+
+#[cfg(test)]
+mod tests;

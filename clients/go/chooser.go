@@ -133,7 +133,8 @@ func (c *EngineChooser) Choose(
 	return request, nil
 }
 
-// FirstToken records that the response has begun, so that the prompt is no longer queued. Further calls do nothing.
+// FirstToken records that the first token has arrived, so that the prompt is no longer queued. Further calls do
+// nothing. If the response is not streamed, call FirstToken when you send the request.
 func (r *InFlightRequest) FirstToken() {
 	r.chooser.mu.Lock()
 	defer r.chooser.mu.Unlock()

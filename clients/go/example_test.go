@@ -67,7 +67,7 @@ func ExampleEngineChooser() {
 	}
 	defer request.Finish()
 	fmt.Println("send the request to", request.Engine)
-	// When the response begins:
+	// At the first token, or at once if the response is not streamed:
 	request.FirstToken()
 	// Output: send the request to engine-1
 }

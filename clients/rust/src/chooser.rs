@@ -135,7 +135,8 @@ impl InFlightRequest {
         &self.engine
     }
 
-    /// Records that the response has begun, so that the prompt is no longer queued. Further calls do nothing.
+    /// Records that the first token has arrived, so that the prompt is no longer queued. Further calls do nothing.
+    /// If the response is not streamed, call this method when you send the request.
     pub fn first_token(&mut self) {
         if self.is_decoding {
             return;

@@ -157,3 +157,10 @@ func TestLocalhostIsOneNode(t *testing.T) {
 		t.Errorf("%d resolutions", count)
 	}
 }
+
+func TestTheSystemResolvesToAddressesWithThePort(t *testing.T) {
+	addresses, err := resolveWithSystem(t.Context(), "localhost:9090")
+	if err != nil || !slices.Contains(addresses, "127.0.0.1:9090") {
+		t.Errorf("addresses %v, error %v", addresses, err)
+	}
+}

@@ -103,6 +103,9 @@ class Gateway:
                 async with call as answer:
                     raise_for_engine_failure(answer)
                     return list((await answer.json())["tokens"]) if answer.ok else []
+            except asyncio.TimeoutError:
+                # The cause may be a long prompt or a busy gateway. Retries and exclusions would add to the overload.
+                return []
             except ENGINE_ERRORS as error:
                 self.exclude(engine, error)
         return []

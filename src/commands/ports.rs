@@ -43,12 +43,20 @@ pub(super) struct Discovery {
 }
 
 impl Discovery {
+    /// Removes the token. A refusal names the ports too, and a connection without TLS may be tried on a port with TLS.
+    fn new(mut configs: Vec<ClientConfig>) -> Self {
+        for config in &mut configs {
+            config.authorization = None;
+        }
+        Self { configs }
+    }
+
     /// For a command whose flags describe the gRPC port. Returns `None` if the user has named no cluster.
     pub(super) fn with_target(target: &Target) -> Result<Option<Self>> {
         if !target.is_given() {
             return Ok(None);
         }
-        Ok(Some(Self { configs: vec![target.config().map_err(usage)?] }))
+        Ok(Some(Self::new(vec![target.config().map_err(usage)?])))
     }
 
     /// For a command whose flags describe another port. The TLS files of the gRPC port come from the environment. If
@@ -66,11 +74,11 @@ impl Discovery {
         if config.tls.is_none() && other_tls.is_some() {
             configs.push(ClientConfig { tls: other_tls, ..config });
         }
-        Ok(Some(Self { configs }))
+        Ok(Some(Self::new(configs)))
     }
 
-    /// Returns the address of a port, and all ports, of the first node that offers this port. `name` is the port's name
-    /// in errors, and `flag` the flag that gives its address directly.
+    /// Returns the address of a port, and all ports, of the first node that answers. `name` is the port's name in
+    /// errors, and `flag` the flag that gives its address directly.
     pub(super) async fn find(
         &self,
         name: &str,

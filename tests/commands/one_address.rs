@@ -53,6 +53,24 @@ async fn operators_need_the_ca_of_the_grpc_port_but_no_token() {
     server.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_search_for_a_port_sends_no_token() {
+    let files = TestFiles::new();
+    let token_file = files.write("token", "secret");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let first_call = tokio::spawn(async move {
+        let (socket, _) = listener.accept().await.unwrap();
+        let mut connection = h2::server::handshake(socket).await.unwrap();
+        let (request, _) = connection.accept().await.unwrap().unwrap();
+        request.headers().clone()
+    });
+    let output =
+        prefixd_with(&[("PREFIXD_CLIENT_TOKEN_FILE", &token_file)], &["ctl", "--server", &address, "status"]).await;
+    output.assert_refused(&[&address, "take the gRPC address"]);
+    assert!(!first_call.await.unwrap().contains_key("authorization"));
+}
+
 /// Forwards the connections of a listener to an address.
 fn forward(listener: TcpListener, to: SocketAddr) {
     tokio::spawn(async move {

@@ -154,7 +154,15 @@ impl Ports {
         };
         let cluster = headers.get(CLUSTER_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let ports = Self::new(server, headers.get(ADDRESSES_HEADER)?.to_str().ok()?)?;
-        Some(Self { cluster: cluster.to_owned(), ..ports })
+        Some(ports.with_cluster(cluster))
+    }
+
+    /// Sets the cluster id. Behind a mapping, only this id tells the node port from that of another cluster.
+    fn with_cluster(mut self, cluster: &str) -> Self {
+        if self.is_mapped && cluster.is_empty() {
+            self.node = None;
+        }
+        Self { cluster: cluster.to_owned(), ..self }
     }
 
     /// `server` is the address at which the node has answered, and `header` its [`BoundAddrs`] in JSON.
@@ -207,5 +215,14 @@ mod tests {
         };
         assert_eq!(Ports::new("https://n0:1", header), Some(remote));
         assert_eq!(Ports::new("localhost:1", header).unwrap().node.as_deref(), Some("127.0.0.1:4"));
+    }
+
+    #[test]
+    fn a_mapped_node_port_needs_a_cluster_id() {
+        let header = r#"{"grpc": "0.0.0.0:1", "http": "0.0.0.0:2", "internal": "0.0.0.0:3", "node": "0.0.0.0:4"}"#;
+        let node_port = |server: &str, cluster: &str| Ports::new(server, header).unwrap().with_cluster(cluster).node;
+        assert_eq!(node_port("localhost:1", "").as_deref(), Some("localhost:4"));
+        assert_eq!(node_port("localhost:7", "0a").as_deref(), Some("localhost:4"));
+        assert_eq!(node_port("localhost:7", ""), None);
     }
 }

@@ -137,9 +137,15 @@ impl Discovery {
     }
 }
 
-/// Creates a client that calls only one of the addresses in `config`, and gives up soon.
+/// Creates a client that calls only one node, and gives up soon. Its few attempts might all go to addresses of a name
+/// at which the node doesn't listen, so the name is not expanded.
 pub(super) fn single_client(config: &ClientConfig, server: &str) -> Result<Client, Error> {
-    Client::new(ClientConfig { endpoints: vec![server.to_owned()], attempts_max: ATTEMPTS, ..config.clone() })
+    Client::new(ClientConfig {
+        endpoints: vec![server.to_owned()],
+        expands_names: false,
+        attempts_max: ATTEMPTS,
+        ..config.clone()
+    })
 }
 
 impl Ports {

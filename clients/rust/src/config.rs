@@ -10,6 +10,8 @@ pub struct ClientConfig {
     /// gRPC addresses of the nodes, as `host:port`, `http://host:port` or, with TLS, `https://host:port`. Each
     /// address of a name is a node.
     pub endpoints: Vec<String>,
+    /// If false, a name is one node: the first of its addresses that accepts a connection.
+    pub expands_names: bool,
     /// Timeout of a read (`lookup`, `cache_state`, `heartbeat`) with all attempts.
     pub read_deadline: Duration,
     /// Timeout of a write (`report`, `publish`, `register`, `report_changes`) with all attempts.
@@ -43,6 +45,7 @@ impl ClientConfig {
     {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
+            expands_names: true,
             read_deadline: Duration::from_secs(2),
             write_deadline: Duration::from_secs(15),
             connect_timeout: Duration::from_secs(1),

@@ -117,7 +117,7 @@ impl NodeSet {
         for server in &mut state.servers {
             let is_due = match &server.resolution {
                 Some((started, task)) => now >= *started + interval && task.is_finished(),
-                None => !server.name.is_one_node(),
+                None => self.config.expands_names && !server.name.is_one_node(),
             };
             if is_due {
                 let nodes = Arc::clone(self);

@@ -10,6 +10,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 use tokio::net::TcpListener;
 use tonic::Code;
 
@@ -82,6 +83,17 @@ async fn localhost_is_one_node() {
     let resolutions = resolve_to(&mut client, Vec::new());
     assert_eq!(look_up(&client).await.unwrap(), "local");
     assert_eq!(resolutions.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn a_name_that_is_not_expanded_is_one_node() {
+    let (node, address, _task) = serve("resolved", Behavior::Accept).await;
+    let read_deadline = Duration::from_millis(200);
+    let mut client =
+        Client::new(ClientConfig { expands_names: false, read_deadline, ..ClientConfig::new([NAME]) }).unwrap();
+    let resolutions = resolve_to(&mut client, vec![address.parse().unwrap()]);
+    assert!(look_up(&client).await.is_err());
+    assert_eq!((resolutions.load(Ordering::SeqCst), node.calls()), (0, 0));
 }
 
 #[tokio::test]

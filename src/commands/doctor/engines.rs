@@ -35,6 +35,14 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
         return Ok(Outcome::Skipped(NOT_REGISTERED.to_owned()));
     }
     let in_pools = setup.pool_engines();
+    // Any tenant can register an address of its own, and would receive the key.
+    let are_listed = !setup.args.engine.is_empty() || urls.iter().all(|url| in_pools.contains(url));
+    if setup.engine_key.is_some() && setup.is_tenant_guessed() && !are_listed {
+        return Ok(Outcome::Warning(Problem::new(
+            format!("the engines that the tenant {:?} has registered were not inspected", setup.tenant),
+            "To send them the key in --engine-key-file, name the tenant with --tenant, or the engines with --engine.",
+        )));
+    }
     // The index itself never connects to an engine, and a producer may learn of its cache in any way.
     let is_optional = !setup.has_router() && setup.args.engine.is_empty();
     let key = setup.engine_key.clone();

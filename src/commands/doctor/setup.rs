@@ -212,6 +212,11 @@ impl Setup {
         false
     }
 
+    /// True if [`Setup::select_tenant`] has selected another tenant than the default one.
+    pub(super) fn is_tenant_guessed(&self) -> bool {
+        self.args.tenant.is_none() && self.tenant != DEFAULT_TENANT
+    }
+
     /// The hash scheme that all engines must report; `None` if a gateway may use any.
     pub(super) fn required_scheme(&self) -> Option<&str> {
         self.args.hash_scheme.as_deref().or(self.has_router().then_some(DEFAULT_SCHEME))

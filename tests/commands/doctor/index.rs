@@ -1,6 +1,6 @@
 //! Clusters without a router, whose producers aren't sidecars.
 
-use super::deployment::assert_names;
+use super::deployment::{MODEL, TENANT, assert_names, start_engine};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{Output, prefixd};
 use prefixd_test_support::certs::TestFiles;
@@ -59,4 +59,17 @@ async fn finds_the_tenant_of_a_token() {
     let report = format!("report --replica r --tenant acme --blocks 0a --block-tokens 64 --token-file {token}");
     assert!(run(&cluster, &report).await.succeeded);
     assert_passes(&run(&cluster, &format!("doctor --token-file {token}")).await, &["is found by n0 and over gRPC"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sends_the_engine_key_only_to_the_engines_of_a_named_tenant() {
+    let files = TestFiles::new();
+    let key = files.write("key", "secret");
+    let mut cluster = Cluster::new(1, &[]);
+    cluster.start().await;
+    let _engine = start_engine(&cluster, 0, TENANT, MODEL).await;
+    let guessed = run(&cluster, &format!("doctor --engine-key-file {key}")).await.text();
+    assert!(guessed.contains("were not inspected") && !guessed.contains("send events"), "{guessed}");
+    let named = run(&cluster, &format!("doctor --engine-key-file {key} --tenant {TENANT}")).await.text();
+    assert!(named.contains("send events"), "{named}");
 }

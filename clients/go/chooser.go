@@ -11,7 +11,7 @@ import (
 const (
 	// uncachedWeight is the cost of an uncached token in queued tokens. It is above 1 because computing a token again
 	// also delays later requests.
-	uncachedWeight = 4
+	uncachedWeight = 8
 	// Prompts in flight are compared in blocks of this size, which is independent of the engines' block size.
 	chooserBlockTokens = 64
 	// A prefix is popular if this many requests that share it are past their first token.
@@ -26,7 +26,7 @@ var ErrNoEngine = errors.New("prefixd: there is no engine to choose from")
 //
 // The engine with the lowest cost wins, and among equal costs the engine that was chosen least recently:
 //
-//	(queued tokens + 4 * uncached tokens) * (requests in flight + 1)
+//	(queued tokens + 8 * uncached tokens) * (requests in flight + 1)
 //
 // A prefix counts as cached on an engine if the lookup found it there, or if a request in flight on that engine has it.
 // A popular prefix, such as a common system prompt, counts as cached on all engines, so that its requests spread.

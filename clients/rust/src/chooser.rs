@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Cost of an uncached token in queued tokens. It is above 1 because computing a token again also delays later
 /// requests.
-const UNCACHED_WEIGHT: u64 = 4;
+const UNCACHED_WEIGHT: u64 = 8;
 /// Prompts in flight are compared in blocks of this size, which is independent of the engines' block size.
 const BLOCK_TOKENS: usize = 64;
 /// A prefix is popular if this many requests that share it are past their first token.
@@ -19,7 +19,7 @@ const POPULAR_REQUESTS: u64 = 4;
 /// The engine with the lowest cost wins, and among equal costs the engine that was chosen least recently:
 ///
 /// ```text
-/// (queued tokens + 4 * uncached tokens) * (requests in flight + 1)
+/// (queued tokens + 8 * uncached tokens) * (requests in flight + 1)
 /// ```
 ///
 /// A prefix counts as cached on an engine if the lookup found it there, or if a request in flight on that engine has

@@ -10,7 +10,7 @@ from prefixd.errors import NoEngineError
 from prefixd.fingerprint import block_hashes
 from prefixd.results import Route
 
-_UNCACHED_WEIGHT = 4
+_UNCACHED_WEIGHT = 8
 """Cost of an uncached token in queued tokens. It is above 1 because computing a token again also delays later requests."""
 _BLOCK_TOKENS = 64
 """Prompts in flight are compared in blocks of this size, which is independent of the engines' block size."""
@@ -35,7 +35,7 @@ class EngineChooser:
 
     The engine with the lowest cost wins, and among equal costs the engine that was chosen least recently:
 
-        (queued tokens + 4 * uncached tokens) * (requests in flight + 1)
+        (queued tokens + 8 * uncached tokens) * (requests in flight + 1)
 
     A prefix counts as cached on an engine if the lookup found it there, or if a request in flight on that engine has it. A popular
     prefix, such as a common system prompt, counts as cached on all engines, so that its requests spread.

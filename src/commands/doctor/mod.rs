@@ -77,17 +77,14 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
         report.add("producers", result)?;
     }
     let has_tenant = setup.select_tenant().await;
-    if !has_tenant && setup.admin.is_none() {
-        let problem =
-            Problem::new("the token's tenant is unknown", "Pass it with --tenant, or a node port with --admin.");
-        return report.add("lookups", Err(problem));
-    }
-    for result in replicated::check(setup).await {
-        report.add("lookups", result)?;
+    if has_tenant || setup.admin.is_some() {
+        for result in replicated::check(setup).await {
+            report.add("lookups", result)?;
+        }
     }
     if !has_tenant {
         let problem = Problem::new(
-            "the token allows none of the tenants that were found, so no lookup was sent over gRPC",
+            "the token's tenant is unknown, so no lookup was sent over gRPC",
             "Pass the token's tenant with --tenant.",
         );
         return report.add("lookups", Ok(Outcome::Warning(problem)));

@@ -206,9 +206,9 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
 /// Judges by the nodes' metrics. `error` tells why the node port didn't answer.
 fn quorum_by_metrics(pages: &[MetricsPage], error: &str) -> Result<Outcome, Problem> {
     let is_set = |page: &&MetricsPage, name: &str| page.series(name).any(|sample| sample.value > 0.0);
+    // The second line is advice for `prefixd ctl`.
+    let reason = error.lines().next().unwrap_or_default();
     if pages.is_empty() {
-        // The second line is advice for `prefixd ctl`.
-        let reason = error.lines().next().unwrap_or_default();
         return Ok(Outcome::Skipped(format!("{reason}; pass a node port with --admin, or HTTP ports with --http")));
     }
     match pages.iter().filter(|page| is_set(page, "prefixd_raft_leader_known")).count() {
@@ -216,7 +216,10 @@ fn quorum_by_metrics(pages: &[MetricsPage], error: &str) -> Result<Outcome, Prob
             "no node has a leader",
             "Start the other nodes: without a quorum they accept no reports, so the index is not updated.",
         )),
-        count => Ok(Outcome::Ok(format!("{count} of {} checked nodes have a leader", pages.len()))),
+        count => Ok(Outcome::Ok(format!(
+            "{count} of {} checked nodes have a leader; no node port is used: {reason}",
+            pages.len()
+        ))),
     }
 }
 
@@ -272,8 +275,8 @@ mod tests {
         assert!(matches!(quorum_by_metrics(&[], "refused"), Ok(Outcome::Skipped(_))));
         assert!(quorum_by_metrics(std::slice::from_ref(&without), "refused").is_err());
         assert_eq!(
-            quorum_by_metrics(&[with, without], ""),
-            Ok(Outcome::Ok("1 of 2 checked nodes have a leader".into()))
+            quorum_by_metrics(&[with, without], "refused\nadvice"),
+            Ok(Outcome::Ok("1 of 2 checked nodes have a leader; no node port is used: refused".into()))
         );
     }
 }

@@ -59,6 +59,11 @@ async fn finds_the_tenant_of_a_token() {
     let report = format!("report --replica r --tenant acme --blocks 0a --block-tokens 64 --token-file {token}");
     assert!(run(&cluster, &report).await.succeeded);
     assert_passes(&run(&cluster, &format!("doctor --token-file {token}")).await, &["is found by n0 and over gRPC"]);
+
+    // The gRPC port is no node port, so nothing lists the tenants.
+    let blind = run(&cluster, &format!("doctor --token-file {token} --admin {}:9090", cluster.nodes[0].host)).await;
+    let parts = ["no node port is used", "warning: the token's tenant is unknown"];
+    assert!(blind.succeeded && parts.iter().all(|part| blind.stdout.contains(part)), "{}", blind.text());
 }
 
 #[tokio::test(flavor = "multi_thread")]

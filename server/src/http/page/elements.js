@@ -80,6 +80,7 @@ export function fill(table, columns, rows) {
       if (td.shown === key) return;
       td.shown = key;
       td.dataset.label = name;
+      td.classList.toggle("unknown", shown === "–");
       td.replaceChildren(...content(shown));
     });
   });

@@ -26,13 +26,14 @@ function stalenessCell({ stale_ms }) {
   return stale_ms < BEHIND_MS ? text : { text, state: "warning" };
 }
 
+const logEntries = (count) => `${whole(count)} log ${count === 1 ? "entry" : "entries"}`;
 const snapshotAge = ({ snapshot_age_s: age }) => (age === null ? "none yet" : `${duration(age)} ago`);
 
 const NODE_COLUMNS = [
   { name: "Node", cell: (node) => node.name },
   { name: "Role", cell: (node) => node.role },
-  { name: "Ready", cell: readyCell },
-  { name: "Log entries behind", isNumber: true, cell: (node) => known(node.lag, whole) },
+  { name: "State", cell: readyCell },
+  { name: "Lag", isNumber: true, cell: (node) => known(node.lag, logEntries) },
   { name: "Staleness", isNumber: true, cell: stalenessCell },
   { name: "Lookups/s", isNumber: true, cell: (node) => known(node.usage?.rates.lookups_per_s, rate) },
   { name: "Lookup p99", isNumber: true, cell: (node) => known(node.usage?.rates.lookup_p99_us, shortLatency) },
@@ -71,11 +72,11 @@ const rateChart = (id, color) => new Chart(id, compact.format, [{ label: "Per se
 const lookupRateChart = rateChart("lookup-rate-chart", "--accent");
 const reportRateChart = rateChart("report-rate-chart", "--second");
 const tokenChart = new Chart("lookup-chart", compact.format, [
-  { label: "Asked", color: "--second" },
+  { label: "Tokens per second", color: "--second" },
   { label: "Predicted to be cached", color: "--accent" },
 ]);
 
-/** Draws series that end now, from the interval before the first value above 0. Hides a chart without such a value. */
+/** Draws series that end now, without their leading zeros but the last. Hides a chart that has no value above 0. */
 function draw(chart, intervalSeconds, ...series) {
   const [values] = series;
   const firstPositive = values.findIndex((value) => value > 0);
@@ -83,11 +84,12 @@ function draw(chart, intervalSeconds, ...series) {
   if (chart.parent.hidden) return;
   const now = Math.floor(Date.now() / 1000);
   const times = values.map((_, i) => now - (values.length - 1 - i) * intervalSeconds);
-  chart.show([times, ...series].map((all) => all.slice(Math.max(0, firstPositive - 1))));
+  const start = values[firstPositive - 1] === 0 ? firstPositive - 1 : firstPositive;
+  chart.show([times, ...series].map((all) => all.slice(start)));
 }
 
 function showRates({ lookups_per_s, reports_per_s, lookup_p50_us: median, lookup_p99_us: p99 }, traffic) {
-  update("latency", figure(known(median, shortLatency)), note(median === null ? "No lookups" : `Median in the node; p99 ${shortLatency(p99)}`));
+  update("latency", figure(known(median, shortLatency)), note(median === null ? "No lookups" : `Median, without the network; p99 ${shortLatency(p99)}`));
   update("lookup-rate", figure(`${rate(lookups_per_s)}/s`), note("From gateways"));
   update("report-rate", figure(`${rate(reports_per_s)}/s`), note("Updates, events and heartbeats"));
   draw(lookupRateChart, traffic.interval_s, traffic.lookups_per_s);
@@ -99,11 +101,13 @@ function showTokens({ interval_s, asked, matched, engines_queried: queried, engi
   const cached = total(matched);
   $("share").textContent = queried ? percent(found / queried) : all ? percent(cached / all) : "–";
   const predicted = all
-    ? `Of the ${compact.format(all)} prompt tokens in the lookups of the last hour, ${percent(cached / all)} were predicted to be cached.`
+    ? `${compact.format(cached)} of ${compact.format(all)} tokens in the last hour were predicted to be cached.`
     : "No prompt tokens were looked up in the last hour.";
   const counted = queried ? ` The engines found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.` : "";
   update("traffic", predicted + counted);
-  draw(tokenChart, interval_s, asked, matched);
+  // The last interval isn't over, and would look like a drop in traffic.
+  const perSecond = (counts) => [...counts.slice(0, -1).map((count) => count / interval_s), null];
+  draw(tokenChart, interval_s, perSecond(asked), perSecond(matched));
 }
 
 /** Lists reasons with their shares of the list's total, which it returns. */

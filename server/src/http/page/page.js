@@ -74,9 +74,9 @@ function showEngines() {
   const active = engines.filter((engine) => !isAway(engine)).length;
   const sum = (field) => compact.format(engines.reduce((total, engine) => total + (engine[field] ?? 0), 0));
   const unlisted = count > engines.length ? `, of which ${engines.length} are listed` : "";
-  $("engines-summary").textContent = engines.length
-    ? `${active} of ${count} active${unlisted}. Requests: ${sum("running")} running, ${sum("waiting")} waiting.`
-    : "None yet";
+  const isLoadKnown = engines.some((engine) => engine.running !== null);
+  const load = isLoadKnown ? ` Requests: ${sum("running")} running, ${sum("waiting")} waiting.` : "";
+  $("engines-summary").textContent = engines.length ? `${active} of ${count} active${unlisted}.${load}` : "None yet";
   $("explain").hidden = !engines.some((engine) => engine.hash_scheme) || Boolean(extension?.hasOnlyOwnTraffic(overview));
   const words = $("filter").value.toLowerCase().split(/\s+/);
   const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.role, engine.state, stateCell(engine).text].join(" ").toLowerCase();

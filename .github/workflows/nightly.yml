@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [seeds, chaos, upgrade, dashboard, drift, loom, miri, fuzz, mutants, advisories, soak]
+        part: [seeds, rustdoc, chaos, upgrade, dashboard, drift, loom, miri, fuzz, mutants, advisories, soak]
     steps:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0 }

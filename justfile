@@ -161,6 +161,11 @@ soak *REQUESTS:
 scale *ARGS:
     benches/scale/run.sh {{ ARGS }}
 
+# Run the queries of the index's dashboard on a real Prometheus
+[group('measure')]
+dashboard *ARGS:
+    benches/scale/dashboard.py {{ ARGS }}
+
 # Compare elections with those of etcd: `failover` or `stability`
 [group('measure')]
 elections +ARGS:

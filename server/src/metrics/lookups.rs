@@ -3,7 +3,7 @@
 
 use crate::advice::lookup::gate_label;
 use crate::metrics::sample::{Buckets, counters, histograms};
-use crate::metrics::traffic::TrafficTotals;
+use crate::metrics::traffic::{LATENCY_BOUNDS, TrafficTotals};
 use crate::metrics::{MAX_LABEL_VALUES, OTHER};
 use prefixd_index::{Gate, Reason};
 use prometheus_client::encoding::DescriptorEncoder;
@@ -12,11 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Upper bounds of the latency buckets in seconds.
-pub const LATENCY_BOUNDS: [f64; 16] = [
-    0.000001, 0.0000025, 0.000005, 0.00001, 0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01,
-    0.025, 0.05, 0.1,
-];
 /// First bucket of the metric that the API contract defines.
 const MIN_CONTRACT_BOUND: f64 = 0.0001;
 

@@ -2,12 +2,16 @@
 //! [`INTERVAL`].
 
 use crate::metrics::Metrics;
-use crate::metrics::lookups::LATENCY_BOUNDS;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+/// Upper bounds of the buckets of the lookups' latency, in seconds.
+pub const LATENCY_BOUNDS: [f64; 16] = [
+    0.000001, 0.0000025, 0.000005, 0.00001, 0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01,
+    0.025, 0.05, 0.1,
+];
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Number of intervals in an hour.

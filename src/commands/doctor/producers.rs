@@ -2,26 +2,16 @@
 //! registration nor an address.
 
 use super::report::{Outcome, Problem};
-use super::setup::Setup;
+use super::setup::{Domain, Setup};
 use prefixd_index::Gate;
 use prefixd_proto::admin::{ListReplicasRequest, TenantModel};
 use prefixd_proto::finding::Severity;
 use prefixd_proto::inferencecache::registered_replica::State;
-use prefixd_proto::inferencecache::{GetCacheStateRequest, LookupRouteRequest, RegisteredReplica};
+use prefixd_proto::inferencecache::{GetCacheStateRequest, LookupRouteRequest};
 use prefixd_server::advice::summary::StatusSummary;
 
 /// Maximum number of tenants and models that one run checks.
 const MAX_DOMAINS: usize = 8;
-
-/// A tenant and a model for which producers report.
-pub(super) struct Domain {
-    pub(super) tenant: String,
-    pub(super) model: String,
-    pub(super) prefixes: u64,
-    pub(super) registered: Vec<RegisteredReplica>,
-    /// Empty if there are no entries, or no node port answers.
-    pub(super) schemes: Vec<String>,
-}
 
 /// Finds the domains that the flags select, and returns one result for each.
 pub(super) async fn check(setup: &mut Setup) -> Vec<Result<Outcome, Problem>> {

@@ -4,9 +4,8 @@
 //! The nodes in `--server` answer on their gRPC ports, as they answer a gateway. All members answer on their node
 //! ports, because the list of members has no other address.
 
-use super::producers::Domain;
 use super::report::{Outcome, Problem};
-use super::setup::Setup;
+use super::setup::{Domain, Setup};
 use crate::commands::ctl::node_port::NodePort;
 use futures::future::join_all;
 use prefixd_client::Client;

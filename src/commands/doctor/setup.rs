@@ -2,7 +2,6 @@
 
 use super::findings::NodeProblem;
 use super::node_metrics::MetricsPage;
-use super::producers::Domain;
 use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
 use crate::commands::ports::Ports;
@@ -72,6 +71,16 @@ pub struct Args {
     /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
+}
+
+/// A tenant and a model for which producers report.
+pub(super) struct Domain {
+    pub(super) tenant: String,
+    pub(super) model: String,
+    pub(super) prefixes: u64,
+    pub(super) registered: Vec<RegisteredReplica>,
+    /// Empty if there are no entries, or no node port answers.
+    pub(super) schemes: Vec<String>,
 }
 
 /// Flags of the command, and results of the checks so far.

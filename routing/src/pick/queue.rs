@@ -3,7 +3,7 @@
 //! A waiting request stays on its origin node, which polls the owner. The queue stores only the order of the requests,
 //! so a new owner can rebuild it from the next polls. An entry expires when its origin stops polling.
 
-use crate::pick::input::{Candidate, Claim};
+use crate::pick::input::{Candidate, Claim, Role};
 use hashbrown::HashMap;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -18,6 +18,8 @@ const ABSENT_US: u64 = 100_000;
 /// Capacity of the queue. On overflow, the client with the most waiting requests loses the position of its newest
 /// request.
 const MAX_WAITING: usize = 10_000;
+/// Number of a request's candidates among which the least contested is sought, which bounds the cost of a poll.
+const MAX_COMPARED_REPLICAS: usize = 16;
 
 /// The answer to a request that must wait.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -52,8 +54,9 @@ pub(super) struct Waiting {
     pub(super) own_ahead: usize,
     /// The key's use of the pool once its requests ahead have started, divided by the key's weight.
     weighted_use: f64,
-    /// The candidates as a Bloom filter: each sets one bit, chosen by the hash of its name.
-    replicas: u64,
+    /// The [`replica_hash`] of each candidate, in ascending order, and a hash of that list.
+    replicas: Box<[u64]>,
+    replicas_digest: u64,
     pool: u64,
     client: u64,
     priority: u8,
@@ -66,11 +69,10 @@ pub(super) struct Waiting {
 
 impl Waiting {
     pub(super) fn new(now_us: u64, claim: &Claim, candidates: &[Candidate], deadline_us: u64) -> Self {
-        let mut replicas = 0;
-        for candidate in candidates {
-            replicas |= 1 << (xxh3_64(candidate.replica.as_bytes()) % u64::from(u64::BITS));
-        }
+        let mut replicas: Box<[u64]> = candidates.iter().map(replica_hash).collect();
+        replicas.sort_unstable();
         Self {
+            replicas_digest: replicas.iter().copied().fold(0, u64::wrapping_add),
             replicas,
             obstacle: Obstacle::Backlog,
             need: 0.0,
@@ -91,9 +93,25 @@ impl Waiting {
         self.obstacle != Obstacle::Cache && now_us < self.due_us + ABSENT_US
     }
 
-    /// False if the two requests have no candidate in common.
-    pub(super) fn may_share_replica(&self, other: &Self) -> bool {
-        self.replicas & other.replicas != 0
+    /// True if the replica with this hash is a candidate of the request.
+    fn can_use(&self, replica: u64) -> bool {
+        self.replicas.binary_search(&replica).is_ok()
+    }
+
+    /// Keeps the rivals that compete for the least contested of the `usable` candidates of this request. A backlog for
+    /// other candidates therefore doesn't delay the request.
+    pub(super) fn keep_closest_rivals<'c>(&self, rivals: &mut Vec<&Self>, usable: impl Iterator<Item = &'c Candidate>) {
+        // Rivals with the same candidates count equally for each, and are the usual case.
+        let has_other_candidates = |rival: &Self| rival.replicas_digest != self.replicas_digest;
+        let different: Vec<&Self> = rivals.iter().copied().filter(|rival| has_other_candidates(rival)).collect();
+        if different.is_empty() {
+            return;
+        }
+        let competitors = |replica: &u64| different.iter().filter(|rival| rival.can_use(*replica)).count();
+        let compared = usable.filter(|candidate| candidate.role != Role::Prefill).take(MAX_COMPARED_REPLICAS);
+        if let Some(least_contested) = compared.map(replica_hash).min_by_key(competitors) {
+            rivals.retain(|rival| rival.can_use(least_contested));
+        }
     }
 
     /// True if this request is ahead of another in the queue.
@@ -108,11 +126,18 @@ impl Waiting {
     }
 
     /// Determines the request's position among its rivals. `used` is its key's use of the pool, in average requests.
-    pub(super) fn rank(&mut self, rivals: &[&Self], used: f64, weight: u16) {
-        self.own_ahead = rivals.iter().filter(|rival| rival.client == self.client && rival.precedes(self)).count();
+    pub(super) fn rank(&mut self, rivals: &[&Self], candidates: &[Candidate], used: f64, weight: u16) {
+        let mut own_ahead = rivals.to_vec();
+        own_ahead.retain(|rival| rival.client == self.client && rival.precedes(self));
+        self.keep_closest_rivals(&mut own_ahead, candidates.iter());
+        self.own_ahead = own_ahead.len();
         // Rounding lets the deadline decide between keys that use almost nothing.
         self.weighted_use = (used.round() + self.own_ahead as f64) / f64::from(weight.max(1));
     }
+}
+
+fn replica_hash(candidate: &Candidate) -> u64 {
+    xxh3_64(candidate.replica.as_bytes())
 }
 
 /// The waiting requests of a tenant, by [`Claim::digest`].
@@ -182,12 +207,12 @@ mod tests {
     #[test]
     fn the_order_is_priority_then_weighted_use_then_deadline() {
         let mut old = waiting(0, 1);
-        old.rank(&[], 4.0, 1);
+        old.rank(&[], &[], 4.0, 1);
         for (priority, used, weight, expected) in
             [(0, 4.0, 1, false), (0, 3.0, 1, true), (0, 11.0, 3, true), (0, 13.0, 3, false), (1, 99.0, 1, true)]
         {
             let mut new = Waiting { priority, ..waiting(1, 2) };
-            new.rank(&[&old], used, weight);
+            new.rank(&[&old], &[], used, weight);
             assert_eq!(new.precedes(&old), expected, "{priority} {used} {weight}");
         }
     }

@@ -155,7 +155,7 @@ impl Ledger {
         if self.reservations.are_protected(now_us, &poll.request.claim) {
             self.check_caches(poll)?;
         }
-        let ahead = self.rank(poll, |rival| rival.wants_replica(now_us)).len();
+        let ahead = self.rank(poll, |rival| rival.wants_replica(now_us));
         if self.is_shared(now_us, poll.pool, &poll.request.claim) {
             self.check_backlog(poll, ahead)?;
         }
@@ -177,24 +177,20 @@ impl Ledger {
     }
 
     /// Ranks a request among its rivals, and returns the rivals that are ahead of it, in no particular order. A rival
-    /// is a waiting request that shares a candidate with the request, and for which `is_rival` returns true.
+    /// is a waiting request of the same pool for which `is_rival` returns true.
     fn rank(&self, poll: &mut Poll<'_>, is_rival: impl Fn(&Waiting) -> bool) -> Vec<&Waiting> {
         let claim = &poll.request.claim;
-        let mut rivals = Vec::new();
-        for waiting in self.queue.of_pool(claim.pool) {
-            if waiting.may_share_replica(&poll.entry) && is_rival(waiting) {
-                rivals.push(waiting);
-            }
-        }
+        let mut rivals: Vec<&Waiting> = self.queue.of_pool(claim.pool).filter(|waiting| is_rival(waiting)).collect();
         let used = self.pools.get(&poll.pool).map_or(0.0, |pool| pool.keys.used_requests(poll.now_us, claim.client));
-        poll.entry.rank(&rivals, used, claim.weight);
+        poll.entry.rank(&rivals, &poll.candidates, used, claim.weight);
         rivals.retain(|rival| rival.precedes(&poll.entry));
         rivals
     }
 
     /// Keeps the candidates on which the request evicts no live conversation, and holds the request if there is none.
     fn check_caches(&self, poll: &mut Poll<'_>) -> Result<(), Hold> {
-        let ahead = self.rank(poll, |rival| rival.need > 0.0);
+        let mut ahead = self.rank(poll, |rival| rival.need > 0.0);
+        poll.entry.keep_closest_rivals(&mut ahead, poll.candidates.iter());
         let retry_us = POSITION_US * (1 + ahead.len() as u64);
         let needs_ahead = ahead.iter().map(|rival| rival.need).collect();
         let state = |candidate: &Candidate| match self.replicas.get(&candidate.replica) {
@@ -215,19 +211,22 @@ impl Ledger {
         Ok(())
     }
 
-    /// Holds a request unless the replicas can soon start both the request and the `ahead` requests before it. An
-    /// engine's own queue can't be reordered, so a backlog must wait here even before a second key arrives.
-    fn check_backlog(&self, poll: &mut Poll<'_>, ahead: usize) -> Result<(), Hold> {
+    /// Holds a request unless the replicas can soon start both the request and its rivals `ahead`. An engine's own
+    /// queue can't be reordered, so a backlog must wait here even before a second key arrives.
+    fn check_backlog(&self, poll: &mut Poll<'_>, mut ahead: Vec<&Waiting>) -> Result<(), Hold> {
         let Some(pool) = self.pools.get(&poll.pool) else { return Ok(()) };
         let reserved = reserved_replicas(&poll.candidates, pool.keys.interactive_share);
-        if ahead == 0 && pool.keys.passes_backlogs(poll.now_us, poll.request.claim.client) {
+        let Some(free) = self.free_windows(poll, pool, &reserved) else { return Ok(()) };
+        let is_all_full = free.answers.iter().all(|answers| *answers == 0.0);
+        let usable = poll.candidates.iter().zip(&free.answers).filter(|(_, answers)| is_all_full || **answers > 0.0);
+        poll.entry.keep_closest_rivals(&mut ahead, usable.map(|(candidate, _)| candidate));
+        if ahead.is_empty() && pool.keys.passes_backlogs(poll.now_us, poll.request.claim.client) {
             poll.prefer(|position| reserved.contains(&position));
             return Ok(());
         }
-        let Some(free) = self.free_windows(poll, pool, &reserved) else { return Ok(()) };
-        // A replica that is short of work takes any request, because the requests ahead may be unable to use it.
+        // A replica that is short of work takes any request, because the requests ahead may poll too late for it.
         let free_answers = if free.is_any_short_of_work { f64::INFINITY } else { free.answers.iter().sum() };
-        let missing_places = ahead as f64 + 1.0 - free_answers.min(self.free_prefills(poll));
+        let missing_places = ahead.len() as f64 + 1.0 - free_answers.min(self.free_prefills(poll));
         if missing_places > 0.0 {
             // The next poll is due after half of the expected wait.
             let position_us = (1e6 / free.request_rate).min(POSITION_US as f64);
@@ -369,5 +368,13 @@ mod tests {
         replicas[0].role = Role::Prefill;
         replicas[1].role = Role::Decode;
         assert_eq!(burst(&mut saturated(&replicas), 0, &replicas, true), BUSY_PREFILL_PROMPTS);
+    }
+
+    #[test]
+    fn a_backlog_for_one_replica_does_not_delay_requests_for_the_others() {
+        let replicas = Fleet::new(2).candidates(&[]);
+        let ledger = &mut saturated(&replicas);
+        burst(ledger, 0, &replicas[..1], true);
+        assert_eq!(burst(ledger, 1, &replicas, true), 11);
     }
 }

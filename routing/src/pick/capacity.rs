@@ -236,6 +236,13 @@ impl Capacity {
         self.unreported.remove(request);
     }
 
+    /// Forgets an old untracked request that was sent at `sent_us`, unless a report has already replaced it.
+    pub(super) fn expire_unreported(&mut self, sent_us: u64, request: Footprint) {
+        if self.report.is_none_or(|report| report.reported_us < sent_us) {
+            self.unreported.remove(request);
+        }
+    }
+
     /// Records that the replica hasn't worked on a request.
     pub(super) fn withdraw(&mut self, request: Footprint) {
         self.new_answers -= f64::from(request.answers);

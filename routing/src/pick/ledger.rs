@@ -17,7 +17,9 @@ pub(super) mod snapshot;
 use crate::pick::capacity::{Footprint, PoolStatistics};
 use crate::pick::decaying::DecayingSum;
 use crate::pick::fairness::Keys;
-use crate::pick::input::{Assignment, Candidate, LoadReport, MAX_UNSEEN_TOKENS, Order, Progress, Reading, RequestId};
+use crate::pick::input::{
+    Assignment, Candidate, LoadReport, MAX_UNSEEN_TOKENS, Order, PrefixKind, Progress, Reading, RequestId,
+};
 use crate::pick::order::{SHORT_REQUEST_TOKENS, deadline_us};
 use crate::pick::policy::Sessions;
 use crate::pick::popularity::Popularity;
@@ -290,6 +292,10 @@ impl Ledger {
         if let Some(holder) = self.replicas.get_mut(&entry.holder) {
             holder.slots.time_load(id, progress, now_us.saturating_sub(entry.sent_us));
             entry.update_holder(now_us, next, holder);
+            // A request without a key computes nothing, and needs no slot.
+            if entry.key.is_some() {
+                holder.concurrency.update(now_us, id, progress);
+            }
             if was_not_served {
                 holder.capacity.withdraw(entry.footprint);
             }
@@ -378,7 +384,12 @@ impl Ledger {
                 State::Tracked => self.update(now_us, id, &Progress::Untracked),
                 State::Sent | State::Ended => {}
             }
-            self.requests.remove(&id);
+            if let Some(entry) = self.requests.remove(&id)
+                && state == State::Sent
+                && let Some(holder) = self.replicas.get_mut(&entry.holder)
+            {
+                holder.capacity.expire_unreported(entry.sent_us, entry.footprint);
+            }
         }
     }
 
@@ -498,6 +509,11 @@ impl Ledger {
         let holder = self.replica(&entry.holder);
         holder.latest_request = request_number;
         holder.tokens_since_report += f64::from(entry.tokens);
+        let request = &assignment.request;
+        let is_unparsed = request.prefix_kind == PrefixKind::Digests && request.prefixes.is_empty();
+        if is_unparsed && entry.key.is_some() {
+            holder.capacity.expect_several_inputs(now_us);
+        }
         if assignment.decoder.is_none() {
             holder.capacity.send(now_us, entry.footprint, assignment.uncached);
             return;

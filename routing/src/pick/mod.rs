@@ -17,6 +17,7 @@
 
 mod admission;
 mod capacity;
+mod concurrency;
 mod cost;
 pub(crate) mod decaying;
 mod fairness;

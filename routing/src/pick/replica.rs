@@ -7,6 +7,7 @@ mod progress;
 mod sent_prefixes;
 
 use crate::pick::capacity::{Capacity, Typical};
+use crate::pick::concurrency::Concurrency;
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::{
     Assignment, HashedPrefix, LoadReport, Order, PrefixKind, Progress, RequestId, prefixes_after,
@@ -127,6 +128,7 @@ pub(super) struct ReplicaWork {
     pub(super) has_computed: bool,
     pub(super) token_time: TokenTime,
     pub(super) slots: SlotUse,
+    pub(super) concurrency: Concurrency,
     /// Tokens of the prompts that were recently sent to the replica.
     pub(super) sent_tokens: DecayingSum<20>,
     /// Recent requests that were mostly cached. Such requests can hardly go to another replica.

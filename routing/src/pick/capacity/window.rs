@@ -2,9 +2,11 @@
 //!
 //! This number is the *window*. It is derived from the length of the engine's own queue, so it respects every limit
 //! without knowing which limit applies. It keeps a few requests in that queue, and grows quickly while the queue is
-//! empty.
+//! empty. Without a current report, the window keeps its last size, and grows if the responses show more
+//! [concurrency](crate::pick::concurrency).
 
 use crate::pick::capacity::{Batch, Capacity, Typical};
+use crate::pick::concurrency::Concurrency;
 use crate::pick::decaying::DecayingSum;
 use crate::pick::input::LoadReport;
 
@@ -16,6 +18,13 @@ const FAST_GROWTH: f64 = 2.0;
 const MIN_GUESSED_SLOTS: u32 = 8;
 /// Factor by which the window may exceed a known limit, in order to test that limit.
 const SLOW_GROWTH: f64 = 1.25;
+/// The same for the concurrency that the responses of a replica without a current report have shown.
+const UNREPORTED_GROWTH: f64 = 1.5;
+/// Further requests in the window for each request of another client. An engine shares its time by the requests in its
+/// queue, so a fixed window would leave nearly all of it to a client with a backlog.
+const PER_FOREIGN_REQUEST: f64 = 2.0;
+/// How long the untracked requests of a replica may be the inputs of a request that the router didn't parse.
+const SEVERAL_INPUTS_US: u64 = 60_000_000;
 /// How long a replica counts as limited after it has reported a queue.
 const QUEUE_MEMORY_US: u64 = 4_000_000;
 /// Number of consecutive reports with waiting requests after which a queue is more than a burst.
@@ -50,6 +59,8 @@ pub(super) struct Window {
     limited_until_us: u64,
     /// Number of consecutive reports with waiting requests.
     reports_with_queue: u32,
+    /// See [`Capacity::expect_several_inputs`].
+    several_inputs_until_us: u64,
 }
 
 impl Window {
@@ -94,25 +105,65 @@ impl Capacity {
         self.window.sent.rate(now_us)
     }
 
-    /// The number of [routed answers](Self::routed_answers) that keeps the replica busy; infinite if unknown. `slots`
-    /// is [`crate::pick::Slots::count`].
-    pub(in crate::pick) fn window(&self, now_us: u64, slots: u32) -> f64 {
-        let Window { waiting, started, most_started, .. } = self.window;
-        let has_report = self.report.is_some_and(|report| report.is_valid(now_us));
-        let running = if slots > 0 {
-            f64::from(if has_report { slots } else { slots.max(MIN_GUESSED_SLOTS) })
-        } else if !has_report {
-            f64::INFINITY
-        } else if !self.is_limited(now_us) {
-            let grown = INITIAL_REQUESTS.max(FAST_GROWTH * most_started);
-            grown.min(SLOW_GROWTH * self.last_known_slots().max(started))
-        } else if waiting == 0 {
-            SLOW_GROWTH * started
-        } else {
-            started
+    /// Records a request whose prompt wasn't parsed. It may have many inputs, as embeddings do, and the engine counts
+    /// each input as a request.
+    pub(in crate::pick) fn expect_several_inputs(&mut self, now_us: u64) {
+        self.window.several_inputs_until_us = now_us + SEVERAL_INPUTS_US;
+    }
+
+    /// Number of the requests of other clients, if the latest report shows a queue; otherwise 0.
+    pub(in crate::pick) fn competing_requests(&self, now_us: u64) -> f64 {
+        let may_be_own_inputs = now_us < self.window.several_inputs_until_us;
+        if self.window.waiting == 0 || may_be_own_inputs { 0.0 } else { self.untracked_answers }
+    }
+
+    /// The number of [routed answers](Self::routed_answers) that keeps the replica busy; `None` if the replica has
+    /// neither reported its load nor has slots. `slots` is [`crate::pick::Slots::count`].
+    pub(in crate::pick) fn window(&self, now_us: u64, slots: u32, concurrency: &Concurrency) -> Option<f64> {
+        let running = match self.report {
+            Some(report) if slots > 0 => self.limit_of_slots(report, slots).max(concurrency.streaming()),
+            Some(report) => self.limit_of_queue(report),
+            None if slots > 0 => slots.max(MIN_GUESSED_SLOTS).into(),
+            None => return None,
         };
-        let queued = (QUEUED_SECONDS * self.request_rate(now_us)).max(QUEUED_SHARE * started).max(1.0);
-        running + queued
+        Some(self.window_around(now_us, running, concurrency))
+    }
+
+    /// The window of the replica if it is believed to run `running` requests at once.
+    pub(in crate::pick) fn window_around(&self, now_us: u64, mut running: f64, concurrency: &Concurrency) -> f64 {
+        if !self.report.is_some_and(|report| report.is_valid(now_us)) {
+            running = running.max(UNREPORTED_GROWTH * concurrency.most_served(now_us));
+        }
+        let queued = (QUEUED_SECONDS * self.request_rate(now_us)).max(QUEUED_SHARE * self.window.started).max(1.0);
+        running + queued + PER_FOREIGN_REQUEST * self.competing_requests(now_us)
+    }
+
+    /// The requests that a replica with slots should have past its queue, as of a report.
+    fn limit_of_slots(&self, report: LoadReport, slots: u32) -> f64 {
+        let running = report.running_requests;
+        if running < slots {
+            return self.window.started + f64::from(slots - running);
+        }
+        let were_slots_guessed = running > slots;
+        if were_slots_guessed && self.window.waiting == 0 {
+            return SLOW_GROWTH * f64::from(running);
+        }
+        running.into()
+    }
+
+    /// The same for a replica without slots.
+    fn limit_of_queue(&self, report: LoadReport) -> f64 {
+        let Window { waiting, started, most_started, .. } = self.window;
+        if !self.is_limited(report.reported_us) {
+            let grown = INITIAL_REQUESTS.max(FAST_GROWTH * most_started);
+            return grown.min(SLOW_GROWTH * self.last_known_slots().max(started));
+        }
+        if waiting == 0 { SLOW_GROWTH * started } else { started }
+    }
+
+    /// True if the replica was [limited](Self::is_limited) at its latest report, however old.
+    pub(in crate::pick) fn was_last_limited(&self) -> bool {
+        self.report.is_some_and(|report| self.is_limited(report.reported_us))
     }
 
     /// True if the replica's steps would stay within their target with a further prompt of `uncached` tokens, and the

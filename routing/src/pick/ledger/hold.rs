@@ -14,6 +14,8 @@ use std::borrow::Cow;
 
 /// Time until the next poll for each position in the queue, unless the queue is known to move faster.
 const POSITION_US: u64 = 100_000;
+/// Longest time until the second poll of a request in a backlog.
+const FIRST_RETRY_US: u64 = 250_000;
 /// Factor by which the replicas' windows may be exceeded until some key has a backlog. A brief burst needn't be
 /// ordered.
 const BURST_TOLERANCE: f64 = 1.25;
@@ -230,7 +232,9 @@ impl Ledger {
         if missing_places > 0.0 {
             // The next poll is due after half of the expected wait.
             let position_us = (1e6 / free.request_rate).min(POSITION_US as f64);
-            let retry_us = (missing_places * position_us / 2.0) as u64;
+            let half_wait_us = (missing_places * position_us / 2.0) as u64;
+            // At the start of a burst, the rate doesn't show yet how fast the queue moves.
+            let retry_us = half_wait_us.min(poll.request.claim.waited_us.saturating_add(FIRST_RETRY_US));
             return Err(Hold { obstacle: Obstacle::Backlog, retry_us });
         }
         if pool.keys.has_any_backlog(poll.now_us) {
@@ -239,9 +243,32 @@ impl Ledger {
         Ok(())
     }
 
+    /// The window of each candidate; `None` if the ledger doesn't know some candidate yet. A replica that shows no
+    /// limit is assumed to have the largest window of the others, and has no limit only if they have none.
+    fn windows(&self, poll: &Poll<'_>) -> Option<Vec<f64>> {
+        let mut known = Vec::new();
+        let mut largest: Option<f64> = None;
+        for candidate in poll.candidates.iter() {
+            let replica = self.replicas.get(&candidate.replica)?;
+            let window = replica.capacity.window(poll.now_us, candidate.slots.count, &replica.concurrency);
+            if candidate.role != Role::Prefill && window > largest {
+                largest = window;
+            }
+            known.push((replica, window));
+        }
+        let largest = largest.unwrap_or(f64::INFINITY);
+        let mut windows = Vec::new();
+        for (replica, window) in known {
+            let assumed = || replica.capacity.window_around(poll.now_us, largest, &replica.concurrency);
+            windows.push(window.unwrap_or_else(assumed));
+        }
+        Some(windows)
+    }
+
     /// The free windows of the candidates; `None` if the ledger doesn't know some candidate yet. `reserved` has the
     /// positions of the candidates that keep room for interactive keys.
     fn free_windows(&self, poll: &Poll<'_>, pool: &PoolWork, reserved: &[usize]) -> Option<FreeWindows> {
+        let windows = self.windows(poll)?;
         let now_us = poll.now_us;
         let typical = pool.statistics.typical(now_us);
         let tolerance = if pool.keys.has_any_backlog(now_us) { 1.0 } else { BURST_TOLERANCE };
@@ -254,7 +281,7 @@ impl Ledger {
             }
             let capacity = &self.replicas.get(&candidate.replica)?.capacity;
             let in_flight = capacity.routed_answers();
-            let mut window = tolerance * capacity.window(now_us, candidate.slots.count);
+            let mut window = tolerance * windows[position];
             // A reserved replica takes one request of a backlog at a time, and only while its tokens stay fast.
             if is_part_of_backlog && reserved.contains(&position) {
                 let uncached = poll.request.tokens.saturating_sub(candidate.cached_tokens);
@@ -275,7 +302,7 @@ impl Ledger {
         let mut free_prompts = 0;
         for candidate in poll.candidates.iter().filter(|candidate| candidate.role == Role::Prefill) {
             let Some(replica) = self.replicas.get(&candidate.replica) else { continue };
-            let is_busy = replica.capacity.is_limited(poll.now_us);
+            let is_busy = replica.capacity.was_last_limited();
             let limit = if is_busy { BUSY_PREFILL_PROMPTS } else { MAX_PREFILL_PROMPTS };
             has_prefill_replica = true;
             free_prompts += limit.saturating_sub(replica.unanswered_prompts());
@@ -329,13 +356,17 @@ mod tests {
 
     /// Offers 100 requests of one key, and returns how many are sent.
     fn burst(ledger: &mut Ledger, origin: u64, candidates: &[Candidate], has_rivals: bool) -> usize {
+        burst_at(1, ledger, origin, candidates, has_rivals)
+    }
+
+    fn burst_at(now_us: u64, ledger: &mut Ledger, origin: u64, candidates: &[Candidate], has_rivals: bool) -> usize {
         let mut sent = 0;
         for number in 1..=100 {
             let claim = Claim { digest: 100 * origin + number, may_wait: true, has_rivals, ..Claim::default() };
             let request = Request { id: RequestId { origin, number }, tokens: 1_000, claim, ..Request::default() };
-            let Ok(choice) = ledger.admit(1, &request, candidates, |_, _, _| false) else { continue };
-            ledger.assign(1, choice.unwrap().assignment(&request, candidates).unwrap());
-            ledger.update(1, request.id, &Progress::Tracked);
+            let Ok(choice) = ledger.admit(now_us, &request, candidates, |_, _, _| false) else { continue };
+            ledger.assign(now_us, choice.unwrap().assignment(&request, candidates).unwrap());
+            ledger.update(now_us, request.id, &Progress::Tracked);
             sent += 1;
         }
         sent
@@ -343,8 +374,13 @@ mod tests {
 
     /// A ledger whose replicas each run ten requests, and have a queue.
     fn saturated(replicas: &[Candidate]) -> Ledger {
+        reporting(replicas, 10, 11)
+    }
+
+    /// A ledger whose replicas have all reported this load.
+    fn reporting(replicas: &[Candidate], running_requests: u32, waiting_requests: u32) -> Ledger {
         let mut ledger = Ledger::default();
-        let report = LoadReport { reported_us: 1, waiting_requests: 11, running_requests: 10, running_tokens: 0.0 };
+        let report = LoadReport { reported_us: 1, waiting_requests, running_requests, running_tokens: 0.0 };
         for candidate in replicas {
             ledger.report(&candidate.replica, report);
         }
@@ -363,7 +399,8 @@ mod tests {
     fn slots_and_prefill_replicas_limit_a_backlog() {
         let mut replicas = Fleet::new(2).candidates(&[]);
         replicas[0].slots.count = 4;
-        assert_eq!(burst(&mut saturated(&replicas), 0, &replicas[..1], true), 7);
+        assert_eq!(burst(&mut reporting(&replicas, 4, 0), 0, &replicas[..1], true), 7);
+        assert_eq!(burst(&mut reporting(&replicas, 20, 0), 0, &replicas[..1], true), 34, "the slots were a guess");
         assert_eq!(burst(&mut Ledger::default(), 0, &replicas[..1], true), 12, "the slots may be a guess");
         replicas[0].role = Role::Prefill;
         replicas[1].role = Role::Decode;
@@ -376,5 +413,34 @@ mod tests {
         let ledger = &mut saturated(&replicas);
         burst(ledger, 0, &replicas[..1], true);
         assert_eq!(burst(ledger, 1, &replicas, true), 11);
+    }
+
+    #[test]
+    fn a_replica_without_a_current_report_does_not_get_the_whole_backlog() {
+        let replicas = Fleet::new(2).candidates(&[]);
+        assert_eq!(burst_at(10_000_000, &mut saturated(&replicas), 0, &replicas[..1], true), 14);
+        let ledger = &mut saturated(&replicas[..1]);
+        ledger.set_pool(&replicas[1].replica, 0);
+        assert!((22..60).contains(&burst(ledger, 0, &replicas, true)), "one replica has never reported");
+    }
+
+    #[test]
+    fn a_guessed_limit_grows_with_the_streams() {
+        let mut replicas = Fleet::new(1).candidates(&[]);
+        replicas[0].slots.count = 1;
+        let ledger = &mut Ledger::default();
+        let sent = burst(ledger, 0, &replicas, true);
+        for number in 1..=sent as u64 {
+            ledger.update(1, RequestId { origin: 0, number }, &Progress::FirstToken);
+        }
+        assert!(burst_at(3_000_000, ledger, 1, &replicas, true) >= sent / 2);
+    }
+
+    #[test]
+    fn the_backlog_of_another_client_widens_the_window() {
+        let replicas = Fleet::new(1).candidates(&[]);
+        let ledger = reporting(&replicas, 10, 11);
+        let replica = &ledger.replicas[&replicas[0].replica];
+        assert_eq!(replica.capacity.window(1, 0, &replica.concurrency), Some(10.0 + 1.0 + 2.0 * 21.0));
     }
 }

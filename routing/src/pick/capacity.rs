@@ -7,6 +7,7 @@
 //! An *answer* is one sequence that the engine generates, and a *step* is one iteration of its scheduler. A request is
 //! *tracked* if a node observes its response, and will therefore see its end.
 
+mod coverage;
 mod learning;
 mod utilization;
 mod window;
@@ -15,6 +16,7 @@ use crate::pick::decaying::DecayingSum;
 use crate::pick::input::{LoadReport, MAX_UNPROVEN_TOKENS, Reading, Request};
 use crate::pick::measured::Measured;
 use crate::pick::step_time::{Samples, StepTime};
+use coverage::Coverage;
 use hashbrown::HashMap;
 use learning::Period;
 use utilization::RecentWork;
@@ -219,6 +221,7 @@ pub(super) struct Capacity {
     /// When a queue last showed that `most_running` is the limit of slots.
     limited_us: Option<u64>,
     window: Window,
+    coverage: Coverage,
     recent: RecentWork,
 }
 
@@ -289,7 +292,7 @@ impl Capacity {
     /// The speed and the limits that the replica has shown.
     pub(super) fn measured(&self, now_us: u64, typical: &Typical) -> Measured {
         let times = typical.step_time;
-        let token_us = self.pace(typical).map(|pace| pace * times.token_us());
+        let token_us = self.counted_us_per_token(typical);
         Measured {
             step_us: token_us.map(|token_us| token_us * times.fixed()),
             token_us,
@@ -317,6 +320,11 @@ impl Capacity {
     /// Records a new load report.
     pub(super) fn report(&mut self, report: LoadReport) {
         self.untracked_answers = (report.requests() - self.most_tracked).max(0.0);
+        // A request that waits for its separate prefill hasn't reached this replica.
+        if !self.has_remote_prefills {
+            let steadily_tracked = self.tracked.answers.min(self.window.tracked);
+            self.coverage.report(report.reported_us, report.requests(), steadily_tracked);
+        }
         self.window.report(report, self.blocked_requests(), self.tracked.answers);
         self.most_tracked = self.tracked.answers;
         self.unreported = Batch::default();
@@ -336,6 +344,11 @@ impl Capacity {
     /// The replica's time for any work, relative to a typical replica; `None` if its counters haven't shown that.
     pub(super) fn pace(&self, typical: &Typical) -> Option<f64> {
         self.samples.pace(typical.step_time)
+    }
+
+    /// Microseconds of a prompt token according to the counters; `None` if they haven't shown that.
+    pub(super) fn counted_us_per_token(&self, typical: &Typical) -> Option<f64> {
+        Some(self.pace(typical)? * typical.step_time.token_us())
     }
 
     /// The pace to assume until the counters show it. A replica with counters is assumed to be as fast as the fastest,

@@ -460,7 +460,10 @@ impl Ledger {
         self.queue.remove(now_us, &assignment.request.claim);
         if assignment.uncached > 0 {
             let deadline_us = self.prefill_deadline_us(now_us, now_us, &assignment);
-            self.replica(&entry.replica).add_new(now_us, assignment, deadline_us);
+            let typical = self.pool(entry.pool).statistics.typical(now_us);
+            let computing = self.replica(&entry.replica);
+            computing.expect_prefill(now_us, assignment.uncached, &typical);
+            computing.add_new(now_us, assignment, deadline_us);
         }
         self.requests.insert(id, entry);
     }

@@ -103,6 +103,8 @@ pub(super) struct ReplicaWork {
     overdue: VecDeque<Queued>,
     /// Sum of the remaining tokens in the queue.
     remaining: f64,
+    /// When the queue will be computed, at the speed that the engine's counters show.
+    counted_end_us: u64,
     /// Number of prompts in the queue that begin with a pull.
     pulls: usize,
     /// When the first prompt in the queue was begun, or last made progress.
@@ -196,6 +198,23 @@ impl ReplicaWork {
             unknown_requests = self.unknown_waiting.saturating_sub(self.capacity.blocked_requests());
         }
         known_tokens.max(0.0) + f64::from(unknown_requests) * mean_uncached
+    }
+
+    /// Adds a prompt to the work that the engine's counters predict. Call it before [`Self::add_new`].
+    pub(super) fn expect_prefill(&mut self, now_us: u64, tokens: u32, typical: &Typical) {
+        let start_us = if self.queue.is_empty() { now_us } else { self.counted_end_us.max(now_us) };
+        let us_per_token = self.capacity.counted_us_per_token(typical).unwrap_or(0.0);
+        self.counted_end_us = start_us.saturating_add((f64::from(tokens) * us_per_token) as u64);
+    }
+
+    /// The queued tokens for which the index or the engine's counters give evidence. First tokens give none, because a
+    /// model may reason for long before its first visible token.
+    pub(super) fn proven_queued_tokens(&self, now_us: u64, typical: &Typical) -> f64 {
+        if self.queue.front().is_some_and(Queued::is_visible) {
+            return self.remaining;
+        }
+        let Some(us_per_token) = self.capacity.counted_us_per_token(typical) else { return 0.0 };
+        self.counted_end_us.saturating_sub(now_us) as f64 / us_per_token
     }
 
     /// True if the replica has reported being idle, and has received no request since shortly before the report.

@@ -57,6 +57,9 @@ impl Capacity {
         let load_before = before.unwrap_or(reading).load;
         let busy = self.take_busy_time(load_before, reading.load);
         let Some(work) = work_between(before, reading) else {
+            if reading.work.is_some() && before.is_some_and(|before| before.work.is_some()) {
+                self.coverage.record_fall(now_us);
+            }
             // The engine may have restarted with other limits.
             self.most_running = 0;
             self.limited_us = None;

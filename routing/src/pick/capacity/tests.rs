@@ -126,3 +126,19 @@ fn two_long_prompts_overflow_a_shared_context() {
     replica.capacity.track(SECOND, long);
     assert_eq!([REQUEST, long].map(|one| replica.capacity.overflows_context(SECOND, one, &typical)), [false, true]);
 }
+
+#[test]
+fn missing_requests_and_falling_counters_show_several_engines_at_one_address() {
+    for (tracked, do_counters_fall, expected) in [(10, false, false), (20, false, true), (10, true, true)] {
+        let mut replica = Replica::default();
+        for _ in 0..tracked {
+            replica.capacity.track(0, REQUEST);
+        }
+        replica.run(10, 10, 0, 0.0);
+        if do_counters_fall {
+            replica.generated_tokens = 0.0;
+        }
+        replica.run(1, 10, 0, 0.0);
+        assert_eq!(replica.capacity.has_partial_metrics(replica.now_us), expected);
+    }
+}

@@ -50,7 +50,7 @@ pub(super) struct Window {
     pub(super) sent: DecayingSum<5>,
     pub(super) uncached_tokens: DecayingSum<3>,
     /// Number of tracked answers and of waiting requests at the latest report.
-    tracked: f64,
+    pub(super) tracked: f64,
     waiting: u32,
     /// Number of requests that were past the queue at the latest report, and the maximum over all reports.
     started: f64,

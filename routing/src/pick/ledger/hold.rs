@@ -165,16 +165,21 @@ impl Ledger {
         self.advance_candidates(now_us, &poll.candidates, is_cached);
         let mut terms = self.terms(now_us, &poll.request, &poll.candidates);
         // The long prompts that are held for a candidate count as part of its queue.
+        let mut held_tokens_ahead = vec![0.0; terms.len()];
         for rival in self.queue.of_pool(poll.request.claim.pool) {
             if rival.wants_replica(now_us)
                 && let Obstacle::Prefill { replica, tokens } = &rival.obstacle
                 && let Some(position) = poll.candidates.iter().position(|candidate| candidate.replica == *replica)
             {
-                terms[position].add_waiting(*tokens, rival.precedes(&poll.entry));
+                let is_ahead = rival.precedes(&poll.entry);
+                terms[position].add_waiting(*tokens, is_ahead);
+                if is_ahead {
+                    held_tokens_ahead[position] += tokens;
+                }
             }
         }
         let Some(decision) = self.decide(&poll.request, &poll.candidates, terms) else { return Ok(None) };
-        self.check_prefills(poll, &decision)?;
+        self.check_prefills(poll, &decision, held_tokens_ahead[decision.choice.replica])?;
         Ok(Some(decision))
     }
 
@@ -283,7 +288,7 @@ impl Ledger {
             let in_flight = capacity.routed_answers();
             let mut window = tolerance * windows[position];
             // A reserved replica takes one request of a backlog at a time, and only while its tokens stay fast.
-            if is_part_of_backlog && reserved.contains(&position) {
+            if is_part_of_backlog && reserved.contains(&position) && !capacity.has_partial_metrics(now_us) {
                 let uncached = poll.request.tokens.saturating_sub(candidate.cached_tokens);
                 let has_room = in_flight == 0.0 || capacity.is_within_target(now_us, uncached.into(), &typical);
                 window = window.min(if has_room { in_flight + 1.0 } else { in_flight });
@@ -310,12 +315,15 @@ impl Ledger {
         if has_prefill_replica { free_prompts as f64 } else { f64::INFINITY }
     }
 
-    /// Holds a long prompt until its replica is about to run out of prompts, or until its deadline.
-    fn check_prefills(&mut self, poll: &Poll<'_>, decision: &Decision) -> Result<(), Hold> {
+    /// Holds a long prompt until its replica is about to run out of prompts, or until its deadline. `held_tokens_ahead`
+    /// are the tokens of the prompts that are held for that replica, and precede the request.
+    fn check_prefills(&mut self, poll: &Poll<'_>, decision: &Decision, held_tokens_ahead: f64) -> Result<(), Hold> {
         let now_us = poll.now_us;
         let choice = decision.choice;
         let chosen = &poll.candidates[choice.replica];
-        let excess_tokens = decision.terms[choice.replica].queued - f64::from(LOOKAHEAD_TOKENS);
+        let typical = self.pool(poll.pool).statistics.typical(now_us);
+        let proven_tokens = self.replica(&chosen.replica).proven_queued_tokens(now_us, &typical) + held_tokens_ahead;
+        let excess_tokens = decision.terms[choice.replica].queued.min(proven_tokens) - f64::from(LOOKAHEAD_TOKENS);
         let has_enough_work = excess_tokens > 0.0;
         let is_long_local_prefill = choice.uncached > LOOKAHEAD_TOKENS && choice.prefill.is_none() && !choice.pulls;
         let is_due = now_us >= poll.entry.deadline_us;

@@ -36,12 +36,17 @@ impl Ledger {
     }
 
     /// True if holding a prompt of `tokens` uncached tokens is likely to help: a much shorter request is expected on
-    /// the replica during that prefill, and would find a slot and memory there.
+    /// the replica during that prefill, and would find a slot and memory there. Holding doesn't help if other
+    /// clients fill the engine's queue, or if the address may have several engines that compute prompts in parallel.
     pub(super) fn would_yielding_help(&mut self, now_us: u64, replica: &str, tokens: u32) -> bool {
         let pool = self.pool_of(Some(replica));
         let typical = self.pool(pool).statistics.typical(now_us);
-        if self.replicas.get(replica).is_some_and(|replica| replica.capacity.is_full(now_us, &typical)) {
-            return false;
+        if let Some(replica) = self.replicas.get(replica) {
+            let capacity = &replica.capacity;
+            let has_other_clients = capacity.competing_requests(now_us) > 0.0;
+            if capacity.is_full(now_us, &typical) || has_other_clients || capacity.has_partial_metrics(now_us) {
+                return false;
+            }
         }
         let prefill_seconds = f64::from(tokens) * self.typical_token_time(now_us, pool) / 1e6;
         let pool_size = self.replicas.values().filter(|replica| replica.pool == pool).count().max(1);
@@ -91,8 +96,8 @@ mod tests {
     }
 
     #[test]
-    fn a_long_prompt_does_not_yield_to_the_backlog_of_another_key() {
-        for (backlog, expects_wait) in [(0, true), (100, false)] {
+    fn a_long_prompt_yields_only_to_proven_work_and_not_to_the_backlog_of_another_key() {
+        for (backlog, reports_cache, expects_wait) in [(0, true, true), (100, true, false), (0, false, false)] {
             let ledger = &mut measured();
             let fleet = Fleet::new(1);
             let mut offer = |client, number, length| {
@@ -101,6 +106,7 @@ mod tests {
                 let request = Request { id: RequestId { origin: 0, number }, claim, ..request(&prompt) };
                 let mut candidates = fleet.candidates(&prompt);
                 candidates[0].order = Order::Held;
+                candidates[0].reports_cache = reports_cache;
                 ledger.pool(0).keys.wait(NOW_US, 1, backlog);
                 ledger.admit(NOW_US, &request, &candidates, fleet.is_cached())
             };

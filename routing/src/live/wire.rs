@@ -138,6 +138,7 @@ pub(super) fn read_reservation(now_us: u64, reservation: wire::Reservation) -> O
         sent_us: now_us.saturating_sub(reservation.idle_us),
         idle: IdleTime::new(now_us, reservation.idle_us),
         recurs: reservation.recurs,
+        mean_pause_us: 0,
     })
 }
 
@@ -359,6 +360,7 @@ mod tests {
                 sent_us: 3,
                 idle: IdleTime::new(9, 6),
                 recurs: true,
+                mean_pause_us: 0,
             };
             assert_eq!(read_reservation(9, reservation(9, &one)), Some(one));
             let replica = "e".into();

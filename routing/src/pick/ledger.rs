@@ -368,6 +368,7 @@ impl Ledger {
         let running_tokens =
             |name: &str| self.replicas.get(name).and_then(|replica| replica.running_tokens(now_us)).unwrap_or(0.0);
         self.reservations.sweep(now_us, elapsed_us, is_in_flight, running_tokens);
+        self.reservations.record_waiting(|pool| self.queue.of_pool(pool).map(|waiting| waiting.need).sum());
     }
 
     fn remove_expired_requests(&mut self, now_us: u64) {

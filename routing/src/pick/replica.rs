@@ -20,6 +20,9 @@ use std::collections::VecDeque;
 
 /// Time that a request may need to reach the engine, and that its blocks may need to reach the index.
 const TRANSIT_US: u64 = 1_000_000;
+/// A replica is mostly idle if more than this share of about `IDLE_REPORTS` recent reports show no work.
+const MOSTLY_IDLE_SHARE: f64 = 0.4;
+const IDLE_REPORTS: f64 = 8.0;
 /// Maximum number of prompts in the queue. Further prompts aren't counted.
 const MAX_QUEUED: usize = 4_096;
 /// Maximum number of tokens of a failed request that still count as sent. A prompt that is too long must not repel
@@ -116,6 +119,8 @@ pub(super) struct ReplicaWork {
     /// Sequence number of the replica's latest request among all requests of the ledger, for round-robin.
     pub(super) latest_request: u64,
     report: Option<LoadReport>,
+    /// Moving average of the share of the reports that show an idle replica.
+    idle_share: f64,
     /// Number of requests that were waiting at the time of the report, and that the ledger doesn't know.
     unknown_waiting: u32,
     /// Tokens of the requests that were sent since the report, minus those of the requests that have ended since.
@@ -146,6 +151,7 @@ impl ReplicaWork {
         }
         self.report = Some(report);
         self.capacity.report(report);
+        self.idle_share += (f64::from(report.is_idle()) - self.idle_share) / IDLE_REPORTS;
 
         let mut sent_before_report = 0_u32;
         let mut arrived_before_report = 0_u32;
@@ -217,10 +223,12 @@ impl ReplicaWork {
         self.counted_end_us.saturating_sub(now_us) as f64 / us_per_token
     }
 
-    /// True if the replica has reported being idle, and has received no request since shortly before the report.
+    /// True if the replica has reported being idle, and has received no request since. Unless it is idle at most
+    /// reports, it must also have received none shortly before.
     pub(super) fn is_idle(&self, now_us: u64) -> bool {
         let Some(report) = self.valid_report(now_us) else { return false };
-        report.is_idle() && self.used_us + TRANSIT_US < report.reported_us
+        let quiet_us = if self.idle_share > MOSTLY_IDLE_SHARE { 0 } else { TRANSIT_US };
+        report.is_idle() && self.used_us + quiet_us < report.reported_us
     }
 
     /// Tokens that running requests hold in the KV cache; `None` without a valid load report.

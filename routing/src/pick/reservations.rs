@@ -6,7 +6,12 @@
 //! Every node derives the same reservations from the published assignments.
 //!
 //! Reservations make other requests wait only while their pool is *protected*. The protection starts when the
-//! statistics of the `turns` show that conversations evict each other.
+//! statistics of the `turns` show that conversations evict each other, and lasts while the reservations save more work
+//! than the engines have time for.
+//!
+//! A conversation is *slow* if its pauses are longer than the *break-even time*, in which a replica could compute all
+//! that it reserves. Caches full of such conversations would serve fewer turns than engines that compute every turn
+//! again. The protection therefore ignores slow conversations: they neither wait nor make others wait.
 
 mod cache;
 mod turns;
@@ -16,7 +21,7 @@ use cache::Cache;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use turns::{LaterTurn, Loss, MIN_IDLE_US, TurnStatistics};
+use turns::{LaterTurn, Loss, TurnStatistics};
 
 /// Share of a cache up to which requests without a reservation are admitted.
 pub(super) const LOW_WATERMARK: f64 = 0.75;
@@ -68,9 +73,22 @@ pub struct Reservation {
     pub idle: IdleTime,
     /// True if the conversation has had several turns.
     pub recurs: bool,
+    /// Moving average of the pauses between its turns, in microseconds; 0 if none is known.
+    pub mean_pause_us: u64,
 }
 
 impl Reservation {
+    /// The idle time of the conversation before its next turn arrived, in microseconds.
+    fn pause_us(&self, now_us: u64, next: &Claim) -> u64 {
+        self.idle.at(now_us).saturating_sub(next.waited_us)
+    }
+
+    /// [`Self::mean_pause_us`] for the next turn.
+    fn next_mean_pause_us(&self, now_us: u64, next: &Claim) -> u64 {
+        let pause_us = self.pause_us(now_us, next);
+        if self.recurs { self.mean_pause_us.midpoint(pause_us) } else { pause_us }
+    }
+
     /// True if the conversation gives up its reservation for a new request.
     fn yields_to(&self, now_us: u64, new: &Claim) -> bool {
         let has_lower_priority = self.claim.priority < new.priority;
@@ -113,6 +131,10 @@ pub(super) struct PrefillRate {
     pub(super) counted: f64,
     /// The rate at which the replicas would do nothing but prefills.
     pub(super) possible: f64,
+    /// Number of the replicas.
+    pub(super) replicas: f64,
+    /// True if the metrics of at least half of the replicas are partial, so that both rates may be far too low.
+    pub(super) is_partial: bool,
 }
 
 /// The tokens that a pool's conversations reuse from turn to turn.
@@ -172,7 +194,18 @@ impl Reservations {
 
     /// True if a request must wait instead of evicting the reservations of its pool.
     pub(super) fn are_protected(&self, now_us: u64, claim: &Claim) -> bool {
-        claim.may_wait && self.pools.get(&claim.pool).is_some_and(|turns| turns.is_protected(now_us))
+        claim.may_wait && self.is_pool_protected(now_us, claim.pool) && !self.continues_slowly(now_us, claim)
+    }
+
+    fn is_pool_protected(&self, now_us: u64, pool: u64) -> bool {
+        self.pools.get(&pool).is_some_and(|turns| turns.is_protected(now_us))
+    }
+
+    /// True if a prompt is the next turn of a slow conversation.
+    fn continues_slowly(&self, now_us: u64, claim: &Claim) -> bool {
+        let Some((_, previous)) = self.previous_turn(claim) else { return false };
+        let Some(turns) = self.pools.get(&claim.pool) else { return false };
+        previous.next_mean_pause_us(now_us, claim) > turns.break_even_us(previous.capacity)
     }
 
     /// Starts the protection of a pool, as if its conversations had just evicted each other.
@@ -181,13 +214,10 @@ impl Reservations {
         self.pools.entry(pool).or_default().protect(now_us);
     }
 
-    /// Extends the protection of a pool, because a request has had to wait. The protection prevents evictions, so only
-    /// waits show that it is still needed.
-    pub(super) fn keep_protecting(&mut self, now_us: u64, pool: u64) {
-        if let Some(turns) = self.pools.get_mut(&pool)
-            && turns.is_protected(now_us)
-        {
-            turns.protect(now_us);
+    /// Records the tokens that the waiting requests of each pool need.
+    pub(super) fn record_waiting(&mut self, tokens_of_pool: impl Fn(u64) -> f64) {
+        for (pool, turns) in &mut self.pools {
+            turns.record_waiting(tokens_of_pool(*pool));
         }
     }
 
@@ -212,25 +242,31 @@ impl Reservations {
         prefill_rate: PrefillRate,
     ) {
         let claim = &assignment.request.claim;
+        let is_slow = self.continues_slowly(now_us, claim);
         let loss = self.loss(now_us, assignment, prefill_rate).unwrap_or_default();
-        self.pools.entry(claim.pool).or_default().record_uncached(now_us, assignment.uncached, loss, prefill_rate);
-        // Only the owner sees the requests that still wait. The other nodes learn of a wait when it has ended.
-        if claim.waited_us >= MIN_IDLE_US {
-            self.keep_protecting(now_us, claim.pool);
-        }
+        let new_tokens = claim.tokens.saturating_sub(self.covered_tokens(replica, claim));
+        let turns = self.pools.entry(claim.pool).or_default();
+        turns.prefill_rate = prefill_rate;
+        turns.record_uncached(now_us, assignment.uncached, loss, is_slow);
+        turns.record_wait(now_us, new_tokens, claim.waited_us);
 
         let mut since_us = now_us;
         let mut recurs = false;
+        let mut mean_pause_us = 0;
         if let Some((key, previous)) = self.previous_turn(claim) {
             recurs = true;
+            mean_pause_us = previous.next_mean_pause_us(now_us, claim);
             if self.is_active(key, previous) {
                 since_us = previous.since_us;
             }
             let turn = LaterTurn {
                 is_second: !previous.recurs,
+                is_slow,
                 reusable_tokens: self.unshared_tokens(key, previous).into(),
                 kept_us: now_us.saturating_sub(previous.sent_us + claim.waited_us),
-                pause_us: previous.idle.at(now_us).saturating_sub(claim.waited_us),
+                pause_us: previous.pause_us(now_us, claim),
+                reserved_tokens: self.tokens(&previous.replica),
+                capacity: previous.capacity,
             };
             let pool = previous.claim.pool;
             self.pools.entry(pool).or_default().record_later_turn(now_us, &turn);
@@ -246,6 +282,7 @@ impl Reservations {
             sent_us: now_us,
             idle: IdleTime::new(now_us, 0),
             recurs,
+            mean_pause_us,
         };
         self.insert(now_us, reservation);
     }
@@ -283,7 +320,7 @@ impl Reservations {
             let turns = self.pools.entry(pool).or_default();
             turns.used_us = now_us;
             let usual_pause_us = *usual_pauses_us.entry(pool).or_insert_with(|| turns.longest_usual_pause_us());
-            let limit_us = turns.idle_limit_us(now_us, usual_pause_us, reservation.recurs);
+            let limit_us = turns.idle_limit_us(now_us, usual_pause_us, reservation);
 
             let mut is_active = false;
             if let Some(cache) = self.caches.get(&reservation.replica)
@@ -296,6 +333,9 @@ impl Reservations {
                     let busy_us = busy_time_us(elapsed_us, running_tokens(&reservation.replica), cache);
                     reservation.idle.count(now_us, busy_us);
                 }
+            } else if reservation.idle.at(now_us) <= elapsed_us && is_in_flight(reservation) {
+                // The pause of a conversation without an active reservation also begins when its answer ends.
+                reservation.idle = IdleTime::new(now_us, 0);
             }
 
             let idle_us = reservation.idle.at(now_us);
@@ -388,8 +428,8 @@ impl Reservations {
         claim
     }
 
-    /// Adds an active reservation, unless its prompt is too short to be recognized, exceeds the replica's cache, or
-    /// exceeds the memory limit.
+    /// Adds a reservation, unless its prompt is too short to be recognized, exceeds the replica's cache, or exceeds the
+    /// memory limit. The reservation is active, except for a slow conversation in a protected pool.
     fn insert(&mut self, now_us: u64, reservation: Reservation) {
         let claim = &reservation.claim;
         let Some(key) = conversation_key(claim) else { return };
@@ -401,10 +441,13 @@ impl Reservations {
         }
         self.forget(key);
         self.prefixes += claim.outline.len();
-        self.pools.entry(claim.pool).or_default().used_us = now_us;
-        self.caches.entry(Arc::clone(&reservation.replica)).or_default().add(key, claim);
-        if self.are_protected(now_us, claim) {
-            self.make_room(now_us, &reservation);
+        let turns = self.pools.entry(claim.pool).or_default();
+        turns.used_us = now_us;
+        if !turns.ignores(now_us, &reservation) {
+            self.caches.entry(Arc::clone(&reservation.replica)).or_default().add(key, claim);
+            if claim.may_wait && self.is_pool_protected(now_us, claim.pool) {
+                self.make_room(now_us, &reservation);
+            }
         }
         self.all.insert(key, reservation);
     }

@@ -156,6 +156,32 @@ fn only_lost_turns_start_the_protection() {
 }
 
 #[test]
+fn the_protection_lasts_only_while_much_is_reused_and_not_all_fits() {
+    // The engine is assumed to compute 10,000 tokens in a second, and each turn reuses about 20,000.
+    for (pause_s, thousands, is_still_protected) in [(2, 50, true), (14, 50, false), (2, 20, false)] {
+        let mut site = Site { protects_only_after_losses: true, ..Site::full() };
+        site.owner.protect(site.now_us, 0);
+        let mut has_passed = false;
+        for second in 0..60 {
+            let conversations: &[u64] = if second % pause_s == 0 { &[1, 2, 3] } else { &[] };
+            site.pass(1, conversations);
+            has_passed = has_passed || site.admits(turn(4, thousands));
+        }
+        assert_eq!(has_passed, !is_still_protected, "pauses of {pause_s} s, {thousands} thousand tokens");
+    }
+}
+
+#[test]
+fn a_conversation_with_long_pauses_neither_waits_nor_reserves() {
+    let mut site = Site::default();
+    assert!(site.admits(turn(4, 20)));
+    site.pass(20, &[]);
+    site.pass(2, &[1, 2, 3]);
+    assert!(site.admits(turn(4, 21)));
+    assert_eq!(site.live_tokens(), 70_000.0);
+}
+
+#[test]
 fn a_large_request_gets_a_nearly_empty_replica() {
     let mut site = Site::default();
     assert!(site.admits(turn(1, 5)) && site.admits(turn(2, 75)));

@@ -138,10 +138,8 @@ impl Ledger {
         if request.claim.waited_us == 0 {
             pool.arrivals.add(now_us, 1.0);
         }
-        match hold.obstacle {
-            Obstacle::Backlog => pool.keys.wait(now_us, request.claim.client, entry.own_ahead),
-            Obstacle::Cache => self.reservations.keep_protecting(now_us, request.claim.pool),
-            Obstacle::Prefill { .. } => {}
+        if hold.obstacle == Obstacle::Backlog {
+            pool.keys.wait(now_us, request.claim.client, entry.own_ahead);
         }
         entry.obstacle = hold.obstacle;
         self.queue.insert(now_us, entry, hold.retry_us)

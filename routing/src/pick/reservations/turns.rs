@@ -2,11 +2,11 @@
 //! other requests must wait instead of evicting them, and how long an idle conversation keeps its reservation.
 
 use crate::pick::decaying::DecayingSum;
-use crate::pick::reservations::{PrefillRate, Reuse};
+use crate::pick::reservations::{LOW_WATERMARK, PrefillRate, Reservation, Reuse};
 use std::collections::VecDeque;
 
 /// Bounds of the idle time after which a conversation loses its reservation.
-pub(super) const MIN_IDLE_US: u64 = 3_000_000;
+const MIN_IDLE_US: u64 = 3_000_000;
 const MAX_IDLE_US: u64 = 60_000_000;
 /// Upper bound of that idle time for a conversation that may never have another turn.
 const FIRST_IDLE_US: u64 = 10_000_000;
@@ -26,11 +26,13 @@ const MIN_LOST_TURNS: f64 = 4.0;
 /// The protection starts only if turns could reuse this many tokens for each new token. It leaves replicas partly idle,
 /// which short conversations don't repay.
 const MIN_REUSE_FACTOR: f64 = 3.0;
-/// The protection starts only if prefills take this share of the replicas' time. Below it, computing a turn again costs
-/// less than waiting.
+/// The protection starts only if prefills take this share of the replicas' time, and lasts only while they would take
+/// it without the reused tokens. Below it, computing a turn again costs less than waiting.
 const BUSY_PREFILL_SHARE: f64 = 0.6;
-/// How long the protection lasts after the latest costly eviction or wait.
+/// How long the protection lasts after the latest evidence of its cause.
 const PROTECTION_US: u64 = 30_000_000;
+/// During the protection, no reservation is kept for more than this many break-even times.
+const MAX_IDLE_FACTOR: u64 = 2;
 
 /// Tokens of its previous turn that a request must compute again, because other conversations have evicted them.
 #[derive(Copy, Clone, Default)]
@@ -44,12 +46,17 @@ pub(super) struct Loss {
 pub(super) struct LaterTurn {
     /// True if the previous turn was the conversation's first.
     pub(super) is_second: bool,
+    /// True if the conversation is slow.
+    pub(super) is_slow: bool,
     /// Tokens of the previous turn that no other conversation shares.
     pub(super) reusable_tokens: f64,
     /// Time since the previous turn was sent, for which the cache had to keep those tokens.
     pub(super) kept_us: u64,
     /// Idle time of the conversation before this turn arrived.
     pub(super) pause_us: u64,
+    /// Tokens that are reserved on the replica of the previous turn, and the tokens that it can cache.
+    pub(super) reserved_tokens: f64,
+    pub(super) capacity: u32,
 }
 
 /// The recent turns of one pool's conversations.
@@ -57,11 +64,21 @@ pub(super) struct LaterTurn {
 pub(super) struct TurnStatistics {
     /// Uncached tokens of all requests.
     uncached_tokens: DecayingSum<10>,
-    /// The part of `uncached_tokens` that evictions caused, and the number of turns that they affected.
+    /// The part of `uncached_tokens` that evictions caused, and the number of turns that they affected. Slow
+    /// conversations count only in `slow_lost_tokens`.
     lost_tokens: DecayingSum<10>,
     lost_turns: DecayingSum<60>,
-    /// Tokens that later turns could have reused, with the same decay as `uncached_tokens`.
+    slow_lost_tokens: DecayingSum<10>,
+    /// Tokens that the later turns of all but slow conversations could have reused, with the same decay as
+    /// `uncached_tokens`.
     reusable_tokens: DecayingSum<10>,
+    /// Tokens that the waiting requests need. Only the owner sees them.
+    waiting_tokens: f64,
+    /// The tokens of the requests that have waited, multiplied by the seconds of their waits. By Little's law, the rate
+    /// of this sum estimates `waiting_tokens` on the other nodes.
+    waited_token_seconds: DecayingSum<20>,
+    /// As of the latest request.
+    pub(super) prefill_rate: PrefillRate,
     protected_until_us: u64,
     /// First turns that had a second turn, and first turns whose reservation expired without one.
     returned: DecayingSum<120>,
@@ -79,9 +96,13 @@ pub(super) struct TurnStatistics {
 
 impl TurnStatistics {
     /// Records the uncached tokens of any request, and starts the protection if evictions have become too costly.
-    pub(super) fn record_uncached(&mut self, now_us: u64, uncached: u32, loss: Loss, prefill_rate: PrefillRate) {
+    /// `is_slow` is true if the request continues a slow conversation.
+    pub(super) fn record_uncached(&mut self, now_us: u64, uncached: u32, loss: Loss, is_slow: bool) {
         self.uncached_tokens.add(now_us, uncached.max(loss.tokens).into());
-        if loss.tokens == 0 {
+        if is_slow {
+            self.slow_lost_tokens.add(now_us, loss.tokens.into());
+        }
+        if is_slow || loss.tokens == 0 {
             return;
         }
         self.lost_tokens.add(now_us, loss.tokens.into());
@@ -89,17 +110,57 @@ impl TurnStatistics {
 
         let uncached_tokens = self.uncached_tokens.at(now_us);
         let lost_tokens = self.lost_tokens.at(now_us);
-        let new_tokens = uncached_tokens - lost_tokens;
+        let slow_lost_tokens = self.slow_lost_tokens.at(now_us);
+        let new_tokens = uncached_tokens - lost_tokens - slow_lost_tokens;
         // An inferred loss may not have happened, so the engines' counters must confirm that the pool is busy.
-        let computed_rate = if loss.is_inferred { prefill_rate.counted } else { self.uncached_rate(now_us) };
+        let computed_rate = if loss.is_inferred { self.prefill_rate.counted } else { self.uncached_rate(now_us) };
 
         let is_frequent = self.lost_turns.at(now_us) >= MIN_LOST_TURNS;
         let is_costly = lost_tokens >= MIN_LOST_SHARE * uncached_tokens;
-        let is_busy = computed_rate >= BUSY_PREFILL_SHARE * prefill_rate.possible;
-        let would_pay_off = self.reusable_tokens.at(now_us) >= MIN_REUSE_FACTOR * new_tokens;
-        if is_frequent && is_costly && is_busy && would_pay_off {
+        let would_pay_off = self.reusable_tokens.at(now_us) >= MIN_REUSE_FACTOR * new_tokens + slow_lost_tokens;
+        if is_frequent && is_costly && self.would_be_busy(computed_rate) && would_pay_off {
             self.protect(now_us);
         }
+    }
+
+    /// True if computing this many prompt tokens per second takes most of the replicas' time.
+    fn would_be_busy(&self, tokens_per_second: f64) -> bool {
+        !self.prefill_rate.is_partial && tokens_per_second >= BUSY_PREFILL_SHARE * self.prefill_rate.possible
+    }
+
+    /// Extends the protection if the replicas couldn't afford to lose what the turns reuse, and would lose it because
+    /// the conversations exceed the caches. Waits alone never extend it.
+    fn confirm_protection(&mut self, now_us: u64, turn: &LaterTurn) {
+        let waiting_tokens = self.waiting_tokens.max(self.waited_token_seconds.rate(now_us));
+        let live_tokens = turn.reserved_tokens + waiting_tokens / self.prefill_rate.replicas.max(1.0);
+        let exceeds_cache = live_tokens > f64::from(turn.capacity);
+        if self.is_protected(now_us) && exceeds_cache && self.would_be_busy(self.reusable_tokens.rate(now_us)) {
+            self.protect(now_us);
+        }
+    }
+
+    /// Records the tokens that the waiting requests need now.
+    pub(super) fn record_waiting(&mut self, tokens: f64) {
+        self.waiting_tokens = tokens;
+    }
+
+    /// Records the wait of a request that adds `tokens` to a cache.
+    pub(super) fn record_wait(&mut self, now_us: u64, tokens: u32, waited_us: u64) {
+        self.waited_token_seconds.add(now_us, f64::from(tokens) * waited_us as f64 / 1e6);
+    }
+
+    /// The time in which a typical replica computes what is admitted to a cache of `capacity` tokens, in microseconds.
+    pub(super) fn break_even_us(&self, capacity: u32) -> u64 {
+        let PrefillRate { possible, replicas, .. } = self.prefill_rate;
+        if capacity == 0 || possible == 0.0 {
+            return u64::MAX;
+        }
+        (1e6 * LOW_WATERMARK * f64::from(capacity) * replicas / possible) as u64
+    }
+
+    /// True if the pool is protected, and the conversation of a reservation is slow.
+    pub(super) fn ignores(&self, now_us: u64, reservation: &Reservation) -> bool {
+        self.is_protected(now_us) && reservation.mean_pause_us > self.break_even_us(reservation.capacity)
     }
 
     /// Records that a conversation has continued.
@@ -109,7 +170,10 @@ impl TurnStatistics {
         } else {
             self.ended_share -= self.ended_share / PAUSES as f64;
         }
-        self.reusable_tokens.add(now_us, turn.reusable_tokens);
+        if !turn.is_slow {
+            self.reusable_tokens.add(now_us, turn.reusable_tokens);
+            self.confirm_protection(now_us, turn);
+        }
         self.reused_tokens.add(now_us, turn.reusable_tokens);
         self.token_seconds.add(now_us, turn.reusable_tokens * turn.kept_us as f64 / 1e6);
         self.pauses.truncate(PAUSES - 1);
@@ -161,8 +225,16 @@ impl TurnStatistics {
     }
 
     /// The idle time after which a conversation loses its reservation. `usual_pause_us` is the result of
-    /// [`Self::longest_usual_pause_us`], and `recurs` is true if the conversation has had several turns.
-    pub(super) fn idle_limit_us(&self, now_us: u64, usual_pause_us: u64, recurs: bool) -> u64 {
+    /// [`Self::longest_usual_pause_us`].
+    pub(super) fn idle_limit_us(&self, now_us: u64, mut usual_pause_us: u64, reservation: &Reservation) -> u64 {
+        if self.ignores(now_us, reservation) {
+            return 0;
+        }
+        if self.is_protected(now_us) {
+            let longest_useful_us = self.break_even_us(reservation.capacity).saturating_mul(MAX_IDLE_FACTOR);
+            usual_pause_us = usual_pause_us.min(longest_useful_us);
+        }
+        let recurs = reservation.recurs;
         if recurs && self.do_conversations_continue() {
             return usual_pause_us;
         }

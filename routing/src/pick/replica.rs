@@ -430,6 +430,9 @@ impl ReplicaWork {
         if queued.assignment.pulls {
             self.pulls -= 1;
         }
+        if queued.assignment.reports_cache && queued.assignment.request.prefix_kind != PrefixKind::Digests {
+            self.sent_prefixes.await_index(&queued.assignment.request);
+        }
         self.remaining = if self.queue.is_empty() { 0.0 } else { self.remaining - queued.remaining };
         if position == 0 {
             self.progress_us = self.progress_us.max(at_us);

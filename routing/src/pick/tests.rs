@@ -456,6 +456,24 @@ fn prompts_that_replicas_reject_soon_count_no_more() {
 }
 
 #[test]
+fn an_answered_prompt_counts_as_cached_only_until_the_index_has_shown_it() {
+    let chat = blocks(0, 1, 64);
+    for answer in [Progress::FirstToken, Progress::Ended] {
+        for was_indexed in [false, true] {
+            let mut pool = Pool::new(1);
+            let whole = pool.pick(&chat).uncached;
+            pool.update(&answer);
+            pool.wait(SECOND / 10);
+            if was_indexed {
+                pool.computed(0, &chat);
+                pool.fleet = Fleet::new(1);
+            }
+            assert_eq!(pool.pick(&chat).uncached == whole, was_indexed, "{answer:?}");
+        }
+    }
+}
+
+#[test]
 fn a_request_counts_until_its_first_token_and_its_end() {
     let mut pool = Pool::new(1);
     pool.pick(&blocks(0, 1, 10));

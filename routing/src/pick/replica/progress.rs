@@ -31,6 +31,7 @@ impl ReplicaWork {
         }
         let previous_check_us = std::mem::replace(&mut self.checked_us, now_us);
         self.sent_prefixes.expire(now_us);
+        self.sent_prefixes.forget_indexed(&is_cached);
         while self.overdue.back().is_some_and(|oldest| now_us > oldest.sent_us + OVERDUE_LIMIT_US) {
             self.overdue.pop_back();
         }

@@ -4,12 +4,15 @@
 use crate::pick::input::{Request, RequestId, prefixes_after};
 use hashbrown::HashMap;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// How long the prefixes of a prompt are assumed to be cached, unless the index confirms them earlier.
 const REMEMBER_US: u64 = 30_000_000;
 /// Maximum number of hashed prefixes that are remembered. The oldest prompts are forgotten first.
 const MAX_PREFIXES: usize = 1 << 15;
+/// Maximum number of prompts whose last block is looked up in the index. The prefixes of older prompts only expire.
+const MAX_AWAITED: usize = 128;
 
 #[derive(Debug)]
 struct SentPrompt {
@@ -17,6 +20,14 @@ struct SentPrompt {
     sent_us: u64,
     /// The hash of each prefix, combined with the hash of the adapter.
     keys: Box<[u64]>,
+}
+
+/// The last known block of a prompt that has left the replica's queue.
+#[derive(Debug)]
+struct AwaitedBlock {
+    id: RequestId,
+    adapter: Arc<str>,
+    hash: u64,
 }
 
 /// The hashed prefixes that were recently sent to one replica.
@@ -28,6 +39,8 @@ pub(in crate::pick) struct SentPrefixes {
     counts: HashMap<u64, u32>,
     /// Total number of keys in `prompts`.
     total_keys: usize,
+    /// The blocks that the index is about to show, the oldest first.
+    awaited: VecDeque<AwaitedBlock>,
 }
 
 impl SentPrefixes {
@@ -69,6 +82,7 @@ impl SentPrefixes {
 
     /// Removes the prefixes of a request, if they are remembered.
     pub(super) fn forget(&mut self, id: RequestId) {
+        self.awaited.retain(|block| block.id != id);
         let Some(position) = self.prompts.iter().position(|prompt| prompt.id == id) else { return };
         let Some(prompt) = self.prompts.remove(position) else { return };
         self.total_keys -= prompt.keys.len();
@@ -78,6 +92,33 @@ impl SentPrefixes {
             if *count == 0 {
                 self.counts.remove(key);
             }
+        }
+    }
+
+    /// Records that a prompt has left the queue, so that [`SentPrefixes::forget_indexed`] looks for its last block. A
+    /// first token usually arrives before the events of its prompt.
+    pub(super) fn await_index(&mut self, request: &Request) {
+        let Some(last) = request.prefixes.last() else { return };
+        if !self.prompts.iter().any(|prompt| prompt.id == request.id) {
+            return;
+        }
+        if self.awaited.len() == MAX_AWAITED {
+            self.awaited.pop_front();
+        }
+        self.awaited.push_back(AwaitedBlock { id: request.id, adapter: Arc::clone(&request.adapter), hash: last.hash });
+    }
+
+    /// Removes the prefixes of the awaited prompts that the index shows. From then on, the index also shows their
+    /// eviction. `is_cached` returns whether the index shows a block of an adapter on this replica.
+    pub(super) fn forget_indexed(&mut self, is_cached: impl Fn(&str, u64) -> bool) {
+        let mut indexed = Vec::new();
+        for block in &self.awaited {
+            if is_cached(&block.adapter, block.hash) {
+                indexed.push(block.id);
+            }
+        }
+        for id in indexed {
+            self.forget(id);
         }
     }
 

@@ -420,6 +420,8 @@ pub struct Heartbeat {
     pub at_us: u64,
     /// Cluster time up to which the index has the changes of the engine's cache.
     pub current_us: u64,
+    /// True if the engine may hold blocks that its reports lack.
+    pub is_cache_incomplete: bool,
     /// Stats of the engine, if they are known.
     pub stats: Option<Stats>,
 }

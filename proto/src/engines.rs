@@ -83,7 +83,11 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
     let (tenant, model, replica) = (message.tenant_id.clone(), message.model_id.clone(), message.replica_id.clone());
     let current_us = at_us.saturating_sub(message.report_delay_ms.saturating_mul(1_000));
     let stats = message.stats.as_ref().map(ingest::stats);
-    (ReplicaId { tenant, model, replica }, Heartbeat { epoch: message.epoch, at_us, current_us, stats })
+    let is_cache_incomplete = message.cache_incomplete;
+    (
+        ReplicaId { tenant, model, replica },
+        Heartbeat { epoch: message.epoch, at_us, current_us, is_cache_incomplete, stats },
+    )
 }
 
 /// Converts a heartbeat back to its message.
@@ -95,6 +99,7 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
         epoch: heartbeat.epoch,
         stats: heartbeat.stats.map(|stats| replica_stats("", &stats)),
         report_delay_ms: heartbeat.at_us.saturating_sub(heartbeat.current_us) / 1_000,
+        cache_incomplete: heartbeat.is_cache_incomplete,
     }
 }
 

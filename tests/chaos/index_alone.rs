@@ -62,7 +62,7 @@ impl Sidecar {
             replica_id: "e".into(),
             epoch: self.epoch,
             stats: Some(ReplicaStats { running_requests: Some(running_requests), ..Default::default() }),
-            report_delay_ms: 0,
+            ..Default::default()
         };
         for node in &cluster.nodes {
             let is_heard = async || {

@@ -87,7 +87,7 @@ impl Fleet {
             });
             let (tenant_id, model_id, replica_id) = ("default".into(), "m".into(), replica(engine));
             client
-                .heartbeat(HeartbeatRequest { tenant_id, model_id, replica_id, epoch, stats, report_delay_ms: 0 })
+                .heartbeat(HeartbeatRequest { tenant_id, model_id, replica_id, epoch, stats, ..Default::default() })
                 .await
                 .unwrap();
         }

@@ -456,8 +456,11 @@ type HeartbeatRequest struct {
 	// Time for which the report in flight has been unanswered, in milliseconds. An engine whose changes don't reach the
 	// index becomes silent, whatever its heartbeats.
 	ReportDelayMs uint64 `protobuf:"varint,6,opt,name=report_delay_ms,json=reportDelayMs,proto3" json:"report_delay_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// True if the engine may hold blocks that the reports lack, for instance because events were lost. The router then
+	// doesn't take a missing block for an evicted block. Lookups aren't affected.
+	CacheIncomplete bool `protobuf:"varint,7,opt,name=cache_incomplete,json=cacheIncomplete,proto3" json:"cache_incomplete,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *HeartbeatRequest) Reset() {
@@ -530,6 +533,13 @@ func (x *HeartbeatRequest) GetReportDelayMs() uint64 {
 		return x.ReportDelayMs
 	}
 	return 0
+}
+
+func (x *HeartbeatRequest) GetCacheIncomplete() bool {
+	if x != nil {
+		return x.CacheIncomplete
+	}
+	return false
 }
 
 type HeartbeatResponse struct {
@@ -838,7 +848,7 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\x12RESULT_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bACCEPTED\x10\x01\x12\f\n" +
 	"\bREPLACED\x10\x02\x12\x12\n" +
-	"\x0eNOT_REGISTERED\x10\x03\"\xe4\x01\n" +
+	"\x0eNOT_REGISTERED\x10\x03\"\x8f\x02\n" +
 	"\x10HeartbeatRequest\x12\x1b\n" +
 	"\ttenant_id\x18\x01 \x01(\tR\btenantId\x12\x19\n" +
 	"\bmodel_id\x18\x02 \x01(\tR\amodelId\x12\x1d\n" +
@@ -846,7 +856,8 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"replica_id\x18\x03 \x01(\tR\treplicaId\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12;\n" +
 	"\x05stats\x18\x05 \x01(\v2%.inferencecache.v1alpha1.ReplicaStatsR\x05stats\x12&\n" +
-	"\x0freport_delay_ms\x18\x06 \x01(\x04R\rreportDelayMs\"N\n" +
+	"\x0freport_delay_ms\x18\x06 \x01(\x04R\rreportDelayMs\x12)\n" +
+	"\x10cache_incomplete\x18\a \x01(\bR\x0fcacheIncomplete\"N\n" +
 	"\x11HeartbeatResponse\x12!\n" +
 	"\fneeds_report\x18\x01 \x01(\bR\vneedsReport\x12\x16\n" +
 	"\x06period\x18\x02 \x01(\x04R\x06period\"\xa2\x01\n" +

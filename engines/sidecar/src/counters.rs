@@ -28,6 +28,8 @@ pub struct Counters {
     pub(crate) reporting: Gauge,
     /// 1 while the engine's events can't be reached. It isn't exported.
     pub(crate) unreachable: Gauge,
+    /// 1 while the engine computes prompts without sending events. It isn't exported.
+    pub(crate) silent: Gauge,
     held: Gauge,
     queued: Gauge,
     drops: [Counter; DropReason::ALL.len()],

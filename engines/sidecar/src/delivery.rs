@@ -71,6 +71,8 @@ pub async fn run(
     let mut search: Option<BoxFuture<'static, _>> = None;
     let mut call: Option<BoxFuture<'static, Answer>> = None;
     let (mut heartbeat, mut heartbeat_at) = (None::<BoxFuture<'static, _>>, Instant::now());
+    let mut was_incomplete = false;
+    let mut follows_registration = false;
     let mut updates = Vec::new();
     let mut intake = Intake::new(inputs.share, Arc::clone(&counters));
     loop {
@@ -85,7 +87,10 @@ pub async fn run(
                 Step::Wait(until) => wake = until,
             }
         }
-        if heartbeat.is_none() && Instant::now() >= heartbeat_at {
+        reporter.set_silent(counters.silent.get() == 1);
+        let is_incomplete = reporter.is_cache_incomplete(Instant::now());
+        if heartbeat.is_none() && (Instant::now() >= heartbeat_at || is_incomplete != was_incomplete) {
+            was_incomplete = is_incomplete;
             heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
             let request = reporter.heartbeat(inputs.stats.borrow_and_update().clone(), Instant::now());
             let cluster = Arc::clone(&cluster);
@@ -106,9 +111,12 @@ pub async fn run(
             answer = async { call.as_mut()?.await.into() }, if call.is_some() => {
                 call = None;
                 if let Some(answer) = answer {
-                    if matches!(answer, Answer::Registered(_)) {
+                    // Nodes that haven't applied a registration yet ignore its first heartbeat.
+                    let is_registration = matches!(answer, Answer::Registered(_));
+                    if is_registration || follows_registration {
                         heartbeat_at = Instant::now();
                     }
+                    follows_registration = is_registration;
                     call = handle(answer, &mut reporter, &cluster, &counters);
                 }
             }

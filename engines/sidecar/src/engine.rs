@@ -3,6 +3,7 @@
 
 use crate::budget::Share;
 use crate::cluster::Cluster;
+use crate::completeness::SilenceDetector;
 use crate::counters::{Counters, Replicas};
 use crate::delivery::{self, Inputs};
 use crate::discovery::{DiscoveryError, discover};
@@ -50,6 +51,7 @@ struct Rank {
     stats: watch::Sender<Option<ReplicaStats>>,
     restarted: Arc<Notify>,
     tracker: StatsTracker,
+    silence: SilenceDetector,
     counters: Arc<Counters>,
     stop: CancellationToken,
     delivery: JoinHandle<()>,
@@ -295,6 +297,7 @@ impl Connection {
             stats,
             restarted,
             tracker: StatsTracker::default(),
+            silence: SilenceDetector::default(),
             counters: Arc::clone(&counters),
             stop,
             delivery: tokio::spawn(delivery::run(reporter, file, Arc::clone(&self.cluster), inputs, counters)),
@@ -314,6 +317,11 @@ impl Connection {
         self.metrics_at = read_at;
         for (number, rank) in &mut self.ranks {
             let values = metrics.as_ref().and_then(|metrics| metrics.ranks.get(number));
+            if let Some(values) = values {
+                let messages = rank.counters.messages.get();
+                let is_silent = rank.silence.update(values.computed_tokens(), values.block_tokens, messages);
+                rank.counters.silent.set(i64::from(is_silent && !values.is_prefix_caching_off));
+            }
             rank.stats.send_replace(values.map(|values| rank.tracker.update(values, seconds)));
             rank.counters.prefill_rate.set(rank.tracker.prefill_rate() as i64);
         }

@@ -12,6 +12,7 @@ pub mod blocks;
 pub mod budget;
 pub mod cached_prompt;
 mod cluster;
+mod completeness;
 mod counters;
 pub mod decode;
 mod delivery;

@@ -5,6 +5,8 @@
 //! unreachable. Heartbeats are independent of that call.
 
 use crate::blocks::{BlockMap, Chain, Changes, Orphan, reported_block_tokens};
+use crate::completeness::Gap;
+use crate::decode::Event;
 use crate::subscription::{Position, Update};
 use bytes::{BufMut, Bytes, BytesMut};
 use prefixd_proto::engine::{HeartbeatRequest, RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest};
@@ -71,6 +73,10 @@ pub struct Reporter {
     map: BlockMap,
     /// The last message that the map has.
     position: Option<Position>,
+    /// The latest loss of events, unless the engine's cache has been empty since.
+    gap: Option<Gap>,
+    /// See [`Reporter::set_silent`].
+    is_silent: bool,
     identity: Identity,
     session: Option<Session>,
     /// Identity of the last registration that was sent.
@@ -104,9 +110,12 @@ impl Reporter {
     pub fn with_map(mut map: BlockMap, identity: Identity, now: Instant) -> Self {
         map.declare_peer_tier(identity.has_peer_tier);
         map.declare_block_size(identity.replica.block_tokens);
+        let gap = map.has_lost_blocks().then(|| Gap::new(now));
         Self {
             map,
             position: None,
+            gap,
+            is_silent: false,
             identity,
             session: None,
             proposed: Identity::default(),
@@ -146,6 +155,17 @@ impl Reporter {
     pub fn release_blocks(&mut self, now: Instant) {
         self.changed_at.get_or_insert(now);
         self.map.release();
+        self.gap = Some(Gap::new(now));
+    }
+
+    /// Records whether the engine computes prompts without sending events.
+    pub(crate) fn set_silent(&mut self, is_silent: bool) {
+        self.is_silent = is_silent;
+    }
+
+    /// True if the engine may hold blocks that the reports lack.
+    pub(crate) fn is_cache_incomplete(&self, now: Instant) -> bool {
+        self.is_silent || self.gap.as_ref().is_some_and(|gap| gap.is_open(now))
     }
 
     /// See [`BlockMap::take_orphans`].
@@ -182,6 +202,7 @@ impl Reporter {
             epoch: *epoch,
             stats,
             report_delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
+            cache_incomplete: self.is_cache_incomplete(now),
         })
     }
 
@@ -194,15 +215,25 @@ impl Reporter {
     pub fn update(&mut self, update: &Update, now: Instant) {
         match update {
             Update::Events(batch, position) => {
-                batch.events.iter().for_each(|event| self.map.apply(event));
+                // No event precedes the first message of a process.
+                if position.number == 0 {
+                    self.gap = None;
+                }
+                for event in &batch.events {
+                    self.apply(event);
+                }
                 self.map.add_drops(&batch.drops);
                 self.position = Some(*position);
             }
             Update::Restarted => {
                 self.map.restart();
                 self.position = None;
+                self.gap = None;
             }
-            Update::Lost => self.map.lose_track(),
+            Update::Lost => {
+                self.map.lose_track();
+                self.gap = Some(Gap::new(now));
+            }
             Update::Current => {
                 (self.is_current, self.is_down) = (true, false);
                 self.is_due |= self.has_left;
@@ -211,6 +242,17 @@ impl Reporter {
         }
         if self.map.changed() > 0 {
             self.changed_at.get_or_insert(now);
+        }
+    }
+
+    fn apply(&mut self, event: &Event) {
+        let held_before = self.map.held();
+        self.map.apply(event);
+        let Some(gap) = &mut self.gap else { return };
+        match event {
+            Event::Stored(_) => {}
+            Event::Removed(_) => gap.record_eviction(held_before, self.map.held()),
+            Event::Cleared => self.gap = None,
         }
     }
 

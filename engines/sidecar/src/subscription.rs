@@ -37,7 +37,7 @@ pub enum Update {
     Events(Batch, Position),
     /// The engine was restarted, so its cache is empty.
     Restarted,
-    /// Events were lost, so blocks may have been removed.
+    /// Events may have been lost, so blocks may have been stored or removed.
     Lost,
     /// All events until now were sent.
     Current,
@@ -57,8 +57,9 @@ pub enum Received {
 /// Identifies a message among those of all processes of an engine.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 pub struct Position {
-    number: u64,
-    digest: u64,
+    /// Each process of an engine numbers its messages from 0.
+    pub(crate) number: u64,
+    pub(crate) digest: u64,
 }
 
 struct Message {
@@ -245,7 +246,6 @@ impl Subscription {
                     "events may be missing, and the engine can't replay them: its cached prefixes are indexed again \
                      when they are next used. Set a replay_endpoint in the engine's --kv-events-config"
                 );
-                self.lose_track().await?;
             } else if self.sockets.replay.is_some() {
                 tracing::warn!(
                     replica = self.replica_id,
@@ -254,6 +254,7 @@ impl Subscription {
                      request uses them. Set a replay_endpoint in the engine's --kv-events-config"
                 );
             }
+            self.lose_track().await?;
         }
         self.send(Update::Current).await
     }
@@ -335,6 +336,7 @@ impl Subscription {
                             "the engine no longer has its first events: previously cached prefixes are unknown until \
                              a routed request uses them"
                         );
+                        self.lose_track().await?;
                     }
                     None => {}
                 }
@@ -355,10 +357,13 @@ impl Subscription {
         Ok(())
     }
 
-    /// Says that events are missing. What is known of a process that may have ended is worth nothing.
+    /// Says that events are missing. The saved blocks of a process that may have ended are discarded first.
     async fn lose_track(&mut self) -> Result<(), Stopped> {
         let is_same_process = std::mem::replace(&mut self.is_same_process, true);
-        self.send(if is_same_process { Update::Lost } else { Update::Restarted }).await
+        if !is_same_process {
+            self.send(Update::Restarted).await?;
+        }
+        self.send(Update::Lost).await
     }
 
     async fn send(&self, update: Update) -> Result<(), Stopped> {

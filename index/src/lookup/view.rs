@@ -182,6 +182,12 @@ impl View {
         self.tables.heartbeats.load(Ordering::Acquire)
     }
 
+    /// The latest heartbeat of a registered engine.
+    pub fn heartbeat(&self, id: &ReplicaId) -> Option<Heartbeat> {
+        let heartbeat = self.tables.engines.load().get(id)?.heartbeat.load_full()?;
+        Some(*heartbeat)
+    }
+
     /// The latest heartbeat of each engine.
     pub fn heartbeats(&self) -> Vec<(ReplicaId, Heartbeat)> {
         let engines = self.tables.engines.load();

@@ -171,7 +171,9 @@ impl EngineReporting {
         // The response has no field for a warning, and the names identify the producer without an address.
         AckWarning::new(None).add_drops(&self.node, (&id.tenant, &id.model, &id.replica), &drops);
         if stats.is_some() || report.is_empty() {
-            let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats };
+            // A report doesn't say whether the cache is complete.
+            let is_cache_incomplete = self.node.view().heartbeat(&id).is_some_and(|last| last.is_cache_incomplete);
+            let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, is_cache_incomplete, stats };
             self.heartbeats.publish(engines::heartbeat_message(id.clone(), &heartbeat));
         }
         if report.is_empty() && !self.needs_report(&id, epoch) {

@@ -61,7 +61,15 @@ impl Sidecar {
     async fn heartbeat(&mut self, pressure: f32, report_delay_ms: u64) -> bool {
         let (tenant_id, model_id, replica_id) = ("t".into(), "m".into(), "r1".into());
         let (epoch, stats) = (self.epoch, Some(wire::ReplicaStats { pressure, ..Default::default() }));
-        let request = api::HeartbeatRequest { tenant_id, model_id, replica_id, epoch, stats, report_delay_ms };
+        let request = api::HeartbeatRequest {
+            tenant_id,
+            model_id,
+            replica_id,
+            epoch,
+            stats,
+            report_delay_ms,
+            cache_incomplete: false,
+        };
         self.client.heartbeat(request).await.unwrap().into_inner().needs_report
     }
 

@@ -137,6 +137,11 @@ impl BlockMap {
         self.held
     }
 
+    /// True if some blocks were held before events were lost, and no later event has confirmed or removed them.
+    pub(crate) fn has_lost_blocks(&self) -> bool {
+        self.lost > 0
+    }
+
     /// Number of blocks that the map has room for.
     pub fn slots(&self) -> usize {
         self.blocks.len()

@@ -20,7 +20,7 @@ impl Run {
     }
 
     fn events(&mut self, events: Vec<Event>) {
-        self.update(&Update::Events(Batch { events, ..Batch::default() }, Position::default()));
+        self.update(&Update::Events(Batch { events, ..Batch::default() }, Position { number: 1, digest: 0 }));
     }
 
     /// Answers a registration, which must be the next call.
@@ -127,6 +127,30 @@ fn heartbeats_tell_how_long_a_report_is_unanswered() {
     assert_eq!(delay_ms(&run), Some(3_000));
     run.update(&Update::Down);
     assert_eq!(delay_ms(&run), None);
+}
+
+#[test]
+fn after_lost_events_the_cache_is_incomplete_until_the_unknown_blocks_are_gone() {
+    let endings: [fn(&mut Run); 5] = [
+        |run| run.events(vec![remove(&[196, 197, 198])]),
+        |run| run.events(vec![Event::Cleared]),
+        |run| run.update(&Update::Restarted),
+        |run| run.update(&Update::Events(Batch::default(), Position::default())),
+        |run| run.now += Duration::from_secs(3_600),
+    ];
+    let is_incomplete = |run: &Run| run.reporter.heartbeat(None, run.now).unwrap().cache_incomplete;
+    for (number, ending) in endings.into_iter().enumerate() {
+        let mut run = Run::new();
+        run.update(&Update::Current);
+        run.register();
+        run.events(vec![store(1, 9, None)]);
+        assert!(!is_incomplete(&run));
+        run.update(&Update::Lost);
+        run.events(vec![store(100, 100, None), remove(&[5, 6, 7, 8, 9]), remove(&[199])]);
+        assert!(is_incomplete(&run));
+        ending(&mut run);
+        assert!(!is_incomplete(&run), "ending {number}");
+    }
 }
 
 #[test]

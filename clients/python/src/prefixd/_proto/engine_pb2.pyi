@@ -76,20 +76,22 @@ class ReportResponse(_message.Message):
     def __init__(self, result: _Optional[_Union[ReportResponse.Result, str]] = ..., period: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms")
+    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms", "cache_incomplete")
     TENANT_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     STATS_FIELD_NUMBER: _ClassVar[int]
     REPORT_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    CACHE_INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     tenant_id: str
     model_id: str
     replica_id: str
     epoch: int
     stats: _inferencecache_pb2.ReplicaStats
     report_delay_ms: int
-    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ...) -> None: ...
+    cache_incomplete: bool
+    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: bool = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("needs_report", "period")

@@ -332,6 +332,11 @@ impl Engine {
         self.state.lock().load.report(rank)
     }
 
+    /// Cluster time at which the engine's process started, in microseconds; 0 if its metrics don't show that.
+    pub(super) fn started_us(&self) -> u64 {
+        self.state.lock().load.started_us
+    }
+
     /// See [`Load::reading`].
     pub(super) fn reading(&self, rank: Option<u32>) -> Option<Reading> {
         self.state.lock().load.reading(rank)

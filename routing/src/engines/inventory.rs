@@ -10,7 +10,7 @@ use crate::engines::large_pool::{LargePool, Memo, PoolKey};
 use crate::engines::load::RankLoad;
 use crate::engines::matches::Scope;
 use crate::engines::overrides;
-use crate::engines::pool::{Loads, Registered, Replica, Reports};
+use crate::engines::pool::{Loads, Registered, Replica, Reports, incomplete_since_us};
 use crate::engines::roles::Roles;
 use crate::engines::service::Service;
 use crate::{Freshness, IndexView};
@@ -385,11 +385,13 @@ impl Inventory {
                 }
             }
             let Some(address) = allowed else { return };
+            let heartbeat = index.view.heartbeat(&record.registration.id);
             all.push(Registered {
                 record: record.clone(),
                 reports: Reports::of(state, index.now_us, self.started.elapsed(), timeout),
                 is_index_read_only,
                 last_report_us: state.last_report_us,
+                incomplete_since_us: incomplete_since_us(heartbeat, state, index.now_us),
                 entries: index.view.entries_of(&record.registration.id),
                 engine: self.registered_engine(address, &url),
                 url,

@@ -40,6 +40,8 @@ pub(super) struct Load {
     ranks: BTreeMap<u32, Rank>,
     /// Cluster time at which they were requested, in microseconds.
     read_us: u64,
+    /// Cluster time at which the engine's process started, as far as the metrics show it; otherwise 0.
+    pub(super) started_us: u64,
     pub(super) is_asleep: bool,
     /// See [`Metrics::loaded_models`].
     pub(super) loaded_models: Option<Vec<String>>,
@@ -91,6 +93,7 @@ pub(super) struct Change {
 impl Load {
     /// Stores new metrics, which were requested at the cluster time `read_us`.
     pub(super) fn record(&mut self, metrics: Metrics, read_us: u64) -> Change {
+        self.record_start(&metrics, read_us);
         let mut earlier = std::mem::take(&mut self.ranks);
         self.read_us = read_us;
         self.is_asleep = metrics.is_asleep();
@@ -132,6 +135,20 @@ impl Load {
             self.ranks.insert(number, Rank { metrics: now, ..rank });
         }
         change
+    }
+
+    /// Updates the start of the process from its stated start time, or from counters that have fallen.
+    fn record_start(&mut self, metrics: &Metrics, read_us: u64) {
+        let stated_us = metrics.started_at.map_or(0, |seconds| (seconds * 1e6) as u64);
+        // The engine's clock may be ahead.
+        if stated_us <= read_us {
+            self.started_us = self.started_us.max(stated_us);
+        }
+        for (number, now) in &metrics.ranks {
+            if self.ranks.get(number).is_some_and(|before| now.queries() < before.metrics.queries()) {
+                self.started_us = read_us;
+            }
+        }
     }
 
     /// Excludes the next `tokens` cache hits from the hit rate of a rank, or of the engine's only rank.
@@ -273,6 +290,20 @@ mod tests {
             }
         }
         Kind::Vllm.load(&Pages::repeated(Kind::Vllm.profile().load_pages, text)).unwrap()
+    }
+
+    #[test]
+    fn a_start_time_or_falling_counters_show_a_new_process() {
+        let mut load = Load::default();
+        for (hits, started_at, read_us, started_us) in [
+            (10, None, 1_000_000, 0),
+            (20, Some(9.0), 2_000_000, 0),
+            (20, Some(2.5), 3_000_000, 2_500_000),
+            (0, None, 4_000_000, 4_000_000),
+        ] {
+            load.record(Metrics { started_at, ..page(1, 0.1, 5, hits) }, read_us);
+            assert_eq!(load.started_us, started_us, "at {read_us}");
+        }
     }
 
     #[test]

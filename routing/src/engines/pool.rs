@@ -6,6 +6,7 @@ use crate::engines::engine::{Engine, EngineView, Serves};
 use crate::engines::health::Condition;
 use crate::engines::load::RankLoad;
 use crate::pick::{LoadReport, Role, capacity_tokens};
+use prefixd_index::delta::Heartbeat;
 use prefixd_index::engine::{EngineState, EngineStatus, RegisteredEngine};
 use prefixd_kinds::description::Phase;
 use prefixd_net::BaseUrl;
@@ -22,6 +23,8 @@ const DRAIN_US: u64 = 30_000_000;
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(2);
 /// Time within which several sidecars of one engine announce the same shutdown.
 const STOP_SPREAD_US: u64 = 2_000_000;
+/// Time without a heartbeat after which the index is assumed to lack an engine's newer blocks.
+const HEARTBEAT_OVERDUE_US: u64 = 3_000_000;
 
 /// Latest load and size of the KV cache in tokens, by replica id.
 pub(super) type Loads = HashMap<Arc<str>, (LoadReport, Option<u64>)>;
@@ -78,6 +81,9 @@ pub struct Replica {
     pub(crate) slots: u32,
     /// True if the replica reports its cache, and the index accepts the reports.
     pub(crate) is_cache_known: bool,
+    /// Cluster time since which the index may lack the prompts that the replica has received; `None` if the index is
+    /// complete.
+    pub(crate) incomplete_since_us: Option<u64>,
     /// True if a node registered the replica, rather than a sidecar.
     pub(crate) is_from_node: bool,
     /// Cluster time of its latest report or heartbeat; 0 if there is none.
@@ -95,6 +101,8 @@ pub(super) struct Registered {
     pub(super) reports: Reports,
     pub(super) is_index_read_only: bool,
     pub(super) last_report_us: u64,
+    /// See [`Replica::incomplete_since_us`].
+    pub(super) incomplete_since_us: Option<u64>,
     /// Its entries in the index.
     pub(super) entries: u64,
     pub(super) url: BaseUrl,
@@ -154,7 +162,24 @@ impl Reports {
     }
 }
 
+/// Computes [`Replica::incomplete_since_us`] from the latest heartbeat and the state of a registration.
+pub(super) fn incomplete_since_us(heartbeat: Option<Heartbeat>, state: EngineState, now_us: u64) -> Option<u64> {
+    let heartbeat = heartbeat?;
+    if heartbeat.is_cache_incomplete {
+        return Some(0);
+    }
+    // An empty report counts as a heartbeat too, but only a producer with statistics is expected every second.
+    let is_overdue = heartbeat.stats.is_some() && now_us > state.last_report_us + HEARTBEAT_OVERDUE_US;
+    is_overdue.then_some(state.last_report_us)
+}
+
 impl Replica {
+    /// True if the replica may have cached a prompt that it received at `sent_us`, although the index doesn't show the
+    /// prompt.
+    pub(crate) fn may_hold_unreported(&self, sent_us: u64) -> bool {
+        self.incomplete_since_us.is_some_and(|since_us| sent_us >= since_us && sent_us >= self.engine.started_us())
+    }
+
     /// True if the engine runs only its own phase, and refuses a request without a second engine.
     pub(crate) fn requires_two_steps(&self) -> bool {
         self.role != Role::Both && self.engine.features().settings.phase.is_some()
@@ -191,6 +216,7 @@ impl Replica {
             adapters: Vec::new(),
             reports: Reports::None,
             is_cache_known: false,
+            incomplete_since_us: None,
             is_from_node: false,
             last_report_us: 0,
             load: None,
@@ -221,7 +247,16 @@ impl Replica {
         let has_ranks: Vec<bool> = ranks.flat_map(|ranks| std::iter::repeat_n(ranks.len() > 1, ranks.len())).collect();
         let replica = |(one, has_ranks): (Registered, bool)| {
             let is_from_node = one.is_from_node();
-            let Registered { record, reports, is_index_read_only, last_report_us, entries, url, engine } = one;
+            let Registered {
+                record,
+                reports,
+                is_index_read_only,
+                last_report_us,
+                incomplete_since_us,
+                entries,
+                url,
+                engine,
+            } = one;
             // A node that unsubscribes from an engine says nothing about the engine itself.
             let reports = if is_from_node && reports == Reports::Draining { Reports::None } else { reports };
             let id = record.registration.id.replica;
@@ -248,6 +283,7 @@ impl Replica {
                 adapters: info.adapters,
                 reports,
                 is_cache_known: reports == Reports::Current && !is_index_read_only,
+                incomplete_since_us,
                 is_from_node,
                 last_report_us,
             })

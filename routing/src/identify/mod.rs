@@ -12,7 +12,7 @@ pub(crate) mod blocks;
 mod placements;
 mod turns;
 
-pub(crate) use placements::{Placed, PreviousTurn};
+pub(crate) use placements::{Placed, PreviousTurn, SentPrefix};
 
 use crate::MemoryLimits;
 use crate::engines::pool::Replica;
@@ -157,8 +157,8 @@ impl Identifier {
         }
     }
 
-    /// Identifies a prompt that has sequences. Never fails: at worst only their sizes are known. `is_cached`
-    /// returns whether any replica may have a block.
+    /// Identifies a prompt that has sequences. Never fails: at worst only their sizes are known. `is_missing`
+    /// returns whether the index lacks so much of a known sequence that the sequence should be tokenized again.
     pub(crate) async fn identify(
         &self,
         target: impl FnOnce() -> Target,
@@ -166,7 +166,7 @@ impl Identifier {
         prompt: &Arc<Prompt>,
         need: Need,
         now_us: u64,
-        is_cached: impl Fn(u64) -> bool,
+        is_missing: impl Fn(&PromptBlocks) -> bool,
     ) -> Identified {
         let scope = scheme.scope;
         let turns = Arc::clone(&self.turns);
@@ -198,8 +198,7 @@ impl Identifier {
         let has_turn_options = prompt.conversation().is_some_and(|chat| !chat.turn_options.is_empty());
         let is_enough = is_enough && (!has_turn_options || target.prepares_chats_like_node());
         let (tokens, is_local) = self.tokenizer.tokenize(target, Arc::clone(prompt), need == Need::TokenIds);
-        if is_enough && !is_local && !is_refresh_due && !sequences.iter().any(|known| is_mostly_lost(known, &is_cached))
-        {
+        if is_enough && !is_local && !is_refresh_due && !sequences.iter().any(is_missing) {
             return Identified { sequences, ..Identified::default() };
         }
         let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait(prompt.body.len()) };
@@ -238,8 +237,8 @@ impl Identifier {
         recognized
     }
 
-    /// The replicas that received a prefix of a sequence, each with the prefix's share of the text.
-    pub(crate) fn placements(&self, scheme: &BlockScheme, sequence: &Sequence, now_us: u64) -> Vec<(Arc<str>, f64)> {
+    /// The replicas that received a prefix of a sequence.
+    pub(crate) fn placements(&self, scheme: &BlockScheme, sequence: &Sequence, now_us: u64) -> Vec<SentPrefix> {
         self.placements.find(scheme.scope, &sequence.digests, now_us)
     }
 
@@ -315,12 +314,6 @@ impl Identifier {
             .filter_map(|(adapter, key)| Some((adapter, self.turns.get(&key).filter(|known| known.is_exact)?.blocks)))
             .collect()
     }
-}
-
-/// True if the index lacks at least half of a sequence's blocks. Tokenizing then costs little beside the prefill. It
-/// lets the ledger follow that prefill, and lets a subscriber that has missed events find the [`ancestors`] of blocks.
-fn is_mostly_lost(known: &PromptBlocks, is_cached: impl Fn(u64) -> bool) -> bool {
-    known.is_exact && known.blocks.get(known.blocks.len() / 2).is_some_and(|block| !is_cached(*block))
 }
 
 fn read_digest(bytes: &[u8]) -> Option<Digest> {

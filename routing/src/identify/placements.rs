@@ -34,6 +34,16 @@ pub(crate) struct Placed {
     pub(super) keys: Vec<Key>,
 }
 
+/// The longest prefix of a prompt that a replica has received.
+pub(crate) struct SentPrefix {
+    /// Key of the replica.
+    pub(crate) replica: Arc<str>,
+    /// The prefix's share of the prompt's text.
+    pub(crate) share: f64,
+    /// Cluster time in microseconds.
+    pub(crate) sent_us: u64,
+}
+
 /// The replica that received the previous turn of a conversation.
 pub(crate) struct PreviousTurn {
     /// Key of the replica.
@@ -144,14 +154,15 @@ impl Placements {
         (now_us <= sent_us + EXPIRE_US).then_some(PreviousTurn { replica, partner, sent_us })
     }
 
-    /// The replicas that received a prefix of a prompt, each with the prefix's share of the text.
-    pub(super) fn find(&self, scope: u64, digests: &Digests, now_us: u64) -> Vec<(Arc<str>, f64)> {
-        let mut found: Vec<(Arc<str>, f64)> = Vec::new();
+    /// The replicas that received a prefix of a prompt.
+    pub(super) fn find(&self, scope: u64, digests: &Digests, now_us: u64) -> Vec<SentPrefix> {
+        let mut found: Vec<SentPrefix> = Vec::new();
         for (key, bytes) in sampled(scope, digests, SEARCHED_AT_END) {
             let Some(holders) = self.0.get(&key) else { continue };
             for (replica, sent_us) in holders.iter() {
-                if now_us <= sent_us + EXPIRE_US && found.iter().all(|(other, _)| other != replica) {
-                    found.push((Arc::clone(replica), bytes as f64 / digests.end.bytes.max(1) as f64));
+                if now_us <= sent_us + EXPIRE_US && found.iter().all(|other| other.replica != *replica) {
+                    let share = bytes as f64 / digests.end.bytes.max(1) as f64;
+                    found.push(SentPrefix { replica: Arc::clone(replica), share, sent_us: *sent_us });
                 }
             }
         }

@@ -68,9 +68,9 @@ impl Router {
         let has_cache_reports = candidates.all().any(|replica| replica.is_cache_known);
         let need = need_for_tokens(resolved, prompt, candidates, round);
         let now_us = self.index().now_us;
-        let is_cached = |block| candidates.may_be_cached(&self.index(), block);
+        let is_missing = |known: &PromptBlocks| candidates.is_missing(&self.index(), known);
         let tokenizers = || candidates.tokenizers(prompt, resolved.pool.as_deref(), request.authorization);
-        let found = self.identifier.identify(tokenizers, &scheme, prompt, need, now_us, is_cached).await;
+        let found = self.identifier.identify(tokenizers, &scheme, prompt, need, now_us, is_missing).await;
 
         let first = prompt.sequences.first().ok_or(Reason::NoPrompt)?;
         let first_blocks = found.sequences.first().ok_or(Reason::NoPrompt)?.clone();

@@ -11,7 +11,7 @@ use crate::engines::pool::{RegisteredModel, Replica};
 use crate::engines::service::Service;
 use crate::engines::tenant::Tenant;
 use crate::identify::blocks::BlockScheme;
-use crate::identify::{PreviousTurn, PromptBlocks};
+use crate::identify::{PreviousTurn, PromptBlocks, SentPrefix};
 use crate::live::Chosen;
 use crate::pick::{Candidate, HOST_LOAD_SHARE, HashedPrefix, Order, PrefixKind, Request, Role, Slots};
 use crate::request::prompt::{Checkpoint, Digests, MAX_PROMPTS, Prompt};
@@ -63,9 +63,8 @@ pub(super) struct Matches {
     best_blocks: u32,
     /// Hashed prefixes from the digests of its text, if it has no blocks.
     digest_prefixes: Arc<[HashedPrefix]>,
-    /// Keys of the replicas that previously received a prefix of the sequence, each with the prefix's share of the
-    /// sequence.
-    placements: Vec<(Arc<str>, f64)>,
+    /// The prefixes of the sequence that replicas have received, unless the index rules them out.
+    placements: Vec<SentPrefix>,
 }
 
 impl Matches {
@@ -74,7 +73,7 @@ impl Matches {
         Self::new(PromptBlocks { blocks: Arc::default(), ..known }, Vec::new(), 0, Vec::new())
     }
 
-    fn new(known: PromptBlocks, runs: Vec<InIndex>, best_blocks: u32, placements: Vec<(Arc<str>, f64)>) -> Self {
+    fn new(known: PromptBlocks, runs: Vec<InIndex>, best_blocks: u32, placements: Vec<SentPrefix>) -> Self {
         Self { known, runs, best_blocks, digest_prefixes: Arc::default(), placements }
     }
 
@@ -94,8 +93,8 @@ impl Matches {
 
     /// Leading tokens that a replica got before, in whole blocks and without the last token.
     fn sent_tokens(&self, replica: &Replica, block_tokens: u32) -> u32 {
-        let Some((_, share)) = self.placements.iter().find(|(key, _)| *key == replica.key) else { return 0 };
-        let sent = (f64::from(self.known.tokens) * share) as u32;
+        let Some(prefix) = self.placements.iter().find(|prefix| prefix.replica == replica.key) else { return 0 };
+        let sent = (f64::from(self.known.tokens) * prefix.share) as u32;
         let usable = sent.min(self.known.tokens.saturating_sub(1));
         let block_tokens = if block_tokens == 0 { USUAL_BLOCK_TOKENS } else { block_tokens };
         usable - usable % block_tokens
@@ -126,6 +125,8 @@ struct Cached {
     load_tokens: u32,
     /// False if only the placements say so.
     is_in_index: bool,
+    /// True if the placements stand in for blocks that the replica's reports may lack.
+    fills_gap: bool,
 }
 
 impl Candidates {
@@ -210,13 +211,13 @@ impl Candidates {
         &mut self,
         index: &IndexView,
         known: &PromptBlocks,
-        placements: impl FnOnce() -> Vec<(Arc<str>, f64)>,
+        placements: impl FnOnce() -> Vec<SentPrefix>,
     ) {
         let Some(large) = &self.large else { return };
         let hashes: Vec<[u8; 8]> = known.blocks.iter().copied().map(fingerprint::to_bytes).collect();
         let best = self.scope().map(|scope| scope.holders(index, &hashes, |holders| large.best(holders)));
         let mut all = best.unwrap_or_default();
-        all.extend(placements().iter().filter_map(|(key, _)| large.by_key(key)).take(MAX_PLACED));
+        all.extend(placements().iter().filter_map(|prefix| large.by_key(&prefix.replica)).take(MAX_PLACED));
         all.extend(self.all().cloned());
         self.draining = draining(&all);
         self.peers = pulls::peers(&all);
@@ -320,10 +321,29 @@ impl Candidates {
         self.all().count() == 1 && self.draining.is_empty() && self.large.is_none() && !self.has_peers()
     }
 
-    /// False if the index shows that no replica has a block.
-    pub(super) fn may_be_cached(&self, index: &IndexView, block: u64) -> bool {
-        self.scope().is_some_and(|scope| scope.is_cached(index, fingerprint::to_bytes(block)))
-            || self.all().any(|replica| !self.is_reported(replica))
+    /// True if the index lacks at least half of a sequence's blocks, or its last block while a replica's reports are
+    /// incomplete. Tokenizing the sequence lets the ledger follow its prefill, and lets a subscriber that has missed
+    /// events find the [ancestors](crate::identify::ancestors) of its new blocks.
+    pub(super) fn is_missing(&self, index: &IndexView, known: &PromptBlocks) -> bool {
+        if !known.is_exact || self.all().any(|replica| !self.is_reported(replica)) {
+            return false;
+        }
+        let has_gap = self.all().any(|replica| replica.incomplete_since_us.is_some());
+        let block = if has_gap { known.blocks.last() } else { known.blocks.get(known.blocks.len() / 2) };
+        let Some(block) = block else { return false };
+        self.scope().is_some_and(|scope| !scope.is_cached(index, fingerprint::to_bytes(*block)))
+    }
+
+    /// True if a replica may hold more of a sequence with exact blocks than the index shows.
+    fn may_hold(&self, index: &IndexView, known: &PromptBlocks, prefix: &SentPrefix) -> bool {
+        let Some(replica) = self.all().chain(&self.peers).find(|replica| replica.key == prefix.replica) else {
+            return false;
+        };
+        if !self.is_reported(replica) || replica.may_hold_unreported(prefix.sent_us) {
+            return true;
+        }
+        // The skipped turns are of no use to a replica that has evicted the blocks before them.
+        known.has_skipped_turns && known.blocks.last().is_none_or(|last| self.holds(index, replica, *last))
     }
 
     /// True if the index shows a block for a replica, whether or not the replica could resume a prompt there.
@@ -337,24 +357,17 @@ impl Candidates {
         &self,
         index: &IndexView,
         known: PromptBlocks,
-        placements: impl FnOnce() -> Vec<(Arc<str>, f64)>,
+        placements: impl FnOnce() -> Vec<SentPrefix>,
     ) -> Matches {
         // An engine always computes the last token.
         let usable = known.tokens.saturating_sub(1).checked_div(self.scheme.block_tokens).unwrap_or(0);
         let hashes: Vec<[u8; 8]> =
             known.blocks.iter().take(usable as usize).copied().map(fingerprint::to_bytes).collect();
-        let needs_placements =
-            !known.is_covered_by_index() || self.all().chain(&self.peers).any(|replica| !self.is_reported(replica));
+        let is_complete = |replica: &Arc<Replica>| self.is_reported(replica) && replica.incomplete_since_us.is_none();
+        let needs_placements = !known.is_covered_by_index() || !self.all().chain(&self.peers).all(is_complete);
         let mut placements = if needs_placements { placements() } else { Vec::new() };
-        if known.is_exact
-            && known.has_skipped_turns
-            && let Some(last) = known.blocks.last()
-        {
-            // The skipped turns are of no use to a replica that has evicted the blocks before them.
-            placements.retain(|(key, _)| {
-                let replica = self.all().chain(&self.peers).find(|replica| replica.key == *key);
-                replica.is_some_and(|replica| !self.is_reported(replica) || self.holds(index, replica, *last))
-            });
+        if known.is_exact {
+            placements.retain(|prefix| self.may_hold(index, &known, prefix));
         }
         let (runs, best_blocks) = self.runs_in_index(index, &hashes);
         Matches::new(known, runs, best_blocks, placements)
@@ -430,7 +443,8 @@ impl Candidates {
         let computing = prefill.as_ref().unwrap_or(&replica);
         let cached = self.cached_in_all(sequences, choice.prefill.unwrap_or(choice.replica), computing);
         let in_index = first.best_blocks.saturating_mul(self.scheme.block_tokens);
-        let is_estimate = !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact);
+        let is_estimate =
+            cached.fills_gap || !self.is_reported(computing) || !sequences.iter().all(|one| one.known.is_exact);
         let plan = match prefill {
             Some(prefill) if replica.requires_two_steps() => Plan::PrefillWithDecode(prefill),
             Some(prefill) => Plan::PrefillThenDecode(prefill),
@@ -484,17 +498,20 @@ impl Candidates {
         let load_tokens = (run.load_blocks * f64::from(size)) as u32;
         let sent = sequence.sent_tokens(replica, size);
         if sequence.known.is_exact && self.is_reported(replica) {
-            let skipped = if sequence.known.has_skipped_turns { sent.saturating_sub(in_index) } else { 0 };
+            // These tokens are in skipped turns, or in blocks whose events were lost.
+            let unseen = sent.saturating_sub(in_index);
             // The end of a prompt is in no warmer tier than its beginning.
-            let skipped_load = if load_tokens > 0 { (HOST_LOAD_SHARE * f64::from(skipped)) as u32 } else { 0 };
+            let unseen_load = if load_tokens > 0 { (HOST_LOAD_SHARE * f64::from(unseen)) as u32 } else { 0 };
             return Cached {
-                tokens: in_index + skipped,
-                load_tokens: load_tokens.saturating_add(skipped_load),
-                is_in_index: in_index > 0 || skipped == 0,
+                tokens: in_index + unseen,
+                load_tokens: load_tokens.saturating_add(unseen_load),
+                is_in_index: in_index > 0 || unseen == 0,
+                fills_gap: unseen > 0 && replica.incomplete_since_us.is_some(),
             };
         }
-        let is_in_index = f64::from(in_index) >= CONFIRMED_SHARE * f64::from(sent);
-        Cached { tokens: if is_in_index { in_index } else { sent }, load_tokens, is_in_index }
+        let confirmed_share = if replica.incomplete_since_us.is_some() { 1.0 } else { CONFIRMED_SHARE };
+        let is_in_index = f64::from(in_index) >= confirmed_share * f64::from(sent);
+        Cached { tokens: if is_in_index { in_index } else { sent }, load_tokens, is_in_index, fills_gap: false }
     }
 
     /// True if the index contains the replica's cached blocks.

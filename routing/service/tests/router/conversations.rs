@@ -5,7 +5,7 @@ use super::pools::{post, start, start_engine, wait_condition};
 use super::*;
 use prefixd_index::fingerprint::{self, HYBRID_MARKER, resume_point};
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
-use prefixd_proto::engine::{FindAncestorsRequest, Orphan};
+use prefixd_proto::engine::{FindAncestorsRequest, HeartbeatRequest, Orphan, RegisterRequest};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -71,6 +71,35 @@ async fn token_ids_are_exact_or_null() {
             ids,
             "{body}"
         );
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_prompt_that_the_index_lacks_counts_as_cached_only_while_the_reports_are_incomplete() {
+    let stub = start_engine("m");
+    let server = start(&[], &[]).await;
+    let mut client = EngineReportsClient::new(server.channel().await);
+    let registration = RegisterRequest {
+        tenant_id: "t".into(),
+        model_id: "m".into(),
+        replica: Some(engine("a", &stub.address.to_string())),
+        new_cache: true,
+        registration_id: 1,
+    };
+    let epoch = client.register(registration).await.unwrap().into_inner().epoch;
+    wait_condition(&server, &stub, "healthy").await;
+    let prompt: Vec<u32> = (0..401).collect();
+    let body = json!({"model": "m", "prompt": prompt});
+    assert_eq!(route(&server, &body).await["matched_tokens"], 0);
+
+    for (cache_incomplete, matched_tokens) in [(true, 400), (false, 0)] {
+        let [tenant_id, model_id, replica_id] = ["t", "m", "a"].map(str::to_owned);
+        let heartbeat =
+            HeartbeatRequest { tenant_id, model_id, replica_id, epoch, cache_incomplete, ..Default::default() };
+        client.heartbeat(heartbeat).await.unwrap();
+        wait_until("the heartbeat", async || route(&server, &body).await["matched_tokens"] == matched_tokens).await;
+        assert_eq!(route(&server, &body).await["estimated"], cache_incomplete);
     }
     server.stop().await;
 }

@@ -1,15 +1,17 @@
 //! Identifies a prompt as precisely as the time limit allows, using the best available source:
 //!
 //! 1. Token ids in the request.
-//! 2. The blocks of an earlier turn of the conversation (`turns`), found by the digests of its messages.
+//! 2. The blocks of an earlier turn of the conversation (`turns`) or of its system prompt (`system_prompts`), found by
+//!    the digests of its messages.
 //! 3. The tokens from a tokenizer, which a request waits for only briefly.
 //! 4. The replicas that got the same beginning before (`placements`).
 //!
-//! This module stores digests and hashes, but no text, and shares sources 2 and 4 with the other nodes.
+//! This module stores digests and hashes, but no text, and shares turns and placements with the other nodes.
 
 pub(crate) mod ancestors;
 pub(crate) mod blocks;
 mod placements;
+mod system_prompts;
 mod turns;
 
 pub(crate) use placements::{Placed, PreviousTurn, SentPrefix};
@@ -38,6 +40,9 @@ const BYTES_PER_TOKEN: usize = 4;
 const MAX_ESTIMATE: usize = 128 << 10;
 /// See [`Need::Prediction`]. An engine tokenizes a prompt of this length in a few milliseconds.
 const SHORT_PROMPT_TOKENS: u32 = 4_096;
+/// Time by which a new question precedes its tokenization. An engine's API server handles one call at a time, so the
+/// request must arrive first.
+const HEAD_START: Duration = Duration::from_millis(20);
 
 /// Hash of a [`BlockScheme`], and the digest of a prefix.
 type Key = (u64, Digest);
@@ -180,11 +185,13 @@ impl Identifier {
         let mut sequences = Vec::with_capacity(prompt.sequences.len());
         let mut is_enough = need != Need::TokenIds;
         let mut is_refresh_due = false;
+        let mut is_new_question = false;
         for sequence in &prompt.sequences {
             let recognized = self.recognize(scheme, prompt, sequence, now_us);
-            is_enough &= recognized.is_enough;
-            is_refresh_due |= recognized.is_refresh_due;
-            is_refresh_due |= need == Need::Prediction && recognized.known.tokens < SHORT_PROMPT_TOKENS;
+            let is_short_prediction = need == Need::Prediction && recognized.known.tokens < SHORT_PROMPT_TOKENS;
+            is_enough &= recognized.is_enough && !(recognized.is_new_question && is_short_prediction);
+            is_refresh_due |= recognized.is_refresh_due || is_short_prediction;
+            is_new_question |= recognized.is_new_question;
             sequences.push(recognized.known);
         }
         // An engine has a prefix of a prompt that continues a stored response, and can't render it for others.
@@ -204,9 +211,15 @@ impl Identifier {
         let wait = if need == Need::TokenIds { Duration::MAX } else { self.tokenizer.max_wait(prompt.body.len()) };
         let scheme = scheme.clone();
         let prompt = Arc::clone(prompt);
+        let is_in_background = (is_enough || need == Need::Later) && !is_local;
         // Tokenization continues after the request is routed, so that the next turn finds its prefix.
-        let mut work = tokio::spawn(async move { Some(remember(&turns, scope, &scheme, &prompt, tokens.await?)) });
-        if (is_enough || need == Need::Later) && !is_local {
+        let mut work = tokio::spawn(async move {
+            if is_in_background && is_new_question {
+                tokio::time::sleep(HEAD_START).await;
+            }
+            Some(remember(&turns, scope, &scheme, &prompt, tokens.await?))
+        });
+        if is_in_background {
             return Identified { sequences, tokens: None, tokenized: None, rest: Some(work) };
         }
         let started = Instant::now();

@@ -4,6 +4,7 @@
 //! A template may render the end of a prompt differently once an answer follows. The number of affected tokens is
 //! learned from tokenized turns. Nodes share the blocks and this number, since the next turn may arrive at any node.
 
+use crate::identify::system_prompts::SystemPrompts;
 use crate::identify::{Key, PromptBlocks, read_digest};
 use crate::outbox::Outbox;
 use crate::recent::Recent;
@@ -39,17 +40,26 @@ pub(super) struct Recognized {
     pub(super) is_enough: bool,
     /// True if the sequence should be tokenized for the sake of later turns.
     pub(super) is_refresh_due: bool,
-    /// Size of the text of the tokenized turn, if that is an earlier turn.
+    /// Size of the tokenized text, if that is an earlier turn or a system prompt.
     pub(super) tokenized_bytes: Option<usize>,
     /// Size of the previous turn's text, if that turn wasn't tokenized.
     pub(super) skipped_turn_bytes: Option<usize>,
+    /// True if `known` has the blocks of a system prompt instead of an earlier turn.
+    pub(super) is_new_question: bool,
 }
 
 impl Recognized {
     /// A sequence that continues no tokenized turn.
     pub(super) fn unknown(sequence: &Sequence) -> Self {
         let known = PromptBlocks::of_size(sequence.digests.end.bytes);
-        Self { known, is_enough: false, is_refresh_due: true, tokenized_bytes: None, skipped_turn_bytes: None }
+        Self {
+            known,
+            is_enough: false,
+            is_refresh_due: true,
+            tokenized_bytes: None,
+            skipped_turn_bytes: None,
+            is_new_question: false,
+        }
     }
 }
 
@@ -80,13 +90,16 @@ pub(super) struct Turns {
     turns: Recent<Key, Arc<Turn>>,
     /// Number of trailing tokens of a turn that differ in the next turn; `None` if more than [`TAIL_TOKENS`] differ.
     tails: Recent<TailKey, Option<u32>>,
+    system_prompts: SystemPrompts,
     outbox: Outbox,
 }
 
 impl Turns {
     pub(super) fn new(max_bytes: usize, outbox: Outbox) -> Self {
-        let turns = Recent::weighted(max_bytes, |turn: &Arc<Turn>| TURN_BYTES + size_of_val(&*turn.known.blocks));
-        Self { turns, tails: Recent::new(MAX_TAILS), outbox }
+        let system_prompt_bytes = max_bytes / 8;
+        let turn_bytes = max_bytes - system_prompt_bytes;
+        let turns = Recent::weighted(turn_bytes, |turn: &Arc<Turn>| TURN_BYTES + size_of_val(&*turn.known.blocks));
+        Self { turns, tails: Recent::new(MAX_TAILS), system_prompts: SystemPrompts::new(system_prompt_bytes), outbox }
     }
 
     /// Looks up the sequence with this [`last_key`].
@@ -106,9 +119,12 @@ impl Turns {
                 is_refresh_due: false,
                 tokenized_bytes: None,
                 skipped_turn_bytes: None,
+                is_new_question: false,
             });
         }
-        let Previous { turn, bytes, tail_key, skipped, .. } = self.previous(scope, sequence)?;
+        let Some(Previous { turn, bytes, tail_key, skipped, .. }) = self.previous(scope, sequence) else {
+            return self.find_new_question(scope, sequence, block_tokens);
+        };
         let before = &turn.known;
         let tail = tail_key.and_then(|key| self.tails.get(&key)?);
         let stable = before.tokens.saturating_sub(tail.unwrap_or(0)).checked_div(block_tokens).unwrap_or(0);
@@ -129,6 +145,20 @@ impl Turns {
                 || end.bytes >= MIN_REFRESH_BYTES.max(REFRESH_GROWTH * bytes),
             tokenized_bytes: Some(bytes),
             skipped_turn_bytes: skipped.last().and_then(end_of_turn).map(|at| at.bytes),
+            is_new_question: false,
+        })
+    }
+
+    /// Looks up a sequence that continues no tokenized turn by its system prompt.
+    fn find_new_question(&self, scope: u64, sequence: &Sequence, block_tokens: u32) -> Option<Recognized> {
+        let (known, system_bytes) = self.system_prompts.find(scope, sequence, block_tokens)?;
+        Some(Recognized {
+            known,
+            is_enough: true,
+            is_refresh_due: true,
+            tokenized_bytes: Some(system_bytes),
+            skipped_turn_bytes: None,
+            is_new_question: true,
         })
     }
 
@@ -143,6 +173,9 @@ impl Turns {
         block_tokens: u32,
     ) -> Option<u32> {
         let previous = self.previous(scope, sequence);
+        if previous.is_none() && prompt.truncation.is_none() {
+            self.system_prompts.learn(scope, sequence, &known, block_tokens);
+        }
         let before = previous.as_ref().map(|previous| &previous.turn.known).filter(|before| before.is_exact);
         let unchanged_blocks =
             before.and_then(|before| before.blocks.iter().zip(&*known.blocks).position(|(a, b)| a != b));

@@ -151,3 +151,22 @@ async fn a_repeated_turn_that_was_not_tokenized_stays_on_its_engine() {
         assert_eq!(fleet.ask(CHAT, &long).await["engine"], first["engine"]);
     }
 }
+
+#[tokio::test]
+async fn after_a_known_system_prompt_only_a_long_message_waits_for_its_tokens() {
+    let chat = |question: &str| {
+        let system = json!({"role": "system", "content": "s".repeat(4_000)});
+        json!({"model": "m", "messages": [system, {"role": "user", "content": question}]})
+    };
+    let document = chat(&"d".repeat(3_000));
+    let fleet = Fleet::start(&[&tokens_of(&chat("")), &tokens_of(&document)]).await;
+    let waits = async || fleet.server.metric("prefixd_route_tokenizations_total").await.unwrap();
+    for question in ["Why?", "Who?", "How?"] {
+        fleet.ask_and_tokenize(CHAT, &chat(question)).await;
+    }
+    let earlier_waits = waits().await;
+    fleet.ask_and_tokenize(CHAT, &chat("When?")).await;
+    assert_eq!(waits().await, earlier_waits);
+    fleet.ask_and_tokenize(CHAT, &document).await;
+    assert_eq!(waits().await, earlier_waits + 1.0);
+}

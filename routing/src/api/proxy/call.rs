@@ -17,7 +17,7 @@ use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_pat
 use crate::router::waiting::{Client, Notes};
 use axum::http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, VIA};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, Version};
 use memchr::memmem;
 use prefixd_kinds::Kind;
 use prefixd_net::keys::{ClientId, Key, Right};
@@ -30,6 +30,7 @@ const POOL: HeaderName = HeaderName::from_static("x-prefixd-pool");
 pub(super) struct Call {
     pub(super) tenant: Arc<Tenant>,
     pub(super) method: Method,
+    pub(super) version: Version,
     /// Path and query, without the tenant.
     pub(super) uri: Uri,
     pub(super) pool: Option<String>,
@@ -60,7 +61,7 @@ impl Call {
         proxy: &Proxy,
     ) -> Result<Self, ProxyError> {
         let Proxy { router, config, .. } = proxy;
-        let Parts { method, uri: given, mut headers, .. } = head;
+        let Parts { method, version, uri: given, mut headers, .. } = head;
         // Any other error would let a stranger into the records of requests.
         if key.is_none() && config.requires_key {
             return Err(ProxyError::Unauthenticated);
@@ -114,6 +115,7 @@ impl Call {
         let call = Self {
             tenant,
             method,
+            version,
             uri,
             pool,
             administered,

@@ -13,6 +13,7 @@ pub(super) const REASON: HeaderName = HeaderName::from_static("x-prefixd-reason"
 pub(super) const ENGINE: HeaderName = HeaderName::from_static("x-prefixd-engine");
 const PREFILL_ENGINE: HeaderName = HeaderName::from_static("x-prefixd-prefill-engine");
 const ATTEMPTS: HeaderName = HeaderName::from_static("x-prefixd-attempts");
+const NGINX_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// Removes the headers that concern only the connection on which a message came.
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
@@ -31,6 +32,14 @@ pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
     for name in HOP_BY_HOP {
         headers.remove(name);
+    }
+}
+
+/// Tells NGINX to forward each piece of a response without a length at once. Many versions of NGINX send HTTP/1.0 by
+/// default. The response then has no chunks, and NGINX would withhold it until a buffer is full.
+pub(super) fn disable_buffering(headers: &mut HeaderMap) {
+    if !headers.contains_key(CONTENT_LENGTH) {
+        headers.entry(NGINX_BUFFERING).or_insert(HeaderValue::from_static("no"));
     }
 }
 

@@ -7,6 +7,7 @@
 mod tests;
 
 use crate::api::proxy::error::{ErrorForm, error_json};
+use crate::api::proxy::headers::disable_buffering;
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
 use crate::response::Form;
@@ -56,7 +57,7 @@ impl StreamFormat {
     }
 
     /// Responds before the exchange has a response. `headers` are added to the head.
-    pub(super) fn respond_early(self, exchange: BoxFuture<'static, Response>, headers: HeaderMap) -> Response {
+    pub(super) fn respond_early(self, exchange: BoxFuture<'static, Response>, mut headers: HeaderMap) -> Response {
         let pieces = async move {
             let response = exchange.await;
             let body = if self.matches(&response) { response.into_body() } else { self.error(response).await.into() };
@@ -64,8 +65,8 @@ impl StreamFormat {
         };
         let body = self.fill_silence(Body::from_stream(pieces.flatten_stream()), Instant::now());
         let own_headers = [(CONTENT_TYPE, self.content_type()), (CACHE_CONTROL, "no-cache")];
-        // NGINX would otherwise withhold the keep-alives from the next load balancer.
-        (headers, own_headers, [("x-accel-buffering", "no")], body).into_response()
+        disable_buffering(&mut headers);
+        (headers, own_headers, body).into_response()
     }
 
     /// Adds keep-alives to an engine's response. Engines send some events before the request leaves their queue.

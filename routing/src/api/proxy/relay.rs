@@ -48,6 +48,9 @@ pub(super) fn response(
         exchange.recorder.is_complete = true;
         return Response::from_parts(head, rest);
     }
+    if exchange.call.version == Version::HTTP_10 {
+        headers::disable_buffering(&mut head.headers);
+    }
     exchange.recorder.ticket = Some(ticket);
     let rest = rest.into_data_stream();
     let relay = Relay { first, rest, error: None, check: None, silent_since: None, route, exchange };

@@ -96,6 +96,22 @@ async fn passes_all_methods_and_bodies_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn nginx_is_told_not_to_buffer_a_stream() {
+    let mut site = Site::start(&["m"], &[]).await;
+    let mut client = tokio::net::TcpStream::connect(site.server.bound.extension["proxy"]).await.unwrap();
+    let body = r#"{"model": "m", "prompt": "a", "stream": true}"#;
+    let length = body.len();
+    let request = format!("POST /v1/completions HTTP/1.0\r\nx-test: 1\r\ncontent-length: {length}\r\n\r\n{body}");
+    client.write_all(request.as_bytes()).await.unwrap();
+    let pieces = site.arrival().await.stream().await;
+    pieces.send(Ok("data: 1\n\n".into())).await.unwrap();
+    drop(pieces);
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    assert!(response.contains("x-accel-buffering: no\r\n"), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn streams_both_ways_and_cancels_when_the_client_goes() {
     let mut site = Site::start(&["m"], &[("proxy_paths", "/upload")]).await;
     let (upload, body) = body_channel();

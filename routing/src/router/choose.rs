@@ -104,7 +104,7 @@ impl Router {
         };
         // A reload doesn't change the timeout of a request that already waits.
         let admission = self.admission.load_full();
-        let timeout = admission.timeout;
+        let timeout = request.client.max_wait(admission.timeout);
         if let Frontend::Picker { began, .. } = request.frontend {
             began.notify_one();
         }

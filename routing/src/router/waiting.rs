@@ -16,6 +16,10 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Headers in which agents and gateways name a session.
 pub(crate) const SESSION_HEADERS: [&str; 5] =
     ["x-session-id", "session-id", "session_id", "x-claude-code-session-id", "x-session-affinity"];
+/// Headers in which OpenAI's and Anthropic's SDKs announce their timeout, in seconds.
+const TIMEOUT_HEADERS: [&str; 2] = ["x-stainless-timeout", "x-stainless-read-timeout"];
+/// Longest announced timeout that isn't ignored.
+const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// Bytes of text between two hashed prefixes of an outline.
 const OUTLINE_BYTES: usize = 2 << 10;
 /// Maximum number of hashed prefixes of an outline. The rest of a longer prompt is assumed to be unshared.
@@ -57,13 +61,20 @@ impl AdmissionConfig {
             .find_map(&header)
             .filter(|name| !name.is_empty())
             .map(|name| xxh3_64(name.as_bytes()));
-        Client { id, priority, session, has_rivals: self.priority_header.is_some(), ..Client::default() }
+        let timeout = TIMEOUT_HEADERS.into_iter().filter_map(&header).filter_map(parse_timeout).min();
+        Client { id, priority, session, timeout, has_rivals: self.priority_header.is_some(), ..Client::default() }
     }
 
     /// The same for the headers of an HTTP request.
     pub(crate) fn http_client(&self, headers: &HeaderMap) -> Client {
         self.client(|name| headers.get(name)?.to_str().ok())
     }
+}
+
+/// Parses the value of a timeout header. SDKs send 0 or a word if they have no timeout.
+fn parse_timeout(value: &str) -> Option<Duration> {
+    let seconds = value.trim().parse().ok()?;
+    Duration::try_from_secs_f64(seconds).ok().filter(|timeout| !timeout.is_zero() && *timeout <= MAX_TIMEOUT)
 }
 
 /// Who sent a request, for the order of the queue.
@@ -75,6 +86,8 @@ pub(crate) struct Client {
     pub(super) priority: Option<u8>,
     /// Hash of its session header.
     pub(super) session: Option<u64>,
+    /// Time for which the client's SDK waits for a response, if the SDK announces it.
+    pub(crate) timeout: Option<Duration>,
     pub(super) weight: u16,
     /// See [`Claim::has_rivals`].
     pub(super) has_rivals: bool,
@@ -85,6 +98,15 @@ impl Client {
     pub(crate) fn with_key(self, key: &Key) -> Self {
         let priority = key.priority.into_iter().chain(self.priority).min();
         Self { id: key.client, priority, weight: key.weight, has_rivals: self.has_rivals || key.has_rivals, ..self }
+    }
+
+    /// The maximum wait in a queue with this timeout. It ends a tenth before the client's own timeout, so that the
+    /// client receives the refusal.
+    pub(super) fn max_wait(&self, queue_timeout: Duration) -> Duration {
+        match self.timeout {
+            Some(timeout) => queue_timeout.min(timeout - timeout / 10),
+            None => queue_timeout,
+        }
     }
 
     /// True if the engines probably refuse its key. Nothing about its request may then depend on the prompts of others.
@@ -149,6 +171,21 @@ pub(super) fn claim_of_size(tokens: u32, digest: u64) -> Claim {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wait_ends_before_an_announced_timeout() {
+        let limit = Duration::from_secs(100);
+        for announcing in TIMEOUT_HEADERS {
+            let max_wait = |value: &'static str| {
+                AdmissionConfig::default().client(|name| (name == announcing).then_some(value)).max_wait(limit)
+            };
+            assert_eq!(max_wait("20"), Duration::from_secs(18));
+            assert_eq!(max_wait("2.5"), Duration::from_millis(2_250));
+            for value in ["600", "0", "-1", "NOT_GIVEN", "None", "NaN", "inf", "1e19", "1e300"] {
+                assert_eq!(max_wait(value), limit, "{value}");
+            }
+        }
+    }
 
     #[test]
     fn a_header_cannot_exceed_the_priority_of_its_key() {

@@ -3,7 +3,7 @@
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::{Delivery, Exchange};
 use crate::api::proxy::prepare::prepare;
-use crate::api::proxy::response_start::{Preamble, ResponseStart};
+use crate::api::proxy::response_start::{Preamble, ResponseStart, head_delay};
 use crate::api::proxy::step::{HEALTH_INTERVAL, StepError};
 use crate::api::proxy::upload::Upload;
 use crate::engines::engine::EngineView;
@@ -98,7 +98,9 @@ impl Exchange {
             let transfer = if self.follows_failed_pull(&route) { Transfer::AfterFailedPull } else { Transfer::None };
             let step = prepare(&self.call, &route, body, transfer);
             let response = self.worker.send(step).await?;
-            ResponseStart::read(response, &mut ticket, Preamble::Passed).await
+            let age = Duration::from_micros(self.recorder.record.duration_us);
+            let max_delay = head_delay(self.call.client.timeout, age);
+            ResponseStart::read_within(response, &mut ticket, Preamble::Passed, max_delay).await
         };
         let result = tokio::select! {
             biased;

@@ -22,6 +22,15 @@ const MAX_PREAMBLE_BYTES: usize = 256 << 10;
 /// The same size for [`Preamble::Buffered`]. The Responses API repeats the instructions and the tools in two events.
 const MAX_BUFFERED_PREAMBLE_BYTES: usize = 4 << 20;
 
+/// Maximum time to withhold the response headers of a request that is `age` old. Some SDKs apply their `timeout` only
+/// to the headers, so the headers must arrive well before it.
+pub(super) fn head_delay(timeout: Option<Duration>, age: Duration) -> Duration {
+    match timeout {
+        Some(timeout) => HEAD_DELAY.min(timeout.saturating_sub(age) / 4),
+        None => HEAD_DELAY,
+    }
+}
+
 /// How to handle the events that precede the first token.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(super) enum Preamble {
@@ -44,13 +53,23 @@ pub(super) struct ResponseStart {
 impl ResponseStart {
     /// Reads a response up to its first token or error.
     pub(super) async fn read(response: Response, ticket: &mut Ticket, preamble: Preamble) -> Result<Self, StepError> {
+        Self::read_within(response, ticket, preamble, HEAD_DELAY).await
+    }
+
+    /// Like [`Self::read`], but withholds the headers for at most `max_delay`.
+    pub(super) async fn read_within(
+        response: Response,
+        ticket: &mut Ticket,
+        preamble: Preamble,
+        max_delay: Duration,
+    ) -> Result<Self, StepError> {
         let (head, rest) = response.into_parts();
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let form = Form::of(header(CONTENT_TYPE), header(CONTENT_ENCODING));
         ticket.begin_body(head.status.as_u16(), form);
         let is_stream = form != Form::Whole && head.status.is_success();
         let mut start = Self { head, first: VecDeque::new(), rest, signal: Signal::None };
-        let mut deadline = Instant::now() + if start.head.status.is_success() { HEAD_DELAY } else { PREAMBLE_DELAY };
+        let mut deadline = Instant::now() + if start.head.status.is_success() { max_delay } else { PREAMBLE_DELAY };
         let max_bytes = if preamble == Preamble::Buffered { MAX_BUFFERED_PREAMBLE_BYTES } else { MAX_PREAMBLE_BYTES };
         let mut bytes = 0;
         while let Ok(frame) = tokio::time::timeout_at(deadline, start.rest.frame()).await {

@@ -134,6 +134,14 @@ async fn a_request_is_refused_after_its_timeout_and_the_route_api_never_waits() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_request_is_refused_before_the_timeout_of_its_sdk() {
+    let (site, _running) = start_full(&[]).await;
+    let call = site.send("POST", "/v1/completions", &[super::JSON, ("x-stainless-timeout", "0.3")], prompt(2, 50_000));
+    wait_until("the request has ended", async || call.is_finished()).await;
+    assert_eq!(call.await.unwrap().status(), StatusCode::TOO_MANY_REQUESTS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn no_form_of_a_request_jumps_the_queue() {
     let (mut site, _running) = start_full(&[("admission_timeout", "200ms")]).await;
     let text = "word ".repeat(20_000);

@@ -74,14 +74,19 @@ impl Site {
         let site = Self::start(["", ""], [behavior.clone(), behavior], shared_queue(queue_timeout)).await;
         let clients_leave_at = Instant::now() + 90 * SECOND;
         for id in 10..26 {
-            tokio::spawn(timeout_at(clients_leave_at, site.stream(id, 4_000)));
+            tokio::spawn(timeout_at(clients_leave_at, site.stream_within(id, 4_000, Duration::MAX)));
             sleep(SECOND).await;
         }
         site
     }
 
-    /// Returns the stream for a prompt that fills most of a cache. Panics if the stream is silent for more than 30 s.
+    /// Returns the stream for a prompt that fills most of a cache. Panics if the stream is silent for more than 45 s.
     fn stream(&self, id: u64, answer_tokens: u32) -> impl Future<Output = String> + use<> {
+        self.stream_within(id, answer_tokens, 46 * SECOND)
+    }
+
+    /// The same with another limit for the silence.
+    fn stream_within(&self, id: u64, answer_tokens: u32, silence: Duration) -> impl Future<Output = String> + use<> {
         let prompt = random_text(&mut StdRng::seed_from_u64(id), 24_000);
         let body = json!({"model": MODEL, "prompt": prompt, "max_tokens": answer_tokens, "stream": true});
         let request =
@@ -90,10 +95,10 @@ impl Site {
         let proxy = self.node.addr.into();
         async move {
             let client = StreamingClient::default();
-            let response = timeout(31 * SECOND, client.send(&proxy, request)).await.unwrap().unwrap();
+            let response = timeout(silence, client.send(&proxy, request)).await.unwrap().unwrap();
             let mut pieces = response.into_body().into_data_stream();
             let mut text = String::new();
-            while let Some(piece) = timeout(31 * SECOND, pieces.next()).await.unwrap() {
+            while let Some(piece) = timeout(silence, pieces.next()).await.unwrap() {
                 text += &String::from_utf8_lossy(&piece.unwrap());
             }
             sleep(SECOND).await;
@@ -152,10 +157,26 @@ fn a_queued_stream_is_kept_alive_until_its_answer_or_its_refusal() {
         assert!(text.starts_with(": keep-alive") && text.contains("choices"), "{text}");
     });
     run(async |has_events| {
-        let site = Site::with_backlog(has_events, 40 * SECOND).await;
+        let site = Site::with_backlog(has_events, 50 * SECOND).await;
         let text = site.stream(0, 2).await;
         assert!(text.contains(r#"data: {"error""#) && text.contains("overloaded"), "{text}");
         assert_eq!(site.record(0).status, Some(429));
+    });
+}
+
+#[test]
+fn a_stream_that_waits_only_for_its_engine_gets_no_keep_alives() {
+    run(async |has_events| {
+        let behavior = Behavior { has_events, ..Behavior::default() };
+        let site = Site::start(["", ""], [behavior.clone(), behavior], AdmissionConfig::default()).await;
+        let clients_leave_at = Instant::now() + 70 * SECOND;
+        for id in 10..14 {
+            tokio::spawn(timeout_at(clients_leave_at, site.stream_within(id, 4_000, Duration::MAX)));
+            sleep(SECOND).await;
+        }
+        let text = site.stream_within(0, 2, Duration::MAX).await;
+        assert!(Instant::now() > clients_leave_at, "the stream hasn't waited");
+        assert!(text.contains("choices") && !text.contains("keep-alive"), "{text}");
     });
 }
 

@@ -128,6 +128,7 @@ impl Frontends<'_> {
             max_connections: self.config.max_connections(),
             read_timeout: timeout,
             response_timeout: self.settings.proxy_timeout,
+            keep_alive_delay: self.settings.keep_alive_delay,
             idle_timeout: IDLE_TIMEOUT,
             closing: self.lifecycle.closing.clone(),
             stopping: self.lifecycle.stopping.clone(),

@@ -29,7 +29,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Limit of the wait for an engine to start. It ends before the first keep-alive, so that the refusal has a status.
+/// Limit of the wait for an engine to start. It ends before keep-alives usually begin, so the refusal has a status.
 const MAX_START_WAIT: Duration = Duration::from_secs(25);
 /// Interval at which a request checks whether an engine has started.
 const START_POLL_US: u64 = 500_000;

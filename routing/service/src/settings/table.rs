@@ -48,6 +48,9 @@ prefixd_server::settings_table! {
         /// Maximum time that the proxy waits for an engine's response or for its next bytes. The proxy then returns
         /// status 504, or closes the connection if the response has started.
         proxy_timeout: Duration = "30m", parse::duration(ms(100)..=days(1));
+        /// Time after which a stream that waits in the queue or for a separate prefill receives keep-alives, so that
+        /// load balancers don't close its connection; 0 for no keep-alives.
+        keep_alive_delay: Duration = "45s", parse::duration(ms(0)..=days(1));
         /// File to which the proxy appends one JSON line per request, or `-` for standard output. The file is reopened
         /// every second, so you can rotate it by renaming it. Disabled by default.
         access_log: Option<PathBuf> = "", parse::optional(parse::path);

@@ -14,6 +14,7 @@ use crate::router::route::Route;
 use crate::router::ticket::{NO_RESPONSE, Ticket};
 use axum::body::Body;
 use prefixd_kinds::transfer::Transfer;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,6 +22,8 @@ use tokio::time::Instant;
 const MAX_PAUSE_WAIT: Duration = Duration::from_secs(45);
 /// Time that an engine may take to parse a request and show it in its metrics.
 const START_DELAY: Duration = Duration::from_secs(3);
+/// Time before an attempt from which prefixd is responsible for a part of the silence that a load balancer sees.
+const NOTICEABLE_WAIT: Duration = Duration::from_secs(5);
 
 /// Why another engine may succeed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -76,6 +79,7 @@ impl Exchange {
         let pull_body = self.keep_body_for_pull(&mut route, upload);
         self.recorder.attempt(&mut route);
         self.attempts += 1;
+        self.is_delayed.store(self.has_delayed(&route), Ordering::Relaxed);
         self.running_at = expected_running_at(&route);
         let mut prefilled = None;
         if route.prefill().is_some() {
@@ -123,6 +127,15 @@ impl Exchange {
             error => ProxyError::Engine(error.to_string()),
         });
         Box::new(Attempt { route, ticket, outcome, failure })
+    }
+
+    /// True if the request has waited in prefixd, or if this attempt or an earlier one involves a transfer.
+    fn has_delayed(&self, route: &Route) -> bool {
+        let record = &self.recorder.record;
+        let has_waited = Duration::from_micros(record.queue_us + record.choice_us) >= NOTICEABLE_WAIT;
+        let has_transfer = route.prefill().is_some() || route.pull().is_some();
+        let follows_failed_transfer = self.is_single_step;
+        has_waited || has_transfer || follows_failed_transfer
     }
 
     /// Waits until the step that answers the client is to be cancelled.

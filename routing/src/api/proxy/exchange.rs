@@ -11,6 +11,7 @@ use crate::router::request::EngineIds;
 use crate::router::route::Route;
 use prefixd_net::tls::ConnectionSlot;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use tokio::time::Instant;
 use tower::retry::budget::TpsBudget;
 
@@ -29,6 +30,8 @@ pub(super) struct Exchange {
     pub(super) suspects: Vec<Suspect>,
     /// True if no further attempt may have a separate prefill or a pull.
     pub(super) is_single_step: bool,
+    /// False while the request waits only for an engine, as it would without prefixd. It then gets no keep-alives.
+    pub(super) is_delayed: Arc<AtomicBool>,
     /// Key of the replica on which a pull has failed.
     pub(super) failed_puller: Option<Arc<str>>,
     /// The prefill engine and the decode engine of a second step that has failed.
@@ -93,6 +96,7 @@ impl Exchange {
             excluded: EngineIds::new(),
             suspects: Vec::new(),
             is_single_step: false,
+            is_delayed: Arc::new(AtomicBool::new(true)),
             failed_puller: None,
             failed_transfer: None,
             suspected_source: None,

@@ -11,7 +11,7 @@
 //! | send | `attempt`, `step` | the response up to its first token. After a failure, `retry` may route again |
 //! | observe | `relay` | the rest of the response, on its way to the client |
 //!
-//! From the third phase on, `keep_alive` prevents long silence on a stream.
+//! From the third phase on, `keep_alive` prevents long silence on a stream that prefixd delays.
 //!
 //! A `websocket` request takes a separate path after the first phase, and a browser's preflight (`cors`) before it.
 //!
@@ -88,6 +88,8 @@ pub struct ProxyConfig {
     pub read_timeout: Duration,
     /// Maximum wait for the next bytes of an engine's response.
     pub response_timeout: Duration,
+    /// Time from the arrival of a delayed stream to its first keep-alive; zero for no keep-alives.
+    pub keep_alive_delay: Duration,
     /// Maximum time for which a WebSocket may have no message.
     pub idle_timeout: Duration,
     /// Cancelled when the node is about to stop. Responses then ask their clients to use another connection.

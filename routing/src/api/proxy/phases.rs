@@ -5,7 +5,7 @@ use crate::api::proxy::attempt::{Attempt, Failure};
 use crate::api::proxy::call::Call;
 use crate::api::proxy::error::ProxyError;
 use crate::api::proxy::exchange::Exchange;
-use crate::api::proxy::keep_alive::{self, StreamFormat};
+use crate::api::proxy::keep_alive::{KeepAlives, StreamFormat};
 use crate::api::proxy::upload::{Received, Upload};
 use crate::api::proxy::{cors, headers, incoming, models, paths, relay};
 use crate::api::recorder::Phase;
@@ -22,13 +22,14 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use prefixd_kinds::Kind;
 use prefixd_net::keys::ClientId;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 use tower::retry::budget::Budget;
 
-/// Interval at which a request that is due for a keep-alive checks whether its body has been parsed.
-const PARSE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which a request that is due for a keep-alive checks whether it is a delayed stream.
+const KEEP_ALIVE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Exchange {
     /// Runs the phases of the request up to the head of its response.
@@ -44,19 +45,24 @@ impl Exchange {
             let listed = Box::pin(models::list(&self)).await;
             return self.answer(listed);
         }
-        let keep_alive_at = Instant::now() + keep_alive::DELAY;
+        let delay = self.worker.proxy.config.keep_alive_delay;
+        let keep_alives = KeepAlives::plan(delay, self.call.client.timeout, &self.call.headers);
         self.check_passed_key().await;
         match self.read(body).await {
-            Ok(received) => self.forward_with_keep_alives(received, keep_alive_at).await,
+            Ok(received) => self.forward_with_keep_alives(received, keep_alives).await,
             Err(error) => self.answer(Err(error)),
         }
     }
 
-    /// Runs the phases after reading. A stream that has no response at `keep_alive_at` receives its head early.
-    async fn forward_with_keep_alives(mut self: Box<Self>, received: Received, keep_alive_at: Instant) -> Response {
+    /// Runs the phases after reading. A stream that prefixd has delayed for long receives its head early.
+    async fn forward_with_keep_alives(
+        mut self: Box<Self>,
+        received: Received,
+        keep_alives: Option<KeepAlives>,
+    ) -> Response {
         let uri = self.call.uri.clone();
         let stream = Arc::clone(&self.recorder.notes.stream);
-        let format = || StreamFormat::of(uri.path(), *stream.get()?);
+        let is_delayed = Arc::clone(&self.is_delayed);
         let cors_headers = cors::headers_of_engines(&self);
         let mut exchange = Box::pin(async move {
             match self.forward(received).await {
@@ -65,19 +71,18 @@ impl Exchange {
             }
         });
         let early_head = async {
-            tokio::time::sleep_until(keep_alive_at).await;
-            while stream.get().is_none() {
-                tokio::time::sleep(PARSE_CHECK_INTERVAL).await;
+            let keep_alives = keep_alives?;
+            tokio::time::sleep_until(keep_alives.start).await;
+            while stream.get().is_none() || !is_delayed.load(Ordering::Relaxed) {
+                tokio::time::sleep(KEEP_ALIVE_CHECK_INTERVAL).await;
             }
-            Some((format()?, cors_headers.await.unwrap_or_default()))
+            let format = StreamFormat::of(uri.path(), *stream.get()?)?;
+            Some((keep_alives, format, cors_headers.await.unwrap_or_default()))
         };
         tokio::select! {
             biased;
-            response = &mut exchange => match format() {
-                Some(format) => format.keep_alive(response),
-                None => response,
-            },
-            Some((format, headers)) = early_head => format.respond_early(exchange, headers),
+            response = &mut exchange => response,
+            Some((keep_alives, format, headers)) = early_head => keep_alives.respond_early(format, exchange, headers),
         }
     }
 
@@ -180,7 +185,7 @@ impl Exchange {
         if self.has_crashed_engines(&route).await {
             return Err(ProxyError::CrashesEngines);
         }
-        // Keep-alives can't be inserted into a compressed stream.
+        // A compressed stream can neither be read nor follow keep-alives.
         if self.recorder.notes.stream.get().and_then(|field| StreamFormat::of(self.call.uri.path(), *field)).is_some() {
             self.call.headers.remove(ACCEPT_ENCODING);
         }

@@ -125,6 +125,7 @@ impl Cluster {
             max_connections: MAX_CONNECTIONS,
             read_timeout: READ_TIMEOUT,
             response_timeout: RESPONSE_TIMEOUT,
+            keep_alive_delay: Duration::from_secs(45),
             idle_timeout: RESPONSE_TIMEOUT,
             closing: CancellationToken::new(),
             stopping: CancellationToken::new(),

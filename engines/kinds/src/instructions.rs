@@ -39,13 +39,17 @@ pub const EXTENSION_INSTRUCTIONS: [&str; 4] =
 /// Header with the data-parallel rank that is to compute a request.
 pub const RANK_HEADER: &str = "x-data-parallel-rank";
 
+/// Header with a request's priority in vLLM. It overrides the field `priority`. Lower values go first, and the default
+/// is 0.
+pub const PRIORITY_HEADER: &str = "x-vllm-priority";
+
 /// Header with the prefill engine, for the proxy beside a decode engine.
 pub const PREFILL_HEADER: &str = "x-prefiller-host-port";
 /// Headers with which a router instructs an engine, or the proxy for prefill and decode beside it.
 pub const INSTRUCTION_HEADERS: [&str; 17] = [
     RANK_HEADER,
     PREFILL_HEADER,
-    "x-vllm-priority",
+    PRIORITY_HEADER,
     "x-encoder-hosts-ports",
     "x-data-parallel-host-port",
     "x-kv-cache-source-host-port",

@@ -29,11 +29,9 @@ pub struct PeerAddress {
 /// How an engine orders prefills.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum Scheduler {
-    /// By arrival, as far as is known.
+    /// By arrival among requests of the same priority, as far as is known.
     #[default]
     Arrival,
-    /// By [`crate::Profile::priority_header`].
-    Priority,
     /// The engine's own scheduler lets short prefills overtake long prefills.
     Own,
 }

@@ -43,7 +43,7 @@ const PROFILE: Profile = Profile {
         r#"--kv-events-config '{"enable_kv_cache_events":true,"endpoint":"tcp://*:0","replay_endpoint":"tcp://*:0"}'"#,
     )),
     tokenizer: Some(&tokenizer::VllmTokenizer),
-    priority_header: Some("x-vllm-priority"),
+    priority_header: Some(crate::instructions::PRIORITY_HEADER),
     native_paths: paths::NATIVE,
     admin_paths: paths::ADMIN,
     paths_ignoring_salt: &["/cohere/v2/chat"],

@@ -216,8 +216,8 @@ pub struct Claim {
     pub pool: u64,
     /// Hash of the client's API key.
     pub client: u64,
-    /// Requests with a higher priority are admitted first.
-    pub priority: u8,
+    /// Requests with a higher priority are admitted first. An ordinary request has 0, and the maximum is 255.
+    pub priority: i32,
     /// The client's share of a saturated pool, relative to other clients; 0 counts as 1.
     pub weight: u16,
     /// True if the request can be held.

@@ -1,7 +1,7 @@
 //! Shortest prefill first, with aging. See docs/queue-requests.md.
 //!
 //! Each prompt has a *deadline*: its arrival, plus a delay that grows with the time that its prefill takes. The
-//! earliest deadline goes first, both in the router's queue and in an engine that schedules by priority.
+//! earliest deadline goes first in the router's queue.
 
 /// Time for which a prompt can be overtaken, as a multiple of the time for its prefill.
 const DELAY_FACTOR: f64 = 20.0;

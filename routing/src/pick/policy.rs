@@ -38,7 +38,7 @@ impl Policy {
         }
     }
 
-    /// True if requests are sent as a load balancer would: without the queue, priorities and pulls.
+    /// True if requests are sent as a load balancer would: without the queue, raised priorities and pulls.
     pub fn is_simple(self) -> bool {
         self != Self::LowestCost
     }

@@ -59,7 +59,7 @@ pub(super) struct Waiting {
     replicas_digest: u64,
     pool: u64,
     client: u64,
-    priority: u8,
+    priority: i32,
     digest: u64,
     /// When the request arrived.
     pub(super) since_us: u64,

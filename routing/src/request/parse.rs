@@ -49,7 +49,6 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ParseMemory>) -> Optio
         returns_text: ECHO_FIELDS.iter().any(|name| may_be_true(&mut fields, name)),
         has_transfer_params: fields.has("kv_transfer_params"),
         has_request_id: fields.has("request_id"),
-        has_priority: fields.has("priority"),
         is_background: may_be_true(&mut fields, "background"),
         has_several_answers: !matches!(answers, Ok(None | Some(1))) || may_be_true(&mut fields, "use_beam_search"),
         answers: answers.ok().flatten().unwrap_or(0),

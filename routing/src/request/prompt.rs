@@ -61,8 +61,6 @@ pub(crate) struct Prompt {
     pub(crate) has_transfer_params: bool,
     /// True if the body names its request.
     pub(crate) has_request_id: bool,
-    /// True if a trusted client has set a priority.
-    pub(crate) has_priority: bool,
     /// True if the engine is to answer in the background.
     pub(crate) is_background: bool,
     /// True if the engine generates more than one answer for a sequence.

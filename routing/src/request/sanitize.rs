@@ -11,7 +11,7 @@ use bytes::Bytes;
 use memchr::{memchr2, memmem};
 use prefixd_kinds::instructions::{EXTENSION_INSTRUCTIONS, Field, INSTRUCTIONS};
 use prefixd_net::keys;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// Beginning of the cache salts that prefixd sets.
 const SALT_PREFIX: &str = "prefixd-";
@@ -42,6 +42,8 @@ pub(crate) struct Rules {
     pub(crate) is_author: Option<IsAuthor>,
     /// True if a stored response of an unknown client is refused.
     pub(crate) requires_author: bool,
+    /// Receives the field `priority` of the body, whether or not the field is removed.
+    pub(crate) priority: Option<Arc<OnceLock<i32>>>,
     /// Fields that the router sets, overriding the client's values.
     pub(crate) fields: Vec<Field>,
 }
@@ -51,7 +53,7 @@ pub(crate) struct Rules {
 pub(crate) enum Violation {
     #[error("a JSON body must be encoded in UTF-8")]
     NotUtf8,
-    #[error("an id, the cache salt or session_params is longer than 16 KiB")]
+    #[error("an id, the priority, the cache salt or session_params is longer than 16 KiB")]
     LongField,
     #[error("cache_salt must not begin with {SALT_PREFIX:?}")]
     ReservedSalt,
@@ -142,6 +144,7 @@ enum Action {
 /// The fields whose value decides.
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Examined {
+    Priority,
     Salt,
     /// A session of SGLang is part of the prompt, so the field is refused instead of removed.
     Session,
@@ -158,6 +161,7 @@ impl Rules {
 
     fn action(&self, scope: Scope, name: &str) -> Action {
         match name {
+            "priority" if scope == Scope::Body && self.priority.is_some() => Action::Examine(Examined::Priority),
             _ if self.removes_instructions && scope.instructions().contains(&name) => Action::Remove,
             _ if !matches!(scope, Scope::Body | Scope::Parameters) => Action::Keep,
             _ if self.fields.iter().any(|(field, _)| *field == name) => Action::Remove,
@@ -355,6 +359,16 @@ impl Sanitizer {
         let value = self.pending[self.mark..].trim_ascii_start().strip_prefix(b":").unwrap_or_default();
         let text: String = serde_json::from_slice(value).unwrap_or_default();
         match field {
+            Examined::Priority => {
+                // vLLM also accepts `10.0` and `"10"`.
+                let number: Option<f64> = serde_json::from_slice(value).ok().or_else(|| text.parse().ok());
+                if let Some(number) = number
+                    && let Some(priority) = &self.rules.priority
+                {
+                    priority.get_or_init(|| number as i32);
+                }
+                Ok(!self.rules.removes_instructions)
+            }
             Examined::Salt if self.rules.salt.is_some() => {
                 let is_list = value.trim_ascii_start().starts_with(b"[");
                 self.client_salt =

@@ -213,7 +213,7 @@ impl Router {
     }
 
     fn build_route(&self, resolved: &Resolved<'_>, selection: Selection, records: PromptRecords) -> Route {
-        let priority = self.engine_priority(resolved, &selection);
+        let priority = self.engine_priority(resolved.request.client, &selection.claim);
         Route::new(selection, summary(resolved), priority, records)
     }
 
@@ -302,7 +302,7 @@ impl Router {
             digest: need.digest ^ client.id.0 ^ round.nonce,
             pool: xxh3_64_with_seed(model.as_bytes(), xxh3_64(resolved.pool_name().as_bytes())),
             client: client.id.0,
-            priority: client.priority.unwrap_or(0),
+            priority: self.queue_priority(client, candidates),
             weight: client.weight,
             has_rivals: client.has_rivals,
             may_wait: admission.is_enabled && is_tolerated && !request.is_retry && !admission.stopping.is_cancelled(),

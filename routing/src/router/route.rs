@@ -42,8 +42,8 @@ pub struct Route {
     /// The engine's token ids of the whole prompt, if the caller wants them and they are known.
     pub token_ids: Option<Arc<[u32]>>,
     pub(crate) summary: RequestSummary,
-    /// Priority for the engine's scheduler, if prefixd orders its prefills. The lowest value runs first.
-    pub(super) priority: Option<u64>,
+    /// Priority for the engine's scheduler, unless the request is an ordinary one. The lowest value runs first.
+    pub(crate) priority: Option<i32>,
     /// False if the engine was known to have a problem before it received the request.
     pub(crate) was_engine_healthy: bool,
     /// The best candidates with their costs.
@@ -102,7 +102,7 @@ impl Route {
     pub(super) fn new(
         selection: Selection,
         summary: RequestSummary,
-        priority: Option<u64>,
+        priority: Option<i32>,
         records: PromptRecords,
     ) -> Self {
         Self {

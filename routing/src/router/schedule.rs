@@ -1,11 +1,10 @@
-//! Applies the order of [`crate::pick::order`] to a route, as the priority that its engine receives.
+//! Decides how prefixd orders the requests of an engine: by holding long prompts, and by priorities.
 
 use crate::engines::pool::Replica;
-use crate::pick::order::deadline_us;
-use crate::pick::{Order, Policy};
+use crate::pick::{Claim, Order, Policy};
 use crate::router::Router;
-use crate::router::resolve::Resolved;
-use crate::router::selection::Selection;
+use crate::router::select::Candidates;
+use crate::router::waiting::Client;
 use prefixd_kinds::settings::Scheduler;
 
 /// How the prefills of a replica are ordered.
@@ -16,7 +15,6 @@ pub(super) fn order_of(replica: &Replica) -> Order {
         _ if replica.slots > 0 => Order::Unchanged,
         Scheduler::Own => Order::Unchanged,
         Scheduler::Arrival => Order::Held,
-        Scheduler::Priority => Order::Priority,
     }
 }
 
@@ -26,23 +24,22 @@ impl Router {
         self.admission().is_enabled && !policy.is_simple()
     }
 
-    /// The priority of a request in the replica that computes its prompt: its deadline in milliseconds of cluster time.
-    /// `None` if prefixd leaves the order to the engine or to the client.
-    pub(super) fn engine_priority(&self, resolved: &Resolved<'_>, selection: &Selection) -> Option<u64> {
-        let replica = selection.computing();
-        let claim = &selection.claim;
-        let has_own_priority =
-            resolved.prompt.as_ref().is_some_and(|prompt| prompt.has_priority || prompt.is_background);
-        if !self.orders_prefills(claim.policy) || order_of(replica) == Order::Unchanged || has_own_priority {
-            return None;
+    /// The [`Claim::priority`] of a client's request. The value that the client has addressed to the engine counts only
+    /// if the scale of the candidates is known: SGLang's direction, for example, depends on its settings.
+    pub(super) fn queue_priority(&self, client: Client, candidates: &Candidates) -> i32 {
+        let has_known_scale = || candidates.all().all(|one| one.engine.kind().profile().priority_header.is_some());
+        match client.engine_priority {
+            Some(asked) if has_known_scale() => client.priority_after_asking(asked, self.pools.config().trusts_clients),
+            _ => client.priority.unwrap_or(0),
         }
-        let now_us = self.index().now_us;
-        let mut ledger = resolved.tenant.ledger.lock();
-        let start_us = ledger.deadline_start_us(now_us, &replica.key, claim);
-        if ledger.has_precedence(now_us, &replica.key, claim) {
-            return Some(start_us / 1_000);
-        }
-        let us_per_token = ledger.token_time_of_pool(now_us, &replica.key);
-        Some(deadline_us(start_us, selection.uncached_tokens, us_per_token) / 1_000)
+    }
+
+    /// The priority that prefixd gives an engine, on the engine's scale. An ordinary request gets none, so it ranks
+    /// like a request of the engine's other clients.
+    pub(super) fn engine_priority(&self, client: Client, claim: &Claim) -> Option<i32> {
+        let is_forwarded = client.engine_priority.is_some() && self.pools.config().trusts_clients;
+        let goes_last = claim.priority < 0;
+        let goes_first = claim.priority > 0 && self.orders_prefills(claim.policy);
+        (!is_forwarded && (goes_first || goes_last)).then(|| claim.priority.saturating_neg())
     }
 }

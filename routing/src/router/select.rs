@@ -468,7 +468,6 @@ impl Candidates {
             estimates,
             assigned,
             best_candidate_tokens: described.iter().map(|candidate| candidate.cached_tokens).max().unwrap_or(0),
-            uncached_tokens: choice.uncached,
             claim: request.claim,
         })
     }

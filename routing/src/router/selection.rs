@@ -22,8 +22,6 @@ pub(super) struct Selection {
     pub(super) assigned: Assigned,
     /// The most tokens of the prompt that any candidate has cached.
     pub(super) best_candidate_tokens: u32,
-    /// Tokens that the ledger expects to be computed. It counts the prompts in flight as cached.
-    pub(super) uncached_tokens: u32,
     pub(super) claim: Claim,
 }
 

@@ -5,6 +5,7 @@ use crate::engines::client_keys::Validity;
 use crate::pick::{Claim, HashedPrefix, Policy, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
 use axum::http::{HeaderMap, HeaderName};
+use prefixd_kinds::instructions::PRIORITY_HEADER;
 use prefixd_net::keys::{ClientId, Key};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -26,6 +27,8 @@ const OUTLINE_BYTES: usize = 2 << 10;
 const MAX_OUTLINE: usize = 1_024;
 /// Maximum number of tokens of a request without an outline that needs no reservation.
 const MAX_UNRESERVED_TOKENS: u32 = 1_024;
+/// The highest priority in the queue.
+const MAX_PRIORITY: i32 = 255;
 /// The name that stands for all pools.
 const ALL_POOLS: &str = "*";
 
@@ -55,14 +58,16 @@ impl AdmissionConfig {
     pub(crate) fn client<'h>(&self, header: impl Fn(&str) -> Option<&'h str>) -> Client {
         let id = ClientId::of_headers(header("authorization"), header("x-api-key"));
         let priority = self.priority_header.as_ref().and_then(|name| header(name.as_str())?.trim().parse().ok());
-        let priority = priority.map(|given: u64| given.min(255) as u8);
+        let priority = priority.map(|given: i64| given.clamp((-MAX_PRIORITY).into(), MAX_PRIORITY.into()) as i32);
+        let engine_priority = header(PRIORITY_HEADER).and_then(|value| value.trim().parse().ok());
         let session = SESSION_HEADERS
             .into_iter()
             .find_map(&header)
             .filter(|name| !name.is_empty())
             .map(|name| xxh3_64(name.as_bytes()));
         let timeout = TIMEOUT_HEADERS.into_iter().filter_map(&header).filter_map(parse_timeout).min();
-        Client { id, priority, session, timeout, has_rivals: self.priority_header.is_some(), ..Client::default() }
+        let has_rivals = self.priority_header.is_some();
+        Client { id, priority, engine_priority, session, timeout, has_rivals, ..Client::default() }
     }
 
     /// The same for the headers of an HTTP request.
@@ -83,7 +88,10 @@ pub(crate) struct Client {
     pub(crate) id: ClientId,
     /// Whether the engines accept the request's key, if the proxy passes the key through.
     pub(crate) passed_key: Option<Validity>,
-    pub(super) priority: Option<u8>,
+    /// The priority from its key and from `--priority-header`. Higher values go first.
+    pub(super) priority: Option<i32>,
+    /// The priority that it has addressed to the engine, in vLLM's header or in the body. Lower values go first.
+    pub(super) engine_priority: Option<i32>,
     /// Hash of its session header.
     pub(super) session: Option<u64>,
     /// Time for which the client's SDK waits for a response, if the SDK announces it.
@@ -96,8 +104,23 @@ pub(crate) struct Client {
 impl Client {
     /// Applies a key of the token file. A header can only lower the priority of a key that has one.
     pub(crate) fn with_key(self, key: &Key) -> Self {
-        let priority = key.priority.into_iter().chain(self.priority).min();
+        let priority = key.priority.map(i32::from).into_iter().chain(self.priority).min();
         Self { id: key.client, priority, weight: key.weight, has_rivals: self.has_rivals || key.has_rivals, ..self }
+    }
+
+    /// Adds the field `priority` that the sanitizer has found in the body. As in vLLM, the header overrides the field.
+    pub(crate) fn with_body_priority(self, field: &OnceLock<i32>) -> Self {
+        Self { engine_priority: self.engine_priority.or(field.get().copied()), ..self }
+    }
+
+    /// The priority in the queue of a request that asks the engine for a priority, where lower values go first. Any
+    /// client may go last. Only a trusted client may go first, and not ahead of the priority that it was given.
+    pub(super) fn priority_after_asking(&self, asked: i32, is_trusted: bool) -> i32 {
+        let may_ask = asked > 0 || asked < 0 && is_trusted;
+        if !may_ask {
+            return self.priority.unwrap_or(0);
+        }
+        asked.saturating_neg().min(self.priority.unwrap_or(MAX_PRIORITY))
     }
 
     /// The maximum wait in a queue with this timeout. It ends a tenth before the client's own timeout, so that the
@@ -184,6 +207,22 @@ mod tests {
             for value in ["600", "0", "-1", "NOT_GIVEN", "None", "NaN", "inf", "1e19", "1e300"] {
                 assert_eq!(max_wait(value), limit, "{value}");
             }
+        }
+    }
+
+    #[test]
+    fn any_client_may_go_last_and_only_a_trusted_client_first() {
+        for (given, asked, is_trusted, expected) in [
+            (None, 10, false, -10),
+            (Some(5), 10, false, -10),
+            (None, -10, false, 0),
+            (Some(5), 0, false, 5),
+            (None, -10, true, 10),
+            (Some(5), -10, true, 5),
+            (None, i32::MIN, true, MAX_PRIORITY),
+        ] {
+            let client = Client { priority: given, ..Client::default() };
+            assert_eq!(client.priority_after_asking(asked, is_trusted), expected, "{given:?} {asked} {is_trusted}");
         }
     }
 

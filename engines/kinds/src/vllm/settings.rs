@@ -29,8 +29,7 @@ pub(super) fn scheduler(pages: &Pages) -> Option<Scheduler> {
     let shares_steps = config.long_prefill_token_threshold.0 > Some(0);
     Some(match config.policy.0.as_deref() {
         _ if shares_steps => Scheduler::Own,
-        None | Some("fcfs") => Scheduler::Arrival,
-        Some("priority") => Scheduler::Priority,
+        None | Some("fcfs" | "priority") => Scheduler::Arrival,
         Some(_) => Scheduler::Own,
     })
 }
@@ -55,7 +54,7 @@ mod tests {
     fn reads_the_scheduler() {
         for (config, expected) in [
             (json!({"policy": "fcfs", "long_prefill_token_threshold": 0}), Scheduler::Arrival),
-            (json!({"policy": "priority"}), Scheduler::Priority),
+            (json!({"policy": "priority"}), Scheduler::Arrival),
             (json!({"policy": "priority", "long_prefill_token_threshold": 512}), Scheduler::Own),
             (json!({"policy": "shortest"}), Scheduler::Own),
             (json!(7), Scheduler::Arrival),

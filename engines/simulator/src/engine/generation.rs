@@ -98,7 +98,7 @@ impl Generation {
     }
 
     /// Adds the request to the scheduler's queue.
-    pub fn submit(&self, priority: u64, source: Source) {
+    pub fn submit(&self, priority: i32, source: Source) {
         self.engine.batch.lock().scheduler.submit(Sequence {
             request: self.number,
             prompt_tokens: self.prompt_tokens.max(1) as u64,

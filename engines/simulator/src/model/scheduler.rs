@@ -26,7 +26,7 @@ pub struct Sequence {
     /// `None` for the base model.
     pub adapter: Option<Arc<str>>,
     /// Lower values go first, if the engine has priorities.
-    pub priority: u64,
+    pub priority: i32,
     /// Where to get the blocks that the GPUs lack.
     pub source: Source,
     /// True if the memory stays allocated for a decode engine, until [`Scheduler::remove`].

@@ -60,11 +60,11 @@ prefixd_server::settings_table! {
     }
     "Router: queue" {
         /// Hold requests while that helps other keys, shorter prompts or conversations that would be evicted. If
-        /// disabled, each request is sent at once and without a priority.
+        /// disabled, each request is sent at once.
         queue: bool = "true", parse::switch, Always;
         /// Maximum time that a request waits in the queue before it is rejected with status 429.
         admission_timeout: Duration = "9m", parse::duration(ms(100)..=days(1)), Always;
-        /// Header that carries a request's priority, from 0 to 255. Requests with a higher priority are admitted first.
+        /// Header that carries a request's priority, from -255 to 255. Requests with a higher priority go first.
         /// Set this only if the token file limits the priorities, or your gateway removes the clients' header.
         priority_header: Option<HeaderName> = "", parse::optional(header_name), Always;
         /// Reject requests with status 429 when every engine has this many waiting requests; 0 for no limit.

@@ -19,7 +19,7 @@ use prefixd_net::keys::ClientId;
 use prefixd_proto::ext_proc::processing_request::Request;
 use prefixd_proto::ext_proc::processing_response::Response;
 use prefixd_proto::ext_proc::{BodySendMode, HttpHeaders, ProcessingRequest, ProtocolConfiguration};
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -51,6 +51,8 @@ pub(super) struct PickerStream {
     recorder: Box<Recorder>,
     body: RequestBody,
     sanitizer: Sanitizer,
+    /// The field `priority`, once the sanitizer has seen it.
+    body_priority: Arc<OnceLock<i32>>,
     /// Size of the body, according to the headers.
     content_length: usize,
     client: Client,
@@ -92,6 +94,8 @@ impl PickerStream {
     ) -> Self {
         let body = router.new_body(ClientId::of_tenant(&tenant));
         let trusts_clients = router.pools().config().trusts_clients;
+        let body_priority = Arc::new(OnceLock::new());
+        let priority = Some(Arc::clone(&body_priority));
         Self {
             router,
             tenant,
@@ -105,7 +109,8 @@ impl PickerStream {
             path: String::new(),
             authorization: None,
             reserved_headers: messages::reserved_headers(None, trusts_clients),
-            sanitizer: Sanitizer::new(Rules { removes_instructions: !trusts_clients, ..Rules::default() }),
+            sanitizer: Sanitizer::new(Rules { removes_instructions: !trusts_clients, priority, ..Rules::default() }),
+            body_priority,
             recorder: Box::new(Recorder::without_journal()),
             body,
             content_length: 0,
@@ -167,8 +172,9 @@ impl PickerStream {
         self.reserved_headers = messages::reserved_headers(Some(headers), trusts_clients);
         // The picker doesn't know who owns an id. An engine would replace or abort another client's response.
         if !trusts_clients && api_of_path(&self.path) == Api::Responses {
-            self.sanitizer =
-                Sanitizer::new(Rules { removes_instructions: true, removes_response_id: true, ..Rules::default() });
+            let priority = Some(Arc::clone(&self.body_priority));
+            let rules = Rules { removes_instructions: true, removes_response_id: true, priority, ..Rules::default() };
+            self.sanitizer = Sanitizer::new(rules);
         }
         if self.modes.are_announced && self.modes.echoes_response() && !self.is_dry_run {
             *self.recorder = Recorder::for_gateway(headers, &self.tenant, self.router.journal());
@@ -308,7 +314,7 @@ impl PickerStream {
             is_dry_run: self.is_dry_run,
             is_single_step: false,
             is_retry: false,
-            client: self.client,
+            client: self.client.with_body_priority(&self.body_priority),
         }
     }
 

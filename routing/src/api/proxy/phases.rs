@@ -23,7 +23,7 @@ use axum::response::Response;
 use prefixd_kinds::Kind;
 use prefixd_net::keys::ClientId;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 use tower::retry::budget::Budget;
@@ -131,7 +131,9 @@ impl Exchange {
             return Ok(Received { head, rest: None });
         }
         let is_gzip = self.call.take_gzip_coding()?;
-        let rules = self.call.body_rules();
+        let priority = Arc::new(OnceLock::new());
+        let mut rules = self.call.body_rules();
+        rules.priority = Some(Arc::clone(&priority));
         let may_change_length = is_gzip || rules.add_fields();
         let protection = if self.call.client.is_doubtful() { Weak::new() } else { Arc::downgrade(&self.protection) };
         let pieces = incoming::pieces(body, is_gzip, rules, proxy.config.read_timeout, protection);
@@ -146,6 +148,7 @@ impl Exchange {
             Ok::<_, ProxyError>(())
         };
         tokio::time::timeout(proxy.config.response_timeout, read).await.map_err(|_| ProxyError::BodyTimeout)??;
+        self.call.client = self.call.client.with_body_priority(&priority);
         if may_change_length {
             self.call.headers.remove(CONTENT_LENGTH);
             if received.is_complete() {

@@ -51,6 +51,13 @@ pub(super) fn prepare(call: &Call, route: &Route, body: Body, transfer: Transfer
     {
         fields.push(field(name, &rank));
     }
+    // The APIs for embeddings and scores don't read the header.
+    if let Some(priority) = route.priority.filter(|priority| *priority > 0)
+        && route.summary.api == Api::Other
+        && engine.kind().profile().priority_header.is_some()
+    {
+        fields.push(field("priority", &priority));
+    }
     if !matches!(transfer, Transfer::None) {
         request.headers_mut().remove(ACCEPT_ENCODING);
         fields.extend(transfer.fields(route.summary.api, route.summary.has_transfer_params));

@@ -20,7 +20,7 @@ pub(super) struct AcceptedRequest {
     engine: Arc<Engine>,
     pub(super) generation: Generation,
     transfer: Transfer,
-    priority: u64,
+    priority: i32,
     answer_tokens: usize,
     is_awaiting_blocks: bool,
     /// When a transfer that hung has continued.
@@ -28,7 +28,7 @@ pub(super) struct AcceptedRequest {
 }
 
 impl AcceptedRequest {
-    pub(super) fn new(engine: Arc<Engine>, api: Api, task: Task, transfer: Transfer, priority: u64) -> Self {
+    pub(super) fn new(engine: Arc<Engine>, api: Api, task: Task, transfer: Transfer, priority: i32) -> Self {
         let answer_tokens = task.answer_tokens;
         let generation = Generation::new(Arc::clone(&engine.base), api, task);
         let is_awaiting_blocks = engine.is_sglang();

@@ -1,7 +1,7 @@
 //! The queue at all frontends, before one engine whose cache has room for one large conversation.
 
 use super::reload::reload;
-use super::site::{SELF_ORDERING_MODEL, Site, json};
+use super::site::{SGLANG_MODEL, Site, json};
 use crate::gateway::{body, part, post_json, process};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -178,46 +178,39 @@ async fn a_reload_that_turns_the_queue_off_releases_its_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_old_request_does_not_overtake_in_the_engine_what_the_queue_has_put_first() {
-    let mut site = Site::start(&["m"], &[("priority_header", "x-priority")]).await;
-    // A priority removes the part of the deadline that depends on the length.
-    let headers = [super::JSON, ("x-priority", "9")];
-    let running = fill(&mut site, &headers).await;
-    let _old = site.send("POST", "/v1/completions", &headers, prompt(2, 50_000));
-    wait_until("the request waits", async || site.server.metric(WAITING).await == Some(1.0)).await;
-    let new = site.send("POST", "/v1/completions", &headers, prompt(3, 100));
-    let first = site.arrival().await;
-    new.abort();
-    finish(&site, running).await;
-    let second = site.arrival().await;
-    let deadlines: [u64; 2] =
-        [first, second].map(|arrival| arrival.request.headers()["x-vllm-priority"].to_str().unwrap().parse().unwrap());
-    assert!(deadlines.is_sorted(), "{deadlines:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_queue_can_be_turned_off() {
-    for (flags, has_priority) in [(&[][..], true), (&[("queue", "false")], false)] {
-        let mut site = Site::start(&["m"], flags).await;
-        let _call = send(&site, 1, 100);
-        assert_eq!(site.arrival().await.request.headers().contains_key("x-vllm-priority"), has_priority);
+async fn vllm_gets_priorities_on_the_scale_of_its_other_clients() {
+    let mut site = Site::start(&["m", SGLANG_MODEL], &[("priority_header", "x-priority")]).await;
+    for (model, header, field, expected) in [
+        ("m", None, None, None),
+        ("m", Some(("x-priority", "9")), None, Some("-9")),
+        ("m", Some(("x-priority", "-3")), None, Some("3")),
+        ("m", Some(("x-priority", "9")), Some(10), Some("10")),
+        ("m", Some(("x-vllm-priority", "4")), Some(10), Some("4")),
+        ("m", Some(("x-vllm-priority", "-4")), None, None),
+        ("m", None, Some(-10), None),
+        (SGLANG_MODEL, None, Some(10), None),
+    ] {
+        let body = serde_json::json!({"model": model, "prompt": "a", "priority": field}).to_string();
+        let call = site.send("POST", "/v1/completions", header.as_slice(), body);
+        let mut arrival = site.arrival().await;
+        let sent = arrival.request.headers().get("x-vllm-priority").map(|value| value.to_str().unwrap());
+        assert_eq!(sent, expected, "{model} {header:?} {field:?}");
+        assert!(!String::from_utf8_lossy(&arrival.body().await).contains("priority"));
+        arrival.answer(StatusCode::OK).await;
+        call.await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_engine_with_its_own_order_is_left_alone() {
-    let mut site = Site::start(&[SELF_ORDERING_MODEL], &[]).await;
-    let until_settings_are_read = async {
-        loop {
-            let _call = site.chat(SELF_ORDERING_MODEL, &[]);
-            let arrival = site.arrival().await;
-            if !arrival.request.headers().contains_key("x-vllm-priority") {
-                break;
-            }
-            arrival.answer(StatusCode::OK).await;
-        }
-    };
-    tokio::time::timeout(super::TIMEOUT, until_settings_are_read).await.unwrap();
+async fn without_the_queue_a_request_can_only_go_last() {
+    let mut site = Site::start(&["m"], &[("priority_header", "x-priority"), ("queue", "false")]).await;
+    for (priority, has_header) in [("9", false), ("-9", true)] {
+        let call = site.chat("m", &[("x-priority", priority)]);
+        let arrival = site.arrival().await;
+        assert_eq!(arrival.request.headers().contains_key("x-vllm-priority"), has_header);
+        arrival.answer(StatusCode::OK).await;
+        call.await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

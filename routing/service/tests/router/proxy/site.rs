@@ -25,8 +25,6 @@ const PEER_METRICS: &str = "vllm:kv_offload_tiering_active_promotion_jobs{tier=\
 
 /// A model without a limit of its context.
 pub const LONG_MODEL: &str = "long";
-/// A model whose engine lets short prefills pass by itself.
-pub const SELF_ORDERING_MODEL: &str = "self-ordering";
 /// Models whose engines have the tier `p2p`: at their own address, at that of a stranger, and without telling where.
 pub const PEER_MODELS: [&str; 3] = ["peer", "foreign-peer", "silent-peer"];
 /// A model whose engine accepts only the key `secret`.
@@ -171,14 +169,6 @@ fn start_engine(model: &'static str) -> StubEngine {
     }
     stub.set_page("/metrics", base_metrics(model));
     stub.route("/v1/models", get(move |headers| list_models(model, headers)));
-    if model == SELF_ORDERING_MODEL {
-        let scheduler = json!({"long_prefill_token_threshold": 512});
-        let settings = json!({"vllm_config": {"scheduler_config": scheduler}}).to_string();
-        let describe = async move |uri: axum::http::Uri| {
-            if uri.query() == Some("config_format=json") { Ok(settings) } else { Err(StatusCode::NOT_FOUND) }
-        };
-        stub.route("/server_info", get(describe));
-    }
     if PEER_MODELS[..2].contains(&model) {
         let host = if model == PEER_MODELS[0] { "127.0.0.1" } else { "192.0.2.1" };
         let tiers = json!({"secondary_tiers": [{"type": "p2p", "host": host, "port": stub.address.port()}]});

@@ -213,15 +213,13 @@ fn order(order: Order) -> wire::Order {
     match order {
         Order::Unchanged => wire::Order::Unchanged,
         Order::Held => wire::Order::Held,
-        Order::Priority => wire::Order::Priority,
     }
 }
 
 fn read_order(order: wire::Order) -> Order {
     match order {
         wire::Order::Unchanged => Order::Unchanged,
-        wire::Order::Held => Order::Held,
-        wire::Order::Priority => Order::Priority,
+        wire::Order::Held | wire::Order::Priority => Order::Held,
     }
 }
 
@@ -389,7 +387,7 @@ mod tests {
                 pull: Pull { tokens: 5, time_us: 6 },
                 slots: Slots { count: 4, has_previous_turn: true, must_load_model: false },
                 capacity_tokens: 3,
-                order: Order::Priority,
+                order: Order::Held,
             };
             assert_eq!(read_candidate(candidate(&one)), one);
         }

@@ -2,7 +2,6 @@
 
 use crate::pick::capacity::Outlook;
 use crate::pick::input::{Pull, Request, Role};
-use crate::pick::order::Overtaken;
 use crate::pick::popularity::PopularPrefix;
 use crate::pick::tuning::Tuning;
 
@@ -59,8 +58,8 @@ pub(super) struct Terms {
     pub(super) slot_wait: f64,
     /// Tokens that the replica must compute before it starts this prompt.
     pub(super) queued: f64,
-    /// The prompts that this request would delay.
-    pub(super) overtaken: Overtaken,
+    /// Number of the held prompts that this request would delay.
+    pub(super) overtaken_prompts: f64,
     /// Prompt tokens that the replica must compute, plus the equivalent cost of the tokens that it must load.
     pub(super) uncached: f64,
     /// Tokens that the replica would pull instead of computing.
@@ -86,8 +85,7 @@ impl Terms {
         if is_ahead {
             self.queued += tokens;
         } else {
-            self.overtaken.prompts += 1.0;
-            self.overtaken.tokens += tokens;
+            self.overtaken_prompts += 1.0;
         }
     }
 
@@ -142,7 +140,7 @@ impl Costs {
         // A turn that arrives during the prefill waits for half of it on average.
         let blocked_turns = terms.turn_rate * computed / 2.0;
         let delayed_requests =
-            terms.overtaken.prompts + weights.interruption * interrupted_answers + weights.blocking * blocked_turns;
+            terms.overtaken_prompts + weights.interruption * interrupted_answers + weights.blocking * blocked_turns;
         let delay_of_others = delayed_requests * computed;
         let recent_load = self.balance * weights.recent * terms.sent;
         let time = terms.pace * (terms.queued + computed + delay_of_others + recent_load);

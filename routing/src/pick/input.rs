@@ -328,8 +328,6 @@ pub enum Order {
     Unchanged,
     /// The queue holds long prompts until the replica is about to run out of work.
     Held,
-    /// Like [`Order::Held`], and the engine also orders its own queue by the priorities of the requests.
-    Priority,
 }
 
 /// A change in the state of a request.

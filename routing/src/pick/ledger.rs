@@ -20,7 +20,7 @@ use crate::pick::fairness::Keys;
 use crate::pick::input::{
     Assignment, Candidate, LoadReport, MAX_UNSEEN_TOKENS, Order, PrefixKind, Progress, Reading, RequestId,
 };
-use crate::pick::order::{SHORT_REQUEST_TOKENS, deadline_us};
+use crate::pick::order::SHORT_REQUEST_TOKENS;
 use crate::pick::policy::Sessions;
 use crate::pick::popularity::Popularity;
 use crate::pick::queue::Queue;
@@ -460,11 +460,10 @@ impl Ledger {
         self.pool(entry.pool).record(now_us, &assignment, entry.footprint);
         self.queue.remove(now_us, &assignment.request.claim);
         if assignment.uncached > 0 {
-            let deadline_us = self.prefill_deadline_us(now_us, now_us, &assignment);
             let typical = self.pool(entry.pool).statistics.typical(now_us);
             let computing = self.replica(&entry.replica);
             computing.expect_prefill(now_us, assignment.uncached, &typical);
-            computing.add_new(now_us, assignment, deadline_us);
+            computing.add_new(now_us, assignment);
         }
         self.requests.insert(id, entry);
     }
@@ -476,8 +475,7 @@ impl Ledger {
         let sent_us = now_us.saturating_sub(age_us);
         let Some(entry) = self.new_entry(now_us, sent_us, &assignment, State::Sent) else { return };
         if assignment.uncached > 0 {
-            let deadline_us = self.prefill_deadline_us(now_us, sent_us, &assignment);
-            self.replica(&entry.replica).add_restored(now_us, sent_us, assignment, deadline_us);
+            self.replica(&entry.replica).add_restored(now_us, sent_us, assignment);
         }
         self.requests.insert(id, entry);
     }
@@ -527,13 +525,6 @@ impl Ledger {
         holder.capacity.has_remote_prefills = true;
         holder.repeated_tokens += u64::from(claim.tokens);
         holder.used_us = now_us;
-    }
-
-    /// The deadline of a request's prefill in its replica. See [`crate::pick::order`].
-    fn prefill_deadline_us(&mut self, now_us: u64, sent_us: u64, assignment: &Assignment) -> u64 {
-        let typical_token_time = self.token_time_of_pool(now_us, &assignment.replica);
-        let start_us = self.deadline_start_us(sent_us, &assignment.replica, &assignment.request.claim);
-        deadline_us(start_us, assignment.uncached, typical_token_time)
     }
 
     /// Microseconds per token on a typical replica of a pool.

@@ -24,7 +24,7 @@ mod fairness;
 mod input;
 mod ledger;
 mod measured;
-pub(crate) mod order;
+mod order;
 mod policy;
 mod popularity;
 mod queue;

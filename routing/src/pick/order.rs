@@ -17,16 +17,7 @@ pub(super) const SHORT_REQUEST_TOKENS: u32 = 6_144;
 pub(super) const LOOKAHEAD_TOKENS: u32 = 2_048;
 
 /// The deadline of a prompt, given its arrival time and the tokens to compute.
-pub(crate) fn deadline_us(arrived_us: u64, uncached_tokens: u32, us_per_token: f64) -> u64 {
+pub(super) fn deadline_us(arrived_us: u64, uncached_tokens: u32, us_per_token: f64) -> u64 {
     let delay_us = DELAY_FACTOR * f64::from(uncached_tokens.min(MAX_DELAY_TOKENS)) * us_per_token;
     arrived_us.saturating_add(delay_us.min(MAX_DELAY_US) as u64)
-}
-
-/// The prompts that a new prompt would overtake.
-#[derive(Copy, Clone, Debug, Default)]
-pub(super) struct Overtaken {
-    /// Number of the prompts.
-    pub(super) prompts: f64,
-    /// Their remaining tokens, which the new prompt needn't wait for.
-    pub(super) tokens: f64,
 }

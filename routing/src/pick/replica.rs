@@ -9,10 +9,7 @@ mod sent_prefixes;
 use crate::pick::capacity::{Capacity, Typical};
 use crate::pick::concurrency::Concurrency;
 use crate::pick::decaying::DecayingSum;
-use crate::pick::input::{
-    Assignment, HashedPrefix, LoadReport, Order, PrefixKind, Progress, RequestId, prefixes_after,
-};
-use crate::pick::order::Overtaken;
+use crate::pick::input::{Assignment, HashedPrefix, LoadReport, PrefixKind, Progress, RequestId, prefixes_after};
 use crate::pick::slots::SlotUse;
 use crate::pick::token_time::TokenTime;
 use sent_prefixes::SentPrefixes;
@@ -48,8 +45,6 @@ pub struct History {
 pub(super) struct Queued {
     pub(super) assignment: Assignment,
     pub(super) sent_us: u64,
-    /// See [`crate::pick::order`].
-    deadline_us: u64,
     /// Tokens that remain to be computed.
     remaining: f64,
     /// Leading tokens that the index showed at the latest progress; 0 before any progress.
@@ -62,9 +57,9 @@ pub(super) struct Queued {
 }
 
 impl Queued {
-    fn new(assignment: Assignment, sent_us: u64, deadline_us: u64) -> Self {
+    fn new(assignment: Assignment, sent_us: u64) -> Self {
         let remaining = f64::from(assignment.uncached);
-        Self { assignment, sent_us, deadline_us, remaining, indexed_tokens: 0, timed_tokens: None, is_lost: false }
+        Self { assignment, sent_us, remaining, indexed_tokens: 0, timed_tokens: None, is_lost: false }
     }
 
     pub(super) fn id(&self) -> RequestId {
@@ -238,7 +233,7 @@ impl ReplicaWork {
     }
 
     /// Adds a prompt that is being sent now.
-    pub(super) fn add_new(&mut self, now_us: u64, assignment: Assignment, deadline_us: u64) {
+    pub(super) fn add_new(&mut self, now_us: u64, assignment: Assignment) {
         self.used_us = now_us;
         self.sent_tokens.add(now_us, f64::from(assignment.request.tokens));
         let is_mostly_cached = assignment.uncached < assignment.request.tokens / 2;
@@ -247,17 +242,17 @@ impl ReplicaWork {
         // A pull takes time without computing, and a failed pull adds tokens that aren't assigned.
         let has_pull = assignment.pulls || self.pulls > 0;
         let can_be_timed = !has_pull && self.unknown_waiting == 0;
-        self.enqueue(now_us, Queued::new(assignment, now_us, deadline_us), can_be_timed);
+        self.enqueue(now_us, Queued::new(assignment, now_us), can_be_timed);
     }
 
     /// Adds a prompt from a peer's snapshot. Its prefill isn't timed, because the replica may have begun it.
-    pub(super) fn add_restored(&mut self, now_us: u64, sent_us: u64, assignment: Assignment, deadline_us: u64) {
+    pub(super) fn add_restored(&mut self, now_us: u64, sent_us: u64, assignment: Assignment) {
         self.used_us = now_us;
         self.sent_prefixes.remember(sent_us, &assignment.request);
-        self.enqueue(now_us, Queued::new(assignment, sent_us, deadline_us), false);
+        self.enqueue(now_us, Queued::new(assignment, sent_us), false);
     }
 
-    /// Puts a prompt at its position in the queue. If `can_be_timed`, its prefill will yield a timing sample.
+    /// Appends a prompt to the queue. If `can_be_timed`, its prefill will yield a timing sample.
     fn enqueue(&mut self, now_us: u64, mut queued: Queued, can_be_timed: bool) {
         if self.queue.len() >= MAX_QUEUED {
             return;
@@ -266,43 +261,13 @@ impl ReplicaWork {
             self.progress_us = now_us;
         }
         self.remaining += queued.remaining;
-        let position = self.position_for(queued.deadline_us, queued.assignment.order);
-        let mut tokens_until_end = self.remaining;
-        for overtaken in self.queue.range_mut(position..) {
-            tokens_until_end -= overtaken.remaining;
-            if let Some(timed_tokens) = &mut overtaken.timed_tokens {
-                *timed_tokens += queued.remaining;
-            }
-        }
         if queued.assignment.pulls {
             self.pulls += 1;
-            self.cancel_timing_from(position);
         }
         if can_be_timed {
-            queued.timed_tokens = Some(tokens_until_end);
+            queued.timed_tokens = Some(self.remaining);
         }
-        self.queue.insert(position, queued);
-    }
-
-    /// Position in the queue for a prompt with this deadline. The first prompt has begun, and is never interrupted.
-    fn position_for(&self, deadline_us: u64, order: Order) -> usize {
-        let mut position = self.queue.len();
-        if order == Order::Priority {
-            while position > 1 && self.queue[position - 1].deadline_us > deadline_us {
-                position -= 1;
-            }
-        }
-        position
-    }
-
-    /// The queued prompts that a new prompt with this deadline would overtake.
-    pub(super) fn overtaken(&self, deadline_us: u64, order: Order) -> Overtaken {
-        let mut overtaken = Overtaken::default();
-        for queued in self.queue.range(self.position_for(deadline_us, order)..) {
-            overtaken.prompts += 1.0;
-            overtaken.tokens += queued.remaining;
-        }
-        overtaken
+        self.queue.push_back(queued);
     }
 
     /// The prompts that aren't computed yet, in their order.

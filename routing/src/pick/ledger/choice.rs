@@ -7,7 +7,6 @@ use crate::pick::input::{
     prefixes_after,
 };
 use crate::pick::ledger::{Ledger, PoolWork, State};
-use crate::pick::order::deadline_us;
 use crate::pick::policy::Policy;
 use crate::pick::popularity::PopularPrefix;
 use crate::pick::replica::ReplicaWork;
@@ -206,8 +205,6 @@ impl Ledger {
         // An engine always computes at least the last token.
         let uncached = request.tokens.saturating_sub(cached_tokens).max(1);
 
-        let start_us = self.deadline_start_us(now_us, &candidate.replica, &request.claim);
-        let overtaken = replica.overtaken(deadline_us(start_us, uncached, typical_token_time), candidate.order);
         let queued_tokens = replica.queued_tokens(now_us, us_per_token, shared.mean_uncached);
 
         let mut slot_wait_us = self.slot_wait_us(now_us, candidate, replica);
@@ -218,8 +215,8 @@ impl Ledger {
             role: candidate.role,
             prompt: request.tokens.into(),
             slot_wait: slot_wait_us / typical_token_time,
-            queued: (queued_tokens - overtaken.tokens).max(0.0),
-            overtaken,
+            queued: queued_tokens.max(0.0),
+            overtaken_prompts: 0.0,
             uncached: f64::from(uncached) + f64::from(candidate.load_tokens),
             pulled,
             amortized: popular.amortized_tokens(cached_tokens, request.tokens),

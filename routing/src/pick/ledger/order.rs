@@ -10,27 +10,13 @@ const MIN_EXPECTED_REQUESTS: f64 = 0.05;
 const MIN_LENGTH_RATIO: f64 = 2.0;
 
 impl Ledger {
-    /// Microseconds per token on a typical member of a replica's pool.
-    pub(crate) fn token_time_of_pool(&mut self, now_us: u64, replica: &str) -> f64 {
-        self.typical_token_time(now_us, self.pool_of(Some(replica)))
-    }
-
     /// True if several API keys or priorities compete for a pool.
     pub(super) fn is_shared(&self, now_us: u64, pool: u64, claim: &Claim) -> bool {
         claim.has_rivals || self.pools.get(&pool).is_some_and(|pool| pool.keys.are_several(now_us))
     }
 
-    /// The time from which the deadline of a request counts in its replica. That is normally its arrival. In a shared
-    /// pool it is `sent_us`, since an old backlog would otherwise overtake the requests that the queue has put first.
-    pub(crate) fn deadline_start_us(&self, sent_us: u64, replica: &str, claim: &Claim) -> u64 {
-        if claim.waited_us == 0 || self.is_shared(sent_us, self.pool_of(Some(replica)), claim) {
-            return sent_us;
-        }
-        claim.arrived_us(sent_us)
-    }
-
     /// True if a request doesn't yield to shorter prompts, because it has a priority or passes another key's backlog.
-    pub(crate) fn has_precedence(&self, now_us: u64, replica: &str, claim: &Claim) -> bool {
+    pub(super) fn has_precedence(&self, now_us: u64, replica: &str, claim: &Claim) -> bool {
         let pool = self.pools.get(&self.pool_of(Some(replica)));
         claim.priority > 0 || pool.is_some_and(|pool| pool.keys.passes_backlogs(now_us, claim.client))
     }
@@ -72,27 +58,6 @@ mod tests {
         let history = History { token_time_weight: 1e9, token_time_product: 1e11, ..History::default() };
         ledger.merge_history(NOW_US, &Fleet::new(1).names[0], history);
         ledger
-    }
-
-    #[test]
-    fn a_prompt_that_was_held_keeps_its_deadline_unless_the_pool_is_shared() {
-        for (waited_us, has_rivals, expected_tokens) in
-            [(0, false, 8_005), (20 * NOW_US, false, 16_010), (20 * NOW_US, true, 8_005)]
-        {
-            let ledger = &mut measured();
-            let fleet = Fleet::new(1);
-            for (number, length, waited_us) in [(1, 500, 0), (2, 500, waited_us), (3, 10, 0)] {
-                let prompt = blocks(0, number, length);
-                let mut request = request(&prompt);
-                request.id.number = number;
-                request.claim.waited_us = waited_us;
-                request.claim.has_rivals = has_rivals;
-                let mut candidates = fleet.candidates(&prompt);
-                candidates[0].order = Order::Priority;
-                ledger.choose(30 * NOW_US, &request, &candidates, fleet.is_cached());
-            }
-            assert_eq!(ledger.take_estimates()[0].queued_tokens, expected_tokens);
-        }
     }
 
     #[test]

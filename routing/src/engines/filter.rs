@@ -293,9 +293,13 @@ impl Filters {
     }
 
     fn is_below_queue_limit(self, replica: &Replica, view: &EngineView) -> bool {
-        let limit = self.max_waiting_requests;
+        self.max_waiting_requests == 0 || self.waiting_requests(replica, view) < self.max_waiting_requests
+    }
+
+    /// The requests in a replica's own queue; 0 without a current report.
+    pub(crate) fn waiting_requests(self, replica: &Replica, view: &EngineView) -> u32 {
         let scraped = view.load.filter(|load| load.is_valid(self.now_us));
-        limit == 0 || replica.reported_load(self.now_us).or(scraped).is_none_or(|load| load.waiting_requests < limit)
+        replica.reported_load(self.now_us).or(scraped).map_or(0, |load| load.waiting_requests)
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) fn choice(Choice { replica, prefill, uncached, pulls, waited_us }: Ch
         pulls,
         waited_us,
         retry_us: None,
+        refused: false,
         estimates: Vec::new(),
     }
 }
@@ -38,12 +39,12 @@ pub(super) fn read_estimate(
     Estimate { replica: replica.into(), cached_tokens, queued_tokens, cost }
 }
 
-pub(super) fn wait(Wait { retry_us, waited_us }: Wait) -> wire::Choice {
-    wire::Choice { retry_us: Some(retry_us), waited_us, ..wire::Choice::default() }
+pub(super) fn wait(Wait { retry_us, waited_us, is_refused }: Wait) -> wire::Choice {
+    wire::Choice { retry_us: Some(retry_us), waited_us, refused: is_refused, ..wire::Choice::default() }
 }
 
 pub(super) fn read_wait(choice: &wire::Choice) -> Option<Wait> {
-    Some(Wait { retry_us: choice.retry_us?, waited_us: choice.waited_us })
+    Some(Wait { retry_us: choice.retry_us?, waited_us: choice.waited_us, is_refused: choice.refused })
 }
 
 /// `position` converts one among the candidates that were sent to one among all.
@@ -95,6 +96,7 @@ fn claim(claim: &Claim) -> wire::Claim {
         session_history: claim.session.history,
         previous_session: claim.session.previous,
         may_queue: claim.may_wait,
+        max_ahead: claim.max_ahead,
         has_rivals: claim.has_rivals,
         waited_us: claim.waited_us,
     }
@@ -112,6 +114,7 @@ fn read_claim(claim: wire::Claim) -> Option<Claim> {
         policy: Policy::ALL.get(claim.policy as usize).copied().unwrap_or_default(),
         session: Session { current: claim.session, history: claim.session_history, previous: claim.previous_session },
         may_wait: claim.may_queue,
+        max_ahead: claim.max_ahead,
         has_rivals: claim.has_rivals,
         waited_us: claim.waited_us,
     })
@@ -345,6 +348,7 @@ mod tests {
                     client: 4,
                     priority: -5,
                     may_wait: true,
+                    max_ahead: Some(0),
                     waited_us: 6,
                 },
             };

@@ -96,6 +96,12 @@ impl Keys {
         now_us < self.shared_until_us
     }
 
+    /// True if another key has more answers in flight than this key.
+    pub(super) fn has_busier_rival(&self, key: u64) -> bool {
+        let own_answers = self.each.get(&key).map_or(0.0, |usage| usage.answers);
+        self.each.values().any(|usage| usage.answers > own_answers)
+    }
+
     pub(super) fn has_any_backlog(&self, now_us: u64) -> bool {
         now_us < self.all.backlog_until_us
     }

@@ -222,6 +222,8 @@ pub struct Claim {
     pub weight: u16,
     /// True if the request can be held.
     pub may_wait: bool,
+    /// The request is refused instead of held if this many requests wait ahead of it; `None` for no limit.
+    pub max_ahead: Option<u32>,
     /// True if the settings define several keys or priorities, so that the pool counts as shared from the start.
     pub has_rivals: bool,
     /// How the replica is chosen.

@@ -28,6 +28,8 @@ pub struct Wait {
     pub retry_us: u64,
     /// Time that the request has waited so far, in microseconds.
     pub waited_us: u64,
+    /// True if the request is beyond its [`Claim::max_ahead`]. It then has no position in the queue, and must not poll.
+    pub is_refused: bool,
 }
 
 /// Why a request waits.
@@ -60,6 +62,7 @@ pub(super) struct Waiting {
     pool: u64,
     client: u64,
     priority: i32,
+    max_ahead: Option<u32>,
     digest: u64,
     /// When the request arrived.
     pub(super) since_us: u64,
@@ -82,6 +85,7 @@ impl Waiting {
             pool: claim.pool,
             client: claim.client,
             priority: claim.priority,
+            max_ahead: claim.max_ahead,
             digest: claim.digest,
             since_us: claim.arrived_us(now_us),
             due_us: now_us,
@@ -96,6 +100,15 @@ impl Waiting {
     /// True if the replica with this hash is a candidate of the request.
     fn can_use(&self, replica: u64) -> bool {
         self.replicas.binary_search(&replica).is_ok()
+    }
+
+    /// The share of this request's candidates that another request can use too, from 0 to 1.
+    fn overlap_with(&self, other: &Self) -> f64 {
+        if self.replicas_digest == other.replicas_digest {
+            return 1.0;
+        }
+        let common = self.replicas.iter().filter(|replica| other.can_use(**replica)).count();
+        common as f64 / self.replicas.len().max(1) as f64
     }
 
     /// Keeps the rivals that compete for the least contested of the `usable` candidates of this request. A backlog for
@@ -150,15 +163,27 @@ impl Queue {
         self.0.values().filter(move |waiting| waiting.pool == pool)
     }
 
-    /// Adds a request whose next poll is due after about `retry_us`.
+    /// True if as many requests wait ahead of a request as its limit allows. A request that has other candidates too
+    /// counts in proportion.
+    fn is_full_for(&self, waiting: &Waiting) -> bool {
+        let Some(max_ahead) = waiting.max_ahead else { return false };
+        let rivals_ahead = self.of_pool(waiting.pool).filter(|rival| rival.precedes(waiting));
+        let ahead: f64 = rivals_ahead.map(|rival| rival.overlap_with(waiting)).sum();
+        ahead >= f64::from(max_ahead)
+    }
+
+    /// Adds a request whose next poll is due after about `retry_us`, unless the request is refused.
     pub(super) fn insert(&mut self, now_us: u64, waiting: Waiting, retry_us: u64) -> Wait {
         let retry_us = retry_us.clamp(MIN_RETRY_US, MAX_RETRY_US);
         let waited_us = now_us - waiting.since_us;
+        if self.is_full_for(&waiting) {
+            return Wait { retry_us, waited_us, is_refused: true };
+        }
         self.0.insert(waiting.digest, Waiting { due_us: now_us + retry_us, ..waiting });
         if self.0.len() > MAX_WAITING {
             self.remove_newest_of_largest_client();
         }
-        Wait { retry_us, waited_us }
+        Wait { retry_us, waited_us, is_refused: false }
     }
 
     /// Removes a request. Returns the time that it has waited, according to its origin or to this queue,
@@ -202,6 +227,20 @@ mod tests {
         }
         queue.insert(count, waiting(1, count), 0);
         assert_eq!([count - 2, count - 1, count].map(|digest| queue.0.contains_key(&digest)), [true, false, true]);
+    }
+
+    #[test]
+    fn a_limit_refuses_the_last_requests_in_the_order_of_the_queue() {
+        let mut queue = Queue::default();
+        let mut is_refused = |client, arrival_us, weighted_use| {
+            let entry = Waiting { max_ahead: Some(2), weighted_use, ..waiting(client, arrival_us) };
+            queue.0.remove(&entry.digest);
+            queue.insert(arrival_us, entry, 0).is_refused
+        };
+        assert_eq!([1, 2, 3].map(|arrival_us| is_refused(0, arrival_us, 9.0)), [false, false, true]);
+        assert!(!is_refused(1, 4, 0.0), "a key that uses little goes ahead of the backlog");
+        assert_eq!([1, 2].map(|arrival_us| is_refused(0, arrival_us, 9.0)), [false, true], "the next polls");
+        assert_eq!(queue.0.len(), 2);
     }
 
     #[test]

@@ -164,7 +164,7 @@ impl Router {
                     if round.waited >= MAX_START_WAIT {
                         return Err(Reason::NoHealthyEngine.into());
                     }
-                    return Err(NoRoute::Wait(Wait { retry_us: START_POLL_US, waited_us: 0 }));
+                    return Err(NoRoute::Wait(Wait { retry_us: START_POLL_US, waited_us: 0, is_refused: false }));
                 }
                 Box::pin(self.last_resort(resolved, self.unless_starting(reason), round)).await
             }
@@ -248,6 +248,7 @@ impl Router {
         let is_usual = resolved.owner.is_none() && request.excluded.is_empty() && model.len() <= MAX_ID_BYTES;
         let all = || async {
             let serving = serving(resolved, freshness, round.is_repeated).await?;
+            let filters = self.filters_for(resolved, &serving.replicas, round.policy);
             Candidates::new(Arc::clone(tenant), serving, model, filters)
         };
         if !is_usual || round.policy.is_simple() {
@@ -305,6 +306,7 @@ impl Router {
             priority: self.queue_priority(client, candidates),
             weight: client.weight,
             has_rivals: client.has_rivals,
+            max_ahead: self.max_ahead(resolved, candidates),
             may_wait: admission.is_enabled && is_tolerated && !request.is_retry && !admission.stopping.is_cancelled(),
             waited_us: u64::try_from(round.waited.as_micros()).unwrap_or(u64::MAX),
             ..need
@@ -341,7 +343,12 @@ impl Router {
             _ => None,
         };
         let model = candidates.model.as_ref().map(|model| &*model.name).unwrap_or_default();
-        let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await.map_err(NoRoute::Wait)?;
+        let chosen = self.live.choose(&candidates.tenant, model, &request, &described).await;
+        let chosen = match chosen {
+            Ok(chosen) => chosen,
+            Err(wait) if wait.is_refused => return Err(Reason::Busy.into()),
+            Err(wait) => return Err(NoRoute::Wait(wait)),
+        };
         candidates.report_lost_requests(resolved.request.authorization);
         let choice = chosen.as_ref().map(|chosen| chosen.choice);
         let mut selection = candidates.selection(sequences, request, &described, chosen)?;

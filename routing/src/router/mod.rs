@@ -28,6 +28,7 @@ mod schedule;
 mod select;
 mod selection;
 mod serving;
+mod shedding;
 pub(crate) mod steps;
 pub(crate) mod ticket;
 pub(crate) mod waiting;

@@ -67,7 +67,8 @@ prefixd_server::settings_table! {
         /// Header that carries a request's priority, from -255 to 255. Requests with a higher priority go first.
         /// Set this only if the token file limits the priorities, or your gateway removes the clients' header.
         priority_header: Option<HeaderName> = "", parse::optional(header_name), Always;
-        /// Reject requests with status 429 when every engine has this many waiting requests; 0 for no limit.
+        /// Reject requests with status 429 when every engine has this many waiting requests, including its share of
+        /// prefixd's queue; 0 for no limit.
         max_waiting_requests: u64 = "0", parse::whole(0..=u32::MAX as u64), Always;
     }
     "Router: gateways" {

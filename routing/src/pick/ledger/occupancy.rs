@@ -18,6 +18,11 @@ pub struct Occupancy {
 }
 
 impl Ledger {
+    /// True if another API key has more answers in flight than `client` in the pool of a replica.
+    pub(crate) fn has_busier_key(&self, replica: &str, client: u64) -> bool {
+        self.pools.get(&self.pool_of(Some(replica))).is_some_and(|pool| pool.keys.has_busier_rival(client))
+    }
+
     /// The occupancy of each replica. [`Occupancy::exclusive_tokens`] is left at 0, because it is expensive to compute.
     pub fn occupancies(&self) -> BTreeMap<Arc<str>, Occupancy> {
         let mut all: BTreeMap<Arc<str>, Occupancy> = BTreeMap::new();

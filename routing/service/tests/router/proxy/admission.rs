@@ -225,3 +225,16 @@ async fn a_saturated_pool_names_its_scarce_resource() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_engine_refuses_only_the_busiest_key() {
+    let tokens = "batch default\nperson default";
+    let mut site = Site::with_tokens(&["m"], tokens, &[("max_waiting_requests", "2")]).await;
+    let _call = site.chat("m", &[("x-api-key", "batch")]);
+    let _running = site.arrival().await;
+    site.show_metrics(site.engines[0], "vllm:num_requests_waiting 2\n", 2).await;
+    for (key, expected) in [("batch", StatusCode::TOO_MANY_REQUESTS), ("person", StatusCode::OK)] {
+        let call = site.chat("m", &[("x-api-key", key)]);
+        assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), expected, "{key}");
+    }
+}

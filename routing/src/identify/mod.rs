@@ -34,7 +34,7 @@ use tokio::time::Instant;
 use turns::{Recognized, Turns};
 
 /// Bytes of text for each token, for prompts that couldn't be tokenized.
-const BYTES_PER_TOKEN: usize = 4;
+pub(crate) const BYTES_PER_TOKEN: usize = 4;
 /// Upper bound of the estimate. Longer prompts don't fit into the context of most models, and a request can declare any
 /// size.
 const MAX_ESTIMATE: usize = 128 << 10;

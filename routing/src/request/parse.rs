@@ -13,6 +13,8 @@ use serde_json::Value;
 const POOLING_FIELDS: [&str; 5] = ["encoding_format", "dimensions", "query", "queries", "text_1"];
 /// Fields that ask for the text of the prompt in the response.
 const ECHO_FIELDS: [&str; 3] = ["echo", "return_prompt_text", "enable_response_messages"];
+/// Fields that limit the tokens of an answer, in the order of their precedence.
+const ANSWER_LIMIT_FIELDS: [&str; 3] = ["max_completion_tokens", "max_output_tokens", "max_tokens"];
 
 /// API of a path; [`Api::Unknown`] if the path is not recognized.
 pub(crate) fn api_of_path(path: &str) -> Api {
@@ -41,6 +43,7 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ParseMemory>) -> Optio
         return Some(Prompt { memory: Some(memory), ..Prompt::default() });
     };
     let answers = fields.get::<u32>("n");
+    let answer_limit = ANSWER_LIMIT_FIELDS.iter().find_map(|name| fields.get::<u32>(name).ok().flatten());
     let mut prompt = Prompt {
         api,
         model: model.unwrap_or_default(),
@@ -51,6 +54,7 @@ pub(crate) fn parse(body: Bytes, api: Api, memory: Option<ParseMemory>) -> Optio
         has_request_id: fields.has("request_id"),
         is_background: may_be_true(&mut fields, "background"),
         has_several_answers: !matches!(answers, Ok(None | Some(1))) || may_be_true(&mut fields, "use_beam_search"),
+        max_answer_tokens: answer_limit.unwrap_or(0),
         answers: answers.ok().flatten().unwrap_or(0),
         stream: fields.get("stream").ok().flatten(),
         body: body.clone(),

@@ -67,6 +67,8 @@ pub(crate) struct Prompt {
     pub(crate) has_several_answers: bool,
     /// The field `stream`; `None` if it is missing or invalid.
     pub(crate) stream: Option<bool>,
+    /// The limit of each answer, in tokens; 0 if it is missing or invalid.
+    pub(crate) max_answer_tokens: u32,
     /// The field `n`; 0 if it is missing or invalid.
     pub(crate) answers: u32,
     /// Size of the tools and the system prompt if the prompt has tools and no answer yet, and else 0.

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
-const ESTIMATE_MARGIN: f64 = 1.25;
+pub(super) const ESTIMATE_MARGIN: f64 = 1.25;
 
 /// A prompt with its blocks.
 struct IdentifiedPrompt<'a> {

@@ -11,6 +11,7 @@ use crate::request::parse::api_of_path;
 use crate::router::Router;
 use crate::router::members::members;
 use crate::router::policy::session_of;
+use crate::router::rejection::note_likely_rejection;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
 use crate::router::route::{PromptRecords, RequestSummary, Route, reason_of};
@@ -347,7 +348,10 @@ impl Router {
         let chosen = match chosen {
             Ok(chosen) => chosen,
             Err(wait) if wait.is_refused => return Err(Reason::Busy.into()),
-            Err(wait) => return Err(NoRoute::Wait(wait)),
+            Err(wait) => {
+                note_likely_rejection(resolved, candidates, sequences);
+                return Err(NoRoute::Wait(wait));
+            }
         };
         candidates.report_lost_requests(resolved.request.authorization);
         let choice = chosen.as_ref().map(|chosen| chosen.choice);

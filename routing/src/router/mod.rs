@@ -20,6 +20,7 @@ mod members;
 pub(crate) mod plan;
 mod policy;
 mod queued;
+mod rejection;
 mod report;
 pub(crate) mod request;
 pub(crate) mod resolve;

@@ -56,7 +56,7 @@ pub(super) struct Candidates {
 
 /// Who has one sequence of a prompt.
 pub(super) struct Matches {
-    known: PromptBlocks,
+    pub(super) known: PromptBlocks,
     /// Each candidate's match in the index.
     runs: Vec<InIndex>,
     /// The most blocks that any replica of the model has.

@@ -2,6 +2,7 @@
 
 use crate::Reason;
 use crate::engines::client_keys::Validity;
+use crate::engines::engine::Engine;
 use crate::pick::{Claim, HashedPrefix, Policy, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
 use axum::http::{HeaderMap, HeaderName};
@@ -149,6 +150,8 @@ pub(crate) struct Notes {
     pub(crate) stream: Arc<OnceLock<Option<bool>>>,
     /// When the request entered the queue, if it did in its current phase.
     pub(crate) queued_at: OnceLock<Instant>,
+    /// An engine that will probably reject the waiting request, as all other engines would.
+    pub(crate) rejecting_engine: OnceLock<Arc<Engine>>,
 }
 
 /// Why a request must wait or can't be routed.

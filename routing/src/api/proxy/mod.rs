@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | accept | `call`, `access`, `paths` | the right, the tenant, the client, and the headers for engines |
 //! | read | `incoming`, `upload` | as much of the sanitized body as routing needs |
-//! | route | [`crate::router`] | the engine |
+//! | route | [`crate::router`], `trial` | the engine, or an engine's rejection of a waiting request |
 //! | prepare | `prepare` | the request for this engine |
 //! | send | `attempt`, `step` | the response up to its first token. After a failure, `retry` may route again |
 //! | observe | `relay` | the rest of the response, on its way to the client |
@@ -39,6 +39,7 @@ mod retry;
 mod separate_prefill;
 mod shares;
 mod step;
+mod trial;
 mod upload;
 mod websocket;
 
@@ -66,6 +67,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use trial::Trials;
 
 /// Settings of the proxy.
 #[derive(Clone)]
@@ -105,6 +107,7 @@ pub struct Proxy {
     config: ProxyConfig,
     shares: Shares,
     preflights: Arc<Semaphore>,
+    trials: Arc<Trials>,
     /// Entry of this process in the header `Via`, by which it recognizes its own requests.
     via: HeaderValue,
 }
@@ -123,6 +126,7 @@ impl Proxy {
             config,
             shares: Shares::default(),
             preflights: Arc::new(Semaphore::new(cors::MAX_PREFLIGHTS)),
+            trials: Arc::default(),
             via: format!("1.1 prefixd-{:016x}", environment::random::<u64>()).parse().expect("the text is ASCII"),
         }
     }

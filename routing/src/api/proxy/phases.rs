@@ -56,7 +56,7 @@ impl Exchange {
 
     /// Runs the phases after reading. A stream that prefixd has delayed for long receives its head early.
     async fn forward_with_keep_alives(
-        mut self: Box<Self>,
+        self: Box<Self>,
         received: Received,
         keep_alives: Option<KeepAlives>,
     ) -> Response {
@@ -64,12 +64,7 @@ impl Exchange {
         let stream = Arc::clone(&self.recorder.notes.stream);
         let is_delayed = Arc::clone(&self.is_delayed);
         let cors_headers = cors::headers_of_engines(&self);
-        let mut exchange = Box::pin(async move {
-            match self.forward(received).await {
-                Ok(attempt) => self.respond(*attempt),
-                Err(error) => self.answer(Err(error)),
-            }
-        });
+        let mut exchange = Box::pin(self.forward(received));
         let early_head = async {
             let keep_alives = keep_alives?;
             tokio::time::sleep_until(keep_alives.start).await;
@@ -175,16 +170,43 @@ impl Exchange {
         Ok((route, ticket))
     }
 
-    /// Tries engines until one answers. If none does, returns the last attempt that reached an engine.
-    async fn forward(&mut self, mut received: Received) -> Result<Box<Attempt>, ProxyError> {
+    /// Routes and sends the request, unless an engine rejects it while it waits.
+    async fn forward(mut self: Box<Self>, received: Received) -> Response {
+        let is_complete = received.is_complete();
         // An unauthenticated connection can be evicted until its body is complete.
-        if received.is_complete() && !self.call.client.is_doubtful() {
+        if is_complete && !self.call.client.is_doubtful() {
             self.protection.begin();
         }
         self.budget.deposit();
         self.recorder.enter(Phase::Route);
         let request = self.call.route_request(&received, &self.excluded, &self.recorder.notes);
-        let (mut route, mut ticket) = self.route(request).await?;
+        let routed = tokio::select! {
+            biased;
+            routed = self.route(request) => Ok(routed),
+            Some(rejection) = self.wait_for_rejection(request.body), if is_complete => Err(rejection),
+        };
+        let (route, ticket) = match routed {
+            Ok(Ok(routed)) => routed,
+            Ok(Err(error)) => return self.answer(Err(error)),
+            Err(rejection) => {
+                self.recorder.record.engine = Some(rejection.engine);
+                return self.answer(Ok(rejection.response));
+            }
+        };
+        match self.try_engines(received, route, ticket).await {
+            Ok(attempt) => self.respond(*attempt),
+            Err(error) => self.answer(Err(error)),
+        }
+    }
+
+    /// Tries engines until one answers, beginning with that of `route`. If none does, returns the last attempt that
+    /// reached an engine.
+    async fn try_engines(
+        &mut self,
+        mut received: Received,
+        mut route: Route,
+        mut ticket: Ticket,
+    ) -> Result<Box<Attempt>, ProxyError> {
         if self.has_crashed_engines(&route).await {
             return Err(ProxyError::CrashesEngines);
         }

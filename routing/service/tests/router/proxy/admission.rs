@@ -238,3 +238,24 @@ async fn a_full_engine_refuses_only_the_busiest_key() {
         assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), expected, "{key}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_request_that_seems_too_long_gets_only_a_rejection_early() {
+    let (mut site, running) = start_full(&[]).await;
+    let too_long = |conversation: u32| {
+        serde_json::json!({"model": "m", "prompt": vec![conversation; 50_000], "max_tokens": 990_000}).to_string()
+    };
+    let rejected = site.send("POST", "/v1/completions", &[super::JSON], too_long(2));
+    site.arrival().await.answer((StatusCode::BAD_REQUEST, r#"{"error": "too long"}"#)).await;
+    let response = rejected.await.unwrap();
+    assert_eq!(response.status(), StatusCode::BAD_REQUEST);
+    assert_eq!(json(response).await["error"], "too long");
+
+    let accepted = site.send("POST", "/v1/completions", &[super::JSON], too_long(3));
+    let trial = site.arrival().await.stream().await;
+    // The stub notices a closed connection only when it writes.
+    wait_until("the trial is cancelled", async || trial.send(Ok("data".into())).await.is_err()).await;
+    assert!(!accepted.is_finished());
+    finish(&site, running).await;
+    assert_eq!(site.answer_all(accepted, StatusCode::CREATED).await.status(), StatusCode::CREATED);
+}

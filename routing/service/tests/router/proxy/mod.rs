@@ -190,7 +190,7 @@ async fn finds_the_pool_by_the_model() {
     assert_eq!(response.headers()["x-prefixd-engine"], site.engines[2].to_string());
     assert_eq!(site.chat("c", &[]).await.unwrap().status(), StatusCode::NOT_FOUND);
     let models = json(site.send("GET", "/v1/models", &[], Body::empty()).await.unwrap()).await;
-    let model = |id| serde_json::json!({"id": id, "max_model_len": 7});
+    let model = |id| serde_json::json!({"id": id, "max_model_len": 1_000_000});
     assert_eq!(models, serde_json::json!({"object": "list", "data": [model("a"), model("b")]}));
     let refused = site.send("GET", "/v1/models", &[("authorization", "Bearer wrong")], Body::empty());
     assert_eq!(refused.await.unwrap().status(), StatusCode::UNAUTHORIZED);

@@ -195,7 +195,7 @@ async fn list_models(model: &str, headers: HeaderMap) -> Response {
     let entry = match model {
         SGLANG_MODEL => json!({"id": model, "owned_by": model}),
         LONG_MODEL => json!({"id": model}),
-        _ => json!({"id": model, "max_model_len": 7}),
+        _ => json!({"id": model, "max_model_len": 1_000_000}),
     };
     json!({"data": [entry]}).to_string().into_response()
 }

@@ -25,12 +25,33 @@ const MAX_KNOWN_MODELS: usize = 4_096;
 const MISSED_LIMIT: Duration = Duration::from_secs(60);
 /// Time for which an unlisted name is considered accepted.
 const ACCEPTED_LIMIT: Duration = Duration::from_secs(900);
+/// A model can be the successor of another only if it first appeared at least this much later. A starting node finds
+/// the models of all running engines within this time.
+const MIN_SUCCESSOR_DELAY: Duration = Duration::from_secs(2);
+/// Maximum time for which a model and its successor are both served during a rolling update.
+const MAX_ROLLOUT: Duration = Duration::from_secs(900);
+
+/// The period in which engines have served a base model.
+#[derive(Clone)]
+struct Served {
+    first_at: Instant,
+    last_at: Instant,
+    /// Id of the engine that served the model at `last_at`.
+    last_engine: Arc<str>,
+}
+
+impl Served {
+    /// True if this model was introduced when another model was about to leave, or afterwards.
+    fn succeeds(&self, former: &Self) -> bool {
+        self.first_at >= former.first_at + MIN_SUCCESSOR_DELAY && former.last_at < self.first_at + MAX_ROLLOUT
+    }
+}
 
 /// Remembers former models, and reads new ones on demand.
 #[derive(Default)]
 pub(crate) struct Models {
-    /// When an engine last served each base model.
-    served_at: FixedRecent<String, Instant, MAX_KNOWN_MODELS>,
+    /// When and where each base model was served.
+    served: FixedRecent<String, Served, MAX_KNOWN_MODELS>,
     /// When a request for such a model last found no engine. The empty name stands for all other names.
     missed_at: FixedRecent<String, Instant, MAX_KNOWN_MODELS>,
     /// The base model that each pool last had.
@@ -45,7 +66,12 @@ impl Models {
     /// Records the base model that an engine serves now.
     pub(super) fn record(&self, engine: &Engine) {
         if let Some(model) = engine.base_model().filter(|model| model.len() <= MAX_ID_BYTES) {
-            self.served_at.insert(model, Instant::now());
+            let now = Instant::now();
+            self.served.update(model, |known| Served {
+                first_at: known.map_or(now, |known| known.first_at),
+                last_at: now,
+                last_engine: Arc::clone(&engine.id),
+            });
         }
     }
 
@@ -63,7 +89,15 @@ impl Models {
 
     /// True if an engine has served a base model within the last day.
     pub(crate) fn was_served(&self, name: &str) -> bool {
-        self.served_at.get(name).is_some_and(|at| at.elapsed() < AWAY_LIMIT)
+        self.served.get(name).is_some_and(|served| served.last_at.elapsed() < AWAY_LIMIT)
+    }
+
+    /// True if an engine has taken the place of the engines of a former base model: it was the last of them, or its
+    /// model is a successor. An engine whose models are unknown has taken no place.
+    pub(crate) fn has_taken_over(&self, engine: &Engine, former_model: &str) -> bool {
+        let Some(former) = self.served.get(former_model) else { return false };
+        let Some(model) = engine.base_model() else { return false };
+        former.last_engine == engine.id || self.served.get(&model).is_some_and(|current| current.succeeds(&former))
     }
 
     /// Records that a request has found no working engine.
@@ -99,5 +133,28 @@ impl Models {
             futures::stream::iter(engines).for_each_concurrent(CONCURRENCY, read).await;
         };
         _ = tokio::time::timeout(MAX_WAIT, round).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_that_has_long_been_served_beside_another_is_no_successor() {
+        let start = Instant::now();
+        let served = |first: u64, last: u64| Served {
+            first_at: start + Duration::from_secs(first),
+            last_at: start + Duration::from_secs(last),
+            last_engine: "engine".into(),
+        };
+        for (former, first, expected) in [
+            (served(0, 5_000), 5_100, true),
+            (served(0, 5_000), 4_800, true),
+            (served(0, 5_000), 100, false),
+            (served(0, 60), 1, false),
+        ] {
+            assert_eq!(served(first, 6_000).succeeds(&former), expected, "{first}");
+        }
     }
 }

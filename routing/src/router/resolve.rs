@@ -140,14 +140,17 @@ impl<'a> Resolved<'a> {
         former.and_then(|replica| replica.engine.former_base_model()).unwrap_or_else(|| self.model.clone())
     }
 
-    /// True if the model has had engines, and none of their processes answers any longer.
+    /// True if the model has had engines, and none of their processes answers any longer. That is false for
+    /// a model that was replaced.
     pub(super) fn have_engines_ended(&self) -> bool {
         let may_answer = |replica: &Arc<Replica>| {
             let is_listing =
                 replica.engine.model_names().is_some() && replica.engine.condition() != Condition::Unreachable;
             is_listing && replica.has_served(&self.model) != Some(false)
         };
-        self.tenant.models.was_served(&self.former_base_model()) && !self.tenant.pools().all().any(may_answer)
+        let base_model = self.former_base_model();
+        let has_ended = self.tenant.models.was_served(&base_model) && !self.tenant.pools().all().any(may_answer);
+        has_ended && !is_replaced(&self.tenant, &self.model, &base_model)
     }
 
     /// Why the request is routed without a prompt.
@@ -190,11 +193,26 @@ pub(crate) fn has_several_models(tenant: &Tenant) -> bool {
 pub(crate) fn is_model_away(tenant: &Tenant, model: &str) -> bool {
     let pools = tenant.pools();
     let serves = |replica: &Arc<Replica>| !is_down(replica) && replica.has_served(model) == Some(true);
-    if model.is_empty() || pools.all().any(serves) {
+    if model.is_empty() || pools.all().any(serves) || is_replaced(tenant, model, model) {
         return false;
     }
     let may_have = |replica: &Arc<Replica>| is_down(replica) && replica.has_served(model) != Some(false);
     tenant.models.was_served(model) || pools.all().any(may_have) || pools.defined.values().any(Vec::is_empty)
+}
+
+/// True if a model, or an adapter or alias of `base_model`, isn't expected back: no engine may be restarting with it,
+/// its pool hasn't been scaled to zero, and other models have taken its place.
+fn is_replaced(tenant: &Tenant, model: &str, base_model: &str) -> bool {
+    let pools = tenant.pools();
+    if pools.all().any(|replica| replica.has_served(model) != Some(false)) {
+        return false;
+    }
+    for (name, replicas) in &pools.defined {
+        if replicas.is_empty() && tenant.models.of_pool.get(name).is_some_and(|latest| latest == base_model) {
+            return false;
+        }
+    }
+    pools.all().any(|replica| tenant.models.has_taken_over(&replica.engine, base_model))
 }
 
 /// Checks a key that is only passed on for one model, since the engines of different models may have different keys.

@@ -56,9 +56,10 @@ impl FromStr for Policy {
 /// The hashes that link a request to the other requests of its session. A hash of 0 is absent.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Session {
-    /// Hash of the session header, or of the whole chat if there is no such header.
+    /// Hash of the session header and an agent's task, or of the whole chat if there is no such header.
     pub current: u64,
-    /// Hash of the chat without its last message, which some clients rewrite in the next turn.
+    /// Hash of the chat without its last message, which some clients rewrite in the next turn. For an agent with a
+    /// session header, hash of that header alone.
     pub history: u64,
     /// The `current` or `history` hash of an earlier request, whose replica is to be chosen again.
     pub previous: u64,
@@ -92,7 +93,7 @@ impl Sessions {
         if self.homes.len() >= GENERATION_HASHES {
             self.former_homes = std::mem::take(&mut self.homes);
         }
-        let is_named = session == Session::named(session.current);
+        let is_named = session.previous == session.current;
         for hash in [session.current, session.history] {
             if hash == 0 {
                 continue;

@@ -4,13 +4,14 @@ use crate::engines::config::DEFAULT_POOL;
 use crate::journal::comparison::{Plan, Report};
 use crate::journal::now_us;
 use crate::pick::{Policy, Session};
-use crate::request::prompt::Checkpoint;
+use crate::request::prompt::{Checkpoint, SectionKind};
 use crate::router::Router;
 use crate::router::resolve::Resolved;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of a chat's last messages among which the end of its previous turn is searched.
 const SEARCHED_MESSAGES: usize = 512;
@@ -99,7 +100,7 @@ impl Router {
 /// isn't enough, because independent prompts may begin with the same examples.
 pub(super) fn session_of(resolved: &Resolved<'_>, pool: u64) -> Session {
     if let Some(header) = resolved.request.client.session {
-        return Session::named(header ^ pool);
+        return named_session(resolved, header ^ pool);
     }
     let Some(sequence) = resolved.prompt.as_ref().and_then(|prompt| prompt.sequences.first()) else {
         return Session::default();
@@ -114,4 +115,29 @@ pub(super) fn session_of(resolved: &Resolved<'_>, pool: u64) -> Session {
     let ledger = resolved.tenant.ledger.lock();
     let previous = message_ends.into_iter().rev().take(SEARCHED_MESSAGES).find(|end| ledger.home_of(*end).is_some());
     Session { current, history, previous: previous.unwrap_or(0) }
+}
+
+/// The session of a request with a session header, whose hash is `name`.
+///
+/// Subagents send their parent's header, so a chat with tools is also identified by its *task*: the user's messages
+/// before the first answer. A later turn with an unknown task has had its beginning rewritten, and follows the header.
+fn named_session(resolved: &Resolved<'_>, name: u64) -> Session {
+    let prompt = resolved.prompt.as_deref();
+    let agent_prompt = prompt.filter(|prompt| prompt.conversation().is_some_and(|chat| chat.tools.is_some()));
+    let Some(sequence) = agent_prompt.and_then(|prompt| prompt.sequences.first()) else { return Session::named(name) };
+    let mut task = name;
+    let mut is_first_turn = true;
+    for section in sequence.digests.sections.iter() {
+        match section.kind {
+            SectionKind::User => task = xxh3_64_with_seed(&section.hash.to_le_bytes(), task),
+            SectionKind::Assistant | SectionKind::AssistantWithReasoning => {
+                is_first_turn = false;
+                break;
+            }
+            _ => {}
+        }
+    }
+    let is_known = resolved.tenant.ledger.lock().home_of(task).is_some();
+    let previous = if is_known || is_first_turn { task } else { name };
+    Session { current: task, history: name, previous }
 }

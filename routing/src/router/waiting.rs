@@ -13,11 +13,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Headers in which agents and gateways name a session.
 pub(crate) const SESSION_HEADERS: [&str; 5] =
     ["x-session-id", "session-id", "session_id", "x-claude-code-session-id", "x-session-affinity"];
+/// Header in which Claude Code names a subagent within a session.
+const AGENT_HEADER: &str = "x-claude-code-agent-id";
 /// Headers in which OpenAI's and Anthropic's SDKs announce their timeout, in seconds.
 const TIMEOUT_HEADERS: [&str; 2] = ["x-stainless-timeout", "x-stainless-read-timeout"];
 /// Longest announced timeout that isn't ignored.
@@ -61,11 +63,12 @@ impl AdmissionConfig {
         let priority = self.priority_header.as_ref().and_then(|name| header(name.as_str())?.trim().parse().ok());
         let priority = priority.map(|given: i64| given.clamp((-MAX_PRIORITY).into(), MAX_PRIORITY.into()) as i32);
         let engine_priority = header(PRIORITY_HEADER).and_then(|value| value.trim().parse().ok());
+        let agent = header(AGENT_HEADER).map_or(0, |name| xxh3_64(name.as_bytes()));
         let session = SESSION_HEADERS
             .into_iter()
             .find_map(&header)
             .filter(|name| !name.is_empty())
-            .map(|name| xxh3_64(name.as_bytes()));
+            .map(|name| xxh3_64_with_seed(name.as_bytes(), agent));
         let timeout = TIMEOUT_HEADERS.into_iter().filter_map(&header).filter_map(parse_timeout).min();
         let has_rivals = self.priority_header.is_some();
         Client { id, priority, engine_priority, session, timeout, has_rivals, ..Client::default() }
@@ -93,7 +96,7 @@ pub(crate) struct Client {
     pub(super) priority: Option<i32>,
     /// The priority that it has addressed to the engine, in vLLM's header or in the body. Lower values go first.
     pub(super) engine_priority: Option<i32>,
-    /// Hash of its session header.
+    /// Hash of its session header, and of the header that names a subagent.
     pub(super) session: Option<u64>,
     /// Time for which the client's SDK waits for a response, if the SDK announces it.
     pub(crate) timeout: Option<Duration>,

@@ -51,3 +51,21 @@ async fn a_session_has_an_engine_for_each_model() {
     let next = open(&mut site, "m", &session, &["two"]).await;
     assert_eq!(next.engine, first.engine);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subagents_with_one_session_header_spread_and_stay() {
+    let mut site = Site::start(&["m"; 2], &[("routing", "sticky")]).await;
+    let mut arrivals = Vec::new();
+    for texts in [&["one"][..], &["two"], &["one", "yes", "more"], &["one", "yes", "more", "yes", "again"]] {
+        let mut messages = Vec::new();
+        for (text, role) in texts.iter().zip(["user", "assistant"].iter().cycle()) {
+            messages.push(json!({"role": role, "content": text}));
+        }
+        let tools = json!([{"type": "function", "function": {"name": "read"}}]);
+        let body = json!({"model": "m", "messages": messages, "tools": tools}).to_string();
+        site.send("POST", "/v1/chat/completions", &[("x-session-id", "parent")], body);
+        arrivals.push(site.arrival().await);
+    }
+    let is_on_first_engine: Vec<bool> = arrivals.iter().map(|arrival| arrival.engine == arrivals[0].engine).collect();
+    assert_eq!(is_on_first_engine, [true, false, true, true]);
+}

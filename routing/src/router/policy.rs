@@ -120,7 +120,8 @@ pub(super) fn session_of(resolved: &Resolved<'_>, pool: u64) -> Session {
 /// The session of a request with a session header, whose hash is `name`.
 ///
 /// Subagents send their parent's header, so a chat with tools is also identified by its *task*: the user's messages
-/// before the first answer. A later turn with an unknown task has had its beginning rewritten, and follows the header.
+/// before the first answer. A later turn with an unknown task has had its beginning rewritten, and follows the
+/// session's latest agent.
 fn named_session(resolved: &Resolved<'_>, name: u64) -> Session {
     let prompt = resolved.prompt.as_deref();
     let agent_prompt = prompt.filter(|prompt| prompt.conversation().is_some_and(|chat| chat.tools.is_some()));
@@ -138,6 +139,8 @@ fn named_session(resolved: &Resolved<'_>, name: u64) -> Session {
         }
     }
     let is_known = resolved.tenant.ledger.lock().home_of(task).is_some();
-    let previous = if is_known || is_first_turn { task } else { name };
-    Session { current: task, history: name, previous }
+    // The hash differs from `name`, so that agents don't move the session's requests without tools.
+    let latest_agent = !name;
+    let previous = if is_known || is_first_turn { task } else { latest_agent };
+    Session { current: task, history: latest_agent, previous }
 }

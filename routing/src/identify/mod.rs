@@ -35,6 +35,8 @@ use turns::{Recognized, Turns};
 
 /// Bytes of text for each token, for prompts that couldn't be tokenized.
 pub(crate) const BYTES_PER_TOKEN: usize = 4;
+/// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
+pub(crate) const ESTIMATE_MARGIN: f64 = 1.25;
 /// Upper bound of the estimate. Longer prompts don't fit into the context of most models, and a request can declare any
 /// size.
 const MAX_ESTIMATE: usize = 128 << 10;

@@ -2,7 +2,7 @@
 //! candidates, and *choose* among the candidates. The choice is then recorded for session affinity and for the journal.
 
 use crate::identify::blocks::BlockScheme;
-use crate::identify::{Identified, Need, PromptBlocks};
+use crate::identify::{ESTIMATE_MARGIN, Identified, Need, PromptBlocks};
 use crate::journal::{Evidence, Outline};
 use crate::pick::{Claim, HashedPrefix, Progress, Request};
 use crate::request::prompt::{MAX_PROMPTS, Prompt, Sequence};
@@ -19,9 +19,6 @@ use crate::{IndexView, Reason};
 use std::sync::{Arc, OnceLock};
 use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-/// Factor by which a prompt may have more tokens than estimated, for the comparison with an engine's context length.
-pub(super) const ESTIMATE_MARGIN: f64 = 1.25;
 
 /// A prompt with its blocks.
 struct IdentifiedPrompt<'a> {

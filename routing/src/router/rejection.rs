@@ -3,10 +3,9 @@
 
 use crate::engines::engine::{Engine, Serves};
 use crate::engines::pool::Replica;
-use crate::identify::BYTES_PER_TOKEN;
+use crate::identify::{BYTES_PER_TOKEN, ESTIMATE_MARGIN};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
-use crate::router::by_cache::ESTIMATE_MARGIN;
 use crate::router::request::Frontend;
 use crate::router::resolve::{Resolved, has_several_models, is_model_away};
 use crate::router::select::{Candidates, Matches};

@@ -119,7 +119,7 @@ impl Entry {
     }
 
     /// The lowest rank is admitted first, and the highest is preempted first.
-    fn rank(&self) -> (u64, u64) {
+    fn rank(&self) -> (i32, u64) {
         (self.sequence.priority, self.arrival)
     }
 }

@@ -68,14 +68,15 @@ impl Generation {
         let Task { model, prompt, answer_tokens } = task;
         let number = engine.answers.fetch_add(1, Relaxed) as usize;
         let words: Vec<String> = (0..answer_tokens).map(|at| format!("w{}", number * MAX_ANSWER_TOKENS + at)).collect();
-        let word_tokens = words.iter().flat_map(|word| text::words(word));
-        let tokens: Arc<[u32]> = prompt.iter().copied().chain(word_tokens).collect();
+        let prompt_tokens = prompt.len();
+        let mut tokens = prompt;
+        text::push_words(&mut tokens, &words.join(" "));
+        let tokens: Arc<[u32]> = tokens.into();
         let adapter: Option<Arc<str>> = (model != engine.config.model).then(|| model.as_str().into());
         let salt = text::block_salt(adapter.as_deref());
         let blocks = fingerprint::chain(&tokens, engine.block_tokens()).map(|hash| hash ^ salt).collect();
         let (sender, updates) = mpsc::unbounded_channel();
         engine.batch.lock().members.insert(number, Member { tokens, adapter: adapter.clone(), updates: sender });
-        let prompt_tokens = prompt.len();
         let answer = Answer::new(api, number as u64, model, prompt_tokens, answer_tokens);
         Self { engine, number, answer, blocks, prompt_tokens, adapter, words, generated: 0, returned: 0, updates }
     }

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::channel::mpsc;
 use futures::{StreamExt, future, stream};
+use serde::Serialize;
 use serde_json::{Value, json};
 use std::io;
 use std::sync::Arc;
@@ -86,9 +87,16 @@ pub async fn metrics(State(engine): State<Arc<Engine>>) -> String {
     page
 }
 
-async fn tokenize(Json(request): Json<Value>) -> Json<Value> {
+/// The response of `/tokenize`.
+#[derive(Serialize)]
+struct Tokenized {
+    count: usize,
+    tokens: Vec<u32>,
+}
+
+async fn tokenize(Json(request): Json<Value>) -> Json<Tokenized> {
     let tokens = text::prompt(&request);
-    Json(json!({"count": tokens.len(), "tokens": tokens}))
+    Json(Tokenized { count: tokens.len(), tokens })
 }
 
 /// Answers a request of any API.

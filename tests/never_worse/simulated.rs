@@ -167,6 +167,7 @@ async fn simulate(plan: &Plan, conditions: &Conditions) -> Report {
     problems.extend(check_transfers(plan, &with, abandoned_prefills(&nodes[0], &routed_fleet, &trace)));
     problems.extend(check_records(&nodes, &trace));
     problems.extend(check_allocations(&nodes));
+    problems.extend(simulation::take_violations());
     problems.extend(check_drain(plan, &routed_fleet, &trace, drain_ends));
     let outcomes =
         format!("    {} {conditions:?}\n    prefixd:     {with}\n    round-robin: {without}", plan.description);

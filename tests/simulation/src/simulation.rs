@@ -45,7 +45,13 @@ struct World {
     max_delay: Duration,
     servers: Mutex<BTreeMap<SocketAddr, mpsc::UnboundedSender<Connection>>>,
     trace: Mutex<Vec<SentRequest>>,
+    violations: Mutex<Vec<String>>,
 }
+
+/// An extension of a request whose connection buffers only one piece of the response. The server is then blocked as
+/// soon as the client stops reading.
+#[derive(Clone, Copy, Debug)]
+pub struct SmallBuffer;
 
 /// An entry of the [`trace`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +87,7 @@ impl Drop for Running {
 /// Runs a simulation to the end of `main`. Each message on the network takes a random time up to `max_delay`.
 ///
 /// # Panics
-/// The caller is within a runtime, or no runtime can be built.
+/// The caller is within a runtime, no runtime can be built, or `main` leaves a [violation](take_violations).
 pub fn run<T>(seed: u64, max_delay: Duration, main: impl Future<Output = T>) -> T {
     let _running = Running;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -92,10 +98,14 @@ pub fn run<T>(seed: u64, max_delay: Duration, main: impl Future<Output = T>) -> 
             max_delay,
             servers: Mutex::default(),
             trace: Mutex::default(),
+            violations: Mutex::default(),
         });
         WORLD.set(Some(Arc::clone(&world)));
         environment::set_simulation(Some(world));
-        main.await
+        let result = main.await;
+        let violations = take_violations();
+        assert!(violations.is_empty(), "seed {seed}: {violations:?}");
+        result
     })
 }
 
@@ -106,6 +116,18 @@ fn current() -> Option<Arc<World>> {
 /// All requests of the current simulation so far, in their order.
 pub fn trace() -> Vec<SentRequest> {
     current().map(|world| world.trace.lock().clone()).unwrap_or_default()
+}
+
+/// Records that an invariant of all simulations is violated.
+pub(crate) fn report_violation(description: String) {
+    if let Some(world) = current() {
+        world.violations.lock().push(description);
+    }
+}
+
+/// Removes and returns the violations of invariants so far, for a test that reports them by itself.
+pub fn take_violations() -> Vec<String> {
+    current().map(|world| std::mem::take(&mut *world.violations.lock())).unwrap_or_default()
 }
 
 /// Draws the time of one message on the network; zero outside a simulation.
@@ -129,6 +151,7 @@ pub fn serve<H: Handler>(address: SocketAddr, handler: H) -> impl Future<Output 
             while connections.try_join_next().is_some() {}
             let Some(permit) = limiter.admit().await else { continue };
             let handler = handler.clone();
+            let buffered_pieces = if request.extensions().get::<SmallBuffer>().is_some() { 1 } else { BUFFERED_PIECES };
             connections.spawn(async move {
                 tokio::time::sleep(delay()).await;
                 let notice_close = async {
@@ -138,7 +161,7 @@ pub fn serve<H: Handler>(address: SocketAddr, handler: H) -> impl Future<Output 
                 tokio::select! {
                     biased;
                     () = notice_close => {}
-                    () = answer(handler.handle(request, permit.slot()), respond) => {}
+                    () = answer(handler.handle(request, permit.slot()), respond, buffered_pieces) => {}
                 }
             });
         }
@@ -146,9 +169,9 @@ pub fn serve<H: Handler>(address: SocketAddr, handler: H) -> impl Future<Output 
 }
 
 /// Passes a response to the client. The piece `None` marks the regular end of its body.
-async fn answer(response: impl Future<Output = Response>, respond: oneshot::Sender<Response>) {
+async fn answer(response: impl Future<Output = Response>, respond: oneshot::Sender<Response>, buffered_pieces: usize) {
     let (head, body) = response.await.into_parts();
-    let (sender, receiver) = mpsc::channel(BUFFERED_PIECES);
+    let (sender, receiver) = mpsc::channel(buffered_pieces);
     let received = stream::try_unfold(receiver, |mut receiver| async move {
         let piece: Option<bytes::Bytes> = receiver.recv().await.ok_or_else(connection_closed)?;
         Ok::<_, HttpError>(piece.map(|piece| (piece, receiver)))

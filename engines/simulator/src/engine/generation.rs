@@ -125,7 +125,7 @@ impl Generation {
 
     /// Waits until the answer has new words, or returns the transfer that the scheduler asks for before them.
     pub async fn wait_for_words_or_transfer(&mut self) -> Option<Transfer> {
-        while self.generated == self.returned {
+        while self.generated <= self.returned {
             match self.updates.recv().await {
                 Some(Update::Fetch(transfer)) => return Some(transfer),
                 Some(Update::Admitted(tokens)) => self.answer.cached_tokens = tokens as usize,
@@ -134,6 +134,11 @@ impl Generation {
             }
         }
         None
+    }
+
+    /// Omits the first words from a stream, like reasoning that the engine doesn't show. The last word is never omitted.
+    pub fn hide_words(&mut self, count: usize) {
+        self.returned = count.min(self.words.len().saturating_sub(1));
     }
 
     /// Returns the blocks that a transfer can provide. The last token of the prompt is always computed.

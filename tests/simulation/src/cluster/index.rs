@@ -1,6 +1,6 @@
 //! The index that all nodes of a simulation read. A write takes effect after a delay, in place of its replication.
 
-use crate::engine::{Behavior, Connector};
+use crate::engine::{Behavior, Connector, Control};
 use crate::simulation;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -60,6 +60,7 @@ impl SharedIndex {
         self: Arc<Self>,
         config: Config,
         behavior: Behavior,
+        control: Arc<Control>,
         mut events: mpsc::UnboundedReceiver<CacheEvent>,
     ) {
         let url = format!("http://{}", config.addr);
@@ -92,10 +93,14 @@ impl SharedIndex {
         let (epoch, _) = self.view.epoch(&id).expect("the engine is registered");
 
         let session = environment::random();
-        let mut blocks = CachedBlocks { block_tokens: config.profile.block_tokens as i32, adapters: HashMap::new() };
+        let mut blocks = CachedBlocks { block_tokens: config.profile.block_tokens as i32, reported: HashMap::new() };
         let mut sequence = 0;
         let mut received = Vec::new();
         while events.recv_many(&mut received, MAX_EVENTS).await > 0 {
+            let mut has_gap = control.take_gap();
+            if has_gap {
+                blocks.reported.clear();
+            }
             let mut batches = Vec::new();
             for event in received.drain(..) {
                 sequence += 1;
@@ -108,8 +113,15 @@ impl SharedIndex {
                     prefixes,
                     ..CacheStateUpdate::default()
                 };
-                let request =
-                    ReportRequest { epoch, sequence, removed, update: Some(update), ..ReportRequest::default() };
+                let cleared = std::mem::take(&mut has_gap);
+                let request = ReportRequest {
+                    epoch,
+                    sequence,
+                    cleared,
+                    removed,
+                    update: Some(update),
+                    ..ReportRequest::default()
+                };
                 let report = engines::report(request, &mut Default::default()).expect("the report is valid");
                 batches.push(Batch { session, sequence, deltas: vec![Delta::Engine(Box::new(report))] });
             }
@@ -129,11 +141,11 @@ fn now_us() -> u64 {
     environment::unix_time().as_micros() as u64
 }
 
-/// The blocks on an engine's GPUs.
+/// The blocks on an engine's GPUs, as far as its subscriber knows them.
 struct CachedBlocks {
     block_tokens: i32,
-    /// The adapters of those blocks that have one, by the names of the blocks.
-    adapters: HashMap<u64, Arc<str>>,
+    /// The adapter of each block in the index, by the name of the block.
+    reported: HashMap<u64, Option<Arc<str>>>,
 }
 
 impl CachedBlocks {
@@ -143,7 +155,9 @@ impl CachedBlocks {
             CacheEvent::Evicted(names) => {
                 let mut by_adapter: BTreeMap<_, Vec<u64>> = BTreeMap::new();
                 for name in names {
-                    by_adapter.entry(self.adapters.remove(&name)).or_default().push(name);
+                    if let Some(adapter) = self.reported.remove(&name) {
+                        by_adapter.entry(adapter).or_default().push(name);
+                    }
                 }
                 let removed = by_adapter.iter().map(|(adapter, names)| RemovedPrefixes {
                     adapter_id: adapter.as_deref().unwrap_or_default().to_owned(),
@@ -152,10 +166,10 @@ impl CachedBlocks {
                 (removed.collect(), Vec::new())
             }
             CacheEvent::Stored { names, new, adapter, .. } => {
-                let names = &names[new];
-                if let Some(adapter) = &adapter {
-                    self.adapters.extend(names.iter().map(|name| (*name, Arc::clone(adapter))));
-                }
+                // After a gap, a subscriber learns the earlier blocks from the nodes that have routed the prompt.
+                let last_known = names[..new.start].iter().rposition(|name| self.reported.contains_key(name));
+                let names = &names[last_known.map_or(0, |position| position + 1)..new.end];
+                self.reported.extend(names.iter().map(|name| (*name, adapter.clone())));
                 let entry = PrefixEntry {
                     adapter_id: adapter.as_deref().unwrap_or_default().to_owned(),
                     block_token_counts: vec![self.block_tokens; names.len()],

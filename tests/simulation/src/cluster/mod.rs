@@ -2,15 +2,19 @@
 //! [`simulation::run`]; see docs/SIMULATION.md.
 //!
 //! The nodes exchange their live state as they do in production (`links`). They read one index (`index`), since Raft
-//! has a simulation of its own.
+//! has a simulation of its own. `holds` checks the queue of every node.
 
+mod holds;
 mod index;
 mod links;
 
+use crate::balancer::{self, Balancing};
 use crate::engine::{self, Behavior, Control};
 use crate::simulation;
+use holds::Endpoint;
 use index::SharedIndex;
 use links::{Connections, Member};
+use parking_lot::Mutex;
 use prefixd_net::keys::{ClientId, Key, Right};
 use prefixd_routing::MemoryLimits;
 use prefixd_routing::admin::EngineAdmin;
@@ -21,6 +25,7 @@ use prefixd_routing::journal::JournalConfig;
 use prefixd_routing::pick::Tuning;
 use prefixd_routing::router::{AdmissionConfig, Router, RouterConfig};
 use prefixd_simulator::engine::Config;
+use prefixd_simulator::model::Profile;
 use prefixd_tokenizer::{LocalModels, TokenLimits, Tokenizers};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -43,6 +48,7 @@ const MAX_CONNECTIONS: usize = 8_192;
 pub struct Cluster {
     index: Arc<SharedIndex>,
     tuning: Tuning,
+    endpoints: Mutex<Vec<Endpoint>>,
 }
 
 /// A node with a proxy.
@@ -67,6 +73,34 @@ impl Cluster {
 
     /// Starts an engine that restarts after each crash, and whose events reach the index. Its ports must not be 0.
     pub fn start_engine(&self, config: Config, behavior: Behavior) -> Arc<Control> {
+        let control = self.spawn_engine(config.clone(), behavior.clone());
+        self.endpoints.lock().push(Endpoint { config, behavior, engines: vec![Arc::clone(&control)] });
+        control
+    }
+
+    /// Starts an engine for each profile, and a round-robin balancer at the address of `config`. The engines get
+    /// addresses in `10.0.1.0` and the next subnets, and publish no events.
+    pub fn start_engines_behind_balancer(
+        &self,
+        config: Config,
+        profiles: &[Profile],
+        behavior: Behavior,
+    ) -> Vec<Arc<Control>> {
+        let behavior = Behavior { has_events: false, ..behavior };
+        let host = self.endpoints.lock().len() as u8;
+        let mut addresses = Vec::new();
+        let mut engines = Vec::new();
+        for (profile, subnet) in profiles.iter().zip(1..) {
+            let addr = SocketAddr::from(([10, 0, subnet, host], config.addr.port()));
+            engines.push(self.spawn_engine(Config { addr, profile: *profile, ..config.clone() }, behavior.clone()));
+            addresses.push(addr);
+        }
+        balancer::start(config.addr, addresses, Balancing::RoundRobin);
+        self.endpoints.lock().push(Endpoint { config, behavior, engines: engines.clone() });
+        engines
+    }
+
+    fn spawn_engine(&self, config: Config, behavior: Behavior) -> Arc<Control> {
         let control = Arc::<Control>::default();
         tokio::spawn(supervise(config, behavior, Arc::clone(&control), Arc::clone(&self.index)));
         control
@@ -82,7 +116,8 @@ impl Cluster {
             let connections = Connections { own, members: Arc::clone(&members) };
             let links = Arc::clone(&members[own].links).run(connections, node.router.live().clone());
             let server = simulation::serve(node.addr, node.proxy.handler());
-            let run = async move { tokio::join!(server, links) };
+            let holds = holds::watch(node_name(own), Arc::clone(&node.router), self.endpoints.lock().clone());
+            let run = async move { tokio::join!(server, links, holds) };
             tokio::spawn(node.stop.clone().run_until_cancelled_owned(run));
         }
         for node in &nodes {
@@ -109,7 +144,7 @@ impl Cluster {
                 replica_timeout: Duration::ZERO,
             },
             admission: admission.clone(),
-            journal: JournalConfig { node: format!("n{number}").into(), ..JournalConfig::default() },
+            journal: JournalConfig { node: node_name(number.into()), ..JournalConfig::default() },
         };
         let tokenizers = Arc::new(Tokenizers::new(LocalModels::default(), TOKEN_LIMITS));
         let router = Router::new(self.index.reader(), tokenizers, config, Handle::current());
@@ -141,6 +176,10 @@ impl Cluster {
     }
 }
 
+fn node_name(number: usize) -> Arc<str> {
+    format!("n{number}").into()
+}
+
 /// Every token is a valid key. A token that is a number has that weight.
 fn key(token: &str) -> Key {
     Key {
@@ -157,7 +196,12 @@ async fn supervise(config: Config, behavior: Behavior, control: Arc<Control>, in
     loop {
         let (events, received) = mpsc::unbounded_channel();
         if behavior.has_events {
-            tokio::spawn(Arc::clone(&index).subscribe(config.clone(), behavior.clone(), received));
+            tokio::spawn(Arc::clone(&index).subscribe(
+                config.clone(),
+                behavior.clone(),
+                Arc::clone(&control),
+                received,
+            ));
         }
         engine::simulate(&config, behavior.clone(), Arc::clone(&control), events).await;
         tokio::time::sleep(RESTART_DELAY).await;

@@ -2,6 +2,8 @@
 
 use axum::http::StatusCode;
 use parking_lot::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Properties that an engine has from its start. The default engine publishes events and has no limits.
@@ -13,6 +15,10 @@ pub struct Behavior {
     pub has_blocking_prefill: bool,
     /// Tokens in each event of a stream after the first event: `--stream-interval`. At least 1.
     pub stream_interval: u64,
+    /// Tokens of reasoning that a stream omits after its first event. The last token of an answer is always visible.
+    pub hidden_tokens: usize,
+    /// Whether the engine has the pages of Ollama, so that a node must guess its number of slots.
+    pub is_ollama: bool,
     /// Limit on the tokens of a prompt and its answer. It is listed as `max_model_len`, and longer requests get 400.
     pub context_tokens: Option<usize>,
     /// Names of the LoRA adapters that the engine serves beside its model.
@@ -44,6 +50,8 @@ impl Default for Behavior {
             has_events: true,
             has_blocking_prefill: false,
             stream_interval: 1,
+            hidden_tokens: 0,
+            is_ollama: false,
             context_tokens: None,
             adapters: Vec::new(),
             fatal_word: None,
@@ -72,6 +80,8 @@ pub enum Fault {
     SilentSideChannel,
     /// The engine crashes once, when a peer next asks for blocks.
     CrashInTransfer,
+    /// `/metrics` takes longer than a node waits for it.
+    LateMetrics,
 }
 
 impl Fault {
@@ -109,6 +119,8 @@ pub struct Control {
     /// Unlike a watch channel, it wakes its waiters in a reproducible order.
     changed: Notify,
     counters: Mutex<Counters>,
+    has_gap: AtomicBool,
+    busy_time: Mutex<Duration>,
 }
 
 impl Control {
@@ -126,6 +138,26 @@ impl Control {
     /// Returns the current counters.
     pub fn counters(&self) -> Counters {
         *self.counters.lock()
+    }
+
+    /// Loses the engine's next events beyond any replay, so that its subscriber forgets all its blocks. Only for an
+    /// engine of a simulated cluster.
+    pub fn lose_events(&self) {
+        self.has_gap.store(true, Relaxed);
+    }
+
+    /// Returns true once after [`Control::lose_events`].
+    pub(crate) fn take_gap(&self) -> bool {
+        self.has_gap.swap(false, Relaxed)
+    }
+
+    /// Returns the time of all steps so far, each multiplied by the engine's utilization in that step.
+    pub(crate) fn busy_time(&self) -> Duration {
+        *self.busy_time.lock()
+    }
+
+    pub(super) fn add_busy_time(&self, time: Duration) {
+        *self.busy_time.lock() += time;
     }
 
     /// Locks the counters for a change.

@@ -48,6 +48,7 @@ impl AcceptedRequest {
             self.fetch().await?;
         }
         self.generation.wait_for_words().await;
+        self.generation.hide_words(self.engine.behavior.hidden_tokens);
         if let Some(decoder) = decoder {
             _ = decoder.send(self.generation.blocks.len().max(1));
         }

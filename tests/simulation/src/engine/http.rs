@@ -3,7 +3,7 @@
 use super::behavior::Fault;
 use super::generation::AcceptedRequest;
 use super::transfer::{self, Transfer};
-use super::{Engine, sglang};
+use super::{Engine, ollama, sglang};
 use axum::Json;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::header::CONTENT_TYPE;
@@ -20,13 +20,22 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// All that a client learns about a failed transfer.
 const INTERNAL_ERROR: &str = "Internal server error";
+/// Time that `/metrics` takes with [`Fault::LateMetrics`].
+const METRICS_DELAY: Duration = Duration::from_millis(2_500);
 
 /// Returns the routes of an engine. The base engine answers at all other paths.
 pub(super) fn routes(engine: Arc<Engine>) -> axum::Router {
-    let mut routes = if engine.is_sglang() { sglang::pages() } else { vllm_pages() };
+    let mut routes = if engine.is_sglang() {
+        sglang::pages()
+    } else if engine.behavior.is_ollama {
+        ollama::pages()
+    } else {
+        vllm_pages()
+    };
     for (path, api) in APIS {
         let handler = move |State(engine): State<Arc<Engine>>, headers: HeaderMap, Json(request): Json<Value>| {
             generate(engine, api, headers, request)
@@ -71,6 +80,9 @@ async fn models(State(engine): State<Arc<Engine>>) -> Response {
     let Json(list) = base::models(State(Arc::clone(&engine.base))).await;
     let mut models = vec![list["data"][0].clone()];
     models[0]["max_model_len"] = json!(engine.behavior.context_tokens);
+    if engine.behavior.is_ollama {
+        models[0]["owned_by"] = ollama::OWNER.into();
+    }
     for adapter in loaded_adapters(&engine) {
         models.push(json!({
             "id": adapter, "object": "model", "owned_by": "simulated", "parent": model, "max_model_len": null,
@@ -92,6 +104,9 @@ async fn server_info(State(engine): State<Arc<Engine>>) -> Result<Json<Value>, S
 
 async fn metrics(State(engine): State<Arc<Engine>>) -> String {
     drop(engine.page_lock.lock().await);
+    if engine.control.fault() == Some(Fault::LateMetrics) {
+        tokio::time::sleep(METRICS_DELAY).await;
+    }
     let mut page = base::metrics(State(Arc::clone(&engine.base))).await;
     if !engine.behavior.adapters.is_empty() {
         let scheduler = &engine.base.batch.lock().scheduler;

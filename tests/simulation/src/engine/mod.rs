@@ -6,6 +6,7 @@
 mod behavior;
 mod generation;
 mod http;
+mod ollama;
 mod sglang;
 mod side_channel;
 mod steps;

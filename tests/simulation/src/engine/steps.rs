@@ -2,6 +2,7 @@
 
 use super::Engine;
 use prefixd_simulator::engine::events::{CacheEvent, EventPublisher};
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -33,6 +34,7 @@ pub(super) async fn run(engine: &Engine, mut sink: Option<EventSink>) {
             step_end = Instant::now();
             continue;
         };
+        engine.control.add_busy_time(duration.mul_f64(utilization(engine, duration)));
         step_end += duration;
         tokio::time::sleep_until(step_end).await;
 
@@ -52,6 +54,20 @@ pub(super) async fn run(engine: &Engine, mut sink: Option<EventSink>) {
         }
         engine.base.batch.lock().deliver(&result, engine.behavior.stream_interval);
     }
+}
+
+/// The used share of the scarcest resource in the current step: the slots, the memory, or the time beyond that of an
+/// empty step. An engine with a queue is fully used.
+fn utilization(engine: &Engine, step: Duration) -> f64 {
+    let profile = &engine.base.config.profile;
+    let scheduler = &engine.base.batch.lock().scheduler;
+    if scheduler.waiting().next().is_some() {
+        return 1.0;
+    }
+    let slots = scheduler.running().count() as f64 / profile.slots as f64;
+    let memory = scheduler.running_tokens() as f64 / profile.cache_tokens as f64;
+    let time = 1.0 - (profile.overhead + profile.weights) / step.as_micros() as f64;
+    slots.max(memory).max(time).min(1.0)
 }
 
 fn has_prefill(engine: &Engine) -> bool {

@@ -2,10 +2,11 @@
 //!
 //! The rule and its defaults are those of Kubernetes' HorizontalPodAutoscaler with an average value of 1.
 
-use super::play::{Client, start, summarize};
+use super::client::{Client, summarize};
+use super::fleet::start_nodes;
 use super::scenario::{Application, ENGINE, Scenario};
 use prefixd_routing::admin::Caller;
-use prefixd_routing::pick::{Policy, Tuning};
+use prefixd_routing::pick::Policy;
 use prefixd_simulator::model::Profile;
 use prefixd_test_simulation::cluster::Node;
 use prefixd_test_simulation::simulation;
@@ -53,15 +54,14 @@ async fn resize(node: &Node, before: usize, after: usize) {
 
 /// Returns the sizes of the fleet in each phase.
 async fn follow_load(profile: Profile, application: Application, peak_rate: f64) -> Vec<Vec<usize>> {
-    let nodes =
-        start(&Scenario::of_fleet(vec![profile; MAX_ENGINES], false), Policy::LowestCost, Tuning::default()).await;
+    let nodes = start_nodes(&Scenario::of_fleet(vec![profile; MAX_ENGINES], false), Policy::LowestCost).await;
     let mut autoscaler = Autoscaler { recommended: Vec::new(), sizes: vec![1] };
     let mut running = 1;
     resize(&nodes[0], MAX_ENGINES, running).await;
     let mut phases = Vec::new();
     for (load, ticks) in PHASES {
         let end = Instant::now() + TICK * ticks;
-        tokio::spawn(Client::new(&nodes, end..end).open_loop(application, load * peak_rate));
+        tokio::spawn(Client::of_nodes(&nodes, end..end).open_loop(application, load * peak_rate));
         let first = autoscaler.sizes.len();
         for _ in 0..ticks {
             sleep(TICK).await;
@@ -77,9 +77,9 @@ async fn follow_load(profile: Profile, application: Application, peak_rate: f64)
 fn meets_targets(profile: Profile, engines: usize, application: Application, rate: f64) -> bool {
     let scenario = Scenario::of_fleet(vec![profile; engines], false);
     simulation::run(0, Duration::from_millis(1), async {
-        let nodes = start(&scenario, Policy::LowestCost, Tuning::default()).await;
+        let nodes = start_nodes(&scenario, Policy::LowestCost).await;
         let period = Instant::now() + Duration::from_mins(3)..Instant::now() + Duration::from_mins(8);
-        summarize(&scenario, &Client::new(&nodes, period).open_loop(application, rate).await).within_targets >= 0.9
+        summarize(&scenario, &Client::of_nodes(&nodes, period).open_loop(application, rate).await).within_targets >= 0.9
     })
 }
 

@@ -1,10 +1,11 @@
 //! Comparisons of policies under load that drifts: how often they are wrong, and how they end.
 
-use super::play::{Client, Outcome, Reply, converse, exponential, start, summarize};
+use super::client::{Client, Outcome, Reply, converse, exponential, summarize};
+use super::fleet::start_nodes;
 use super::scenario::{Application, ENGINE, Scenario};
 use futures::future::join_all;
 use prefixd_routing::journal::comparison::{Measure, Report};
-use prefixd_routing::pick::{Policy, Tuning};
+use prefixd_routing::pick::Policy;
 use prefixd_routing::router::ComparisonCommand;
 use prefixd_test_simulation::cluster::Node;
 use prefixd_test_simulation::simulation;
@@ -14,6 +15,7 @@ use std::f64::consts::TAU;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+const BASELINES: [Policy; 3] = [Policy::RoundRobin, Policy::LeastRequests, Policy::Sticky];
 const WARM_UP: Duration = Duration::from_secs(40);
 const PERIOD: Duration = Duration::from_secs(40);
 const DURATION: Duration = Duration::from_secs(800);
@@ -54,7 +56,7 @@ async fn send_traffic(scenario: &Scenario, seed: u64, nodes: &[Node]) -> Vec<Rep
     let phase = wave.random_range(0.0..TAU);
     let cycles = wave.random_range(0.3..2.0);
     let began = Instant::now();
-    let client = Client::new(nodes, began + WARM_UP..began + WARM_UP + DURATION);
+    let client = Client::of_nodes(nodes, began + WARM_UP..began + WARM_UP + DURATION);
     let application = scenario.applications[0];
     let mut rng = StdRng::seed_from_u64(seed);
     let mut conversations = Vec::new();
@@ -72,7 +74,7 @@ async fn send_traffic(scenario: &Scenario, seed: u64, nodes: &[Node]) -> Vec<Rep
 /// Runs a comparison. Of three nodes, the one that starts it stops soon after, and the others must agree.
 fn compare(scenario: &Scenario, baseline: Policy) -> Report {
     simulation::run(scenario.seed, Duration::from_millis(1), async {
-        let nodes = start(scenario, Policy::LowestCost, Tuning::default()).await;
+        let nodes = start_nodes(scenario, Policy::LowestCost).await;
         let serving = &nodes[nodes.len() / 3..];
         let operate = async {
             sleep(WARM_UP).await;
@@ -97,7 +99,7 @@ fn compare(scenario: &Scenario, baseline: Policy) -> Report {
 /// What the clients see if one policy routes all the time. They send other requests than in the comparison.
 fn run_alone(scenario: &Scenario, policy: Policy) -> Outcome {
     simulation::run(scenario.seed, Duration::from_millis(1), async {
-        let nodes = start(scenario, policy, Tuning::default()).await;
+        let nodes = start_nodes(scenario, policy).await;
         summarize(scenario, &send_traffic(scenario, scenario.seed + (1 << 32), &nodes).await)
     })
 }
@@ -161,7 +163,7 @@ fn calibration_the_intervals_contain_the_result_of_separate_runs() {
     let mut findings = 0;
     for seed in seeds {
         let scenario = draw(seed);
-        let report = compare(&scenario, super::RIVALS[seed as usize % super::RIVALS.len()]);
+        let report = compare(&scenario, BASELINES[seed as usize % BASELINES.len()]);
         findings += usize::from(has_finding(&report));
         if coverage(&scenario, &report).contains(&false) {
             missed.push((seed, report.harm));

@@ -1,289 +1,127 @@
-//! Plays a scenario through the real proxies in virtual time, and measures what the clients see.
+//! Plays a scenario in virtual time. Each conversation has its own random numbers, so prefixd and its rivals get the
+//! same traffic.
 
-use super::scenario::{Application, DURATION_S, Scenario, Setup, TOKEN_TARGET_S};
-use axum::body::Body;
-use axum::http::Request;
-use axum::http::header::CONTENT_TYPE;
-use futures::StreamExt;
+use super::client::{Client, Outcome, Reply, converse, summarize};
+use super::conditions::{DirectJob, Job};
+use super::fleet::{Fleet, Routing};
+use super::scenario::{Application, DURATION_S, Scenario};
 use futures::future::join_all;
-use prefixd_net::environment;
-use prefixd_net::http_stream::StreamingClient;
-use prefixd_routing::pick::{Policy, Tuning};
-use prefixd_routing::router::AdmissionConfig;
-use prefixd_simulator::engine::{Config, DECODE_TIME_HEADER};
-use prefixd_test_simulation::cluster::{Cluster, Node};
-use prefixd_test_simulation::engine::{Behavior, Connector, random_text};
+use prefixd_test_simulation::engine::{Control, Fault};
 use prefixd_test_simulation::simulation;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use serde_json::{Value, json};
-use std::fmt;
-use std::net::SocketAddr;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub const MODEL: &str = "m";
-/// The first token may take this many seconds, plus twice the prefill of the whole prompt.
-const FIRST_TOKEN_TARGET_S: f64 = 2.0;
-/// Requests in this share of the time aren't measured.
-const WARM_UP: f64 = 0.2;
+/// Times since the beginning of the traffic. Requests in the warm-up aren't measured.
+const WARM_UP: Duration = Duration::from_secs(36);
+const RUSH: Range<Duration> = WARM_UP..Duration::from_secs(76);
+const CALM: Duration = Duration::from_secs(116);
 const DURATION: Duration = Duration::from_secs(DURATION_S as u64);
-/// Time for the nodes to probe the engines.
-const START_TIME: Duration = Duration::from_secs(3);
-const QUEUE_TIMEOUT: Duration = Duration::from_mins(9);
-/// Tokens of an event. Single tokens would take most of the simulation's time.
-const STREAM_INTERVAL: u64 = 128;
-/// Standard deviation of the logarithm of a length, and the largest multiple of the mean.
-const LENGTH_SPREAD: f64 = 0.7;
-const MAX_LENGTH_FACTOR: f64 = 4.0;
+/// Metrics that are late from time to time alternate between these two periods.
+const PUNCTUAL_METRICS: Duration = Duration::from_secs(15);
+const LATE_METRICS: Duration = Duration::from_secs(10);
+/// Time for which a client that doesn't read keeps its connection.
+const UNREAD_TIME: Duration = Duration::from_secs(60);
+/// Time for the nodes to record the last requests, and for the simulation to check the records.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
+/// The keys of the applications, and of the rush.
+const KEYS: [&str; 2] = ["first", "second"];
+const RUSH_KEY: &str = "rush";
+/// The first seeds of the users of the jobs.
+const RUSH_USERS: u64 = 1 << 20;
+const DIRECT_USERS: u64 = 2 << 20;
 
-/// Means over the measured requests. Times are in seconds.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Outcome {
-    pub within_targets: f64,
-    pub first_token_s: f64,
-    pub between_tokens_s: f64,
-    pub end_to_end_s: f64,
-    pub cached_share: f64,
-    pub computed_tokens: f64,
-    pub requests_per_s: f64,
+/// The result of a scenario.
+pub struct Played {
+    pub whole: Outcome,
+    /// The requests that were sent well after the end of the rush, if there was a rush.
+    pub after_rush: Option<Outcome>,
+    /// See [`simulation::take_violations`].
+    pub violations: Vec<String>,
 }
 
-impl fmt::Display for Outcome {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "{:.0}% within targets, first token {:.2} s, between tokens {:.0} ms, end to end {:.1} s, {:.0}% cached, \
-             {:.2} requests/s",
-            100.0 * self.within_targets,
-            self.first_token_s,
-            1e3 * self.between_tokens_s,
-            self.end_to_end_s,
-            100.0 * self.cached_share,
-            self.requests_per_s,
-        )
-    }
-}
-
-/// What a client saw of one request.
-pub struct Reply {
-    pub ended_at: Instant,
-    first_token_s: f64,
-    end_to_end_s: f64,
-    text: String,
-    usage: Value,
-}
-
-/// How conversations are sent.
-#[derive(Clone)]
-pub struct Client {
-    pub proxies: Vec<SocketAddr>,
-    pub key: Option<&'static str>,
-    pub is_streamed: bool,
-    /// The requests that are sent in this period are measured. No request is sent after it.
-    pub period: Range<Instant>,
-}
-
-impl Client {
-    pub fn new(nodes: &[Node], period: Range<Instant>) -> Self {
-        Self { proxies: nodes.iter().map(|node| node.addr).collect(), key: None, is_streamed: true, period }
-    }
-
-    /// Lets each user begin a new conversation as soon as the previous conversation has ended.
-    pub async fn closed_loop(self, application: Application, users: Range<u64>) -> Vec<Reply> {
-        let user = |seed| {
-            let client = self.clone();
-            tokio::spawn(async move {
-                let mut rng = StdRng::seed_from_u64(seed);
-                let mut replies = Vec::new();
-                while Instant::now() < client.period.end {
-                    replies.extend(converse(application, &client, &mut rng).await);
-                }
-                replies
-            })
-        };
-        join_all(users.map(user)).await.into_iter().flat_map(Result::unwrap).collect()
-    }
-
-    /// Begins conversations at random times, at a mean rate per second.
-    pub async fn open_loop(self, application: Application, rate: f64) -> Vec<Reply> {
-        let mut conversations = Vec::new();
-        while Instant::now() < self.period.end {
-            let mut rng = StdRng::seed_from_u64(environment::random());
-            sleep(Duration::from_secs_f64(exponential(&mut rng) / rate)).await;
-            let client = self.clone();
-            conversations.push(tokio::spawn(async move { converse(application, &client, &mut rng).await }));
-        }
-        join_all(conversations).await.into_iter().flat_map(Result::unwrap).collect()
-    }
-}
-
-/// Plays a scenario. Each conversation has its own random numbers, so all policies get the same traffic.
-pub fn play(scenario: &Scenario, policy: Policy, tuning: Tuning) -> Outcome {
+pub fn play(scenario: &Scenario, routing: Routing) -> Played {
     simulation::run(scenario.seed, Duration::from_millis(1), async {
-        let nodes = start(scenario, policy, tuning).await;
+        let fleet = Fleet::start(scenario, routing).await;
         let began = Instant::now();
-        let period = began + DURATION.mul_f64(WARM_UP)..began + DURATION;
-        let client = Client { is_streamed: scenario.is_streamed, ..Client::new(&nodes, period) };
-        let mut rng = StdRng::seed_from_u64(!scenario.seed);
-        let mut conversations = Vec::new();
-        for _ in 0..(scenario.conversations_per_s * DURATION_S) as usize {
-            let application = *scenario.applications.choose(&mut rng).unwrap();
-            let mut rng = StdRng::seed_from_u64(rng.random());
-            let client = client.clone();
-            conversations.push(tokio::spawn(async move {
-                sleep_until(began + Duration::from_secs_f64(rng.random_range(0.0..DURATION_S))).await;
-                converse(application, &client, &mut rng).await
-            }));
-        }
-        let mut replies = Vec::new();
-        for conversation in conversations {
-            replies.extend(conversation.await.unwrap());
-        }
-        summarize(scenario, &replies)
+        let period = began + WARM_UP..began + DURATION;
+        let client = Client { is_streamed: scenario.is_streamed, ..Client::new(fleet.proxies.clone(), period) };
+        start_disturbances(scenario, &fleet, &client);
+        let (mut replies, rush) = tokio::join!(send_steadily(scenario, &client), send_rush(scenario, &client));
+        replies.extend(rush);
+        sleep(SETTLING_TIME).await;
+
+        let whole = summarize(scenario, &replies);
+        replies.retain(|reply| reply.sent_at >= began + CALM);
+        let after_rush = scenario.conditions.rush.map(|_| summarize(scenario, &replies));
+        Played { whole, after_rush, violations: simulation::take_violations() }
     })
 }
 
-/// Starts the engines and the nodes.
-pub async fn start(scenario: &Scenario, policy: Policy, tuning: Tuning) -> Vec<Node> {
-    let cluster = Cluster::with_tuning(tuning);
-    let adapters = scenario.applications.iter().filter(|one| one.has_adapters).map(|one| one.systems).max();
-    let connector = match scenario.setup {
-        Setup::Plain => None,
-        Setup::Roles => Some(Connector::Nixl),
-        Setup::HostTiers => Some(Connector::PeerTier),
-    };
-    let behavior = Behavior {
-        connector,
-        side_channel_port: 5600,
-        has_events: scenario.has_events,
-        stream_interval: STREAM_INTERVAL,
-        adapters: (1..=adapters.unwrap_or(0)).map(adapter_name).collect(),
-        ..Behavior::default()
-    };
-    let mut engines = Vec::new();
-    for (profile, host) in scenario.engines.iter().zip(0..) {
-        let addr = SocketAddr::from(([10, 0, 0, host], 8000));
-        cluster.start_engine(Config { addr, model: MODEL.to_owned(), profile: *profile }, behavior.clone());
-        let role = if host % 2 == 0 { "prefill" } else { "decode" };
-        engines.push(if scenario.setup == Setup::Roles { format!("{role}={addr}") } else { addr.to_string() });
+/// Begins the conversations of the applications at random times.
+async fn send_steadily(scenario: &Scenario, client: &Client) -> Vec<Reply> {
+    let began = Instant::now();
+    let applications: Vec<(Application, &str)> = scenario.applications.iter().copied().zip(KEYS).collect();
+    let mut rng = StdRng::seed_from_u64(!scenario.seed);
+    let mut conversations = Vec::new();
+    for _ in 0..(scenario.conversations_per_s * DURATION_S) as usize {
+        let (application, key) = *applications.choose(&mut rng).unwrap();
+        let mut rng = StdRng::seed_from_u64(rng.random());
+        let client = Client { key: scenario.conditions.has_keys.then_some(key), ..client.clone() };
+        conversations.push(tokio::spawn(async move {
+            sleep_until(began + Duration::from_secs_f64(rng.random_range(0.0..DURATION_S))).await;
+            converse(application, &client, &mut rng).await
+        }));
     }
-    let pools = engines.join(",").parse().unwrap();
-    let policies = [("*".to_owned(), policy)].into();
-    let queue = AdmissionConfig { is_enabled: true, policies, timeout: QUEUE_TIMEOUT, ..AdmissionConfig::default() };
-    let nodes = cluster.start_nodes(scenario.nodes, &pools, &queue).await;
-    sleep(START_TIME).await;
-    nodes
+    join_all(conversations).await.into_iter().flat_map(Result::unwrap).collect()
 }
 
-fn adapter_name(number: usize) -> String {
-    format!("a{number}")
+async fn send_rush(scenario: &Scenario, client: &Client) -> Vec<Reply> {
+    let Some(Job { application, users }) = scenario.conditions.rush else { return Vec::new() };
+    let began = Instant::now();
+    let key = scenario.conditions.has_keys.then_some(RUSH_KEY);
+    let client = Client { key, period: began + RUSH.start..began + RUSH.end, ..client.clone() };
+    sleep(RUSH.start).await;
+    client.closed_loop(application, RUSH_USERS..RUSH_USERS + users).await
 }
 
-/// Sends the turns of a conversation until the traffic ends, and returns the replies that are measured.
-pub async fn converse(application: Application, client: &Client, rng: &mut StdRng) -> Vec<Reply> {
-    let is_streamed = client.is_streamed;
-    let systems: Vec<usize> = (1..=application.systems).collect();
-    let system = *systems.choose_weighted(rng, |rank| 1.0 / *rank as f64).unwrap();
-    let model = if application.has_adapters { adapter_name(system) } else { MODEL.to_owned() };
-    let mut messages = Vec::new();
-    if application.system > 0 {
-        let mut rng = StdRng::seed_from_u64(u64::from(application.first) << 32 | system as u64);
-        messages.push(json!({"role": "system", "content": random_text(&mut rng, application.system as usize)}));
+/// Starts the faults, and the clients that aren't measured.
+fn start_disturbances(scenario: &Scenario, fleet: &Fleet, client: &Client) {
+    let conditions = scenario.conditions;
+    if let Some(seconds) = conditions.gap_interval_s {
+        tokio::spawn(lose_events(fleet.engines.clone(), Duration::from_secs(seconds)));
     }
-    let mut replies = Vec::new();
-    for turn in 0..application.turns {
-        let sent_at = Instant::now();
-        if sent_at > client.period.end {
-            break;
+    if conditions.has_late_metrics {
+        tokio::spawn(delay_metrics(Arc::clone(&fleet.engines[0])));
+    }
+    if let Some(DirectJob { job, addresses }) = conditions.other_clients {
+        let direct = Client::new(fleet.addresses[..addresses].to_vec(), client.period.clone());
+        tokio::spawn(direct.closed_loop(job.application, DIRECT_USERS..DIRECT_USERS + job.users));
+    }
+    if let Some(rate) = conditions.unread_per_s {
+        let client = Client { key: conditions.has_keys.then_some(KEYS[0]), ..client.clone() };
+        tokio::spawn(client.send_without_reading(rate, UNREAD_TIME));
+    }
+}
+
+async fn lose_events(engines: Vec<Arc<Control>>, interval: Duration) {
+    loop {
+        sleep(interval).await;
+        for engine in &engines {
+            engine.lose_events();
         }
-        let words = length(rng, if turn == 0 { application.first } else { application.later });
-        messages.push(json!({"role": "user", "content": random_text(rng, words as usize)}));
-        // The router doesn't read `min_tokens`, so it can't know the length of the answer.
-        let answer_tokens = length(rng, application.answer);
-        let mut body =
-            json!({"model": model, "messages": messages, "stream": is_streamed, "min_tokens": answer_tokens});
-        if application.has_tools {
-            body["tools"] = json!([{"type": "function", "function": {"name": "read"}}]);
-        }
-        let reply = send(*client.proxies.choose(rng).unwrap(), client.key, &body).await;
-        let answer = if application.keeps_answers { &reply.text } else { "Done." };
-        messages.push(json!({"role": "assistant", "content": answer}));
-        if sent_at >= client.period.start {
-            replies.push(reply);
-        }
-        sleep(Duration::from_secs_f64(application.pause_s * exponential(rng))).await;
     }
-    replies
 }
 
-/// Sends a chat request, and panics unless it is answered.
-async fn send(proxy: SocketAddr, key: Option<&str>, body: &Value) -> Reply {
-    let sent_at = Instant::now();
-    let mut request = Request::post("/v1/chat/completions").header(CONTENT_TYPE, "application/json");
-    if let Some(key) = key {
-        request = request.header("x-api-key", key);
+async fn delay_metrics(engine: Arc<Control>) {
+    loop {
+        sleep(PUNCTUAL_METRICS).await;
+        engine.set_fault(Some(Fault::LateMetrics));
+        sleep(LATE_METRICS).await;
+        engine.set_fault(None);
     }
-    // Sticky sessions then keep each adapter on one engine.
-    if let Some(adapter) = body["model"].as_str().filter(|model| *model != MODEL) {
-        request = request.header("x-session-id", adapter);
-    }
-    let request = request.body(Body::from(body.to_string())).unwrap();
-    let (head, body) = StreamingClient::default().send(&proxy.into(), request).await.unwrap().into_parts();
-    let mut pieces = body.into_data_stream();
-    let mut received = Vec::new();
-    // A keep-alive is no token.
-    while !received.contains(&b'{') {
-        received.extend_from_slice(&pieces.next().await.unwrap().unwrap());
-    }
-    let decode_us = head.headers.get(DECODE_TIME_HEADER).map_or(0.0, |value| value.to_str().unwrap().parse().unwrap());
-    let first_token_s = sent_at.elapsed().as_secs_f64() - decode_us / 1e6;
-    while let Some(piece) = pieces.next().await {
-        received.extend_from_slice(&piece.unwrap());
-    }
-    let received = String::from_utf8(received).unwrap();
-    let mut text = String::new();
-    let mut usage = Value::Null;
-    for line in received.lines() {
-        let Ok(mut event) = serde_json::from_str::<Value>(line.trim_start_matches("data: ")) else { continue };
-        text.extend(["delta", "message"].iter().filter_map(|field| event["choices"][0][field]["content"].as_str()));
-        usage = event["usage"].take();
-    }
-    assert!(usage.is_object(), "{}: {received}", head.status);
-    Reply { ended_at: Instant::now(), first_token_s, end_to_end_s: sent_at.elapsed().as_secs_f64(), text, usage }
-}
-
-pub fn summarize(scenario: &Scenario, replies: &[Reply]) -> Outcome {
-    let token_s = scenario.engines.iter().map(|engine| engine.token).fold(f64::INFINITY, f64::min) / 1e6;
-    let count = replies.len() as f64;
-    let mut outcome = Outcome { requests_per_s: count / (DURATION_S * (1.0 - WARM_UP)), ..Outcome::default() };
-    for Reply { first_token_s, end_to_end_s, usage, .. } in replies {
-        let prompt_tokens = usage["prompt_tokens"].as_f64().unwrap();
-        let between_tokens_s = (end_to_end_s - first_token_s) / (usage["completion_tokens"].as_f64().unwrap() - 1.0);
-        if *first_token_s <= FIRST_TOKEN_TARGET_S + 2.0 * token_s * prompt_tokens && between_tokens_s <= TOKEN_TARGET_S
-        {
-            outcome.within_targets += 1.0 / count;
-        }
-        outcome.first_token_s += first_token_s / count;
-        outcome.between_tokens_s += between_tokens_s / count;
-        outcome.end_to_end_s += end_to_end_s / count;
-        let cached_tokens = usage["prompt_tokens_details"]["cached_tokens"].as_f64().unwrap();
-        outcome.cached_share += cached_tokens / prompt_tokens / count;
-        outcome.computed_tokens += (prompt_tokens - cached_tokens) / count;
-    }
-    outcome
-}
-
-/// Draws from a log-normal distribution, by the Box-Muller transform.
-fn length(rng: &mut StdRng, mean: u32) -> u32 {
-    let normal = (2.0 * exponential(rng)).sqrt() * rng.random_range(0.0..std::f64::consts::TAU).cos();
-    let factor = (LENGTH_SPREAD * normal - LENGTH_SPREAD.powi(2) / 2.0).exp();
-    ((f64::from(mean) * factor.min(MAX_LENGTH_FACTOR)) as u32).max(8)
-}
-
-/// Draws from the exponential distribution with the mean 1.
-pub fn exponential(rng: &mut StdRng) -> f64 {
-    -(1.0 - rng.random::<f64>()).ln()
 }

@@ -1,10 +1,11 @@
 //! What the queue does for keys and for agents in a saturated pool. See docs/queue-requests.md.
 
-use super::play::{Client, MODEL, Reply, start, summarize};
+use super::client::{Client, MODEL, Reply, summarize};
+use super::fleet::{Fleet, Routing};
 use super::scenario::{Application, ENGINE, Scenario};
-use prefixd_routing::pick::{Policy, Tuning};
+use prefixd_routing::pick::Tuning;
 use prefixd_simulator::model::Profile;
-use prefixd_test_simulation::cluster::Node;
+use prefixd_test_simulation::balancer::Balancing;
 use prefixd_test_simulation::simulation;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -30,19 +31,20 @@ fn saturated_pools() -> Vec<(String, Scenario, Application)> {
     all
 }
 
-/// Runs traffic through all nodes but the owner, which stops in the middle of the measurement.
-fn run<T>(scenario: &Scenario, policy: Policy, traffic: impl AsyncFnOnce(Client) -> T) -> T {
+/// Runs traffic through a rival, or through all nodes but the owner, which stops in the middle of the measurement.
+fn run<T>(scenario: &Scenario, routing: Routing, traffic: impl AsyncFnOnce(Client) -> T) -> T {
     simulation::run(0, Duration::from_millis(1), async {
-        let mut nodes = start(scenario, policy, Tuning::default()).await;
+        let Fleet { nodes, mut proxies, .. } = Fleet::start(scenario, routing).await;
         let model = if scenario.has_events { MODEL } else { "" };
-        let is_owner = |node: &Node| node.router.live().is_owner("default", model);
-        let owner = nodes.remove(nodes.iter().position(is_owner).unwrap());
-        tokio::spawn(async move {
-            sleep(WARM_UP + MEASURED / 2).await;
-            owner.stop.cancel();
-        });
+        if let Some(owner) = nodes.into_iter().find(|node| node.router.live().is_owner("default", model)) {
+            proxies.retain(|proxy| *proxy != owner.addr);
+            tokio::spawn(async move {
+                sleep(WARM_UP + MEASURED / 2).await;
+                owner.stop.cancel();
+            });
+        }
         let now = Instant::now();
-        traffic(Client::new(&nodes, now..now + WARM_UP + MEASURED)).await
+        traffic(Client::new(proxies, now..now + WARM_UP + MEASURED)).await
     })
 }
 
@@ -60,8 +62,8 @@ fn with_key(client: &Client, key: &'static str) -> Client {
 #[ignore = "takes minutes without optimization"]
 fn people_meet_their_targets_beside_a_batch_job() {
     for (resource, scenario, batch) in saturated_pools() {
-        let play = |policy| {
-            run(&scenario, policy, async |client| {
+        let play = |routing| {
+            run(&scenario, routing, async |client| {
                 let people =
                     Client { period: client.period.start + WARM_UP..client.period.end, ..with_key(&client, "people") };
                 let (jobs, questions) = tokio::join!(
@@ -71,8 +73,8 @@ fn people_meet_their_targets_beside_a_batch_job() {
                 (summarize(&scenario, &questions), throughput(&client, &jobs) + throughput(&client, &questions))
             })
         };
-        let (people, answers) = play(Policy::LowestCost);
-        let (unprotected, most_answers) = play(Policy::LeastRequests);
+        let (people, answers) = play(Routing::Prefixd(Tuning::default()));
+        let (unprotected, most_answers) = play(Routing::Rival(Balancing::LeastRequests));
         let kept = answers / most_answers;
         println!("{resource}: {kept:.2} of the throughput\n    queue: {people}\n    least requests: {unprotected}");
         assert!(people.within_targets >= 0.9 && kept >= 0.9, "{resource}");
@@ -83,7 +85,7 @@ fn people_meet_their_targets_beside_a_batch_job() {
 #[ignore = "takes minutes without optimization"]
 fn keys_share_a_pool_by_their_weights() {
     for (resource, scenario, batch) in saturated_pools() {
-        let ratio = run(&scenario, Policy::LowestCost, async |client| {
+        let ratio = run(&scenario, Routing::Prefixd(Tuning::default()), async |client| {
             let (heavy, light) = tokio::join!(
                 with_key(&client, "3").closed_loop(batch, 0..600),
                 with_key(&client, "1").closed_loop(batch, 600..1_000)
@@ -102,12 +104,14 @@ fn agents_that_overflow_the_caches_are_protected() {
     let agents = Application { later: 400, turns: 20, pause_s: 3.0, keeps_answers: true, ..questions };
     for has_events in [true, false] {
         let fleet = Scenario::of_fleet(vec![Profile { cache_tokens: 130_000, ..ENGINE }; 4], has_events);
-        let play = |policy| {
+        let play = |routing| {
             let scenario = Scenario { nodes: 3, ..fleet.clone() };
-            run(&scenario, policy, async |client| throughput(&client, &client.clone().closed_loop(agents, 0..80).await))
+            run(&scenario, routing, async |client| {
+                throughput(&client, &client.clone().closed_loop(agents, 0..80).await)
+            })
         };
-        let protected = play(Policy::LowestCost);
-        let sticky = play(Policy::Sticky);
+        let protected = play(Routing::Prefixd(Tuning::default()));
+        let sticky = play(Routing::Rival(Balancing::Sticky));
         println!("events={has_events}: {protected:.1} answers/s, {sticky:.1} with sticky sessions");
         assert!(protected >= 1.5 * sticky);
     }

@@ -1,5 +1,6 @@
 //! Fleets and their traffic, and how both are drawn at random.
 
+use super::conditions::Conditions;
 use prefixd_simulator::model::{Profile, RACE};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -48,6 +49,16 @@ pub enum Setup {
     Roles,
     /// The engines can pull from each other's host tiers.
     HostTiers,
+    /// The engines are Ollama servers, with more slots than a node assumes.
+    Ollama,
+    /// Each address is a load balancer in front of this many engines.
+    SharedAddresses(usize),
+}
+
+impl Setup {
+    pub fn engines_per_address(self) -> usize {
+        if let Self::SharedAddresses(engines) = self { engines } else { 1 }
+    }
 }
 
 /// A fleet and its traffic.
@@ -62,6 +73,7 @@ pub struct Scenario {
     /// All applications begin equally many conversations.
     pub applications: Vec<Application>,
     pub conversations_per_s: f64,
+    pub conditions: Conditions,
 }
 
 impl Application {
@@ -70,7 +82,7 @@ impl Application {
         Self { systems: 1, first, answer, turns: 1, ..Self::default() }
     }
 
-    fn draw(rng: &mut StdRng) -> Self {
+    pub fn draw(rng: &mut StdRng) -> Self {
         Self {
             systems: one_of(rng, &[1, 1, 4, 16]),
             system: one_of(rng, &[0, 300, 2_000, 6_000]),
@@ -86,7 +98,7 @@ impl Application {
     }
 
     /// Mean tokens of a prompt.
-    fn prompt(&self) -> f64 {
+    pub fn prompt(&self) -> f64 {
         let growth = self.later + if self.keeps_answers { self.answer } else { 0 };
         f64::from(self.system + self.first) + f64::from(growth * (self.turns - 1)) / 2.0
     }
@@ -98,8 +110,8 @@ impl Scenario {
         Self { engines, nodes: 1, has_events, ..Self::default() }
     }
 
-    /// Draws a fleet, and traffic from light load to overload.
-    pub fn draw(seed: u64) -> Self {
+    /// Draws a fleet, and steady traffic from light load to overload, without any [`Conditions`].
+    pub fn draw_steady(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         loop {
             let mut scenario = Self {
@@ -111,6 +123,7 @@ impl Scenario {
                 is_streamed: rng.random_bool(0.75),
                 applications: (0..one_of(rng, &[1, 1, 2])).map(|_| Application::draw(rng)).collect(),
                 conversations_per_s: 0.0,
+                conditions: Conditions::default(),
             };
             scenario.conversations_per_s = rng.random_range(0.2..1.25) * scenario.capacity();
             if scenario.is_playable() {
@@ -143,6 +156,7 @@ impl Scenario {
             is_streamed: true,
             applications: vec![agents],
             conversations_per_s: 0.0,
+            conditions: Conditions::default(),
         };
         let prefill_share = if setup == Setup::Roles { 0.5 } else { 1.0 };
         scenario.conversations_per_s = rng.random_range(0.5..1.2) * prefill_share * scenario.capacity();
@@ -165,19 +179,26 @@ impl Scenario {
         Self { applications, conversations_per_s: 1.3, ..Self::draw_agents(seed, Setup::Plain) }
     }
 
-    fn is_playable(&self) -> bool {
-        let conversations = self.conversations_per_s * DURATION_S;
-        let requests = conversations * self.mean(|one| one.turns.into());
-        let tokens = conversations * self.mean(|one| f64::from(one.turns) * one.prompt());
+    pub fn is_playable(&self) -> bool {
         let longest = self.applications.iter().map(|one| one.prompt() + f64::from(one.answer)).fold(0.0, f64::max);
         let has_memory = self.engines.iter().all(|engine| engine.cache_tokens as f64 > MIN_PROMPTS_IN_CACHE * longest);
         let slowest_turn_s = |one: &Application| f64::from(one.answer) * TOKEN_TARGET_S + one.pause_s;
         let reaches_load = self.applications.iter().all(|one| f64::from(one.turns) * slowest_turn_s(one) < DURATION_S);
-        REQUESTS.contains(&requests) && tokens < MAX_PROMPT_TOKENS && has_memory && reaches_load
+        REQUESTS.contains(&self.requests()) && self.prompt_tokens() < MAX_PROMPT_TOKENS && has_memory && reaches_load
+    }
+
+    /// Requests of the steady traffic, if all conversations are completed.
+    pub fn requests(&self) -> f64 {
+        self.conversations_per_s * DURATION_S * self.mean(|one| one.turns.into())
+    }
+
+    /// Tokens of their prompts.
+    pub fn prompt_tokens(&self) -> f64 {
+        self.conversations_per_s * DURATION_S * self.mean(|one| f64::from(one.turns) * one.prompt())
     }
 
     /// Conversations per second at which the fleet is out of time, slots or memory, if it computes no token twice.
-    fn capacity(&self) -> f64 {
+    pub fn capacity(&self) -> f64 {
         let generated = self.mean(|one| (one.turns * one.answer).into());
         let computed = self.mean(|one| (one.first + (one.turns - 1) * one.later).into());
         let read = self.mean(|one| f64::from(one.turns * one.answer) * (one.prompt() + f64::from(one.answer) / 2.0));
@@ -200,9 +221,10 @@ impl Scenario {
 
 impl fmt::Display for Scenario {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { nodes, has_events, is_streamed, .. } = self;
+        let Self { setup, nodes, has_events, is_streamed, conditions, .. } = self;
         let load = self.conversations_per_s / self.capacity();
         write!(formatter, "load={load:.2} nodes={nodes} events={has_events} streamed={is_streamed}")?;
+        write!(formatter, " setup={setup:?} priorities={} {conditions}", self.engines[0].has_priorities)?;
         for equal in self.engines.chunk_by(|a, b| a == b) {
             let Profile { overhead, weights, token, kv_read, cache_tokens, slots, adapter_places, .. } = equal[0];
             write!(
@@ -218,7 +240,7 @@ impl fmt::Display for Scenario {
 }
 
 /// Draws the constants of an engine, each from a severalfold range. In some fleets, a part is slower or smaller.
-fn draw_fleet(rng: &mut StdRng) -> Vec<Profile> {
+pub fn draw_fleet(rng: &mut StdRng) -> Vec<Profile> {
     let step_us = log_uniform(rng, 6_000.0..24_000.0);
     let weights = step_us * one_of(rng, &[0.0, 0.7]);
     let profile = Profile {
@@ -242,10 +264,10 @@ fn draw_fleet(rng: &mut StdRng) -> Vec<Profile> {
     engines
 }
 
-fn one_of<T: Copy>(rng: &mut StdRng, values: &[T]) -> T {
+pub fn one_of<T: Copy>(rng: &mut StdRng, values: &[T]) -> T {
     *values.choose(rng).unwrap()
 }
 
-fn log_uniform(rng: &mut StdRng, range: Range<f64>) -> f64 {
+pub fn log_uniform(rng: &mut StdRng, range: Range<f64>) -> f64 {
     rng.random_range(range.start.ln()..range.end.ln()).exp()
 }

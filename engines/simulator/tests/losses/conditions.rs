@@ -4,12 +4,16 @@ use super::scenario::{Application, Scenario, Setup, draw_fleet, log_uniform, one
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::fmt;
+use std::time::Duration;
 
 /// Limits of the steady traffic and of a rush. With them, hundreds of draws take minutes.
-const MAX_REQUESTS: f64 = 1_200.0;
-const MAX_PROMPT_TOKENS: f64 = 4e6;
+const MAX_REQUESTS: f64 = 900.0;
+const MAX_PROMPT_TOKENS: f64 = 3e6;
 const MAX_AGENTS: u64 = 80;
 const MAX_BATCH_USERS: u64 = 400;
+/// Times in which the users of a rush send requests. A batch job sends all at once, so every policy gets the same work.
+const AGENTS_TIME: Duration = Duration::from_secs(40);
+const BATCH_TIME: Duration = Duration::from_millis(1);
 /// Most requests that count as filling an engine, when a job is sized.
 const MAX_JOB_SLOTS: usize = 32;
 /// Share of the engines' time that people may need for their prompts if nothing is cached.
@@ -20,6 +24,14 @@ const MAX_PEOPLE_PREFILL_SHARE: f64 = 0.7;
 pub struct Job {
     pub application: Application,
     pub users: u64,
+}
+
+/// A job that joins the traffic for a short time.
+#[derive(Clone, Copy, Debug)]
+pub struct Rush {
+    pub job: Job,
+    /// Time in which its users send requests.
+    pub sending_time: Duration,
 }
 
 /// A job that bypasses the proxy.
@@ -33,8 +45,7 @@ pub struct DirectJob {
 /// The default has none of the conditions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Conditions {
-    /// A job that joins the traffic for a short time.
-    pub rush: Option<Job>,
+    pub rush: Option<Rush>,
     /// True if each application and the rush have their own keys.
     pub has_keys: bool,
     /// Seconds between two gaps in the events of all engines.
@@ -49,7 +60,7 @@ pub struct Conditions {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Rush {
+enum RushKind {
     /// Agents overflow the caches.
     Agents,
     /// The same, and the steady traffic consists of slow chats that also need most of the caches.
@@ -61,7 +72,7 @@ enum Rush {
 /// The choices that don't depend on the fleet. They are drawn only once, so that a choice for which few fleets are
 /// playable doesn't become rare.
 struct Kind {
-    rush: Option<Rush>,
+    rush: Option<RushKind>,
     setup: Setup,
     has_gaps: bool,
     has_other_clients: bool,
@@ -82,7 +93,7 @@ impl Scenario {
 
 impl Kind {
     fn draw(rng: &mut StdRng) -> Self {
-        let rush = one_of(rng, &[Rush::Agents, Rush::AgentsBesidePeople, Rush::Batch, Rush::Batch]);
+        let rush = one_of(rng, &[RushKind::Agents, RushKind::AgentsBesidePeople, RushKind::Batch, RushKind::Batch]);
         let unusual_setup = one_of(rng, &[Setup::Ollama, Setup::SharedAddresses(2), Setup::SharedAddresses(4)]);
         let setup = if rng.random_bool(0.2) { unusual_setup } else { Setup::Plain };
         Self {
@@ -111,13 +122,13 @@ impl Kind {
         }
         let max_load = if self.rush.is_some() || self.has_other_clients { 0.7 } else { 1.25 };
         scenario.conversations_per_s = rng.random_range(0.2..max_load) * scenario.capacity();
-        if self.rush == Some(Rush::AgentsBesidePeople) {
+        if self.rush == Some(RushKind::AgentsBesidePeople) {
             replace_with_people(&mut scenario, rng)?;
         }
         let rush = match self.rush {
             None => None,
-            Some(Rush::Agents | Rush::AgentsBesidePeople) => Some(draw_agents(&scenario, rng)?),
-            Some(Rush::Batch) => Some(draw_batch(&scenario, rng)?),
+            Some(RushKind::Agents | RushKind::AgentsBesidePeople) => Some(draw_agents(&scenario, rng)?),
+            Some(RushKind::Batch) => Some(draw_batch(&scenario, rng)?),
         };
         scenario.conditions = Conditions {
             rush,
@@ -160,17 +171,17 @@ fn replace_with_people(scenario: &mut Scenario, rng: &mut StdRng) -> Option<()> 
     (turns_per_s * people.prompt() < MAX_PEOPLE_PREFILL_SHARE * prefill_tokens_per_s).then_some(())
 }
 
-fn draw_agents(scenario: &Scenario, rng: &mut StdRng) -> Option<Job> {
+fn draw_agents(scenario: &Scenario, rng: &mut StdRng) -> Option<Rush> {
     let questions = Application::questions(rng.random_range(3_000..8_000), 30);
     let application = Application { later: 100, turns: 12, pause_s: 1.0, keeps_answers: true, ..questions };
     let users = (rng.random_range(1.0..2.5) * conversations_in_caches(scenario, &application)) as u64;
-    (users <= MAX_AGENTS).then_some(Job { application, users })
+    (users <= MAX_AGENTS).then_some(Rush { job: Job { application, users }, sending_time: AGENTS_TIME })
 }
 
-fn draw_batch(scenario: &Scenario, rng: &mut StdRng) -> Option<Job> {
+fn draw_batch(scenario: &Scenario, rng: &mut StdRng) -> Option<Rush> {
     let application = Application::questions(log_uniform(rng, 100.0..2_000.0) as u32, rng.random_range(150..500));
     let users = (rng.random_range(2.0..10.0) * job_slots(scenario)) as u64;
-    (users <= MAX_BATCH_USERS).then_some(Job { application, users })
+    (users <= MAX_BATCH_USERS).then_some(Rush { job: Job { application, users }, sending_time: BATCH_TIME })
 }
 
 /// Draws a job for the first address or for all addresses, which may keep their engines full.
@@ -199,8 +210,8 @@ impl fmt::Display for Conditions {
         if let Some(DirectJob { job, addresses }) = self.other_clients {
             write!(formatter, " other_clients={} on {addresses} addresses", job.users)?;
         }
-        if let Some(Job { application, users }) = self.rush {
-            write!(formatter, "\n    rush of {users} users: {application:?}")?;
+        if let Some(Rush { job, sending_time }) = self.rush {
+            write!(formatter, "\n    rush of {} users for {sending_time:?}: {:?}", job.users, job.application)?;
         }
         Ok(())
     }

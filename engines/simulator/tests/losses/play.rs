@@ -2,7 +2,7 @@
 //! same traffic.
 
 use super::client::{Client, Outcome, Reply, converse, summarize};
-use super::conditions::{DirectJob, Job};
+use super::conditions::{DirectJob, Rush};
 use super::fleet::{Fleet, Routing};
 use super::scenario::{Application, DURATION_S, Scenario};
 use futures::future::join_all;
@@ -11,14 +11,12 @@ use prefixd_test_simulation::simulation;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Times since the beginning of the traffic. Requests in the warm-up aren't measured.
+/// Times since the beginning of the traffic. Requests in the warm-up aren't measured, and a rush begins at its end.
 const WARM_UP: Duration = Duration::from_secs(36);
-const RUSH: Range<Duration> = WARM_UP..Duration::from_secs(76);
 const CALM: Duration = Duration::from_secs(116);
 const DURATION: Duration = Duration::from_secs(DURATION_S as u64);
 /// Metrics that are late from time to time alternate between these two periods.
@@ -38,7 +36,7 @@ const DIRECT_USERS: u64 = 2 << 20;
 /// The result of a scenario.
 pub struct Played {
     pub whole: Outcome,
-    /// The requests that were sent well after the end of the rush, if there was a rush.
+    /// The requests that were sent well after the last request of the rush, if there was a rush.
     pub after_rush: Option<Outcome>,
     /// See [`simulation::take_violations`].
     pub violations: Vec<String>,
@@ -81,12 +79,12 @@ async fn send_steadily(scenario: &Scenario, client: &Client) -> Vec<Reply> {
 }
 
 async fn send_rush(scenario: &Scenario, client: &Client) -> Vec<Reply> {
-    let Some(Job { application, users }) = scenario.conditions.rush else { return Vec::new() };
+    let Some(Rush { job, sending_time }) = scenario.conditions.rush else { return Vec::new() };
+    sleep(WARM_UP).await;
     let began = Instant::now();
     let key = scenario.conditions.has_keys.then_some(RUSH_KEY);
-    let client = Client { key, period: began + RUSH.start..began + RUSH.end, ..client.clone() };
-    sleep(RUSH.start).await;
-    client.closed_loop(application, RUSH_USERS..RUSH_USERS + users).await
+    let client = Client { key, period: began..began + sending_time, ..client.clone() };
+    client.closed_loop(job.application, RUSH_USERS..RUSH_USERS + job.users).await
 }
 
 /// Starts the faults, and the clients that aren't measured.

@@ -101,6 +101,27 @@ fn short_conversations_are_not_protected() {
     assert_not_lost(Scenario::draw_steady(2_414));
 }
 
+/// Agents join slow chats for 40 s. The protection of the caches must end soon after the agents have left.
+#[test]
+#[ignore = "takes a minute without optimization"]
+fn people_are_not_held_after_a_rush() {
+    assert_not_lost(Scenario::draw(36));
+}
+
+/// A job sends its requests directly to an engine that schedules by priority.
+#[test]
+#[ignore = "takes a minute without optimization"]
+fn other_clients_do_not_go_first() {
+    assert_not_lost(Scenario::draw(22));
+}
+
+/// Engines have finished the answers that their clients don't read, so these answers are no load.
+#[test]
+#[ignore = "takes a minute without optimization"]
+fn unread_answers_do_not_unbalance_the_fleet() {
+    assert_not_lost(Scenario::draw(35));
+}
+
 /// Prints the table of docs/ROUTING.md, and checks that each weight has an effect.
 #[test]
 #[ignore = "takes minutes without optimization"]

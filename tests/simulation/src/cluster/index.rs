@@ -8,7 +8,7 @@ use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::Delta;
 use prefixd_index::{Index, View, fingerprint};
 use prefixd_net::environment;
-use prefixd_proto::engine::{RegisterRequest, RemovedPrefixes, ReportRequest};
+use prefixd_proto::engine::{HeartbeatRequest, RegisterRequest, RemovedPrefixes, ReportRequest};
 use prefixd_proto::engines;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_proto::inferencecache::{CacheStateUpdate, PrefixEntry, RegisteredReplica};
@@ -26,6 +26,8 @@ const HASH_SCHEME: &str = "vllm";
 const CLUSTER_ID: u128 = 1;
 /// Most events in one write.
 const MAX_EVENTS: usize = 256;
+/// The evictions that end a gap in the events, as a share of the known blocks. The sidecar has the same rule.
+const TURNOVER_SHARE: f64 = 0.03;
 
 pub(super) struct SharedIndex {
     index: Mutex<Index>,
@@ -93,13 +95,19 @@ impl SharedIndex {
         let (epoch, _) = self.view.epoch(&id).expect("the engine is registered");
 
         let session = environment::random();
-        let mut blocks = CachedBlocks { block_tokens: config.profile.block_tokens as i32, reported: HashMap::new() };
+        let mut blocks = CachedBlocks {
+            block_tokens: config.profile.block_tokens as i32,
+            reported: HashMap::new(),
+            evicted_in_gap: None,
+        };
         let mut sequence = 0;
         let mut received = Vec::new();
         while events.recv_many(&mut received, MAX_EVENTS).await > 0 {
+            let was_incomplete = blocks.evicted_in_gap.is_some();
             let mut has_gap = control.take_gap();
             if has_gap {
                 blocks.reported.clear();
+                blocks.evicted_in_gap = Some(0);
             }
             let mut batches = Vec::new();
             for event in received.drain(..) {
@@ -125,6 +133,12 @@ impl SharedIndex {
                 let report = engines::report(request, &mut Default::default()).expect("the report is valid");
                 batches.push(Batch { session, sequence, deltas: vec![Delta::Engine(Box::new(report))] });
             }
+            let cache_incomplete = blocks.evicted_in_gap.is_some();
+            if cache_incomplete != was_incomplete {
+                let message = HeartbeatRequest { epoch, cache_incomplete, ..HeartbeatRequest::default() };
+                let (_, heartbeat) = engines::heartbeat(&message, now_us());
+                self.view.record_heartbeat(&id, heartbeat);
+            }
             self.commit(Command::Deltas(batches)).await;
         }
     }
@@ -146,6 +160,8 @@ struct CachedBlocks {
     block_tokens: i32,
     /// The adapter of each block in the index, by the name of the block.
     reported: HashMap<u64, Option<Arc<str>>>,
+    /// Known blocks that were evicted since a gap; `None` unless the engine may hold unknown blocks.
+    evicted_in_gap: Option<usize>,
 }
 
 impl CachedBlocks {
@@ -153,11 +169,17 @@ impl CachedBlocks {
     fn apply(&mut self, event: CacheEvent) -> (Vec<RemovedPrefixes>, Vec<PrefixEntry>) {
         match event {
             CacheEvent::Evicted(names) => {
+                let known_before = self.reported.len();
                 let mut by_adapter: BTreeMap<_, Vec<u64>> = BTreeMap::new();
                 for name in names {
                     if let Some(adapter) = self.reported.remove(&name) {
                         by_adapter.entry(adapter).or_default().push(name);
                     }
+                }
+                if let Some(earlier) = self.evicted_in_gap {
+                    let evicted = earlier + known_before - self.reported.len();
+                    let has_turned_over = evicted as f64 > TURNOVER_SHARE * known_before as f64;
+                    self.evicted_in_gap = (!has_turned_over).then_some(evicted);
                 }
                 let removed = by_adapter.iter().map(|(adapter, names)| RemovedPrefixes {
                     adapter_id: adapter.as_deref().unwrap_or_default().to_owned(),

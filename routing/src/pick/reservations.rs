@@ -214,6 +214,13 @@ impl Reservations {
         self.pools.entry(pool).or_default().protect(now_us);
     }
 
+    /// Records that this node checks whether a request of a pool must wait, as only the owner does.
+    pub(super) fn record_check(&mut self, now_us: u64, pool: u64) {
+        if let Some(turns) = self.pools.get_mut(&pool) {
+            turns.record_check(now_us);
+        }
+    }
+
     /// Records the tokens that the waiting requests of each pool need.
     pub(super) fn record_waiting(&mut self, tokens_of_pool: impl Fn(u64) -> f64) {
         for (pool, turns) in &mut self.pools {
@@ -244,11 +251,9 @@ impl Reservations {
         let claim = &assignment.request.claim;
         let is_slow = self.continues_slowly(now_us, claim);
         let loss = self.loss(now_us, assignment, prefill_rate).unwrap_or_default();
-        let new_tokens = claim.tokens.saturating_sub(self.covered_tokens(replica, claim));
         let turns = self.pools.entry(claim.pool).or_default();
         turns.prefill_rate = prefill_rate;
         turns.record_uncached(now_us, assignment.uncached, loss, is_slow);
-        turns.record_wait(now_us, new_tokens, claim.waited_us);
 
         let mut since_us = now_us;
         let mut recurs = false;

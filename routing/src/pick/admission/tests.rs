@@ -172,6 +172,17 @@ fn the_protection_lasts_only_while_much_is_reused_and_not_all_fits() {
 }
 
 #[test]
+fn a_new_owner_continues_the_protection_although_no_wait_has_ended() {
+    let mut site = Site { protects_only_after_losses: true, ..Site::full() };
+    for _ in 0..60 {
+        site.pass(1, &[1, 2, 3]);
+        assert!(!site.admits(turn(4, 50)));
+    }
+    std::mem::swap(&mut site.owner, &mut site.other);
+    assert!(!site.admits(turn(4, 50)));
+}
+
+#[test]
 fn a_conversation_with_long_pauses_neither_waits_nor_reserves() {
     let mut site = Site::default();
     assert!(site.admits(turn(4, 20)));

@@ -115,6 +115,7 @@ impl Ledger {
 
     /// Takes a request out of the queue, if it is there, and prepares its checks.
     fn begin_poll<'a>(&mut self, now_us: u64, request: &Request, candidates: &'a [Candidate]) -> Poll<'a> {
+        self.reservations.record_check(now_us, request.claim.pool);
         let waited_us = self.queue.remove(now_us, &request.claim);
         let claim = Claim { waited_us, ..request.claim.clone() };
         let pool = self.pool_of_candidates(candidates);

@@ -31,6 +31,8 @@ const MIN_REUSE_FACTOR: f64 = 3.0;
 const BUSY_PREFILL_SHARE: f64 = 0.6;
 /// How long the protection lasts after the latest evidence of its cause.
 const PROTECTION_US: u64 = 30_000_000;
+/// How long a node counts as the owner after a check. A waiting request is checked more often.
+const OWNER_US: u64 = 5_000_000;
 /// During the protection, no reservation is kept for more than this many break-even times.
 const MAX_IDLE_FACTOR: u64 = 2;
 
@@ -74,9 +76,8 @@ pub(super) struct TurnStatistics {
     reusable_tokens: DecayingSum<10>,
     /// Tokens that the waiting requests need. Only the owner sees them.
     waiting_tokens: f64,
-    /// The tokens of the requests that have waited, multiplied by the seconds of their waits. By Little's law, the rate
-    /// of this sum estimates `waiting_tokens` on the other nodes.
-    waited_token_seconds: DecayingSum<20>,
+    /// This node counts as the owner until this time, because it has checked a request of the pool.
+    owner_until_us: u64,
     /// As of the latest request.
     pub(super) prefill_rate: PrefillRate,
     protected_until_us: u64,
@@ -130,10 +131,13 @@ impl TurnStatistics {
 
     /// Extends the protection if the replicas couldn't afford to lose what the turns reuse, and would lose it because
     /// the conversations exceed the caches. Waits alone never extend it.
+    ///
+    /// Only the owner knows the size of the waiting conversations. The other nodes hold no request, so they assume that
+    /// the caches are exceeded, and are thus prepared to take over.
     fn confirm_protection(&mut self, now_us: u64, turn: &LaterTurn) {
-        let waiting_tokens = self.waiting_tokens.max(self.waited_token_seconds.rate(now_us));
-        let live_tokens = turn.reserved_tokens + waiting_tokens / self.prefill_rate.replicas.max(1.0);
-        let exceeds_cache = live_tokens > f64::from(turn.capacity);
+        let is_owner = now_us < self.owner_until_us;
+        let live_tokens = turn.reserved_tokens + self.waiting_tokens / self.prefill_rate.replicas.max(1.0);
+        let exceeds_cache = !is_owner || live_tokens > f64::from(turn.capacity);
         if self.is_protected(now_us) && exceeds_cache && self.would_be_busy(self.reusable_tokens.rate(now_us)) {
             self.protect(now_us);
         }
@@ -144,9 +148,9 @@ impl TurnStatistics {
         self.waiting_tokens = tokens;
     }
 
-    /// Records the wait of a request that adds `tokens` to a cache.
-    pub(super) fn record_wait(&mut self, now_us: u64, tokens: u32, waited_us: u64) {
-        self.waited_token_seconds.add(now_us, f64::from(tokens) * waited_us as f64 / 1e6);
+    /// Records that this node has checked whether a request must wait.
+    pub(super) fn record_check(&mut self, now_us: u64) {
+        self.owner_until_us = now_us + OWNER_US;
     }
 
     /// The time in which a typical replica computes what is admitted to a cache of `capacity` tokens, in microseconds.

@@ -47,9 +47,9 @@ impl Site {
         let admission = AdmissionConfig { is_enabled: true, timeout: 300 * SECOND, ..AdmissionConfig::default() };
         let behaviors = [(); 2].map(|()| Behavior { has_events, ..Behavior::default() });
         let site = Self::start(["", ""], behaviors, admission).await;
-        // Prompts are held only when the speed of the engines is known.
-        for id in 10..20 {
-            finish([site.send(id, 1), site.send(id + 10, 1)]).await;
+        // Prompts are held only when the index or the counters have shown the speed of the engines.
+        for id in 100..130 {
+            finish([site.send(id, 1), site.send(id + 100, 1)]).await;
         }
         site.send(2, 14);
         site.send(3, 14);

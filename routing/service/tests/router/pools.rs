@@ -284,8 +284,9 @@ async fn a_report_of_a_full_queue_expires() {
     let stats = Some(wire::ReplicaStats { waiting_requests: Some(5), ..Default::default() });
     let update = Some(wire::CacheStateUpdate { replica_id: "e".into(), stats, prefixes: Vec::new(), ..update("", 0) });
     client.report(ReportRequest { epoch, sequence: 1, update, ..Default::default() }).await.unwrap();
-    for reason in ["busy", "load"] {
-        wait_until(reason, async || route(&server, &prompt("m", 0)).await["reason"] == reason).await;
+    // A prompt that was routed before the report would count as cached, since the engine has become silent.
+    for (reason, seed) in [("busy", 0), ("load", 1)] {
+        wait_until(reason, async || route(&server, &prompt("m", seed)).await["reason"] == reason).await;
     }
     server.stop().await;
 }

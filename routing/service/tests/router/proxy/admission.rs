@@ -233,10 +233,12 @@ async fn a_full_engine_refuses_only_the_busiest_key() {
     let _call = site.chat("m", &[("x-api-key", "batch")]);
     let _running = site.arrival().await;
     site.show_metrics(site.engines[0], "vllm:num_requests_waiting 2\n", 2).await;
-    for (key, expected) in [("batch", StatusCode::TOO_MANY_REQUESTS), ("person", StatusCode::OK)] {
+    let mut status_for = async |key: &str| {
         let call = site.chat("m", &[("x-api-key", key)]);
-        assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), expected, "{key}");
-    }
+        site.answer_all(call, StatusCode::OK).await.status()
+    };
+    wait_until("the batch job is refused", async || status_for("batch").await == StatusCode::TOO_MANY_REQUESTS).await;
+    assert_eq!(status_for("person").await, StatusCode::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]

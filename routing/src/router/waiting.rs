@@ -62,7 +62,8 @@ impl AdmissionConfig {
         let id = ClientId::of_headers(header("authorization"), header("x-api-key"));
         let priority = self.priority_header.as_ref().and_then(|name| header(name.as_str())?.trim().parse().ok());
         let priority = priority.map(|given: i64| given.clamp((-MAX_PRIORITY).into(), MAX_PRIORITY.into()) as i32);
-        let engine_priority = header(PRIORITY_HEADER).and_then(|value| value.trim().parse().ok());
+        let engine_priority = header(PRIORITY_HEADER).and_then(|value| value.trim().parse::<i64>().ok());
+        let engine_priority = engine_priority.map(|asked| asked.clamp(i32::MIN.into(), i32::MAX.into()) as i32);
         let agent = header(AGENT_HEADER).map_or(0, |name| xxh3_64(name.as_bytes()));
         let session = SESSION_HEADERS
             .into_iter()
@@ -230,6 +231,12 @@ mod tests {
             let client = Client { priority: given, ..Client::default() };
             assert_eq!(client.priority_after_asking(asked, is_trusted), expected, "{given:?} {asked} {is_trusted}");
         }
+    }
+
+    #[test]
+    fn a_time_in_milliseconds_as_the_priority_goes_last() {
+        let client = AdmissionConfig::default().client(|name| (name == PRIORITY_HEADER).then_some("1800000000000"));
+        assert_eq!(client.engine_priority, Some(i32::MAX));
     }
 
     #[test]

@@ -9,21 +9,29 @@ use crate::request::prompt::Api;
 use crate::router::request::Frontend;
 use crate::router::resolve::{Resolved, has_several_models, is_model_away};
 use crate::router::select::{Candidates, Matches};
+use crate::router::waiting::LikelyRejection;
 use prefixd_kinds::Kind;
 use std::sync::Arc;
 
-/// Sets [`crate::router::waiting::Notes::rejecting_engine`] for a request that must wait, if it will probably be
+/// Sets [`crate::router::waiting::Notes::likely_rejection`] for a request that must wait, if it will probably be
 /// rejected.
 pub(super) fn note_likely_rejection(resolved: &Resolved<'_>, candidates: &Candidates, sequences: &[Matches]) {
     let Frontend::Proxy(notes) = resolved.request.frontend else { return };
-    if notes.rejecting_engine.get().is_some() || !allows_trial(resolved) {
+    if notes.likely_rejection.get().is_some() || !allows_trial(resolved) {
         return;
     }
     let answering_alone = candidates.decode.iter().filter(|replica| !replica.requires_two_steps());
-    let longest = answering_alone.max_by_key(|replica| replica.engine.context_tokens().unwrap_or(u64::MAX));
+    let longest = answering_alone.max_by_key(|replica| {
+        // The rejection of an engine that rejects everything says nothing about the request.
+        let is_credible = !replica.engine.keeps_rejecting();
+        (replica.engine.context_tokens().unwrap_or(u64::MAX), is_credible)
+    });
     let Some(replica) = longest else { return };
-    if is_too_long(resolved, &replica.engine, sequences) || is_unknown(resolved, replica) || is_malformed(resolved) {
-        notes.rejecting_engine.get_or_init(|| Arc::clone(&replica.engine));
+    let expects_not_found = is_unknown(resolved, replica);
+    if expects_not_found || is_too_long(resolved, &replica.engine, sequences) || is_malformed(resolved) {
+        let engine = Arc::clone(&replica.engine);
+        let fingerprint = resolved.fingerprint();
+        notes.likely_rejection.get_or_init(|| LikelyRejection { engine, expects_not_found, fingerprint });
     }
 }
 

@@ -154,8 +154,19 @@ pub(crate) struct Notes {
     pub(crate) stream: Arc<OnceLock<Option<bool>>>,
     /// When the request entered the queue, if it did in its current phase.
     pub(crate) queued_at: OnceLock<Instant>,
-    /// An engine that will probably reject the waiting request, as all other engines would.
-    pub(crate) rejecting_engine: OnceLock<Arc<Engine>>,
+    /// Set if the engines will probably reject the waiting request.
+    pub(crate) likely_rejection: OnceLock<LikelyRejection>,
+}
+
+/// The router's guess that the engines will reject a request.
+pub(crate) struct LikelyRejection {
+    /// The engine to ask.
+    pub(crate) engine: Arc<Engine>,
+    /// True if the request names an unknown model or stored response. Otherwise the status 404 means that only this
+    /// engine has lost the model.
+    pub(crate) expects_not_found: bool,
+    /// A hash that is the same when a client repeats the request.
+    pub(crate) fingerprint: u64,
 }
 
 /// Why a request must wait or can't be routed.

@@ -7,11 +7,11 @@
 use crate::api::proxy::exchange::Exchange;
 use crate::api::proxy::headers;
 use crate::api::proxy::prepare::request_to;
-use crate::api::proxy::step::Step;
+use crate::api::proxy::step::{Step, StepError};
 use crate::api::recorder::REQUEST_ID;
-use crate::engines::engine::Engine;
 use crate::request::body::RequestBody;
 use crate::request::sanitize::{Rules, Sanitizer};
+use crate::router::waiting::LikelyRejection;
 use axum::body::Body;
 use axum::http::HeaderValue;
 use axum::http::header::ACCEPT_ENCODING;
@@ -30,7 +30,7 @@ const WRONG_GUESS_PAUSE: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent trials of a node.
 const LANES: usize = 32;
 /// The statuses with which an engine rejects the request itself.
-const REJECTIONS: [u16; 4] = [400, 404, 413, 422];
+const REJECTIONS: [u16; 3] = [400, 413, 422];
 const MAX_REJECTION_BYTES: usize = 4 << 20;
 
 /// Limits the work that wrong guesses cause. Each API key belongs to one *lane*, which runs one trial at a time.
@@ -58,13 +58,13 @@ impl Exchange {
     pub(super) async fn wait_for_rejection(&self, body: &RequestBody) -> Option<Rejection> {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Some(engine) = self.recorder.notes.rejecting_engine.get() {
-                return Box::pin(self.run_trial(engine, body)).await;
+            if let Some(guess) = self.recorder.notes.likely_rejection.get() {
+                return Box::pin(self.run_trial(guess, body)).await;
             }
         }
     }
 
-    async fn run_trial(&self, engine: &Arc<Engine>, body: &RequestBody) -> Option<Rejection> {
+    async fn run_trial(&self, guess: &LikelyRejection, body: &RequestBody) -> Option<Rejection> {
         let lane = &self.worker.proxy.trials.lanes[self.call.account().0 as usize % LANES];
         loop {
             let mut wrong_guess = lane.lock().await;
@@ -76,7 +76,12 @@ impl Exchange {
                 tokio::time::sleep_until(pause_end).await;
                 continue;
             }
-            let rejection = tokio::time::timeout(TRIAL_TIMEOUT, self.send_trial(engine, body)).await.ok().flatten();
+            // The request may crash engines, and is then left to the limits of ordinary attempts.
+            let suspects = self.call.tenant.failed_deliveries.suspects(guess.fingerprint);
+            if suspects.crashes > 0 || !suspects.unconfirmed.is_empty() {
+                return None;
+            }
+            let rejection = tokio::time::timeout(TRIAL_TIMEOUT, self.send_trial(guess, body)).await.ok().flatten();
             if rejection.is_none() {
                 let pause_end = Instant::now() + WRONG_GUESS_PAUSE;
                 *wrong_guess = Some(WrongGuess { body_bytes: body.len(), pause_end });
@@ -85,13 +90,25 @@ impl Exchange {
         }
     }
 
-    async fn send_trial(&self, engine: &Arc<Engine>, body: &RequestBody) -> Option<Rejection> {
+    async fn send_trial(&self, guess: &LikelyRejection, body: &RequestBody) -> Option<Rejection> {
+        let engine = &guess.engine;
         let mut request = request_to(engine, &self.call, without_request_id(body));
         // An engine may abort requests by their ids, so the trial must not have the id of the real request.
         request.headers_mut().remove(REQUEST_ID);
         request.headers_mut().remove(ACCEPT_ENCODING);
-        let response = self.worker.send(Step { engine: Arc::clone(engine), request }).await.ok()?;
-        if !REJECTIONS.contains(&response.status().as_u16()) {
+        let result = self.worker.send(Step { engine: Arc::clone(engine), request }).await;
+        let may_have_crashed = match &result {
+            Ok(response) => response.status().as_u16() == 500,
+            Err(error) => matches!(error, StepError::Broken(_)),
+        };
+        if may_have_crashed {
+            let live = self.worker.proxy.router.live();
+            live.record_failed_delivery(&self.call.tenant, guess.fingerprint, engine, false);
+        }
+        let response = result.ok()?;
+        let status = response.status().as_u16();
+        let is_rejected = REJECTIONS.contains(&status) || status == 404 && guess.expects_not_found;
+        if !is_rejected {
             return None;
         }
         let (mut head, content) = response.into_parts();

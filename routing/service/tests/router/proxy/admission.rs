@@ -261,3 +261,13 @@ async fn a_waiting_request_that_seems_too_long_gets_only_a_rejection_early() {
     finish(&site, running).await;
     assert_eq!(site.answer_all(accepted, StatusCode::CREATED).await.status(), StatusCode::CREATED);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trial_does_not_pass_on_that_one_engine_has_lost_the_model() {
+    let (mut site, running) = start_full(&[]).await;
+    let body = serde_json::json!({"model": "m", "prompt": vec![2_u32; 50_000], "max_tokens": 990_000}).to_string();
+    let call = site.send("POST", "/v1/completions", &[super::JSON], body);
+    site.arrival().await.answer(StatusCode::NOT_FOUND).await;
+    finish(&site, running).await;
+    assert_eq!(site.answer_all(call, StatusCode::CREATED).await.status(), StatusCode::CREATED);
+}

@@ -44,7 +44,8 @@ fn allows_trial(resolved: &Resolved<'_>) -> bool {
         return false;
     }
     match &resolved.prompt {
-        Some(prompt) => !prompt.is_background && !prompt.has_transfer_params,
+        // A trial would lack the cache salt that is derived from `extra_key`.
+        Some(prompt) => !prompt.is_background && !prompt.has_transfer_params && !prompt.has_extra_key,
         // The body may ask for a background response.
         None => api != Api::Responses,
     }

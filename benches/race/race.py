@@ -31,7 +31,7 @@ PUBLISHED = [
     ("replicas", "synthetic", [*BEST, "prefixd-one-picker"]),
     ("replicas", "conversation", [*BEST, "prefixd-one-picker"]),
     ("crash", "agents", [*BEST, "prefixd-one-picker"]),
-    ("crash-no-replay", "agents", ["prefixd-proxy", *BEST[1:]]),
+    ("crash-no-replay", "agents", ["prefixd-proxy", *BEST[1:], "smg-tuned-no-history"]),
     ("restarts", "agents", ["prefixd"]),
     ("long", "coding", ["prefixd-proxy", "dynamo-wspt"]),
     ("steady", "mixed", ["prefixd-proxy", "dynamo-wspt-0"]),

@@ -27,7 +27,7 @@ pub(super) struct Verdict {
 pub(super) struct ReplicaState {
     /// Leading tokens of the prompt that the replica has cached or has just received.
     pub(super) cached_tokens: u32,
-    /// True if the replica has no work.
+    /// True if the replica has no work, or is mostly idle.
     pub(super) is_idle: bool,
 }
 
@@ -59,7 +59,7 @@ enum Rule {
     IsCheap,
     /// The request and all requests ahead of it fit below the low watermark.
     Fits,
-    /// It is the first in the queue, and the replica is nearly empty or has no work.
+    /// It is the first in the queue, and the replica is nearly empty or idle.
     ReplicaIsIdle,
 }
 

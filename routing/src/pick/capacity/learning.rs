@@ -75,6 +75,8 @@ impl Capacity {
         self.recent.generated_tokens.add(now_us, work.generated_tokens);
         self.recent.read_tokens.add(now_us, read_tokens);
         self.recent.answers.add(now_us, finished_answers);
+        let answer_work = typical.step_time.of_answers(work.generated_tokens, read_tokens);
+        self.recent.latest_work.add(now_us, work.computed_tokens + answer_work);
 
         // Without a counter of steps, each step is assumed to generate one token for each running request.
         let mean_running = f64::from(load_before.running_requests).midpoint(reading.load.running_requests.into());
@@ -89,7 +91,7 @@ impl Capacity {
         self.end_period_if_complete(is_computing_prompt, work.computed_tokens);
 
         let step_time = typical.step_time;
-        let decode_tokens = steps * step_time.fixed() + step_time.of_answers(work.generated_tokens, read_tokens);
+        let decode_tokens = steps * step_time.fixed() + answer_work;
         let decode_us = decode_tokens * step_time.token_us() * self.pace(&typical).unwrap_or(1.0);
         let has_short_steps = SHORT_STEP_FACTOR * decode_us > busy.us;
         self.find_slots(load_before, reading, has_short_steps);

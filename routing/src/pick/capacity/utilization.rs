@@ -11,6 +11,8 @@ use crate::pick::decaying::DecayingSum;
 
 /// Weight of the prefill time. It counts more than decode time, because it is concentrated in a few long steps.
 const PREFILL_WEIGHT: f64 = 1.15;
+/// A replica is mostly idle if its tokens take less than this share of its time.
+const MOSTLY_IDLE_UTILIZATION: f64 = 0.3;
 
 /// The recent increases of a replica's counters.
 #[derive(Debug, Default)]
@@ -19,6 +21,8 @@ pub(super) struct RecentWork {
     pub(super) generated_tokens: DecayingSum<20>,
     pub(super) read_tokens: DecayingSum<20>,
     pub(super) answers: DecayingSum<20>,
+    /// The work of the last seconds without the fixed time of the steps, in computed tokens.
+    pub(super) latest_work: DecayingSum<3>,
 }
 
 impl Capacity {
@@ -51,6 +55,16 @@ impl Capacity {
         }
         let resource = if prefill_share > decode_share { Resource::Prefill } else { Resource::Decode };
         (limited_by_time, resource)
+    }
+
+    /// True if the replica reports no queue, and its counters show that it has spent little of the last seconds on
+    /// tokens. Prompts count from the time at which they are sent, so a replica isn't given several at once.
+    pub(in crate::pick) fn is_mostly_idle(&self, now_us: u64, typical: &Typical) -> bool {
+        let Some(report) = self.report.filter(|report| report.is_valid(now_us)) else { return false };
+        let Some(us_per_token) = self.counted_us_per_token(typical) else { return false };
+        let work_rate = self.recent.latest_work.rate(now_us).max(self.window.uncached_tokens.rate(now_us));
+        let utilization = work_rate * us_per_token / 1e6;
+        report.waiting_requests == 0 && utilization < MOSTLY_IDLE_UTILIZATION
     }
 
     /// Prompt tokens per second that the replica has recently computed.

@@ -10,6 +10,7 @@ use crate::pick::ledger::choice::{Choice, Decision};
 use crate::pick::ledger::{Ledger, PoolWork};
 use crate::pick::order::{LOOKAHEAD_TOKENS, deadline_us};
 use crate::pick::queue::{Obstacle, Wait, Waiting};
+use crate::pick::replica::ReplicaWork;
 use std::borrow::Cow;
 
 /// Time until the next poll for each position in the queue, unless the queue is known to move faster.
@@ -199,10 +200,14 @@ impl Ledger {
         poll.entry.keep_closest_rivals(&mut ahead, poll.candidates.iter());
         let retry_us = POSITION_US * (1 + ahead.len() as u64);
         let needs_ahead = ahead.iter().map(|rival| rival.need).collect();
+        let typical = self.pools.get(&poll.pool).map(|pool| pool.statistics.typical(poll.now_us));
+        let is_mostly_idle = |replica: &ReplicaWork| {
+            typical.as_ref().is_some_and(|typical| replica.capacity.is_mostly_idle(poll.now_us, typical))
+        };
         let state = |candidate: &Candidate| match self.replicas.get(&candidate.replica) {
             Some(replica) => ReplicaState {
                 cached_tokens: replica.sent_prefixes.extend_match(&poll.request, candidate.cached_tokens),
-                is_idle: replica.is_idle(poll.now_us),
+                is_idle: replica.is_idle(poll.now_us) || is_mostly_idle(replica),
             },
             None => ReplicaState { cached_tokens: candidate.cached_tokens, is_idle: false },
         };

@@ -196,6 +196,11 @@ pub(super) struct Capacity {
     unreported: Batch,
     /// The largest number of tracked answers since the latest report.
     most_tracked: f64,
+    /// The smallest number of tracked answers since the latest report.
+    least_tracked: f64,
+    /// Tracked answers that the latest report and the report before it didn't count, such as finished answers whose
+    /// clients have stopped reading.
+    uncounted_answers: [f64; 2],
     /// Answers in the latest report beyond the tracked answers, such as those of clients that bypass the router.
     untracked_answers: f64,
     /// The latest load, which may come from a sidecar.
@@ -266,6 +271,7 @@ impl Capacity {
     /// Records that a request is no longer tracked.
     pub(super) fn untrack(&mut self, now_us: u64, request: Footprint) {
         self.tracked.remove(request);
+        self.least_tracked = self.least_tracked.min(self.tracked.answers);
         if self.tracked.answers == 0.0 {
             self.ended_busy_us += now_us.saturating_sub(self.busy_since_us);
         }
@@ -320,13 +326,16 @@ impl Capacity {
     /// Records a new load report.
     pub(super) fn report(&mut self, report: LoadReport) {
         self.untracked_answers = (report.requests() - self.most_tracked).max(0.0);
+        self.uncounted_answers = [0.0, self.uncounted_answers[0]];
         // A request that waits for its separate prefill hasn't reached this replica.
         if !self.has_remote_prefills {
+            self.uncounted_answers[0] = (self.least_tracked - report.requests()).max(0.0);
             let steadily_tracked = self.tracked.answers.min(self.window.tracked);
             self.coverage.report(report.reported_us, report.requests(), steadily_tracked);
         }
         self.window.report(report, self.blocked_requests(), self.tracked.answers);
         self.most_tracked = self.tracked.answers;
+        self.least_tracked = self.tracked.answers;
         self.unreported = Batch::default();
         self.report = Some(report);
     }
@@ -402,9 +411,12 @@ impl Capacity {
     /// All answers in flight, tracked or not.
     fn batch(&self, now_us: u64, typical: &Typical) -> Batch {
         let untracked = self.untracked(now_us, typical).unwrap_or(typical.untracked);
+        let [latest, previous] = self.uncounted_answers;
+        let counted = (self.tracked.answers - latest.min(previous)).max(0.0);
+        let counted_share = counted / self.tracked.answers.max(1.0);
         Batch {
-            answers: self.tracked.answers + untracked.answers,
-            prompt_tokens: self.tracked.prompt_tokens + untracked.prompt_tokens,
+            answers: counted + untracked.answers,
+            prompt_tokens: counted_share * self.tracked.prompt_tokens + untracked.prompt_tokens,
         }
     }
 

@@ -25,6 +25,7 @@ struct Sample {
     tokens: u32,
     /// The leading blocks that the prompt has in common with earlier questions; all blocks unless `is_shared`.
     blocks: Arc<[u64]>,
+    /// True if a different question has confirmed that `blocks` belong to the system prompt.
     is_shared: bool,
 }
 
@@ -64,7 +65,8 @@ impl SystemPrompts {
         self.0.insert(key, Arc::new(sample));
     }
 
-    /// Describes a short question after a known system prompt. Also returns the size of the system prompt's text.
+    /// Returns the blocks of a known system prompt and the size of its text in bytes, if the sequence ends with a short
+    /// question after that system prompt. The number of tokens in the result is an estimate.
     pub(super) fn find(&self, scope: u64, sequence: &Sequence, block_tokens: u32) -> Option<(PromptBlocks, usize)> {
         let system = end_of_system_prompt(sequence)?;
         let sample = self.0.get(&key(scope, sequence, system)).filter(|sample| sample.is_shared)?;

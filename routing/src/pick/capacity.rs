@@ -198,8 +198,8 @@ pub(super) struct Capacity {
     most_tracked: f64,
     /// The smallest number of tracked answers since the latest report.
     least_tracked: f64,
-    /// Tracked answers that the latest report and the report before it didn't count, such as finished answers whose
-    /// clients have stopped reading.
+    /// Number of tracked answers that the engine didn't count in its latest report, and in the report before it. An
+    /// answer that is missing from both has ended in the engine, and its client has probably stopped reading.
     uncounted_answers: [f64; 2],
     /// Answers in the latest report beyond the tracked answers, such as those of clients that bypass the router.
     untracked_answers: f64,

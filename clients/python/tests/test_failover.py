@@ -9,7 +9,9 @@ import pytest
 
 import prefixd
 from prefixd import _health
+from prefixd._nodes import Target
 from prefixd._proto import inferencecache_pb2 as pb
+from prefixd._retry import Attempts
 from tests.conftest import result
 from tests.fake_node import FakeNode
 
@@ -61,7 +63,7 @@ async def test_a_lookup_never_raises_because_of_the_cluster(connect: Connect, fa
     route = await result(connect(unused_address, lookup_timeout=0.2).lookup_route("m", [1]))
     assert time.monotonic() - started < 2
     assert (route.best, route.replicas, route.reason) == (None, (), "UNAVAILABLE")
-    with pytest.raises(prefixd.UnavailableError, match=rf"gave up after 0.* attempts: {unused_address} is unavailable"):
+    with pytest.raises(prefixd.UnavailableError, match=rf"gave up after 0.*{unused_address} is unavailable"):
         route.raise_for_error()
 
     firm = fake_node(code=grpc.StatusCode.PERMISSION_DENIED)
@@ -98,6 +100,16 @@ async def test_a_report_is_repeated_on_the_next_node(connect: Connect, fake_node
     declining = fake_node(answer=lambda _request, _context: pb.Ack(reason_code="NOT_TODAY"))
     with pytest.raises(prefixd.RefusedError, match="did not accept the report: NOT_TODAY"):
         await result(connect(declining.address).publish_event(prefixd.EventType.ALL_CLEARED, "r", "m"))
+
+
+def test_a_retry_just_before_the_deadline_does_not_hide_the_cause() -> None:
+    node = Target("down:9090")
+    refused = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), "refused")
+    attempts = Attempts(_health.NodeHealth(_health.Kind.READ, [node], 0), _health.Kind.READ, now=0.0, timeout_s=0.2)
+    assert attempts.next(0.0) is node
+    attempts.failed(node, refused, 0.001)
+    assert attempts.next(0.199) is node
+    assert str(attempts.give_up(0.2)) == "gave up after 0.2 s and 2 attempts: down:9090 is unavailable: refused"
 
 
 async def test_an_error_at_the_deadline_names_the_one_before(connect: Connect, fake_node: Fake) -> None:

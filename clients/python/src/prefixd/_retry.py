@@ -100,7 +100,7 @@ class Attempts:
             raise RefusedError(describe(str(node), error)) from error
         self._health.avoid(node, now)
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-            self._timed_out = node
+            self._record_timeout(node, now)
         else:
             self._timed_out = None
             self._failure = (node, error)
@@ -112,7 +112,7 @@ class Attempts:
         """Ends a call without an answer, and returns its error."""
         for node in self._running:
             self._health.avoid(node, now)
-            self._timed_out = node
+            self._record_timeout(node, now)
         reasons = []
         if self._timed_out is not None:
             self._health.adapt_delay(now - self._started)
@@ -122,6 +122,12 @@ class Attempts:
             reasons.append(describe(str(node), error))
         attempts = "1 attempt" if self.count == 1 else f"{self.count} attempts"
         return UnavailableError(f"gave up after {now - self._started:.1f} s and {attempts}: {'; before that '.join(reasons)}")
+
+    def _record_timeout(self, node: Target, now: float) -> None:
+        """Blames a node for the missed deadline, unless earlier failures left it too little time to answer."""
+        had_time = now - self._running[node] >= MIN_HEDGE_DELAY_S
+        if had_time or self._failure is None:
+            self._timed_out = node
 
     def _end_attempt(self, node: Target, next_at: float) -> None:
         del self._running[node]

@@ -11,7 +11,7 @@ use crate::pick::decaying::DecayingSum;
 const MAX_TRACKED_FACTOR: f64 = 1.5;
 /// Number of requests by which the sum of the tracked requests may exceed that limit by chance.
 const TOLERATED_REQUESTS: f64 = 8.0;
-/// How long the metrics count as partial after their counters have fallen. Behind a load balancer, they keep falling.
+/// Counters that fall twice in this time belong to several engines. A restart lets them fall only once.
 const FALLEN_US: u64 = 30_000_000;
 
 /// Compares a replica's reports with its tracked requests.
@@ -20,7 +20,10 @@ pub(super) struct Coverage {
     /// Sums over the recent reports.
     tracked: DecayingSum<20>,
     reported: DecayingSum<20>,
-    fallen_until_us: u64,
+    /// When the counters last fell.
+    fallen_us: Option<u64>,
+    /// See [`Capacity::has_several_engines`].
+    several_engines_until_us: u64,
 }
 
 impl Coverage {
@@ -32,15 +35,23 @@ impl Coverage {
 
     /// Records counters that don't continue the previous reading.
     pub(super) fn record_fall(&mut self, now_us: u64) {
-        self.fallen_until_us = now_us + FALLEN_US;
+        if self.fallen_us.is_some_and(|fallen_us| now_us < fallen_us + FALLEN_US) {
+            self.several_engines_until_us = now_us + FALLEN_US;
+        }
+        self.fallen_us = Some(now_us);
     }
 }
 
 impl Capacity {
+    /// True if consecutive readings of the metrics come from different engines.
+    pub(super) fn has_several_engines(&self, now_us: u64) -> bool {
+        now_us < self.coverage.several_engines_until_us
+    }
+
     /// True if the replica's metrics show only a part of its work.
     pub(in crate::pick) fn has_partial_metrics(&self, now_us: u64) -> bool {
-        let Coverage { tracked, reported, fallen_until_us } = &self.coverage;
+        let Coverage { tracked, reported, .. } = &self.coverage;
         let misses_requests = tracked.at(now_us) > MAX_TRACKED_FACTOR * reported.at(now_us) + TOLERATED_REQUESTS;
-        misses_requests || now_us < *fallen_until_us
+        misses_requests || self.has_several_engines(now_us)
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! The counters show the work between two readings, and the tracked requests or the reported load show for how much of
 //! that time the replica was busy. Both are summed into a [`Period`], which becomes one of the
-//! [`Samples`](crate::pick::step_time::Samples).
+//! [`Samples`].
 
 use crate::pick::capacity::{Capacity, PoolStatistics, Typical};
 use crate::pick::input::{LoadReport, Reading, WorkCounters};
+use crate::pick::step_time::Samples;
 
 /// Busy time after which a period ends, if no prefill is in progress. Engines count a prompt all at once, so a period
 /// that ended within a prefill would have its time without its tokens.
@@ -56,10 +57,19 @@ impl Capacity {
         let new_answers = std::mem::take(&mut self.new_answers);
         let load_before = before.unwrap_or(reading).load;
         let busy = self.take_busy_time(load_before, reading.load);
-        let Some(work) = work_between(before, reading) else {
-            if reading.work.is_some() && before.is_some_and(|before| before.work.is_some()) {
-                self.coverage.record_fall(now_us);
-            }
+        let work = work_between(before, reading);
+        let had_counters = before.is_some_and(|before| before.work.is_some());
+        if work.is_none() && had_counters && reading.work.is_some() {
+            self.coverage.record_fall(now_us);
+        }
+        if self.has_several_engines(now_us) {
+            // The difference between the counters of two engines is no work, even if it is positive.
+            self.samples = Samples::default();
+            self.period = Period::default();
+            self.limited_us = None;
+            return;
+        }
+        let Some(work) = work else {
             // The engine may have restarted with other limits.
             self.most_running = 0;
             self.limited_us = None;

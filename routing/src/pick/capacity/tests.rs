@@ -128,17 +128,31 @@ fn two_long_prompts_overflow_a_shared_context() {
 }
 
 #[test]
-fn missing_requests_and_falling_counters_show_several_engines_at_one_address() {
-    for (tracked, do_counters_fall, expected) in [(10, false, false), (20, false, true), (10, true, true)] {
+fn missing_requests_and_repeatedly_falling_counters_make_the_metrics_partial() {
+    for (tracked, falls, expected) in [(10, 0, false), (20, 0, true), (10, 1, false), (10, 2, true)] {
         let mut replica = Replica::default();
         for _ in 0..tracked {
             replica.capacity.track(0, REQUEST);
         }
         replica.run(10, 10, 0, 0.0);
-        if do_counters_fall {
+        for _ in 0..falls {
             replica.generated_tokens = 0.0;
+            replica.run(2, 10, 0, 0.0);
         }
-        replica.run(1, 10, 0, 0.0);
-        assert_eq!(replica.capacity.has_partial_metrics(replica.now_us), expected);
+        assert_eq!(replica.capacity.has_partial_metrics(replica.now_us), expected, "{tracked} {falls}");
     }
+}
+
+#[test]
+fn the_metrics_of_several_engines_show_neither_speed_nor_load() {
+    let mut replica = Replica::default();
+    for _ in 0..40 {
+        replica.capacity.track(0, REQUEST);
+    }
+    for generated_tokens in [1e6, 0.0].repeat(5) {
+        replica.generated_tokens = generated_tokens;
+        replica.run(3, 10, 0, 0.0);
+    }
+    assert_eq!(replica.capacity.pace(&replica.statistics.typical(replica.now_us)), None);
+    assert_eq!(replica.outlook(REQUEST).other_answers, 40.0);
 }

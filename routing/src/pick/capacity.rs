@@ -20,7 +20,7 @@ use coverage::Coverage;
 use hashbrown::HashMap;
 use learning::Period;
 use utilization::RecentWork;
-use window::Window;
+use window::{SLOW_GROWTH, Window};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Assumed length of an answer in tokens, and the number of observed answers that this assumption is worth.
@@ -107,8 +107,10 @@ pub(super) struct Typical {
     adapters: usize,
     /// The untracked answers of a replica, as the mean over the replicas that report their load.
     untracked: Batch,
-    /// The highest limit of slots among the replicas that report their load.
+    /// The highest limit of slots among the replicas that report their load, which is infinite if some have none.
     slots: Option<f64>,
+    /// The same among the replicas that have a limit.
+    known_slots: Option<f64>,
     fastest_pace: f64,
 }
 
@@ -141,6 +143,7 @@ impl PoolStatistics {
             adapters: self.adapters.len(),
             untracked: Batch::default(),
             slots: None,
+            known_slots: None,
             fastest_pace: self.fastest_pace.unwrap_or(1.0),
         }
     }
@@ -151,7 +154,9 @@ impl Typical {
     /// these values, so that it looks neither idle nor unlimited.
     pub(super) fn with_load_of<'c>(self, now_us: u64, replicas: impl Iterator<Item = &'c Capacity> + Clone) -> Self {
         let reporting = replicas.clone().filter(|replica| replica.report.is_some());
-        let slots = reporting.map(|replica| replica.slots(now_us)).reduce(f64::max);
+        let limits = reporting.map(|replica| replica.slots(now_us));
+        let slots = limits.clone().reduce(f64::max);
+        let known_slots = limits.filter(|slots| slots.is_finite()).reduce(f64::max);
         let mut mean = Batch::default();
         let mut count = 0.0;
         for replica in replicas {
@@ -160,7 +165,7 @@ impl Typical {
             mean.answers += (batch.answers - mean.answers) / count;
             mean.prompt_tokens += (batch.prompt_tokens - mean.prompt_tokens) / count;
         }
-        Self { untracked: mean, slots, ..self }
+        Self { untracked: mean, slots, known_slots, ..self }
     }
 
     /// The time that a batch adds to each step, in computed tokens. Its answers are half done on average.
@@ -374,10 +379,7 @@ impl Capacity {
         let others = self.batch(now_us, typical);
         let mut own = Batch::default();
         own.add(request);
-        let slots = match typical.slots {
-            Some(typical_slots) if self.report.is_none() => typical_slots,
-            _ => self.slots(now_us),
-        };
+        let slots = self.assumed_slots(now_us, typical);
         let max_running = slots.min(self.answers_that_fit(now_us, others, own, uncached, typical));
 
         // Answers beyond the limit wait, and don't lengthen the steps.
@@ -439,6 +441,19 @@ impl Capacity {
         }
         let was_limit_observed = self.limited_us.is_some_and(|limited_us| now_us < limited_us + SLOTS_VALID_US);
         if was_limit_observed { self.most_running.into() } else { f64::INFINITY }
+    }
+
+    /// The limit of slots with which answers are predicted. A replica that hasn't shown a limit is assumed to have that
+    /// of the others, unless it has run more requests. It would otherwise seem to have room for a whole burst.
+    fn assumed_slots(&self, now_us: u64, typical: &Typical) -> f64 {
+        if self.report.is_none() {
+            return typical.slots.unwrap_or(f64::INFINITY);
+        }
+        let slots = self.slots(now_us);
+        match typical.known_slots {
+            Some(known_slots) if slots.is_infinite() => known_slots.max(SLOW_GROWTH * f64::from(self.most_running)),
+            _ => slots,
+        }
     }
 
     /// Number of answers that fit into the KV cache at once, including the `own` answers of a new request that must

@@ -59,6 +59,24 @@ fn a_queue_in_front_of_free_memory_shows_the_slots() {
 }
 
 #[test]
+fn a_replica_without_a_known_limit_has_that_of_the_others_until_it_runs_more() {
+    let mut limited = Replica::default();
+    limited.run(3, 8, 5, 0.0);
+    for (most_running, must_wait) in [(2, true), (20, false)] {
+        let mut other = Replica::default();
+        other.run(3, most_running, 0, 0.0);
+        for _ in 0..20 {
+            other.capacity.track(other.now_us, REQUEST);
+        }
+        other.capacity.untracked_answers = 0.0;
+        let replicas = [&limited.capacity, &other.capacity];
+        let typical = other.statistics.typical(other.now_us).with_load_of(other.now_us, replicas.into_iter());
+        let outlook = other.capacity.outlook(other.now_us, REQUEST, 1_000.0, &typical);
+        assert_eq!(outlook.wait > 0.0, must_wait, "{most_running} requests have run");
+    }
+}
+
+#[test]
 fn no_sample_ends_before_a_long_prompt_is_counted() {
     let mut replica = Replica { is_computing_prompt: true, ..Replica::default() };
     let typical = replica.statistics.typical(0);

@@ -17,7 +17,7 @@ const FAST_GROWTH: f64 = 2.0;
 /// Minimum number of slots that are assumed for a replica without load reports, whose number of slots may be a guess.
 const MIN_GUESSED_SLOTS: u32 = 8;
 /// Factor by which the window may exceed a known limit, in order to test that limit.
-const SLOW_GROWTH: f64 = 1.25;
+pub(super) const SLOW_GROWTH: f64 = 1.25;
 /// The same for the concurrency that the responses of a replica without a current report have shown.
 const UNREPORTED_GROWTH: f64 = 1.5;
 /// Further requests in the window for each request of another client. An engine shares its time by the requests in its

@@ -29,7 +29,8 @@ const SHARED_US: u64 = 3_600_000_000;
 /// Replicas keep room for the interactive keys only if those have sent this many recent requests. A monitor that sends
 /// one request per minute stays below this number.
 const MIN_INTERACTIVE_REQUESTS: f64 = 2.5;
-/// Interactive keys pass the backlogs while they use less than this share of the pool.
+/// Interactive keys pass the backlogs, and replicas keep room for them, while they use less than this share of the
+/// pool.
 const MAX_PASSING_SHARE: f64 = 0.25;
 /// Maximum number of keys whose use is measured. Further keys count as using nothing.
 const MAX_KEYS: usize = 10_000;
@@ -57,7 +58,7 @@ pub(super) struct Keys {
     /// Share of the replicas' time that prefills take, as of the last sweep.
     prefill_share: f64,
     /// Share of the pool that the interactive keys use, as of the last sweep; `None` if they send hardly any requests.
-    pub(super) interactive_share: Option<f64>,
+    interactive_share: Option<f64>,
 }
 
 impl Keys {
@@ -121,6 +122,12 @@ impl Keys {
         self.is_interactive(now_us, key) && share < MAX_PASSING_SHARE
     }
 
+    /// The share of the pool for which replicas keep room; `None` if the interactive keys use hardly any of the pool,
+    /// or too much to pass the backlogs.
+    pub(super) fn reserved_share(&self) -> Option<f64> {
+        self.interactive_share.filter(|share| *share < MAX_PASSING_SHARE)
+    }
+
     /// A key's share of the pool's time, from 0 to 1.
     pub(super) fn share(&self, now_us: u64, key: u64) -> f64 {
         let Some(usage) = self.each.get(&key) else { return 0.0 };
@@ -174,6 +181,21 @@ mod tests {
             keys.send(0, &Claim { client: 2, digest: 1, ..Claim::default() }, 10);
             keys.sweep(0, 1e4);
             assert_eq!((keys.are_several(0), keys.interactive_share.is_some()), (true, expected));
+        }
+    }
+
+    #[test]
+    fn no_room_is_kept_for_a_key_that_uses_much_of_the_pool() {
+        for (answers, has_room) in [(10.0, true), (60.0, false)] {
+            let mut keys = Keys::default();
+            keys.wait(0, 1, BACKLOG_REQUESTS);
+            keys.add_answers(Some(1), 90.0);
+            for _ in 0..3 {
+                keys.send(0, &Claim { client: 2, digest: 1, ..Claim::default() }, 10);
+            }
+            keys.add_answers(Some(2), answers);
+            keys.sweep(0, 1e4);
+            assert_eq!(keys.reserved_share().is_some(), has_room, "{answers} answers");
         }
     }
 }

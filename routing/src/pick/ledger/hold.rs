@@ -226,7 +226,7 @@ impl Ledger {
     /// queue can't be reordered, so a backlog must wait here even before a second key arrives.
     fn check_backlog(&self, poll: &mut Poll<'_>, mut ahead: Vec<&Waiting>) -> Result<(), Hold> {
         let Some(pool) = self.pools.get(&poll.pool) else { return Ok(()) };
-        let reserved = reserved_replicas(&poll.candidates, pool.keys.interactive_share);
+        let reserved = reserved_replicas(&poll.candidates, pool.keys.reserved_share());
         let Some(free) = self.free_windows(poll, pool, &reserved) else { return Ok(()) };
         let is_all_full = free.answers.iter().all(|answers| *answers == 0.0);
         let usable = poll.candidates.iter().zip(&free.answers).filter(|(_, answers)| is_all_full || **answers > 0.0);

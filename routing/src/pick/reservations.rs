@@ -133,8 +133,9 @@ pub(super) struct PrefillRate {
     pub(super) possible: f64,
     /// Number of the replicas.
     pub(super) replicas: f64,
-    /// True if the metrics of at least half of the replicas are partial, so that both rates may be far too low.
-    pub(super) is_partial: bool,
+    /// True if at least half of the replicas have partial metrics or other clients. The rates then don't show what the
+    /// router's requests cost, or what holding them would save.
+    pub(super) is_unreliable: bool,
 }
 
 /// The tokens that a pool's conversations reuse from turn to turn.

@@ -11,6 +11,8 @@ use crate::pick::decaying::DecayingSum;
 const MAX_TRACKED_FACTOR: f64 = 1.5;
 /// Number of requests by which the sum of the tracked requests may exceed that limit by chance.
 const TOLERATED_REQUESTS: f64 = 8.0;
+/// A replica is shared with other clients if they have this share of its requests, and more than one request.
+const FOREIGN_SHARE: f64 = 0.3;
 /// Counters that fall twice in this time belong to several engines. A restart lets them fall only once.
 const FALLEN_US: u64 = 30_000_000;
 
@@ -46,6 +48,11 @@ impl Capacity {
     /// True if consecutive readings of the metrics come from different engines.
     pub(super) fn has_several_engines(&self, now_us: u64) -> bool {
         now_us < self.coverage.several_engines_until_us
+    }
+
+    /// True if clients that bypass the router cause much of the replica's work.
+    pub(in crate::pick) fn has_other_clients(&self) -> bool {
+        self.untracked_answers > 1.0 && self.untracked_answers > FOREIGN_SHARE * self.known_answers()
     }
 
     /// True if the replica's metrics show only a part of its work.

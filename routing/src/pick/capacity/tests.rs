@@ -132,6 +132,7 @@ fn requests_of_other_clients_count() {
     assert_eq!(replica.capacity.known_answers(), 1.0, "the report may include the request that has ended");
     replica.run(1, 2, 0, 0.0);
     assert_eq!(replica.capacity.known_answers(), 2.0);
+    assert!(replica.capacity.has_other_clients());
 }
 
 #[test]

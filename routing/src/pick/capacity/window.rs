@@ -21,8 +21,9 @@ pub(super) const SLOW_GROWTH: f64 = 1.25;
 /// The same for the concurrency that the responses of a replica without a current report have shown.
 const UNREPORTED_GROWTH: f64 = 1.5;
 /// Further requests in the window for each request of another client. An engine shares its time by the requests in its
-/// queue, so a fixed window would leave nearly all of it to a client with a backlog.
-const PER_FOREIGN_REQUEST: f64 = 2.0;
+/// queue, so a fixed window would leave nearly all of it to a client with a backlog. This factor leaves that
+/// client less than a tenth.
+const PER_FOREIGN_REQUEST: f64 = 10.0;
 /// How long the untracked requests of a replica may be the inputs of a request that the router didn't parse.
 const SEVERAL_INPUTS_US: u64 = 60_000_000;
 /// How long a replica counts as limited after it has reported a queue.

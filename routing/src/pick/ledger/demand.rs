@@ -142,8 +142,9 @@ impl PoolWork {
         self.prefill_rate.counted = replicas.iter().map(|replica| replica.computed_rate(now_us)).sum();
         self.prefill_rate.possible = pool_size * 1e6 / self.statistics.step_time.token_us();
         self.prefill_rate.replicas = pool_size;
-        let partial_replicas = replicas.iter().filter(|replica| replica.has_partial_metrics(now_us)).count();
-        self.prefill_rate.is_partial = 2 * partial_replicas >= replicas.len();
+        let is_unreliable = |replica: &Capacity| replica.has_partial_metrics(now_us) || replica.has_other_clients();
+        let unreliable_replicas = replicas.iter().filter(|replica| is_unreliable(replica)).count();
+        self.prefill_rate.is_unreliable = 2 * unreliable_replicas >= replicas.len();
         self.keys.sweep(now_us, self.prefill_rate.possible);
 
         let typical = self.statistics.typical(now_us);

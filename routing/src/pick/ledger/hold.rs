@@ -453,6 +453,6 @@ mod tests {
         let replicas = Fleet::new(1).candidates(&[]);
         let ledger = reporting(&replicas, 10, 11);
         let replica = &ledger.replicas[&replicas[0].replica];
-        assert_eq!(replica.capacity.window(1, 0, &replica.concurrency), Some(10.0 + 1.0 + 2.0 * 21.0));
+        assert_eq!(replica.capacity.window(1, 0, &replica.concurrency), Some(10.0 + 1.0 + 10.0 * 21.0));
     }
 }

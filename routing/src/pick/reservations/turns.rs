@@ -126,7 +126,7 @@ impl TurnStatistics {
 
     /// True if computing this many prompt tokens per second takes most of the replicas' time.
     fn would_be_busy(&self, tokens_per_second: f64) -> bool {
-        !self.prefill_rate.is_partial && tokens_per_second >= BUSY_PREFILL_SHARE * self.prefill_rate.possible
+        !self.prefill_rate.is_unreliable && tokens_per_second >= BUSY_PREFILL_SHARE * self.prefill_rate.possible
     }
 
     /// Extends the protection if the replicas couldn't afford to lose what the turns reuse, and would lose it because

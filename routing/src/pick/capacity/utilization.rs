@@ -12,7 +12,7 @@ use crate::pick::decaying::DecayingSum;
 /// Weight of the prefill time. It counts more than decode time, because it is concentrated in a few long steps.
 const PREFILL_WEIGHT: f64 = 1.15;
 /// A replica is mostly idle if its tokens take less than this share of its time.
-const MOSTLY_IDLE_UTILIZATION: f64 = 0.3;
+const MOSTLY_IDLE_UTILIZATION: f64 = 0.4;
 
 /// The recent increases of a replica's counters.
 #[derive(Debug, Default)]

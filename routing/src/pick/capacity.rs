@@ -334,9 +334,7 @@ impl Capacity {
         self.uncounted_answers = [0.0, self.uncounted_answers[0]];
         // A request that waits for its separate prefill hasn't reached this replica.
         if !self.has_remote_prefills {
-            if !self.has_several_engines(report.reported_us) {
-                self.uncounted_answers[0] = (self.least_tracked - report.requests()).max(0.0);
-            }
+            self.uncounted_answers[0] = (self.least_tracked - report.requests()).max(0.0);
             let steadily_tracked = self.tracked.answers.min(self.window.tracked);
             self.coverage.report(report.reported_us, report.requests(), steadily_tracked);
         }

@@ -163,15 +163,11 @@ fn missing_requests_and_repeatedly_falling_counters_make_the_metrics_partial() {
 }
 
 #[test]
-fn the_metrics_of_several_engines_show_neither_speed_nor_load() {
+fn the_metrics_of_several_engines_show_no_speed() {
     let mut replica = Replica::default();
-    for _ in 0..40 {
-        replica.capacity.track(0, REQUEST);
-    }
     for generated_tokens in [1e6, 0.0].repeat(5) {
         replica.generated_tokens = generated_tokens;
         replica.run(3, 10, 0, 0.0);
     }
     assert_eq!(replica.capacity.pace(&replica.statistics.typical(replica.now_us)), None);
-    assert_eq!(replica.outlook(REQUEST).other_answers, 40.0);
 }

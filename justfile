@@ -126,7 +126,7 @@ generate-python:
 generate-manifests:
     PREFIXD_WRITE_MANIFESTS=1 cargo test --test tidy manifests
 
-# Write docs/CONFIGURATION.md
+# Write docs/configuration.md
 [group('generate')]
 generate-references:
     PREFIXD_WRITE_DOCS=1 cargo test --test tidy references
@@ -136,7 +136,7 @@ generate-references:
 book:
     docs/build.sh
 
-# Measure this machine, and write docs/benchmarks/results.md
+# Measure this machine, and write docs/index/results.md
 [group('measure')]
 bench:
     benches/report/run.sh

@@ -1,6 +1,6 @@
-//! A tenant that sends the most expensive valid messages all the time. Memory stays within the bounds of docs/LIMITS.md,
-//! and a tenant that keeps its quota loses nothing, and waits little longer than beside an equally busy tenant that sends
-//! ordinary messages.
+//! A tenant that sends the most expensive valid messages all the time. Memory stays within the bounds of
+//! docs/limits.md, and a tenant that keeps its quota loses nothing, and waits little longer than beside an equally busy
+//! tenant that sends ordinary messages.
 //!
 //! These tests compare consecutive phases, so other tests must not change the load of the machine in between. That is why
 //! they aren't among the chaos tests, which run in parallel.
@@ -317,7 +317,8 @@ async fn cost(cluster: &Cluster, calls: impl Fn(u64) -> Vec<Call>) -> (Duration,
     ((node.cpu_time() - cpu) / ROUNDS, log / f64::from(ROUNDS))
 }
 
-/// The formulas of docs/LIMITS.md: the CPU time is at most that of some small calls and some ordinary messages of the same size.
+/// The formulas of docs/limits.md: the CPU time is at most that of some small calls and some ordinary messages of the
+/// same size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_most_expensive_messages_cost_what_the_documentation_says() {
     let _alone = MACHINE.lock().await;

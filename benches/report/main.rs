@@ -1,4 +1,4 @@
-//! Runs all benchmarks and writes medians and spreads to docs/benchmarks/results.md. `run.sh` runs it.
+//! Runs all benchmarks and writes medians and spreads to docs/index/results.md. `run.sh` runs it.
 //!
 //! The parts (index, three nodes, backups) alternate, so that other load on the machine affects all of them.
 //!
@@ -26,7 +26,7 @@ fn setting(name: &str, default: &str) -> String {
 fn main() -> Result<(), BenchError> {
     let rounds: u32 = setting("PREFIXD_BENCH_ROUNDS", "3").parse()?;
     let parts = setting("PREFIXD_BENCH_PARTS", "engine,nodes,backup");
-    let page = PathBuf::from(setting("PREFIXD_BENCH_PAGE", "docs/benchmarks/results.md"));
+    let page = PathBuf::from(setting("PREFIXD_BENCH_PAGE", "docs/index/results.md"));
     let mut figures = Figures::default();
     for round in 1..=rounds {
         for part in parts.split(',') {

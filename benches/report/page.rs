@@ -8,7 +8,7 @@ use std::process::Command;
 const HEADER: &str = "\
 # All benchmark results
 
-`benches/report/run.sh` generates this page. [Benchmarks](../BENCHMARKS.md#index-and-replication) explains the figures.
+`benches/report/run.sh` generates this page. [Benchmarks](../benchmarks.md#index-and-replication) explains the figures.
 
 ";
 

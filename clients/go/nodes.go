@@ -36,8 +36,8 @@ const (
 	maxAddresses = 16
 )
 
-// nodeSet has a node for each address of the configured servers. The rules are in docs/client-failover.md. It is safe
-// for concurrent use.
+// nodeSet has a node for each address of the configured servers. The rules are in docs/index/client-failover.md. It is
+// safe for concurrent use.
 type nodeSet struct {
 	config *Config
 	// Each kind of call has its own health, because a node that can't commit still answers lookups.

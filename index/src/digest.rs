@@ -1,6 +1,6 @@
 //! Digest of the state, by which nodes check that they hold the same. It is the sum, modulo 2^128, of an XXH3-128 hash
 //! of each visible entry, stats row, policy, quota, registered engine and template, so it doesn't depend on their order and can be updated with each
-//! change. docs/FORMATS.md specifies the encodings; changing one requires a new version.
+//! change. docs/index/formats.md specifies the encodings; changing one requires a new version.
 
 use crate::delta::{EngineLoad, Stats};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration};
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
     use crate::policy::Strategy;
 
-    /// The expected values were computed from docs/FORMATS.md with the reference implementation of xxHash.
+    /// The expected values were computed from docs/index/formats.md with the reference implementation of xxHash.
     #[test]
     fn version_1_never_changes() {
         let (replica, partition) = (replica("tenant", "model", "replica"), partition("vllm", "sql"));

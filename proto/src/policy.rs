@@ -1,7 +1,7 @@
 //! Policy documents of versions 3 to 7, and their conversion to the policy set of the index.
 //!
 //! Unknown fields, wrong types, values out of range and trailing text are errors. Missing and null fields have the
-//! default of the document's version. docs/set-policies.md describes the fields.
+//! default of the document's version. docs/index/set-policies.md describes the fields.
 
 use crate::json::number;
 use crate::strict_object::StrictObject;

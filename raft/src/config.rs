@@ -79,7 +79,7 @@ pub struct Limits {
     /// unless half of all entries are more.
     pub snapshot_preimage_entries: usize,
     /// Free bytes of the disk below which this node rejects writes. `None`: space for one snapshot and two log records
-    /// (docs/STORAGE.md). 0: no reserve.
+    /// (docs/index/storage.md). 0: no reserve.
     pub disk_reserve_bytes: Option<u64>,
 }
 

@@ -57,7 +57,7 @@ impl HitCounts {
                  caches, or enable KV cache events if the engines support them"
             }
             (true, false) => {
-                "most prompts lack exact token ids or cache reports: see docs/connect-engines.md for the required engine \
+                "most prompts lack exact token ids or cache reports: see docs/router/connect-engines.md for the required engine \
                  settings"
             }
             (false, true) => {

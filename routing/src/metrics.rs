@@ -1,4 +1,4 @@
-//! Metrics of the router. See docs/METRICS.md.
+//! Metrics of the router. See docs/metrics.md.
 
 use crate::Reason;
 use crate::accuracy::HitCounts;

@@ -1,6 +1,6 @@
 //! Tests that run whole nodes as processes and make them fail: kills, full and stalled disks, partitions, wrong clocks.
 //! Each cluster has loopback addresses of its own, so tests run in parallel. By default a scenario runs a few rounds;
-//! PREFIXD_CHAOS=long runs those of docs/RELIABILITY.md and judges percentiles.
+//! PREFIXD_CHAOS=long runs those of docs/reliability.md and judges percentiles.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 

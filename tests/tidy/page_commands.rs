@@ -111,13 +111,13 @@ fn run(page: &Page) {
 
 #[test]
 fn the_commands_of_the_first_page_work() {
-    run(&Page::read(Path::new("docs/get-started.md")));
+    run(&Page::read(Path::new("docs/router/get-started.md")));
 }
 
 #[test]
 #[ignore = "needs grpcurl: .ci/install grpcurl"]
 fn the_commands_of_the_api_reference_work() {
-    run(&Page::read(Path::new("docs/CONTRACT.md")));
+    run(&Page::read(Path::new("docs/index/contract.md")));
 }
 
 #[test]

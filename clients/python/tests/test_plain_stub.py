@@ -1,4 +1,4 @@
-"""Runs the configuration for plain gRPC stubs in docs/CONTRACT.md."""
+"""Runs the configuration for plain gRPC stubs in docs/index/contract.md."""
 
 import re
 import threading
@@ -48,7 +48,7 @@ class BadNode(grpc.GenericRpcHandler):
 
 def documented_channel(addresses: list[str]) -> Any:
     """Returns the channel of the page's example, with these nodes instead of the Service."""
-    page = (ROOT / "docs/CONTRACT.md").read_text()
+    page = (ROOT / "docs/index/contract.md").read_text()
     (example,) = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
     example = example.replace("dns:///prefixd-grpc:9090", "ipv4:" + ",".join(addresses))
     example = example.replace("options=[", 'options=[("grpc.default_authority", "prefixd"),')

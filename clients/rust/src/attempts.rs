@@ -1,4 +1,4 @@
-//! Decides which nodes get one call, and when. It does no IO. The rules are in `docs/client-failover.md`.
+//! Decides which nodes get one call, and when. It does no IO. The rules are in `docs/index/client-failover.md`.
 
 use crate::health::{Kind, MIN_HEDGE_DELAY, NodeHealth};
 use std::collections::BTreeMap;

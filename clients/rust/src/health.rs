@@ -1,4 +1,4 @@
-//! What a client knows of the nodes, for one kind of call. The rules are in `docs/client-failover.md`.
+//! What a client knows of the nodes, for one kind of call. The rules are in `docs/index/client-failover.md`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

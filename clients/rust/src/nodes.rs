@@ -1,5 +1,5 @@
 //! The nodes of a cluster: one for each address of the configured endpoints. The rules are in
-//! `docs/client-failover.md`.
+//! `docs/index/client-failover.md`.
 
 use crate::health::{Kind, NodeHealth};
 use crate::{ClientConfig, Error, tls_channel};

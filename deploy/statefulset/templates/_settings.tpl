@@ -1,4 +1,4 @@
-{{/* The settings file, which the nodes reload. docs/CONFIGURATION.md explains each setting. */}}
+{{/* The settings file, which the nodes reload. docs/configuration.md explains each setting. */}}
 {{- define "prefixd.settingsFile" -}}
 log_level = {{ quote .Values.logLevel }}
 {{- if include "prefixd.hasRouter" . }}

@@ -1,5 +1,5 @@
-//! Records of a snapshot. They describe the state, not how the index stores it. docs/FORMATS.md documents them; the
-//! caller encodes them. No record exceeds [`MAX_RECORD_BYTES`].
+//! Records of a snapshot. They describe the state, not how the index stores it. docs/index/formats.md documents them;
+//! the caller encodes them. No record exceeds [`MAX_RECORD_BYTES`].
 //!
 //! Released records never change. What a later version adds is in records of its own, at the end of [`SnapshotRecord`].
 

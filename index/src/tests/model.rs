@@ -1,5 +1,6 @@
-//! Simple model of the index: ordered maps, full scans and full sorts, written from the contract and docs/FORMATS.md.
-//! The model shares the command types with the index, but no logic. Lookups are in [`crate::tests::model_lookup`].
+//! Simple model of the index: ordered maps, full scans and full sorts, written from the contract and
+//! docs/index/formats.md. The model shares the command types with the index, but no logic. Lookups are in
+//! [`crate::tests::model_lookup`].
 
 use crate::command::{ClusterMeta, Command, EntryAccesses, Probe, StampedCommand};
 use crate::delta::{Delta, EngineDelta, Event, EventKind, Stats, Update};

@@ -1,4 +1,4 @@
-//! Searches for valid messages of the client API that cost much CPU time for each byte. docs/LIMITS.md says what a
+//! Searches for valid messages of the client API that cost much CPU time for each byte. docs/limits.md says what a
 //! message may cost, and has the results.
 //!
 //! `PREFIXD_FUZZ_SECONDS=1500 cargo bench -p prefixd-proto --bench cost` searches for 25 minutes instead of 10 seconds.

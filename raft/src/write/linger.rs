@@ -1,5 +1,5 @@
 //! Lets the reports of engines wait briefly for each other. All engines are reported at the same times, and a log entry
-//! costs much more than a report: see "What a log entry costs" in docs/STORAGE.md.
+//! costs much more than a report: see "What a log entry costs" in docs/index/storage.md.
 
 use crate::runtime::Runtime;
 use prefixd_index::command::{Batch, Command};

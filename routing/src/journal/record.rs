@@ -1,4 +1,4 @@
-//! The record of a finished request. docs/inspect-requests.md documents the fields.
+//! The record of a finished request. docs/router/inspect-requests.md documents the fields.
 
 use crate::pick::{Estimate, Policy};
 use crate::request::parse::api_of_path;

@@ -29,7 +29,7 @@ pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> 
         }
         Gate::Untokenized => {
             "The node couldn't tokenize the request's text, or the request exceeds the limit for token ids. See \
-             docs/tokenize-prompts.md for how to set up tokenization."
+             docs/index/tokenize-prompts.md for how to set up tokenization."
         }
         Gate::NoFullBlock => "The token ids don't fill a block. Prompts shorter than one block get no hint.",
         Gate::NoInput => "The request has no block_hashes, prefix_hash or token_ids. Send one of them.",

@@ -1,5 +1,5 @@
 //! Metrics of a node and the /metrics page. The servers update atomic counters and never wait; everything else is read
-//! from the node for each scrape. The number of label values that clients can create is limited. docs/METRICS.md lists
+//! from the node for each scrape. The number of label values that clients can create is limited. docs/metrics.md lists
 //! every metric; a test compares it with the code.
 
 pub mod auth;

@@ -212,7 +212,7 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
 
 #[test]
 fn the_documentation_lists_every_metric() {
-    let (text, _of_router) = include_str!("../../../docs/METRICS.md").split_once("\n## Router\n").unwrap();
+    let (text, _of_router) = include_str!("../../../docs/metrics.md").split_once("\n## Router\n").unwrap();
     let row = |line: &str| {
         let mut cells = line.strip_prefix("| `")?.split('|').map(|cell| cell.trim().trim_matches('`').to_owned());
         Some(format!("{} {}", cells.next()?, cells.next()?))
@@ -225,6 +225,6 @@ fn the_documentation_lists_every_metric() {
     let outdated: Vec<_> = documented.difference(&exposed).collect();
     assert!(
         missing.is_empty() && outdated.is_empty(),
-        "not in docs/METRICS.md: {missing:#?}\nnot in the code: {outdated:#?}"
+        "not in docs/metrics.md: {missing:#?}\nnot in the code: {outdated:#?}"
     );
 }

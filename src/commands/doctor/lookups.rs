@@ -121,7 +121,7 @@ impl Setup {
             return Problem::new(
                 format!("{what}, because its sidecar has reported no prefixes"),
                 "Check the sidecar's --events and --replay. With --http, its metrics count dropped blocks by reason: \
-                 see docs/run-a-sidecar.md.",
+                 see docs/index/run-a-sidecar.md.",
             );
         }
         Problem::new(what, advice(request, &explained))

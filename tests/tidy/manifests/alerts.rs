@@ -57,9 +57,9 @@ fn rules() -> Vec<Value> {
     items(&groups).iter().flat_map(|group| items(&group["rules"]).to_vec()).collect()
 }
 
-/// Series and labels in docs/METRICS.md. A histogram has three series.
+/// Series and labels in docs/metrics.md. A histogram has three series.
 fn documented_series() -> BTreeMap<String, BTreeSet<String>> {
-    let page = text("docs/METRICS.md");
+    let page = text("docs/metrics.md");
     let rows = page.lines().filter_map(|line| {
         let cells: Vec<_> = line.strip_prefix("| `")?.split('|').map(str::trim).collect();
         let labels = cells.get(2)?.split(", ").filter(|label| !label.is_empty()).map(str::to_owned).collect();
@@ -74,9 +74,9 @@ fn documented_series() -> BTreeMap<String, BTreeSet<String>> {
     rows.flat_map(series).collect()
 }
 
-/// Series of other exporters in docs/METRICS.md: their labels, and the exporter.
+/// Series of other exporters in docs/metrics.md: their labels, and the exporter.
 fn external_series() -> BTreeMap<String, (BTreeSet<String>, String)> {
-    let page = text("docs/METRICS.md");
+    let page = text("docs/metrics.md");
     let lines = page.lines().filter_map(|line| line.strip_prefix("- `kube_").map(|rest| format!("kube_{rest}")));
     let parsed = lines.map(|line| {
         let (name, rest) = line.split_once("` (").expect("the exporter");
@@ -178,7 +178,7 @@ fn problems(expression: &str, documented: &BTreeMap<String, BTreeSet<String>>) -
         } else if documented.contains_key(name) || external.contains_key(name) || name == UP {
             metrics.push(name.clone());
         } else if !PROMQL_WORDS.contains(&name.as_str()) {
-            wrong.push(format!("{name} is neither a metric in docs/METRICS.md nor a known word of PromQL"));
+            wrong.push(format!("{name} is neither a metric in docs/metrics.md nor a known word of PromQL"));
         }
     }
     if metrics.is_empty() {
@@ -228,7 +228,7 @@ fn alerts_use_documented_metrics_and_link_to_the_runbook() {
     let unused = external
         .keys()
         .filter(|name| !rules.iter().any(|rule| rule["expr"].as_str().is_some_and(|e| e.contains(name.as_str()))));
-    wrong.extend(unused.map(|name| format!("no alert uses {name}, which docs/METRICS.md lists")));
+    wrong.extend(unused.map(|name| format!("no alert uses {name}, which docs/metrics.md lists")));
     let has_alert = |word: &&str| rules.iter().any(|rule| rule["expr"].as_str().is_some_and(|e| e.contains(*word)));
     wrong.extend(REQUIRED.iter().filter(|word| !has_alert(word)).map(|word| format!("no alert for {word}")));
     assert!(wrong.is_empty(), "{wrong:#?}");
@@ -305,7 +305,7 @@ fn assert_uses_documented_metrics(path: &str) {
         for name in words.filter(|word| {
             ["prefixd_", "inferencecache_", "gen_ai_server_"].iter().any(|start| word.starts_with(start))
         }) {
-            assert!(documented.contains_key(name), "{name} is not in docs/METRICS.md");
+            assert!(documented.contains_key(name), "{name} is not in docs/metrics.md");
             count += 1;
         }
     }

@@ -1,5 +1,5 @@
 //! Checks of the Kubernetes manifests in deploy/: against the schemas of Kubernetes and of the operators (vendored in
-//! deploy/schemas), against `--help` and `serve --check` of the binary, and against docs/METRICS.md. They need no
+//! deploy/schemas), against `--help` and `serve --check` of the binary, and against docs/metrics.md. They need no
 //! network, no cluster and no kubectl; those of the Helm chart need helm.
 
 mod alerts;

@@ -1,4 +1,4 @@
-"""The nodes of a cluster: one for each address of the configured servers. The rules are in docs/client-failover.md."""
+"""The nodes of a cluster: one for each address of the configured servers. The rules are in docs/index/client-failover.md."""
 
 import contextlib
 import ipaddress

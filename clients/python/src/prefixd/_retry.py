@@ -1,4 +1,4 @@
-"""Decides which nodes get a call, and when. It does no IO. The rules are in docs/client-failover.md."""
+"""Decides which nodes get a call, and when. It does no IO. The rules are in docs/index/client-failover.md."""
 
 import random
 

@@ -1,4 +1,4 @@
-//! Searches for fleets and traffic on which prefixd loses to a simple policy. See docs/SIMULATION.md.
+//! Searches for fleets and traffic on which prefixd loses to a simple policy. See docs/simulation.md.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 
@@ -122,7 +122,7 @@ fn unread_answers_do_not_unbalance_the_fleet() {
     assert_not_lost(Scenario::draw(35));
 }
 
-/// Prints the table of docs/ROUTING.md, and checks that each weight has an effect.
+/// Prints the table of docs/router/design.md, and checks that each weight has an effect.
 #[test]
 #[ignore = "takes minutes without optimization"]
 fn ablation() {

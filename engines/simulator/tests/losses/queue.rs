@@ -1,4 +1,4 @@
-//! What the queue does for keys and for agents in a saturated pool. See docs/queue-requests.md.
+//! What the queue does for keys and for agents in a saturated pool. See docs/router/queue-requests.md.
 
 use super::client::{Client, MODEL, Reply, summarize};
 use super::fleet::{Fleet, Routing};

@@ -13,7 +13,7 @@ async fn families(flags: &[(&str, &str)]) -> BTreeSet<String> {
 
 #[tokio::test]
 async fn the_documentation_lists_every_metric_that_only_the_router_has() {
-    let (_, text) = include_str!("../../../../docs/METRICS.md").split_once("\n## Router\n").unwrap();
+    let (_, text) = include_str!("../../../../docs/metrics.md").split_once("\n## Router\n").unwrap();
     let row = |line: &str| {
         let mut cells = line.strip_prefix("| `")?.split('|').map(|cell| cell.trim().trim_matches('`').to_owned());
         Some(format!("{} {}", cells.next()?, cells.next()?))

@@ -39,11 +39,11 @@ A node reads each setting from the following sources, in order of precedence:
 4. The default in the tables below.
 
 Durations require a unit (`500ms`, `60s`, `1h30m`). Sizes are in bytes unless they have a unit (`64KiB`, `8MiB`).
-The node validates the whole configuration before it binds any port. `prefixd serve --check` validates the
-configuration and prints the source of each value.
+`prefixd serve --check` validates the configuration and prints the source of each value.
 
-A running node [reloads the file](operate-a-cluster.md#reload-the-settings) when the file changes. The column *Applied by*
-states whether a new value requires a restart.
+A running node [reloads the file](operate-a-cluster.md#reload-the-settings) when the file changes. A new value requires
+a restart unless the setting is marked *Reloadable*. *Reloadable while set* means that setting or unsetting the value
+requires a restart.
 "#;
 
 const INDEX_INTRO: &str = "
@@ -70,7 +70,7 @@ fn configuration_page() -> String {
         page += intro;
         for group in specs.chunk_by(|a, b| a.group == b.group) {
             page += &format!("\n### {}\n\n", group[0].group);
-            page += "| Flag | Default | Applied by | Description |\n|---|---|---|---|\n";
+            page += "| Flag | Default | Description |\n|---|---|---|\n";
             page.extend(group.iter().map(setting_row));
         }
     }
@@ -80,12 +80,13 @@ fn configuration_page() -> String {
 fn setting_row(spec: &SettingSpec) -> String {
     let default = (spec.default)();
     let default = if default.is_empty() { "unset".to_owned() } else { format!("`{default}`") };
-    let applied_by = match spec.reloading {
-        Reloading::Always | Reloading::UnsetExplicitly => "reload",
-        Reloading::WhileSet => "reload; restart to set or unset",
-        Reloading::Never => "restart",
+    let reloading = match spec.reloading {
+        Reloading::Always | Reloading::UnsetExplicitly => " *Reloadable.*",
+        Reloading::WhileSet => " *Reloadable while set.*",
+        Reloading::Never => "",
     };
-    format!("| `--{}` | {default} | {applied_by} | {} |\n", spec.flag(), quote_flags(spec.help).replace('|', "\\|"))
+    let description = quote_flags(spec.help).replace('|', "\\|");
+    format!("| `--{}` | {default} | {description}{reloading} |\n", spec.flag())
 }
 
 /// Formats flags as code, because the book would otherwise render their two hyphens as a dash.

@@ -317,7 +317,8 @@ async fn cost(cluster: &Cluster, calls: impl Fn(u64) -> Vec<Call>) -> (Duration,
     ((node.cpu_time() - cpu) / ROUNDS, log / f64::from(ROUNDS))
 }
 
-/// The formulas of docs/limits.md: the CPU time is at most that of some small calls and some ordinary messages of the
+/// The CPU time is at most that of some small calls and some ordinary messages of the same size. docs/limits.md states
+/// the bound on the log.
 /// same size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_most_expensive_messages_cost_what_the_documentation_says() {

@@ -1,5 +1,5 @@
 //! Searches for valid messages of the client API that cost much CPU time for each byte. docs/limits.md says what a
-//! message may cost, and has the results.
+//! message may cost.
 //!
 //! `PREFIXD_FUZZ_SECONDS=1500 cargo bench -p prefixd-proto --bench cost` searches for 25 minutes instead of 10 seconds.
 //! `PREFIXD_FUZZ_SEED` sets the seed; a search also depends on the measured times, so the same seed may find something

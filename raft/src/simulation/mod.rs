@@ -11,7 +11,7 @@
 //! | [`run`], [`bootstrap_scenarios`], [`failover_scenarios`], [`old_disks`], `tests` | the scenarios |
 //!
 //! Nothing here may use the real clock, a real disk, or a random number that doesn't come from the seed.
-//! docs/simulation.md says how to run it and what it covers.
+//! docs/reliability.md says how to run it and what it covers.
 #![expect(clippy::unwrap_used, reason = "a simulation that cannot go on panics")]
 
 mod bootstrap;

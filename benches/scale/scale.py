@@ -1,4 +1,4 @@
-"""Measures what a node needs for a fleet of a given size, and prints a table. docs/size-a-cluster.md has the results.
+"""Measures what a node needs for a fleet of a given size, and prints a table. docs/size-a-cluster.md uses the results.
 
 Costs are CPU time and bytes of real node processes, from /proc. Disk writes are the pages that the kernel counts.
 """

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the files of a release for the architecture of this machine, in target/release-files, and checks them.
-# docs/install.md lists the files. Needs Debian, root and the Rust toolchain. Nothing is published.
+# docs/install.md describes the files. Needs Debian, root and the Rust toolchain. Nothing is published.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 umask 022

@@ -141,6 +141,11 @@ book:
 bench:
     benches/report/run.sh
 
+# Compare the index with Valkey and etcd
+[group('measure')]
+peers *ARGS:
+    benches/scale/peers.sh {{ ARGS }}
+
 # Compare prefixd with the released routers of other projects
 [group('measure')]
 race *ARGS:

@@ -16,8 +16,45 @@ from wire import Grpc, Http
 ROUTER_FLAGS = ("--route-addr=127.0.0.1:0", "--endpoint-picker-addr=127.0.0.1:0", "--endpoint-picker-tls=false")
 
 
-class Node:
+class Process:
+    """A running server, whose use of the machine is measured."""
+
+    def __init__(self, process):
+        self.process = process
+
+    async def settle(self):
+        """Waits for work that goes on after the answers, such as a snapshot."""
+        for _ in range(600):
+            before = self.cpu()
+            await asyncio.sleep(0.3)
+            if self.cpu() - before < 0.06:
+                return
+
+    def cpu(self):
+        """CPU seconds of the process."""
+        return time.clock_gettime((~self.process.pid << 3) | 2)
+
+    def proc(self, file, name):
+        return int(re.search(rf"(?m)^{name}:\s*(\d+)", open(f"/proc/{self.process.pid}/{file}").read())[1])
+
+    def memory(self, name="VmRSS"):
+        return self.proc("status", name) * 1024
+
+    def counters(self):
+        """CPU seconds of the process and of its apply thread, bytes written to the disk, and the time."""
+        counters = collections.Counter(cpu=self.cpu(), disk=self.proc("io", "write_bytes"), time=time.monotonic())
+        for task in glob.glob(f"/proc/{self.process.pid}/task/*"):
+            try:
+                if open(f"{task}/comm").read().strip() == "prefixd-index":
+                    counters["apply"] = int(open(f"{task}/schedstat").read().split()[0]) / 1e9
+            except OSError:
+                pass
+        return counters
+
+
+class Node(Process):
     def __init__(self, binary, folder, host, flags):
+        super().__init__(None)
         os.mkdir(folder)
         self.log, self.addresses, self.host = f"{folder}/log", f"{folder}/addresses", host
         self.data = f"{folder}/data"
@@ -60,40 +97,11 @@ class Node:
             await asyncio.sleep(0.1)
         raise SystemExit("a node didn't become ready:\n" + open(self.log).read()[-2000:])
 
-    async def settle(self):
-        """Waits for work that goes on after the answers, such as a snapshot."""
-        for _ in range(600):
-            before = self.cpu()
-            await asyncio.sleep(0.3)
-            if self.cpu() - before < 0.06:
-                return
-
-    def cpu(self):
-        """CPU seconds of the process."""
-        return time.clock_gettime((~self.process.pid << 3) | 2)
-
-    def proc(self, file, name):
-        return int(re.search(rf"(?m)^{name}:\s*(\d+)", open(f"/proc/{self.process.pid}/{file}").read())[1])
-
-    def memory(self, name="VmRSS"):
-        return self.proc("status", name) * 1024
-
     def data_bytes(self):
         """Disk space that the data directory occupies."""
         # du complains about files that the node deletes meanwhile, but still prints the total.
         usage = subprocess.run(["du", "--summarize", "--block-size=1", self.data], capture_output=True, check=False)
         return int(usage.stdout.split()[0])
-
-    def counters(self):
-        """CPU seconds of the process and of its apply thread, bytes written to the disk, and the time."""
-        counters = collections.Counter(cpu=self.cpu(), disk=self.proc("io", "write_bytes"), time=time.monotonic())
-        for task in glob.glob(f"/proc/{self.process.pid}/task/*"):
-            try:
-                if open(f"{task}/comm").read().strip() == "prefixd-index":
-                    counters["apply"] = int(open(f"{task}/schedstat").read().split()[0]) / 1e9
-            except OSError:
-                pass
-        return counters
 
 
 class Cluster:

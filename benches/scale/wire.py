@@ -53,7 +53,7 @@ class Grpc(asyncio.Protocol):
         for stream in list(self.calls):
             self.finish(stream)
 
-    def call(self, path, *messages):
+    def call(self, path, *messages, headers=()):
         future = asyncio.get_running_loop().create_future()
         if self.transport.is_closing():
             future.set_result(None)
@@ -62,7 +62,10 @@ class Grpc(asyncio.Protocol):
         body = memoryview(b"".join(struct.pack(">BI", 0, len(m)) + m for m in messages))
         self.calls[stream] = {"future": future, "body": body, "sent": 0, "answer": b""}
         self.unsent.append(stream)
-        self.send(frame(1, 4, stream, b"\x83\x86\x04%c%s\x01\x01x\x0f\x10\x10application/grpc" % (len(path), path)))
+        block = b"\x83\x86\x04%c%s\x01\x01x\x0f\x10\x10application/grpc" % (len(path), path)
+        for name, value in headers:
+            block += b"\x00%c%s%c%s" % (len(name), name, len(value), value)
+        self.send(frame(1, 4, stream, block))
         return future
 
     def send(self, *out):

@@ -136,11 +136,6 @@ generate-references:
 book:
     docs/build.sh
 
-# Measure this machine, and write docs/index/results.md
-[group('measure')]
-bench:
-    benches/report/run.sh
-
 # Compare the index with Valkey and etcd
 [group('measure')]
 peers *ARGS:

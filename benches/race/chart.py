@@ -1,6 +1,6 @@
 """Draws the picture of the README from the table of the races, as SVG.
 
-    chart.py docs/benchmarks.md >docs/router/race.svg
+    chart.py docs/router/benchmarks.md >docs/router/race.svg
 """
 
 import sys

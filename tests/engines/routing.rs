@@ -1,5 +1,5 @@
 //! Hints of prefixd compared with round robin: the share of prompt tokens that the engines find in their caches, and the
-//! time to the first token. docs/benchmarks.md has results with vLLM.
+//! time to the first token.
 
 use crate::chats::{Chat, words};
 use crate::deployment::{Deployment, IndexCoverage, lookup};

@@ -2,6 +2,7 @@
 
 use crate::identify::Tokenized;
 use crate::journal::record::RequestRecord;
+use crate::pick::SessionHashes;
 use crate::request::prompt::{Digests, Landmark, Section};
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock};
@@ -15,6 +16,8 @@ pub(crate) struct Evidence {
     pub(crate) outline: Outline,
     /// Hash of the client.
     pub(crate) client: u64,
+    /// The request's session, for a trace; `None` from older nodes.
+    pub(crate) session: Option<SessionHashes>,
     /// Key of the replica that computed the prompt.
     pub(crate) replica: Arc<str>,
     /// Number of the replicas that could have.

@@ -4,7 +4,7 @@
 use crate::engines::tenant::Tenant;
 use crate::journal::evidence::Evidence;
 use crate::journal::record::RequestRecord;
-use crate::pick::Measured;
+use crate::pick::{Measured, SessionHashes};
 use prefixd_net::environment;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -33,6 +33,8 @@ pub struct TraceLine {
     pub cached_length: u32,
     /// Keyed hash and size in bytes of the prompt's prefixes, the shortest first.
     pub prefixes: Vec<(u64, u32)>,
+    /// Keyed hashes by which sticky sessions would route the request; `None` in older traces.
+    pub session: Option<SessionHashes>,
     /// Number of the engines that could have served the request.
     pub engines: usize,
     /// The engine that did.
@@ -93,6 +95,7 @@ impl TraceRecorder {
             output_length: record.output_tokens.unwrap_or(0),
             cached_length: input_length.saturating_sub(record.computed_tokens()),
             prefixes: evidence.outline.prefixes.clone(),
+            session: evidence.session.clone(),
             engines: evidence.replicas,
             engine: tenant.measured(&evidence.replica),
             duration_us: record.duration_us,
@@ -112,6 +115,8 @@ fn lone_prefill_us(record: &RequestRecord) -> Option<u64> {
 fn write(mut file: File, requests: &Receiver<TraceLine>) -> io::Result<()> {
     // The key is never stored, so nobody can test whether the trace has a given text.
     let key = environment::random();
+    // JSON has integers of 53 bits.
+    let keyed = |hash: u64| xxh3_64_with_seed(&hash.to_le_bytes(), key) >> 11;
     let mut bytes = file.metadata()?.len();
     // A full disk or a crash may have left half a line.
     if bytes > 0 {
@@ -119,9 +124,9 @@ fn write(mut file: File, requests: &Receiver<TraceLine>) -> io::Result<()> {
     }
     for mut request in requests {
         for (hash, _) in &mut request.prefixes {
-            // JSON has integers of 53 bits.
-            *hash = xxh3_64_with_seed(&hash.to_le_bytes(), key) >> 11;
+            *hash = keyed(*hash);
         }
+        request.session = request.session.map(|session| session.rehashed(keyed));
         let line = serde_json::to_string(&request)? + "\n";
         bytes += line.len() as u64;
         if bytes > MAX_FILE_BYTES {

@@ -21,7 +21,7 @@ use crate::pick::input::{
     Assignment, Candidate, LoadReport, MAX_UNSEEN_TOKENS, Order, PrefixKind, Progress, Reading, RequestId,
 };
 use crate::pick::order::SHORT_REQUEST_TOKENS;
-use crate::pick::policy::Sessions;
+use crate::pick::policy::{Session, SessionHashes, Sessions};
 use crate::pick::popularity::Popularity;
 use crate::pick::queue::Queue;
 use crate::pick::replica::ReplicaWork;
@@ -254,6 +254,12 @@ impl Ledger {
     /// The replica that received the latest request of a session.
     pub(crate) fn home_of(&self, session: u64) -> Option<&Arc<str>> {
         self.sessions.home(session)
+    }
+
+    /// Finds the session of a request among the earlier requests.
+    pub fn session_of(&self, hashes: &SessionHashes) -> Session {
+        let known = hashes.earlier.iter().copied().find(|hash| self.home_of(*hash).is_some());
+        Session { current: hashes.current, history: hashes.history, previous: known.unwrap_or(hashes.fallback) }
     }
 
     /// Records a request that its origin has just sent. If this ledger proposed other replicas, that choice is

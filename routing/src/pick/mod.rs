@@ -49,7 +49,7 @@ pub use ledger::occupancy::Occupancy;
 pub use ledger::snapshot::OpenRequest;
 pub use ledger::{Ledger, Work};
 pub use measured::Measured;
-pub use policy::{Policy, Session};
+pub use policy::{Policy, Session, SessionHashes};
 pub use queue::Wait;
 pub use replica::History;
 pub use reservations::{IdleTime, Reservation};

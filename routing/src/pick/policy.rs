@@ -65,10 +65,36 @@ pub struct Session {
     pub previous: u64,
 }
 
-impl Session {
-    /// A session whose requests all have the same hash.
+/// The hashes by which a request finds its [`Session`]. They depend only on the request, so a trace can record them
+/// under any policy. A hash of 0 is absent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionHashes {
+    /// See [`Session::current`].
+    pub current: u64,
+    /// See [`Session::history`].
+    pub history: u64,
+    /// Hashes that earlier requests of the session may have had. The first one with a replica is [`Session::previous`].
+    pub earlier: Vec<u64>,
+    /// [`Session::previous`] if no earlier hash has a replica.
+    pub fallback: u64,
+}
+
+impl SessionHashes {
+    /// The hashes of a session whose requests all have the same hash.
     pub fn named(hash: u64) -> Self {
-        Self { current: hash, history: 0, previous: hash }
+        Self { current: hash, history: 0, earlier: Vec::new(), fallback: hash }
+    }
+
+    /// Returns the result of a function for each hash that is present.
+    #[must_use]
+    pub fn rehashed(&self, rehash: impl Fn(u64) -> u64) -> Self {
+        let if_present = |hash: u64| if hash == 0 { 0 } else { rehash(hash) };
+        Self {
+            current: if_present(self.current),
+            history: if_present(self.history),
+            earlier: self.earlier.iter().map(|hash| if_present(*hash)).collect(),
+            fallback: if_present(self.fallback),
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use crate::pick::{Claim, HashedPrefix, Progress, Request};
 use crate::request::prompt::{MAX_PROMPTS, Prompt, Sequence};
 use crate::router::Router;
 use crate::router::choose::Round;
+use crate::router::policy::session_hashes;
 use crate::router::request::Frontend;
 use crate::router::resolve::Resolved;
 use crate::router::route::PromptRecords;
@@ -19,6 +20,9 @@ use crate::{IndexView, Reason};
 use std::sync::{Arc, OnceLock};
 use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// Most earlier messages by which a replay looks for the session of a chat. The nodes exchange them for each request.
+const RECORDED_MESSAGES: usize = 32;
 
 /// A prompt with its blocks.
 struct IdentifiedPrompt<'a> {
@@ -166,9 +170,13 @@ impl Router {
             let scope = xxh3_64_with_seed(resolved.pool_name().as_bytes(), xxh3_64(request.tenant.as_bytes()));
             let hashed_tokens = scheme.block_tokens.saturating_mul(first_blocks.blocks.len() as u32);
             let continues_response = prompt.previous_response_id.is_some();
+            let mut session = session_hashes(resolved, scope);
+            session.earlier.truncate(RECORDED_MESSAGES);
+            session.earlier.shrink_to_fit();
             evidence = Some(Box::new(Evidence {
                 outline: Outline::new(&first.digests, scope),
                 client: request.client.id.0,
+                session: Some(session),
                 replica: Arc::clone(&selection.computing().key),
                 replicas: candidates.pool_size(),
                 capacity_tokens: selection.computing().capacity_tokens(),

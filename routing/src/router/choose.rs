@@ -10,7 +10,7 @@ use crate::pick::{Claim, Policy, Progress, Request, Wait};
 use crate::request::parse::api_of_path;
 use crate::router::Router;
 use crate::router::members::members;
-use crate::router::policy::session_of;
+use crate::router::policy::session_hashes;
 use crate::router::rejection::note_likely_rejection;
 use crate::router::request::{EngineIds, Frontend, RouteRequest, is_inference_path};
 use crate::router::resolve::Resolved;
@@ -327,7 +327,8 @@ impl Router {
         wanted.claim.policy = policy;
         wanted.claim.may_wait &= !policy.is_simple();
         if self.may_be_sticky(resolved) {
-            wanted.claim.session = session_of(resolved, wanted.claim.pool);
+            let hashes = session_hashes(resolved, wanted.claim.pool);
+            wanted.claim.session = resolved.tenant.ledger.lock().session_of(&hashes);
         }
         let (request, mut described) =
             candidates.describe(&resolved.model, sequences, Request { id: self.live.next_id(), ..wanted });

@@ -3,7 +3,7 @@
 use crate::engines::config::DEFAULT_POOL;
 use crate::journal::comparison::{Plan, Report};
 use crate::journal::now_us;
-use crate::pick::{Policy, Session};
+use crate::pick::{Policy, SessionHashes};
 use crate::request::prompt::{Checkpoint, SectionKind};
 use crate::router::Router;
 use crate::router::resolve::Resolved;
@@ -93,17 +93,17 @@ impl Router {
     }
 }
 
-/// Identifies the session of a request for [`Policy::Sticky`]. `pool` is the hash of the pool and the model, for each
+/// Hashes the session of a request for [`Policy::Sticky`]. `pool` is the hash of the pool and the model, for each
 /// of which a session has its own engine.
 ///
 /// Without a session header, a chat continues the longest earlier chat that it extends by a turn. A common beginning
 /// isn't enough, because independent prompts may begin with the same examples.
-pub(super) fn session_of(resolved: &Resolved<'_>, pool: u64) -> Session {
+pub(super) fn session_hashes(resolved: &Resolved<'_>, pool: u64) -> SessionHashes {
     if let Some(header) = resolved.request.client.session {
         return named_session(resolved, header ^ pool);
     }
     let Some(sequence) = resolved.prompt.as_ref().and_then(|prompt| prompt.sequences.first()) else {
-        return Session::default();
+        return SessionHashes::default();
     };
     let digests = &sequence.digests;
     let hash = |at: &Checkpoint| at.digest as u64 ^ pool;
@@ -111,10 +111,8 @@ pub(super) fn session_of(resolved: &Resolved<'_>, pool: u64) -> Session {
     let mut message_ends: Vec<u64> = since_question.filter(|at| at.messages.is_some()).map(hash).collect();
     let current = message_ends.pop().unwrap_or(0);
     let history = message_ends.pop().unwrap_or(0);
-
-    let ledger = resolved.tenant.ledger.lock();
-    let previous = message_ends.into_iter().rev().take(SEARCHED_MESSAGES).find(|end| ledger.home_of(*end).is_some());
-    Session { current, history, previous: previous.unwrap_or(0) }
+    let earlier = message_ends.into_iter().rev().take(SEARCHED_MESSAGES).collect();
+    SessionHashes { current, history, earlier, fallback: 0 }
 }
 
 /// The session of a request with a session header, whose hash is `name`.
@@ -122,10 +120,12 @@ pub(super) fn session_of(resolved: &Resolved<'_>, pool: u64) -> Session {
 /// Subagents send their parent's header, so a chat with tools is also identified by its *task*: the user's messages
 /// before the first answer. A later turn with an unknown task has had its beginning rewritten, and follows the
 /// session's latest agent.
-fn named_session(resolved: &Resolved<'_>, name: u64) -> Session {
+fn named_session(resolved: &Resolved<'_>, name: u64) -> SessionHashes {
     let prompt = resolved.prompt.as_deref();
     let agent_prompt = prompt.filter(|prompt| prompt.conversation().is_some_and(|chat| chat.tools.is_some()));
-    let Some(sequence) = agent_prompt.and_then(|prompt| prompt.sequences.first()) else { return Session::named(name) };
+    let Some(sequence) = agent_prompt.and_then(|prompt| prompt.sequences.first()) else {
+        return SessionHashes::named(name);
+    };
     let mut task = name;
     let mut is_first_turn = true;
     for section in sequence.digests.sections.iter() {
@@ -138,9 +138,8 @@ fn named_session(resolved: &Resolved<'_>, name: u64) -> Session {
             _ => {}
         }
     }
-    let is_known = resolved.tenant.ledger.lock().home_of(task).is_some();
     // The hash differs from `name`, so that agents don't move the session's requests without tools.
     let latest_agent = !name;
-    let previous = if is_known || is_first_turn { task } else { latest_agent };
-    Session { current: task, history: latest_agent, previous }
+    let fallback = if is_first_turn { task } else { latest_agent };
+    SessionHashes { current: task, history: latest_agent, earlier: vec![task], fallback }
 }

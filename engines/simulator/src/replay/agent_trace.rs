@@ -69,6 +69,7 @@ pub fn read_conversations(path: &Path, at_once: usize, limit: Option<usize>) -> 
                 blocks,
                 answer_blocks: Vec::new(),
                 turn: Turn::Unknown,
+                session: None,
             });
         }
         *now_s += NEXT_PAUSE_S;

@@ -100,7 +100,7 @@ impl Picker {
             tokens: prompt.tokens as u32,
             digest: view.number as u64 + 1,
             policy: self.policy,
-            session: pick::Session::named(prompt.conversation as u64 + 1),
+            session: self.ledger.session_of(&prompt.session),
             may_wait: !self.policy.is_simple(),
             waited_us: view.waited_us,
             ..Claim::default()
@@ -111,7 +111,7 @@ impl Picker {
             prefixes: HashedPrefix::of_blocks(&view.request.blocks, view.profile.block_tokens as u32),
             prefix_kind: PrefixKind::AllBlocks,
             adapter: "".into(),
-            conversation: claim.session.current,
+            conversation: prompt.conversation as u64 + 1,
             system_prompt_tokens: 0,
             answers: 1,
             claim,

@@ -2,7 +2,7 @@
 //! describe the engines.
 
 use crate::model::Profile;
-use crate::replay::trace::{self, Chains, Error, MAX_OUTPUT_TOKENS, Request, Trace, Turn};
+use crate::replay::trace::{self, Chains, Error, MAX_BRANCHES, MAX_OUTPUT_TOKENS, Request, Trace, Turn};
 use prefixd_routing::journal::TraceLine;
 use prefixd_routing::pick::Measured;
 use std::collections::{BTreeMap, HashMap};
@@ -202,6 +202,7 @@ fn requests(lines: &[TraceLine], block_tokens: u64) -> Vec<Request> {
             blocks: chains.ids(contents(line, block_tokens, &mut positions)),
             answer_blocks: Vec::new(),
             turn,
+            session: line.session.clone(),
         });
     }
     add_answer_blocks(lines, &mut requests, block_tokens);
@@ -213,6 +214,7 @@ fn requests(lines: &[TraceLine], block_tokens: u64) -> Vec<Request> {
 /// prompts, such as greetings, are continued by different requests.
 fn turns(lines: &[TraceLine]) -> Vec<Turn> {
     let mut by_end: HashMap<u64, Vec<usize>> = HashMap::new();
+    let mut branches = vec![0; lines.len()];
     let mut turns = Vec::new();
     for (position, line) in lines.iter().enumerate() {
         // The hash of the whole prompt may differ from that of its messages, so a prompt can have several ends.
@@ -223,7 +225,10 @@ fn turns(lines: &[TraceLine]) -> Vec<Turn> {
             let equal = by_end.get_mut(hash)?;
             if equal.len() > 1 { equal.pop() } else { equal.last().copied() }
         };
-        if let Some(previous) = proper.iter().rev().find_map(take_newest) {
+        if let Some(previous) = proper.iter().rev().find_map(take_newest)
+            && branches[previous] < MAX_BRANCHES
+        {
+            branches[previous] += 1;
             let interval_us = (line.timestamp - lines[previous].timestamp).saturating_mul(1_000);
             turn = Turn::Next { previous, pause_us: interval_us.saturating_sub(lines[previous].duration_us) };
         }
@@ -308,6 +313,14 @@ mod tests {
         assert!(is_recording(file.path()));
         let (_, fleet) = read_recording(file.path(), None, None).unwrap();
         assert_eq!(fleet.profile(Profile::from_rates(1_000, 1_000, 100), false).token, 3.0);
+    }
+
+    #[test]
+    fn a_prompt_that_many_requests_extend_does_not_join_them() {
+        let mut lines = vec![line(400, 0, &[(1, 1_600)])];
+        lines.extend((2..10).map(|question| line(500, 400, &[(1, 1_600), (question, 2_000)])));
+        let replayed = workload::requests(&requests(&lines, 100), 100, 1, 1);
+        assert_eq!(replayed.iter().filter(|request| request.conversation == 0).count(), 1 + MAX_BRANCHES);
     }
 
     #[test]

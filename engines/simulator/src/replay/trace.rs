@@ -2,6 +2,7 @@
 //! of Qwen Bailian. The rest of the replay relies on the result: an id always follows the same block,
 //! so that it stands for its block and all blocks before it.
 
+use prefixd_routing::pick::SessionHashes;
 use serde::Deserialize;
 use std::collections::HashMap;
 use std::fs::File;
@@ -15,6 +16,9 @@ pub const MOONCAKE_BLOCK_TOKENS: u64 = 512;
 const BAILIAN_BLOCK_TOKENS: u64 = 16;
 /// Most tokens of an answer.
 pub(super) const MAX_OUTPUT_TOKENS: u64 = 1 << 20;
+/// Most requests that continue the same prompt within one conversation, as after a retry. A prompt with more is the
+/// common beginning of unrelated requests.
+pub(super) const MAX_BRANCHES: usize = 2;
 /// Longest time without a request. Longer ones, as between two recordings in a file, are shortened.
 const MAX_GAP_MS: u64 = 600_000;
 /// Maximum length of a line; enough for 65,536 ids of 20 digits.
@@ -44,6 +48,8 @@ pub struct Request {
     pub answer_blocks: Vec<u64>,
     /// Its place in a conversation.
     pub turn: Turn,
+    /// Its session as a node saw it. `None` if the trace doesn't say, so that each conversation counts as a session.
+    pub session: Option<SessionHashes>,
 }
 
 /// The place of a request in a conversation.
@@ -236,6 +242,7 @@ fn validate(raw: Line, block_tokens: u64, parents: &mut HashMap<u64, Option<u64>
         blocks: raw.hash_ids,
         answer_blocks: Vec::new(),
         turn: Turn::Unknown,
+        session: None,
     })
 }
 

@@ -1,9 +1,11 @@
 //! Requests of a simulation: those of the trace, several times for large fleets.
 
-use crate::replay::trace::{self, Turn};
+use crate::replay::trace::{self, MAX_BRANCHES, Turn};
+use prefixd_routing::pick::SessionHashes;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::HashMap;
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of engines for each copy of the trace, so that the number of conversations grows with the fleet.
 const ENGINES_PER_COPY: usize = 4;
@@ -35,6 +37,8 @@ pub struct Request {
     pub answer_blocks: Vec<u64>,
     /// Number of the first request of its conversation.
     pub conversation: usize,
+    /// The hashes by which sticky sessions route it.
+    pub session: SessionHashes,
 }
 
 /// Copies of a trace that a fleet should get, and that it gets within the limit of requests.
@@ -59,17 +63,23 @@ pub fn requests(trace: &[trace::Request], block_tokens: u64, copies: usize, seed
     let duration_ms = arrivals.last().map_or(0, |last| last.0 - first_ms).max(1);
     let seconds_per_ms = arrivals.len() as f64 / duration_ms as f64;
     let mut ids = HashMap::new();
-    let mut prompts = HashMap::new();
-    let mut numbers = HashMap::new();
+    let inferred = infer_previous_turns(trace, block_tokens);
+    let mut numbers: HashMap<(usize, usize), usize> = HashMap::new();
     let mut requests: Vec<Request> = Vec::with_capacity(arrivals.len());
     for (arrival_ms, copy, at) in arrivals {
         let Some(request) = trace.get(at) else { continue };
-        let full = (request.input_tokens / block_tokens) as usize;
-        let blocks: Arc<[u64]> = request.blocks.iter().take(full).map(|&id| block_id(&mut ids, copy, id)).collect();
-        let (previous, think_us) = match request.turn {
-            Turn::Unknown => (previous(&prompts, &blocks), THINK_US),
+        let blocks: Arc<[u64]> =
+            full_blocks(request, block_tokens).iter().map(|&id| block_id(&mut ids, copy, id)).collect();
+        let (previous_at, think_us) = match request.turn {
+            Turn::Unknown => (inferred[at], THINK_US),
             Turn::First => (None, 0),
-            Turn::Next { previous, pause_us } => (numbers.get(&(copy, previous)).copied(), pause_us.min(THINK_US)),
+            Turn::Next { previous, pause_us } => (Some(previous), pause_us.min(THINK_US)),
+        };
+        let previous: Option<usize> = previous_at.and_then(|earlier| numbers.get(&(copy, earlier)).copied());
+        let conversation = previous.map_or(requests.len(), |previous| requests[previous].conversation);
+        let session = match &request.session {
+            Some(recorded) => recorded.rehashed(|hash| xxh3_64_with_seed(&hash.to_le_bytes(), copy as u64)),
+            None => SessionHashes::named(conversation as u64 + 1),
         };
         numbers.insert((copy, at), requests.len());
         requests.push(Request {
@@ -79,12 +89,10 @@ pub fn requests(trace: &[trace::Request], block_tokens: u64, copies: usize, seed
             previous,
             think_us,
             answer_blocks: request.answer_blocks.iter().map(|&id| block_id(&mut ids, copy, id)).collect(),
-            conversation: previous.map_or(requests.len(), |previous| requests[previous].conversation),
-            blocks: Arc::clone(&blocks),
+            conversation,
+            session,
+            blocks,
         });
-        if let Some(last) = blocks.last() {
-            prompts.insert(*last, requests.len() - 1);
-        }
     }
     requests
 }
@@ -95,11 +103,44 @@ fn block_id(ids: &mut HashMap<(usize, u64), u64>, copy: usize, id: u64) -> u64 {
     *ids.entry((copy, id)).or_insert(next)
 }
 
-/// Returns the newest request whose prompt is the longest proper beginning of this one. Prompts of a single block don't count: all
-/// conversations may begin with it. `prompts` has the newest request for each last block.
-fn previous(prompts: &HashMap<u64, usize>, blocks: &[u64]) -> Option<usize> {
-    let earlier = blocks.get(1..blocks.len().saturating_sub(1)).unwrap_or(&[]);
-    earlier.iter().rev().find_map(|block| prompts.get(block)).copied()
+fn full_blocks(request: &trace::Request, block_tokens: u64) -> &[u64] {
+    let count = (request.input_tokens / block_tokens) as usize;
+    &request.blocks[..count.min(request.blocks.len())]
+}
+
+/// Returns for each request the position of its previous turn: the newest shorter prompt whose full blocks are its
+/// longest beginning. A beginning doesn't count if it has only one block, or if conversations branch there, as they do
+/// after a system prompt or a document.
+fn infer_previous_turns(trace: &[trace::Request], block_tokens: u64) -> Vec<Option<usize>> {
+    // Both maps are by the last full block of a prompt.
+    let mut newest: HashMap<u64, usize> = HashMap::new();
+    let mut branches: HashMap<u64, usize> = HashMap::new();
+    let mut links = Vec::with_capacity(trace.len());
+    for (position, request) in trace.iter().enumerate() {
+        let blocks = full_blocks(request, block_tokens);
+        let is_shorter = |earlier: usize| trace[earlier].input_tokens < request.input_tokens;
+        let link = blocks.iter().skip(1).rev().find_map(|block| {
+            let earlier = *newest.get(block)?;
+            is_shorter(earlier).then_some((*block, earlier))
+        });
+        links.push(link);
+        let Some(&last) = blocks.last() else { continue };
+        // The turns of one conversation grow, and leave each block once.
+        if let Some((block, _)) = link
+            && block != last
+        {
+            *branches.entry(block).or_default() += 1;
+        }
+        if newest.insert(last, position).is_some_and(|earlier| !is_shorter(earlier)) {
+            *branches.entry(last).or_default() += 1;
+        }
+    }
+    let unless_shared = |link: Option<(u64, usize)>| {
+        let (block, earlier) = link?;
+        let is_shared = branches.get(&block).is_some_and(|count| *count > MAX_BRANCHES);
+        if is_shared { None } else { Some(earlier) }
+    };
+    links.into_iter().map(unless_shared).collect()
 }
 
 #[cfg(test)]
@@ -126,9 +167,31 @@ mod tests {
         ];
         let requests = requests(&trace, 512, 1, 1);
         assert_eq!(requests.iter().map(|r| r.arrival_s).collect::<Vec<_>>(), [0.0, 1.0, 1.5, 4.0]);
-        assert_eq!(requests.iter().map(|r| r.previous).collect::<Vec<_>>(), [None, None, None, Some(1)]);
+        assert_eq!(requests.iter().map(|r| r.previous).collect::<Vec<_>>(), [None, Some(0), None, Some(1)]);
         assert_eq!(requests.iter().map(|r| r.blocks.len()).collect::<Vec<_>>(), [2, 2, 1, 3], "full blocks only");
         assert_eq!(requests[0].blocks, requests[1].blocks);
+    }
+
+    #[test]
+    fn questions_after_one_system_prompt_are_separate_sessions() {
+        let short = |number: u64| request(number, 1_100 + number % 3, &[1, 2, 100 + number]);
+        let long = |number: u64| request(number, 1_600, &[1, 2, 100 + number, 200 + number]);
+        let mut trace: Vec<_> = (0..20).map(|number| if number < 10 { short(number) } else { long(number) }).collect();
+        trace.push(request(20, 2_100, &[1, 2, 115, 7, 8]));
+        let sessions: Vec<u64> = requests(&trace, 512, 1, 1).iter().map(|request| request.session.current).collect();
+        assert_eq!(sessions[..20], Vec::from_iter(1..=20_u64));
+        assert_eq!(sessions[20], sessions[15]);
+    }
+
+    #[test]
+    fn each_copy_has_its_own_recorded_sessions() {
+        let named = |arrival_ms: u64| trace::Request {
+            session: Some(SessionHashes::named(7)),
+            ..request(arrival_ms, 512, &[arrival_ms])
+        };
+        let requests = requests(&[named(0), named(10_000)], 512, 2, 1);
+        let in_first_session = requests.iter().filter(|request| request.session == requests[0].session);
+        assert_eq!(in_first_session.count(), 2);
     }
 
     #[test]

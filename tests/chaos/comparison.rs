@@ -48,9 +48,14 @@ async fn the_policy_reloads_and_a_recorded_trace_describes_answers_and_engines()
     let read = || std::fs::read_to_string(&trace).unwrap();
     cluster.wait("the trace", async || (read().matches('\n').count() == 12).then_some(()).ok_or("too short")).await;
     assert!(read().contains(r#""output_length":40"#) && !read().contains("confidential"), "{}", read());
-    let replayed = prefixd(&["replay", "--trace", &trace, "--fleet-sizes=3", "--json"]).await;
-    assert!(replayed.stderr.contains("3 engines") && replayed.stderr.contains("64000 tokens"), "{}", replayed.text());
-    let policies = replayed.json()["fleets"][0]["policies"].take();
+    let mut replayed = prefixd(&["replay", "--trace", &trace, "--fleet-sizes=3", "--json"]).await.json();
+    let recording = &replayed["recording"];
+    assert_eq!([&recording["engines"], &recording["cache_tokens"]], [3, 64_000], "{replayed}");
+    let verdict = &replayed["verdict"];
+    assert!(verdict["status"] == "withheld" && verdict.to_string().contains("several policies"), "{verdict}");
+    let sized = prefixd(&["replay", "--trace", &trace, "--target-ttft=1h", "--target-tpot=1h"]).await.stdout;
+    assert!(sized.contains("No verdict") && !sized.contains("combined"), "{sized}");
+    let policies = replayed["fleets"][0]["policies"].take();
     let [round_robin, sticky] = [1, 3].map(|at| policies[at]["cached"].as_f64().unwrap());
     assert!(sticky > round_robin + 0.1, "{policies}");
 

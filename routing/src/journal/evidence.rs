@@ -25,6 +25,9 @@ pub(crate) struct Evidence {
     /// Tokens of its cache, and of a block; 0 if unknown.
     pub(crate) capacity_tokens: u32,
     pub(crate) block_tokens: u32,
+    /// Number of the replica's slots; 0 if its kind of engine has none.
+    #[serde(default)]
+    pub(crate) slots: u32,
     /// True if the engine doesn't look up exactly the outlined prompt, as for a batch or after a stored response.
     pub(crate) is_irregular: bool,
     /// True if the prediction came from exact tokens and KV events.

@@ -4,21 +4,21 @@
 use crate::engines::tenant::Tenant;
 use crate::journal::evidence::Evidence;
 use crate::journal::record::RequestRecord;
-use crate::pick::{Measured, SessionHashes};
+use crate::pick::{Measured, Policy, SessionHashes};
 use prefixd_net::environment;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// Capacity of the write queue. Further requests are dropped from the trace.
 const MAX_QUEUED: usize = 1_024;
 /// Size of the file at which the recording ends.
 const MAX_FILE_BYTES: u64 = 1 << 30;
 
-/// One line of a recorded trace.
+/// One line of a recorded trace. Older traces lack some fields, which then have their defaults.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct TraceLine {
     /// Arrival in milliseconds since the Unix epoch.
@@ -31,6 +31,9 @@ pub struct TraceLine {
     pub output_length: u32,
     /// Prompt tokens that were cached.
     pub cached_length: u32,
+    /// True if neither the response nor KV events confirm `cached_length`.
+    #[serde(default)]
+    pub is_cached_length_estimated: bool,
     /// Keyed hash and size in bytes of the prompt's prefixes, the shortest first.
     pub prefixes: Vec<(u64, u32)>,
     /// Keyed hashes by which sticky sessions would route the request; `None` in older traces.
@@ -39,13 +42,24 @@ pub struct TraceLine {
     pub engines: usize,
     /// The engine that did.
     pub engine: Measured,
+    /// Keyed hash of the name of its replica.
+    pub replica: Option<u64>,
+    /// Number of the slots of that replica; 0 if its kind of engine has none.
+    #[serde(default)]
+    pub reported_slots: u32,
+    /// The policy that chose the replica.
+    pub routing: Option<Policy>,
+    /// True if one engine computed the prompt, and another engine the answer.
+    #[serde(default)]
+    pub has_separate_prefill: bool,
     /// Microseconds from the arrival to the end of the response.
     #[serde(default)]
     pub duration_us: u64,
     /// Microseconds from the arrival to the first token of a stream.
     pub first_token_us: Option<u64>,
-    /// The engine's part of that time, if the engine computed the prompt by itself and had no other prompt.
-    pub prefill_us: Option<u64>,
+    /// The part of both times that the request spent in the node's queue and in earlier attempts.
+    #[serde(default)]
+    pub held_us: u64,
     /// True if the request was refused, failed or was abandoned. Only its time and its fleet are known.
     #[serde(default)]
     pub is_unserved: bool,
@@ -94,22 +108,21 @@ impl TraceRecorder {
             input_length,
             output_length: record.output_tokens.unwrap_or(0),
             cached_length: input_length.saturating_sub(record.computed_tokens()),
+            is_cached_length_estimated: record.cached_tokens.is_none() && record.is_prediction_estimated,
             prefixes: evidence.outline.prefixes.clone(),
             session: evidence.session.clone(),
             engines: evidence.replicas,
             engine: tenant.measured(&evidence.replica),
+            replica: Some(xxh3_64(evidence.replica.as_bytes())),
+            reported_slots: evidence.slots,
+            routing: record.routing,
+            has_separate_prefill: record.prefill_engine.is_some(),
             duration_us: record.duration_us,
             first_token_us: record.first_token_us,
-            prefill_us: lone_prefill_us(record),
+            held_us: record.queue_us.saturating_add(record.retry_us),
             is_unserved: false,
         });
     }
-}
-
-fn lone_prefill_us(record: &RequestRecord) -> Option<u64> {
-    let had_no_queue = record.candidates.first()?.queued_tokens == 0;
-    let was_direct = record.prefill_engine.is_none() && record.pull_source.is_none();
-    (had_no_queue && was_direct && record.first_token_us.is_some()).then_some(record.engine_us)
 }
 
 fn write(mut file: File, requests: &Receiver<TraceLine>) -> io::Result<()> {
@@ -126,6 +139,7 @@ fn write(mut file: File, requests: &Receiver<TraceLine>) -> io::Result<()> {
         for (hash, _) in &mut request.prefixes {
             *hash = keyed(*hash);
         }
+        request.replica = request.replica.map(keyed);
         request.session = request.session.map(|session| session.rehashed(keyed));
         let line = serde_json::to_string(&request)? + "\n";
         bytes += line.len() as u64;

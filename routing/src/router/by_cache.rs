@@ -181,6 +181,7 @@ impl Router {
                 replicas: candidates.pool_size(),
                 capacity_tokens: selection.computing().capacity_tokens(),
                 block_tokens: scheme.block_tokens,
+                slots: selection.computing().slots,
                 is_irregular: prompt.sequences.len() > 1 || continues_response || !prompt.reads_cache,
                 is_exact: !selection.is_estimate,
                 hashed_tokens: (!first_blocks.is_complete).then_some(hashed_tokens),

@@ -1,17 +1,19 @@
 //! `prefixd replay`: simulates engines on a request trace, and prints the time to the first token of each policy.
 
+mod basis;
 mod sizing;
 
 use crate::error::usage;
-use crate::{print, table};
+use crate::table;
 use anyhow::{Result, anyhow};
+use basis::Basis;
 use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_client::Client;
 use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
 use prefixd_proto::inferencecache as pb;
 use prefixd_server::startup::telemetry::Telemetry;
-use prefixd_simulator::model::{LLAMA_8B, LLAMA_70B, Profile, RACE};
-use prefixd_simulator::replay::{self, Cluster, Lookups, Options, PolicyResult, RecordedFleet, Results, Scope, trace};
+use prefixd_simulator::model::LLAMA_70B;
+use prefixd_simulator::replay::{self, Cluster, Lookups, Options, PolicyResult, Recording, Results, Scope, trace};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,16 +21,16 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const DEFAULT_ENGINES: usize = 8;
-const MAX_ENGINES: usize = 1_024;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
 Replays a request trace against simulated engines, and compares the time to first token of prefixd's routing with \
 other routing policies. The simulation runs in virtual time and needs no cluster.
 
-A trace of `prefixd serve --record-trace` includes the number, speed and cache size of its engines. For other traces, \
-these are calculated from data sheets for Llama 3.1 on H100 GPUs. The engines schedule and preempt as vLLM does, and \
-publish KV cache events.
+For a trace of `prefixd serve --record-trace`, the command fits the engines to the recorded times, replays the \
+recording, and shows the recorded beside the simulated times. If they differ by more than 35%, or an input had to be \
+assumed, it gives no verdict and says why. Other traces need --engine-model, whose engines are calculated from data \
+sheets for Llama 3.1 on H100 GPUs. The engines schedule and preempt as vLLM does, and publish KV cache events.
 
 The policies are those of `prefixd serve --routing`: prefixd, round robin, least requests and sticky. They run the \
 code of the nodes, with a queue that has no timeout.
@@ -48,14 +50,15 @@ Other traces use the Mooncake format, with one JSON object per line: `{\"timesta
 \"output_length\": tokens, \"hash_ids\": [id, ...]}`. Each id identifies a block of --block-tokens tokens together \
 with all preceding blocks. Traces from Qwen Bailian and kv-cache-tester are also accepted.
 
-Exit code: 0 after a complete replay without a wrong hint; 1 otherwise; 2 for an invalid trace or invalid flags.";
+Exit code: 0 after a complete replay without a wrong hint, even without a verdict; 1 otherwise; \
+2 for an invalid trace or invalid flags.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
   prefixd replay --trace examples/trace.jsonl.gz --engines 4 --engine-model 8b
-  prefixd replay --trace examples/trace.jsonl.gz --fleet-sizes 1,2,4
-  prefixd replay --trace examples/trace.jsonl.gz --target-ttft 2s --target-tpot 20ms
+  prefixd replay --trace examples/trace.jsonl.gz --engine-model 70b --fleet-sizes 1,2,4
+  prefixd replay --trace recorded.jsonl --target-ttft 2s --target-tpot 20ms
   prefixd replay --trace examples/trace.jsonl.gz --engines 4 --load 0.75 --server 127.0.0.1:9090";
 
 /// Flags of `prefixd replay`.
@@ -84,7 +87,7 @@ pub struct Args {
     /// Copies of the trace [default: 1 for a recorded trace, otherwise one for every four engines]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     copies: Option<u16>,
-    /// KV cache size of each engine in tokens [default: as recorded, or that of --engine-model]
+    /// KV cache size of each engine in tokens [default: from the recording, or that of --engine-model]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     cache_tokens: Option<u64>,
     /// Size in tokens of each engine's host tier, from which other engines can pull [default: no host tier]
@@ -96,13 +99,16 @@ pub struct Args {
     /// Tokens per hash id in a Mooncake trace
     #[arg(long, value_name = "N", default_value_t = trace::MOONCAKE_BLOCK_TOKENS, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     block_tokens: u64,
-    /// Maximum tokens per engine step. vLLM's default is 2048 on an A100 and 8192 on an H100
-    #[arg(long, value_name = "N", default_value_t = LLAMA_70B.step_tokens, value_parser = clap::value_parser!(u64).range(512..=1 << 20))]
-    step_tokens: u64,
-    /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race. A recorded cache size still applies [default: as recorded, or 70b]
+    /// Maximum tokens per engine step. vLLM's default is 2048 on an A100 and 8192 on an H100 [default: fitted to the
+    /// recording, or 2048]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(512..=1 << 20))]
+    step_tokens: Option<u64>,
+    /// Speed and memory of the engines: Llama 3.1 8B on one H100, 70B on eight, or the engine of benches/race. A
+    /// recorded cache size still applies [default: fitted to the recording; for other traces, 70b without a verdict]
     #[arg(long, value_enum)]
     engine_model: Option<EngineModel>,
-    /// Speed of the GPUs relative to --engine-model, such as 0.5 for half as many GPUs or a model of twice the size
+    /// Speed of the GPUs relative to the recording or to --engine-model, such as 0.5 for half as many GPUs or a model
+    /// of twice the size
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = parse_positive)]
     speed: f64,
     /// Loads to simulate; 1 is the highest request rate that the engines sustain with prefixd's routing
@@ -146,42 +152,25 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Telemetry::start("text", "warn", None, "replay").map_err(usage)?;
-    let (trace, recorded) = read_trace(&args).map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
-    let trace::Trace { requests: trace, block_tokens } = trace;
+    let (trace, recording) = read_trace(&args).map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
+    let mut basis = tokio::task::block_in_place(|| Basis::new(&args, &trace, recording.as_ref()));
+    let trace = trace.requests;
     let cluster = select_cluster(&args).await?;
-    let model = match args.engine_model {
-        Some(EngineModel::Llama8b) => LLAMA_8B,
-        Some(EngineModel::Llama70b) | None => LLAMA_70B,
-        Some(EngineModel::Race) => RACE,
-    };
-    let mut preset = model;
-    if let Some(fleet) = &recorded {
-        eprintln!("{}", describe(fleet, &args));
-        preset = fleet.profile(model, args.engine_model.is_some());
-    }
-    let default_engines = recorded.as_ref().map_or(DEFAULT_ENGINES, |fleet| fleet.engines.min(MAX_ENGINES));
-    let profile = Profile {
-        block_tokens,
-        cache_tokens: args.cache_tokens.unwrap_or(preset.cache_tokens),
-        step_tokens: args.step_tokens,
-        host_tokens: args.host_tokens.unwrap_or(0),
-        network_gbps: args.network_gbps,
-        ..preset.with_speed(args.speed)
-    };
+    let default_engines = recording.as_ref().map_or(DEFAULT_ENGINES, |recording| recording.engines);
     let options = Options {
         engines: args.engines.map_or(default_engines, usize::from),
-        copies: args.copies.map(usize::from).or(recorded.map(|_| 1)),
-        profile,
+        copies: args.copies.map(usize::from).or(recording.is_some().then_some(1)),
+        profile: basis.profile,
         loads: args.load,
         full_rate: args.rate,
         seed: args.seed,
     };
     if let Some(targets) = args.targets.targets() {
-        sizing::run(&options, &trace, targets, args.json);
+        sizing::run(&options, &trace, recording.as_ref(), targets, basis, args.json);
         return Ok(ExitCode::SUCCESS);
     }
     if !args.fleet_sizes.is_empty() {
-        compare_fleets(&options, &trace, &args.fleet_sizes, args.json);
+        compare_fleets(&options, &trace, &args.fleet_sizes, &basis, args.json);
         return Ok(ExitCode::SUCCESS);
     }
     let progress = progress_bar(options.simulations());
@@ -195,14 +184,15 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     if let Results { copies, wanted_copies: wanted, engines, .. } = results
         && copies < wanted
     {
-        eprintln!(
-            "prefixd replay: warning: {engines} engines should get {wanted} copies of the trace, but only {copies} fit into the \
-             limit of requests, so each cache has fewer conversations than in a smaller fleet; pass --copies {wanted}, or a --limit"
-        );
+        basis.warnings.push(format!(
+            "{engines} engines should get {wanted} copies of the trace, but only {copies} fit into the limit of \
+             requests, so each cache has fewer conversations than in a smaller fleet; \
+             pass --copies {wanted}, or a --limit"
+        ));
     }
     match args.json {
-        true => print::line(&serde_json::json!(results).to_string()),
-        false => print::text(&to_text(&results)),
+        true => basis.print_json(serde_json::json!(results)),
+        false => basis.print_text(Some(&to_text(&results))),
     }
     match results.wrong_hints() {
         0 => Ok(ExitCode::SUCCESS),
@@ -224,13 +214,10 @@ async fn select_cluster(args: &Args) -> Result<Option<Cluster>> {
 }
 
 /// Reads a trace in any format. Only a recorded trace describes its engines.
-fn read_trace(args: &Args) -> Result<(trace::Trace, Option<RecordedFleet>), trace::Error> {
+fn read_trace(args: &Args) -> Result<(trace::Trace, Option<Recording>), trace::Error> {
     if args.fleet.is_some() || replay::is_recording(&args.trace) {
-        let (trace, fleet) = replay::read_recording(&args.trace, args.fleet.as_deref(), args.limit)?;
-        for warning in &fleet.warnings {
-            eprintln!("prefixd replay: warning: {warning}");
-        }
-        return Ok((trace, Some(fleet)));
+        let (trace, recording) = replay::read_recording(&args.trace, args.fleet.as_deref(), args.limit)?;
+        return Ok((trace, Some(recording)));
     }
     if replay::is_agent_trace(&args.trace) {
         return Ok((replay::read_conversations(&args.trace, args.conversations.into(), args.limit)?, None));
@@ -238,35 +225,8 @@ fn read_trace(args: &Args) -> Result<(trace::Trace, Option<RecordedFleet>), trac
     Ok((trace::read(&args.trace, args.block_tokens, args.limit)?, None))
 }
 
-/// Says what was measured of the recorded engines, and what is assumed.
-fn describe(fleet: &RecordedFleet, args: &Args) -> String {
-    let RecordedFleet { engines, engine, cached, first_token_s, end_to_end_s, .. } = fleet;
-    let speed = match engine.step_us.zip(engine.token_us) {
-        _ if args.engine_model.is_some() => "that of --engine-model".to_owned(),
-        Some((step_us, token_us)) => {
-            format!(
-                "{:.0} prompt tokens/s, and {:.1} ms for a step",
-                args.speed * 1e6 / token_us,
-                step_us / args.speed / 1e3
-            )
-        }
-        None => "NOT MEASURED, so that of 70b is assumed; set --engine-model and --speed".to_owned(),
-    };
-    let cache = match args.cache_tokens.map(|tokens| tokens as f64).or(engine.cache_tokens) {
-        Some(tokens) => format!("{tokens:.0} tokens"),
-        None => "NOT MEASURED, so that of --engine-model is assumed; set --cache-tokens".to_owned(),
-    };
-    let first_token = first_token_s.map_or("not streamed".to_owned(), |time| format!("{} s", seconds(time)));
-    format!(
-        "Recorded on {engines} engines: {:.0}% cached, first token {first_token}, end to end {} s.\n  \
-         speed: {speed}\n  cache: {cache}\n",
-        100.0 * cached,
-        seconds(*end_to_end_s),
-    )
-}
-
 /// Prints a row for each number of engines and each policy.
-fn compare_fleets(options: &Options, trace: &[trace::Request], sizes: &[u16], as_json: bool) {
+fn compare_fleets(options: &Options, trace: &[trace::Request], sizes: &[u16], basis: &Basis, as_json: bool) {
     let (progress, sizes) = (progress_bar(sizes.len()), sizes.iter().copied().map(usize::from).collect::<Vec<_>>());
     let on_start = |engines| {
         progress.set_message(format!("{engines} engines"));
@@ -275,7 +235,7 @@ fn compare_fleets(options: &Options, trace: &[trace::Request], sizes: &[u16], as
     let fleets = tokio::task::block_in_place(|| replay::fleets(options, trace, &sizes, on_start));
     progress.finish_and_clear();
     if as_json {
-        return print::line(&serde_json::json!({"seed": options.seed, "fleets": fleets}).to_string());
+        return basis.print_json(serde_json::json!({"seed": options.seed, "fleets": fleets}));
     }
     let header =
         ["engines", "policy", "cached", "requests/s", "first token: mean s", "p99 s", "longest s", "end to end s"];
@@ -288,7 +248,7 @@ fn compare_fleets(options: &Options, trace: &[trace::Request], sizes: &[u16], as
             rows.push([fleet.engines.to_string(), result.name.to_owned(), cached, rate, mean, p99, longest, total]);
         }
     }
-    print::text(&table::render(&rows));
+    basis.print_text(Some(&table::render(&rows)));
 }
 
 /// Chooses a new tenant, and checks that the cluster accepts it. Ctrl-C stops the replay from then on.

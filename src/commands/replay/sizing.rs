@@ -1,9 +1,10 @@
 //! `prefixd replay --target-ttft --target-tpot`: prints how many engines a trace needs.
 
-use crate::{print, table};
+use super::basis::Basis;
+use crate::table;
 use indicatif::ProgressBar;
 use prefixd_server::config::parse;
-use prefixd_simulator::replay::{self, Fleet, Options, Sizing, Targets, trace};
+use prefixd_simulator::replay::{self, Fleet, Options, Recording, Sizing, Targets, trace};
 use std::time::Duration;
 
 /// Share of the intended rate below which the result gets a warning.
@@ -37,26 +38,54 @@ fn target(text: &str) -> Result<Duration, String> {
     parse::duration(Duration::from_millis(1)..=Duration::from_hours(1))(text)
 }
 
-/// Searches for the fleets, and prints the result.
-pub(super) fn run(options: &Options, trace: &[trace::Request], targets: Targets, as_json: bool) {
+/// Searches for the fleets, and prints the result. Without a verdict, it prints no number of engines.
+pub(super) fn run(
+    options: &Options,
+    trace: &[trace::Request],
+    recording: Option<&Recording>,
+    targets: Targets,
+    mut basis: Basis,
+    as_json: bool,
+) {
+    let mut verdict = None;
+    if !basis.withholds_verdict() {
+        let sizing = search(options, trace, targets, !basis.is_fitted);
+        let has_recorded_load = options.full_rate.is_none() && options.copies == Some(1);
+        if has_recorded_load
+            && !basis.is_hypothetical
+            && let Some(contradiction) = recording.and_then(|recording| recording.contradiction(targets, &sizing))
+        {
+            basis.reasons.push(contradiction);
+        } else {
+            basis.warnings.extend(rate_warning(&sizing));
+            verdict = Some(sizing);
+        }
+    }
+    if as_json {
+        basis.print_json(serde_json::json!({"seed": options.seed, "targets": targets, "sizing": verdict}));
+    } else {
+        basis.print_text(verdict.map(|sizing| to_text(&sizing, targets.percentile)).as_deref());
+    }
+}
+
+fn search(options: &Options, trace: &[trace::Request], targets: Targets, has_roles: bool) -> Sizing {
     let progress = ProgressBar::new_spinner();
     let on_start = |fleet: Fleet| progress.set_message(format!("simulating {fleet}"));
-    let sizing = tokio::task::block_in_place(|| replay::size(options, trace, targets, on_start));
+    let sizing = tokio::task::block_in_place(|| replay::size(options, trace, targets, has_roles, on_start));
     progress.finish_and_clear();
-    let chosen = sizing.trials.iter().find(|trial| Some(trial.fleet) == sizing.combined);
-    if let Some(trial) = chosen.filter(|trial| trial.requests_per_s < MIN_RATE_SHARE * sizing.requests_per_s) {
-        eprintln!(
-            "prefixd replay: warning: only {:.2} of {:.2} requests/s arrived, because each turn waits for the previous \
-             answer; --copies adds users",
-            trial.requests_per_s, sizing.requests_per_s
-        );
+    sizing
+}
+
+/// Warns if the smallest fleet got considerably fewer requests than intended.
+fn rate_warning(sizing: &Sizing) -> Option<String> {
+    let chosen = sizing.trials.iter().find(|trial| Some(trial.fleet) == sizing.combined)?;
+    if chosen.requests_per_s >= MIN_RATE_SHARE * sizing.requests_per_s {
+        return None;
     }
-    match as_json {
-        true => {
-            print::line(&serde_json::json!({"seed": options.seed, "targets": targets, "sizing": sizing}).to_string())
-        }
-        false => print::text(&to_text(&sizing, targets.percentile)),
-    }
+    Some(format!(
+        "only {:.2} of {:.2} requests/s arrived, because each turn waits for the previous answer; --copies adds users",
+        chosen.requests_per_s, sizing.requests_per_s
+    ))
 }
 
 fn to_text(sizing: &Sizing, percentile: f64) -> String {
@@ -81,7 +110,9 @@ fn to_text(sizing: &Sizing, percentile: f64) -> String {
     text += &format!("\nSmallest fleets that meet the targets at {:.2} requests/s:\n", sizing.requests_per_s);
     let mut line = |policy: &str, fleet| text += &format!("  {policy:<20}{}\n", answer(fleet));
     line("prefixd", sizing.combined);
-    line("prefixd with roles", sizing.separate);
+    if sizing.has_roles {
+        line("prefixd with roles", sizing.separate);
+    }
     for (policy, engines) in &sizing.other_policies {
         line(policy, engines.map(|engines| Fleet { engines, prefill_engines: 0 }));
     }

@@ -57,6 +57,10 @@ pub struct Profile {
     pub schedules_ahead: bool,
     /// True if a step reads the blocks that requests share only once (cascade attention).
     pub reads_shared_blocks_once: bool,
+    /// True if the router of a replay knows `cache_tokens`, as it does for vLLM and SGLang.
+    pub reports_cache_size: bool,
+    /// Slots that the router of a replay assumes, as it does for llama.cpp and Ollama; 0 for other engines.
+    pub reported_slots: u32,
 }
 
 /// Llama 3.1 8B on one H100.
@@ -83,6 +87,8 @@ pub const LLAMA_8B: Profile = Profile {
     has_priorities: false,
     schedules_ahead: true,
     reads_shared_blocks_once: false,
+    reports_cache_size: true,
+    reported_slots: 0,
 };
 
 /// Llama 3.1 70B on eight H100s, derived in the same way.
@@ -180,7 +186,7 @@ impl Profile {
     }
 
     /// Returns the duration of a step in microseconds.
-    pub(super) fn step_us(&self, step: &Step) -> u64 {
+    pub(crate) fn step_us(&self, step: &Step) -> u64 {
         let dense = self.weights.max(step.tokens as f64 * self.token);
         let attention = step.prompt_context * self.attention + step.answer_context as f64 * self.kv_read;
         ((self.overhead + dense + attention) as u64).max(1)

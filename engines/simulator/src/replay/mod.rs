@@ -6,6 +6,7 @@
 //! - [`simulation`] runs all that with the virtual clock of an [`event_queue`], [`full_load`] finds the rate to compare at, and
 //!   [`results`] computes the figures.
 //! - [`sizing`] searches for the smallest fleets that meet latency targets.
+//! - [`recording`] reads the traces of nodes, fits engines to them, and checks the simulation against them.
 
 mod agent_trace;
 mod event_queue;
@@ -27,7 +28,7 @@ pub use agent_trace::{is_agent_trace, read_conversations};
 use nodes::Nodes;
 pub use nodes::{Cluster, Lookups};
 use policies::PREFIXD;
-pub use recording::{RecordedFleet, is_recording, read_recording};
+pub use recording::{Check, CheckedTime, Fit, Recording, is_recording, read_recording};
 pub use results::{FleetResult, LoadResult, PolicyResult, Results};
 pub use sidecar::Scope;
 use simulation::{Setup, simulate, simulate_with_nodes};
@@ -99,9 +100,15 @@ pub fn fleets(
     sizes.iter().map(fleet).collect()
 }
 
-/// Searches for the smallest fleets that meet the targets: for each policy, and with separate prefill engines. The
-/// requests are as for [`fleets`]. `on_start` is called before each simulation.
-pub fn size(options: &Options, trace: &[trace::Request], targets: Targets, mut on_start: impl FnMut(Fleet)) -> Sizing {
+/// Searches for the smallest fleets that meet the targets: for each policy, and if `has_roles`, with separate prefill
+/// engines. The requests are as for [`fleets`]. `on_start` is called before each simulation.
+pub fn size(
+    options: &Options,
+    trace: &[trace::Request],
+    targets: Targets,
+    has_roles: bool,
+    mut on_start: impl FnMut(Fleet),
+) -> Sizing {
     let Options { profile, seed, .. } = *options;
     let (requests, rate) = options.fixed_workload(trace);
     let mut trial = |policy, fleet| {
@@ -110,7 +117,7 @@ pub fn size(options: &Options, trace: &[trace::Request], targets: Targets, mut o
         let setup = Setup { requests: &requests, profile, engines, prefill_engines, seed };
         Trial::new(setup, targets, &simulate(setup, policy, rate))
     };
-    let mut sizing = sizing::search(rate, |fleet| trial(PREFIXD, fleet));
+    let mut sizing = sizing::search(rate, has_roles, |fleet| trial(PREFIXD, fleet));
     for policy in policies::SIMPLE {
         sizing.other_policies.insert(policy.name, sizing::fewest_engines(|fleet| trial(policy, fleet)));
     }

@@ -25,6 +25,8 @@ pub struct View<'a> {
     pub number: usize,
     /// The request.
     pub request: &'a workload::Request,
+    /// Engine that answered the previous turn of its conversation.
+    pub previous_engine: Option<usize>,
     /// Leading blocks of its prompt on each engine, according to the index.
     pub cached_blocks: &'a [u32],
     /// The same for the GPUs alone.
@@ -73,7 +75,7 @@ pub struct Picker {
     ledger: Ledger,
     names: Vec<Arc<str>>,
     policy: pick::Policy,
-    /// Size of each engine's KV cache; `None` before the first request.
+    /// Size of each engine's KV cache; `None` before the first request, and if the engines don't report it.
     cache_tokens: Option<f64>,
     has_pulls: bool,
 }
@@ -91,7 +93,7 @@ impl Picker {
     /// # Errors
     /// The request must wait. The error is the time in microseconds after which to ask again.
     pub fn admit(&mut self, view: &View<'_>) -> Result<Route, u64> {
-        self.cache_tokens = Some(view.profile.cache_tokens as f64);
+        self.cache_tokens = view.profile.reports_cache_size.then_some(view.profile.cache_tokens as f64);
         let (prompt, block_tokens) = (view.request, view.profile.block_tokens);
         let stride = OUTLINE_TOKENS.div_ceil(block_tokens) as usize;
         let prefix = |(hash, count): (&u64, u64)| HashedPrefix { tokens: (count * block_tokens) as u32, hash: *hash };
@@ -118,6 +120,10 @@ impl Picker {
         };
         let peer_tokens = if self.has_pulls { view.best_peer().1 } else { 0 };
         let held_tokens = view.profile.cache_tokens.max(view.profile.host_tokens);
+        let mut capacity = 0;
+        if view.profile.reports_cache_size {
+            capacity = capacity_tokens(view.profile.cache_tokens, held_tokens);
+        }
         let candidate = |(at, engine): (usize, &Arc<str>)| Candidate {
             replica: Arc::clone(engine),
             role: role(view, at),
@@ -125,9 +131,9 @@ impl Picker {
             cached_tokens: view.cached_tokens(at) as u32,
             load_tokens: (HOST_LOAD_SHARE * view.offloaded_tokens(at) as f64) as u32,
             pull: pull(view, at, peer_tokens),
-            slots: Slots::default(),
+            slots: slots(view, at),
             order: if self.policy.is_simple() { Order::Unchanged } else { Order::Held },
-            capacity_tokens: capacity_tokens(view.profile.cache_tokens, held_tokens),
+            capacity_tokens: capacity,
         };
         let candidates: Vec<_> = self.names.iter().enumerate().map(candidate).collect();
         let admitted = self.ledger.admit(view.now_us, &request, &candidates, is_cached(view.knowledge));
@@ -183,6 +189,13 @@ fn role(view: &View<'_>, engine: usize) -> Role {
         0 => Role::Both,
         count if engine < count => Role::Prefill,
         _ => Role::Decode,
+    }
+}
+
+fn slots(view: &View<'_>, engine: usize) -> Slots {
+    match view.profile.reported_slots {
+        0 => Slots::default(),
+        count => Slots { count, has_previous_turn: view.previous_engine == Some(engine), must_load_model: false },
     }
 }
 

@@ -1,10 +1,21 @@
-//! Reads the traces of `prefixd serve --record-trace`. They have hashes of text instead of blocks of tokens, and
-//! describe the engines.
+//! Reads the traces of `prefixd serve --record-trace`. They have hashes of text instead of blocks of tokens, and the
+//! times that the engines took.
+//!
+//! [`fit`] derives the engines from these times, with [`speed`], [`timeline`] and [`simplex`]. [`check`] then compares
+//! a whole simulation with the recording.
 
-use crate::model::Profile;
+mod check;
+mod fit;
+mod simplex;
+mod speed;
+mod timeline;
+
+pub use check::{Check, CheckedTime};
+pub use fit::Fit;
+
+use crate::replay::policies::{self, NamedPolicy, PREFIXD};
 use crate::replay::trace::{self, Chains, Error, MAX_BRANCHES, MAX_OUTPUT_TOKENS, Request, Trace, Turn};
 use prefixd_routing::journal::TraceLine;
-use prefixd_routing::pick::Measured;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
@@ -15,46 +26,66 @@ const MAX_BLOCK_TOKENS: u64 = 512;
 /// Tokens at the end of a cached prompt that an engine may compute again, because they fill no block.
 const ROUNDING_TOKENS: u64 = 128;
 const MAX_INPUT_TOKENS: u32 = 1 << 24;
-/// Upper limit of any plausible time or size of an engine, and of each part of a step.
+/// Longest plausible request: a day.
+const MAX_DURATION_US: u64 = 86_400_000_000;
+/// Upper limit of any plausible time or size of an engine.
 const MAX_MEASURED: f64 = 1e9;
-const MAX_STEP_US: f64 = 10e6;
-/// A prefill shows the time of a token if it is expected to last this many steps.
-const MIN_PREFILL_STEPS: f64 = 2.0;
-/// Fewest streams whose times correct the speed.
-const MIN_TIMED_STREAMS: usize = 20;
+const MAX_ENGINES: usize = 1_024;
 /// Fewest requests from which percentiles and rates mean something.
 const MIN_REQUESTS: usize = 100;
+/// Largest share of the requests or tokens for which a value may be assumed without preventing a verdict.
+const MAX_ASSUMED_SHARE: f64 = 0.1;
 
-/// The engines of one pool and model while a trace was recorded.
-#[derive(Debug, Clone)]
-pub struct RecordedFleet {
+/// The recorded requests of one pool and model.
+#[derive(Debug)]
+pub struct Recording {
+    /// The served requests in order of arrival; at least one.
+    lines: Vec<TraceLine>,
+    /// The policy of most requests.
+    policy: NamedPolicy,
     /// Median number of engines.
     pub engines: usize,
-    /// Medians of their speed and limits.
-    pub engine: Measured,
-    /// Share of the prompt tokens that were cached.
-    pub cached: f64,
-    /// Mean seconds to the first token of the streams; `None` without streams.
-    pub first_token_s: Option<f64>,
-    /// Mean seconds to the end of the responses.
-    pub end_to_end_s: f64,
-    /// What a replay of this recording leaves out or can't know.
+    /// What a replay must assume about the requests, whatever engines it simulates.
+    pub assumptions: Vec<String>,
+    /// What a replay leaves out, but has little effect on its results.
     pub warnings: Vec<String>,
 }
 
-impl RecordedFleet {
-    /// Returns a profile with the measured values. The others come from `preset`, as does the speed if `keeps_speed`.
-    pub fn profile(&self, preset: Profile, keeps_speed: bool) -> Profile {
-        let mut profile = preset;
-        if let Measured { step_us: Some(overhead), token_us: Some(token), read_us, .. } = self.engine
-            && !keeps_speed
-        {
-            let kv_read = read_us.unwrap_or(0.0);
-            profile = Profile { overhead, weights: 0.0, token, attention: 0.0, kv_read, ..preset };
+impl Recording {
+    /// Takes the lines of one fleet, of which at least one was served.
+    fn new(mut lines: Vec<TraceLine>) -> Self {
+        let total = lines.len();
+        lines.retain(|line| !line.is_unserved);
+        lines.sort_by_key(|line| line.timestamp);
+        let unserved = total - lines.len();
+        let without_length = lines.iter().filter(|line| line.output_length == 0).count();
+
+        let mut assumptions = Vec::new();
+        let mut warnings = Vec::new();
+        let gaps = [
+            (unserved, "requests got no answer and are left out, so the assumed demand is too low"),
+            (without_length, "answers have no known length, so one token is assumed"),
+        ];
+        for (count, problem) in gaps {
+            if count as f64 > MAX_ASSUMED_SHARE * total as f64 {
+                assumptions.push(format!("{count} of {total} {problem}"));
+            } else if count > 0 {
+                warnings.push(format!("{count} of {total} {problem}"));
+            }
         }
-        profile.cache_tokens = self.engine.cache_tokens.map_or(preset.cache_tokens, |tokens| tokens.ceil() as u64);
-        profile.slots = self.engine.slots.map_or(preset.slots, |slots| slots.ceil() as usize);
-        profile
+        if total < MIN_REQUESTS {
+            warnings.push(format!("{total} requests are too few for reliable percentiles"));
+        }
+
+        let mut policy = PREFIXD;
+        let uses = |named: NamedPolicy| lines.iter().filter(|line| line.routing == Some(named.policy)).count();
+        for other in policies::SIMPLE {
+            if uses(other) > uses(policy) {
+                policy = other;
+            }
+        }
+        let engines = median(&lines, |line| Some(line.engines as f64)).map_or(1, |engines| engines as usize);
+        Self { lines, policy, engines: engines.min(MAX_ENGINES), assumptions, warnings }
     }
 }
 
@@ -74,12 +105,12 @@ pub fn is_recording(path: &Path) -> bool {
 ///
 /// # Errors
 /// The file can't be read, or has no served request for the fleet.
-pub fn read_recording(path: &Path, fleet: Option<&str>, limit: Option<usize>) -> Result<(Trace, RecordedFleet), Error> {
+pub fn read_recording(path: &Path, fleet: Option<&str>, limit: Option<usize>) -> Result<(Trace, Recording), Error> {
     let mut fleets: BTreeMap<String, Vec<TraceLine>> = BTreeMap::new();
     let mut invalid_lines = 0;
     trace::for_each_line(trace::open(path)?, limit, |text| {
         match serde_json::from_slice::<TraceLine>(text) {
-            Ok(line) if line.input_length <= MAX_INPUT_TOKENS => {
+            Ok(line) if line.input_length <= MAX_INPUT_TOKENS && line.duration_us <= MAX_DURATION_US => {
                 fleets.entry(line.fleet.clone()).or_default().push(line)
             }
             // The node may still be writing the last line.
@@ -92,97 +123,24 @@ pub fn read_recording(path: &Path, fleet: Option<&str>, limit: Option<usize>) ->
     let name = fleet.unwrap_or(largest).to_owned();
     let lines = fleets.remove(&name);
     let others: Vec<String> = fleets.into_keys().collect();
-    let mut lines = lines.ok_or_else(|| Error::UnknownFleet(others.join(", ")))?;
+    let lines = lines.ok_or_else(|| Error::UnknownFleet(others.join(", ")))?;
 
-    let mut warnings = warnings(&lines);
+    let mut recording = Recording::new(lines);
     if !others.is_empty() {
-        warnings.push(format!("only {name:?} is replayed: select one of {others:?} with --fleet"));
+        recording.warnings.push(format!("only {name:?} is replayed: select one of {others:?} with --fleet"));
     }
     if invalid_lines > 0 {
-        warnings.push(format!("{invalid_lines} invalid lines are left out"));
+        recording.warnings.push(format!("{invalid_lines} invalid lines are left out"));
     }
-    lines.retain(|line| !line.is_unserved);
-    lines.sort_by_key(|line| line.timestamp);
-
-    let engine = typical_engine(&lines);
-    let first_token_s = mean_s(&lines, |line| line.first_token_us);
-    let end_to_end_s = mean_s(&lines, |line| Some(line.duration_us)).unwrap_or(0.0);
-    let engines = median(&lines, |line| Some(line.engines as f64)).map_or(1, |engines| engines as usize);
+    let lines = &recording.lines;
     let tokens: u64 = lines.iter().map(|line| u64::from(line.input_length)).sum();
-    let cached = lines.iter().map(|line| f64::from(line.cached_length)).sum::<f64>() / tokens.max(1) as f64;
     let block_tokens =
         (tokens / lines.len() as u64 / BLOCKS_PER_PROMPT).next_power_of_two().clamp(MIN_BLOCK_TOKENS, MAX_BLOCK_TOKENS);
-    let trace = Trace { requests: requests(&lines, block_tokens), block_tokens };
-    Ok((trace, RecordedFleet { engines, engine, cached, first_token_s, end_to_end_s, warnings }))
+    let trace = Trace { requests: requests(lines, block_tokens), block_tokens };
+    Ok((trace, recording))
 }
 
-fn warnings(lines: &[TraceLine]) -> Vec<String> {
-    let total = lines.len();
-    let unserved = lines.iter().filter(|line| line.is_unserved).count();
-    let without_length = lines.iter().filter(|line| !line.is_unserved && line.output_length == 0).count();
-    let mut warnings = Vec::new();
-    if unserved > 0 {
-        warnings.push(format!(
-            "{unserved} of {total} requests got no answer and are left out, so the demand was higher: --copies adds users"
-        ));
-    }
-    if without_length > 0 {
-        warnings.push(format!("{without_length} of {total} answers have no known length, and count as one token"));
-    }
-    if total < MIN_REQUESTS {
-        warnings.push(format!("{total} requests are too few for reliable results"));
-    }
-    warnings
-}
-
-fn typical_engine(lines: &[TraceLine]) -> Measured {
-    let median_us = |value| median(lines, value).map(|time_us| time_us.min(MAX_STEP_US));
-    let mut engine = Measured {
-        step_us: median_us(|line| line.engine.step_us),
-        token_us: median_us(|line| line.engine.token_us),
-        read_us: median_us(|line| line.engine.read_us),
-        cache_tokens: median(lines, |line| line.engine.cache_tokens),
-        slots: median(lines, |line| line.engine.slots),
-    };
-    // Under uniform traffic, the engines' counters can't separate the time of a token from the time of a step.
-    if let Some(between_tokens_us) = lower_quartile_us(lines.iter().filter_map(between_tokens_us).collect()) {
-        engine.step_us = engine.step_us.map(|step_us| step_us.min(between_tokens_us));
-    }
-    engine.token_us = timed_token_us(lines, engine).or(engine.token_us);
-    engine
-}
-
-fn between_tokens_us(line: &TraceLine) -> Option<f64> {
-    let output_us = line.duration_us.checked_sub(line.first_token_us?)?;
-    (line.output_length > 1).then(|| output_us as f64 / f64::from(line.output_length - 1))
-}
-
-/// The time of a prompt token according to the first tokens of streams.
-fn timed_token_us(lines: &[TraceLine], counted: Measured) -> Option<f64> {
-    let step_us = counted.step_us?;
-    let min_tokens = MIN_PREFILL_STEPS * step_us / counted.token_us?;
-    let mut times_us = Vec::new();
-    for line in lines {
-        let tokens = f64::from(line.input_length.saturating_sub(line.cached_length));
-        if let Some(prefill_us) = line.prefill_us.filter(|_| tokens >= min_tokens) {
-            times_us.push((prefill_us as f64 - step_us) / tokens);
-        }
-    }
-    lower_quartile_us(times_us)
-}
-
-/// The time of the streams that other requests hardly delayed; `None` for too few streams.
-fn lower_quartile_us(mut times_us: Vec<f64>) -> Option<f64> {
-    times_us.retain(|time_us| *time_us > 0.0 && *time_us < MAX_STEP_US);
-    times_us.sort_by(f64::total_cmp);
-    (times_us.len() >= MIN_TIMED_STREAMS).then(|| times_us[times_us.len() / 4])
-}
-
-fn mean_s(lines: &[TraceLine], time_us: fn(&TraceLine) -> Option<u64>) -> Option<f64> {
-    let times_s: Vec<f64> = lines.iter().filter_map(time_us).map(|time_us| time_us as f64 / 1e6).collect();
-    (!times_s.is_empty()).then(|| times_s.iter().sum::<f64>() / times_s.len() as f64)
-}
-
+/// The median of the plausible values, which are positive.
 fn median(lines: &[TraceLine], value: fn(&TraceLine) -> Option<f64>) -> Option<f64> {
     let mut values: Vec<f64> =
         lines.iter().filter_map(value).filter(|value| *value > 0.0 && *value < MAX_MEASURED).collect();
@@ -305,14 +263,18 @@ mod tests {
     }
 
     #[test]
-    fn a_recording_with_a_torn_first_line_and_no_time_for_context_has_its_measured_speed() {
-        let engine = Measured { step_us: Some(7.0), token_us: Some(3.0), read_us: Some(0.0), ..Measured::default() };
-        let text = serde_json::to_string(&TraceLine { engine, ..line(400, 0, &[(1, 1_600)]) }).unwrap();
+    fn an_old_recording_with_a_torn_first_line_is_read_and_its_speed_is_an_assumption() {
+        let text = concat!(
+            r#"{"timestamp":5,"fleet":"default/m","input_length":400,"output_length":9,"cached_length":0,"#,
+            r#""prefixes":[[1,1600]],"engines":2,"engine":{"step_us":7.0,"token_us":3.0},"prefill_us":null}"#
+        );
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, format!("{}\n{text}\n", &text[9..])).unwrap();
         assert!(is_recording(file.path()));
-        let (_, fleet) = read_recording(file.path(), None, None).unwrap();
-        assert_eq!(fleet.profile(Profile::from_rates(1_000, 1_000, 100), false).token, 3.0);
+        let (trace, recording) = read_recording(file.path(), None, None).unwrap();
+        let fit = recording.fit(&trace.requests, crate::model::LLAMA_70B, 1);
+        assert_eq!(fit.profile.token, 3.0);
+        assert!(fit.assumptions.iter().any(|one| one.contains("no times")), "{fit:?}");
     }
 
     #[test]
@@ -330,22 +292,6 @@ mod tests {
             [greeting.clone(), greeting, line(200, 0, &[(1, 40), (2, 800)]), line(200, 0, &[(1, 40), (3, 800)])];
         let replayed = workload::requests(&requests(&lines, 100), 100, 1, 1);
         assert_ne!(replayed[2].conversation, replayed[3].conversation);
-    }
-
-    #[test]
-    fn timed_streams_correct_the_speed_from_the_counters() {
-        let engine = Measured { step_us: Some(30_000.0), token_us: Some(300.0), ..Measured::default() };
-        let timed = |prefill_us| TraceLine {
-            engine,
-            prefill_us: Some(prefill_us),
-            first_token_us: Some(prefill_us),
-            duration_us: prefill_us + 199 * 20_000,
-            ..line(1_000, 0, &[])
-        };
-        let lines = [vec![timed(1_020_000); 10], vec![timed(9_000_000); 10]].concat();
-        assert_eq!(typical_engine(&lines).step_us, Some(20_000.0));
-        assert_eq!(typical_engine(&lines).token_us, Some(1_000.0));
-        assert_eq!(typical_engine(&lines[1..]).token_us, Some(300.0));
     }
 
     #[test]

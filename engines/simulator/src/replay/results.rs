@@ -120,7 +120,12 @@ impl Results {
 
 /// Returns the requests with their outcomes, without those that only fill the caches.
 pub fn measured<'a>(setup: Setup<'a>, outcomes: &'a [Outcome]) -> impl Iterator<Item = (&'a Outcome, &'a Request)> {
-    outcomes.iter().zip(setup.requests).skip((outcomes.len() as f64 * WARM_UP) as usize)
+    outcomes.iter().zip(setup.requests).skip(warm_up_requests(outcomes.len()))
+}
+
+/// Returns how many of the first requests only fill the caches.
+pub fn warm_up_requests(requests: usize) -> usize {
+    (requests as f64 * WARM_UP) as usize
 }
 
 /// Returns a quantile of sorted microseconds, in seconds.

@@ -205,6 +205,7 @@ impl<'a> Simulation<'a> {
             waited_us: now_us - arrived_us,
             number,
             request,
+            previous_engine: request.previous.map(|previous| self.outcomes[previous].engine),
             cached_blocks: &cached_blocks,
             gpu_blocks: &gpu_blocks,
             host_blocks: &host_blocks,

@@ -108,7 +108,9 @@ pub struct Sizing {
     pub requests_per_s: f64,
     /// Smallest fleet of engines that do both phases; `None` if no such fleet met the targets.
     pub combined: Option<Fleet>,
-    /// The same for prefill and decode engines.
+    /// True if fleets of prefill and decode engines were searched too.
+    pub has_roles: bool,
+    /// Smallest such fleet.
     pub separate: Option<Fleet>,
     /// Fewest engines with which each simple policy meets the targets, if any number does.
     pub other_policies: BTreeMap<&'static str, Option<usize>>,
@@ -117,13 +119,13 @@ pub struct Sizing {
 }
 
 /// Runs the search. No fleet is simulated twice.
-pub(super) fn search(requests_per_s: f64, simulate: impl FnMut(Fleet) -> Trial) -> Sizing {
+pub(super) fn search(requests_per_s: f64, has_roles: bool, simulate: impl FnMut(Fleet) -> Trial) -> Sizing {
     let mut search = Search { simulate, trials: BTreeMap::new() };
     let combined = search.combined();
-    let separate = search.separate();
+    let separate = if has_roles { search.separate() } else { None };
     let mut trials: Vec<_> = search.trials.into_values().collect();
     trials.sort_by_key(|trial| trial.fleet.prefill_engines > 0);
-    Sizing { requests_per_s, combined, separate, other_policies: BTreeMap::new(), trials }
+    Sizing { requests_per_s, combined, has_roles, separate, other_policies: BTreeMap::new(), trials }
 }
 
 /// Searches only among the fleets whose engines do both phases.
@@ -200,7 +202,7 @@ mod tests {
     use super::*;
 
     fn search_for(is_enough: impl Fn(usize, usize) -> bool) -> Sizing {
-        search(1.0, |fleet| {
+        search(1.0, true, |fleet| {
             let meets_targets = is_enough(fleet.prefill_engines, fleet.engines - fleet.prefill_engines);
             Trial {
                 fleet,

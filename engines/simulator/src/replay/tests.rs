@@ -67,7 +67,7 @@ fn sizing_finds_enough_engines_for_the_prefills() {
     profile.network_gbps = 400.0;
     let options = Options { engines: 0, copies: None, profile, loads: Vec::new(), full_rate: None, seed: 1 };
     let targets = Targets { ttft_s: 1.0, tpot_s: 0.015, percentile: 90.0 };
-    let sizing = size(&options, &(0..100).map(request).collect::<Vec<_>>(), targets, |_| {});
+    let sizing = size(&options, &(0..100).map(request).collect::<Vec<_>>(), targets, true, |_| {});
     assert_eq!(sizing.separate, Some(Fleet { engines: 4, prefill_engines: 3 }), "{sizing:#?}");
     assert!(sizing.other_policies["round robin"] > Some(4), "{sizing:#?}");
     assert!(sizing.combined.unwrap().engines > 4, "{sizing:#?}");

@@ -49,6 +49,7 @@ impl Site {
             replicas: 2,
             capacity_tokens: 10_000,
             block_tokens: 16,
+            slots: 0,
             is_irregular: false,
             is_exact: true,
             hashed_tokens: None,

@@ -92,6 +92,8 @@ def check_report(report, requests):
         spans = [period["arrivals_us"] for period in report["periods"] if period["is_baseline"] == is_baseline]
         measured = [one for one in requests if any(span["start"] <= one["arrival_us"] < span["end"] for span in spans)]
         for row in report["rows"]:
+            if row["measure"] not in requests[0]:
+                continue
             seen = mean_of(measured, row["measure"])
             print(f"  {side}, {row['label']}: {row[side]:.1f} in the report, {seen:.1f} in AIPerf")
             agrees &= abs(row[side] - seen) <= MAX_REPORT_ERROR * seen

@@ -97,7 +97,7 @@ async fn a_comparison_survives_its_command_and_its_node_and_ends_when_requests_f
     cluster.nodes[0].kill();
     cluster.start().await;
     drop(avoided);
-    let report = wait_for_report(&cluster, 0, "no difference").await;
+    let report = wait_for_report(&cluster, 0, r#""difference": ["#).await;
     assert!(!report.to_string().contains(ENGINE_KEY));
     clients.assert_served(&cluster).await;
 

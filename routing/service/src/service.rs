@@ -76,6 +76,7 @@ impl Extension for RouterService {
 
     fn page_file(&self, name: &str) -> Option<&'static str> {
         match name {
+            "comparison.js" => Some(include_str!("page/comparison.js")),
             "page.js" => Some(include_str!("page/page.js")),
             "requests.js" => Some(include_str!("page/requests.js")),
             "sections.html" => Some(include_str!("page/sections.html")),

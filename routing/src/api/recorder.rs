@@ -184,6 +184,7 @@ impl Recorder {
         let prefill = engine.health().longest_prefill(route.prompt_tokens, may_run_on_cpus);
         Unanswered {
             sent_us: journal::now_us(),
+            key: self.record.key.clone(),
             tenant: self.record.tenant.clone(),
             pool: self.notes.pool.get().cloned(),
             model: self.notes.model.get().filter(|model| !model.is_empty()).cloned(),

@@ -12,6 +12,7 @@ mod changes;
 pub mod comparison;
 mod evidence;
 mod failures;
+mod histogram;
 mod history;
 mod metrics;
 mod record;
@@ -258,6 +259,7 @@ impl Journal {
             std::mem::replace(&mut *queue, Queue { dropped, ..Queue::default() })
         };
         let now_s = now_s();
+        self.comparisons.watch_keys(state.latest.iter().map(|(record, _)| &**record));
         for lines in heard {
             for entry in serde_json::Deserializer::from_slice(&lines).into_iter::<Entry>().map_while(Result::ok) {
                 if let Some(evidence) = &entry.evidence {

@@ -14,6 +14,8 @@ const OVERDUE_WHOLE_RESPONSE_US: u64 = 600_000_000;
 pub(crate) struct Unanswered {
     /// Time at which it was routed, in microseconds since the Unix epoch.
     pub(crate) sent_us: u64,
+    /// Name of the client's key.
+    pub(crate) key: Option<Arc<str>>,
     pub(crate) tenant: Option<Arc<str>>,
     pub(crate) pool: Option<Arc<str>>,
     pub(crate) model: Option<Arc<str>>,

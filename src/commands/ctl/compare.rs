@@ -4,11 +4,11 @@ use crate::{print, table};
 use anyhow::Result;
 use prefixd_proto::admin::ManageEnginesRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
-use prefixd_routing::journal::comparison::Report;
-use prefixd_routing::journal::format_us;
+use prefixd_routing::journal::comparison::{CONFIDENCE_PERCENT, Report, Row, format_seconds};
 use prefixd_routing::pick::Policy;
 use prefixd_routing::router::ComparisonCommand;
 use prefixd_server::config::parse;
+use prefixd_server::http::internal::time::rfc3339;
 use serde_json::json;
 use std::time::{Duration, Instant};
 use tonic::Status;
@@ -62,16 +62,13 @@ impl Compare {
         let mut report = call(&mut node, command).await?;
         let mut waited: Result<(), Status> = Ok(());
         if self.with.is_some() {
-            eprintln!(
-                "The report is due in {}. Ctrl-C ends the comparison.",
-                format_us(report.seconds_left * 1_000_000)
-            );
+            eprintln!("The report is due in {}. Ctrl-C ends the comparison.", format_seconds(report.seconds_left));
             tokio::select! {
                 result = wait(&mut node, &mut report, timeout) => waited = result,
                 _ = tokio::signal::ctrl_c() => report = call(&mut node, ComparisonCommand::Stop).await?,
             }
         }
-        print::line(&if is_json { print::pretty_json(&json!(report)) } else { text(&report) });
+        print::line(&if is_json { as_json(&report) } else { text(&report) });
         waited?;
         Ok(report.harm.is_none())
     }
@@ -107,14 +104,45 @@ async fn wait(node: &mut AdminClient<Channel>, report: &mut Report, timeout: Dur
     Ok(())
 }
 
+/// The start of a comparison in UTC, in whole seconds.
+fn date(report: &Report) -> String {
+    rfc3339(report.start_us - report.start_us % 1_000_000)
+}
+
+fn as_json(report: &Report) -> String {
+    let mut document = json!(report);
+    document["date"] = date(report).into();
+    print::pretty_json(&document)
+}
+
 fn text(report: &Report) -> String {
-    let header = ["mean", "prefixd", report.baseline.as_str(), "difference, 99% interval", "finding"];
-    let mut rows = vec![header.map(str::to_owned)];
-    for row in &report.rows {
-        let [prefixd, baseline] =
-            [row.prefixd, row.baseline].map(|mean| table::known(mean.map(|mean| format!("{mean:.1}"))));
-        let difference = table::known(row.difference.map(|[low, high]| format!("{low:+.1} to {high:+.1}")));
-        rows.push([row.label.clone(), prefixd, baseline, difference, row.finding.clone()]);
+    let baseline = report.baseline.as_str();
+    let pool = table::escape(&report.pool);
+    let mut parts =
+        vec![format!("Comparison of prefixd with {baseline} in the pool {pool}, started {}\n", date(report))];
+    parts.push(rows_text("all requests", baseline, CONFIDENCE_PERCENT, &report.rows));
+    for key in &report.keys {
+        let title = format!("key {}, {} requests", key.key, key.requests);
+        parts.push(rows_text(&title, baseline, key.confidence_percent, &key.rows));
     }
-    format!("{}\n{}", table::render(&rows), report.conclusion.replace(". ", ".\n"))
+    parts.push(table::escape(&report.conclusion).replace(". ", ".\n"));
+    parts.join("\n")
+}
+
+fn rows_text(title: &str, baseline: &str, confidence_percent: f64, rows: &[Row]) -> String {
+    let interval = format!("{confidence_percent}% interval");
+    let header = [title, "prefixd", baseline, "change", interval.as_str(), "finding", "run longer"];
+    let mut lines = vec![header.map(str::to_owned)];
+    for row in rows {
+        lines.push([
+            row.label.clone(),
+            table::known(row.prefixd.map(|value| format!("{value:.1}"))),
+            table::known(row.baseline.map(|value| format!("{value:.1}"))),
+            table::known(row.change_text()),
+            table::known(row.interval_text()),
+            row.finding.clone(),
+            table::known(row.seconds_needed.map(format_seconds)),
+        ]);
+    }
+    table::render(&lines)
 }

@@ -4,7 +4,7 @@ use super::client::{Client, Outcome, Reply, converse, exponential, summarize};
 use super::fleet::start_nodes;
 use super::scenario::{Application, ENGINE, Scenario};
 use futures::future::join_all;
-use prefixd_routing::journal::comparison::{Measure, Report};
+use prefixd_routing::journal::comparison::{Measure, Report, Row};
 use prefixd_routing::pick::Policy;
 use prefixd_routing::router::ComparisonCommand;
 use prefixd_test_simulation::cluster::Node;
@@ -104,7 +104,7 @@ fn run_alone(scenario: &Scenario, policy: Policy) -> Outcome {
     })
 }
 
-/// For each measure but the errors, whether the interval contains the difference between separate runs.
+/// For each mean but the errors, whether the interval contains the difference between separate runs.
 fn coverage(scenario: &Scenario, report: &Report) -> [bool; 4] {
     let own = run_alone(scenario, Policy::LowestCost);
     let other = run_alone(scenario, report.baseline);
@@ -115,12 +115,16 @@ fn coverage(scenario: &Scenario, report: &Report) -> [bool; 4] {
         (Measure::ComputedTokens, own.computed_tokens - other.computed_tokens),
     ];
     differences.map(|(measure, difference)| {
-        report.rows[measure as usize].difference.is_some_and(|[low, high]| (low..=high).contains(&difference))
+        row(report, measure).difference.is_some_and(|[low, high]| (low..=high).contains(&difference))
     })
 }
 
+fn row(report: &Report, measure: Measure) -> &Row {
+    report.rows.iter().find(|row| row.measure == measure).unwrap()
+}
+
 fn has_finding(report: &Report) -> bool {
-    report.harm.is_some() || !report.conclusion.contains("no difference")
+    report.harm.is_some() || report.rows.iter().any(|row| row.finding == "better" || row.finding == "worse")
 }
 
 #[test]
@@ -128,7 +132,8 @@ fn a_comparison_outlasts_its_node_and_finds_the_gain_over_round_robin() {
     let scenario = draw(0);
     let report = compare(&scenario, Policy::RoundRobin);
     assert_eq!(report.periods.len(), 20, "{report:#?}");
-    assert_eq!(report.rows[Measure::ComputedTokens as usize].finding, "better", "{report:#?}");
+    assert_eq!(row(&report, Measure::ComputedTokens).finding, "better", "{report:#?}");
+    assert_eq!(row(&report, Measure::CachedShare).finding, "better", "{report:#?}");
     assert!(coverage(&scenario, &report)[3], "{report:#?}");
 }
 
@@ -141,7 +146,7 @@ fn a_policy_that_overloads_the_engines_ends_the_comparison() {
     }
     let report = compare(&scenario, Policy::RoundRobin);
     assert!(report.harm.as_ref().is_some_and(|harm| harm.contains("as long as before")), "{report:#?}");
-    assert!(report.conclusion.contains("don't suffice"), "{report:#?}");
+    assert!(report.conclusion.contains("can't tell yet: both policies need requests"), "{report:#?}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 // The router's part of the overview page. The page of the index service loads this module, and calls its exports.
 
-import { $, capitalized, compact, duration, fill, known, update } from "../elements.js";
+import { $, capitalized, compact, known } from "../elements.js";
+import { showComparison } from "./comparison.js";
 
 const sections = document.createElement("template");
 sections.innerHTML = await (await fetch("extension/sections.html")).text();
@@ -46,25 +47,6 @@ export const hasOnlyOwnTraffic = (overview) => overview.latest.length > 0 && !ov
 
 /** The query of GET overview. */
 export const query = () => `?window=${$("window").value}`;
-
-const decimal = (value) => value.toLocaleString("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
-
-const MEASURE_COLUMNS = [
-  { name: "Mean", cell: (row) => capitalized(row.label) },
-  { name: "prefixd", isNumber: true, cell: (row) => known(row.prefixd, decimal) },
-  { name: "Other policy", isNumber: true, cell: (row) => known(row.baseline, decimal) },
-  { name: "Difference, 99% interval", isNumber: true, cell: (row) => known(row.difference, (ends) => ends.map(decimal).join(" to ")) },
-  { name: "Finding", cell: ({ finding }) => ({ text: finding, state: { better: "ok", worse: "bad" }[finding] }) },
-];
-
-function showComparison(report) {
-  $("comparison").hidden = !report;
-  if (!report) return;
-  const time = report.seconds_left ? `${duration(report.seconds_left)} left` : `started ${new Date(report.start_us / 1e3).toLocaleString("en-GB")}`;
-  update("comparison-title", `Comparison with ${report.baseline} in the pool ${report.pool}, ${time}`);
-  update("conclusion", report.conclusion);
-  fill($("measures"), MEASURE_COLUMNS, report.rows);
-}
 
 export function show(overview) {
   showRequests(overview);

@@ -6,11 +6,11 @@ use crate::journal::record::RequestRecord;
 use crate::journal::unanswered::Unanswered;
 
 /// Requests are judged together once they span this time and are this many, or enough of them have failed.
-const WINDOW_US: u64 = 10_000_000;
+pub(super) const WINDOW_US: u64 = 10_000_000;
 pub(super) const MIN_REQUESTS: u64 = 20;
 const MIN_FAILURES: u64 = 5;
 /// A request is slow if it takes this multiple of the usual time, plus some milliseconds.
-const SLOW_FACTOR: f64 = 3.0;
+pub(super) const SLOW_FACTOR: f64 = 3.0;
 const SLOW_MARGIN_MS: f64 = 2_000.0;
 /// One overloaded engine of a few harms this share of the requests.
 const MAX_SLOW_SHARE: f64 = 0.3;
@@ -30,10 +30,9 @@ pub(super) struct Window {
 impl Window {
     /// Adds a request, and describes the harm if there is any. `usual` has requests without the request's policy.
     pub(super) fn add(&mut self, now_us: u64, record: &RequestRecord, usual: &Sums) -> Option<String> {
-        let is_slow = is_slow(record, usual);
-        let has_timed_out = is_slow && record.is_abandoned();
+        let is_slow = is_slow(record, usual, 1.0);
         self.requests += 1;
-        self.failed += u64::from(has_timed_out || record.failure_cause().is_some());
+        self.failed += u64::from(has_failed(record, is_slow));
         self.slow += u64::from(is_slow);
 
         let is_long_enough = now_us >= *self.start_us.get_or_insert(now_us) + WINDOW_US;
@@ -56,22 +55,29 @@ pub(super) fn of_overdue(now_us: u64, overdue: &[Unanswered], longest_wait_us: u
     (hanging >= MIN_HANGING).then(|| format!("{hanging} requests had no answer after much longer than usual"))
 }
 
+/// True if a request has failed through no fault of its client, or its client has given up after a long wait.
+pub(super) fn has_failed(record: &RequestRecord, is_slow: bool) -> bool {
+    let has_timed_out = is_slow && record.is_abandoned();
+    has_timed_out || record.failure_cause().is_some()
+}
+
 /// Judges a stream by its first token and its pace, which unlike its duration don't depend on the length of the answer.
-/// Any other response may take longer in proportion to its length.
-fn is_slow(record: &RequestRecord, usual: &Sums) -> bool {
+/// Any other response may take longer in proportion to its length. `prompt_factor` is at least 1, and multiplies the
+/// usual time for the prompt.
+pub(super) fn is_slow(record: &RequestRecord, usual: &Sums, prompt_factor: f64) -> bool {
     let exceeds = |time_us: u64, measure, count: f64| {
         let limit_ms = usual.get(measure).mean().map(|mean| SLOW_FACTOR * mean * count + SLOW_MARGIN_MS);
         limit_ms.is_some_and(|limit_ms| time_us as f64 / 1e3 > limit_ms)
     };
     let Some(first_token_us) = record.first_token_us else {
-        let has_given_up = record.is_abandoned() && exceeds(record.duration_us, Measure::FirstToken, 1.0);
+        let has_given_up = record.is_abandoned() && exceeds(record.duration_us, Measure::FirstToken, prompt_factor);
         let usual_tokens = usual.output_tokens.mean().unwrap_or(f64::INFINITY).max(1.0);
         let relative_length = f64::from(record.output_tokens.unwrap_or(0)) / usual_tokens;
-        return has_given_up || exceeds(record.duration_us, Measure::EndToEnd, relative_length.max(1.0));
+        return has_given_up || exceeds(record.duration_us, Measure::EndToEnd, relative_length.max(prompt_factor));
     };
     let has_slow_tokens =
         record.output_tokens.is_some_and(|tokens| exceeds(record.output_us, Measure::BetweenTokens, tokens.into()));
-    has_slow_tokens || exceeds(first_token_us, Measure::FirstToken, 1.0)
+    has_slow_tokens || exceeds(first_token_us, Measure::FirstToken, prompt_factor)
 }
 
 #[cfg(test)]
@@ -107,8 +113,8 @@ mod tests {
             };
             let mut usual = Sums::default();
             usual.add(&answer(50, 1_000_000));
-            assert!(!is_slow(&answer(600, 12_000_000), &usual));
-            assert!(is_slow(&answer(50, 12_000_000), &usual));
+            assert!(!is_slow(&answer(600, 12_000_000), &usual, 1.0));
+            assert!(is_slow(&answer(50, 12_000_000), &usual, 1.0));
         }
     }
 }

@@ -1,55 +1,64 @@
-//! The measures of a comparison, and their confidence intervals.
+//! The measures of a comparison, and their sums over the requests of a period.
 
-use crate::journal::comparison::plan::MIN_PAIRS;
+use crate::journal::histogram::Histogram;
 use crate::journal::record::RequestRecord;
 use serde::{Deserialize, Serialize};
 
-/// The normal quantile for intervals of 99%. All five intervals then hold together with at least 95% (Bonferroni).
-const Z: f64 = 2.5758;
-
-/// A property of a request. Lower is better.
+/// A property of a set of requests. Lower is better, except for the cached share.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Measure {
-    /// Milliseconds until the first token of a stream.
+    /// Mean milliseconds until the first token of a stream.
     FirstToken,
+    /// The 95th percentile of the same time.
+    FirstTokenP95,
     /// Mean milliseconds between the tokens of a complete stream.
     BetweenTokens,
-    /// Milliseconds until the end of a complete response.
+    /// Mean milliseconds until the end of a complete response.
     EndToEnd,
-    /// 100 if the request failed through no fault of its client, or its client left before an answer. Otherwise 0.
+    /// The 95th percentile of the same time.
+    EndToEndP95,
+    /// Percentage of the requests that failed through no fault of their client, or whose client left before an answer.
     Errors,
-    /// Prompt tokens that the engine computed.
+    /// Mean prompt tokens that the engine computed.
     ComputedTokens,
+    /// Percentage of the prompt tokens that the engine didn't compute.
+    CachedShare,
 }
 
 impl Measure {
     /// All measures.
-    pub const ALL: [Self; 5] =
-        [Self::FirstToken, Self::BetweenTokens, Self::EndToEnd, Self::Errors, Self::ComputedTokens];
+    pub const ALL: [Self; 8] = [
+        Self::FirstToken,
+        Self::FirstTokenP95,
+        Self::BetweenTokens,
+        Self::EndToEnd,
+        Self::EndToEndP95,
+        Self::Errors,
+        Self::ComputedTokens,
+        Self::CachedShare,
+    ];
 
     /// The name and the unit for people.
     pub(super) fn label(self) -> (&'static str, &'static str) {
         match self {
-            Self::FirstToken => ("first token", "ms"),
-            Self::BetweenTokens => ("time between tokens", "ms"),
-            Self::EndToEnd => ("end-to-end time", "ms"),
+            Self::FirstToken => ("mean first token", "ms"),
+            Self::FirstTokenP95 => ("p95 first token", "ms"),
+            Self::BetweenTokens => ("mean time between tokens", "ms"),
+            Self::EndToEnd => ("mean end-to-end time", "ms"),
+            Self::EndToEndP95 => ("p95 end-to-end time", "ms"),
             Self::Errors => ("errors", "%"),
             Self::ComputedTokens => ("computed tokens", "per request"),
+            Self::CachedShare => ("cached share", "%"),
         }
     }
 
-    pub(super) fn of(self, record: &RequestRecord) -> Option<f64> {
-        let is_complete = record.error.is_none();
+    /// What the measure is a percentage of; `None` if it is no percentage.
+    pub(super) fn share_of(self) -> Option<&'static str> {
         match self {
-            Self::FirstToken => Some(record.first_token_us? as f64 / 1e3),
-            Self::BetweenTokens => {
-                let tokens = record.output_tokens.filter(|tokens| is_complete && *tokens > 1)?;
-                record.first_token_us.map(|_| record.output_us as f64 / 1e3 / f64::from(tokens - 1))
-            }
-            Self::EndToEnd => is_complete.then_some(record.duration_us as f64 / 1e3),
-            Self::Errors => Some(if record.failure_cause().is_some() || record.is_abandoned() { 100.0 } else { 0.0 }),
-            Self::ComputedTokens => (!record.computed.is_empty()).then(|| record.computed_tokens().into()),
+            Self::Errors => Some("requests"),
+            Self::CachedShare => Some("prompt tokens"),
+            _ => None,
         }
     }
 }
@@ -57,7 +66,7 @@ impl Measure {
 /// The values of one measure.
 #[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Sum {
-    total: f64,
+    pub(super) total: f64,
     pub(super) count: u64,
 }
 
@@ -74,28 +83,41 @@ impl Sum {
     pub(super) fn of_all(sums: impl Iterator<Item = Self>) -> Self {
         sums.fold(Self::default(), |all, one| Self { total: all.total + one.total, count: all.count + one.count })
     }
-
-    /// The part of the error of the mean of `all` that comes from these values.
-    fn influence_on(self, all: Self) -> f64 {
-        (self.total - all.mean().unwrap_or(0.0) * self.count as f64) / all.count as f64
-    }
 }
 
 /// The measures of some requests.
 #[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Sums {
-    measures: [Sum; Measure::ALL.len()],
+    /// First token, time between tokens, end-to-end time, errors and computed tokens. Other nodes expect five sums.
+    measures: [Sum; 5],
     /// Requests whose cached tokens neither the response nor KV events confirm.
     pub(super) unconfirmed: u64,
     pub(super) output_tokens: Sum,
+    /// One value for each prompt token: 100 if it was cached, and otherwise 0.
+    #[serde(default)]
+    cached: Sum,
 }
 
 impl Sums {
     pub(super) fn add(&mut self, record: &RequestRecord) {
-        for (measure, sum) in Measure::ALL.into_iter().zip(&mut self.measures) {
-            if let Some(value) = measure.of(record) {
-                sum.add(value);
+        let [first_token, between_tokens, end_to_end, errors, computed_tokens] = &mut self.measures;
+        if let Some(first_token_us) = record.first_token_us {
+            first_token.add(first_token_us as f64 / 1e3);
+        }
+        if record.error.is_none() {
+            end_to_end.add(record.duration_us as f64 / 1e3);
+            let gaps = record.output_tokens.unwrap_or(0).saturating_sub(1);
+            if gaps > 0 && record.first_token_us.is_some() {
+                between_tokens.add(record.output_us as f64 / 1e3 / f64::from(gaps));
             }
+        }
+        let is_error = record.failure_cause().is_some() || record.is_abandoned();
+        errors.add(if is_error { 100.0 } else { 0.0 });
+        if !record.computed.is_empty() {
+            computed_tokens.add(record.computed_tokens().into());
+            let prompt_tokens = record.prompt_tokens.unwrap_or(0);
+            self.cached.total += 100.0 * f64::from(prompt_tokens.saturating_sub(record.computed_tokens()));
+            self.cached.count += u64::from(prompt_tokens);
         }
         if let Some(tokens) = record.output_tokens {
             self.output_tokens.add(tokens.into());
@@ -104,51 +126,103 @@ impl Sums {
         self.unconfirmed += u64::from(is_guessed && record.error.is_none());
     }
 
+    /// The values from which a measure is computed.
     pub(super) fn get(&self, measure: Measure) -> Sum {
-        self.measures[measure as usize]
+        let [first_token, between_tokens, end_to_end, errors, computed_tokens] = self.measures;
+        match measure {
+            Measure::FirstToken | Measure::FirstTokenP95 => first_token,
+            Measure::BetweenTokens => between_tokens,
+            Measure::EndToEnd | Measure::EndToEndP95 => end_to_end,
+            Measure::Errors => errors,
+            Measure::ComputedTokens => computed_tokens,
+            Measure::CachedShare => self.cached,
+        }
     }
 
     pub(super) fn requests(&self) -> u64 {
         self.get(Measure::Errors).count
     }
-}
 
-/// The confidence interval for the mean of the first sides minus the mean of the second sides; `None` for too few pairs.
-///
-/// The requests of a period share caches and queues, so only the pairs are independent. The variance is that of a
-/// ratio estimator (Cochran, "Sampling Techniques", chapter 6).
-pub(super) fn interval(pairs: &[[Sum; 2]]) -> Option<[f64; 2]> {
-    if pairs.len() < MIN_PAIRS {
-        return None;
+    pub(super) fn mean_prompt_tokens(&self) -> Option<f64> {
+        let prompts = self.get(Measure::ComputedTokens).count;
+        (prompts > 0 && self.cached.count > 0).then(|| self.cached.count as f64 / prompts as f64)
     }
-    let [first, second] = [0, 1].map(|side| Sum::of_all(pairs.iter().map(|pair| pair[side])));
-    let difference = first.mean()? - second.mean()?;
-    let squares: f64 =
-        pairs.iter().map(|pair| (pair[0].influence_on(first) - pair[1].influence_on(second)).powi(2)).sum();
-    let count = pairs.len() as f64;
-    let margin = t_quantile(count - 1.0) * (squares * count / (count - 1.0)).sqrt();
-    Some([difference - margin, difference + margin])
+
+    /// Halves the weight of the requests so far, and keeps the means.
+    pub(super) fn halve(&mut self) {
+        for sum in self.measures.iter_mut().chain([&mut self.output_tokens, &mut self.cached]) {
+            let mean = sum.mean().unwrap_or(0.0);
+            sum.count = sum.count.div_ceil(2);
+            sum.total = mean * sum.count as f64;
+        }
+    }
 }
 
-/// The quantile of Student's distribution that corresponds to [`Z`] (Abramowitz and Stegun, formula 26.7.5).
-fn t_quantile(degrees: f64) -> f64 {
-    let first = (Z.powi(3) + Z) / 4.0;
-    let second = (5.0 * Z.powi(5) + 16.0 * Z.powi(3) + 3.0 * Z) / 96.0;
-    let third = (3.0 * Z.powi(7) + 19.0 * Z.powi(5) + 17.0 * Z.powi(3) - 15.0 * Z) / 384.0;
-    Z + first / degrees + second / degrees.powi(2) + third / degrees.powi(3)
+/// The measured requests of a period. Nodes of earlier releases send no histograms and no cached share.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Sample {
+    #[serde(flatten)]
+    pub(super) sums: Sums,
+    #[serde(default)]
+    first_token: Histogram,
+    #[serde(default)]
+    end_to_end: Histogram,
+}
+
+impl Sample {
+    pub(super) fn add(&mut self, record: &RequestRecord) {
+        self.sums.add(record);
+        if let Some(first_token_us) = record.first_token_us {
+            self.first_token.add(first_token_us);
+        }
+        if record.error.is_none() {
+            self.end_to_end.add(record.duration_us);
+        }
+    }
+
+    /// The histogram of a percentile; `None` for other measures.
+    pub(super) fn histogram(&self, measure: Measure) -> Option<&Histogram> {
+        match measure {
+            Measure::FirstTokenP95 => Some(&self.first_token),
+            Measure::EndToEndP95 => Some(&self.end_to_end),
+            _ => None,
+        }
+    }
+
+    /// Takes over each part of which another node has seen more.
+    pub(super) fn merge(&mut self, other: Self) {
+        let cached =
+            if other.sums.cached.count > self.sums.cached.count { other.sums.cached } else { self.sums.cached };
+        if other.sums.requests() > self.sums.requests() {
+            self.sums = other.sums;
+        }
+        self.sums.cached = cached;
+        if other.first_token.count() > self.first_token.count() {
+            self.first_token = other.first_token;
+        }
+        if other.end_to_end.count() > self.end_to_end.count() {
+            self.end_to_end = other.end_to_end;
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
-    fn periods_of_equal_size_give_the_paired_t_interval_whatever_the_drift() {
-        let sum = |mean: u32| Sum { total: f64::from(7 * mean), count: 7 };
-        let pairs: Vec<_> = (1..=10).map(|pair| [sum(100 * pair + pair), sum(100 * pair)]).collect();
-        // The differences 1 to 10 have the standard error 0.9574, and the tabulated quantile is 3.250.
-        let [low, high] = interval(&pairs).unwrap();
-        assert!((low - 2.388).abs() < 0.01 && (high - 8.612).abs() < 0.01, "{low} to {high}");
-        assert_eq!(interval(&pairs[..4]), None);
+    fn samples_are_exchanged_with_nodes_that_know_no_histograms() {
+        let mut own = Sample::default();
+        own.add(&RequestRecord { first_token_us: Some(1_000), ..RequestRecord::default() });
+        let sent = serde_json::to_string(&own).unwrap();
+        assert_eq!(serde_json::from_str::<Sample>(&sent).unwrap().first_token.count(), 1);
+        assert_eq!(json!(own)["measures"].as_array().unwrap().len(), 5);
+
+        let sum = json!({"total": 4.0, "count": 2});
+        let earlier = json!({"measures": vec![&sum; 5], "unconfirmed": 0, "output_tokens": sum});
+        own.merge(serde_json::from_str(&earlier.to_string()).unwrap());
+        assert_eq!(own.sums.requests(), 2);
+        assert_eq!(own.first_token.count(), 1);
     }
 }

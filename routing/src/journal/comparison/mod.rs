@@ -3,20 +3,27 @@
 //! No node coordinates a comparison. Its `plan` is part of the live state, and every node receives all records. Each
 //! node therefore switches policies, adds up the `measures`, watches for `harm` and writes the `report` by itself.
 
+mod estimate;
 mod harm;
+mod key_harm;
+mod key_samples;
 mod measures;
 mod plan;
 mod report;
+mod row;
 
 pub use measures::Measure;
 pub(crate) use plan::Plan;
-pub use report::{Period, Report, Row};
+pub use report::{CONFIDENCE_PERCENT, KeyReport, Period, Report, format_seconds};
+pub use row::Row;
 
 use crate::journal::record::RequestRecord;
 use crate::journal::unanswered::UnansweredRequests;
 use crate::outbox::Outbox;
 use arc_swap::ArcSwapOption;
-use measures::Sums;
+use key_harm::WatchedKeys;
+use key_samples::KeySamples;
+use measures::{Sample, Sums};
 use parking_lot::Mutex;
 use prefixd_proto::live::update::Kind;
 use serde::{Deserialize, Serialize};
@@ -37,11 +44,17 @@ struct Comparison {
     /// The requests before the start, or else the first requests.
     before: Sums,
     /// The measured requests of each period.
-    periods: Vec<Sums>,
+    periods: Vec<Sample>,
+    /// The same for the busiest keys. Nodes of earlier releases send none.
+    #[serde(default)]
+    keys: KeySamples,
     /// The longest wait of an answered request, before or since the start.
     longest_wait_us: u64,
     #[serde(skip)]
     window: harm::Window,
+    /// `None` until [`Comparisons::watch_keys`] has been called.
+    #[serde(skip)]
+    watched_keys: Option<WatchedKeys>,
 }
 
 impl Comparisons {
@@ -66,9 +79,18 @@ impl Comparisons {
             longest_wait_us = longest_wait_us.max(answered_after_us(record));
         }
         tracing::info!(pool = plan.pool, baseline = plan.baseline.as_str(), "started a comparison");
-        let periods = vec![Sums::default(); 2 * plan.pairs];
-        let window = harm::Window::default();
-        self.publish(latest.insert(Comparison { plan, harm: None, before, periods, longest_wait_us, window }));
+        let periods = vec![Sample::default(); 2 * plan.pairs];
+        let comparison = Comparison {
+            plan,
+            harm: None,
+            before,
+            periods,
+            keys: KeySamples::default(),
+            longest_wait_us,
+            window: harm::Window::default(),
+            watched_keys: None,
+        };
+        self.publish(latest.insert(comparison));
         Ok(())
     }
 
@@ -83,8 +105,23 @@ impl Comparisons {
 
     pub(crate) fn report(&self, now_us: u64) -> Option<Report> {
         let latest = self.latest.lock();
-        let Comparison { plan, periods, harm, .. } = latest.as_ref()?;
-        Some(Report::new(now_us, plan, periods, harm.clone()))
+        let Comparison { plan, periods, keys, harm, .. } = latest.as_ref()?;
+        Some(Report::new(now_us, plan, periods, keys, harm.clone()))
+    }
+
+    /// Begins to watch the keys if the comparison is new to this node. `recent` has the newest request first.
+    pub(super) fn watch_keys<'a>(&self, recent: impl Iterator<Item = &'a RequestRecord>) {
+        let mut latest = self.latest.lock();
+        let Some(new) = latest.as_mut().filter(|latest| latest.watched_keys.is_none()) else { return };
+        let mut earlier = Vec::new();
+        for record in recent {
+            let is_routed = record.routing.is_some() && !is_clients_error(record);
+            if is_routed && new.plan.covers(record) && record.start_us < new.plan.start_us {
+                earlier.push(record);
+            }
+        }
+        earlier.reverse();
+        new.watched_keys = Some(WatchedKeys::new(&earlier));
     }
 
     /// Adds a request for inference that has ended at any node.
@@ -102,7 +139,9 @@ impl Comparisons {
         let Some(running) = latest.as_mut().filter(|latest| now_us < latest.plan.end_us) else { return };
         let mut overdue = unanswered.overdue(now_us);
         overdue.retain(|request| running.plan.has_routed(request));
-        if let Some(harm) = harm::of_overdue(now_us, &overdue, running.longest_wait_us) {
+        let of_pool = harm::of_overdue(now_us, &overdue, running.longest_wait_us);
+        let of_key = running.watched_keys.as_ref().and_then(|keys| keys.of_overdue(now_us, overdue));
+        if let Some(harm) = of_pool.or(of_key) {
             self.end_for_harm(now_us, running, harm);
         }
     }
@@ -123,6 +162,9 @@ impl Comparisons {
     pub(crate) fn hear(&self, json: &[u8]) -> Option<()> {
         let heard: Comparison = serde_json::from_slice(json).ok()?;
         if heard.periods.is_empty() || heard.periods.len() != heard.plan.pairs.checked_mul(2)? {
+            return None;
+        }
+        if !heard.keys.is_valid(heard.periods.len()) {
             return None;
         }
         let order = |comparison: &Comparison| (comparison.plan.start_us, comparison.plan.seed);
@@ -148,8 +190,7 @@ impl Comparison {
         let plan = &self.plan;
         let period = plan.period_at(record.start_us).filter(|period| *period < self.periods.len())?;
         let policy = plan.policy_at(record.start_us)?;
-        let is_clients_error = record.has_failed() && record.failure_cause().is_none();
-        if !plan.covers(record) || record.routing != Some(policy) || is_clients_error {
+        if !plan.covers(record) || record.routing != Some(policy) || is_clients_error(record) {
             return None;
         }
         self.longest_wait_us = self.longest_wait_us.max(answered_after_us(record));
@@ -160,10 +201,26 @@ impl Comparison {
             self.before.add(record);
         }
         let of_other_policy = (0..period).filter(|earlier| plan.is_baseline(*earlier) != plan.is_baseline(period));
-        let usual =
-            of_other_policy.map(|earlier| &self.periods[earlier]).rfind(|sums| sums.requests() >= harm::MIN_REQUESTS);
-        let harm = self.window.add(now_us, record, usual.unwrap_or(&self.before))?;
+        let mut earlier_sums = of_other_policy.map(|earlier| &self.periods[earlier].sums);
+        let usual = earlier_sums.rfind(|sums| sums.requests() >= harm::MIN_REQUESTS);
+        let of_pool = self.window.add(now_us, record, usual.unwrap_or(&self.before));
+        let of_key = self.add_to_key(record, period);
+        let harm = of_pool.or(of_key)?;
         Some(format!("{harm}, most recently with {}", policy.as_str()))
+    }
+
+    /// Adds a request to the figures of its key, and describes the harm to that key.
+    fn add_to_key(&mut self, record: &RequestRecord, period: usize) -> Option<String> {
+        let name = record.key.as_ref()?;
+        let key = self.watched_keys.as_mut()?.get(name);
+        let is_measured = self.plan.measured_us(period).contains(&record.start_us);
+        let harm = key.add(record, self.plan.is_baseline(period), is_measured);
+        if let Some(samples) = self.keys.admit(name, key.requests, self.periods.len())
+            && is_measured
+        {
+            samples[period].add(record);
+        }
+        harm
     }
 
     /// Takes over an earlier end, and the periods of which the other node has seen more.
@@ -173,15 +230,18 @@ impl Comparison {
             self.harm = other.harm;
         }
         for (own, heard) in self.periods.iter_mut().zip(other.periods) {
-            if heard.requests() > own.requests() {
-                *own = heard;
-            }
+            own.merge(heard);
         }
+        self.keys.merge(other.keys);
     }
 
     fn update(&self) -> Kind {
         Kind::Comparison(serde_json::to_vec(self).unwrap_or_default())
     }
+}
+
+fn is_clients_error(record: &RequestRecord) -> bool {
+    record.has_failed() && record.failure_cause().is_none()
 }
 
 /// The wait of a request; 0 unless it ended with an answer.

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(super) const MIN_PAIRS: usize = 5;
 const MAX_PAIRS: usize = 250;
 const MIN_PERIOD: Duration = Duration::from_secs(1);
-const MAX_DURATION: Duration = Duration::from_hours(7 * 24);
+pub(super) const MAX_DURATION: Duration = Duration::from_hours(7 * 24);
 
 /// Pairs of periods. In each pair, both policies route for one period, in random order.
 #[derive(Clone, Debug, Serialize, Deserialize)]

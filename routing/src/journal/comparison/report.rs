@@ -1,10 +1,20 @@
-//! The result of a comparison. It consists of sums, and has nothing of a single request or client.
+//! The result of a comparison. It names keys, so only operators may see it. It has nothing of a single request.
 
-use crate::journal::comparison::measures::{Measure, Sum, Sums, interval};
-use crate::journal::comparison::plan::{MIN_PAIRS, Plan};
+use crate::journal::comparison::estimate::Pair;
+use crate::journal::comparison::key_samples::KeySamples;
+use crate::journal::comparison::measures::Sample;
+use crate::journal::comparison::plan::{MAX_DURATION, MIN_PAIRS, Plan};
+use crate::journal::comparison::row::{BETTER, Row, SAME, UNDECIDED, WORSE};
 use crate::pick::Policy;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::ops::Range;
+
+/// The confidence level of the intervals over all requests.
+pub const CONFIDENCE_PERCENT: f64 = 99.0;
+const RISK: f64 = 1.0 - CONFIDENCE_PERCENT / 100.0;
+/// Fewest measured requests of a listed key. Fewer requests can't give an interval.
+const MIN_KEY_REQUESTS: u64 = 2 * MIN_PAIRS as u64;
 
 /// The state and the figures of a comparison.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -21,27 +31,26 @@ pub struct Report {
     pub harm: Option<String>,
     /// The result in whole sentences.
     pub conclusion: String,
-    /// One row for each measure.
+    /// One row for each measure that the traffic has, over all requests.
     pub rows: Vec<Row>,
+    /// The results of the busiest keys, the busiest first. Empty unless several keys have sent requests.
+    #[serde(default)]
+    pub keys: Vec<KeyReport>,
     /// The periods of all complete pairs.
     pub periods: Vec<Period>,
 }
 
-/// The means of one measure over the pairs in which both policies have values.
+/// The figures for the requests of one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Row {
-    /// The measure, which determines the unit.
-    pub measure: Measure,
-    /// Its name and unit for people.
-    pub label: String,
-    /// The mean with prefixd's routing.
-    pub prefixd: Option<f64>,
-    /// The mean with the other policy.
-    pub baseline: Option<f64>,
-    /// The 99% confidence interval of `prefixd` minus `baseline`; `None` if the data don't suffice.
-    pub difference: Option<[f64; 2]>,
-    /// `better`, `worse`, `no difference` or `too few data`.
-    pub finding: String,
+pub struct KeyReport {
+    /// Name of the key in the token file.
+    pub key: String,
+    /// Number of its measured requests.
+    pub requests: u64,
+    /// The confidence level of its intervals. The keys share the risk of a wrong finding (Bonferroni).
+    pub confidence_percent: f64,
+    /// One row for each measure that its traffic has.
+    pub rows: Vec<Row>,
 }
 
 /// The measured part of a period.
@@ -56,13 +65,13 @@ pub struct Period {
 }
 
 impl Report {
-    pub(super) fn new(now_us: u64, plan: &Plan, sums: &[Sums], harm: Option<String>) -> Self {
+    pub(super) fn new(now_us: u64, plan: &Plan, samples: &[Sample], keys: &KeySamples, harm: Option<String>) -> Self {
         let has_ended = |pair: &usize| plan.measured_us(2 * pair + 1).end <= now_us.min(plan.end_us);
-        let complete = &sums[..2 * (0..plan.pairs).filter(has_ended).count()];
-        let period = |(at, sums): (usize, &Sums)| Period {
+        let complete = &samples[..2 * (0..plan.pairs).filter(has_ended).count()];
+        let period = |(at, sample): (usize, &Sample)| Period {
             is_baseline: plan.is_baseline(at),
             arrivals_us: plan.measured_us(at),
-            requests: sums.requests(),
+            requests: sample.sums.requests(),
         };
         // The last requests of the last period need time to end.
         let has_ended_early = plan.end_us < plan.measured_us(2 * plan.pairs - 1).end;
@@ -74,21 +83,41 @@ impl Report {
             seconds_left: final_us.saturating_sub(now_us).div_ceil(1_000_000),
             harm,
             conclusion: String::new(),
-            rows: Measure::ALL.into_iter().map(|measure| Row::new(measure, plan, complete)).collect(),
+            rows: rows(plan, complete, RISK),
+            keys: key_reports(plan, keys, complete.len()),
             periods: complete.iter().enumerate().map(period).collect(),
         };
-        let mut sentences = vec![report.progress(plan), report.findings()];
-        if complete.iter().any(|sums| sums.unconfirmed > 0) {
-            sentences
-                .push("Computed tokens are estimates, because the responses don't state their cached tokens.".into());
+        if report.harm.is_some() {
+            report.remove_advice_to_run_longer();
+        }
+        let mut sentences = vec![report.progress(plan)];
+        sentences.extend(report.findings());
+        sentences.extend(report.findings_of_keys());
+        sentences.extend(report.needed_time(plan));
+        if complete.iter().any(|sample| sample.sums.unconfirmed > 0) {
+            let caveat = "Computed tokens and the cached share are estimates, because the responses don't state their \
+                          cached tokens.";
+            sentences.push(caveat.to_owned());
         }
         report.conclusion = sentences.join(" ");
         report
     }
 
+    fn remove_advice_to_run_longer(&mut self) {
+        let of_keys = self.keys.iter_mut().flat_map(|key| &mut key.rows);
+        for row in self.rows.iter_mut().chain(of_keys) {
+            row.seconds_needed = None;
+        }
+    }
+
     fn progress(&self, plan: &Plan) -> String {
         let requests: u64 = self.periods.iter().map(|period| period.requests).sum();
-        let amount = format!("{} of {} periods, with {requests} measured requests", self.periods.len(), 2 * plan.pairs);
+        let amount = format!(
+            "{} of {} periods of {}, with {requests} measured requests",
+            self.periods.len(),
+            2 * plan.pairs,
+            format_seconds(plan.period_us / 1_000_000)
+        );
         match &self.harm {
             Some(harm) => format!("Ended early after {amount}, because {harm}."),
             None if self.seconds_left > 0 => format!("Provisional result after {amount}."),
@@ -96,51 +125,120 @@ impl Report {
         }
     }
 
-    fn findings(&self) -> String {
+    fn has_intervals(&self) -> bool {
+        self.rows.iter().any(|row| row.difference.is_some())
+    }
+
+    fn findings(&self) -> Vec<String> {
         let baseline = self.baseline.as_str();
-        if self.rows.iter().all(|row| row.difference.is_none()) {
-            return format!(
-                "The data don't suffice: both policies need requests in at least {MIN_PAIRS} pairs of periods."
-            );
+        if !self.has_intervals() {
+            let need = format!("both policies need requests in at least {MIN_PAIRS} pairs of periods");
+            return vec![format!("The data {UNDECIDED}: {need}.")];
         }
         let mut sentences = Vec::new();
-        for finding in ["better", "worse"] {
-            let rows = self.rows.iter().filter(|row| row.finding == finding);
-            let names: Vec<&str> = rows.map(|row| row.measure.label().0).collect();
+        for (finding, opening) in [
+            (BETTER, format!("prefixd is {BETTER} than {baseline} in")),
+            (WORSE, format!("prefixd is {WORSE} than {baseline} in")),
+            (SAME, format!("prefixd is {SAME} as {baseline} in")),
+            (UNDECIDED, format!("The data {UNDECIDED} whether prefixd differs from {baseline} in")),
+        ] {
+            let rows = self.rows.iter().filter(|row| row.finding.starts_with(finding));
+            let names: Vec<String> = rows.map(name_with_amount).collect();
             if !names.is_empty() {
-                sentences.push(format!("prefixd is {finding} than {baseline} in: {}.", names.join(", ")));
+                sentences.push(format!("{opening}: {}.", names.join(", ")));
             }
         }
-        if sentences.is_empty() {
-            return format!(
-                "The data show no difference from {baseline}. A longer comparison can find smaller differences."
-            );
+        sentences
+    }
+
+    fn findings_of_keys(&self) -> Vec<String> {
+        let mut sentences = Vec::new();
+        for finding in [BETTER, WORSE] {
+            let keys = self.keys.iter().filter(|key| key.rows.iter().any(|row| row.finding == finding));
+            let names: Vec<&str> = keys.map(|key| key.key.as_str()).collect();
+            if !names.is_empty() {
+                let names = names.join(", ");
+                sentences.push(format!("prefixd is {finding} in at least one measure for these keys: {names}."));
+            }
         }
-        sentences.join(" ")
+        sentences
+    }
+
+    /// Says how much longer the undecided rows need.
+    fn needed_time(&self, plan: &Plan) -> Option<String> {
+        let needed = self.rows.iter().filter_map(|row| row.seconds_needed);
+        let shortest = needed.clone().min()?;
+        if !self.has_intervals() {
+            return Some(format!("Run at least {} longer.", format_seconds(shortest)));
+        }
+        let measured = self.periods.len() as u64 * plan.period_us / 1_000_000;
+        let is_possible = |seconds: &u64| seconds.saturating_add(measured) <= MAX_DURATION.as_secs();
+        let Some(longest) = needed.clone().filter(is_possible).max() else {
+            return Some("With this traffic, even the longest comparison is unlikely to decide the rest.".to_owned());
+        };
+        let decided = if needed.max() == Some(longest) { "the rest" } else { "a part of the rest" };
+        Some(format!(
+            "To decide {decided}, run about {} longer, which is a --duration of {}.",
+            format_seconds(longest),
+            format_seconds(measured + longest)
+        ))
     }
 }
 
-impl Row {
-    fn new(measure: Measure, plan: &Plan, periods: &[Sums]) -> Self {
-        let mut pairs = Vec::new();
-        for (number, periods) in periods.chunks_exact(2).enumerate() {
-            let mut pair = [periods[0].get(measure), periods[1].get(measure)];
-            if plan.is_baseline(2 * number) {
-                pair.reverse();
-            }
-            if pair.iter().all(|sum| sum.count > 0) {
-                pairs.push(pair);
-            }
+/// The rows for the samples of the complete pairs.
+fn rows(plan: &Plan, samples: &[Sample], risk: f64) -> Vec<Row> {
+    let mut pairs: Vec<Pair<'_>> = Vec::new();
+    for (number, periods) in samples.chunks_exact(2).enumerate() {
+        let mut pair = [&periods[0], &periods[1]];
+        if plan.is_baseline(2 * number) {
+            pair.reverse();
         }
-        let [prefixd, baseline] = [0, 1].map(|side| Sum::of_all(pairs.iter().map(|pair| pair[side])).mean());
-        let difference = interval(&pairs);
-        let finding = match difference {
-            Some([_, high]) if high < 0.0 => "better",
-            Some([low, _]) if low > 0.0 => "worse",
-            Some(_) => "no difference",
-            None => "too few data",
-        };
-        let (name, unit) = measure.label();
-        Self { measure, label: format!("{name}, {unit}"), prefixd, baseline, difference, finding: finding.to_owned() }
+        pairs.push(pair);
+    }
+    Row::all(&pairs, 2.0 * plan.period_us as f64 / 1e6, risk)
+}
+
+fn key_reports(plan: &Plan, keys: &KeySamples, complete_periods: usize) -> Vec<KeyReport> {
+    // The rows of a single key would repeat the rows of all requests.
+    if keys.iter().count() < 2 {
+        return Vec::new();
+    }
+    let mut listed = Vec::new();
+    for (key, samples) in keys.iter() {
+        let complete = &samples[..complete_periods];
+        let requests: u64 = complete.iter().map(|sample| sample.sums.requests()).sum();
+        if requests >= MIN_KEY_REQUESTS {
+            listed.push((key, requests, complete));
+        }
+    }
+    listed.sort_by_key(|(_, requests, _)| Reverse(*requests));
+    let risk = RISK / listed.len() as f64;
+    let confidence_percent = (1e4 * (1.0 - risk)).round() / 100.0;
+    let mut reports = Vec::new();
+    for (key, requests, complete) in listed {
+        reports.push(KeyReport { key: key.to_owned(), requests, confidence_percent, rows: rows(plan, complete, risk) });
+    }
+    reports
+}
+
+/// The name of a row's measure, with the change or its bound if the row has a finding.
+fn name_with_amount(row: &Row) -> String {
+    let (name, _) = row.measure.label();
+    if let Some(bound) = row.finding.strip_prefix(SAME) {
+        return format!("{name} ({})", bound.trim_start());
+    }
+    match row.change_text() {
+        Some(change) if row.finding != UNDECIDED => format!("{name} ({change})"),
+        _ => name.to_owned(),
+    }
+}
+
+/// A duration of a comparison for people, rounded up.
+pub fn format_seconds(seconds: u64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds.div_ceil(60)),
+        _ if seconds <= MAX_DURATION.as_secs() => format!("{} h", seconds.div_ceil(3_600)),
+        _ => "over 7 days".to_owned(),
     }
 }

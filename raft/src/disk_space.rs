@@ -125,7 +125,7 @@ impl DiskSpace {
     /// Gives up the disk until the process ends, and logs that once.
     pub(crate) fn set_failed(&self, why: &str) {
         let problem = format!(
-            "the index can't be stored ({}), so writes are rejected and requests are routed by conversation and load: \
+            "the index can't be stored ({}), so writes are rejected and this node's index becomes stale: \
              check the data directory and its disk, and then restart this node",
             RejoinHelp::strip(why)
         );

@@ -125,7 +125,7 @@ async fn engines_without_events_keep_their_conversations() {
         assert_eq!(next.headers()["x-prefixd-engine"], first.headers()["x-prefixd-engine"]);
         assert_eq!(next.headers()["x-prefixd-reason"], "conversation");
     }
-    cluster.wait_log("routed by conversation and load", 3).await;
+    cluster.wait_log("its cache can only be estimated", 3).await;
     cluster.wait_log("--kv-events-config", 1).await;
     assert_eq!(node.log_count("--kv-events-config"), 1);
 }

@@ -221,7 +221,7 @@ impl Connection {
             None => tracing::warn!(%engine, "waiting for the engine: {problem}"),
             Some(_) if self.lacks_events => {
                 let kind = self.kind.name();
-                tracing::info!(%engine, kind, "an engine is routed by conversation and load, since it sends no events");
+                tracing::info!(%engine, kind, "an engine sends no events, so its cache can only be estimated");
                 if self.kind.profile().events_flag.is_some() {
                     EVENTS_ADVICE.call_once(|| tracing::warn!(%engine, "cache hits are estimated, because {problem}"));
                 }

@@ -1,6 +1,6 @@
 //! Calls of the admin service that another part of the process answers. This crate doesn't read their documents.
 
-use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest};
+use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, PoolPolicy};
 use tonic::Status;
 
 /// Answers the admin calls that aren't about the index or the cluster.
@@ -8,6 +8,9 @@ use tonic::Status;
 pub trait AdminExtension: Send + Sync + 'static {
     /// Returns the replicas that operators see although they aren't in the index.
     fn listed_replicas(&self) -> Vec<ListedReplica>;
+
+    /// Returns the policies by which requests are currently sent to the engines.
+    fn pool_policies(&self) -> Vec<PoolPolicy>;
 
     /// Returns advice for a node that knows no engine, in lower case and without a full stop.
     fn how_to_connect_engines(&self) -> &'static str;

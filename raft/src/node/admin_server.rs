@@ -133,6 +133,7 @@ impl Node {
         let mut counts = wire::EngineCounts { without_events: listed.len() as u64, events_off, ..Default::default() };
         if let Ok(extension) = self.admin_extension() {
             counts.how_to_connect = extension.how_to_connect_engines().to_owned();
+            counts.policies = extension.pool_policies();
         }
         for replica in self.view().replicas() {
             counts.total += 1;

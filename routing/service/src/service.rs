@@ -6,7 +6,7 @@ use crate::pods::{PodWatches, Pods};
 use crate::settings::{ENGINE_KEY_FLAG, RouterSettings};
 use crate::{engine_admin, pd_route};
 use prefixd_net::links::{Frames, SharedState};
-use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, TenantModel};
+use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, PoolPolicy, TenantModel};
 use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
@@ -162,6 +162,10 @@ impl Extension for RouterService {
 impl AdminExtension for RouterService {
     fn listed_replicas(&self) -> Vec<ListedReplica> {
         self.router.unregistered_replicas().into_iter().map(listed_replica).collect()
+    }
+
+    fn pool_policies(&self) -> Vec<PoolPolicy> {
+        self.router.pool_policies()
     }
 
     fn how_to_connect_engines(&self) -> &'static str {

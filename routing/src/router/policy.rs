@@ -7,6 +7,7 @@ use crate::pick::{Policy, SessionHashes};
 use crate::request::prompt::{Checkpoint, SectionKind};
 use crate::router::Router;
 use crate::router::resolve::Resolved;
+use prefixd_proto::admin::PoolPolicy;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,6 +16,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of a chat's last messages among which the end of its previous turn is searched.
 const SEARCHED_MESSAGES: usize = 512;
+/// Maximum number of pools whose policy is in the status.
+const MAX_LISTED_POOLS: usize = 100;
 
 /// A request of `prefixd ctl compare`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -71,6 +74,28 @@ impl Router {
             return Ok(name);
         }
         Err(format!("the pool {name} has no engines; the pools for --pool are: {}", names.join(", ")))
+    }
+
+    /// The policy that each pool with engines uses now, by the name of the pool.
+    pub fn pool_policies(&self) -> Vec<PoolPolicy> {
+        let mut names: BTreeSet<String> = BTreeSet::new();
+        for tenant in self.pools.tenants() {
+            let pools = tenant.pools();
+            let of_tenant: BTreeSet<&str> = pools.members().map(|(name, _)| name).collect();
+            names.extend(of_tenant.into_iter().map(str::to_owned));
+        }
+        // The default pool may consist of the subsets that gateways send.
+        if names.is_empty() {
+            names.insert(DEFAULT_POOL.to_owned());
+        }
+        let plan = self.journal.comparisons().plan();
+        let mut policies = Vec::new();
+        for pool in names.into_iter().take(MAX_LISTED_POOLS) {
+            let compared = plan.as_ref().filter(|plan| plan.pool == pool).and_then(|plan| plan.policy_at(now_us()));
+            let policy = compared.unwrap_or_else(|| self.admission().policy_of(&pool));
+            policies.push(PoolPolicy { pool, policy: policy.as_str().to_owned(), is_compared: compared.is_some() });
+        }
+        policies
     }
 
     /// The policy that applies to a request now.

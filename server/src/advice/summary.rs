@@ -3,8 +3,9 @@
 
 use crate::advice::findings::{self, describe_quorum};
 use crate::finding_codes as codes;
-use prefixd_proto::admin::{EngineCounts, ListMembersResponse, StatusResponse};
+use prefixd_proto::admin::{EngineCounts, ListMembersResponse, PoolPolicy, StatusResponse};
 use prefixd_proto::finding::{Finding, Severity};
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// Status summary of a cluster. Its `Display` is the first line of `prefixd ctl status`.
@@ -37,6 +38,9 @@ impl StatusSummary {
         let mut when_healthy = describe_quorum(list);
         if let Some(engines) = &status.engines {
             when_healthy += &format!(", {}", describe_engines(engines));
+            if !engines.policies.is_empty() {
+                when_healthy += &format!(", {}", describe_policies(&engines.policies));
+            }
         }
         Self { findings: findings::all(status, list), when_healthy }
     }
@@ -105,6 +109,15 @@ fn describe_engines(engines: &EngineCounts) -> String {
         (1, _) => "1 engine reports".to_owned(),
         _ => format!("{reporting} engines report"),
     }
+}
+
+/// The text names no pool, because callers without a token see it.
+fn describe_policies(pools: &[PoolPolicy]) -> String {
+    let distinct: BTreeSet<&str> = pools.iter().map(|pool| pool.policy.as_str()).collect();
+    let names = Vec::from_iter(distinct);
+    let subject = if names.len() == 1 { "policy is" } else { "policies are" };
+    let occasion = if pools.iter().any(|pool| pool.is_compared) { " during a comparison" } else { "" };
+    format!("the routing {subject} {}{occasion}", names.join(" and "))
 }
 
 /// Adds a full stop, and begins with a capital letter unless the first word is a name with a digit.
@@ -244,6 +257,20 @@ mod tests {
         assert_eq!(verdict.to_string(), "FAILING: private");
         assert!(!verdict.public_explanation().contains("private"));
         assert_eq!(code_names(&verdict), ["private", "no_quorum", "minor"]);
+    }
+
+    #[test]
+    fn names_the_routing_policies_but_no_pool() {
+        let pool = |policy: &str| PoolPolicy { pool: "private".into(), policy: policy.into(), is_compared: false };
+        for (policies, expected) in [
+            (vec![pool("round-robin"), pool("round-robin")], "1 engine reports, the routing policy is round-robin."),
+            (vec![pool("sticky"), pool("prefixd")], "1 engine reports, the routing policies are prefixd and sticky."),
+        ] {
+            let engines = EngineCounts { total: 1, policies, ..Default::default() };
+            let status = StatusResponse { engines: Some(engines), ..Default::default() };
+            let explanation = StatusSummary::of(&status, &list(Some(0), "n0+")).public_explanation();
+            assert!(explanation.ends_with(expected), "{explanation}");
+        }
     }
 
     fn code_names(summary: &StatusSummary) -> Vec<&str> {

@@ -2,7 +2,8 @@
 //! numbers as doubles, which have only 53 bits of precision.
 
 use crate::print::pretty_json;
-use prefixd_proto::admin::{DigestResponse, MemberStatus, StatusResponse, SweepResponse};
+use crate::table::escape;
+use prefixd_proto::admin::{DigestResponse, MemberStatus, PoolPolicy, StatusResponse, SweepResponse};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::json::hex;
 use prefixd_raft::UNKNOWN_STALE_MS;
@@ -33,6 +34,10 @@ pub(super) fn status(s: &StatusResponse, current: &[MemberStatus], findings: &[F
     line("index", format!("{} entries, {} prefixes, {}", s.entries, s.prefixes, bytes(s.index_bytes)));
     line("digest", format!("{} at index {applied}", hex(&s.digest)));
     line("clock", clock(s));
+    for PoolPolicy { pool, policy, is_compared } in policies(s) {
+        let occasion = if *is_compared { ", in the current period of a comparison" } else { "" };
+        line("routing", format!("{policy} in the pool {}{occasion}", escape(pool)));
+    }
     for finding in findings {
         line("finding", format!("{} ({}): {finding}", finding.code.name, finding.severity.as_str()));
     }
@@ -40,6 +45,10 @@ pub(super) fn status(s: &StatusResponse, current: &[MemberStatus], findings: &[F
     members(&mut out, s, current);
     out.truncate(out.trim_end().len());
     out
+}
+
+fn policies(s: &StatusResponse) -> &[PoolPolicy] {
+    s.engines.as_ref().map(|engines| engines.policies.as_slice()).unwrap_or_default()
 }
 
 fn clock(s: &StatusResponse) -> String {
@@ -91,8 +100,10 @@ fn members(out: &mut String, s: &StatusResponse, current: &[MemberStatus]) {
 
 /// Formats the status of a node as JSON.
 pub(super) fn status_json(s: &StatusResponse, verdict: &StatusSummary) -> String {
+    let policy = |of: &PoolPolicy| json!({"pool": of.pool, "policy": of.policy, "is_compared": of.is_compared});
+    let routing: Vec<Value> = policies(s).iter().map(policy).collect();
     pretty_json(&json!({
-        "verdict": verdict.to_string(), "findings": verdict.findings(),
+        "verdict": verdict.to_string(), "findings": verdict.findings(), "routing": routing,
         "node_name": s.node_name, "node_id": id(s.node_id), "incarnation": s.incarnation, "start_id": id(s.start_id),
         "release": s.release,
         "cluster_id": hex(&s.cluster_id), "feature_level": s.feature_level,

@@ -75,7 +75,7 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
             match effect {
                 Effect::NoEvents if found.kind.profile().events_flag.is_none() => {}
                 Effect::NoEvents | Effect::EventsUnreachable if is_listed => {
-                    let what = format!("{}. It is routed by conversation and load", problem.what);
+                    let what = format!("{}. Its cache can only be estimated", problem.what);
                     warning = Some(Problem::new(what, problem.cure));
                 }
                 Effect::NoHits | Effect::NoEvents => return Err(problem),
@@ -107,7 +107,7 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
     } else if !setup.has_router() {
         ""
     } else {
-        "; engines without events are routed by conversation and load"
+        "; the caches of engines without events are estimated"
     };
     let text = format!("{} answer{routing}", names.join(", "));
     Ok(warning.map_or(Outcome::Ok(text), Outcome::Warning))

@@ -8,7 +8,7 @@ pub const REQUESTS_FAILING: Code = Code::new("requests_failing", "Clients get er
 /// Requests keep waiting in the queue of a pool.
 pub const POOL_SATURATED: Code = Code::new("pool_saturated", "Clients wait for a saturated pool");
 
-/// Many recent requests for a model have waited long behind other work.
+/// Many recent requests for a model have waited long, in prefixd or at an engine.
 pub const LONG_WAITS: Code = Code::new("long_waits", "Clients wait");
 
 /// An engine that should work fails this node's health checks.

@@ -27,7 +27,9 @@ mod request;
 mod response;
 pub mod router;
 pub mod tokenize;
+mod wait_cause;
 
 pub use index_view::{Freshness, IndexView, ReadIndex};
 pub use limits::MemoryLimits;
 pub use reason::Reason;
+pub use wait_cause::{WaitCause, Waits};

@@ -7,6 +7,7 @@ use super::requests::{Clients, MODEL};
 use axum::http::{HeaderName, Request, StatusCode};
 use futures::StreamExt;
 use prefixd_net::http_stream::StreamingClient;
+use prefixd_routing::WaitCause;
 use prefixd_routing::admin::Caller;
 use prefixd_routing::journal::RequestRecord;
 use prefixd_routing::router::AdmissionConfig;
@@ -146,6 +147,7 @@ fn a_hold_is_not_recorded_as_the_time_of_the_engine() {
         finish(held).await;
         let record = site.record(4);
         assert!(record.queue_us > 1_000_000 && record.queue_us + record.engine_us < record.duration_us, "{record:?}");
+        assert!(record.waits.of(WaitCause::PrefillTime) > 1_000_000, "{record:?}");
     });
 }
 
@@ -161,6 +163,8 @@ fn a_queued_stream_is_kept_alive_until_its_answer_or_its_refusal() {
         let text = site.stream(0, 2).await;
         assert!(text.contains(r#"data: {"error""#) && text.contains("overloaded"), "{text}");
         assert_eq!(site.record(0).status, Some(429));
+        let explanation = site.record(0).explanation();
+        assert!(explanation.contains("in prefixd for") && !explanation.contains("cache"), "{explanation}");
     });
 }
 
@@ -177,6 +181,8 @@ fn a_stream_that_waits_only_for_its_engine_gets_no_keep_alives() {
         let text = site.stream_within(0, 2, Duration::MAX).await;
         assert!(Instant::now() > clients_leave_at, "the stream hasn't waited");
         assert!(text.contains("choices") && !text.contains("keep-alive"), "{text}");
+        let record = site.record(0);
+        assert!(record.explanation().ends_with("in an engine's queue."), "{record:?}");
     });
 }
 
@@ -243,6 +249,8 @@ fn a_request_waits_a_bounded_time_for_an_engine_and_counts_as_demand() {
         let call = site.send(1, 1);
         sleep(10 * SECOND).await;
         assert_eq!(needed(), [1.0]);
+        let waits = site.node.router.journal().summary(60 * SECOND).waits;
+        assert_eq!((waits[0].cause, waits[0].waiting_requests), (WaitCause::NoEngine, 1));
         change("add", &site.engines[0]).await;
         finish([call]).await;
     });

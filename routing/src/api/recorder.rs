@@ -1,8 +1,10 @@
 //! Times the phases of a request, and records the request exactly once, regardless of its outcome.
 //! The recorder also owns the ticket of the response that the client gets, and reads that response for both.
 
+use crate::engines::pool::Replica;
 use crate::journal::{
-    self, CLIENT_CLOSED, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord, Unanswered, bounded,
+    self, AtEngine, CLIENT_CLOSED, Destination, Ended, Evidence, FailedAttempt, Journal, MAX_TEXT_BYTES, RequestRecord,
+    Unanswered, bounded,
 };
 use crate::response::{Ending, Signal};
 use crate::router::request::is_inference_path;
@@ -46,6 +48,8 @@ pub(super) struct Recorder {
     journal: Option<Arc<Journal>>,
     /// The request's key in the journal's table of unanswered requests, until its response begins.
     unanswered_number: Option<u64>,
+    /// See [`Ended::unreported_us`].
+    unreported_us: u64,
 }
 
 /// Returns the request id, or generates an id if the request has no valid one. Other ids are removed from the headers.
@@ -96,6 +100,7 @@ impl Recorder {
             span: Span::none(),
             journal: None,
             unanswered_number: None,
+            unreported_us: 0,
         }
     }
 
@@ -146,8 +151,10 @@ impl Recorder {
         self.phase_started = now;
         if next == Phase::Output
             && let Some((journal, number)) = self.journal.as_ref().zip(self.unanswered_number.take())
+            && let Some(Unanswered { at_engine, .. }) = journal.unanswered.remove(number)
         {
-            journal.unanswered.remove(number);
+            self.record.waits.add_all(&at_engine.waits);
+            self.unreported_us += at_engine.unreported_us;
         }
     }
 
@@ -176,6 +183,26 @@ impl Recorder {
             self.unanswered_number =
                 self.journal.as_ref().map(|journal| journal.unanswered.add(self.as_unanswered(route)));
         }
+        match route.prefill() {
+            Some(replica) => self.set_destination(route, replica, true),
+            None => self.begin_last_step(route),
+        }
+    }
+
+    /// Records that the request is sent to the replica that generates its answer.
+    pub(super) fn begin_last_step(&self, route: &Route) {
+        self.set_destination(route, &route.replica, false);
+    }
+
+    fn set_destination(&self, route: &Route, replica: &Arc<Replica>, is_prefill_step: bool) {
+        let Some((journal, number)) = self.journal.as_ref().zip(self.unanswered_number) else { return };
+        let destination = Destination {
+            tenant: Arc::clone(&route.assigned.tenant),
+            replica: Arc::clone(replica),
+            is_prefill_step,
+            queue_us: self.record.queue_us,
+        };
+        journal.unanswered.set_destination(journal::now_us(), number, destination);
     }
 
     fn as_unanswered(&self, route: &Route) -> Unanswered {
@@ -190,6 +217,7 @@ impl Recorder {
             model: self.notes.model.get().filter(|model| !model.is_empty()).cloned(),
             prefill_us: prefill.as_micros() as u64,
             is_stream: self.notes.stream.get() == Some(&Some(true)),
+            at_engine: AtEngine::default(),
         }
     }
 
@@ -291,6 +319,7 @@ impl Drop for Recorder {
         self.record.model = self.notes.model.take().filter(|model| !model.is_empty());
         self.record.pool = self.notes.pool.take();
         self.record.routing = self.notes.policy.take();
+        self.record.waits.add_all(self.notes.waits.get_mut());
         if !self.span.is_disabled() {
             self.describe_in_span();
         }
@@ -299,6 +328,7 @@ impl Drop for Recorder {
             evidence: self.evidence.take().filter(|_| was_computed),
             is_inference: self.is_inference,
             has_usage: self.has_usage,
+            unreported_us: self.unreported_us,
         });
     }
 }

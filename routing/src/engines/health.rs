@@ -376,6 +376,11 @@ impl Health {
         self.silent_for(now) >= MAX_SILENCE + self.prefill + CANARY_PATIENCE
     }
 
+    /// Time for which the engine has had work and made no progress, beyond the time that a prefill may take.
+    pub(crate) fn unexplained_silence(&self, now: Instant) -> Duration {
+        self.silent_for(now).saturating_sub(self.prefill)
+    }
+
     /// If a canary is due, returns whose request it copies. The caller must then send it, and record its result.
     pub(crate) fn start_canary(&mut self, now: Instant) -> Option<Caller> {
         if self.probed != Condition::Healthy || self.canary_sent_at.is_some() {

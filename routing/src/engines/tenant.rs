@@ -13,7 +13,9 @@ use crate::engines::retries::{FailedDeliveries, RetryBudgets};
 use crate::engines::role_problems::{RoleProblems, UsedFrontends};
 use crate::engines::service::Service;
 use crate::engines::waking::Waking;
-use crate::pick::{Assignment, Candidate, Choice, Estimate, Ledger, Measured, Progress, Request, RequestId, Wait};
+use crate::pick::{
+    Assignment, Candidate, Choice, EngineQueue, Estimate, Ledger, Measured, Progress, Request, RequestId, Wait,
+};
 use arc_swap::ArcSwap;
 use hashbrown::{HashMap, HashSet};
 use parking_lot::Mutex;
@@ -145,6 +147,12 @@ impl Tenant {
     /// See [`Ledger::measured`].
     pub(crate) fn measured(&self, replica: &str) -> Measured {
         self.ledger.lock().measured((self.index)().now_us, replica).unwrap_or_default()
+    }
+
+    /// See [`Ledger::engine_queue`].
+    pub(crate) fn engine_queue(&self, replica: &Replica) -> EngineQueue {
+        let now_us = self.now_us();
+        self.ledger.lock().engine_queue(now_us, &replica.key, replica.slots)
     }
 
     /// See [`Ledger::update`].

@@ -1,14 +1,13 @@
 //! Finds the models whose requests currently fail or wait through no fault of their clients.
 
+use crate::WaitCause;
 use crate::finding_codes as codes;
 use crate::journal::record::{RequestRecord, format_us};
-use crate::journal::unanswered::Unanswered;
+use crate::journal::waiting::{Group, LONG_WAIT_US};
 use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A wait that no prompt's own prefill explains is long from this time on.
-const LONG_WAIT_US: u64 = 10_000_000;
 /// The time that is judged, and the length of its intervals.
 const WINDOW_SECONDS: u64 = 30;
 const INTERVAL_SECONDS: u64 = 5;
@@ -26,7 +25,8 @@ pub(super) struct RecentFailures(BTreeMap<u64, BTreeMap<Option<Arc<str>>, Outcom
 struct Outcomes {
     requests: u64,
     failures: u64,
-    long_waits: u64,
+    /// The requests that waited long, by their main cause.
+    long_waits: BTreeMap<WaitCause, u64>,
     latest_failure: Option<Arc<RequestRecord>>,
 }
 
@@ -42,7 +42,11 @@ impl RecentFailures {
         let has_row = models.len() < MAX_MODELS || models.contains_key(&record.model);
         let outcomes = models.entry(record.model.clone().filter(|_| has_row)).or_default();
         outcomes.requests += 1;
-        outcomes.long_waits += u64::from(has_waited_long(record));
+        if record.waits.total_us() >= LONG_WAIT_US
+            && let Some((cause, _)) = record.waits.longest()
+        {
+            *outcomes.long_waits.entry(cause).or_default() += 1;
+        }
         if has_cause {
             outcomes.failures += 1;
             outcomes.latest_failure = Some(Arc::clone(record));
@@ -54,13 +58,13 @@ impl RecentFailures {
         self.sums(now_s).into_iter().filter_map(|(model, sum)| sum.failure_finding(model)).collect()
     }
 
-    /// One finding for each model whose requests wait long.
-    pub(super) fn wait_findings(&self, now_s: u64, overdue: &[Unanswered]) -> Vec<Finding> {
+    /// One finding for each model whose requests wait long. `waiting` has the requests that haven't ended.
+    pub(super) fn wait_findings(&self, now_s: u64, waiting: &[Group]) -> Vec<Finding> {
         let mut sums = self.sums(now_s);
-        for request in overdue {
-            let sum = sums.entry(request.model.as_deref()).or_default();
-            sum.requests += 1;
-            sum.long_waits += 1;
+        for group in waiting {
+            let sum = sums.entry(group.model.as_deref()).or_default();
+            sum.requests += group.long_waits;
+            *sum.long_waits.entry(group.cause).or_default() += group.long_waits;
         }
         sums.into_iter().filter_map(|(model, sum)| sum.wait_finding(model)).collect()
     }
@@ -72,7 +76,9 @@ impl RecentFailures {
                 let sum = sums.entry(model.as_deref()).or_default();
                 sum.requests += outcomes.requests;
                 sum.failures += outcomes.failures;
-                sum.long_waits += outcomes.long_waits;
+                for (cause, count) in &outcomes.long_waits {
+                    *sum.long_waits.entry(*cause).or_default() += count;
+                }
                 sum.latest_failure = outcomes.latest_failure.clone().or(sum.latest_failure.take());
             }
         }
@@ -87,14 +93,18 @@ impl Outcomes {
 
     fn wait_finding(&self, model: Option<&str>) -> Option<Finding> {
         let Self { requests, long_waits, .. } = self;
-        if !self.is_notable(*long_waits) {
+        let count: u64 = long_waits.values().sum();
+        if !self.is_notable(count) {
             return None;
         }
+        let (cause, _) = long_waits.iter().max_by_key(|(_, count)| **count)?;
         let of_model = describe(model);
         let limit = format_us(LONG_WAIT_US);
-        let problem =
-            format!("{long_waits} of the last {requests} requests{of_model} waited over {limit} for an engine");
-        Some(Finding::new(Severity::Degraded, codes::LONG_WAITS, problem, "check the engines, or add more"))
+        let problem = format!(
+            "{count} of the last {requests} requests{of_model} waited over {limit}, mostly {}",
+            cause.description()
+        );
+        Some(Finding::new(Severity::Degraded, codes::LONG_WAITS, problem, cause.fix()))
     }
 
     fn failure_finding(&self, model: Option<&str>) -> Option<Finding> {
@@ -116,12 +126,6 @@ fn describe(model: Option<&str>) -> String {
     model.map(|name| format!(" for the model {name:?}")).unwrap_or_default()
 }
 
-/// True if a request has waited long behind other work, or until its client left.
-fn has_waited_long(record: &RequestRecord) -> bool {
-    let at_engine_us = if record.is_abandoned() { record.engine_us } else { record.behind_us() };
-    record.queue_us + record.retry_us + at_engine_us >= LONG_WAIT_US
-}
-
 fn is_in_window(now_s: u64, start_s: u64) -> bool {
     (start_s..=start_s + WINDOW_SECONDS).contains(&now_s)
 }
@@ -136,17 +140,21 @@ mod tests {
     }
 
     #[test]
-    fn a_long_prefill_is_no_wait_unless_its_client_leaves() {
+    fn only_waits_count_and_their_cause_decides_the_fix() {
         let slow = RequestRecord { engine_us: LONG_WAIT_US, first_token_us: Some(LONG_WAIT_US), ..Default::default() };
-        let queued = RequestRecord { queue_us: LONG_WAIT_US, ..slow.clone() };
-        let abandoned = RequestRecord { first_token_us: None, error: Some("client_closed".into()), ..slow.clone() };
-        for (record, findings) in [(slow, 0), (queued, 1), (abandoned, 1)] {
+        let mut queued = slow.clone();
+        queued.waits.add(WaitCause::PrefillEngineQueue, LONG_WAIT_US);
+        let fixes = |record: &RequestRecord, waiting: &[Group]| {
             let mut recent = RecentFailures::default();
             for now_s in 0..2 {
                 recent.add(now_s, &Arc::new(record.clone()));
             }
-            assert_eq!(recent.wait_findings(2, &[]).len(), findings, "{record:?}");
-        }
+            recent.wait_findings(2, waiting).iter().map(|finding| finding.fix.clone()).collect::<Vec<_>>()
+        };
+        assert!(fixes(&slow, &[]).is_empty());
+        assert_eq!(fixes(&queued, &[]), ["add prefill engines"]);
+        let held = Group { cause: WaitCause::NoEngine, requests: 2, long_waits: 2, ..Group::default() };
+        assert_eq!(fixes(&slow, &[held]), ["start an engine for the model"]);
     }
 
     #[test]

@@ -1,17 +1,19 @@
 //! Metrics of the requests at this node's proxy. Where OpenTelemetry's semantic conventions for generative AI have a
 //! name, it is used in its Prometheus form.
 
-use crate::Reason;
 use crate::journal::record::{Cause, RequestRecord};
 use crate::journal::summary::Totals;
 use crate::metrics::counters;
+use crate::{Reason, WaitCause, Waits};
 use hashbrown::HashMap;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use std::fmt;
 use std::hash::Hash;
 use std::sync::Arc;
+use strum::VariantArray;
 
 /// Maximum number of label sets of a histogram. Further label sets are aggregated under the label value [`OTHER`].
 const MAX_SERIES: usize = 256;
@@ -87,6 +89,7 @@ pub(super) struct RequestMetrics {
     engines: Series<Arc<str>, Totals, MAX_COUNTERS>,
     keys: Series<Arc<str>, Totals, MAX_COUNTERS>,
     causes: [u64; Cause::ALL.len()],
+    waits: Waits,
     totals: Totals,
 }
 
@@ -142,6 +145,7 @@ impl RequestMetrics {
         for computed in &record.computed {
             self.causes[computed.cause as usize] += u64::from(computed.tokens);
         }
+        self.waits.add_all(&record.waits);
         self.totals += totals;
     }
 
@@ -153,7 +157,18 @@ impl RequestMetrics {
         self.keys.expire(now_s);
     }
 
+    fn encode_waits(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "Time that requests waited in prefixd or at an engine, by cause";
+        let mut family = encoder.encode_descriptor("prefixd_request_wait_seconds", help, None, MetricType::Counter)?;
+        for cause in WaitCause::VARIANTS {
+            let seconds = self.waits.of(*cause) as f64 / 1e6;
+            ConstCounter::new(seconds).encode(family.encode_family(&[("cause", cause.as_str())])?)?;
+        }
+        Ok(())
+    }
+
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        self.encode_waits(encoder)?;
         let mut histograms = |name, help, tables: &[&Series<Labels, Times>], histogram: fn(&Times) -> &Histogram| {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
             for (labels, (times, _)) in tables.iter().flat_map(|table| &table.0) {

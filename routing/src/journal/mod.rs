@@ -4,15 +4,21 @@
 //! computed tokens (`history`), writes the access log and the `metrics`, and publishes the records to the other nodes.
 //! Each node therefore has the `statistics` of the whole cluster since its own start. No request waits for this thread,
 //! and records beyond the queue's limit are dropped.
+//!
+//! Every second, the thread also counts the requests that are `waiting`, in prefixd (`held`) and at the engines
+//! (`engine_waits`).
 
 mod access_log;
 mod advice;
+mod answer_times;
 mod cache_model;
 mod changes;
 pub mod comparison;
+mod engine_waits;
 mod evidence;
 mod failures;
 mod histogram;
+mod held;
 mod history;
 mod metrics;
 mod record;
@@ -21,21 +27,25 @@ mod statistics;
 mod summary;
 mod trace;
 mod unanswered;
+mod waiting;
 
 pub use access_log::AccessLog;
 pub(crate) use evidence::{Evidence, Outline};
 pub(crate) use record::{CLIENT_CLOSED, MAX_TEXT_BYTES, bounded};
 pub use record::{Cause, Computed, FailedAttempt, Pattern, RequestRecord, format_us};
-pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals};
+pub use summary::{Advice, CauseRow, Point, Row, Source, Summary, Totals, WaitRow};
 pub use trace::{TraceLine, TraceRecorder};
-pub(crate) use unanswered::Unanswered;
+pub(crate) use unanswered::{AtEngine, Destination, Unanswered};
 
+use crate::WaitCause;
 use crate::engines::registry::PoolRegistry;
 use crate::metrics::{RouterMetrics, TokenKind, counters};
 use crate::outbox::Outbox;
+use answer_times::AnswerTimes;
 use bytes::Bytes;
 use comparison::Comparisons;
 use failures::RecentFailures;
+use held::HeldRequests;
 use history::{Estimates, PromptHistory};
 use metrics::RequestMetrics;
 use parking_lot::Mutex;
@@ -51,11 +61,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use unanswered::UnansweredRequests;
+use waiting::{WaitingCounts, WaitingOnNodes};
 
 /// The window of the status summary.
 pub const RECENT: Duration = Duration::from_secs(300);
 /// Time between two batches.
 const INTERVAL: Duration = Duration::from_millis(25);
+/// Longest time for which one sample of the waiting requests stands, in case the clock jumps.
+const MAX_SAMPLE_INTERVAL_US: u64 = 3_000_000;
 /// Memory of a record.
 const RECORD_BYTES: usize = 1 << 10;
 /// Bytes from which lines go to the access log, or to the other nodes, before their batch has ended.
@@ -82,6 +95,8 @@ pub(crate) struct Ended {
     pub(crate) is_inference: bool,
     /// True if `prompt_tokens` comes from the response.
     pub(crate) has_usage: bool,
+    /// The part of the time before the response for which its engine reported no load, in microseconds.
+    pub(crate) unreported_us: u64,
 }
 
 /// A request record as it is published to peers.
@@ -101,6 +116,9 @@ pub struct Journal {
     state: Mutex<State>,
     comparisons: Comparisons,
     pub(crate) unanswered: UnansweredRequests,
+    pub(crate) held: HeldRequests,
+    waiting: Mutex<WaitingOnNodes>,
+    started_us: u64,
     pools: Arc<PoolRegistry>,
     router_metrics: Arc<RouterMetrics>,
     outbox: Outbox,
@@ -120,6 +138,9 @@ struct State {
     statistics: Statistics,
     failures: RecentFailures,
     metrics: RequestMetrics,
+    answer_times: AnswerTimes,
+    /// When the waiting requests were last counted.
+    sampled_us: u64,
     /// The newest first, each with whether it was for inference.
     latest: VecDeque<(Arc<RequestRecord>, bool)>,
     /// The second of the last batch, and the engines' counts of queried and found tokens then.
@@ -141,6 +162,8 @@ impl Journal {
             statistics: Statistics::new(now_s()),
             failures: RecentFailures::default(),
             metrics: RequestMetrics::default(),
+            answer_times: AnswerTimes::new(),
+            sampled_us: 0,
             latest: VecDeque::new(),
             read_s: 0,
             engine_counts: [0; 2],
@@ -151,6 +174,9 @@ impl Journal {
             queue: Mutex::default(),
             comparisons: Comparisons::new(outbox.clone()),
             unanswered: UnansweredRequests::default(),
+            held: HeldRequests::default(),
+            waiting: Mutex::default(),
+            started_us: now_us(),
             pools,
             state,
             router_metrics,
@@ -197,9 +223,15 @@ impl Journal {
         }
     }
 
+    /// Stores the numbers of another node's waiting requests. Returns `None` if the message is invalid.
+    pub(crate) fn hear_waiting(&self, json: &[u8]) -> Option<()> {
+        self.waiting.lock().hear(json)
+    }
+
     /// Summarizes a window of at most an hour. It takes up to some milliseconds.
     pub fn summary(&self, window: Duration) -> Summary {
-        self.state.lock().statistics.summary(now_s(), window.as_secs())
+        let waiting = self.waiting.lock().groups();
+        self.state.lock().statistics.summary(now_s(), window.as_secs(), &waiting)
     }
 
     /// One finding for each model whose requests currently fail, on any node.
@@ -207,10 +239,10 @@ impl Journal {
         self.state.lock().failures.failure_findings(now_s())
     }
 
-    /// One finding for each model whose requests have recently waited long on any node, or are overdue on this node.
+    /// One finding for each model whose requests wait long or have recently waited long, on any node.
     pub(crate) fn waits(&self) -> Vec<Finding> {
-        let overdue = self.unanswered.overdue(now_us());
-        self.state.lock().failures.wait_findings(now_s(), &overdue)
+        let waiting = self.waiting.lock().groups();
+        self.state.lock().failures.wait_findings(now_s(), &waiting)
     }
 
     /// The latest requests for inference, the newest first.
@@ -241,6 +273,7 @@ impl Journal {
     /// The encoder fails.
     pub fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         self.state.lock().metrics.encode(encoder)?;
+        self.waiting.lock().encode(encoder)?;
         let unwritten = self.config.access_log.as_ref().map_or(0, |log| log.writer().dropped_lines());
         let dropped = [([("by", "journal")], self.queue.lock().dropped), ([("by", "access_log")], unwritten)];
         counters(
@@ -261,7 +294,12 @@ impl Journal {
         let now_s = now_s();
         self.comparisons.watch_keys(state.latest.iter().map(|(record, _)| &**record));
         for lines in heard {
-            for entry in serde_json::Deserializer::from_slice(&lines).into_iter::<Entry>().map_while(Result::ok) {
+            for mut entry in serde_json::Deserializer::from_slice(&lines).into_iter::<Entry>().map_while(Result::ok) {
+                // Older nodes record no causes.
+                let queue_us = entry.record.queue_us;
+                if queue_us > 0 && entry.record.waits.total_us() == 0 {
+                    Arc::make_mut(&mut entry.record).waits.add(WaitCause::Unknown, queue_us);
+                }
                 if let Some(evidence) = &entry.evidence {
                     state.history.hear(&entry.record, evidence);
                 }
@@ -297,8 +335,24 @@ impl Journal {
         self.send(for_log, for_peers);
         state.latest.truncate(self.max_bytes / RECORD_BYTES);
         if state.read_s != now_s {
+            self.count_waiting(&mut state);
             state.begin_second(now_s, &self.router_metrics);
             self.comparisons.check_unanswered(now_us(), &self.unanswered);
+        }
+    }
+
+    /// Counts the waiting requests of this node, and publishes the counts.
+    fn count_waiting(&self, state: &mut State) {
+        let now_us = now_us();
+        let interval_us = now_us.saturating_sub(state.sampled_us).min(MAX_SAMPLE_INTERVAL_US);
+        state.sampled_us = now_us;
+        let node = Arc::clone(&self.config.node);
+        let mut counts = WaitingCounts { node, started_us: self.started_us, groups: Vec::new() };
+        self.held.count(&mut counts);
+        engine_waits::sample(now_us, interval_us, &self.unanswered, &state.answer_times, &mut counts);
+        let message = self.waiting.lock().set_own(counts);
+        if let Some(json) = message {
+            self.outbox.publish("", || Kind::Waiting(json));
         }
     }
 
@@ -343,6 +397,11 @@ impl State {
                 detail: "the prompt wasn't examined".to_owned(),
             });
         }
+        if ended.unreported_us > 0
+            && let Some(wait_us) = self.answer_times.wait_us(now_us(), record)
+        {
+            record.waits.add(WaitCause::EngineQueue, wait_us.min(ended.unreported_us));
+        }
         self.metrics.add(now_s, record, statistics::totals(record, estimates));
         estimates
     }
@@ -351,6 +410,7 @@ impl State {
         if let Some(estimates) = entry.estimates {
             self.statistics.add(now_s, &entry.record, estimates);
             self.failures.add(now_s, &entry.record);
+            self.answer_times.add(now_us(), &entry.record);
         }
         self.latest.push_front((entry.record, entry.estimates.is_some()));
     }

@@ -3,6 +3,7 @@
 use crate::pick::{Estimate, Policy};
 use crate::request::parse::api_of_path;
 use crate::request::prompt::Api;
+use crate::{WaitCause, Waits};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -10,8 +11,6 @@ use strum::IntoStaticStr;
 
 /// Maximum number of bytes of a text that a client has chosen.
 pub(crate) const MAX_TEXT_BYTES: usize = 128;
-/// The fixed cost of a request in an engine, as prompt tokens.
-const MIN_WORK_TOKENS: u32 = 256;
 /// The error of a request whose client left before its end.
 pub(crate) const CLIENT_CLOSED: &str = "client_closed";
 
@@ -97,6 +96,8 @@ pub struct RequestRecord {
     pub first_token_us: Option<u64>,
     /// Time from the arrival to the end.
     pub duration_us: u64,
+    /// The waits within `queue_us`, `retry_us` and `engine_us`. The waits at engines are estimates.
+    pub waits: Waits,
     /// Why prompt tokens were computed. Empty unless an engine has answered a prompt.
     pub computed: Vec<Computed>,
     /// The best candidates, the chosen one first. The access log leaves them out.
@@ -216,7 +217,8 @@ impl RequestRecord {
             (Ok(401 | 403), _) if self.key.is_some() => {
                 ("an engine refuses this node's key", "check --engine-key-file")
             }
-            (Ok(429), _) | (_, "busy" | "overloaded") => ("the engines are saturated", "add engines"),
+            (Ok(429), _) | (_, "busy") => ("the engines are saturated", "add engines"),
+            (_, "overloaded") => ("it timed out in the queue", self.longest_wait(true).0.fix()),
             (Ok(501), _) => return None,
             (Ok(500..), _) | (_, "engine_failed" | "incomplete_response") => ("an engine failed", "see its log"),
             (_, "engine_timeout") => ("an engine stopped responding", "see its log"),
@@ -258,23 +260,31 @@ impl RequestRecord {
     }
 
     /// Tokens of other prompts that were ahead of this one when its engine was chosen.
-    pub(super) fn queued_tokens(&self) -> u32 {
+    fn queued_tokens(&self) -> u32 {
         self.candidates.first().map_or(0, |chosen| chosen.queued_tokens)
     }
 
-    /// Estimate of the time that a stream waited behind other prompts: their share of the tokens before its first
-    /// token.
-    pub(super) fn behind_us(&self) -> u64 {
-        let queued = f64::from(self.queued_tokens());
-        let own = f64::from(self.computed_tokens().max(MIN_WORK_TOKENS));
-        let waited_us = self.engine_us as f64;
-        if self.first_token_us.is_some() { (waited_us * queued / (queued + own)) as u64 } else { 0 }
+    /// The cause and the time of the longest wait in prefixd, or else at an engine.
+    fn longest_wait(&self, is_in_prefixd: bool) -> (WaitCause, u64) {
+        let waits = self.waits.iter().filter(|(cause, _)| cause.is_in_prefixd() == is_in_prefixd);
+        waits.max_by_key(|(_, us)| *us).unwrap_or_default()
     }
 
-    /// One sentence on why the request failed, or on what took most of [`RequestRecord::wait_us`].
+    /// Describes the wait in prefixd.
+    fn queue_explanation(&self) -> String {
+        let time = format_us(self.queue_us);
+        let (cause, cause_us) = self.longest_wait(true);
+        let is_only_cause = cause_us == 0 || cause_us >= self.queue_us / 10 * 9;
+        let separator = if is_only_cause { "" } else { ", mostly" };
+        format!("The request waited {time}{separator} {}.", cause.description())
+    }
+
+    /// Says why the request failed, or what took most of [`RequestRecord::wait_us`].
     pub fn explanation(&self) -> String {
         if let Some(FailureCause { what, fix }) = self.failure_cause() {
-            return format!("The request failed because {what}: {fix}.");
+            let failure = format!("The request failed because {what}: {fix}.");
+            let was_only_queued = self.queue_us > 0 && self.attempts == 0;
+            return if was_only_queued { format!("{} {failure}", self.queue_explanation()) } else { failure };
         }
         let phases = [self.read_us, self.queue_us, self.choice_us, self.retry_us];
         let longest = phases.into_iter().fold(self.engine_us, u64::max);
@@ -283,7 +293,7 @@ impl RequestRecord {
             return format!("Reading the request took {time}.");
         }
         if longest == self.queue_us {
-            return format!("The request waited {time} for cache capacity.");
+            return self.queue_explanation();
         }
         if longest == self.choice_us {
             return format!("Tokenizing the prompt and choosing the engine took {time}.");
@@ -301,6 +311,11 @@ impl RequestRecord {
             let engines: Vec<&str> = self.failures.iter().map(|failure| &*failure.engine).collect();
             return format!("Failed attempts on {} took {time}.", engines.join(" and "));
         }
+        let (cause, waited_us) = self.longest_wait(false);
+        if waited_us > self.engine_us / 2 {
+            let waited = format_us(waited_us.min(self.engine_us));
+            return format!("The request waited about {waited} of {time} {}.", cause.description());
+        }
         let Some(largest) = self.computed.iter().max_by_key(|computed| computed.tokens) else {
             return format!("The request was at the engine for {time}.");
         };
@@ -316,13 +331,15 @@ impl RequestRecord {
             summary += &format!(", and pulled {} tokens from {source}", self.pulled_tokens);
         }
         let computed = self.computed_tokens();
-        let queued = self.queued_tokens();
-        if queued > computed {
-            return format!("{summary}: about {queued} tokens of other prompts were ahead of its {computed}.");
-        }
         let detail = if largest.detail.is_empty() { String::new() } else { format!(" ({})", largest.detail) };
         let cause = largest.cause.description();
-        format!("{summary}. It computed {computed} prompt tokens, of which {} were {cause}{detail}.", largest.tokens)
+        summary +=
+            &format!(". It computed {computed} prompt tokens, of which {} were {cause}{detail}.", largest.tokens);
+        let queued = self.queued_tokens();
+        if queued > computed {
+            summary += &format!(" About {queued} tokens of other prompts were ahead of them.");
+        }
+        summary
     }
 }
 

@@ -1,9 +1,11 @@
 //! Sums of the requests of the last hour, in intervals of this node's clock.
 
+use crate::WaitCause;
 use crate::journal::advice::advice;
 use crate::journal::history::Estimates;
 use crate::journal::record::{Cause, Pattern, RequestRecord};
-use crate::journal::summary::{CauseRow, Point, Row, Source, Summary, Totals};
+use crate::journal::summary::{CauseRow, Point, Row, Source, Summary, Totals, WaitRow};
+use crate::journal::waiting::Group;
 use hashbrown::HashMap;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -46,6 +48,7 @@ struct Tables {
     keys: HashMap<Arc<str>, Totals>,
     causes: [u64; Cause::ALL.len()],
     sources: HashMap<SourceKey, (u64, String)>,
+    waits: BTreeMap<WaitCause, WaitRow>,
     slowest: Vec<Arc<RequestRecord>>,
     failed: VecDeque<Arc<RequestRecord>>,
     engines_queried: u64,
@@ -97,6 +100,29 @@ impl Tables {
         }
     }
 
+    fn wait_row(&mut self, cause: WaitCause) -> &mut WaitRow {
+        self.waits.entry(cause).or_insert(WaitRow { cause, ..WaitRow::default() })
+    }
+
+    fn add_ended_waits(&mut self, cause: WaitCause, requests: u64, us: u64) {
+        let row = self.wait_row(cause);
+        row.ended_requests += requests;
+        row.ended_us = row.ended_us.saturating_add(us);
+    }
+
+    /// The waits of the ended requests, together with the requests that are `waiting`.
+    fn wait_rows(&mut self, waiting: &[Group]) -> Vec<WaitRow> {
+        for group in waiting {
+            let row = self.wait_row(group.cause);
+            row.waiting_requests += group.requests;
+            row.long_waits += group.long_waits;
+            row.longest_us = row.longest_us.max(group.longest_us);
+        }
+        let mut rows: Vec<WaitRow> = std::mem::take(&mut self.waits).into_values().collect();
+        rows.sort_by_key(|row| Reverse((row.waiting_requests, row.ended_us)));
+        rows
+    }
+
     fn add_if_slow(&mut self, record: &Arc<RequestRecord>) {
         let position = self.slowest.partition_point(|other| other.wait_us() >= record.wait_us());
         if position < MAX_SLOWEST {
@@ -124,6 +150,9 @@ impl Tables {
             let (sum, latest) = self.sources.entry(key.clone()).or_default();
             *sum += tokens;
             latest.clone_from(detail);
+        }
+        for row in later.waits.values() {
+            self.add_ended_waits(row.cause, row.ended_requests, row.ended_us);
         }
         for record in &later.slowest {
             self.add_if_slow(record);
@@ -188,6 +217,9 @@ impl Statistics {
         if estimates.has_late_system_message && estimates.unconfirmed > 0 {
             tables.add_source(source(None, None), estimates.unconfirmed, "");
         }
+        for (cause, us) in record.waits.iter() {
+            tables.add_ended_waits(cause, 1, us);
+        }
         let has_ended_in_upload = record.duration_us == record.read_us;
         if !has_ended_in_upload {
             tables.add_if_slow(record);
@@ -206,8 +238,8 @@ impl Statistics {
         self.tables.iter().rev().flat_map(|(_, tables)| tables.slowest.iter().chain(&tables.failed))
     }
 
-    /// Summarizes the intervals that overlap the last `seconds`.
-    pub(super) fn summary(&self, now_s: u64, seconds: u64) -> Summary {
+    /// Summarizes the intervals that overlap the last `seconds`, and the requests that are `waiting`.
+    pub(super) fn summary(&self, now_s: u64, seconds: u64, waiting: &[Group]) -> Summary {
         let from_s = now_s.saturating_sub(seconds) / TABLE_SECONDS * TABLE_SECONDS;
         let mut tables = Tables::default();
         for (_, interval) in self.tables.iter().filter(|(start_s, _)| *start_s >= from_s) {
@@ -237,6 +269,7 @@ impl Statistics {
         let sources = tables.sources_of(None);
         let suspected =
             CauseRow { cause: Cause::Unknown, tokens: sources.iter().map(|source| source.tokens).sum(), sources };
+        let waits = tables.wait_rows(waiting);
         let mut summary = Summary {
             seconds,
             totals: all.totals,
@@ -248,6 +281,7 @@ impl Statistics {
             engines: rows(tables.engines),
             keys: rows(tables.keys),
             causes,
+            waits,
             advice: None,
             slowest: tables.slowest,
             failed: tables.failed.into(),
@@ -271,8 +305,7 @@ pub(super) fn totals(record: &RequestRecord, estimates: Estimates) -> Totals {
         output_tokens: record.output_tokens.unwrap_or(0).into(),
         estimated_prompt_tokens: if record.is_prompt_estimated { prompt_tokens.into() } else { 0 },
         estimated_output_tokens: record.output_tokens.filter(|_| record.is_output_estimated).unwrap_or(0).into(),
-        first_token_us: record.first_token_us.unwrap_or(0),
-        behind_us: record.behind_us(),
+        waited_requests: u64::from(record.waits.total_us() > 0),
     }
 }
 

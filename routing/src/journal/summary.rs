@@ -1,6 +1,7 @@
 //! The requests of all nodes within a window of time, for the page, `prefixd top` and the doctor.
 
-use crate::journal::record::{Cause, Pattern, RequestRecord};
+use crate::WaitCause;
+use crate::journal::record::{Cause, Pattern, RequestRecord, format_us};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -29,6 +30,9 @@ pub struct Summary {
     pub keys: Vec<Row>,
     /// The causes that have computed tokens, the largest first.
     pub causes: Vec<CauseRow>,
+    /// The causes for which requests wait or have waited. The causes with the most waiting requests come first.
+    #[serde(default)]
+    pub waits: Vec<WaitRow>,
     /// The largest avoidable cause.
     pub advice: Option<Advice>,
     /// The requests with the longest [`RequestRecord::wait_us`], the slowest first.
@@ -64,10 +68,9 @@ pub struct Totals {
     /// The part of `output_tokens` that is estimated.
     #[serde(default)]
     pub estimated_output_tokens: u64,
-    /// Time that streams waited for their first token, in microseconds.
-    pub first_token_us: u64,
-    /// Estimate of the part of that time that they spent behind other prompts.
-    pub behind_us: u64,
+    /// Number of the requests that waited in prefixd or at an engine.
+    #[serde(default)]
+    pub waited_requests: u64,
 }
 
 /// One interval of a chart.
@@ -104,6 +107,37 @@ pub struct CauseRow {
     pub tokens: u64,
     /// The clients with most of them, the largest first; none for new tokens.
     pub sources: Vec<Source>,
+}
+
+/// The waits with one cause.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct WaitRow {
+    /// The cause.
+    pub cause: WaitCause,
+    /// Number of the requests that are waiting.
+    pub waiting_requests: u64,
+    /// Number of the waiting requests whose wait is already long.
+    pub long_waits: u64,
+    /// The longest time that a waiting request has waited so far, in microseconds.
+    pub longest_us: u64,
+    /// Number of the requests that have waited, and have ended within the window.
+    pub ended_requests: u64,
+    /// The sum of their waits, in microseconds.
+    pub ended_us: u64,
+}
+
+impl WaitRow {
+    /// The cause and the numbers, without a capital letter or a full stop.
+    pub fn description(&self) -> String {
+        let mut parts = Vec::new();
+        if self.waiting_requests > 0 {
+            parts.push(format!("{} now, for up to {}", self.waiting_requests, format_us(self.longest_us)));
+        }
+        if let Some(mean_us) = self.ended_us.checked_div(self.ended_requests) {
+            parts.push(format!("{} earlier, for {} on average", self.ended_requests, format_us(mean_us)));
+        }
+        format!("{}: {}", self.cause.description(), parts.join(", and "))
+    }
 }
 
 /// The tokens of a cause that come from one client.
@@ -144,7 +178,6 @@ impl AddAssign for Totals {
         self.output_tokens += more.output_tokens;
         self.estimated_prompt_tokens += more.estimated_prompt_tokens;
         self.estimated_output_tokens += more.estimated_output_tokens;
-        self.first_token_us += more.first_token_us;
-        self.behind_us += more.behind_us;
+        self.waited_requests += more.waited_requests;
     }
 }

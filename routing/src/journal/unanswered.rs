@@ -1,6 +1,9 @@
 //! The requests of this node that an engine has, but hasn't begun to answer. They have no record until they end.
 
-use parking_lot::Mutex;
+use crate::Waits;
+use crate::engines::pool::Replica;
+use crate::engines::tenant::Tenant;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -22,6 +25,44 @@ pub(crate) struct Unanswered {
     /// The longest time that its engine may need for the prompt.
     pub(crate) prefill_us: u64,
     pub(crate) is_stream: bool,
+    pub(crate) at_engine: AtEngine,
+}
+
+/// Where an unanswered request is, and how long it has waited. Times are in microseconds.
+#[derive(Clone, Default)]
+pub(crate) struct AtEngine {
+    /// The replica that has the request, and since when.
+    pub(super) replica: Option<(Arc<Tenant>, Arc<Replica>)>,
+    pub(super) since_us: u64,
+    /// True if the replica computes a separate prefill.
+    pub(super) is_prefill_step: bool,
+    /// True once the replica has reported an empty queue while it had the request.
+    pub(super) has_started: bool,
+    /// The earlier wait in prefixd.
+    pub(super) queue_us: u64,
+    /// The waits at the engines of all attempts.
+    pub(crate) waits: Waits,
+    /// Time for which the replica has reported no load.
+    pub(crate) unreported_us: u64,
+    /// The part of `unreported_us` that the request has probably waited. Its record gets a better estimate.
+    pub(super) guessed_us: u64,
+}
+
+impl AtEngine {
+    /// The whole wait so far.
+    pub(super) fn waited_us(&self) -> u64 {
+        self.queue_us + self.waits.total_us() + self.guessed_us
+    }
+}
+
+/// The delivery of a request to a replica.
+pub(crate) struct Destination {
+    pub(crate) tenant: Arc<Tenant>,
+    pub(crate) replica: Arc<Replica>,
+    /// True if the replica computes a separate prefill.
+    pub(crate) is_prefill_step: bool,
+    /// The time that the request has waited in prefixd, in microseconds.
+    pub(crate) queue_us: u64,
 }
 
 impl Unanswered {
@@ -29,7 +70,7 @@ impl Unanswered {
         now_us.saturating_sub(self.sent_us)
     }
 
-    fn is_overdue(&self, now_us: u64) -> bool {
+    pub(super) fn is_overdue(&self, now_us: u64) -> bool {
         let limit_us = if self.is_stream { OVERDUE_STREAM_US } else { OVERDUE_WHOLE_RESPONSE_US };
         self.wait_us(now_us) >= limit_us + self.prefill_us
     }
@@ -48,8 +89,24 @@ impl UnansweredRequests {
         number
     }
 
-    pub(crate) fn remove(&self, number: u64) {
-        self.0.lock().remove(&number);
+    /// Records that a request is sent to a replica.
+    pub(crate) fn set_destination(&self, now_us: u64, number: u64, destination: Destination) {
+        let mut requests = self.0.lock();
+        let Some(Unanswered { at_engine, .. }) = requests.get_mut(&number) else { return };
+        at_engine.replica = Some((destination.tenant, destination.replica));
+        at_engine.since_us = now_us;
+        at_engine.is_prefill_step = destination.is_prefill_step;
+        at_engine.has_started = false;
+        at_engine.queue_us = destination.queue_us;
+    }
+
+    pub(crate) fn remove(&self, number: u64) -> Option<Unanswered> {
+        self.0.lock().remove(&number)
+    }
+
+    /// All requests. The proxy can neither add nor remove a request while the guard exists.
+    pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Unanswered>> {
+        self.0.lock()
     }
 
     /// The requests that have waited longer than their prefills explain.

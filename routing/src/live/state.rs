@@ -99,6 +99,7 @@ impl LiveState {
             Kind::StoredResponse(response) => _ = tenant()?.responses.assign(&response.id, ClientId(response.client)),
             Kind::PredecessorRuns(_) => *self.predecessor_at.lock() = Some(Instant::now()),
             Kind::Journal(entries) => self.journal.hear(entries),
+            Kind::Waiting(json) => self.journal.hear_waiting(&json)?,
             Kind::Comparison(json) => self.journal.comparisons().hear(&json)?,
             Kind::Turn(turn) => self.identifier.hear_turn(&turn)?,
             Kind::Synced(_) | Kind::Choice(_) | Kind::Heartbeat(_) => return None,

@@ -1,6 +1,7 @@
 //! Converts between the types of the ledger and the messages of `live.proto`. A `read_` function returns `None` if a
 //! field is missing. The fields `engine` of these messages identify a replica.
 
+use crate::WaitCause;
 use crate::pick::{
     Assignment, Candidate, Choice, Claim, Estimate, HashedPrefix, History, IdleTime, OpenRequest, Order, Policy,
     PrefixKind, Progress, Pull, Request, RequestId, Reservation, Role, Session, Slots, Wait,
@@ -25,6 +26,7 @@ pub(super) fn choice(Choice { replica, prefill, uncached, pulls, waited_us }: Ch
         waited_us,
         retry_us: None,
         refused: false,
+        wait_cause: String::new(),
         estimates: Vec::new(),
     }
 }
@@ -39,12 +41,14 @@ pub(super) fn read_estimate(
     Estimate { replica: replica.into(), cached_tokens, queued_tokens, cost }
 }
 
-pub(super) fn wait(Wait { retry_us, waited_us, is_refused }: Wait) -> wire::Choice {
-    wire::Choice { retry_us: Some(retry_us), waited_us, refused: is_refused, ..wire::Choice::default() }
+pub(super) fn wait(Wait { retry_us, waited_us, is_refused, cause }: Wait) -> wire::Choice {
+    let wait_cause = cause.as_str().to_owned();
+    wire::Choice { retry_us: Some(retry_us), waited_us, refused: is_refused, wait_cause, ..wire::Choice::default() }
 }
 
 pub(super) fn read_wait(choice: &wire::Choice) -> Option<Wait> {
-    Some(Wait { retry_us: choice.retry_us?, waited_us: choice.waited_us, is_refused: choice.refused })
+    let cause = WaitCause::named(&choice.wait_cause);
+    Some(Wait { retry_us: choice.retry_us?, waited_us: choice.waited_us, is_refused: choice.refused, cause })
 }
 
 /// `position` converts one among the candidates that were sent to one among all.
@@ -399,6 +403,8 @@ mod tests {
         for one in [Tokenized(prefixes), Tracked, Untracked, FirstToken, Rejected, Failed, Ended] {
             assert_eq!(read_progress(progress(id, &one)), Some((id, one)));
         }
+        let one = Wait { retry_us: 1, waited_us: 2, is_refused: true, cause: WaitCause::PrefillTime };
+        assert_eq!(read_wait(&wait(one)), Some(one));
         let one = Choice { replica: 1, prefill: Some(0), uncached: 2, pulls: true, waited_us: 3 };
         assert_eq!(read_choice(&choice(one), Some), Some(one));
         assert_eq!(read_choice(&choice(one), |at| [5].get(at).copied()), None, "a position that wasn't sent");

@@ -328,6 +328,11 @@ impl Capacity {
         self.reading.map_or(0, |reading| reading.blocked_requests)
     }
 
+    /// The latest load report, unless it is too old or describes only one of several engines.
+    pub(super) fn current_report(&self, now_us: u64) -> Option<LoadReport> {
+        self.report.filter(|report| report.is_valid(now_us) && !self.has_several_engines(now_us))
+    }
+
     /// Records a new load report.
     pub(super) fn report(&mut self, report: LoadReport) {
         self.untracked_answers = (report.requests() - self.most_tracked).max(0.0);

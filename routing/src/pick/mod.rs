@@ -45,6 +45,7 @@ pub use input::{
 pub use ledger::choice::{Choice, Estimate};
 pub use ledger::demand::Demand;
 pub(crate) use ledger::demand::Member;
+pub(crate) use ledger::occupancy::EngineQueue;
 pub use ledger::occupancy::Occupancy;
 pub use ledger::snapshot::OpenRequest;
 pub use ledger::{Ledger, Work};

@@ -3,6 +3,7 @@
 //! A waiting request stays on its origin node, which polls the owner. The queue stores only the order of the requests,
 //! so a new owner can rebuild it from the next polls. An entry expires when its origin stops polling.
 
+use crate::WaitCause;
 use crate::pick::input::{Candidate, Claim, Role};
 use hashbrown::HashMap;
 use std::sync::Arc;
@@ -30,6 +31,8 @@ pub struct Wait {
     pub waited_us: u64,
     /// True if the request is beyond its [`Claim::max_ahead`]. It then has no position in the queue, and must not poll.
     pub is_refused: bool,
+    /// Why the request must wait.
+    pub cause: WaitCause,
 }
 
 /// Why a request waits.
@@ -39,8 +42,21 @@ pub(super) enum Obstacle {
     Cache,
     /// The replicas have all the work that they can start, and another key may be owed the next turn.
     Backlog,
+    /// The same for the prefill replicas, while the other replicas have room.
+    PrefillBacklog,
     /// A shorter prompt would wait behind the request's `tokens` uncached tokens on its chosen replica.
     Prefill { replica: Arc<str>, tokens: f64 },
+}
+
+impl Obstacle {
+    fn cause(&self) -> WaitCause {
+        match self {
+            Self::Cache => WaitCause::Cache,
+            Self::Backlog => WaitCause::Backlog,
+            Self::PrefillBacklog => WaitCause::PrefillBacklog,
+            Self::Prefill { .. } => WaitCause::PrefillTime,
+        }
+    }
 }
 
 /// A request in the queue, or a request that may have to join it.
@@ -176,14 +192,15 @@ impl Queue {
     pub(super) fn insert(&mut self, now_us: u64, waiting: Waiting, retry_us: u64) -> Wait {
         let retry_us = retry_us.clamp(MIN_RETRY_US, MAX_RETRY_US);
         let waited_us = now_us - waiting.since_us;
+        let cause = waiting.obstacle.cause();
         if self.is_full_for(&waiting) {
-            return Wait { retry_us, waited_us, is_refused: true };
+            return Wait { retry_us, waited_us, is_refused: true, cause };
         }
         self.0.insert(waiting.digest, Waiting { due_us: now_us + retry_us, ..waiting });
         if self.0.len() > MAX_WAITING {
             self.remove_newest_of_largest_client();
         }
-        Wait { retry_us, waited_us, is_refused: false }
+        Wait { retry_us, waited_us, is_refused: false, cause }
     }
 
     /// Removes a request. Returns the time that it has waited, according to its origin or to this queue,

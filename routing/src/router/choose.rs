@@ -21,7 +21,7 @@ use crate::router::selection::Selection;
 use crate::router::serving::{may_serve, serving};
 use crate::router::steps::{allows_pull, check_second_engine, set_effective_roles};
 use crate::router::waiting::{NoRoute, claim_of_size};
-use crate::{Freshness, Reason};
+use crate::{Freshness, Reason, WaitCause};
 use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_kinds::Kind;
 use prefixd_net::environment;
@@ -116,6 +116,8 @@ impl Router {
         }
         self.metrics.waits.inc();
         let _in_queue = InFlight::new(&self.metrics.waiting);
+        let waits = request.frontend.notes().map(|notes| &notes.waits);
+        let mut held = self.journal.held.add(&resolved.model, wait.cause, waits);
         loop {
             resolved.release_text();
             // The owner may have known the request for longer than this node.
@@ -140,6 +142,7 @@ impl Router {
                 Ok(route) => Ok(route),
                 Err(NoRoute::Because(reason)) => Err(reason),
                 Err(NoRoute::Wait(next)) => {
+                    held.set_cause(next.cause);
                     wait = next;
                     continue;
                 }
@@ -165,7 +168,9 @@ impl Router {
                     if round.waited >= MAX_START_WAIT {
                         return Err(Reason::NoHealthyEngine.into());
                     }
-                    return Err(NoRoute::Wait(Wait { retry_us: START_POLL_US, waited_us: 0, is_refused: false }));
+                    let cause = WaitCause::NoEngine;
+                    let wait = Wait { retry_us: START_POLL_US, waited_us: 0, is_refused: false, cause };
+                    return Err(NoRoute::Wait(wait));
                 }
                 Box::pin(self.last_resort(resolved, self.unless_starting(reason), round)).await
             }

@@ -1,11 +1,12 @@
 //! The settings of the queue, and the claim with which a request asks [`crate::pick`] for admission.
 
-use crate::Reason;
 use crate::engines::client_keys::Validity;
 use crate::engines::engine::Engine;
 use crate::pick::{Claim, HashedPrefix, Policy, Wait};
 use crate::request::prompt::{Checkpoint, Digests};
+use crate::{Reason, Waits};
 use axum::http::{HeaderMap, HeaderName};
+use parking_lot::Mutex;
 use prefixd_kinds::instructions::PRIORITY_HEADER;
 use prefixd_net::keys::{ClientId, Key};
 use std::collections::BTreeMap;
@@ -154,6 +155,8 @@ pub(crate) struct Notes {
     pub(crate) stream: Arc<OnceLock<Option<bool>>>,
     /// When the request entered the queue, if it did in its current phase.
     pub(crate) queued_at: OnceLock<Instant>,
+    /// The time that the request has spent in the queue.
+    pub(crate) waits: Mutex<Waits>,
     /// Set if the engines will probably reject the waiting request.
     pub(crate) likely_rejection: OnceLock<LikelyRejection>,
 }

@@ -52,6 +52,10 @@ fn fields(record: &RequestRecord) -> String {
         count(record.output_tokens, record.is_output_estimated)
     );
     line("tokens", tokens);
+    for (cause, us) in record.waits.iter() {
+        let about = if cause.is_in_prefixd() { "" } else { "about " };
+        line("waited", format!("{about}{} {}", format_us(us), cause.description()));
+    }
     for computed in &record.computed {
         let separator = if computed.detail.is_empty() { "" } else { ": " };
         line("computed", format!("{} {}{separator}{}", computed.tokens, computed.cause.description(), computed.detail));
@@ -63,7 +67,7 @@ fn timeline(record: &RequestRecord) -> String {
     let mut rows = vec![["phase", "time"].map(str::to_owned)];
     for (phase, us) in [
         ("reading the request", record.read_us),
-        ("waiting for admission", record.queue_us),
+        ("waiting in the queue", record.queue_us),
         ("choosing the engine", record.choice_us),
         ("failed attempts", record.retry_us),
         ("separate prefill", record.prefill_us),

@@ -15,7 +15,9 @@ const FEW_TOKENS: f64 = 1_000.0;
 
 /// Judges the recent requests to the proxies, whose misses have known causes, and else the nodes' metrics.
 pub(super) fn check(pages: &[MetricsPage], model: &str, recent: Option<&Summary>) -> Outcome {
-    let Some(recent) = recent else { return check_metrics(pages, model) };
+    let Some(recent) = recent.filter(|recent| recent.totals.prompt_tokens > 0) else {
+        return check_metrics(pages, model);
+    };
     let totals = recent.totals;
     let percent = |tokens: u64| 100.0 * tokens as f64 / totals.prompt_tokens as f64;
     let state = if totals.unconfirmed_tokens > 0 { "predicted to be cached (unconfirmed)" } else { "cached" };

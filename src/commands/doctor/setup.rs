@@ -236,11 +236,10 @@ impl Setup {
         self.ports.iter().any(|ports| ports.proxy.is_some())
     }
 
-    /// The recent requests to the proxies of all nodes, if a node port answers and they had prompts.
+    /// The recent requests to the proxies of all nodes, if a node port answers.
     pub(super) async fn recent_requests(&self) -> Option<Summary> {
         let response = self.admin.clone()?.read_journal(ReadJournalRequest::default()).await.ok()?;
-        let summary: Summary = serde_json::from_str(&response.get_ref().document).ok()?;
-        (summary.totals.prompt_tokens > 0).then_some(summary)
+        serde_json::from_str(&response.get_ref().document).ok()
     }
 
     /// Client of a node that answers.

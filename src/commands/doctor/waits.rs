@@ -1,13 +1,21 @@
-//! Says how long requests waited behind other prompts.
+//! Says how many requests wait, for how long, and why.
 
-use super::report::Outcome;
-use prefixd_routing::journal::Summary;
+use super::report::{Outcome, Problem};
+use prefixd_routing::journal::{Summary, WaitRow};
+use prefixd_server::advice::summary::sentence;
 
-/// Describes the recent streams at the proxies.
+/// Describes the waits of the current and the recent requests at all nodes. Warns while a wait is long.
 pub(super) fn check(recent: Option<&Summary>) -> Outcome {
-    let Some(totals) = recent.map(|recent| recent.totals).filter(|totals| totals.first_token_us > 0) else {
-        return Outcome::Skipped("no stream was seen in the last 5 minutes".to_owned());
+    let Some(recent) = recent.filter(|recent| recent.totals.requests > 0 || !recent.waits.is_empty()) else {
+        return Outcome::Skipped("no request was seen in the last 5 minutes".to_owned());
     };
-    let percent = 100.0 * totals.behind_us as f64 / totals.first_token_us as f64;
-    Outcome::Ok(format!("about {percent:.0}% of the time to the first token was spent behind other prompts"))
+    if recent.waits.is_empty() {
+        return Outcome::Ok("no wait was seen in the last 5 minutes".to_owned());
+    }
+    let causes: Vec<String> = recent.waits.iter().map(WaitRow::description).collect();
+    let text = format!("requests waited {}", causes.join("; "));
+    match recent.waits.iter().filter(|row| row.long_waits > 0).max_by_key(|row| row.long_waits) {
+        Some(row) => Outcome::Warning(Problem::new(text, sentence(row.cause.fix()))),
+        None => Outcome::Ok(text),
+    }
 }

@@ -10,7 +10,7 @@ use prefixd_server::overview::{EngineRow, NodeUsage};
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Most keys, requests and events that are shown.
+/// Most keys, causes of waits, requests and events that are shown.
 const MAX_ROWS: usize = 3;
 
 /// Rows of the nodes, with a header.
@@ -101,7 +101,7 @@ pub(super) fn traffic(overview: &RouterOverview) -> String {
     let requests = &overview.requests;
     let totals = requests.totals;
     if totals.requests == 0 {
-        return format!("{}{}\n", index(overview), lookups(overview));
+        return format!("{}{}\n{}", index(overview), lookups(overview), waiting(overview));
     }
     let of_prompts = |tokens| share(tokens, totals.prompt_tokens);
     let median = known(requests.wait_p50_us.map(format_us));
@@ -116,6 +116,7 @@ pub(super) fn traffic(overview: &RouterOverview) -> String {
     }
     [
         line("requests", &format!("{} in the last 5 minutes, {} failed", totals.requests, totals.errors)),
+        waiting(overview),
         line("first token", &format!("median {median}, p95 {}", known(requests.wait_p95_us.map(format_us)))),
         line("cached", &format!("{cached}; with round-robin an estimated {}", of_prompts(totals.round_robin_tokens))),
         line("computed", &causes.join(", ")),
@@ -124,9 +125,24 @@ pub(super) fn traffic(overview: &RouterOverview) -> String {
     .concat()
 }
 
-/// Lines on the advice, the slowest requests and the latest events.
+/// A line with the numbers of the requests that wait on all nodes; empty if none has waited recently.
+fn waiting(overview: &RouterOverview) -> String {
+    let rows = &overview.requests.waits;
+    if rows.is_empty() {
+        return String::new();
+    }
+    let count = |is_in_prefixd: bool| -> u64 {
+        rows.iter().filter(|row| row.cause.is_in_prefixd() == is_in_prefixd).map(|row| row.waiting_requests).sum()
+    };
+    line("waiting now", &format!("{} in prefixd, about {} at the engines", count(true), count(false)))
+}
+
+/// Lines on the causes of waits, the advice, the slowest requests and the latest events.
 pub(super) fn details(overview: &RouterOverview) -> String {
     let mut text = String::new();
+    for row in overview.requests.waits.iter().take(MAX_ROWS) {
+        text += &line("waits", &row.description());
+    }
     if let Some(advice) = &overview.requests.advice {
         text += &line("advice", &format!("{}: {}", advice.finding, advice.remedy));
     }

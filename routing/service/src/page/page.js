@@ -10,7 +10,7 @@ for (const section of [...sections.content.children]) {
   $(section.dataset.before).before(section);
 }
 // This module needs the sections when it is loaded.
-const { errorCell, openRequest, showRequests } = await import("./requests.js");
+const { errorCell, heldRequests, openRequest, showRequests } = await import("./requests.js");
 
 const REQUEST_COLUMNS = [
   { name: "Requests", isNumber: true, key: (engine) => engine.requests, cell: (engine) => compact.format(engine.requests) },
@@ -40,6 +40,12 @@ export function engineColumns(overview, indexColumns) {
 export function engineRows(overview) {
   const sums = new Map(overview.requests.engines.map(({ name, totals }) => [name, totals]));
   return overview.engines.map((engine) => ({ requests: 0, errors: 0, ...sums.get(engine.engine), ...engine }));
+}
+
+/** A sentence for the summary of the engines, whose queues lack the requests that the nodes hold. */
+export function engineNote(overview) {
+  const held = heldRequests(overview.requests);
+  return held ? ` Waiting in prefixd: ${compact.format(held)}.` : "";
 }
 
 /** True if clients use the proxy, and no gateway makes lookups. */

@@ -17,6 +17,22 @@ const CAUSES = {
   unknown: "Evicted or changed by the chat template",
 };
 
+const WAITS_IN_PREFIXD = {
+  backlog: "In prefixd, for a busy engine",
+  prefill_backlog: "In prefixd, for a busy prefill engine",
+  prefill_time: "In prefixd, for prefill time",
+  cache: "In prefixd, for cache capacity",
+  no_engine: "In prefixd, for an engine to start",
+  unknown: "In prefixd",
+};
+
+const WAITS = {
+  ...WAITS_IN_PREFIXD,
+  engine_queue: "In an engine's queue",
+  prefill_engine_queue: "In a prefill engine's queue",
+  stalled_engine: "On an engine that made no progress",
+};
+
 const PHASES = {
   read_us: "Reading the request",
   queue_us: "Waiting in the queue",
@@ -50,16 +66,21 @@ const span = (text) => element("span", {}, text);
 
 export const errorCell = ({ errors }) => (errors ? { text: compact.format(errors), state: "bad" } : "0");
 
+const waitingRequests = (rows) => rows.reduce((sum, row) => sum + row.waiting_requests, 0);
+
+/** The number of requests that wait in the queues of all nodes. */
+export const heldRequests = ({ waits }) => waitingRequests(waits.filter((row) => row.cause in WAITS_IN_PREFIXD));
+
 function showFigure(id, figure, ...note) {
   update(id, element("p", { className: "figure" }, figure), element("p", { className: "muted" }, ...note));
 }
 
-function showFigures({ seconds, totals, wait_p50_us, wait_p95_us, engines_found, engines_queried }) {
+function showFigures({ seconds, totals, wait_p50_us, wait_p95_us, waits, engines_found, engines_queried }) {
   const link = element("button", { type: "button", className: "link failed" }, `${compact.format(totals.errors)} failed`);
   const failed = totals.errors ? link : "none failed";
   showFigure("count", compact.format(totals.requests), `in ${duration(seconds)}, `, failed);
-  const behind = totals.first_token_us ? `; about ${percent(totals.behind_us / totals.first_token_us)} of the wait was behind other prompts` : "";
-  showFigure("wait", known(wait_p50_us, latency), `median; 95% within ${known(wait_p95_us, latency)}${behind}`);
+  const waiting = waitingRequests(waits) ? `; ${whole(waitingRequests(waits))} waiting now` : "";
+  showFigure("wait", known(wait_p50_us, latency), `median; 95% within ${known(wait_p95_us, latency)}${waiting}`);
   let note = `of ${plural(totals.prompt_tokens, "prompt token")}`;
   if (totals.unconfirmed_tokens) note += engines_queried ? ", predicted" : ", an unconfirmed prediction";
   if (totals.unconfirmed_tokens && engines_queried) note += `; the engines found ${percent(engines_found / engines_queried)}`;
@@ -141,6 +162,14 @@ const KEY_COLUMNS = [
   { name: "Output", isNumber: true, cell: ({ totals }) => tokenCount(totals.output_tokens, totals.estimated_output_tokens) },
 ];
 
+const WAIT_COLUMNS = [
+  { name: "Wait", cell: ({ cause }) => WAITS[cause] ?? cause },
+  { name: "Waiting now", isNumber: true, cell: (row) => ({ text: whole(row.waiting_requests), state: row.long_waits ? "warning" : "" }) },
+  { name: "Longest so far", isNumber: true, cell: (row) => (row.waiting_requests ? latency(row.longest_us) : "–") },
+  { name: "Earlier requests", isNumber: true, cell: (row) => compact.format(row.ended_requests) },
+  { name: "Their mean wait", isNumber: true, cell: (row) => known(share(row.ended_us, row.ended_requests), latency) },
+];
+
 function statusCell({ status, error }) {
   if (error === "client_closed") return { text: "client left", state: "warning" };
   return { text: known(status, String), state: error ? "bad" : "ok", note: error === String(status) ? "" : error };
@@ -164,6 +193,8 @@ function showList() {
 
 export function showRequests(received) {
   overview = received;
+  $("waits-card").hidden = !overview.requests.waits.length;
+  fill($("waits"), WAIT_COLUMNS, overview.requests.waits);
   for (const part of document.querySelectorAll(".proxied")) part.hidden = !overview.latest.length;
   if (!overview.latest.length) return;
   showFigures(overview.requests);
@@ -217,6 +248,7 @@ function facts(request) {
     ["Routing", request.routing],
     ["Reason", request.reason],
     ["Failed on", request.failures?.map(({ engine, status }) => `${engine} (${status ?? "no response"})`).join("\n")],
+    ["Waited", Object.entries(request.waits ?? {}).map(([cause, us]) => `${WAITS[cause] ?? cause}: ${latency(us)}`).join("\n")],
     ["Tokens", kinds.map((kind) => `${whole(request[`${kind}_tokens`])} ${kind}`).join(", ")],
     ["Computed", request.computed?.map(computed).join("\n")],
   ];

@@ -85,6 +85,7 @@ impl Exchange {
             self.publish_failure(&delivery);
         }
         ticket.begin_decode(&route.replica.engine);
+        self.recorder.begin_last_step(route);
         Ok(prefilled)
     }
 

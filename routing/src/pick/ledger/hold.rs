@@ -140,7 +140,7 @@ impl Ledger {
         if request.claim.waited_us == 0 {
             pool.arrivals.add(now_us, 1.0);
         }
-        if hold.obstacle == Obstacle::Backlog {
+        if matches!(hold.obstacle, Obstacle::Backlog | Obstacle::PrefillBacklog) {
             pool.keys.wait(now_us, request.claim.client, entry.own_ahead);
         }
         entry.obstacle = hold.obstacle;
@@ -237,14 +237,16 @@ impl Ledger {
         }
         // A replica that is short of work takes any request, because the requests ahead may poll too late for it.
         let free_answers = if free.is_any_short_of_work { f64::INFINITY } else { free.answers.iter().sum() };
-        let missing_places = ahead.len() as f64 + 1.0 - free_answers.min(self.free_prefills(poll));
+        let free_prefills = self.free_prefills(poll);
+        let missing_places = ahead.len() as f64 + 1.0 - free_answers.min(free_prefills);
         if missing_places > 0.0 {
             // The next poll is due after half of the expected wait.
             let position_us = (1e6 / free.request_rate).min(POSITION_US as f64);
             let half_wait_us = (missing_places * position_us / 2.0) as u64;
             // At the start of a burst, the rate doesn't show yet how fast the queue moves.
             let retry_us = half_wait_us.min(poll.request.claim.waited_us.saturating_add(FIRST_RETRY_US));
-            return Err(Hold { obstacle: Obstacle::Backlog, retry_us });
+            let obstacle = if free_prefills < free_answers { Obstacle::PrefillBacklog } else { Obstacle::Backlog };
+            return Err(Hold { obstacle, retry_us });
         }
         if pool.keys.has_any_backlog(poll.now_us) {
             poll.prefer(|position| free.answers[position] > 0.0);

@@ -75,8 +75,9 @@ function showEngines() {
   const sum = (field) => compact.format(engines.reduce((total, engine) => total + (engine[field] ?? 0), 0));
   const unlisted = count > engines.length ? `, of which ${engines.length} are listed` : "";
   const isLoadKnown = engines.some((engine) => engine.running !== null);
-  const load = isLoadKnown ? ` Requests: ${sum("running")} running, ${sum("waiting")} waiting.` : "";
-  $("engines-summary").textContent = engines.length ? `${active} of ${count} active${unlisted}.${load}` : "None yet";
+  const load = isLoadKnown ? ` Requests in the engines: ${sum("running")} running, ${sum("waiting")} waiting.` : "";
+  const note = extension?.engineNote(overview) ?? "";
+  $("engines-summary").textContent = engines.length ? `${active} of ${count} active${unlisted}.${load}${note}` : "None yet";
   $("explain").hidden = !engines.some((engine) => engine.hash_scheme) || Boolean(extension?.hasOnlyOwnTraffic(overview));
   const words = $("filter").value.toLowerCase().split(/\s+/);
   const text = (engine) => [engine.replica, engine.model, engine.tenant, engine.address, engine.role, engine.state, stateCell(engine).text].join(" ").toLowerCase();

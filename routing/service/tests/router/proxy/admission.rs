@@ -103,6 +103,8 @@ async fn the_proxy_holds_a_conversation_until_there_is_room() {
     let (mut site, running) = start_full(&[]).await;
     let (leaves, stays) = (send(&site, 2, 50_000), send(&site, 3, 50_000));
     wait_until("two wait", async || site.server.metric(WAITING).await == Some(2.0)).await;
+    let for_cache = r#"prefixd_waiting_requests{cause="cache"}"#;
+    wait_until("both are counted with their cause", async || site.server.metric(for_cache).await == Some(2.0)).await;
     let small = send(&site, 4, 1_000);
     assert_eq!(site.answer_all(small, StatusCode::OK).await.status(), StatusCode::OK);
     leaves.abort();

@@ -1,4 +1,5 @@
-//! Names the largest avoidable cause of computed tokens, its clients, and the remedy.
+//! Names the largest avoidable cause of computed tokens, its clients, and the remedy. A cause is left out if its remedy
+//! would change nothing.
 
 use crate::journal::record::{Cause, Pattern};
 use crate::journal::summary::{Advice, CauseRow, Source, Summary};
@@ -6,15 +7,21 @@ use crate::journal::summary::{Advice, CauseRow, Source, Summary};
 /// A cause is worth a warning from this share of the prompt tokens on, and from this number.
 const NOTABLE_SHARE: f64 = 0.15;
 const NOTABLE_TOKENS: u64 = 20_000;
+/// Share of the prompt tokens below which avoiding a cause gains too little for any advice.
+const MIN_SHARE: f64 = 0.05;
+/// Share of the requests that must have waited before further engines are advised for busy engines.
+const MIN_WAITED_SHARE: f64 = 0.05;
 /// Maximum number of clients that are named.
 const MAX_CLIENTS: usize = 3;
 
-/// `suspected` has the unconfirmed tokens of the turns that have added a system message.
-pub(super) fn advice(summary: &Summary, suspected: &CauseRow) -> Option<Advice> {
+/// `suspected` has the unconfirmed tokens of the turns that have added a system message. `was_compared` is true if a
+/// comparison of policies ran within the window.
+pub(super) fn advice(summary: &Summary, suspected: &CauseRow, was_compared: bool) -> Option<Advice> {
     let totals = summary.totals;
     let share = |tokens: u64| tokens as f64 / totals.prompt_tokens.max(1) as f64;
     let is_notable = |tokens| tokens >= NOTABLE_TOKENS && share(tokens) >= NOTABLE_SHARE;
-    let largest = summary.causes.iter().find(|row| row.cause != Cause::New);
+    let mut causes = summary.causes.iter().filter(|row| share(row.tokens) >= MIN_SHARE);
+    let largest = causes.find(|row| has_remedy(row, summary, was_compared));
     let missing = missing_tokens(summary).min(suspected.tokens);
     if is_notable(missing) && largest.is_none_or(|row| row.tokens < missing) {
         let finding = format!(
@@ -35,12 +42,29 @@ pub(super) fn advice(summary: &Summary, suspected: &CauseRow) -> Option<Advice> 
     }
     let mut remedy = remedy(*cause, sources.first().and_then(|source| source.pattern)).to_owned();
     if *cause == Cause::Evicted {
-        remedy += &format!(
-            "; twice the cache would have saved about {:.0}% of the prompt tokens",
-            100.0 * share(totals.saved_by_twice_the_cache)
-        );
+        let saved = share(totals.saved_by_twice_the_cache);
+        if saved >= MIN_SHARE {
+            remedy += &format!("; twice the cache would have saved about {:.0}% of the prompt tokens", 100.0 * saved);
+        } else {
+            remedy = "unless the engines have restarted, add an offload tier of several times their caches".to_owned();
+        }
     }
     Some(Advice { finding, remedy, is_notable: is_notable(*tokens) })
+}
+
+/// True if the operator or a client can avoid the tokens of a cause.
+fn has_remedy(row: &CauseRow, summary: &Summary, was_compared: bool) -> bool {
+    let totals = summary.totals;
+    match (row.cause, row.sources.first().and_then(|source| source.pattern)) {
+        (Cause::New, _) => false,
+        // A comparison uses another policy on purpose.
+        (Cause::OtherEngine, None) => !was_compared,
+        // The router also copies a prefix to spread a light load, which it would do with any number of engines.
+        (Cause::OtherEngine, Some(Pattern::Busy)) => {
+            totals.waited_requests as f64 >= MIN_WAITED_SHARE * totals.requests as f64
+        }
+        _ => true,
+    }
 }
 
 /// Tokens assumed to be cached in excess of the hit rate in the engines' metrics.
@@ -89,6 +113,34 @@ fn remedy(cause: Cause, pattern: Option<Pattern>) -> &'static str {
         (Cause::TemplateChange, _) => "use a chat template that renders earlier messages the same way in every turn",
         (Cause::Unknown | Cause::New, _) => {
             "check the size of the engines' caches; only KV cache events show the exact cause"
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::journal::summary::Totals;
+
+    #[test]
+    fn a_remedy_that_would_change_nothing_is_not_advised() {
+        let busy = Some(Pattern::Busy);
+        for (cause, pattern, tokens, waited_requests, was_compared, is_advised) in [
+            (Cause::OtherEngine, busy, 500, 50, false, true),
+            (Cause::OtherEngine, busy, 500, 0, false, false),
+            (Cause::OtherEngine, None, 500, 0, false, true),
+            (Cause::OtherEngine, None, 500, 0, true, false),
+            (Cause::ClientChange, None, 500, 0, true, true),
+            (Cause::ClientChange, None, 5, 0, false, false),
+        ] {
+            let source = Source { key: None, user_agent: None, pattern, tokens, detail: String::new() };
+            let summary = Summary {
+                totals: Totals { requests: 100, waited_requests, prompt_tokens: 1_000, ..Totals::default() },
+                causes: vec![CauseRow { cause, tokens, sources: vec![source] }],
+                ..Summary::default()
+            };
+            let suspected = CauseRow { cause: Cause::Unknown, tokens: 0, sources: Vec::new() };
+            assert_eq!(advice(&summary, &suspected, was_compared).is_some(), is_advised, "{summary:?}");
         }
     }
 }

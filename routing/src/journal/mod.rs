@@ -231,7 +231,8 @@ impl Journal {
     /// Summarizes a window of at most an hour. It takes up to some milliseconds.
     pub fn summary(&self, window: Duration) -> Summary {
         let waiting = self.waiting.lock().groups();
-        self.state.lock().statistics.summary(now_s(), window.as_secs(), &waiting)
+        let compared_until_s = self.comparisons.plan().map(|plan| plan.end_us / 1_000_000);
+        self.state.lock().statistics.summary(now_s(), window.as_secs(), &waiting, compared_until_s)
     }
 
     /// One finding for each model whose requests currently fail, on any node.

@@ -239,7 +239,14 @@ impl Statistics {
     }
 
     /// Summarizes the intervals that overlap the last `seconds`, and the requests that are `waiting`.
-    pub(super) fn summary(&self, now_s: u64, seconds: u64, waiting: &[Group]) -> Summary {
+    /// `compared_until_s` is the end of the latest comparison of policies.
+    pub(super) fn summary(
+        &self,
+        now_s: u64,
+        seconds: u64,
+        waiting: &[Group],
+        compared_until_s: Option<u64>,
+    ) -> Summary {
         let from_s = now_s.saturating_sub(seconds) / TABLE_SECONDS * TABLE_SECONDS;
         let mut tables = Tables::default();
         for (_, interval) in self.tables.iter().filter(|(start_s, _)| *start_s >= from_s) {
@@ -286,7 +293,8 @@ impl Statistics {
             slowest: tables.slowest,
             failed: tables.failed.into(),
         };
-        summary.advice = advice(&summary, &suspected);
+        let was_compared = compared_until_s.is_some_and(|end_s| end_s >= from_s);
+        summary.advice = advice(&summary, &suspected, was_compared);
         summary
     }
 }

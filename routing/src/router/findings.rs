@@ -90,7 +90,13 @@ impl Router {
         let counts = self.recent.lock().counts();
         // Listed engines work without events, and every first turn then has this reason.
         let has_listed_engines = self.pools.tenants().iter().any(|tenant| !tenant.pools().defined.is_empty());
-        let is_expected = |reason| has_listed_engines && reason == Reason::NoCacheReports;
+        // A simple policy would use neither reports nor token ids.
+        let is_cache_ignored = self.admission().has_only_simple_policies();
+        let is_expected = |reason| match reason {
+            Reason::NoCacheReports => has_listed_engines || is_cache_ignored,
+            Reason::UnknownTokens => is_cache_ignored,
+            _ => false,
+        };
         let with_problem = || {
             let unexpected = Reason::ALL.into_iter().zip(counts).filter(|(reason, _)| !is_expected(*reason));
             unexpected.filter_map(|(reason, count)| Some((count, reason.problem()?, reason)))

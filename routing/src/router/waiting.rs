@@ -58,6 +58,11 @@ impl AdmissionConfig {
         self.policies.get(pool).or(self.policies.get(ALL_POOLS)).copied().unwrap_or_default()
     }
 
+    /// True if no pool is routed by its caches.
+    pub(super) fn has_only_simple_policies(&self) -> bool {
+        self.policies.contains_key(ALL_POOLS) && self.policies.values().all(|policy| policy.is_simple())
+    }
+
     /// The client of a request, by a function that returns the value of a header.
     pub(crate) fn client<'h>(&self, header: impl Fn(&str) -> Option<&'h str>) -> Client {
         let id = ClientId::of_headers(header("authorization"), header("x-api-key"));

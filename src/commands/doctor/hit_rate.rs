@@ -104,7 +104,8 @@ fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
         Some(problem) => Outcome::Warning(Problem::new(format!("{text}; {}", problem.what), problem.cure)),
         None if best - found > asked * NOTABLE_SHARE => Outcome::Warning(Problem::new(
             format!("{text}, but {} on another one", percent(best)),
-            "The engines that had the prefix were too busy. Add engines or enlarge their KV caches.",
+            "The engines that had the prefix had more work, or the pool uses a simple --routing policy. More engines \
+             help only if requests wait.",
         )),
         None if found < asked * NOTABLE_SHARE => Outcome::Warning(Problem::new(
             format!("{text}; the remaining tokens were not cached on any engine"),

@@ -3,6 +3,7 @@
 use crate::pick::capacity::Capacity;
 use crate::pick::ledger::{Ledger, PoolWork};
 use crate::pick::measured::Measured;
+use crate::pick::queue::Obstacle;
 use crate::pick::reservations::HIGH_WATERMARK;
 use crate::pick::resource::Resource;
 use std::collections::BTreeMap;
@@ -83,7 +84,10 @@ impl Ledger {
         };
         if is_cache_short || (capacity_tokens > 0.0 && replicas_for_cache > demand.replicas) {
             demand.replicas = demand.replicas.max(replicas_for_cache);
-            demand.resource = Resource::Cache;
+            // A request that needs cache may be waiting for something else.
+            if !demand.is_saturated || self.queue.of_pool(hash).any(|waiting| waiting.obstacle == Obstacle::Cache) {
+                demand.resource = Resource::Cache;
+            }
         }
         demand
     }

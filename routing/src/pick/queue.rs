@@ -42,7 +42,7 @@ pub(super) enum Obstacle {
     Cache,
     /// The replicas have all the work that they can start, and another key may be owed the next turn.
     Backlog,
-    /// The same for the prefill replicas, while the other replicas have room.
+    /// The same for the prefill replicas.
     PrefillBacklog,
     /// A shorter prompt would wait behind the request's `tokens` uncached tokens on its chosen replica.
     Prefill { replica: Arc<str>, tokens: f64 },

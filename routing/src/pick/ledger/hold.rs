@@ -245,7 +245,8 @@ impl Ledger {
             let half_wait_us = (missing_places * position_us / 2.0) as u64;
             // At the start of a burst, the rate doesn't show yet how fast the queue moves.
             let retry_us = half_wait_us.min(poll.request.claim.waited_us.saturating_add(FIRST_RETRY_US));
-            let obstacle = if free_prefills < free_answers { Obstacle::PrefillBacklog } else { Obstacle::Backlog };
+            // Prompts that wait for their prefill also fill the windows of the decode replicas.
+            let obstacle = if free_prefills <= free_answers { Obstacle::PrefillBacklog } else { Obstacle::Backlog };
             return Err(Hold { obstacle, retry_us });
         }
         if pool.keys.has_any_backlog(poll.now_us) {

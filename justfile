@@ -4,7 +4,7 @@
 default:
     @{{ just_executable() }} --list --unsorted
 
-# Show what prefixd does, with three nodes and simulated engines
+# Show the index and the router, with three nodes and simulated engines
 [group('run')]
 demo:
     cargo run -- demo

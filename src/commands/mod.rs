@@ -44,7 +44,7 @@ pub enum Command {
     /// Run a node, which stores the index and can route requests
     #[command(long_about = serve::LONG_ABOUT, after_long_help = serve::EXAMPLES)]
     Serve(Box<serve::Args>),
-    /// Run a demonstration with three nodes and simulated engines
+    /// Demonstrate the index and the router on three local nodes
     #[command(long_about = demo::LONG_ABOUT, after_long_help = demo::EXAMPLES)]
     Demo(demo::Args),
     /// Inspect and administer a node or cluster

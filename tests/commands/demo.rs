@@ -5,15 +5,33 @@ use std::path::Path;
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
+fn assert_every_node_finds_every_report(output: &str) {
+    assert_eq!(output.matches("PREFIX_MATCH, engine-0 has 128 tokens").count(), 3, "{output}");
+    let mut running_nodes = Vec::new();
+    let mut earlier_reports = 1;
+    for row in output.lines().filter(|line| line.contains(" ms ")) {
+        let counts: Vec<(&str, &str)> = row.split(' ').filter_map(|cell| cell.split_once('/')).collect();
+        assert!(counts.iter().all(|(found, acknowledged)| found == acknowledged), "{output}");
+        let reports: u32 = counts[0].1.parse().unwrap();
+        assert!(reports > earlier_reports, "{output}");
+        earlier_reports = reports;
+        running_nodes.push(counts.len());
+    }
+    assert_eq!(running_nodes, [3, 2, 3], "{output}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn hits_survive_the_kills_and_the_addresses_work() {
+async fn reports_and_hits_survive_the_kills_and_the_addresses_work() {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_prefixd"));
     let mut demo = command.arg("demo").stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let (mut lines, mut output) = (BufReader::new(demo.stdout.take().unwrap()).lines(), String::new());
     while !output.contains("  logs ") {
         output += &(lines.next_line().await.unwrap().unwrap_or_else(|| panic!("the demo has ended:\n{output}")) + "\n");
     }
-    let rows = output.lines().filter(|line| line.ends_with(" ms"));
+    let (index_part, router_part) = output.split_once("2. THE ROUTER").unwrap();
+    assert_every_node_finds_every_report(index_part);
+
+    let rows = router_part.lines().filter(|line| line.ends_with(" ms"));
     let shares =
         |row: &str| row.split(' ').filter_map(|word| word.strip_suffix('%')?.parse().ok()).collect::<Vec<u32>>();
     let shares: Vec<_> = rows.map(shares).collect();

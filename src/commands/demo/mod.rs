@@ -1,28 +1,27 @@
-//! `prefixd demo`: shows what prefixd does, with nothing but the binary. Three nodes run as child processes in front of
-//! simulated engines (`site`). The same conversations go through them, and round-robin to as many other engines
-//! (`conversations`).
+//! `prefixd demo`: shows what prefixd does, with nothing but the binary. Three nodes run as child processes (`site`),
+//! first as the index alone (`index`), and then as routers in front of simulated engines (`router`).
 
 mod conversations;
+mod index;
+mod router;
 mod site;
 
 use crate::commands::dev::Environment;
 use crate::commands::sidecar::stop_signal;
-use crate::print;
-use anyhow::{Result, bail};
-use conversations::{CONVERSATIONS, Conversations, Tally};
-use site::{ENGINES, MODEL, NODES, Site};
+use anyhow::Result;
+use site::Site;
 use std::process::ExitCode;
-use std::time::Instant;
-
-/// Turns of each conversation before the first failure, and after each.
-const FIRST_TURNS: usize = 4;
-const LATER_TURNS: usize = 2;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Demonstrates prefixd without a model or a GPU. Three nodes route multi-turn conversations to four simulated engines. \
-For comparison, the same conversations are sent round-robin to four other engines. The demo kills the leader and then \
-all nodes, and measures the cache hit rate and the time to first token at each step.
+Demonstrates prefixd without a model or a GPU. Each of the two parts runs three nodes, and kills the leader and then \
+all nodes.
+
+The first part runs the index alone. A producer reports prompts while a gateway looks them up. The demo prints their \
+failed and slowest calls, and checks that every node finds every acknowledged report.
+
+The second part routes multi-turn conversations to four simulated engines. For comparison, the same conversations are \
+sent round-robin to four other engines. The demo prints the cache hit rate and the time to first token.
 
 The demo then keeps running until you press Ctrl-C, so that you can open the overview page and call the proxy. It \
 listens on 127.0.0.1 only and deletes its data on exit.";
@@ -41,9 +40,11 @@ pub struct Args {
     once: bool,
 }
 
-/// Runs the subcommand until SIGTERM or SIGINT. Exit code: 1 if a node doesn't start, or a request fails.
+/// Runs the subcommand until SIGTERM or SIGINT. Exit code: 1 if a node doesn't start, a call fails, or an
+/// acknowledged report is lost.
 pub(super) async fn run(args: Args, environment: Environment) -> Result<ExitCode> {
-    let (stopped, mut site) = (stop_signal()?, Site::new(environment).await?);
+    let stopped = stop_signal()?;
+    let mut site = Site::new(environment).await?;
     let result = tokio::select! {
         result = show(&mut site, args.once) => result,
         () = stopped => Ok(()),
@@ -53,78 +54,6 @@ pub(super) async fn run(args: Args, environment: Environment) -> Result<ExitCode
 }
 
 async fn show(site: &mut Site, once: bool) -> Result<()> {
-    print::line(&format!(
-        "Starting {NODES} nodes in front of {ENGINES} simulated engines. {CONVERSATIONS} conversations go through their proxies,\n\
-         and the same ones round-robin to {ENGINES} other engines. The estimate is what the nodes expect of round-robin.\n"
-    ));
-    site.start_nodes().await?;
-    let mut both = [Conversations::new(), Conversations::new()];
-    print::line(&format!("{:50}{:>32}{:>26}", "", "cached prompt tokens", "mean time to first token"));
-    print::line(&row(["", "requests", "failed", "prefixd", "round-robin", "estimate", "prefixd", "round-robin"]));
-    measure("all nodes run", FIRST_TURNS, site, &mut both).await?;
-
-    let leader = site.kill_leader().await?;
-    measure(&format!("after kill -9 of the leader, {leader}"), LATER_TURNS, site, &mut both).await?;
-
-    site.kill_all().await;
-    let killed_at = Instant::now();
-    site.start_nodes().await?;
-    let downtime = killed_at.elapsed().as_secs_f64();
-    let after = measure("after kill -9 of all nodes", LATER_TURNS, site, &mut both).await?;
-    print::line(&format!(
-        "\nThe conversations paused for {downtime:.1} s, until the nodes had read the index from their disks. {} of the next {}\n\
-         requests went to an engine that the index knew to have their prefix.",
-        after.by_index, after.requests
-    ));
-    if once {
-        return Ok(());
-    }
-    let node = site.first_node();
-    print::line(&format!(
-        "\nThe conversations go on until Ctrl-C.\n  \
-           page     http://{}/\n  \
-           proxy    http://{proxy}/v1\n  \
-           request  curl -i http://{proxy}/v1/chat/completions -H 'content-type: application/json' \\\n             \
-           -d '{{\"model\": \"{MODEL}\", \"messages\": [{{\"role\": \"user\", \"content\": \"Hello\"}}]}}'\n  \
-           checks   prefixd doctor --server {}\n  \
-           logs     {}",
-        node.internal,
-        node.grpc,
-        site.folder().display(),
-        proxy = node.proxy(),
-    ));
-    loop {
-        both[0].play(1, &site.proxies()).await;
-    }
-}
-
-/// Plays some turns with and without prefixd at the same time, and prints their row. Returns the figures of prefixd.
-async fn measure(step: &str, turns: usize, site: &Site, [routed, plain]: &mut [Conversations; 2]) -> Result<Tally> {
-    let proxies = site.proxies();
-    let before = site.counted(0.0).await?;
-    let (with, without) = tokio::join!(routed.play(turns, &proxies), plain.play(turns, site.plain_engines()));
-    let after = site.counted(before.prompt_tokens + with.prompt_tokens).await?;
-    let estimated_share = (after.round_robin_tokens - before.round_robin_tokens) / with.prompt_tokens.max(1.0);
-    let estimate = format!("{:.0}%", 100.0 * estimated_share);
-    let cached = |tally: &Tally| format!("{:.0}%", 100.0 * tally.cached_share());
-    let wait = |tally: &Tally| format!("{} ms", tally.mean_wait().as_millis());
-    let (requests, failed) = (with.requests.to_string(), with.errors.len().to_string());
-    print::line(&row([
-        step,
-        &requests,
-        &failed,
-        &cached(&with),
-        &cached(&without),
-        &estimate,
-        &wait(&with),
-        &wait(&without),
-    ]));
-    if let Some(error) = with.errors.iter().chain(&without.errors).next() {
-        bail!("a request failed: {error}\n{}", site.last_log_lines());
-    }
-    Ok(with)
-}
-
-fn row([step, requests, failed, cached, plain_cached, estimate, wait, plain_wait]: [&str; 8]) -> String {
-    format!("{step:34}{requests:>8}{failed:>8}{cached:>9}{plain_cached:>13}{estimate:>10}{wait:>13}{plain_wait:>13}")
+    index::show(site).await?;
+    router::show(site, once).await
 }

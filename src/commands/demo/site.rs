@@ -1,4 +1,5 @@
-//! The nodes and engines of the demo. The engines run in this process, and the nodes follow them without sidecars.
+//! The nodes and engines of the demo. The engines run in this process. The first nodes run the index alone, and the
+//! routers that replace them subscribe to the engines without sidecars.
 
 use crate::commands::dev::child::Child;
 use crate::commands::dev::plan::{self, Node, PORT_STEP};
@@ -35,6 +36,10 @@ const LOG_LINES: usize = 5;
 pub(super) struct Site {
     /// Each node with its process, if it runs.
     nodes: Vec<(Node, Option<Child>)>,
+    /// True if the nodes run the router.
+    is_routing: bool,
+    base_port: u16,
+    routed_engines: Vec<BaseUrl>,
     plain_engines: Vec<BaseUrl>,
     environment: Environment,
     /// Resolved once, because Linux reports another path after a build has replaced the file.
@@ -64,7 +69,7 @@ impl Counted {
 }
 
 impl Site {
-    /// Starts the engines, and plans the nodes.
+    /// Starts the engines, and plans nodes that run the index alone.
     pub(super) async fn new(environment: Environment) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("prefixd-demo-").tempdir();
         let folder = folder.map_err(|error| anyhow!("can't create a folder for the data: {error}"))?;
@@ -79,24 +84,45 @@ impl Site {
             engines.push(addr.into());
         }
         let plain_engines = engines.split_off(ENGINES.into());
-        let listed = format!("--engines={}", engines.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
-        let mut nodes = plan::nodes(NODES, base, folder.path(), &[listed]).map_err(anyhow::Error::msg)?;
-        nodes.iter_mut().for_each(|node| node.arguments.push(format!("--proxy-addr={}", node.proxy())));
-        let nodes = nodes.into_iter().map(|node| (node, None)).collect();
-        Ok(Self { nodes, plain_engines, environment, executable: std::env::current_exe()?, folder })
+        Ok(Self {
+            nodes: plan_nodes(base, &folder.path().join("index"), &[])?,
+            is_routing: false,
+            base_port: base,
+            routed_engines: engines,
+            plain_engines,
+            environment,
+            executable: std::env::current_exe()?,
+            folder,
+        })
     }
 
-    /// Starts all nodes, and waits until they are ready and know all engines. It must run on the main thread, see
-    /// [`crate::commands::dev::exit_with_parent`].
+    /// Kills the nodes, and plans a new cluster on the same ports that routes requests to the engines.
+    pub(super) async fn replace_with_routers(&mut self) -> Result<()> {
+        self.kill_all().await;
+        let engines: Vec<String> = self.routed_engines.iter().map(ToString::to_string).collect();
+        let flags = [format!("--engines={}", engines.join(","))];
+        self.nodes = plan_nodes(self.base_port, &self.folder.path().join("router"), &flags)?;
+        for (node, _) in &mut self.nodes {
+            node.arguments.push(format!("--proxy-addr={}", node.proxy()));
+        }
+        self.is_routing = true;
+        Ok(())
+    }
+
+    /// Starts all nodes, and waits until they are ready and routers know all engines. It must run on the main thread,
+    /// see [`crate::commands::dev::exit_with_parent`].
     pub(super) async fn start_nodes(&mut self) -> Result<()> {
         for (node, child) in &mut self.nodes {
             let log = File::options().create(true).append(true).open(node.data_dir.with_extension("log"))?;
             *child =
                 Some(Child::start(&self.executable, (&node.name, &node.arguments), &self.environment, Some(&log))?);
         }
+        let is_routing = self.is_routing;
         let started = join_all(self.nodes.iter().map(async |(node, _)| {
             ready::wait(node.http).await;
-            while count(node, |sample| sample.name == "prefixd_replica_hit_rate_ratio").await < ENGINES.into() {
+            while is_routing
+                && count(node, |sample| sample.name == "prefixd_replica_hit_rate_ratio").await < ENGINES.into()
+            {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }));
@@ -127,6 +153,16 @@ impl Site {
 
     pub(super) async fn kill_all(&mut self) {
         join_all(self.nodes.iter_mut().filter_map(|(_, child)| child.take()).map(Child::kill)).await;
+    }
+
+    /// All nodes, including those that were killed.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().map(|(node, _)| node)
+    }
+
+    /// True if the node was started, and not killed since.
+    pub(super) fn is_running(&self, node: &Node) -> bool {
+        self.nodes.iter().any(|(other, child)| other.name == node.name && child.is_some())
     }
 
     /// The proxies of the nodes that run.
@@ -175,6 +211,13 @@ impl Site {
         }
         text
     }
+}
+
+/// Plans the nodes of a cluster, with their data and logs in a new folder.
+fn plan_nodes(base_port: u16, folder: &Path, flags: &[String]) -> Result<Vec<(Node, Option<Child>)>> {
+    std::fs::create_dir(folder).with_context(|| format!("can't create {}", folder.display()))?;
+    let nodes = plan::nodes(NODES, base_port, folder, flags).map_err(anyhow::Error::msg)?;
+    Ok(nodes.into_iter().map(|node| (node, None)).collect())
 }
 
 /// Number of such samples on a node's metrics page; 0 if it doesn't answer.

@@ -129,9 +129,13 @@ fn the_commands_for_a_local_index_work() {
 }
 
 #[test]
-fn the_commands_for_three_nodes_in_the_readme_work() {
+fn the_examples_of_the_readme_work_and_stop_what_they_start() {
+    // The last example runs in the foreground until Ctrl-C. Blocks with the language `sh` build prefixd, and aren't run.
+    let press_ctrl_c = "kill -INT $!\nwait $!\n";
+    let check_nothing_remains = "test -z \"$(jobs -pr)\"\ntest ! -e example\n";
     let mut page = Page::read(Path::new("README.md"));
-    let first = page.blocks.iter().position(|block| block.text.contains("--peers")).expect("the section exists");
-    page.blocks.drain(..first);
+    for text in [press_ctrl_c, check_nothing_remains] {
+        page.blocks.push(CodeBlock { language: String::new(), text: text.to_owned() });
+    }
     run(&page);
 }

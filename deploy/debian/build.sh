@@ -49,9 +49,10 @@ Recommends: ca-certificates
 Section: net
 Priority: optional
 Installed-Size: $(du --summarize --block-size=1K "$root" | cut -f1)
-Description: cache-aware router for LLM inference engines
- prefixd sends each request to the inference engine that already has the
- prefix of the prompt in its KV cache.
+Description: replicated index of the KV caches of LLM inference engines
+ prefixd records which inference engine has which prompt prefix in its KV
+ cache, and answers lookups over gRPC. Its optional router sends each request
+ to the engine that can answer soonest.
 CONTROL
 mkdir -p target/debian
 package=target/debian/prefixd_${version}_$architecture.deb

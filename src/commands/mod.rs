@@ -29,7 +29,7 @@ use tokio::runtime::{Builder, Runtime};
 /// Longest wait for blocking tasks before the process exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// prefixd sends each LLM request to the inference engine that has its prefix in the KV cache.
+/// A replicated index of the prompt prefixes that inference engines have cached, and a router that builds on it
 #[derive(Debug, Parser)]
 #[command(name = "prefixd", version, arg_required_else_help = true, help_template = help::template())]
 pub struct Cli {

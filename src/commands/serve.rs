@@ -28,6 +28,7 @@ Every setting is available as a flag, an environment variable and a key in the -
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
+  prefixd serve --data-dir data
   prefixd serve --engines http://gpu1:8000,http://gpu2:8000 --proxy-addr 127.0.0.1:8000
   prefixd serve --config prefixd.toml --check";
 

@@ -12,7 +12,7 @@ fn assert_every_node_finds_every_report(output: &str) {
     for row in output.lines().filter(|line| line.contains(" ms ")) {
         let counts: Vec<(&str, &str)> = row.split(' ').filter_map(|cell| cell.split_once('/')).collect();
         assert!(counts.iter().all(|(found, acknowledged)| found == acknowledged), "{output}");
-        let reports: u32 = counts[0].1.parse().unwrap();
+        let reports: u32 = counts[0].1.parse().expect("a number");
         assert!(reports > earlier_reports, "{output}");
         earlier_reports = reports;
         running_nodes.push(counts.len());

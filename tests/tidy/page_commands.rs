@@ -130,7 +130,7 @@ fn the_commands_for_a_local_index_work() {
 
 #[test]
 fn the_examples_of_the_readme_work_and_stop_what_they_start() {
-    // The last example runs in the foreground until Ctrl-C. Blocks with the language `sh` build prefixd, and aren't run.
+    // The last example runs in the foreground until Ctrl-C. The `sh` blocks build prefixd, and aren't run.
     let press_ctrl_c = "kill -INT $!\nwait $!\n";
     let check_nothing_remains = "test -z \"$(jobs -pr)\"\ntest ! -e example\n";
     let mut page = Page::read(Path::new("README.md"));

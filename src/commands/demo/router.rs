@@ -18,7 +18,8 @@ pub(super) async fn show(site: &mut Site, once: bool) -> Result<()> {
         "\n2. THE ROUTER\n\n\
          Starting {NODES} new nodes in front of {ENGINES} simulated engines. \
          {CONVERSATIONS} conversations go through their proxies,\n\
-         and the same ones round-robin to {ENGINES} other engines. The estimate is what the nodes expect of round-robin.\n"
+         and the same ones round-robin to {ENGINES} other engines. \
+         The estimate is what the nodes expect of round-robin.\n"
     ));
     site.replace_with_routers().await?;
     site.start_nodes().await?;
@@ -36,7 +37,8 @@ pub(super) async fn show(site: &mut Site, once: bool) -> Result<()> {
     let downtime = killed_at.elapsed().as_secs_f64();
     let after = measure("after kill -9 of all nodes", LATER_TURNS, site, &mut both).await?;
     print::line(&format!(
-        "\nThe conversations paused for {downtime:.1} s, until the nodes had read the index from their disks. {} of the next {}\n\
+        "\nThe conversations paused for {downtime:.1} s, until the nodes had read the index from their disks. \
+         {} of the next {}\n\
          requests went to an engine that the index knew to have their prefix.",
         after.by_index, after.requests
     ));

@@ -63,7 +63,7 @@ impl Row {
             change_percent: None,
             interval_percent: None,
             finding: UNDECIDED.to_owned(),
-            seconds_needed: pairs.is_empty().then(|| (MIN_PAIRS as f64 * pair_seconds) as u64),
+            seconds_needed: pairs.is_empty().then_some((MIN_PAIRS as f64 * pair_seconds) as u64),
         };
         let Some(estimate) = Estimate::new(measure, pairs, risk) else { return row };
         row.prefixd = Some(estimate.prefixd);

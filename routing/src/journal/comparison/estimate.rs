@@ -10,6 +10,8 @@ use std::f64::consts::FRAC_PI_2;
 const PERCENTILE: f64 = 0.95;
 /// Fewest values of each policy for the interval of a percentile, so that five values exceed the percentile.
 const MIN_PERCENTILE_VALUES: f64 = 100.0;
+/// Degrees of freedom at which Student's distribution is close to the normal distribution.
+const MANY_DEGREES: usize = 120;
 const BISECTION_STEPS: usize = 32;
 
 /// The samples of a pair of periods: first with prefixd's routing, then with the baseline.
@@ -73,7 +75,8 @@ impl Estimate {
     }
 
     /// The variance is that of a jackknife that leaves out one pair at a time (Wolter, "Introduction to Variance
-    /// Estimation", chapter 4).
+    /// Estimation", chapter 4). A jackknife misses a gap in the times near the percentile, so the margin is at least
+    /// that of independent requests.
     fn of_percentiles(pairs: &[[&Histogram; 2]], risk: f64) -> Option<Self> {
         let mut first = Histogram::default();
         let mut second = Histogram::default();
@@ -91,12 +94,14 @@ impl Estimate {
         }
         let count = pairs.len() as f64;
         let variance = squares * (count - 1.0) / count;
+        let paired_margin = t_quantile(pairs.len() - 1, risk) * variance.sqrt();
+        let independent_margin = rank_margin_ms(&first, risk)?.hypot(rank_margin_ms(&second, risk)?);
         let values = first.count().min(second.count()) as f64;
         Some(Self {
             prefixd,
             baseline,
             shortfall: f64::max(MIN_PAIRS as f64 / count, MIN_PERCENTILE_VALUES / values),
-            sampling_margin: t_quantile(pairs.len() - 1, risk) * variance.sqrt(),
+            sampling_margin: paired_margin.max(independent_margin),
             min_margin: RESOLUTION * prefixd.midpoint(baseline),
         })
     }
@@ -125,6 +130,17 @@ impl Estimate {
 
 fn percentile_ms(histogram: &Histogram) -> Option<f64> {
     Some(histogram.quantile_us(PERCENTILE)? / 1e3)
+}
+
+/// How far the true percentile of independent values may be from the measured percentile (Woodruff, "Confidence
+/// Intervals for Medians and Other Position Measures", 1952). `None` without values.
+fn rank_margin_ms(histogram: &Histogram, risk: f64) -> Option<f64> {
+    let measured_us = histogram.quantile_us(PERCENTILE)?;
+    let share_error = (PERCENTILE * (1.0 - PERCENTILE) / histogram.count() as f64).sqrt();
+    let share_margin = t_quantile(MANY_DEGREES, risk) * share_error;
+    let low_us = histogram.quantile_us((PERCENTILE - share_margin).max(0.0))?;
+    let high_us = histogram.quantile_us((PERCENTILE + share_margin).min(1.0))?;
+    Some(f64::max(measured_us - low_us, high_us - measured_us) / 1e3)
 }
 
 /// The value that Student's distribution exceeds in either direction with the probability `risk`.
@@ -165,6 +181,23 @@ mod tests {
         for (degrees, risk, expected) in [(4, 0.01, 4.604), (4, 0.001, 8.610), (9, 0.01, 3.250), (120, 0.01, 2.617)] {
             let quantile = t_quantile(degrees, risk);
             assert!((quantile - expected).abs() < 0.001, "{degrees} degrees: {quantile}");
+        }
+    }
+
+    #[test]
+    fn a_few_more_slow_requests_prove_no_difference_in_the_percentile() {
+        let period = |slow_requests: u32| {
+            let mut histogram = Histogram::default();
+            for number in 0..100 {
+                histogram.add(if number < slow_requests { 10_000_000 } else { 100_000 });
+            }
+            histogram
+        };
+        for (own_slow, other_slow, is_proven) in [(4, 6, false), (1, 20, true)] {
+            let own = period(own_slow);
+            let other = period(other_slow);
+            let [_, high] = Estimate::of_percentiles(&[[&own, &other]; 5], 0.01).unwrap().interval().unwrap();
+            assert_eq!(high < 0.0, is_proven, "{own_slow} and {other_slow} slow requests: {high}");
         }
     }
 

@@ -23,6 +23,8 @@ struct LatestEnd {
     time_us: u64,
     /// The share of its time at the engine that it spent in the engine's queue.
     waiting_share: f64,
+    /// When the newest of all answered requests was sent to the engine.
+    newest_answered_us: u64,
 }
 
 /// The shortest durations of whole answers, in microseconds for each computed prompt token and for each output token.
@@ -49,7 +51,11 @@ impl AnswerTimes {
         let Some(engine) = record.engine.as_ref().filter(|_| !record.has_failed()) else { return };
         let duration_us = time_at_engine_us(record).max(1) as f64;
         let waiting_share = (record.waits.of(WaitCause::EngineQueue) as f64 / duration_us).min(1.0);
-        self.ends.put(Arc::clone(engine), LatestEnd { time_us: now_us, waiting_share });
+        let mut newest_answered_us = self.newest_answered_us(engine);
+        if record.error.is_none() {
+            newest_answered_us = newest_answered_us.max(now_us.saturating_sub(time_at_engine_us(record)));
+        }
+        self.ends.put(Arc::clone(engine), LatestEnd { time_us: now_us, waiting_share, newest_answered_us });
 
         let Some(output_tokens) = record.output_tokens.filter(|_| record.error.is_none()) else { return };
         let prompt_token_us = duration_us / f64::from(record.computed_tokens().max(1));
@@ -74,6 +80,11 @@ impl AnswerTimes {
     pub(super) fn waiting_share(&self, now_us: u64, engine: &str) -> f64 {
         let recent = self.ends.peek(engine).filter(|end| now_us < end.time_us + RECENT_US);
         recent.map_or(0.0, |end| end.waiting_share)
+    }
+
+    /// When the newest request that an engine has answered completely was sent to it; 0 without such a request.
+    pub(super) fn newest_answered_us(&self, engine: &str) -> u64 {
+        self.ends.peek(engine).map_or(0, |end| end.newest_answered_us)
     }
 
     /// The longest time that the tokens of a request explain.

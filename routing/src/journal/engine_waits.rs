@@ -19,6 +19,8 @@ use tokio::time::Instant;
 
 /// Time after which the load report of an engine includes a request.
 const REPORT_DELAY_US: u64 = 3_000_000;
+/// Requests that were sent this far apart have reached their engine in the same order.
+const ORDERED_US: u64 = 1_000_000;
 /// An engine hangs if it has made no progress for this time, besides the time for a prefill.
 const HANGING_SILENCE: Duration = Duration::from_secs(10);
 /// A request counts as waiting from this probability on.
@@ -35,6 +37,8 @@ struct Sample {
     slots: u32,
     /// See [`AnswerTimes::waiting_share`].
     waiting_share: f64,
+    /// See [`AnswerTimes::newest_answered_us`].
+    newest_answered_us: u64,
     is_suspended: bool,
     is_silent: bool,
 }
@@ -67,7 +71,16 @@ pub(super) fn sample(
         let is_suspended = engine.condition().is_suspended();
         let is_silent = engine.health().unexplained_silence(Instant::now()) >= HANGING_SILENCE;
         let waiting_share = times.waiting_share(now_us, &engine.id);
-        let state = Sample { now_us, interval_us, queue, slots: replica.slots, waiting_share, is_suspended, is_silent };
+        let state = Sample {
+            now_us,
+            interval_us,
+            queue,
+            slots: replica.slots,
+            waiting_share,
+            newest_answered_us: times.newest_answered_us(&engine.id),
+            is_suspended,
+            is_silent,
+        };
         state.apply(&mut requests, counts);
     }
 }
@@ -82,6 +95,10 @@ impl Sample {
         requests.sort_by_key(|request| Reverse(request.at_engine.since_us));
         for request in requests {
             if have_all_started && self.now_us >= request.at_engine.since_us + REPORT_DELAY_US {
+                request.at_engine.has_started = true;
+            }
+            let was_overtaken = self.newest_answered_us >= request.at_engine.since_us + ORDERED_US;
+            if was_overtaken && self.queue.waiting.is_none() {
                 request.at_engine.has_started = true;
             }
             let probability = if request.at_engine.has_started { 0.0 } else { unassigned.min(1.0) };
@@ -125,7 +142,7 @@ impl Sample {
         let queued_us = (probability * interval_us as f64) as u64;
         if self.queue.waiting.is_some() {
             at_engine.waits.add(cause, queued_us);
-        } else {
+        } else if !at_engine.has_started {
             at_engine.unreported_us += interval_us;
             at_engine.guessed_us += queued_us;
         }
@@ -181,6 +198,14 @@ mod tests {
         assert_eq!(observe(&mut requests, 26..=50, reporting(50.0, 60.0)), 0);
         assert!(requests.iter().all(|request| request.at_engine.waited_us() == 0));
         assert_eq!(observe(&mut streams::<3>(), 1..=25, Sample { slots: 1, ..Sample::default() }), 0, "no report");
+    }
+
+    #[test]
+    fn a_request_has_started_once_a_later_request_is_answered() {
+        let mut requests = streams::<1>();
+        observe(&mut requests, 1..=3, Sample::default());
+        observe(&mut requests, 4..=25, Sample { newest_answered_us: 2 * SECOND_US, ..Sample::default() });
+        assert_eq!(requests[0].at_engine.unreported_us, 3 * SECOND_US);
     }
 
     #[test]

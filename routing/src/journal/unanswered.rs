@@ -36,13 +36,13 @@ pub(crate) struct AtEngine {
     pub(super) since_us: u64,
     /// True if the replica computes a separate prefill.
     pub(super) is_prefill_step: bool,
-    /// True once the replica has reported an empty queue while it had the request.
+    /// True once the replica has reported an empty queue while it had the request, or has answered a later request.
     pub(super) has_started: bool,
     /// The earlier wait in prefixd.
     pub(super) queue_us: u64,
     /// The waits at the engines of all attempts.
     pub(crate) waits: Waits,
-    /// Time for which the replica has reported no load.
+    /// Time for which the replica has reported no load, and may not have started the request.
     pub(crate) unreported_us: u64,
     /// The part of `unreported_us` that the request has probably waited. Its record gets a better estimate.
     pub(super) guessed_us: u64,

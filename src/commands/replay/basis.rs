@@ -64,6 +64,10 @@ impl Basis {
         basis.is_hypothetical = basis.profile != fit.profile;
         basis.reasons.extend(fit.assumptions);
         basis.reasons.extend(check.disagreements());
+        if !check.is_cache_size_reported && args.cache_tokens.is_none() {
+            let warning = "the cache is the smallest that gives the recorded hits, so fewer engines may be enough";
+            basis.warnings.push(format!("{warning}: --cache-tokens sets its size"));
+        }
         if args.host_tokens.is_some() {
             basis.reasons.push("the time to transfer a token is assumed for --host-tokens: set --engine-model".into());
         }

@@ -125,11 +125,16 @@ pub fn read_recording(path: &Path, fleet: Option<&str>, limit: Option<usize>) ->
     let others: Vec<String> = fleets.into_keys().collect();
     let lines = lines.ok_or_else(|| Error::UnknownFleet(others.join(", ")))?;
 
+    let has_many_invalid_lines = invalid_lines as f64 > MAX_ASSUMED_SHARE * (lines.len() + invalid_lines) as f64;
     let mut recording = Recording::new(lines);
     if !others.is_empty() {
         recording.warnings.push(format!("only {name:?} is replayed: select one of {others:?} with --fleet"));
     }
-    if invalid_lines > 0 {
+    if has_many_invalid_lines {
+        recording
+            .assumptions
+            .push(format!("{invalid_lines} invalid lines are left out, so the assumed demand is too low"));
+    } else if invalid_lines > 0 {
         recording.warnings.push(format!("{invalid_lines} invalid lines are left out"));
     }
     let lines = &recording.lines;
@@ -272,6 +277,7 @@ mod tests {
         std::fs::write(&file, format!("{}\n{text}\n", &text[9..])).unwrap();
         assert!(is_recording(file.path()));
         let (trace, recording) = read_recording(file.path(), None, None).unwrap();
+        assert!(recording.assumptions.iter().any(|one| one.contains("1 invalid lines")), "{recording:?}");
         let fit = recording.fit(&trace.requests, crate::model::LLAMA_70B, 1);
         assert_eq!(fit.profile.token, 3.0);
         assert!(fit.assumptions.iter().any(|one| one.contains("no times")), "{fit:?}");

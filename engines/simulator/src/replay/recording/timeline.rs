@@ -1,6 +1,6 @@
 //! Predicts the times of the requests that one recorded engine served. The steps are those of
-//! [`crate::model::Scheduler`], but the cache hits are given, and equal steps are computed at once. A fit can therefore
-//! afford thousands of predictions.
+//! [`crate::model::Scheduler`], but the cache hits are given, and equal steps are computed at once. The work therefore
+//! depends on the number of requests and not on their tokens, and a fit can afford thousands of predictions.
 
 use crate::model::{Profile, Step};
 
@@ -57,13 +57,18 @@ pub(super) fn predict(profile: &Profile, jobs: &[Job]) -> Vec<Times> {
         }
 
         let step = schedule(profile, &mut running);
-        let mut steps = equal_steps(&running);
+        let answers = running.iter().filter(|request| request.generated_tokens > 0).count() as u64;
+        let chunk_tokens = step.tokens - answers;
+        let mut steps = equal_steps(&running, chunk_tokens);
         if next < jobs.len() && running.len() < profile.slots {
-            let until_ready = (ready_us[next] - now_us) / mean_step_us(profile, step, steps);
+            let until_ready = (ready_us[next] - now_us) / mean_step_us(profile, step, chunk_tokens, steps);
             steps = steps.min(until_ready.ceil() as u64).max(1);
         }
-        now_us += steps as f64 * mean_step_us(profile, step, steps);
+        now_us += steps as f64 * mean_step_us(profile, step, chunk_tokens, steps);
 
+        if let Some(request) = running.iter_mut().find(|request| request.generated_tokens == 0) {
+            request.done_tokens += (steps - 1) * chunk_tokens;
+        }
         for request in running.iter_mut().filter(|request| request.done_tokens == request.job.prompt_tokens) {
             let elapsed_us = now_us - request.job.sent_us;
             if request.generated_tokens == 0 {
@@ -105,16 +110,57 @@ fn schedule(profile: &Profile, running: &mut [Running<'_>]) -> Step {
     step
 }
 
-/// Number of steps until an answer ends, or 1 while a prompt is being computed.
-fn equal_steps(running: &[Running<'_>]) -> u64 {
-    if running.iter().any(|request| request.generated_tokens == 0) {
-        return 1;
+/// Number of steps like the scheduled one, which has `chunk_tokens` of prompts. They last until an answer ends, or
+/// until only the last chunk of the oldest prompt remains.
+fn equal_steps(running: &[Running<'_>], chunk_tokens: u64) -> u64 {
+    let mut steps = u64::MAX;
+    for request in running.iter().filter(|request| request.generated_tokens > 0) {
+        steps = steps.min(request.job.answer_tokens - request.generated_tokens);
     }
-    running.iter().map(|request| request.job.answer_tokens - request.generated_tokens).min().unwrap_or(1)
+    if let Some(request) = running.iter().find(|request| request.generated_tokens == 0) {
+        let remaining_tokens = request.job.prompt_tokens - request.done_tokens;
+        steps = steps.min(remaining_tokens.div_ceil(chunk_tokens.max(1)));
+    }
+    steps.max(1)
 }
 
-/// Mean duration of a number of steps that begin with `first`. Each step adds a token to the context of each answer.
-fn mean_step_us(profile: &Profile, first: Step, steps: u64) -> f64 {
-    let answer_context = first.answer_context + first.tokens * (steps - 1) / 2;
-    profile.step_us(&Step { answer_context, ..first }) as f64
+/// Mean duration of a number of steps that begin with `first`. Each step adds a token to the context of each answer,
+/// and `chunk_tokens` to the context of the prompt.
+fn mean_step_us(profile: &Profile, first: Step, chunk_tokens: u64, steps: u64) -> f64 {
+    let answers = first.tokens - chunk_tokens;
+    let answer_context = first.answer_context + answers * (steps - 1) / 2;
+    let prompt_context = first.prompt_context + (chunk_tokens * chunk_tokens * (steps - 1)) as f64 / 2.0;
+    profile.step_us(&Step { answer_context, prompt_context, ..first }) as f64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::LLAMA_8B;
+
+    #[test]
+    fn the_chunks_of_a_prompt_are_computed_at_once_and_take_as_long_as_single_steps() {
+        let profile = Profile { step_tokens: 128, weights: 0.0, ..LLAMA_8B };
+        let first_token_us = |prompt_tokens: u64| {
+            let job = Job {
+                sent_us: 0.0,
+                prompt_tokens,
+                cached_tokens: 0,
+                answer_tokens: 1,
+                first_token_us: None,
+                end_us: 0.0,
+                is_predictable: true,
+            };
+            predict(&profile, &[job])[0].first_token_us
+        };
+        let mut expected_us = profile.server_us(128_000) as f64;
+        for chunk in 0..1_000 {
+            let mut step = Step::default();
+            step.add_prompt(128, 128 * chunk);
+            expected_us += profile.step_us(&step) as f64;
+        }
+        assert!((first_token_us(128_000) / expected_us - 1.0).abs() < 0.01);
+        // Single steps would take minutes.
+        assert!(first_token_us(1 << 40) > expected_us);
+    }
 }

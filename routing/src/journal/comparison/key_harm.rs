@@ -24,6 +24,9 @@ const HARMFUL_FAILED_SHARE: f64 = 0.2;
 const MIN_USUAL_SHARE: f64 = 0.01;
 /// The natural logarithm of the likelihood ratio that shows harm. At least three bad requests are needed to reach it.
 const ALARM_SCORE: f64 = 9.0;
+/// The alarm score rises by this multiple of the logarithm of the number of keys, because each key can cause a false
+/// alarm. 1 would be the Bonferroni correction; the rest allows for usual shares that are estimated too low.
+const KEYS_WEIGHT: f64 = 1.5;
 /// The limit of a score, so that a short burst of bad requests is soon forgotten.
 const MAX_SCORE: f64 = 3.0 * ALARM_SCORE;
 
@@ -41,6 +44,8 @@ pub(super) struct WatchedKey {
     failed: ShareTest,
     /// The longest wait of an answered request.
     longest_wait_us: Option<u64>,
+    /// The score that shows harm, given the number of keys at this key's latest request.
+    alarm_score: f64,
 }
 
 /// Tests whether a policy raises the share of a key's bad requests.
@@ -86,7 +91,10 @@ impl WatchedKeys {
     }
 
     pub(super) fn get(&mut self, name: &Arc<str>) -> &mut WatchedKey {
-        self.0.get_or_insert_mut(Arc::clone(name), WatchedKey::default)
+        let keys = self.0.len() + usize::from(!self.0.contains(name));
+        let key = self.0.get_or_insert_mut(Arc::clone(name), WatchedKey::default);
+        key.alarm_score = ALARM_SCORE + KEYS_WEIGHT * (keys as f64).ln();
+        key
     }
 
     /// Describes the harm if several overdue requests of one key hang, judged by the waits of that key.
@@ -119,8 +127,8 @@ impl WatchedKey {
             self.add_usual(1 - side, record);
         }
         let has_failed = harm::has_failed(record, is_slow);
-        let failed = self.failed.add(side, record.start_us, has_failed, HARMFUL_FAILED_SHARE);
-        let slow = self.slow.add(side, record.start_us, is_slow, HARMFUL_SLOW_SHARE);
+        let failed = self.failed.add(side, record.start_us, has_failed, HARMFUL_FAILED_SHARE, self.alarm_score);
+        let slow = self.slow.add(side, record.start_us, is_slow, HARMFUL_SLOW_SHARE, self.alarm_score);
 
         let name = record.key.as_deref()?;
         if let Some(Count { requests, bad }) = failed {
@@ -161,7 +169,14 @@ impl ShareTest {
     }
 
     /// Adds a request, and returns the requests of its run if they show harm.
-    fn add(&mut self, side: usize, arrival_us: u64, is_bad: bool, harmful_share: f64) -> Option<Count> {
+    fn add(
+        &mut self,
+        side: usize,
+        arrival_us: u64,
+        is_bad: bool,
+        harmful_share: f64,
+        alarm_score: f64,
+    ) -> Option<Count> {
         // Half a bad request is assumed, so that a short history needs more evidence.
         let usual = self.usual[side];
         let usual_share = ((usual.bad as f64 + 0.5) / (usual.requests as f64 + 1.0)).max(MIN_USUAL_SHARE);
@@ -179,7 +194,7 @@ impl ShareTest {
         }
         // Requests that arrive together are slow together, so they are no independent evidence.
         let has_lasted = arrival_us.abs_diff(*run.first_arrival_us.get_or_insert(arrival_us)) >= WINDOW_US;
-        (is_bad && has_lasted && run.score >= ALARM_SCORE).then_some(run.count)
+        (is_bad && has_lasted && run.score >= alarm_score).then_some(run.count)
     }
 }
 
@@ -241,5 +256,16 @@ mod tests {
         let overdue = vec![Unanswered { key: Some("person".into()), ..Unanswered::default() }; 3];
         assert!(used_to(&[100]).of_overdue(20_000_000, overdue.clone()).is_some());
         assert_eq!(used_to(&[10_000]).of_overdue(20_000_000, overdue), None);
+    }
+
+    #[test]
+    fn harm_needs_a_few_more_requests_among_a_thousand_keys() {
+        let mut keys = used_to(&[100]);
+        for number in 1..1_000 {
+            keys.get(&format!("key-{number}").into());
+        }
+        let key = keys.get(&"person".into());
+        let harm = (0..10).find_map(|number| key.add(&answer(10 * number, 10_000), true, true));
+        assert_eq!(harm.as_deref(), Some("6 of 6 requests of the key person took over 3 times as long as before"));
     }
 }

@@ -3,6 +3,7 @@
 
 use super::{Args, EngineModel};
 use crate::{print, table};
+use clap::ValueEnum;
 use prefixd_simulator::model::{LLAMA_8B, LLAMA_70B, Profile, RACE};
 use prefixd_simulator::replay::trace::Trace;
 use prefixd_simulator::replay::{Check, Recording};
@@ -20,6 +21,10 @@ pub(super) struct Basis {
     pub(super) reasons: Vec<String>,
     /// Limitations that don't prevent a verdict.
     pub(super) warnings: Vec<String>,
+    /// True if results with the hypothetical engines differ from the recording.
+    pub(super) contradicts_recording: bool,
+    /// The flags that describe or change the engines.
+    engine_flags: String,
     check: Option<Check>,
 }
 
@@ -38,6 +43,8 @@ impl Basis {
             is_hypothetical: true,
             reasons: Vec::new(),
             warnings: Vec::new(),
+            contradicts_recording: false,
+            engine_flags: engine_flags(args),
             check: None,
         };
         let Some(recording) = recording else {
@@ -53,6 +60,7 @@ impl Basis {
             basis.profile = with_flags(recording.with_measured_limits(preset), args);
             let check = recording.check(&trace.requests, basis.profile, args.seed);
             basis.warnings.extend(check.disagreements());
+            basis.contradicts_recording = !check.disagreements().is_empty();
             basis.check = Some(check);
             return basis;
         }
@@ -61,7 +69,14 @@ impl Basis {
         let check = recording.check(&trace.requests, fit.profile, args.seed);
         basis.profile = with_flags(fit.profile, args);
         basis.is_fitted = true;
-        basis.is_hypothetical = basis.profile != fit.profile;
+        basis.is_hypothetical = !basis.engine_flags.is_empty();
+        if basis.is_hypothetical {
+            let changed = recording.check(&trace.requests, basis.profile, args.seed);
+            for disagreement in changed.disagreements() {
+                basis.contradicts_recording = true;
+                basis.warnings.push(format!("with {}, {disagreement}", basis.engine_flags));
+            }
+        }
         basis.reasons.extend(fit.assumptions);
         basis.reasons.extend(check.disagreements());
         if !check.is_cache_size_reported && args.cache_tokens.is_none() {
@@ -80,6 +95,23 @@ impl Basis {
         !self.reasons.is_empty()
     }
 
+    /// Names the simulated engines if there is a recording, and they aren't its engines.
+    fn hypothesis(&self) -> Option<String> {
+        if self.check.is_none() || !self.is_hypothetical {
+            return None;
+        }
+        let disagreement = if self.contradicts_recording { ", which disagree with the recording" } else { "" };
+        Some(format!("hypothetical engines with {}{disagreement}", self.engine_flags))
+    }
+
+    /// Adds the hypothesis, if there is one, to each of these lines.
+    pub(super) fn label(&self, lines: &str) -> String {
+        match self.hypothesis() {
+            Some(hypothesis) => lines.replace('\n', &format!("  ({hypothesis})\n")),
+            None => lines.to_owned(),
+        }
+    }
+
     /// Prints a JSON object with the results, to which it adds `recording`, `verdict` and `warnings`.
     pub(super) fn print_json(&self, mut results: Value) {
         let status = if self.withholds_verdict() {
@@ -89,6 +121,9 @@ impl Basis {
         } else {
             "checked"
         };
+        if let Some(hypothesis) = self.hypothesis() {
+            label_json(&mut results, &hypothesis);
+        }
         results["recording"] = json!(self.check);
         results["verdict"] = json!({"status": status, "reasons": self.reasons});
         results["warnings"] = json!(self.warnings);
@@ -153,6 +188,47 @@ impl Basis {
     }
 }
 
+/// Adds `holds_for` to each object that has a number of engines.
+fn label_json(value: &mut Value, hypothesis: &str) {
+    match value {
+        Value::Array(elements) => {
+            for element in elements {
+                label_json(element, hypothesis);
+            }
+        }
+        Value::Object(fields) => {
+            for field in fields.values_mut() {
+                label_json(field, hypothesis);
+            }
+            if fields.contains_key("engines") || fields.contains_key("other_policies") {
+                fields.insert("holds_for".to_owned(), json!(hypothesis));
+            }
+        }
+        _ => {}
+    }
+}
+
+/// The given flags that describe or change the engines, as on a command line.
+fn engine_flags(args: &Args) -> String {
+    let mut flags = Vec::new();
+    if let Some(model) = args.engine_model.and_then(|model| model.to_possible_value()) {
+        flags.push(format!("--engine-model {}", model.get_name()));
+    }
+    for (name, value, default) in
+        [("speed", args.speed, 1.0), ("network-gbps", args.network_gbps, LLAMA_70B.network_gbps)]
+    {
+        if value.total_cmp(&default).is_ne() {
+            flags.push(format!("--{name} {value}"));
+        }
+    }
+    for (name, tokens) in [("cache", args.cache_tokens), ("step", args.step_tokens), ("host", args.host_tokens)] {
+        if let Some(tokens) = tokens {
+            flags.push(format!("--{name}-tokens {tokens}"));
+        }
+    }
+    flags.join(" ")
+}
+
 /// Applies the flags that change the engines.
 fn with_flags(engine: Profile, args: &Args) -> Profile {
     Profile {
@@ -161,5 +237,22 @@ fn with_flags(engine: Profile, args: &Args) -> Profile {
         host_tokens: args.host_tokens.unwrap_or(0),
         network_gbps: args.network_gbps,
         ..engine.with_speed(args.speed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::input::parse_flags;
+
+    #[test]
+    fn each_number_of_engines_names_the_flags_for_which_it_holds() {
+        let flags = engine_flags(&parse_flags::<Args>("--trace t --engine-model 8b --speed 2").unwrap());
+        assert_eq!(flags, "--engine-model 8b --speed 2");
+        let mut results = json!({"combined": {"engines": 1}, "other_policies": {}, "trials": [{"engines": 2}]});
+        label_json(&mut results, &flags);
+        for object in [&results, &results["combined"], &results["trials"][0]] {
+            assert_eq!(object["holds_for"], flags);
+        }
     }
 }

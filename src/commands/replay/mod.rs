@@ -192,7 +192,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     }
     match args.json {
         true => basis.print_json(serde_json::json!(results)),
-        false => basis.print_text(Some(&to_text(&results))),
+        false => basis.print_text(Some(&to_text(&results, &basis))),
     }
     match results.wrong_hints() {
         0 => Ok(ExitCode::SUCCESS),
@@ -248,7 +248,7 @@ fn compare_fleets(options: &Options, trace: &[trace::Request], sizes: &[u16], ba
             rows.push([fleet.engines.to_string(), result.name.to_owned(), cached, rate, mean, p99, longest, total]);
         }
     }
-    basis.print_text(Some(&table::render(&rows)));
+    basis.print_text(Some(&basis.label(&table::render(&rows))));
 }
 
 /// Chooses a new tenant, and checks that the cluster accepts it. Ctrl-C stops the replay from then on.
@@ -290,9 +290,10 @@ fn progress_bar(simulations: usize) -> ProgressBar {
 }
 
 /// Formats a table for each load.
-fn to_text(results: &Results) -> String {
+fn to_text(results: &Results, basis: &Basis) -> String {
     let Results { requests, engines, seed, full_load_requests_per_s: rate, loads, .. } = results;
-    let mut text = format!("{requests} requests, {engines} engines, seed {seed}. Load 1 is {rate:.2} requests/s.\n");
+    let summary = format!("{requests} requests, {engines} engines, seed {seed}. Load 1 is {rate:.2} requests/s.\n");
+    let mut text = basis.label(&summary);
     for result in loads {
         text += &format!("\nload {}, {:.2} requests/s\n", result.load, result.requests_per_s);
         let header = ["time to first token", "mean s", "p50 s", "p90 s", "p99 s", "cached", "busiest/mean"];

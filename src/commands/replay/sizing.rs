@@ -52,11 +52,16 @@ pub(super) fn run(
         let sizing = search(options, trace, targets, !basis.is_fitted);
         let has_recorded_load = options.full_rate.is_none() && options.copies == Some(1);
         if has_recorded_load
-            && !basis.is_hypothetical
             && let Some(contradiction) = recording.and_then(|recording| recording.contradiction(targets, &sizing))
         {
-            basis.reasons.push(contradiction);
-        } else {
+            if basis.is_hypothetical {
+                basis.contradicts_recording = true;
+                basis.warnings.push(contradiction);
+            } else {
+                basis.reasons.push(contradiction);
+            }
+        }
+        if !basis.withholds_verdict() {
             basis.warnings.extend(rate_warning(&sizing));
             verdict = Some(sizing);
         }
@@ -64,7 +69,7 @@ pub(super) fn run(
     if as_json {
         basis.print_json(serde_json::json!({"seed": options.seed, "targets": targets, "sizing": verdict}));
     } else {
-        basis.print_text(verdict.map(|sizing| to_text(&sizing, targets.percentile)).as_deref());
+        basis.print_text(verdict.map(|sizing| to_text(&sizing, targets.percentile, &basis)).as_deref());
     }
 }
 
@@ -88,7 +93,7 @@ fn rate_warning(sizing: &Sizing) -> Option<String> {
     ))
 }
 
-fn to_text(sizing: &Sizing, percentile: f64) -> String {
+fn to_text(sizing: &Sizing, percentile: f64, basis: &Basis) -> String {
     let ttft = format!("p{percentile} TTFT s");
     let tpot = format!("p{percentile} TPOT ms");
     let mut rows = vec![["engines with prefixd", &ttft, &tpot, "cached", "requests/s", "targets"].map(str::to_owned)];
@@ -106,9 +111,9 @@ fn to_text(sizing: &Sizing, percentile: f64) -> String {
         Some(fleet) => fleet.to_string(),
         None => "no number of engines is enough".to_owned(),
     };
-    let mut text = table::render(&rows);
+    let mut text = basis.label(&table::render(&rows));
     text += &format!("\nSmallest fleets that meet the targets at {:.2} requests/s:\n", sizing.requests_per_s);
-    let mut line = |policy: &str, fleet| text += &format!("  {policy:<20}{}\n", answer(fleet));
+    let mut line = |policy: &str, fleet| text += &basis.label(&format!("  {policy:<20}{}\n", answer(fleet)));
     line("prefixd", sizing.combined);
     if sizing.has_roles {
         line("prefixd with roles", sizing.separate);

@@ -73,6 +73,16 @@ impl Recording {
                 warnings.push(format!("{count} of {total} {problem}"));
             }
         }
+        let longest = lines.iter().map(|line| u64::from(line.input_length) + u64::from(line.output_length)).max();
+        if let Some(longest) = longest
+            && let Some(cache_tokens) = median(&lines, |line| line.engine.cache_tokens)
+            && cache_tokens < longest as f64
+        {
+            assumptions.push(format!(
+                "the reported cache of {cache_tokens:.0} tokens can't hold an answered request of {longest} tokens: \
+                 check the engines' metrics"
+            ));
+        }
         if total < MIN_REQUESTS {
             warnings.push(format!("{total} requests are too few for reliable percentiles"));
         }
@@ -311,6 +321,15 @@ mod tests {
             assert_eq!(requests[0].blocks, requests[1].blocks[..4]);
             assert_eq!(requests[0].answer_blocks, requests[1].blocks[4..4 + answer_blocks]);
             assert_eq!(requests[2].blocks, [1, 2, 11, 12]);
+        }
+    }
+
+    #[test]
+    fn a_reported_cache_must_hold_each_answered_request() {
+        for (cache_tokens, is_possible) in [(1.0, false), (600.0, true)] {
+            let mut answered = line(400, 0, &[(1, 1_600)]);
+            answered.engine.cache_tokens = Some(cache_tokens);
+            assert_eq!(Recording::new(vec![answered]).assumptions.is_empty(), is_possible);
         }
     }
 }

@@ -131,7 +131,7 @@ impl WaitRow {
     pub fn description(&self) -> String {
         let mut parts = Vec::new();
         if self.waiting_requests > 0 {
-            parts.push(format!("{} now, for up to {}", self.waiting_requests, format_us(self.longest_us)));
+            parts.push(format!("{} now, for up to {} in total", self.waiting_requests, format_us(self.longest_us)));
         }
         if let Some(mean_us) = self.ended_us.checked_div(self.ended_requests) {
             parts.push(format!("{} earlier, for {} on average", self.ended_requests, format_us(mean_us)));

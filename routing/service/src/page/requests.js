@@ -165,9 +165,9 @@ const KEY_COLUMNS = [
 const WAIT_COLUMNS = [
   { name: "Wait", cell: ({ cause }) => WAITS[cause] ?? cause },
   { name: "Waiting now", isNumber: true, cell: (row) => ({ text: whole(row.waiting_requests), state: row.long_waits ? "warning" : "" }) },
-  { name: "Longest so far", isNumber: true, cell: (row) => (row.waiting_requests ? latency(row.longest_us) : "–") },
-  { name: "Earlier requests", isNumber: true, cell: (row) => compact.format(row.ended_requests) },
-  { name: "Their mean wait", isNumber: true, cell: (row) => known(share(row.ended_us, row.ended_requests), latency) },
+  { name: "Longest", isNumber: true, cell: (row) => (row.waiting_requests ? latency(row.longest_us) : "–") },
+  { name: "Earlier", isNumber: true, cell: (row) => compact.format(row.ended_requests) },
+  { name: "Earlier mean", isNumber: true, cell: (row) => known(share(row.ended_us, row.ended_requests), latency) },
 ];
 
 function statusCell({ status, error }) {

@@ -2,6 +2,7 @@
 
 use crate::WaitCause;
 use crate::journal::advice::advice;
+use crate::journal::histogram::Histogram;
 use crate::journal::history::Estimates;
 use crate::journal::record::{Cause, Pattern, RequestRecord};
 use crate::journal::summary::{CauseRow, Point, Row, Source, Summary, Totals, WaitRow};
@@ -24,8 +25,6 @@ const MAX_SOURCES: usize = 64;
 const SHOWN_SOURCES: usize = 5;
 const MAX_SLOWEST: usize = 10;
 const MAX_FAILED: usize = 20;
-/// Buckets for each doubling of a wait, so that a quantile is within 5%.
-const BUCKETS_PER_DOUBLING: f64 = 8.0;
 
 /// The intervals that have had a request, the oldest first.
 pub(super) struct Statistics {
@@ -37,8 +36,8 @@ pub(super) struct Statistics {
 #[derive(Default)]
 struct Slot {
     totals: Totals,
-    /// Answered requests by the logarithm of their wait.
-    waits: BTreeMap<u16, u32>,
+    /// The waits of the answered requests.
+    waits: Histogram,
     errors: BTreeMap<u16, u64>,
 }
 
@@ -70,20 +69,11 @@ impl Slot {
         for (status, count) in &other.errors {
             *self.errors.entry(*status).or_default() += count;
         }
-        for (bucket, count) in &other.waits {
-            *self.waits.entry(*bucket).or_default() += count;
-        }
+        self.waits.add_all(&other.waits);
     }
 
     fn wait_us(&self, quantile: f64) -> Option<u64> {
-        let mut remaining = quantile * f64::from(self.waits.values().sum::<u32>());
-        for (bucket, count) in &self.waits {
-            remaining -= f64::from(*count);
-            if remaining <= 0.0 {
-                return Some((f64::from(*bucket) / BUCKETS_PER_DOUBLING).exp2() as u64);
-            }
-        }
-        None
+        Some(self.waits.quantile_us(quantile)? as u64)
     }
 }
 
@@ -187,8 +177,7 @@ impl Statistics {
         let slot = current(&mut self.slots, now_s, SLOT_SECONDS);
         slot.totals += totals;
         if record.is_answered() {
-            *slot.waits.entry(((record.wait_us() as f64).log2() * BUCKETS_PER_DOUBLING).round() as u16).or_default() +=
-                1;
+            slot.waits.add(record.wait_us());
         }
         let tables = current(&mut self.tables, now_s, TABLE_SECONDS);
         if record.has_failed() {

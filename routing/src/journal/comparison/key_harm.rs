@@ -72,20 +72,15 @@ struct Run {
 impl WatchedKeys {
     /// Learns what each key is used to from the requests before the start, the oldest first.
     pub(super) fn new(earlier: &[&RequestRecord]) -> Self {
-        let mut keys = Self(LruCache::new(MAX_KEYS));
-        for record in earlier {
-            let Some(name) = &record.key else { continue };
-            let key = keys.get(name);
-            key.record_wait(record);
-            key.add_usual(0, record);
-            key.add_usual(1, record);
+        let mut by_key: BTreeMap<&Arc<str>, Vec<&RequestRecord>> = BTreeMap::new();
+        for &record in earlier {
+            if let Some(name) = &record.key {
+                by_key.entry(name).or_default().push(record);
+            }
         }
-        for record in earlier {
-            let Some(name) = &record.key else { continue };
-            let key = keys.get(name);
-            let is_slow = key.is_slow(0, record);
-            key.slow.add_usual(is_slow);
-            key.failed.add_usual(harm::has_failed(record, is_slow));
+        let mut keys = Self(LruCache::new(MAX_KEYS));
+        for (name, records) in by_key {
+            keys.get(name).learn(&records);
         }
         keys
     }
@@ -116,14 +111,40 @@ impl WatchedKeys {
 }
 
 impl WatchedKey {
+    /// Learns from the key's requests before the start, the oldest first. An earlier overload must not hide later
+    /// harm, so the faster half of the requests defines what is slow, and consecutive slow requests count once.
+    fn learn(&mut self, earlier: &[&RequestRecord]) {
+        let mut by_wait = earlier.to_vec();
+        by_wait.sort_by_key(|record| (!record.is_answered(), record.wait_us()));
+        let mut faster_half = Sums::default();
+        for record in &by_wait[..by_wait.len().div_ceil(2)] {
+            faster_half.add(record);
+        }
+        let mut was_slow = false;
+        for record in earlier {
+            let is_slow = is_slow_for_key(record, &faster_half);
+            self.record_wait(record);
+            self.failed.add_usual(harm::has_failed(record, is_slow));
+            if !is_slow {
+                self.add_usual(0, record);
+                self.add_usual(1, record);
+            }
+            if !is_slow || !was_slow {
+                self.slow.add_usual(is_slow);
+            }
+            was_slow = is_slow;
+        }
+    }
+
     /// Adds a request of this key, and describes the harm if there is any.
     pub(super) fn add(&mut self, record: &RequestRecord, is_baseline: bool, is_measured: bool) -> Option<String> {
         let side = usize::from(is_baseline);
-        let is_slow = self.is_slow(side, record);
+        let is_slow = is_slow_for_key(record, &self.usual[side]);
         self.requests += 1;
         self.record_wait(record);
         // A backlog outlasts the period that caused it, and must not become usual.
-        if is_measured && !is_slow {
+        let is_suspected = is_slow || self.slow.runs.iter().any(|run| run.score > 0.0);
+        if is_measured && !is_suspected {
             self.add_usual(1 - side, record);
         }
         let has_failed = harm::has_failed(record, is_slow);
@@ -136,14 +157,6 @@ impl WatchedKey {
         }
         let Count { requests, bad } = slow?;
         Some(format!("{bad} of {requests} requests of the key {name} took over {SLOW_FACTOR} times as long as before"))
-    }
-
-    /// A prompt that is longer than the key's usual prompts may take longer in proportion.
-    fn is_slow(&self, side: usize, record: &RequestRecord) -> bool {
-        let usual = &self.usual[side];
-        let usual_tokens = usual.mean_prompt_tokens().unwrap_or(f64::INFINITY);
-        let relative_prompt = f64::from(record.prompt_tokens.unwrap_or(0)) / usual_tokens;
-        harm::is_slow(record, usual, relative_prompt.max(1.0))
     }
 
     fn add_usual(&mut self, side: usize, record: &RequestRecord) {
@@ -205,6 +218,13 @@ impl Count {
     }
 }
 
+/// A prompt that is longer than the key's usual prompts may take longer in proportion.
+fn is_slow_for_key(record: &RequestRecord, usual: &Sums) -> bool {
+    let usual_tokens = usual.mean_prompt_tokens().unwrap_or(f64::INFINITY);
+    let relative_prompt = f64::from(record.prompt_tokens.unwrap_or(0)) / usual_tokens;
+    harm::is_slow(record, usual, relative_prompt.max(1.0))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -240,6 +260,13 @@ mod tests {
         assert_eq!(first_harm(&[100], &[10_000], 0), None);
         let uneven = [vec![100_000; 3], vec![100; 14]].concat();
         assert_eq!(first_harm(&uneven, &uneven, 10), None);
+    }
+
+    #[test]
+    fn an_overload_before_the_start_hides_no_harm() {
+        let earlier = [vec![10_000; 6], vec![100; 14]].concat();
+        let harm = first_harm(&earlier, &[10_000], 10).unwrap();
+        assert!(harm.starts_with("5 of 5 requests"), "{harm}");
     }
 
     #[test]

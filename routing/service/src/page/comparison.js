@@ -11,7 +11,14 @@ const STATES = { better: "ok", worse: "bad" };
 const decimal = (value, signDisplay) => value.toLocaleString("en", { minimumFractionDigits: 1, maximumFractionDigits: 1, signDisplay });
 const signed = (value) => decimal(value, "exceptZero");
 const unit = (row) => (row.is_share ? " points" : "%");
-const needed = (seconds) => (seconds > MAX_DURATION_SECONDS ? "over 7 days" : duration(seconds));
+
+/** Rounds up, as the conclusion does. */
+function needed(seconds) {
+  if (seconds > MAX_DURATION_SECONDS) return "over 7 days";
+  if (seconds < 120) return duration(seconds);
+  const step = seconds < 7200 ? 60 : 3600;
+  return duration(step * Math.ceil(seconds / step));
+}
 
 /** The lists of columns that were used so far. A table is only rebuilt if it gets another list. */
 const columnLists = new Map();

@@ -92,8 +92,8 @@ impl Report {
         }
         let mut sentences = vec![report.progress(plan)];
         sentences.extend(report.findings());
-        sentences.extend(report.findings_of_keys());
         sentences.extend(report.needed_time(plan));
+        sentences.extend(report.findings_of_keys());
         if complete.iter().any(|sample| sample.sums.unconfirmed > 0) {
             let caveat = "Computed tokens and the cached share are estimates, because the responses don't state their \
                           cached tokens.";
@@ -174,9 +174,11 @@ impl Report {
         let measured = self.periods.len() as u64 * plan.period_us / 1_000_000;
         let is_possible = |seconds: &u64| seconds.saturating_add(measured) <= MAX_DURATION.as_secs();
         let Some(longest) = needed.clone().filter(is_possible).max() else {
-            return Some("With this traffic, even the longest comparison is unlikely to decide the rest.".to_owned());
+            return Some(
+                "With this traffic, even the longest comparison is unlikely to decide these measures.".to_owned(),
+            );
         };
-        let decided = if needed.max() == Some(longest) { "the rest" } else { "a part of the rest" };
+        let decided = if needed.max() == Some(longest) { "these measures" } else { "some of these measures" };
         Some(format!(
             "To decide {decided}, run about {} longer, which is a --duration of {}.",
             format_seconds(longest),

@@ -123,7 +123,7 @@ fn unread_answers_do_not_unbalance_the_fleet() {
     assert_not_lost(Scenario::draw(35));
 }
 
-/// Prints the table of docs/router/design.md, and checks that each weight has an effect.
+/// Prints the effect of each weight as a table, and checks that each weight has an effect.
 #[test]
 #[ignore = "takes minutes without optimization"]
 fn ablation() {

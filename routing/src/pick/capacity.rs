@@ -107,9 +107,9 @@ pub(super) struct Typical {
     adapters: usize,
     /// The untracked answers of a replica, as the mean over the replicas that report their load.
     untracked: Batch,
-    /// The highest limit of slots among the replicas that report their load, which is infinite if some have none.
+    /// The highest limit of slots among the replicas that report their load; infinite if one has no known limit.
     slots: Option<f64>,
-    /// The same among the replicas that have a limit.
+    /// The highest finite limit of slots among those replicas.
     known_slots: Option<f64>,
     fastest_pace: f64,
 }

@@ -75,7 +75,7 @@ impl Recording {
         }
         let longest = lines.iter().map(|line| u64::from(line.input_length) + u64::from(line.output_length)).max();
         if let Some(longest) = longest
-            && let Some(cache_tokens) = median(&lines, |line| line.engine.cache_tokens)
+            && let Some(cache_tokens) = median_of_field(&lines, |line| line.engine.cache_tokens)
             && cache_tokens < longest as f64
         {
             assumptions.push(format!(
@@ -94,7 +94,7 @@ impl Recording {
                 policy = other;
             }
         }
-        let engines = median(&lines, |line| Some(line.engines as f64)).map_or(1, |engines| engines as usize);
+        let engines = median_of_field(&lines, |line| Some(line.engines as f64)).map_or(1, |engines| engines as usize);
         Self { lines, policy, engines: engines.min(MAX_ENGINES), assumptions, warnings }
     }
 }
@@ -155,12 +155,11 @@ pub fn read_recording(path: &Path, fleet: Option<&str>, limit: Option<usize>) ->
     Ok((trace, recording))
 }
 
-/// The median of the plausible values, which are positive.
-fn median(lines: &[TraceLine], value: fn(&TraceLine) -> Option<f64>) -> Option<f64> {
-    let mut values: Vec<f64> =
-        lines.iter().filter_map(value).filter(|value| *value > 0.0 && *value < MAX_MEASURED).collect();
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied()
+/// The median of the plausible values of a field, which are positive.
+fn median_of_field(lines: &[TraceLine], field: fn(&TraceLine) -> Option<f64>) -> Option<f64> {
+    let is_plausible = |value: &f64| *value > 0.0 && *value < MAX_MEASURED;
+    let values: Vec<f64> = lines.iter().filter_map(field).filter(is_plausible).collect();
+    if values.is_empty() { None } else { Some(speed::median(values)) }
 }
 
 fn requests(lines: &[TraceLine], block_tokens: u64) -> Vec<Request> {

@@ -13,7 +13,7 @@ const MAX_TRACKED_FACTOR: f64 = 1.5;
 const TOLERATED_REQUESTS: f64 = 8.0;
 /// A replica is shared with other clients if they have this share of its requests, and more than one request.
 const FOREIGN_SHARE: f64 = 0.3;
-/// Counters that fall twice in this time belong to several engines. A restart lets them fall only once.
+/// Counters that decrease twice within this time belong to several engines, because a restart resets them only once.
 const FALLEN_US: u64 = 30_000_000;
 
 /// Compares a replica's reports with its tracked requests.

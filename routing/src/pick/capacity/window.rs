@@ -119,7 +119,8 @@ impl Capacity {
     }
 
     /// The number of [routed answers](Self::routed_answers) that keeps the replica busy; `None` if the replica has
-    /// neither reported its load nor has slots, or if its reports come from several engines. `slots` is [`crate::pick::Slots::count`].
+    /// neither reported its load nor has slots, or if its reports come from several engines. `slots` is
+    /// [`crate::pick::Slots::count`].
     pub(in crate::pick) fn window(&self, now_us: u64, slots: u32, concurrency: &Concurrency) -> Option<f64> {
         if self.has_several_engines(now_us) {
             return None;
@@ -135,8 +136,7 @@ impl Capacity {
 
     /// The window of the replica if it is believed to run `running` requests at once.
     pub(in crate::pick) fn window_around(&self, now_us: u64, mut running: f64, concurrency: &Concurrency) -> f64 {
-        let has_current_report = self.report.is_some_and(|report| report.is_valid(now_us));
-        if !has_current_report || self.has_several_engines(now_us) {
+        if self.current_report(now_us).is_none() {
             running = running.max(UNREPORTED_GROWTH * concurrency.most_served(now_us));
         }
         let queued = (QUEUED_SECONDS * self.request_rate(now_us)).max(QUEUED_SHARE * self.window.started).max(1.0);

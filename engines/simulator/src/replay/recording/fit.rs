@@ -2,7 +2,7 @@
 //! every input that the recording leaves open.
 
 use super::speed::{Sample, Speed};
-use super::{MAX_ASSUMED_SHARE, Recording, median};
+use super::{MAX_ASSUMED_SHARE, Recording, median_of_field};
 use crate::model::Profile;
 use crate::replay::trace::Request;
 use prefixd_routing::journal::TraceLine;
@@ -34,7 +34,7 @@ pub struct Fit {
 impl Recording {
     /// Returns `preset` with the cache size and the limit of running requests that the nodes measured, if they did.
     pub fn with_measured_limits(&self, preset: Profile) -> Profile {
-        let slots = median(&self.lines, |line| line.engine.slots);
+        let slots = median_of_field(&self.lines, |line| line.engine.slots);
         Profile {
             cache_tokens: self.reported_cache_tokens().unwrap_or(preset.cache_tokens),
             slots: slots.map_or(preset.slots, |slots| slots.ceil() as usize),
@@ -62,18 +62,19 @@ impl Recording {
     }
 
     pub(super) fn reported_cache_tokens(&self) -> Option<u64> {
-        median(&self.lines, |line| line.engine.cache_tokens).map(|tokens| tokens.ceil() as u64)
+        median_of_field(&self.lines, |line| line.engine.cache_tokens).map(|tokens| tokens.ceil() as u64)
     }
 
     /// The engines as they described themselves. The speed from their counters is a starting point of the fit.
     fn reported_engine(&self, preset: Profile) -> Profile {
         let mut profile = self.with_measured_limits(preset);
         profile.reports_cache_size = self.reported_cache_tokens().is_some();
-        if let Some(slots) = median(&self.lines, |line| Some(line.reported_slots.into())) {
+        if let Some(slots) = median_of_field(&self.lines, |line| Some(line.reported_slots.into())) {
             profile.reported_slots = slots as u32;
             profile.slots = slots as usize;
         }
-        let median_us = |value: fn(&TraceLine) -> Option<f64>| Some(median(&self.lines, value)?.min(MAX_STEP_US));
+        let median_us =
+            |value: fn(&TraceLine) -> Option<f64>| Some(median_of_field(&self.lines, value)?.min(MAX_STEP_US));
         if let Some(overhead) = median_us(|line| line.engine.step_us)
             && let Some(token) = median_us(|line| line.engine.token_us)
         {

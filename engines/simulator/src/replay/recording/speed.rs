@@ -272,7 +272,7 @@ fn ratio(recorded_us: f64, predicted_us: f64) -> f64 {
 }
 
 /// The median of at least one value.
-fn median(mut values: Vec<f64>) -> f64 {
+pub(super) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }

@@ -2,40 +2,27 @@
 //! redirect and uses no proxy, so a request only reaches the server that it names.
 
 use crate::BaseUrl;
-use crate::environment::{self, Simulation};
 pub use crate::http_error::HttpError;
 use crate::http_server::FOR_ENGINES_ONLY;
-use crate::tls_config::client_config;
+use crate::http_stream::StreamingClient;
+use axum::body::{Body, HttpBody};
 use bytes::Bytes;
-use parking_lot::Mutex;
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
-use reqwest::{Client, Method, redirect};
-use rustls::{ClientConfig, RootCertStore};
-use std::collections::HashMap;
-use std::sync::{Arc, OnceLock};
+use futures::StreamExt;
+use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::{Method, Request, Response};
+use rustls::ClientConfig;
+use std::sync::Arc;
 use std::time::Duration;
 
-pub use reqwest::StatusCode;
+pub use hyper::StatusCode;
 
 /// Default limit of a response, such as the token ids of a long prompt with their texts.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which an unused connection is kept. vLLM and SGLang close theirs after 5 s.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of TLS servers with a client of their own. Beyond that, all of these clients are created again.
-pub(crate) const MAX_TLS_SERVERS: usize = 4_096;
 
 /// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or
 /// those in the file that the variable `SSL_CERT_FILE` names.
 #[derive(Clone, Debug, Default)]
-pub struct HttpClient {
-    tls: Option<Arc<ClientConfig>>,
-    /// Clients for `http` and for `https`, created at their first use, because the CAs of the system take milliseconds
-    /// to load.
-    clients: Arc<[OnceLock<Result<Client, String>>; 2]>,
-    /// Clients for `https` URLs with an address. A client resolves a name in one way, so each address needs its own.
-    by_address: Arc<Mutex<HashMap<BaseUrl, Client>>>,
-}
+pub struct HttpClient(Arc<StreamingClient>);
 
 /// Request that is not sent yet.
 #[derive(Debug)]
@@ -63,7 +50,7 @@ pub struct HttpResponse {
 impl HttpClient {
     /// Creates a client with its own CA and certificate for `https`. `None` gives the default.
     pub fn with_tls(tls: Option<Arc<ClientConfig>>) -> Self {
-        Self { tls, ..Self::default() }
+        Self(Arc::new(StreamingClient::with_tls(tls)))
     }
 
     /// Prepares a GET request. `path` is empty or begins with a slash.
@@ -84,52 +71,6 @@ impl HttpClient {
     pub fn post<'a>(&'a self, server: &'a BaseUrl, path: &'a str, json: impl Into<Bytes>) -> HttpRequest<'a> {
         HttpRequest { json: Some(json.into()), ..self.get(server, path) }
     }
-
-    fn client(&self, server: &BaseUrl) -> Result<Client, String> {
-        let is_https = server.is_https();
-        if !is_https || server.address().is_none() {
-            return self.clients[usize::from(is_https)].get_or_init(|| self.build(server)).clone();
-        }
-        let mut clients = self.by_address.lock();
-        if let Some(client) = clients.get(server) {
-            return Ok(client.clone());
-        }
-        if clients.len() >= MAX_TLS_SERVERS {
-            clients.clear();
-        }
-        let client = self.build(server)?;
-        clients.insert(server.clone(), client.clone());
-        Ok(client)
-    }
-
-    fn build(&self, server: &BaseUrl) -> Result<Client, String> {
-        let is_https = server.is_https();
-        let mut tls = Arc::unwrap_or_clone(match &self.tls {
-            Some(tls) => Arc::clone(tls),
-            None => default_tls(is_https)?,
-        });
-        // The configuration may be one for gRPC.
-        tls.alpn_protocols.clear();
-        let mut builder =
-            Client::builder().tls_backend_preconfigured(tls).no_proxy().redirect(redirect::Policy::none());
-        if is_https && let Some(address) = server.address() {
-            builder = builder.resolve(server.host(), address);
-        }
-        builder
-            .connect_timeout(CONNECT_TIMEOUT)
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .build()
-            .map_err(|error| error.to_string())
-    }
-}
-
-/// Trusts the CAs of the system, which are only loaded for `https`.
-pub(crate) fn default_tls(is_https: bool) -> Result<Arc<ClientConfig>, String> {
-    let mut roots = RootCertStore::empty();
-    if is_https {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    client_config(roots, None, None)
 }
 
 impl<'a> HttpRequest<'a> {
@@ -175,18 +116,11 @@ impl<'a> HttpRequest<'a> {
         tokio::time::timeout(timeout, self.exchange()).await.unwrap_or(Err(HttpError::Timeout(timeout)))
     }
 
-    async fn start(self) -> Result<reqwest::Response, HttpError> {
-        let method = if self.json.is_some() { Method::POST } else { Method::GET };
-        let client = self.client.client(self.server).map_err(HttpError::Connect)?;
-        let mut page = self.server.page(self.path);
-        page.set_query(self.query);
-        if let Some(address) = self.server.address().filter(|_| !self.server.is_https()) {
-            // This fails only for URLs without a host.
-            _ = page.set_ip_host(address.ip());
-        }
-        let mut request = client.request(method, page).header(HOST, self.server.authority());
-        if let Some(json) = self.json {
-            request = request.header(CONTENT_TYPE, "application/json").body(json);
+    async fn start(self) -> Result<Response<Body>, HttpError> {
+        let target = self.server.request_target(self.path, self.query);
+        let mut request = Request::builder().uri(target).header(ACCEPT, "*/*");
+        if self.json.is_some() {
+            request = request.method(Method::POST).header(CONTENT_TYPE, "application/json");
         }
         if self.server.is_unverified() {
             request = request.header(FOR_ENGINES_ONLY, "true");
@@ -201,43 +135,30 @@ impl<'a> HttpRequest<'a> {
             value.set_sensitive(true);
             request = request.header(AUTHORIZATION, value);
         }
-        match environment::simulation() {
-            Some(world) => Box::pin(send_in_simulation(&*world, self.server, request)).await,
-            None => request.send().await.map_err(classify),
-        }
+        let body = Body::from(self.json.unwrap_or_default());
+        let request = request.body(body).map_err(|error| HttpError::new(&error, false))?;
+        self.client.0.send(self.server, request).await
     }
 
     async fn exchange(self) -> Result<HttpResponse, HttpError> {
         let max_bytes = self.max_bytes;
-        let mut response = self.start().await?;
+        let response = self.start().await?;
         let too_large = || HttpError::Invalid(format!("it is larger than {max_bytes} bytes"));
-        if response.content_length().is_some_and(|length| length > max_bytes as u64) {
+        if response.body().size_hint().lower() > max_bytes as u64 {
             return Err(too_large());
         }
+        let status = response.status();
+        let mut chunks = response.into_body().into_data_stream();
         let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(classify)? {
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(|error| HttpError::new(&error, false))?;
             if body.len() + chunk.len() > max_bytes {
                 return Err(too_large());
             }
             body.extend_from_slice(&chunk);
         }
-        Ok(HttpResponse { status: response.status(), body: body.into() })
+        Ok(HttpResponse { status, body: body.into() })
     }
-}
-
-async fn send_in_simulation(
-    world: &dyn Simulation,
-    server: &BaseUrl,
-    request: reqwest::RequestBuilder,
-) -> Result<reqwest::Response, HttpError> {
-    let request: hyper::Request<reqwest::Body> = request.build().and_then(TryInto::try_into).map_err(classify)?;
-    let (head, body) = world.send(server, request.map(axum::body::Body::new)).await?.into_parts();
-    let body = axum::body::to_bytes(body, MAX_RESPONSE_BYTES).await.map_err(|error| HttpError::new(&error, false))?;
-    Ok(hyper::Response::from_parts(head, body).into())
-}
-
-fn classify(error: reqwest::Error) -> HttpError {
-    HttpError::new(&error, error.is_connect())
 }
 
 #[cfg(test)]
@@ -247,6 +168,25 @@ mod tests {
     use axum::routing::get;
 
     const TIMEOUT: Duration = Duration::from_secs(20);
+
+    #[tokio::test]
+    async fn pages_are_encoded_and_below_the_path_of_the_server() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let echo = axum::Router::new().fallback(async |uri: hyper::Uri| uri.to_string());
+        tokio::spawn(axum::serve(listener, echo).into_future());
+        let client = HttpClient::default();
+        for (base, path, expected) in [
+            ("", "", "/?q=a%20b"),
+            ("", "/metrics", "/metrics?q=a%20b"),
+            ("/engine/", "/metrics", "/engine/metrics?q=a%20b"),
+            ("/engine", "/a b?c", "/engine/a%20b%3Fc?q=a%20b"),
+        ] {
+            let server: BaseUrl = format!("{address}{base}").parse().unwrap();
+            let response = client.get(&server, path).query("q=a b").send(TIMEOUT).await.unwrap();
+            assert_eq!(response.body, expected);
+        }
+    }
 
     #[tokio::test]
     async fn follows_no_redirect_and_tells_failures_apart() {

@@ -1,8 +1,9 @@
 //! The HTTP client for bodies that are streamed. It sends the path and the headers as they are given, and has no limits
 //! of its own except for connecting: callers set them. Dropping a request or its response closes the connection.
 
-use crate::http_client::{CONNECT_TIMEOUT, HttpError, IDLE_TIMEOUT, MAX_TLS_SERVERS, default_tls};
+use crate::http_error::HttpError;
 use crate::http_server::MAX_BUFFER_BYTES;
+use crate::tls_config::client_config;
 use crate::{BaseUrl, environment};
 use axum::body::Body;
 use hyper::header::{HOST, HeaderValue};
@@ -13,11 +14,17 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, RootCertStore};
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which an unused connection is kept. vLLM and SGLang close theirs after 5 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum number of TLS servers with a pool of their own. Beyond that, all of these pools are created again.
+const MAX_TLS_SERVERS: usize = 4_096;
 /// Interval of TCP keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a connection fails whose data or probes aren't acknowledged, as when the server has lost power.
@@ -28,13 +35,20 @@ type Pool = Client<HttpsConnector<HttpConnector>, Body>;
 /// HTTP/1.1 client that keeps connections alive. A connection runs on the runtime of the request that opened it.
 #[derive(Debug, Default)]
 pub struct StreamingClient {
-    /// Connections for `http` and for `https`.
+    tls: Option<Arc<ClientConfig>>,
+    /// Connections for `http` and for `https`. A pool is created at its first use, because the CAs of the system take
+    /// milliseconds to load.
     pools: [OnceLock<Result<Pool, String>>; 2],
     /// Connections for `https` URLs with an address, by their TLS server name.
     by_name: Mutex<HashMap<String, Pool>>,
 }
 
 impl StreamingClient {
+    /// Creates a client with its own CA and certificate for `https`. With `None`, it trusts the CAs of the system.
+    pub(crate) fn with_tls(tls: Option<Arc<ClientConfig>>) -> Self {
+        Self { tls, ..Self::default() }
+    }
+
     /// Sends a request to a server, and waits for the headers of the response. Of the request's URI only the path and
     /// the query count, and they are appended to the server's path. The header `Host` is set to the server's name.
     ///
@@ -62,7 +76,7 @@ impl StreamingClient {
     fn pool(&self, server: &BaseUrl) -> Result<Cow<'_, Pool>, String> {
         let is_https = server.is_https();
         if !is_https || server.address().is_none() {
-            let pool = self.pools[usize::from(is_https)].get_or_init(|| new_pool(is_https, None));
+            let pool = self.pools[usize::from(is_https)].get_or_init(|| Ok(new_pool(self.tls_config(is_https)?, None)));
             return pool.as_ref().map(Cow::Borrowed).map_err(String::clone);
         }
         let mut pools = self.by_name.lock();
@@ -73,14 +87,28 @@ impl StreamingClient {
             pools.clear();
         }
         let name = ServerName::try_from(server.host().to_owned()).map_err(|error| error.to_string())?;
-        let pool = new_pool(true, Some(name))?;
+        let pool = new_pool(self.tls_config(true)?, Some(name));
         pools.insert(server.host().to_owned(), pool.clone());
         Ok(Cow::Owned(pool))
+    }
+
+    fn tls_config(&self, is_https: bool) -> Result<Arc<ClientConfig>, String> {
+        if let Some(tls) = &self.tls {
+            let mut tls = ClientConfig::clone(tls);
+            // The configuration may be one for gRPC.
+            tls.alpn_protocols.clear();
+            return Ok(Arc::new(tls));
+        }
+        let mut roots = RootCertStore::empty();
+        if is_https {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        client_config(roots, None, None)
     }
 }
 
 /// Creates a pool of connections. Without `server_name`, TLS expects the host of each URI.
-fn new_pool(is_https: bool, server_name: Option<ServerName<'static>>) -> Result<Pool, String> {
+fn new_pool(tls: Arc<ClientConfig>, server_name: Option<ServerName<'static>>) -> Pool {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
@@ -88,14 +116,13 @@ fn new_pool(is_https: bool, server_name: Option<ServerName<'static>>) -> Result<
     tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
     tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
     tcp.set_tcp_user_timeout(Some(USER_TIMEOUT));
-    let tls = default_tls(is_https)?;
     let connector = match server_name {
         Some(name) => HttpsConnector::new(tcp, tls, true, Arc::new(FixedServerNameResolver::new(name))),
         None => HttpsConnector::from((tcp, tls)),
     };
-    Ok(Client::builder(TokioExecutor::new())
+    Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(IDLE_TIMEOUT)
         .http1_max_buf_size(MAX_BUFFER_BYTES)
-        .build(connector))
+        .build(connector)
 }

@@ -1,9 +1,9 @@
 //! URLs of HTTP servers.
 
-use reqwest::Url;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::str::FromStr;
+use url::{Position, Url};
 
 /// URL of an HTTP server: `http` or `https`, a host, a port, and perhaps a path that all its pages are below. It has no
 /// credentials, query or fragment.
@@ -130,11 +130,12 @@ impl BaseUrl {
         self.host() == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
     }
 
-    /// URL of a page. `path` is empty or begins with a slash.
-    pub(crate) fn page(&self, path: &str) -> Url {
+    /// Percent-encodes the path and the query of a request. The result is relative to [`BaseUrl::path`].
+    pub(crate) fn request_target(&self, path: &str, query: Option<&str>) -> String {
         let mut url = self.url.clone();
-        url.set_path(&format!("{}{path}", self.path()));
-        url
+        url.set_path(path);
+        url.set_query(query);
+        url[Position::BeforePath..].to_owned()
     }
 }
 
@@ -166,13 +167,6 @@ mod tests {
         ] {
             let url = text.parse::<BaseUrl>().ok();
             assert_eq!(url.as_ref().map(|url| (url.host(), url.port())), expected, "{text}");
-        }
-    }
-
-    #[test]
-    fn pages_are_below_the_path() {
-        for (base, expected) in [("a:1", "http://a:1/metrics"), ("https://a/engine/", "https://a/engine/metrics")] {
-            assert_eq!(base.parse::<BaseUrl>().unwrap().page("/metrics").as_str(), expected);
         }
     }
 }

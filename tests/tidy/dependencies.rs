@@ -50,7 +50,7 @@ const WORKSPACE: &[(&str, &[&str])] = &[
 const RESTRICTED: [(&[&str], &[&str]); 10] = [
     (&["openraft"], &["raft"]),
     (&["redb", "sled", "bincode", "zstd"], &["storage"]),
-    (&["reqwest"], &["net"]),
+    (&["hyper-rustls"], &["net"]),
     (&["minijinja", "minijinja-contrib", "tokenizers"], &["tokenizer"]),
     (&["rmp", "zeromq"], &["sidecar", "simulator"]),
     (&["opentelemetry"], &["server"]),

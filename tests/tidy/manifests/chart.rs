@@ -86,7 +86,7 @@ fn all_optional_parts_are_valid() {
     let gke = json!({"pools": everything()["pools"], "gateway": {"provider": "gke", "networks": ["10.0.0.0/23"]}});
     for values in [json!({}), everything(), gke] {
         let objects = documents(&template("router", &values));
-        let problems: Vec<_> = objects.iter().flat_map(|document| schemas.problems(document)).collect();
+        let problems = schemas.problems(&objects);
         assert!(problems.is_empty(), "{values}: {problems:#?}");
         commands::assert_flags_exist(&objects);
         pods::assert_pods_are_restricted(&objects);

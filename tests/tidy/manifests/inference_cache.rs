@@ -10,7 +10,7 @@ fn objects(overrides: &Value) -> Vec<Value> {
     let command = ["template", "prefixd", "--namespace=inference-cache-system", "--skip-tests", file.as_str()];
     let objects = documents(&chart::render(&command, &folder(), overrides));
     let schemas = schema::Schemas::vendored();
-    let problems: Vec<_> = objects.iter().flat_map(|object| schemas.problems(object)).collect();
+    let problems = schemas.problems(&objects);
     assert!(problems.is_empty(), "{problems:#?}");
     objects
 }

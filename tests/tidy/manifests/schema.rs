@@ -1,10 +1,11 @@
 //! Validates the manifests against the vendored schemas, as strictly as `kubectl apply --validate=strict`.
 
 use super::{documents, files, folder, kind_and_name};
-use jsonschema::ValidationError;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write;
+use std::process::{Command, Stdio};
 
 /// Kinds without a vendored schema. tests/cluster gives them to an API server.
 const CHECKED_BY_A_CLUSTER: [&str; 6] =
@@ -36,20 +37,35 @@ impl Schemas {
         all
     }
 
-    /// Describes what is wrong with a document.
-    pub(super) fn problems(&self, document: &Value) -> Vec<String> {
-        let word = |key: &str| document[key].as_str().unwrap_or_default();
-        if CHECKED_BY_A_CLUSTER.contains(&word("kind")) || UNCHECKED.contains(&word("kind")) {
-            return Vec::new();
+    /// Describes what is wrong with the documents.
+    pub(super) fn problems(&self, documents: &[Value]) -> Vec<String> {
+        let mut problems = Vec::new();
+        let mut cases = Vec::new();
+        for document in documents {
+            let word = |key: &str| document[key].as_str().unwrap_or_default();
+            if CHECKED_BY_A_CLUSTER.contains(&word("kind")) || UNCHECKED.contains(&word("kind")) {
+                continue;
+            }
+            let kind = format!("{}/{}", word("apiVersion"), word("kind"));
+            match self.kinds.get(&kind) {
+                Some(name) => cases.push(json!({"name": kind_and_name(document), "schema": name, "value": document})),
+                None => problems.push(format!("deploy/schemas has no schema of {kind}")),
+            }
         }
-        let kind = format!("{}/{}", word("apiVersion"), word("kind"));
-        let Some(name) = self.kinds.get(&kind) else { return vec![format!("deploy/schemas has no schema of {kind}")] };
-        let schema = json!({"$ref": format!("#/$defs/{name}"), "$defs": self.definitions});
-        let validator = jsonschema::draft202012::new(&schema).expect("a valid schema");
-        let describe =
-            |error: ValidationError<'_>| format!("{}{}: {error}", kind_and_name(document), error.instance_path());
-        validator.iter_errors(document).map(describe).collect()
+        problems.extend(validate(&json!({"definitions": self.definitions, "cases": cases})));
+        problems
     }
+}
+
+/// Runs `validate.py` with Debian's Python, and returns the lines that it prints.
+fn validate(input: &Value) -> Vec<String> {
+    let mut command = Command::new("/usr/bin/python3");
+    command.args(["-c", include_str!("validate.py")]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut python = command.spawn().expect("Python runs");
+    python.stdin.take().expect("a pipe").write_all(input.to_string().as_bytes()).expect("Python reads its input");
+    let output = python.wait_with_output().expect("Python ends");
+    assert!(output.status.success(), "the validator has failed");
+    String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
 }
 
 /// Adds the rules of Kubernetes that JSON Schema lacks: unknown fields are errors, and `x-kubernetes-int-or-string` is
@@ -72,13 +88,15 @@ fn make_strict(schema: &mut Value) {
 }
 
 #[test]
+#[ignore = "needs a validator: .ci/install python3-jsonschema"]
 fn the_rendered_file_matches_its_schemas() {
     let schemas = Schemas::vendored();
-    let wrong: Vec<_> = super::rendered().iter().flat_map(|document| schemas.problems(document)).collect();
+    let wrong = schemas.problems(&super::rendered());
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]
+#[ignore = "needs a validator: .ci/install python3-jsonschema"]
 fn finds_problems() {
     let schemas = Schemas::vendored();
     let service = |spec: &str| format!("{{apiVersion: v1, kind: Service, metadata: {{name: s}}, spec: {spec}}}");
@@ -91,15 +109,15 @@ fn finds_problems() {
     let cases = [
         (service("{ports: [{port: 80}]}"), None),
         (service("{ports: [{prot: 80}]}"), Some("ports/0: Additional properties are not allowed ('prot'")),
-        (service("{ports: [{name: a}]}"), Some(r#""port" is a required"#)),
-        (service("{ports: {port: 80}}"), Some("ports: {\"port\":80} is not of type")),
-        (service("{ports: [{port: \"80\"}]}"), Some("\"80\" is not of type \"integer\"")),
-        (service("{ports: [{port: 80, targetPort: true}]}"), Some("targetPort: true is not")),
+        (service("{ports: [{name: a}]}"), Some("'port' is a required")),
+        (service("{ports: {port: 80}}"), Some("ports: {'port': 80} is not of type")),
+        (service("{ports: [{port: \"80\"}]}"), Some("'80' is not of type 'integer'")),
+        (service("{ports: [{port: 80, targetPort: true}]}"), Some("targetPort: True is not")),
         (workload("{containers: [{name: c, imagePullPolicy: Always}]}"), None),
-        (workload("{containers: [{image: c}]}"), Some(r#""name" is a required"#)),
+        (workload("{containers: [{image: c}]}"), Some("'name' is a required")),
         (
             workload("{containers: [{name: c, securityContext: {runAsNonRoot: yes-please}}]}"),
-            Some(r#""yes-please" is not of type"#),
+            Some("'yes-please' is not of type"),
         ),
         ("{apiVersion: v1, kind: Pond}".into(), Some("no schema of v1/Pond")),
         (
@@ -118,11 +136,11 @@ fn finds_problems() {
             "{apiVersion: monitoring.coreos.com/v1, kind: PrometheusRule, spec: {groups: [{name: g, rules: [{alert: \
              a}]}]}}"
                 .into(),
-            Some(r#""expr" is a required"#),
+            Some("'expr' is a required"),
         ),
     ];
     for (yaml, expected) in cases {
-        let problems: Vec<_> = documents(&yaml).iter().flat_map(|document| schemas.problems(document)).collect();
+        let problems = schemas.problems(&documents(&yaml));
         match expected {
             None => assert!(problems.is_empty(), "{yaml}: {problems:?}"),
             Some(expected) => {

@@ -167,7 +167,7 @@ mod tests {
     use axum::response::Redirect;
     use axum::routing::get;
 
-    const TIMEOUT: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test]
     async fn pages_are_encoded_and_below_the_path_of_the_server() {

@@ -16,6 +16,8 @@ pub struct TokenLimits {
     pub max_concurrent: usize,
     /// Timeout of one tokenization.
     pub timeout: Duration,
+    /// Time for which a routed request with a small body waits for its tokens. The tokenization goes on after it.
+    pub request_wait: Duration,
 }
 
 /// Reason why a text has no token ids. It never contains a part of the text.
@@ -125,7 +127,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         write_model(&dir.path().join("m"));
         let limited = |max_bytes, max_concurrent| {
-            let limits = TokenLimits { max_bytes, max_concurrent, timeout: Duration::ZERO };
+            let limits =
+                TokenLimits { max_bytes, max_concurrent, timeout: Duration::ZERO, request_wait: Duration::ZERO };
             Tokenizers::new(LocalModels::load(dir.path()).unwrap(), limits)
         };
         let later = Instant::now() + Duration::from_secs(60);

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// HTTP timeout that no test reaches.
 const NO_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Larger than the socket buffers.

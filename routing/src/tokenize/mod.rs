@@ -20,10 +20,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum time that a request waits for its tokens, besides a microsecond for each byte of its body.
-const TOKENS_WAIT: Duration = Duration::from_millis(250);
-/// The same after a restart, and for the largest bodies. Gateways wait about a second for the picker.
-const MAX_TOKENS_WAIT: Duration = Duration::from_millis(800);
+/// Additional time that a request waits for its tokens after a restart, and with the largest bodies. Gateways wait
+/// about a second for the picker.
+const MAX_EXTRA_WAIT: Duration = Duration::from_millis(550);
 /// Time after a restart in which the clients of unknown conversations are expected to return.
 const RESTART_PERIOD: Duration = Duration::from_secs(30);
 
@@ -90,10 +89,11 @@ impl PromptTokenizer {
 
     /// Maximum time that a request waits for its tokens.
     pub(crate) fn max_wait(&self, body_bytes: usize) -> Duration {
+        let wait = self.local.limits().request_wait;
         if self.has_just_restarted() {
-            return MAX_TOKENS_WAIT;
+            return wait + MAX_EXTRA_WAIT;
         }
-        MAX_TOKENS_WAIT.min(TOKENS_WAIT + Duration::from_micros(body_bytes as u64))
+        wait + MAX_EXTRA_WAIT.min(Duration::from_micros(body_bytes as u64))
     }
 
     /// Comparisons of the node's tokenizers with the engines.
@@ -119,6 +119,7 @@ impl PromptTokenizer {
         });
         let cache = self.cache.clone();
         let timeout = self.local.limits().timeout;
+        let slot_wait = self.local.limits().request_wait + MAX_EXTRA_WAIT;
         let slot = self.workers().admit(&target.tenant);
         let workers = (slot.is_none() && self.has_just_restarted()).then(|| self.workers().clone());
         let work = async move {
@@ -127,7 +128,7 @@ impl PromptTokenizer {
             }
             let slot = match slot {
                 Some(slot) => slot,
-                None => tokio::time::timeout(MAX_TOKENS_WAIT, workers?.wait_for_slot(&target.tenant)).await.ok()?,
+                None => tokio::time::timeout(slot_wait, workers?.wait_for_slot(&target.tenant)).await.ok()?,
             };
             let mut source = source;
             let Some((local, mut verdict)) = local else { return remote::tokenize(&target, &prompt).await };

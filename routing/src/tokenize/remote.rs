@@ -329,7 +329,7 @@ mod tests {
     #[tokio::test]
     async fn each_engine_takes_some_calls_beyond_the_limit_of_the_node() {
         let engines = [engine(StatusCode::NOT_FOUND, &Calls::default())];
-        let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: TIMEOUT };
+        let limits = TokenLimits { max_bytes: 0, max_concurrent: 0, timeout: TIMEOUT, request_wait: TIMEOUT };
         let tokenizer = PromptTokenizer::new(Arc::new(Tokenizers::new(Default::default(), limits)), 0);
         let prompt = Arc::new(parse(r#"{"prompt": "hi"}"#.into(), Api::Completions, None).unwrap());
         let tokens = || tokenizer.tokenize(target(&engines), Arc::clone(&prompt), false).0;

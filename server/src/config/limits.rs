@@ -18,7 +18,8 @@ pub(crate) const MAX_TOKEN_IDS: usize = 1 << 20;
 /// Maximum size of `prompt_text` in a lookup, and of a prompt that RenderTemplate returns.
 pub(crate) const MAX_PROMPT_BYTES: usize = MIB;
 
-/// Limits that no setting changes. Tests that run a node in their own process lower them to reach a limit quickly.
+/// Limits that no setting changes. Tests that run a node in their own process lower them to reach a limit quickly,
+/// or raise them to be independent of the machine's speed.
 #[derive(Copy, Clone, Debug)]
 pub struct FixedLimits {
     /// Maximum number of concurrent calls on the gRPC port, excluding ReportCacheState.
@@ -41,6 +42,8 @@ pub struct FixedLimits {
     pub max_http_connections: usize,
     /// Maximum number of running and queued tokenizations, of which one tenant can use half.
     pub max_tokenizations: usize,
+    /// Time for which a routed request with a small body waits for its tokens.
+    pub tokens_wait: Duration,
     /// Timeout of a token review, after which the request fails with status 503.
     pub token_review_timeout: Duration,
 }
@@ -57,6 +60,7 @@ impl Default for FixedLimits {
             grpc_keepalive_interval: Duration::from_secs(20),
             max_http_connections: 512,
             max_tokenizations: 64,
+            tokens_wait: Duration::from_millis(250),
             token_review_timeout: Duration::from_secs(5),
         }
     }

@@ -62,6 +62,7 @@ impl Config {
             max_bytes: MAX_PROMPT_BYTES,
             max_concurrent: self.limits.max_tokenizations,
             timeout: self.settings.tokenization_timeout,
+            request_wait: self.limits.tokens_wait,
         }
     }
 

@@ -2,40 +2,13 @@
 //! streams. The clients speak HTTP/2 themselves.
 
 use super::*;
+use crate::raw_client::{RawClient, head};
 use bytes::Bytes;
-use h2::client::{ResponseFuture, SendRequest};
-use h2::{RecvStream, SendStream};
 use prefixd_test_support::certs::TestFiles;
 use tonic::Code;
-use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::codegen::http::HeaderMap;
 
 const HELD: &str = "prefixd_grpc_call_bytes";
-
-/// A client on a connection of its own that takes at most `window` bytes of an answer.
-struct RawClient(SendRequest<Bytes>, String);
-
-/// A call that was begun.
-struct Call {
-    body: SendStream<Bytes>,
-    response: ResponseFuture,
-}
-
-impl RawClient {
-    async fn connect(server: &Server, window: u32) -> Self {
-        let tcp = tokio::net::TcpStream::connect(server.bound.grpc).await.unwrap();
-        let (sender, connection) = h2::client::Builder::new().initial_window_size(window).handshake(tcp).await.unwrap();
-        tokio::spawn(async move { drop(connection.await) });
-        Self(sender, server.bound.grpc.to_string())
-    }
-
-    async fn begin(&mut self, method: &str) -> Call {
-        let uri = format!("http://{}/inferencecache.v1alpha1.InferenceCache/{method}", self.1);
-        let request = Request::post(uri).header("content-type", "application/grpc").header("te", "trailers");
-        self.0 = self.0.clone().ready().await.unwrap();
-        let (response, body) = self.0.send_request(request.body(()).unwrap(), false).unwrap();
-        Call { body, response }
-    }
-}
 
 /// A gRPC message of `length` bytes of which only `sent` were sent.
 fn partial_message(length: u32, sent: usize) -> Bytes {
@@ -43,10 +16,6 @@ fn partial_message(length: u32, sent: usize) -> Bytes {
     frame.extend_from_slice(&length.to_be_bytes());
     frame.resize(5 + sent, 0);
     frame.into()
-}
-
-async fn head(response: ResponseFuture) -> Response<RecvStream> {
-    tokio::time::timeout(TIMEOUT, response).await.unwrap().unwrap()
 }
 
 fn code(headers: &HeaderMap) -> Option<Code> {
@@ -147,7 +116,7 @@ async fn ends_ingest_streams_without_a_whole_message() {
         assert_eq!(code(head(call.response).await.headers()), Some(Code::Unavailable));
     }
     assert_eq!(server.metric("prefixd_grpc_streams_ended_total{reason=\"idle\"}").await, Some(2.0));
-    assert_serving(&server).await;
+    wait_until_serving(&server).await;
     server.stop().await;
 }
 

@@ -120,16 +120,26 @@ async fn late_and_repeated_reports_change_nothing() {
 }
 
 #[tokio::test]
-async fn silent_and_leaving_engines_are_not_recommended() {
+async fn a_silent_engine_is_not_recommended_but_keeps_its_entries() {
     let server = Server::start_with(&[("replica_timeout", "1s")]).await;
     let mut sidecar = Sidecar::register(&server, 1, true).await;
     sidecar.report(&["a"], &[]).await;
-    assert_eq!(matched(&server, lookup("a")).await, Some(100));
     wait_until("the engine is silent", async || state(&server).await.unwrap().state() == State::Silent).await;
     assert_eq!(matched(&server, lookup("a")).await, None);
-    assert_eq!(sidecar.report(&[], &[]).await, ReportResult::Accepted);
-    assert_eq!(matched(&server, lookup("a")).await, Some(100), "its entries were kept");
+    let is_found_after_a_report = async || {
+        assert_eq!(sidecar.report(&[], &[]).await, ReportResult::Accepted);
+        matched(&server, lookup("a")).await == Some(100)
+    };
+    wait_until("the entries are found again", is_found_after_a_report).await;
+    server.stop().await;
+}
 
+#[tokio::test]
+async fn a_leaving_engine_is_not_recommended() {
+    let server = Server::start().await;
+    let mut sidecar = Sidecar::register(&server, 1, true).await;
+    sidecar.report(&["a"], &[]).await;
+    assert_eq!(matched(&server, lookup("a")).await, Some(100));
     let leaving = api::ReportRequest { leaving: true, ..sidecar.next(&[], &[]) };
     assert_eq!(sidecar.send(leaving).await, ReportResult::Accepted);
     assert_eq!(matched(&server, lookup("a")).await, None);

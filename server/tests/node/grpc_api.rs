@@ -2,6 +2,7 @@
 //! shutdown.
 
 use super::*;
+use crate::raw_client::RawClient;
 use prefixd_index::limits::RESERVED_TENANT;
 use tokio_stream::StreamExt;
 use tonic::{Code, Request};
@@ -40,20 +41,13 @@ async fn lookup_responses_have_staleness_headers() {
     server.stop().await;
 }
 
-/// Sends a lookup whose deadline has passed when it arrives. The transport of either side may cancel such a call before
-/// the response arrives, so it is repeated until there is one.
+/// Sends a lookup whose deadline has passed when it arrives. The headers and the message leave in one write, so the node
+/// never waits for the message.
 async fn lookup_past_deadline(server: &Server, message: &wire::LookupRouteRequest) -> wire::LookupRouteResponse {
-    let end = Instant::now() + TIMEOUT;
-    loop {
-        // HTTP/2 closes a connection on which too many calls were cancelled.
-        let mut client = server.client().await;
-        let mut late = Request::new(message.clone());
-        late.metadata_mut().insert("grpc-timeout", "0n".parse().unwrap());
-        match client.lookup_route(late).await {
-            Ok(response) => return response.into_inner(),
-            Err(status) => assert!(status.code() == Code::Cancelled && Instant::now() < end, "{status}"),
-        }
-    }
+    let mut client = RawClient::connect(server, 1 << 20).await;
+    let mut call = client.begin_with_headers("LookupRoute", &[("grpc-timeout", "0n")]).await;
+    call.finish(message);
+    call.lookup_response().await
 }
 
 #[tokio::test]

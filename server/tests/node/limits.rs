@@ -1,34 +1,16 @@
 //! Limits of the client ports: concurrent calls, timeouts and connections.
 
 use super::*;
+use crate::raw_client::{Call, RawClient, head};
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-/// A gRPC call whose message is never sent: an HTTP/2 request without its body.
-struct IncompleteCall {
-    _sender: h2::client::SendRequest<bytes::Bytes>,
-    stream: h2::SendStream<bytes::Bytes>,
-    response: h2::client::ResponseFuture,
-}
-
-async fn begin_call(server: &Server, method: &str) -> IncompleteCall {
-    let tcp = tokio::net::TcpStream::connect(server.bound.grpc).await.unwrap();
-    let (sender, connection) = h2::client::handshake(tcp).await.unwrap();
-    tokio::spawn(async move { drop(connection.await) });
-    let mut sender = sender.ready().await.unwrap();
-    let request = tonic::codegen::http::Request::post(format!(
-        "http://{}/inferencecache.v1alpha1.InferenceCache/{method}",
-        server.bound.grpc
-    ))
-    .header("content-type", "application/grpc")
-    .header("te", "trailers")
-    .body(())
-    .unwrap();
-    let (response, stream) = sender.send_request(request, false).unwrap();
-    IncompleteCall { _sender: sender, stream, response }
+/// Begins a call on a new connection, without sending its message.
+async fn begin_call(server: &Server, method: &str) -> Call {
+    RawClient::connect(server, 1 << 20).await.begin(method).await
 }
 
 async fn running_calls(server: &Server, kind: &str) -> Option<f64> {
@@ -82,17 +64,10 @@ async fn rejects_calls_above_the_limit_and_returns_timeout_for_lookups() {
 async fn ends_calls_after_the_call_timeout() {
     let limits = FixedLimits { call_timeout: Duration::from_millis(300), ..FixedLimits::default() };
     let server = Server::start_with_limits(&[("propose_timeout", "200ms")], limits).await;
-    let IncompleteCall { response, stream: _kept, _sender } = begin_call(&server, "LookupRoute").await;
-    let (head, mut body) = tokio::time::timeout(TIMEOUT, response).await.unwrap().unwrap().into_parts();
-    assert_eq!(head.status, 200);
-    let frame = body.data().await.unwrap().unwrap();
-    let response: wire::LookupRouteResponse = prost::Message::decode(frame.get(5..).unwrap()).unwrap();
-    assert_eq!(response.reason_code, "TIMEOUT");
-    let trailers = body.trailers().await.unwrap().unwrap();
-    assert_eq!(trailers.get("grpc-status").unwrap(), "0");
-    let IncompleteCall { response, stream: _kept, _sender } = begin_call(&server, "PublishEvent").await;
-    let (head, _) = tokio::time::timeout(TIMEOUT, response).await.unwrap().unwrap().into_parts();
-    assert_eq!(head.headers.get("grpc-status").unwrap(), "4");
+    let lookup = begin_call(&server, "LookupRoute").await;
+    assert_eq!(lookup.lookup_response().await.reason_code, "TIMEOUT");
+    let event = begin_call(&server, "PublishEvent").await;
+    assert_eq!(head(event.response).await.headers().get("grpc-status").unwrap(), "4");
     assert_eq!(server.metric("prefixd_grpc_calls_late_total{kind=\"lookup\"}").await, Some(1.0));
     server.stop().await;
 }
@@ -122,13 +97,12 @@ async fn a_deadline_ends_a_report_that_can_not_be_committed() {
     let server =
         Server::start_unready(&[unreachable_peers, ("node_name", "prefixd"), ("propose_timeout", "20s")]).await;
     let mut client = server.client().await;
-    let begun = Instant::now();
     let mut report = tonic::Request::new(tokio_stream::iter([update("p", 100)]));
     report.set_timeout(Duration::from_millis(300));
-    assert!(client.report_cache_state(report).await.is_err());
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    let error = client.report_cache_state(report).await.unwrap_err();
+    assert_eq!(error.code(), Code::Cancelled, "the node's own timeout gives UNAVAILABLE: {error}");
     let mut request = tonic::Request::new(lookup("p"));
-    request.set_timeout(Duration::from_secs(5));
+    request.set_timeout(TIMEOUT);
     let response = client.lookup_route(request).await.unwrap().into_inner();
     assert_eq!(response.reason_code, "NO_HINT", "a node without a cluster still responds");
     wait_until("the stream is closed", async || running_calls(&server, "stream").await == Some(0.0)).await;
@@ -147,7 +121,7 @@ async fn closes_connections_of_unresponsive_clients() {
         wait_until_closed(port, b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n").await;
     }
     wait_until_closed(server.bound.internal, b"POST /policy HTTP/1.1\r\nhost: x\r\ncontent-length: 99\r\n\r\n{").await;
-    assert_serving(&server).await;
+    wait_until_serving(&server).await;
     server.stop().await;
 }
 

@@ -15,6 +15,7 @@ mod page;
 mod pd_route;
 mod policy_file;
 mod prompt_text;
+mod raw_client;
 mod report_findings;
 mod streams;
 mod tls;

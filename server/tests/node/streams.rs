@@ -252,22 +252,34 @@ async fn a_listing_starts_over_after_missed_changes() {
 }
 
 #[tokio::test]
-async fn stalled_listings_delay_only_their_caller_and_are_ended() {
+async fn stalled_listings_do_not_delay_other_callers() {
+    let listing_page_timeout = 10 * TIMEOUT;
+    let server = Server::start_with_limits(&[], FixedLimits { listing_page_timeout, ..FixedLimits::default() }).await;
+    report_listed_chains(&server).await;
+    let stalled = stall_four_listings(&mut narrow_client(&server).await).await;
+    Watcher::start(&mut server.client().await).await.finish_listing().await;
+    drop(stalled);
+    server.stop().await;
+}
+
+async fn stall_four_listings(client: &mut InferenceCacheClient<Channel>) -> Vec<Watcher> {
+    let mut stalled = Vec::new();
+    for _ in 0..4 {
+        stalled.push(Watcher::start(client).await);
+    }
+    stalled
+}
+
+#[tokio::test]
+async fn stalled_listings_delay_their_caller_until_they_are_ended() {
     let listing_page_timeout = Duration::from_secs(3);
     let server = Server::start_with_limits(&[], FixedLimits { listing_page_timeout, ..FixedLimits::default() }).await;
     report_listed_chains(&server).await;
     let mut client = narrow_client(&server).await;
     let began = Instant::now();
-    let mut stalled = Vec::new();
-    for _ in 0..4 {
-        stalled.push(Watcher::start(&mut client).await);
-    }
-    let other_caller = Watcher::start(&mut server.client().await).await;
-    assert!(began.elapsed() < listing_page_timeout, "another caller waited for a slot");
-    drop(other_caller);
-    let mut fifth = Watcher::start(&mut client).await;
+    let stalled = stall_four_listings(&mut client).await;
+    Watcher::start(&mut client).await;
     assert!(began.elapsed() >= listing_page_timeout, "one caller had five listings");
-    fifth.finish_listing().await;
     drop(stalled);
     server.stop().await;
 }

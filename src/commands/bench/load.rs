@@ -12,9 +12,10 @@ use prefixd_client::{Client, Error};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// Maximum number of scheduled calls that wait for a connection; above it, the scheduling thread waits.
 const MAX_WAITING: usize = 1 << 16;

@@ -61,7 +61,7 @@ async fn latency_includes_the_wait_for_a_stalled_call() {
     assert_eq!(json["lookup"]["matched"].as_u64(), Some(calls));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn closed_loop_keeps_the_given_number_of_calls_in_flight() {
     let slots = Arc::new(tokio::sync::Semaphore::new(6));
     let load =
@@ -100,12 +100,12 @@ async fn counts_failed_calls_and_shows_the_first_error() {
     assert!(results.table().contains("a lookup failed: "), "{}", results.table());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn clear_stops_at_the_first_error() {
     let mut config = ClientConfig::new(["127.0.0.1:1"]);
     config.write_deadline = Duration::from_millis(200);
     let client = Client::new(config).unwrap();
-    let began = std::time::Instant::now();
+    let began = tokio::time::Instant::now();
     let error = Content::new(2, 8, 4_096).clear(&client).await.unwrap_err();
     assert!(error.contains("could not clear tenant ") && error.contains("gave up after "), "{error}");
     assert!(began.elapsed() < Duration::from_secs(20), "one call after the other takes 51 s: {:?}", began.elapsed());

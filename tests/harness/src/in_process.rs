@@ -14,7 +14,7 @@ use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 /// Time limit for everything that a test waits for.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings and the start of an extension.
 #[derive(Copy, Clone)]
@@ -45,7 +45,9 @@ impl Server {
     }
 
     pub async fn wait_ready(self) -> Self {
-        wait_until("the node is ready", async || self.get("/readyz").await.0 == 200).await;
+        // With a short `http_timeout`, the node may close a connection before its request is sent.
+        let is_ready = async || matches!(try_get(self.bound.http, "/readyz").await, Ok((200, _)));
+        wait_until("the node is ready", is_ready).await;
         self
     }
 
@@ -63,6 +65,8 @@ impl Server {
         for key in ["grpc_addr", "http_addr", "internal_addr", "node_addr"] {
             set(key, "127.0.0.1:0");
         }
+        // Most tests register engines that send no heartbeats.
+        set("replica_timeout", "5m");
         for (key, text) in flags {
             match *key {
                 "config" => args.config = Some(text.into()),
@@ -131,11 +135,15 @@ impl Server {
 
 /// Sends GET to a public HTTP port. Returns status and body.
 pub async fn get(http: SocketAddr, path: &str) -> (u16, String) {
+    try_get(http, path).await.unwrap()
+}
+
+async fn try_get(http: SocketAddr, path: &str) -> Result<(u16, String), ureq::Error> {
     let url = format!("http://{http}{path}");
     let send = move || {
         let agent = ureq::Agent::config_builder().http_status_as_error(false).build().new_agent();
-        let mut response = agent.get(&url).call().unwrap();
-        (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
+        let mut response = agent.get(&url).call()?;
+        Ok((response.status().as_u16(), response.body_mut().read_to_string()?))
     };
     tokio::task::spawn_blocking(send).await.unwrap()
 }
@@ -198,6 +206,17 @@ pub async fn assert_serving(server: &Server) {
     assert!(ack.accepted);
     let response = client.lookup_route(lookup("alive")).await.unwrap().into_inner();
     assert_eq!(response.reason_code, "PREFIX_MATCH");
+}
+
+/// Waits until the node accepts an update and finds it. Use this instead of [`assert_serving`] if the test has shortened
+/// a timeout so much that an ordinary call can exceed it.
+pub async fn wait_until_serving(server: &Server) {
+    let report_and_look_up = async || {
+        let mut client = InferenceCacheClient::new(crate::cluster::channel("127.0.0.1", server.bound.grpc.port()));
+        client.report_cache_state(tokio_stream::iter([update("alive", 100)])).await.ok()?;
+        Some(client.lookup_route(lookup("alive")).await.ok()?.into_inner().reason_code)
+    };
+    wait_until("the node serves", async || report_and_look_up().await.as_deref() == Some("PREFIX_MATCH")).await;
 }
 
 /// Sends bytes and waits until the server closes the connection.

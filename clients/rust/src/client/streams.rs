@@ -5,7 +5,7 @@ use crate::nodes::Stub;
 use crate::{Error, retry};
 use prefixd_proto::inferencecache as pb;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -153,7 +153,7 @@ impl<R: StreamRequest> ClientStream<R> {
         }
         let inner = &self.client.inner;
         if let Some(node) = inner.all().into_iter().find(|node| node.description == endpoint) {
-            inner.reads.avoid(node.id, tokio::time::Instant::now(), None);
+            inner.reads.avoid(node.id, Instant::now(), None);
         }
         let deadline = inner.config.read_deadline;
         let earlier = self.failing.filter(|_| self.opened_at.elapsed() < deadline);

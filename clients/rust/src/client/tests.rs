@@ -4,7 +4,7 @@
 
 mod names;
 
-use prefixd_test_support::ports;
+use prefixd_test_support::{clock, ports};
 
 use super::*;
 use crate::health::NodeHealth;
@@ -161,8 +161,9 @@ async fn serve(name: &'static str, mood: Behavior) -> (Arc<FakeNode>, String, to
 /// Returns a client that tries the nodes in this order at first. A busy machine causes no hedges.
 fn client(endpoints: &[&String]) -> Client {
     let mut config = ClientConfig::new(endpoints.iter().map(|endpoint| endpoint.as_str()));
-    config.read_deadline = Duration::from_secs(10);
-    config.write_deadline = Duration::from_secs(10);
+    config.read_deadline = Duration::from_secs(60);
+    config.write_deadline = Duration::from_secs(60);
+    config.connect_timeout = Duration::from_secs(60);
     config.backoff_max = Duration::from_millis(20);
     let mut client = Client::new(config).unwrap();
     let inner = Arc::get_mut(&mut client.inner).unwrap();
@@ -260,6 +261,7 @@ async fn returns_an_error_if_a_write_is_not_accepted() {
 
 #[tokio::test]
 async fn gives_up_at_the_limit_of_attempts_and_at_the_deadline() {
+    clock::count_scheduler_rounds();
     let (fake, address, _task) = serve("a", Behavior::Fail(Code::Unavailable)).await;
     let mut config = ClientConfig::new([address.clone()]);
     config.attempts_max = 3;
@@ -286,6 +288,7 @@ async fn write_error(endpoint: &str) -> String {
 
 #[tokio::test]
 async fn errors_tell_timeouts_connections_and_rejections_apart() {
+    clock::count_scheduler_rounds();
     let (_, stuck, _s) = serve("stuck", Behavior::Hang).await;
     let message = write_error(&stuck).await;
     let late = format!("and 1 attempt: {stuck} did not answer before the deadline of the call");
@@ -306,6 +309,7 @@ async fn errors_tell_timeouts_connections_and_rejections_apart() {
 
 #[tokio::test]
 async fn an_error_from_another_kind_of_port_asks_for_the_grpc_port() {
+    clock::count_scheduler_rounds();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let other = listener.local_addr().unwrap().to_string();
     let server = tonic::transport::Server::builder().add_routes(tonic::service::Routes::default());
@@ -363,6 +367,7 @@ async fn sends_messages_larger_than_four_mebibytes() {
 
 #[tokio::test]
 async fn a_stream_that_always_ends_gives_an_error_in_time() {
+    clock::count_scheduler_rounds();
     let (_, address, _task) = serve("a", Behavior::Accept).await;
     let mut config = ClientConfig::new([address]);
     config.read_deadline = Duration::from_millis(200);

@@ -2,7 +2,7 @@
 
 use crate::node::stop::Phases;
 use crate::suite::{config, ready};
-use crate::{BootstrapMode, Node, NodeConfig, Peer};
+use crate::{BootstrapMode, Node, NodeConfig, Peer, Timing};
 use prefixd_index::command::Command;
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 /// Time limit of waiting for a few elections. Long, because CI machines stall.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-async fn three() -> Vec<(Node, TempDir)> {
+async fn three(timing: Timing) -> Vec<(Node, TempDir)> {
     let listeners: Vec<TcpListener> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let peer =
         |(i, port): (usize, &TcpListener)| Peer { name: format!("n{i}"), addr: port.local_addr().unwrap().to_string() };
@@ -20,7 +20,8 @@ async fn three() -> Vec<(Node, TempDir)> {
     for (i, listener) in listeners.into_iter().enumerate() {
         let dir = tempfile::tempdir().unwrap();
         let (node_name, peers) = (format!("n{i}"), peers.clone());
-        let config = NodeConfig { node_name, peers, bootstrap: BootstrapMode::Peers, ..config(dir.path()) };
+        let timing = timing.clone();
+        let config = NodeConfig { node_name, peers, timing, bootstrap: BootstrapMode::Peers, ..config(dir.path()) };
         nodes.push((Node::start(config, listener).await.unwrap(), dir));
     }
     for (node, _) in &nodes {
@@ -33,7 +34,7 @@ async fn three() -> Vec<(Node, TempDir)> {
 /// another leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_when_the_named_successor_is_down() {
-    let nodes = three().await;
+    let nodes = three(Timing::default()).await;
     let began = Instant::now();
     let leader = loop {
         if let Some(leader) = nodes.iter().position(|(node, _)| node.leads()) {
@@ -75,17 +76,13 @@ fn shutdown_phases_end_within_the_budget() {
 /// Without a quorum, pending writes never complete: the stop must not wait for their time limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stops_in_time_without_a_quorum() {
-    let nodes = three().await;
+    let nodes = three(Timing { propose_timeout: 10 * PATIENCE, ..Timing::default() }).await;
     for (node, _) in &nodes[1..] {
         node.stop().await;
     }
     let update = crate::suite::empty_update("r");
     let in_flight = nodes[0].0.submit(vec![prefixd_index::delta::Delta::Update(update)]);
-    let timeout = Duration::from_secs(3);
-    let began = Instant::now();
-    tokio::time::timeout(PATIENCE, nodes[0].0.stop_within(timeout)).await.unwrap();
-    let took = began.elapsed();
+    let stop = nodes[0].0.stop_within(Duration::from_secs(1));
+    tokio::time::timeout(PATIENCE, stop).await.expect("the stop has waited for the proposal");
     assert!(in_flight.await.is_err(), "it was committed without a quorum");
-    assert!(took < nodes[0].0.inner.context.config.timing.propose_timeout, "it waited for the proposal: {took:?}");
-    println!("a stop without a quorum took {:.1} s of {timeout:?}", took.as_secs_f64());
 }

@@ -352,14 +352,26 @@ async fn a_tokenizer_that_differs_from_the_engine_is_not_used() {
     server.stop().await;
 }
 
+/// Sends the beginning of a body, and returns the response. The timeout for bodies also applies to headers, so a
+/// connection that is closed without a response is replaced.
+pub(super) async fn stall_in_the_body(addr: SocketAddr, path: &str) -> String {
+    let request = format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{{");
+    let mut response = String::new();
+    let has_response = async || {
+        let mut stream = tokio::net::TcpStream::connect(addr).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        _ = tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap();
+        !response.is_empty()
+    };
+    wait_until("a response", has_response).await;
+    response
+}
+
 #[tokio::test]
 async fn a_body_that_does_not_arrive_gets_status_408() {
-    let (server, _) = start(&[("http_timeout", "100ms")]).await;
-    let mut stream = tokio::net::TcpStream::connect(server.bound.extension["route"]).await.unwrap();
-    stream.write_all(b"POST /v1/route HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{").await.unwrap();
-    let mut status = [0; 12];
-    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut status)).await.unwrap().unwrap();
-    assert_eq!(&status, b"HTTP/1.1 408");
+    let server = start_node(&[("route_addr", "127.0.0.1:0"), ("http_timeout", "100ms")]).await;
+    let response = stall_in_the_body(server.bound.extension["route"], "/v1/route").await;
+    assert!(response.starts_with("HTTP/1.1 408"), "{response}");
     server.stop().await;
 }
 

@@ -26,7 +26,12 @@ const ROUTER: NodeExtension =
 
 /// Starts a node that accepts the router's settings, and waits until it is ready.
 async fn start_node(flags: &[(&str, &str)]) -> Server {
-    start_node_with_limits(flags, FixedLimits::default()).await
+    start_node_with_limits(flags, patient_limits()).await
+}
+
+/// Limits with which a node waits for the tokens of a request, however slow the machine is.
+fn patient_limits() -> FixedLimits {
+    FixedLimits { tokens_wait: TIMEOUT, ..FixedLimits::default() }
 }
 
 async fn start_node_with_limits(flags: &[(&str, &str)], limits: FixedLimits) -> Server {

@@ -22,8 +22,6 @@ use std::sync::Arc;
 
 /// Interval at which a node reads the registrations.
 const POOL_REFRESH: Duration = Duration::from_millis(100);
-/// Time after which a node goes on without the tokens, which can happen on a busy machine.
-const TOKENS_WAIT: Duration = Duration::from_millis(250);
 
 /// Answers the `/render` paths for the recorded bodies.
 async fn render(State(case): State<Arc<Value>>, uri: Uri, body: bytes::Bytes) -> Result<Json<Value>, StatusCode> {
@@ -87,14 +85,8 @@ async fn play(server: &Server, case: Value) -> Vec<String> {
         for reporter in &mut reporters {
             flush(server, reporter, &mut now).await;
         }
-        let (path, began) = (format!("/t/{tenant}/v1/route"), Instant::now());
-        let answer = loop {
-            let asked = Instant::now();
-            let (_, answer) = post_json(server.bound.extension["route"], &path, step["body"].to_string()).await;
-            if asked.elapsed() < TOKENS_WAIT || began.elapsed() > TIMEOUT {
-                break answer;
-            }
-        };
+        let path = format!("/t/{tenant}/v1/route");
+        let (_, answer) = post_json(server.bound.extension["route"], &path, step["body"].to_string()).await;
         let Some(cached) = step["cached_tokens"].as_u64() else { continue };
         let is_close =
             answer["matched_tokens"].as_u64().unwrap().abs_diff(cached) <= case["block_size"].as_u64().unwrap();

@@ -20,7 +20,7 @@ struct Restarted {
 
 impl Restarted {
     /// The engine has cached every prompt, and takes `delay` to tokenize one. The node tokenizes one prompt at a time.
-    async fn start(delay: Duration) -> Self {
+    async fn start(delay: Duration, limits: FixedLimits) -> Self {
         let tokens: Vec<u32> = (0..81).collect();
         let answer = json!({"tokens": tokens}).to_string();
         let tokenized = Arc::new(AtomicUsize::new(0));
@@ -41,7 +41,7 @@ impl Restarted {
             ("route_addr", "127.0.0.1:0"),
             ("default_tenant", "t"),
         ];
-        let limits = FixedLimits { max_tokenizations: 2, ..FixedLimits::default() };
+        let limits = FixedLimits { max_tokenizations: 2, ..limits };
         let server = start_node_with_limits(&flags, limits).await;
         register(&server, engine("a", &stub.address.to_string()), &tokens).await;
         server.stop().await;
@@ -51,7 +51,7 @@ impl Restarted {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_requests_that_have_piled_up_are_routed_by_cache() {
-    let node = Restarted::start(Duration::from_millis(10)).await;
+    let node = Restarted::start(Duration::from_millis(10), patient_limits()).await;
     assert!(node.tokenized.load(Ordering::Relaxed) > 0, "it has tokenized before it was ready");
     let chats = ["a", "b", "c", "d"].map(|text| json!({"model": "m", "messages": [{"role": "user", "content": text}]}));
     for answer in join_all(chats.iter().map(|chat| route(&node.server, chat))).await {
@@ -61,7 +61,7 @@ async fn the_requests_that_have_piled_up_are_routed_by_cache() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_that_hangs_does_not_keep_a_node_from_being_ready() {
-    let node = Restarted::start(Duration::from_secs(3_600)).await;
+    let node = Restarted::start(Duration::from_secs(3_600), FixedLimits::default()).await;
     let chat = json!({"model": "m", "messages": [{"role": "user", "content": "hi"}]});
     assert_eq!(route(&node.server, &chat).await["replica"], "a");
 }

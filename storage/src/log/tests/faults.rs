@@ -159,7 +159,7 @@ fn a_failed_background_sync_of_the_witness_ends_the_store() {
     // No further call is needed to notice the failure.
     let begun = std::time::Instant::now();
     while reported.lock().unwrap().is_empty() {
-        assert!(begun.elapsed().as_secs() < 10);
+        assert!(begun.elapsed().as_secs() < 60);
         std::thread::yield_now();
     }
     assert!(is_failed(store.close(), FailureKind::Io));

@@ -37,8 +37,12 @@ use tokio_util::sync::CancellationToken;
 /// Time from the crash of an engine to its next start.
 pub const RESTART_DELAY: Duration = Duration::from_secs(6);
 /// The defaults of `prefixd serve`.
-const TOKEN_LIMITS: TokenLimits =
-    TokenLimits { max_bytes: 1 << 20, max_concurrent: 64, timeout: Duration::from_secs(5) };
+const TOKEN_LIMITS: TokenLimits = TokenLimits {
+    max_bytes: 1 << 20,
+    max_concurrent: 64,
+    timeout: Duration::from_secs(5),
+    request_wait: Duration::from_millis(250),
+};
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(30);
 const MAX_CONNECTIONS: usize = 8_192;

@@ -198,7 +198,7 @@ async fn finds_the_pool_by_the_model() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_have_the_form_of_the_api() {
-    let mut site = Site::start(&["a", "b"], &[("proxy_timeout", "2s"), ("http_timeout", "1s")]).await;
+    let site = Site::start(&["a", "b"], &[("proxy_timeout", "2s")]).await;
     let openai = json(site.chat("c", &[]).await.unwrap()).await;
     assert_eq!(openai["error"]["code"], "model_not_found", "{openai}");
     let anthropic = json(site.send("POST", "/v1/messages", &[], long_chat("c", 10)).await.unwrap()).await;
@@ -208,12 +208,11 @@ async fn errors_have_the_form_of_the_api() {
         "pool_not_found"
     );
 
-    let (call, _silent) = (site.chat("a", &[]), site.arrival().await);
-    assert_eq!(call.await.unwrap().status(), StatusCode::GATEWAY_TIMEOUT);
-    let mut stalled = tokio::net::TcpStream::connect(site.server.bound.extension["proxy"]).await.unwrap();
-    stalled.write_all(b"POST /v1/completions HTTP/1.1\r\ncontent-length: 9\r\n\r\n{").await.unwrap();
-    let mut answer = String::new();
-    stalled.read_to_string(&mut answer).await.unwrap();
+    // The engine never responds.
+    assert_eq!(site.chat("a", &[]).await.unwrap().status(), StatusCode::GATEWAY_TIMEOUT);
+    let engine = site.engines[0].to_string();
+    let impatient = start_node(&[("engines", &engine), ("proxy_addr", "127.0.0.1:0"), ("http_timeout", "100ms")]).await;
+    let answer = crate::gateway::stall_in_the_body(impatient.bound.extension["proxy"], "/v1/completions").await;
     assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
 
     let dead = format!("{},{}", reserve_addr(), reserve_addr());

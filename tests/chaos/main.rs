@@ -1,13 +1,12 @@
-//! Tests that run whole nodes as processes and make them fail: kills, full and stalled disks, partitions, wrong clocks.
+//! Tests that run whole nodes as processes and make them fail: power losses, full and wrong disks, wrong clocks.
 //! Each cluster has loopback addresses of its own, so tests run in parallel. By default a scenario runs a few rounds;
-//! PREFIXD_CHAOS=long runs those of docs/reliability.md and judges percentiles.
+//! PREFIXD_CHAOS=long runs those of docs/reliability.md. The scenarios with time limits are in `tests/failover`.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
 mod address_change;
 mod backup_restore;
 mod bootstrap;
-mod client_view;
 mod clock_skew;
 mod comparison;
 mod corrupt_files;
@@ -20,15 +19,12 @@ mod evictions;
 mod follower_catch_up;
 mod fsync_failure;
 mod index_alone;
-mod kill;
 mod live_state;
 mod lost_disks;
 mod maintenance;
 mod membership_changes;
 mod mixed_versions;
 mod operator;
-mod partitions;
-mod paused_leader;
 mod policy_file;
 mod policy_push;
 mod power_loss;
@@ -37,9 +33,7 @@ mod proxy_without_disk;
 mod quorum_recovery;
 mod random_faults;
 mod reload;
-mod rolling_restart;
 mod staleness;
-mod stalled_disk;
 mod start_on_full_disk;
 mod subscribed_engines;
 mod trace_replay;

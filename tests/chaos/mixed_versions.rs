@@ -65,7 +65,7 @@ async fn leaders_of_both_versions_are_replaced_at_each_stage_of_an_upgrade() {
             cluster.start().await;
             traffic.node_up(leader);
         }
-        write_gaps.assert_within("write gap", &[(100.0, ELECTION_MAX * 4)], ELECTION_MAX);
+        write_gaps.assert_within("write gap", &[(100.0, ELECTION_MAX * 4)]);
     }
     println!("CHAOS mixed_versions | leaders killed | {}", traffic.finish(&cluster).await);
 }

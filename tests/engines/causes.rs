@@ -210,11 +210,7 @@ async fn other_nodes_name_the_client_that_defeats_the_cache() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs tests/engines/install.sh --vllm"]
-async fn computed_tokens_of_vllm_get_their_cause() {
-    if Program::installed() != Program::Vllm {
-        println!("skipped without PREFIXD_TEST_ENGINE=vllm");
-        return;
-    }
+async fn computed_tokens_of_real_vllm_get_their_cause() {
     let folder = tempfile::tempdir().unwrap();
     let mut engines = POOLS.map(|name| Engine::new(Program::Vllm, name, folder.path()));
     for engine in &mut engines {

@@ -137,16 +137,17 @@ pub fn check_transfers(plan: &Plan, outcome: &Outcome, abandoned_prefills: usize
         return None;
     }
     let has_faulty_source = plan.changes.iter().any(|change| change.engine == SOURCE);
-    if outcome.total(|engine| engine.transfers_begun) == 0 {
+    let begun = outcome.total(|engine| engine.transfers_begun);
+    if begun == 0 {
         return Some("no transfer was tried".to_owned());
     }
-    let has_stopped_engine = plan.has_fault(Fault::Stall) || plan.has_fault(Fault::Frozen);
     // Every engine with a host tier can be the source of a pull, also one that has just stopped.
-    let may_pull_from_stopped_engine = plan.setup == Setup::HostTiers && has_stopped_engine;
-    let may_fail_transfers = has_faulty_source || may_pull_from_stopped_engine;
+    let were_all_sources_stopped = outcome.total(|engine| engine.pulls_while_stopped) == begun;
+    let may_fail_transfers = has_faulty_source || were_all_sources_stopped;
     if outcome.total(|engine| engine.transfers_completed) == 0 && !may_fail_transfers {
         return Some("no transfer was completed".to_owned());
     }
+    let has_stopped_engine = plan.has_fault(Fault::Stall) || plan.has_fault(Fault::Frozen);
     let may_lose_leases = has_faulty_source || has_stopped_engine || outcome.total(|engine| engine.crashes) > 0;
     let open_leases = outcome.total(|engine| engine.open_leases);
     (open_leases > abandoned_prefills && !may_lose_leases)

@@ -1,6 +1,5 @@
 //! Measured durations, their percentiles, and the limits that they are held to.
 
-use crate::options::is_long;
 use std::time::Duration;
 
 /// Default of `--election-max`. Limits are multiples of it.
@@ -43,17 +42,11 @@ impl Durations {
         format!("p50 {p50:.decimals$} ms, p99 {p99:.decimals$} ms, max {max:.decimals$} ms (n={})", self.0.len())
     }
 
-    /// Asserts the limits, given as (percentile, limit), in a long run. A default run shares its machine with other
-    /// work, so there the maximum may reach ten times the median that was measured on a quiet machine.
-    pub fn assert_within(&self, what: &str, limits: &[(f64, Duration)], measured_median: Duration) {
-        if is_long() {
-            for (percent, limit) in limits {
-                let found = self.percentile(*percent);
-                assert!(found <= *limit, "{what}: p{percent} is {found:?}, the limit is {limit:?}");
-            }
-        } else {
-            let (found, limit) = (self.max(), measured_median * 10);
-            assert!(found <= limit, "{what}: the maximum is {found:?}, ten times the measured median is {limit:?}");
+    /// Asserts the limits, given as (percentile, limit). The test must have the machine to itself.
+    pub fn assert_within(&self, what: &str, limits: &[(f64, Duration)]) {
+        for (percent, limit) in limits {
+            let found = self.percentile(*percent);
+            assert!(found <= *limit, "{what}: p{percent} is {found:?}, the limit is {limit:?}");
         }
     }
 }

@@ -4,7 +4,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::str::FromStr;
 
-/// True if PREFIXD_CHAOS is `long`: many rounds, and percentiles and ratios are judged.
+/// True if PREFIXD_CHAOS is `long`: many rounds, and latencies of lookups are compared.
 pub fn is_long() -> bool {
     std::env::var("PREFIXD_CHAOS").is_ok_and(|mode| mode == "long")
 }

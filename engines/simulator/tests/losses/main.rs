@@ -60,7 +60,7 @@ fn random_traffic() {
     let worst_ratio = all.iter().map(Verdict::plain_ratio).fold(0.0, f64::max);
     println!("LOSSES draws={} lost={lost} violating={violating} worst_plain_ratio={worst_ratio:.2}", all.len());
     assert!(failed_seeds.is_empty(), "these seeds have panicked: {failed_seeds:?}");
-    assert!(lost as f64 <= (MAX_LOST_SHARE * all.len() as f64).ceil());
+    assert!(lost as f64 <= MAX_LOST_SHARE * all.len() as f64, "{lost} of {} draws are lost", all.len());
     assert!(!all.iter().any(Verdict::is_unacceptable));
 }
 

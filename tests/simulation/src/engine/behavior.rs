@@ -108,6 +108,8 @@ pub struct Counters {
     pub transfers_begun: usize,
     /// Requests that received blocks which the engine lacked.
     pub transfers_completed: usize,
+    /// Pulls of other engines that arrived while this engine was stalled or frozen.
+    pub pulls_while_stopped: usize,
     /// Prefills whose blocks no decode engine has read or freed, even if they were for a single token.
     pub open_leases: usize,
 }

@@ -110,6 +110,10 @@ async fn reply(engine: Arc<Engine>, query: Query) -> usize {
         engine.crash.cancel();
         return std::future::pending().await;
     }
+    let is_stopped = matches!(engine.control.fault(), Some(Fault::Stall | Fault::Frozen));
+    if is_stopped && matches!(query, Query::Pull(_)) {
+        engine.control.count().pulls_while_stopped += 1;
+    }
     engine.control.wait_for_end_of(Fault::Frozen).await;
     engine.control.wait_for_end_of(Fault::SilentSideChannel).await;
     match query {

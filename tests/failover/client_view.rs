@@ -7,7 +7,7 @@ use prefixd_client::{Client, ClientConfig};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::Durations;
 use prefixd_harness::network::Network;
-use prefixd_harness::options::{is_long, rounds, seeded_rng, sized};
+use prefixd_harness::options::{rounds, seeded_rng, sized};
 use prefixd_harness::producer::Producer;
 use prefixd_harness::proxy::Proxy;
 use prefixd_harness::shim::{FsyncStall, library};
@@ -30,6 +30,8 @@ const STALL: Duration = Duration::from_secs(1);
 /// Longest stall during the fault of one node, and during faults of several nodes.
 const MAX_STALL: Duration = Duration::from_secs(3);
 const MAX_STALL_OF_SEVERAL: Duration = Duration::from_secs(15);
+/// Share of the lookups that must have a hint during the fault of one node.
+const MIN_HINT_PERCENT: f64 = 99.0;
 /// Duration of a sync on a slow disk.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 /// Bytes a second that reach a node with an empty disk, so that the node stays behind for a while.
@@ -301,7 +303,7 @@ impl Run {
         }
         self.wait_lookups(injected, sized(120, 1_000)).await;
         self.recover().await;
-        if is_long() && effect == Leader::Stays {
+        if effect == Leader::Stays {
             let after = self.cluster.wait_status(observer, "its term", |_| true).await;
             assert_eq!(after.term, before.term, "{fault:?} caused an election\n{}", self.cluster.logs());
         }
@@ -325,18 +327,21 @@ impl Run {
         );
 
         let max_stall = if affects == Affects::One { MAX_STALL } else { MAX_STALL_OF_SEVERAL };
-        durations.assert_within(&format!("reports during {fault:?}"), &[(100.0, max_stall)], max_stall / 2);
+        durations.assert_within(&format!("reports during {fault:?}"), &[(100.0, max_stall)]);
         if affects == Affects::One {
-            // A default run is short, and shares its machine with other work.
-            let min_percent = if is_long() { 99.0 } else { 90.0 };
-            assert!(hint_percent >= min_percent, "{fault:?}: {hint_percent:.1}% of hints\n{}", self.cluster.logs());
-            assert!(!is_long() || stalls <= 1, "{fault:?}: {stalls} stalls\n{}", self.cluster.logs());
+            assert!(
+                hint_percent >= MIN_HINT_PERCENT,
+                "{fault:?}: {hint_percent:.1}% of hints\n{}",
+                self.cluster.logs()
+            );
+            assert!(stalls <= 1, "{fault:?}: {stalls} stalls\n{}", self.cluster.logs());
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unwell_node_costs_hardly_a_hint_and_one_short_stall() {
+    let _alone = crate::MACHINE.lock().await;
     let library = library();
     let (seed, _) = seeded_rng();
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &[NO_EXPIRY], seed);

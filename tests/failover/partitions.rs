@@ -12,7 +12,6 @@ use rand::rngs::StdRng;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
-const MEDIAN_UNTIL_WRITE: Duration = Duration::from_millis(1_500);
 
 #[derive(Copy, Clone, Debug, PartialEq)]
 enum Partition {
@@ -125,12 +124,13 @@ async fn run_partitions(how: &str, mut cluster: Cluster, network: &impl Network,
         until_ready.summary(),
         without_writes.summary()
     );
-    without_writes.assert_within("partition to a write on the others", &[(90.0, ELECTION_MAX)], MEDIAN_UNTIL_WRITE);
-    until_write.assert_within("healed to a write on every node", &[(100.0, ELECTION_MAX * 3)], MEDIAN_UNTIL_WRITE);
+    without_writes.assert_within("partition to a write on the others", &[(90.0, ELECTION_MAX)]);
+    until_write.assert_within("healed to a write on every node", &[(100.0, ELECTION_MAX * 3)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovers_from_partitions_that_delay_packets() {
+    let _alone = crate::MACHINE.lock().await;
     let (seed, rng) = seeded_rng();
     let (cluster, proxy) = Cluster::with_proxy(NODES as u32, &[], seed);
     run_partitions("partitions by the proxy", cluster, &proxy, seed, rng).await;
@@ -138,6 +138,7 @@ async fn recovers_from_partitions_that_delay_packets() {
 
 #[test]
 fn recovers_from_partitions_that_lose_packets() {
+    let _alone = crate::MACHINE.blocking_lock();
     if !enter_namespaces("partitions::recovers_from_partitions_that_lose_packets") {
         return;
     }
@@ -151,6 +152,7 @@ fn recovers_from_partitions_that_lose_packets() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_and_lossy_links_only_cost_time() {
+    let _alone = crate::MACHINE.lock().await;
     let (seed, mut rng) = seeded_rng();
     let (mut cluster, proxy) = Cluster::with_proxy(NODES as u32, &[], seed);
     cluster.start().await;

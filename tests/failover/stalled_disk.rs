@@ -9,11 +9,9 @@ use prefixd_harness::options::{rounds, seeded_rng};
 use prefixd_harness::shim::{FsyncStall, library};
 use prefixd_harness::traffic::Traffic;
 use rand::RngExt;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const NODES: usize = 3;
-/// Measured on a machine with a load of ten.
-const MEDIAN: Duration = Duration::from_millis(500);
 const STALLED: &str = "log write stalled";
 const CONTINUED: &str = "the stalled log write is done";
 
@@ -53,6 +51,7 @@ impl Stall<'_> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_disk_delays_its_own_node_only() {
+    let _alone = crate::MACHINE.lock().await;
     let library = library();
     let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &[]);
@@ -113,8 +112,8 @@ async fn a_stalled_disk_delays_its_own_node_only() {
         after_leader.summary(),
         after_quorum.summary()
     );
-    handovers.assert_within("handover of a leader with a stalled disk", &[(100.0, ELECTION_MAX * 2)], ELECTION_MAX);
-    write_gaps.assert_within("write gap with the leader's disk stalled", &[(100.0, ELECTION_MAX)], MEDIAN);
-    after_leader.assert_within("writes after a former leader's disk continued", &[(100.0, ELECTION_MAX * 3)], MEDIAN);
-    after_quorum.assert_within("writes after a quorum of disks continued", &[(100.0, ELECTION_MAX * 3)], MEDIAN);
+    handovers.assert_within("handover of a leader with a stalled disk", &[(100.0, ELECTION_MAX * 2)]);
+    write_gaps.assert_within("write gap with the leader's disk stalled", &[(100.0, ELECTION_MAX)]);
+    after_leader.assert_within("writes after a former leader's disk continued", &[(100.0, ELECTION_MAX * 3)]);
+    after_quorum.assert_within("writes after a quorum of disks continued", &[(100.0, ELECTION_MAX * 3)]);
 }

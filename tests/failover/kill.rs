@@ -10,17 +10,15 @@ use std::time::{Duration, Instant};
 const NODES: usize = 3;
 /// Low numbers, so that snapshots and purges happen meanwhile.
 const FLAGS: [&str; 3] = ["--snapshot-log-entries=400", "--keep-log-entries=100", NO_EXPIRY];
-/// Generous medians. A default run allows ten times as much.
-const MEDIAN_WRITE_GAP: Duration = Duration::from_millis(1_000);
-const MEDIAN_UNTIL_WRITE: Duration = Duration::from_millis(2_500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_the_leader_only_interrupts_writes() {
+    let _alone = crate::MACHINE.lock().await;
     let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &FLAGS);
     cluster.start().await;
     let traffic = Traffic::start(&cluster);
-    let (mut write_gaps, total) = (Durations::default(), rounds(sized(2, 5), 200));
+    let (mut write_gaps, total) = (Durations::default(), rounds(sized(3, 5), 200));
     let (mut lookups_before, mut lookups_after) = (Durations::default(), Durations::default());
     for _ in 0..total {
         let round_began = Instant::now();
@@ -52,7 +50,7 @@ async fn killing_the_leader_only_interrupts_writes() {
     );
     // The median shows that the survivors don't wait for `--election-min`.
     let limits = [(50.0, Duration::from_millis(500)), (99.0, ELECTION_MAX)];
-    write_gaps.assert_within("write gap", &limits, MEDIAN_WRITE_GAP);
+    write_gaps.assert_within("write gap", &limits);
     if is_long() {
         let (before, after) = (lookups_before.percentile(99.0), lookups_after.percentile(99.0));
         assert!(after <= before * 2, "p99 of lookups on survivors rose from {before:?} to {after:?}");
@@ -61,6 +59,7 @@ async fn killing_the_leader_only_interrupts_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_all_nodes_loses_nothing_acknowledged() {
+    let _alone = crate::MACHINE.lock().await;
     let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &FLAGS);
     cluster.start().await;
@@ -94,9 +93,5 @@ async fn killing_all_nodes_loses_nothing_acknowledged() {
         until_write.summary(),
         until_ready.summary()
     );
-    until_write.assert_within(
-        "start to a write on every node",
-        &[(100.0, Duration::from_secs(10))],
-        MEDIAN_UNTIL_WRITE,
-    );
+    until_write.assert_within("start to a write on every node", &[(100.0, Duration::from_secs(10))]);
 }

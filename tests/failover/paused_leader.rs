@@ -10,7 +10,6 @@ use rustix::process::Signal;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
-const MEDIAN_UNTIL_WRITE: Duration = Duration::from_millis(1_000);
 /// Limit of the median time without writes on the other nodes: `--election-min` and an election.
 const MAX_MEDIAN_WRITE_GAP: Duration = Duration::from_millis(1_500);
 /// Range of the pauses in ms, by default round; only the second is sure to cause an election. In a long run it is 0.5 to
@@ -19,6 +18,7 @@ const DEFAULT_PAUSES_MS: [(u64, u64); 3] = [(500, 900), (4_000, 6_000), (1_000, 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_leader_continues_without_stale_acknowledgements() {
+    let _alone = crate::MACHINE.lock().await;
     let (seed, mut rng) = seeded_rng();
     let mut cluster = Cluster::new(NODES as u32, &[]);
     cluster.start().await;
@@ -60,6 +60,6 @@ async fn a_paused_leader_continues_without_stale_acknowledgements() {
     );
     assert!(replaced > 0, "no pause was long enough for an election");
     let write_gap = write_gaps.percentile(50.0);
-    assert!(!is_long() || write_gap <= MAX_MEDIAN_WRITE_GAP, "the median write gap is {write_gap:?}");
-    until_write.assert_within("SIGCONT to a write on every node", &[(100.0, ELECTION_MAX * 3)], MEDIAN_UNTIL_WRITE);
+    assert!(write_gap <= MAX_MEDIAN_WRITE_GAP, "the median write gap is {write_gap:?}");
+    until_write.assert_within("SIGCONT to a write on every node", &[(100.0, ELECTION_MAX * 3)]);
 }

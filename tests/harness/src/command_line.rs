@@ -37,9 +37,25 @@ pub async fn prefixd(args: &[&str]) -> Output {
 
 /// Runs `prefixd` with these environment variables and arguments.
 pub async fn prefixd_with(variables: &[(&str, &str)], args: &[&str]) -> Output {
+    tokio::time::timeout(WAIT_LIMIT, run(variables, args)).await.expect("the command ends")
+}
+
+/// Runs a command whose duration depends on the machine. Fails if `progress` returns the same count for [`WAIT_LIMIT`].
+pub async fn prefixd_while_progressing(args: &[&str], progress: impl AsyncFn() -> f64) -> Output {
+    let mut command = std::pin::pin!(run(&[], args));
+    loop {
+        let before = progress().await;
+        if let Ok(output) = tokio::time::timeout(WAIT_LIMIT, &mut command).await {
+            return output;
+        }
+        assert!(progress().await > before, "{args:?} makes no progress");
+    }
+}
+
+async fn run(variables: &[(&str, &str)], args: &[&str]) -> Output {
     let mut command = tokio::process::Command::new(crate::binary());
     command.args(args).env_remove("PREFIXD_SERVER").envs(variables.iter().copied()).kill_on_drop(true);
-    let output = tokio::time::timeout(WAIT_LIMIT, command.output()).await.expect("the command ends").unwrap();
+    let output = command.output().await.unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     Output { succeeded: output.status.success(), stdout: text(output.stdout), stderr: text(output.stderr) }
 }

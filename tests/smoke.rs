@@ -1,0 +1,95 @@
+//! What prefixd is for, once each, on real processes. These tests wait for results and measure no time, so they pass on
+//! a busy machine. `tests/chaos` and `tests/failover` have the same faults under load.
+
+#![expect(clippy::unwrap_used, reason = "a test may panic")]
+
+use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
+use prefixd_harness::command_line::{ctl_ok, prefixd};
+use prefixd_harness::producer::Producer;
+use prefixd_net::http_client::HttpClient;
+use prefixd_simulator::engine::{self, Config};
+use prefixd_simulator::model::Profile;
+use prefixd_test_support::ports::reserve_addr;
+use serde_json::{Value, json};
+
+const CHAINS: u64 = 10;
+
+/// Starts a cluster, and reports [`CHAINS`] chains to its first node.
+async fn filled_cluster(nodes: u32) -> (Cluster, Producer) {
+    let mut cluster = Cluster::new(nodes, &[]);
+    cluster.start().await;
+    let producer = Producer::new(0);
+    producer.report_all(&cluster, 0, 0..CHAINS).await;
+    (cluster, producer)
+}
+
+/// Reports further chains to a node, and asserts that all running nodes then find the old and the new chains.
+async fn assert_complete_and_writable(cluster: &Cluster, producer: &Producer, node: usize) {
+    producer.report_all(cluster, node, CHAINS..2 * CHAINS).await;
+    cluster.assert_digests_equal().await;
+    assert_eq!(producer.assert_all_found(cluster).await as u64, 2 * CHAINS);
+    cluster.assert_no_panic();
+}
+
+#[tokio::test]
+async fn reports_survive_a_killed_leader() {
+    let (cluster, producer) = filled_cluster(3).await;
+    let leader = cluster.leader().await;
+    cluster.nodes[leader].kill();
+    assert_complete_and_writable(&cluster, &producer, (leader + 1) % 3).await;
+}
+
+#[tokio::test]
+async fn reports_survive_a_restart_of_all_nodes() {
+    let (mut cluster, producer) = filled_cluster(3).await;
+    cluster.kill_all();
+    cluster.start().await;
+    assert_complete_and_writable(&cluster, &producer, 0).await;
+}
+
+#[tokio::test]
+async fn a_restored_backup_has_the_reports() {
+    let (old, producer) = filled_cluster(1).await;
+    let file = old.root().join("index.pfbk").display().to_string();
+    ctl_ok(&old, 0, &["backup", &file]).await;
+    old.kill_all();
+
+    let mut new = Cluster::new(1, &[]);
+    let data_dir = new.nodes[0].data_dir.display().to_string();
+    let restored = prefixd(&["restore", &file, "--data-dir", &data_dir, "--node-name", "n0"]).await;
+    assert!(restored.succeeded, "{}", restored.text());
+    new.start().await;
+    assert_complete_and_writable(&new, &producer, 0).await;
+}
+
+/// Sends a chat through a proxy, and returns the answer.
+async fn chat(proxy: &str, messages: &[Value]) -> Value {
+    let body = json!({"model": "m", "messages": messages, "max_tokens": 4}).to_string();
+    let url = proxy.parse().unwrap();
+    let response = HttpClient::default().post(&url, "/v1/chat/completions", body).send(WAIT_LIMIT).await.unwrap();
+    assert!(response.status.is_success(), "{response:?}");
+    serde_json::from_slice(&response.body).unwrap()
+}
+
+#[tokio::test]
+async fn a_proxied_conversation_returns_to_its_cache() {
+    let engines = [reserve_addr(), reserve_addr()];
+    for addr in engines {
+        let config = Config { addr, model: "m".into(), profile: Profile::from_rates(1_000_000, 1_000_000, 200) };
+        tokio::spawn(engine::bind(&config).await.unwrap());
+    }
+    let proxy = reserve_addr().to_string();
+    let engines_flag = format!("--engines={},{}", engines[0], engines[1]);
+    let mut cluster = Cluster::new(1, &[&engines_flag, &format!("--proxy-addr={proxy}")]);
+    cluster.start().await;
+
+    let mut messages = vec![json!({"role": "user", "content": "word ".repeat(2_000)})];
+    let first = chat(&proxy, &messages).await;
+    messages.push(first["choices"][0]["message"].clone());
+    messages.push(json!({"role": "user", "content": "Why?"}));
+    let second = chat(&proxy, &messages).await;
+    let first_tokens = first["usage"]["prompt_tokens"].as_f64().unwrap();
+    let cached_tokens = second["usage"]["prompt_tokens_details"]["cached_tokens"].as_f64().unwrap();
+    assert!(cached_tokens > 0.9 * first_tokens, "{second}");
+    cluster.assert_no_panic();
+}

@@ -2,6 +2,7 @@
 
 use protox::prost::Message;
 use protox::prost_reflect::prost_types::DescriptorProto;
+use regex::Regex;
 use std::path::{Path, PathBuf};
 
 const FILES: [&str; 7] = [
@@ -43,15 +44,35 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     builder.clone().include_file("packages.rs").compile_fds_with_config(descriptors, prost)?;
 
     // The node's own server, see `server` in src/lib.rs.
-    let out = out.join("server");
-    std::fs::create_dir_all(&out)?;
+    let server = out.join("server");
+    std::fs::create_dir_all(&server)?;
     builder
         .build_client(false)
-        .out_dir(out)
+        .out_dir(&server)
         .extern_path(".inferencecache.v1alpha1", "crate::inferencecache")
         .extern_path(".inferencecache.v1alpha1.CacheStateUpdate", "crate::ingest::Report")
         .extern_path(".inferencecache.v1alpha1.LookupRouteRequest", "crate::lookup_decoder::ReceivedLookup")
         .compile_fds(public)?;
+    remove_async_trait(&out)?;
+    remove_async_trait(&server)
+}
+
+/// Makes the generated service traits in a folder return `impl Future`, so that services implement them with a plain
+/// `async fn`.
+///
+/// `#[async_trait]` adds lifetime bounds to each method, under which rustc doesn't cache that a type is `Send`. For the
+/// large types of a node, proving that again and again takes longer than compiling their code.
+fn remove_async_trait(folder: &Path) -> Result<(), Box<dyn std::error::Error>> {
+    // Only the methods of traits end with a semicolon before any brace.
+    let method = Regex::new(r"async (?<signature>fn [a-z_]+\([^{;]*\)) -> (?<output>[^{;]*);")?;
+    for entry in std::fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "rs") {
+            let code = std::fs::read_to_string(&path)?.replace("    #[async_trait]\n", "");
+            let code = method.replace_all(&code, "$signature -> impl Future<Output = $output> + Send;");
+            std::fs::write(&path, code.as_bytes())?;
+        }
+    }
     Ok(())
 }
 

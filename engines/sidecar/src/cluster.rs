@@ -2,6 +2,7 @@
 //! subscriptions.
 
 use crate::reporter::Identity;
+use futures::future::BoxFuture;
 use prefixd_kinds::LoadReading;
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
@@ -20,28 +21,27 @@ pub enum CallError {
 }
 
 /// The calls of the service EngineReports.
-#[tonic::async_trait]
 pub trait Cluster: Send + Sync {
     /// Registers a replica.
     ///
     /// # Errors
     /// See [`CallError`].
-    async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, CallError>;
+    fn register(&self, request: RegisterRequest) -> BoxFuture<'_, Result<RegisterResponse, CallError>>;
 
     /// Reports changes of a replica's cache.
     ///
     /// # Errors
     /// See [`CallError`].
-    async fn report(&self, request: ReportRequest) -> Result<ReportResponse, CallError>;
+    fn report(&self, request: ReportRequest) -> BoxFuture<'_, Result<ReportResponse, CallError>>;
 
     /// Sends a heartbeat. `None` if it fails.
-    async fn heartbeat(&self, request: HeartbeatRequest) -> Option<HeartbeatResponse>;
+    fn heartbeat(&self, request: HeartbeatRequest) -> BoxFuture<'_, Option<HeartbeatResponse>>;
 
     /// Asks all nodes for the ancestors of orphans, and returns the answers that came.
-    async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse>;
+    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, Vec<FindAncestorsResponse>>;
 
     /// Is called when somebody else has registered the replica. Returns when it may be registered again.
-    async fn replaced(&self, identity: &Identity);
+    fn replaced<'a>(&'a self, identity: &'a Identity) -> BoxFuture<'a, ()>;
 
     /// True if the engine stays in use when its reports stop, so that the cluster isn't told that it leaves.
     fn has_successor(&self) -> bool;

@@ -2,6 +2,7 @@
 
 use crate::cluster::{CallError, Cluster};
 use crate::reporter::Identity;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prefixd_client::flags::Target;
 use prefixd_client::{Client, ClientResponse, Error};
@@ -68,42 +69,43 @@ impl RemoteCluster {
     }
 }
 
-#[tonic::async_trait]
 impl Cluster for RemoteCluster {
-    async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, CallError> {
-        self.answer(self.client().register(request).await)
+    fn register(&self, request: RegisterRequest) -> BoxFuture<'_, Result<RegisterResponse, CallError>> {
+        Box::pin(async move { self.answer(self.client().register(request).await) })
     }
 
-    async fn report(&self, request: ReportRequest) -> Result<ReportResponse, CallError> {
-        self.answer(self.client().report_changes(request).await)
+    fn report(&self, request: ReportRequest) -> BoxFuture<'_, Result<ReportResponse, CallError>> {
+        Box::pin(async move { self.answer(self.client().report_changes(request).await) })
     }
 
-    async fn heartbeat(&self, request: HeartbeatRequest) -> Option<HeartbeatResponse> {
-        self.client().heartbeat(request).await.ok().map(|response| response.message)
+    fn heartbeat(&self, request: HeartbeatRequest) -> BoxFuture<'_, Option<HeartbeatResponse>> {
+        Box::pin(async move { self.client().heartbeat(request).await.ok().map(|response| response.message) })
     }
 
-    async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse> {
-        self.client().find_ancestors(request, NODE_TIMEOUT).await
+    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, Vec<FindAncestorsResponse>> {
+        Box::pin(async move { self.client().find_ancestors(request, NODE_TIMEOUT).await })
     }
 
     /// Waits until the cluster gets no reports of this replica from another sidecar.
-    async fn replaced(&self, identity: &Identity) {
-        let replica = identity.replica.replica_id.as_str();
-        tracing::error!(
-            replica,
-            "another sidecar reports this replica: give each engine its own --replica-id. This sidecar waits until \
+    fn replaced<'a>(&'a self, identity: &'a Identity) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let replica = identity.replica.replica_id.as_str();
+            tracing::error!(
+                replica,
+                "another sidecar reports this replica: give each engine its own --replica-id. This sidecar waits until \
              the other stops reporting"
-        );
-        loop {
-            tokio::time::sleep(TAKEOVER_INTERVAL).await;
-            let request =
-                GetCacheStateRequest { model_id: identity.model_id.clone(), tenant_id: identity.tenant_id.clone() };
-            let Ok(response) = self.client().cache_state(request).await else { continue };
-            let other = response.message.registered_replicas.into_iter().find(|other| other.replica_id == replica);
-            if other.is_none_or(|other| other.state() != State::Active) {
-                return;
+            );
+            loop {
+                tokio::time::sleep(TAKEOVER_INTERVAL).await;
+                let request =
+                    GetCacheStateRequest { model_id: identity.model_id.clone(), tenant_id: identity.tenant_id.clone() };
+                let Ok(response) = self.client().cache_state(request).await else { continue };
+                let other = response.message.registered_replicas.into_iter().find(|other| other.replica_id == replica);
+                if other.is_none_or(|other| other.state() != State::Active) {
+                    return;
+                }
             }
-        }
+        })
     }
 
     fn has_successor(&self) -> bool {

@@ -1,10 +1,10 @@
 //! Calls of the admin service that another part of the process answers. This crate doesn't read their documents.
 
+use futures::future::BoxFuture;
 use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, PoolPolicy};
 use tonic::Status;
 
 /// Answers the admin calls that aren't about the index or the cluster.
-#[tonic::async_trait]
 pub trait AdminExtension: Send + Sync + 'static {
     /// Returns the replicas that operators see although they aren't in the index.
     fn listed_replicas(&self) -> Vec<ListedReplica>;
@@ -22,5 +22,5 @@ pub trait AdminExtension: Send + Sync + 'static {
     ///
     /// # Errors
     /// The status of the call.
-    async fn manage_engines(&self, request: ManageEnginesRequest) -> Result<String, Status>;
+    fn manage_engines(&self, request: ManageEnginesRequest) -> BoxFuture<'_, Result<String, Status>>;
 }

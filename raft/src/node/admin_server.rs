@@ -166,7 +166,6 @@ fn tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId
     distinct.into_iter().take(MAX_KNOWN).map(|(tenant, model)| wire::TenantModel { tenant, model }).collect()
 }
 
-#[tonic::async_trait]
 impl Admin for AdminService {
     type BackupStream = backup::take::Parts;
     type ListEntriesStream = EntryStream;

@@ -142,7 +142,6 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-#[tonic::async_trait]
 impl Node for NodeService {
     async fn peer_status(
         &self,

@@ -5,6 +5,7 @@ use crate::overview::{ExplainedRequest, History, RouterOverview};
 use crate::pods::{PodWatches, Pods};
 use crate::settings::{ENGINE_KEY_FLAG, RouterSettings};
 use crate::{engine_admin, pd_route};
+use futures::future::BoxFuture;
 use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, PoolPolicy, TenantModel};
 use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
@@ -48,7 +49,6 @@ pub(crate) struct RouterService {
     pub(crate) stopping: CancellationToken,
 }
 
-#[tonic::async_trait]
 impl Extension for RouterService {
     fn findings(&self) -> Vec<Finding> {
         let mut findings = self.pods.findings();
@@ -92,18 +92,20 @@ impl Extension for RouterService {
         self.router.pools().check_registration(tenant, address)
     }
 
-    async fn find_ancestors(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
-        self.router.find_ancestors(request).await
+    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, FindAncestorsResponse> {
+        Box::pin(self.router.find_ancestors(request))
     }
 
-    async fn token_ids(&self, lookup: &LookupRouteRequest, is_completion: bool) -> Option<Vec<u32>> {
-        let body = if is_completion {
-            json!({"model": lookup.model_id, "prompt": lookup.prompt_text})
-        } else {
-            json!({"model": lookup.model_id, "messages": [{"role": "user", "content": lookup.prompt_text}]})
-        };
-        let ids = self.router.token_ids(&lookup.tenant_id, body.to_string().as_bytes()).await?;
-        Some(ids.to_vec())
+    fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, is_completion: bool) -> BoxFuture<'a, Option<Vec<u32>>> {
+        Box::pin(async move {
+            let body = if is_completion {
+                json!({"model": lookup.model_id, "prompt": lookup.prompt_text})
+            } else {
+                json!({"model": lookup.model_id, "messages": [{"role": "user", "content": lookup.prompt_text}]})
+            };
+            let ids = self.router.token_ids(&lookup.tenant_id, body.to_string().as_bytes()).await?;
+            Some(ids.to_vec())
+        })
     }
 
     fn shared_state(&self) -> Arc<dyn SharedState> {
@@ -124,33 +126,37 @@ impl Extension for RouterService {
         self.router.live().updates_for_successor()
     }
 
-    async fn prepare_reload(&self, old: &Config, new: &Config) -> Result<(), String> {
-        let old_pools = RouterSettings::parse(old.raw()).map_err(|problem| problem.to_string())?.engines;
-        let new_pools = RouterSettings::parse(new.raw()).map_err(|problem| problem.to_string())?.engines;
-        let new = new.clone();
-        let read_key = tokio::task::spawn_blocking(move || read_authorization(&new, ENGINE_KEY_FLAG));
-        let key = read_key.await.map_err(|error| error.to_string())??;
-        let mut pod_watches = self.pod_watches.lock().await;
-        pod_watches.prepare(&old_pools, &new_pools).await?;
-        // Removing all engines counts as forced, since it takes an explicit empty value.
-        if new_pools != old_pools
-            && !new_pools.is_empty()
-            && let Err(error) = self.router.pools().check_replacement(&new_pools, key.as_deref()).await
-        {
-            pod_watches.retain(&[&old_pools]).await;
-            return Err(error);
-        }
-        Ok(())
+    fn prepare_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let old_pools = RouterSettings::parse(old.raw()).map_err(|problem| problem.to_string())?.engines;
+            let new_pools = RouterSettings::parse(new.raw()).map_err(|problem| problem.to_string())?.engines;
+            let new = new.clone();
+            let read_key = tokio::task::spawn_blocking(move || read_authorization(&new, ENGINE_KEY_FLAG));
+            let key = read_key.await.map_err(|error| error.to_string())??;
+            let mut pod_watches = self.pod_watches.lock().await;
+            pod_watches.prepare(&old_pools, &new_pools).await?;
+            // Removing all engines counts as forced, since it takes an explicit empty value.
+            if new_pools != old_pools
+                && !new_pools.is_empty()
+                && let Err(error) = self.router.pools().check_replacement(&new_pools, key.as_deref()).await
+            {
+                pod_watches.retain(&[&old_pools]).await;
+                return Err(error);
+            }
+            Ok(())
+        })
     }
 
-    async fn apply_reload(&self, old: &Config, new: &Config) {
-        // `prepare_reload` has parsed both.
-        let Ok(old) = RouterSettings::parse(old.raw()) else { return };
-        let Ok(new) = RouterSettings::parse(new.raw()) else { return };
-        self.router.set_admission(new.admission(&self.stopping));
-        if new.engines != old.engines {
-            self.replace_pools(&new.engines).await;
-        }
+    fn apply_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            // `prepare_reload` has parsed both.
+            let Ok(old) = RouterSettings::parse(old.raw()) else { return };
+            let Ok(new) = RouterSettings::parse(new.raw()) else { return };
+            self.router.set_admission(new.admission(&self.stopping));
+            if new.engines != old.engines {
+                self.replace_pools(&new.engines).await;
+            }
+        })
     }
 
     fn flush(&self) {
@@ -158,7 +164,6 @@ impl Extension for RouterService {
     }
 }
 
-#[tonic::async_trait]
 impl AdminExtension for RouterService {
     fn listed_replicas(&self) -> Vec<ListedReplica> {
         self.router.unregistered_replicas().into_iter().map(listed_replica).collect()
@@ -180,8 +185,8 @@ impl AdminExtension for RouterService {
         }
     }
 
-    async fn manage_engines(&self, request: ManageEnginesRequest) -> Result<String, Status> {
-        engine_admin::manage(Arc::clone(&self.admin), request).await
+    fn manage_engines(&self, request: ManageEnginesRequest) -> BoxFuture<'_, Result<String, Status>> {
+        Box::pin(engine_admin::manage(Arc::clone(&self.admin), request))
     }
 }
 

@@ -8,6 +8,7 @@
 use crate::config::Config;
 use crate::metrics::traffic::LastHour;
 use crate::overview::{Overview, Window};
+use futures::future::BoxFuture;
 use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
 use prefixd_proto::finding::Finding;
@@ -18,7 +19,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// A running extension. [`AdminExtension`] has its calls on the node port.
-#[tonic::async_trait]
 pub trait Extension: AdminExtension {
     /// Returns the current problems of the extension.
     fn findings(&self) -> Vec<Finding>;
@@ -48,10 +48,10 @@ pub trait Extension: AdminExtension {
     fn check_engine_address(&self, tenant: &str, address: &str) -> Result<(), String>;
 
     /// Answers FindAncestors from recent prompts, which the index never sees.
-    async fn find_ancestors(&self, request: FindAncestorsRequest) -> FindAncestorsResponse;
+    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, FindAncestorsResponse>;
 
     /// Returns the token ids of a lookup's `prompt_text`, as a completion or else as a message of a chat.
-    async fn token_ids(&self, lookup: &LookupRouteRequest, is_completion: bool) -> Option<Vec<u32>>;
+    fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, is_completion: bool) -> BoxFuture<'a, Option<Vec<u32>>>;
 
     /// Returns the state that the extension shares with other nodes. Its snapshot must end with `Synced`.
     fn shared_state(&self) -> Arc<dyn SharedState>;
@@ -66,10 +66,10 @@ pub trait Extension: AdminExtension {
     ///
     /// # Errors
     /// Why the settings of `new` can't replace those of `old`.
-    async fn prepare_reload(&self, old: &Config, new: &Config) -> Result<(), String>;
+    fn prepare_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, Result<(), String>>;
 
     /// Applies settings that [`Self::prepare_reload`] has accepted.
-    async fn apply_reload(&self, old: &Config, new: &Config);
+    fn apply_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, ()>;
 
     /// Writes buffered output, after all servers have ended. Blocking.
     fn flush(&self);

@@ -29,7 +29,6 @@ const MAX_LEADER_SILENCE: Duration = Duration::from_secs(2);
 /// EngineReports service of one node.
 pub(super) struct EngineReportsService(pub(super) Arc<GrpcContext>);
 
-#[tonic::async_trait]
 impl EngineReports for EngineReportsService {
     async fn register(
         &self,

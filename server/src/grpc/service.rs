@@ -57,7 +57,6 @@ fn with_staleness<T>(mut response: Response<T>, stale_ms: u64) -> Response<T> {
     response
 }
 
-#[tonic::async_trait]
 impl InferenceCache for InferenceCacheService {
     async fn render_template(
         &self,

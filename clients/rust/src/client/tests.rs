@@ -66,7 +66,6 @@ fn ack(accepted: bool) -> Result<Response<pb::Ack>, Status> {
 
 type Empty<T> = tokio_stream::Empty<Result<T, Status>>;
 
-#[tonic::async_trait]
 impl InferenceCache for Service {
     async fn lookup_route(
         &self,

@@ -1,6 +1,7 @@
 //! Engines that exceed the limits, and tasks that fail.
 
 use crate::engine::{BLOCK, publish_events, reserve_socket_addrs, serve_http};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
@@ -26,27 +27,30 @@ struct Silent {
     panics: Mutex<bool>,
 }
 
-#[tonic::async_trait]
 impl Cluster for Silent {
-    async fn register(&self, _: RegisterRequest) -> Result<RegisterResponse, CallError> {
-        let panics = std::mem::take(&mut *self.panics.lock());
-        assert!(!panics, "an injected failure");
-        std::future::pending().await
+    fn register(&self, _: RegisterRequest) -> BoxFuture<'_, Result<RegisterResponse, CallError>> {
+        Box::pin(async move {
+            let panics = std::mem::take(&mut *self.panics.lock());
+            assert!(!panics, "an injected failure");
+            std::future::pending().await
+        })
     }
 
-    async fn report(&self, _: ReportRequest) -> Result<ReportResponse, CallError> {
-        std::future::pending().await
+    fn report(&self, _: ReportRequest) -> BoxFuture<'_, Result<ReportResponse, CallError>> {
+        Box::pin(std::future::pending())
     }
 
-    async fn heartbeat(&self, _: HeartbeatRequest) -> Option<HeartbeatResponse> {
-        None
+    fn heartbeat(&self, _: HeartbeatRequest) -> BoxFuture<'_, Option<HeartbeatResponse>> {
+        Box::pin(async move { None })
     }
 
-    async fn find_ancestors(&self, _: FindAncestorsRequest) -> Vec<FindAncestorsResponse> {
-        Vec::new()
+    fn find_ancestors(&self, _: FindAncestorsRequest) -> BoxFuture<'_, Vec<FindAncestorsResponse>> {
+        Box::pin(async move { Vec::new() })
     }
 
-    async fn replaced(&self, _: &Identity) {}
+    fn replaced<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, ()> {
+        Box::pin(async move {})
+    }
 
     fn has_successor(&self) -> bool {
         true

@@ -2,6 +2,7 @@
 
 use crate::subscribe::failover::Stage;
 use crate::subscribe::peer_calls::PeerCalls;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prefixd_kinds::LoadReading;
 use prefixd_proto::engine::{
@@ -61,38 +62,41 @@ fn call_error(status: Status) -> CallError {
     }
 }
 
-#[tonic::async_trait]
 impl Cluster for OwnReports {
-    async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, CallError> {
-        let check_address = |tenant: &str, address: &str| self.router.pools().check_registration(tenant, address);
-        let response = self.reporting.register(request, Registrant::Node, &check_address).await;
-        // Another node has registered it at the same time.
-        if response.as_ref().is_err_and(|status| status.code() == Code::Aborted) {
-            self.replaced(&Identity::default()).await;
-        }
-        let mut stage = self.stage.lock();
-        if response.is_ok() && *stage == Stage::Starting {
-            *stage = Stage::Registered;
-        }
-        response.map_err(call_error)
+    fn register(&self, request: RegisterRequest) -> BoxFuture<'_, Result<RegisterResponse, CallError>> {
+        Box::pin(async move {
+            let check_address = |tenant: &str, address: &str| self.router.pools().check_registration(tenant, address);
+            let response = self.reporting.register(request, Registrant::Node, &check_address).await;
+            // Another node has registered it at the same time.
+            if response.as_ref().is_err_and(|status| status.code() == Code::Aborted) {
+                self.replaced(&Identity::default()).await;
+            }
+            let mut stage = self.stage.lock();
+            if response.is_ok() && *stage == Stage::Starting {
+                *stage = Stage::Registered;
+            }
+            response.map_err(call_error)
+        })
     }
 
-    async fn report(&self, request: ReportRequest) -> Result<ReportResponse, CallError> {
-        self.reporting.report(request).await.map_err(call_error)
+    fn report(&self, request: ReportRequest) -> BoxFuture<'_, Result<ReportResponse, CallError>> {
+        Box::pin(async move { self.reporting.report(request).await.map_err(call_error) })
     }
 
-    async fn heartbeat(&self, request: HeartbeatRequest) -> Option<HeartbeatResponse> {
-        self.reporting.heartbeat(request).ok()
+    fn heartbeat(&self, request: HeartbeatRequest) -> BoxFuture<'_, Option<HeartbeatResponse>> {
+        Box::pin(async move { self.reporting.heartbeat(request).ok() })
     }
 
-    async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse> {
-        self.peers.find_ancestors(request).await
+    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, Vec<FindAncestorsResponse>> {
+        Box::pin(self.peers.find_ancestors(request))
     }
 
     /// Never returns: the node cancels the subscription.
-    async fn replaced(&self, _: &Identity) {
-        *self.stage.lock() = Stage::Replaced;
-        std::future::pending().await
+    fn replaced<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            *self.stage.lock() = Stage::Replaced;
+            std::future::pending().await
+        })
     }
 
     fn has_successor(&self) -> bool {

@@ -50,7 +50,6 @@ impl EndpointPicker {
     }
 }
 
-#[tonic::async_trait]
 impl ExternalProcessor for EndpointPicker {
     type ProcessStream = BoxStream<ProcessingResponse>;
 

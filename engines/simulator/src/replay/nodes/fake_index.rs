@@ -69,7 +69,6 @@ fn accepted() -> Result<Response<pb::Ack>, Status> {
     Ok(Response::new(pb::Ack { accepted: true, ..Default::default() }))
 }
 
-#[tonic::async_trait]
 impl InferenceCache for Index {
     async fn lookup_route(
         &self,

@@ -10,7 +10,7 @@ use prefixd_harness::options::{is_long, sized};
 use prefixd_net::environment;
 use prefixd_routing::admin::Caller;
 use prefixd_routing::router::AdmissionConfig;
-use prefixd_test_seeds::{is_single_seed, seeds};
+use prefixd_test_seeds::{is_single_seed, scaled, seeds};
 use prefixd_test_simulation::cluster::{Cluster, Node};
 use prefixd_test_simulation::simulation::{self, SentRequest};
 use rand::rngs::StdRng;
@@ -55,7 +55,7 @@ struct Report {
 
 #[test]
 fn the_proxy_is_never_worse_than_round_robin() {
-    let seeds = seeds(if is_long() { 3_000 } else { sized(21, 1_000) });
+    let seeds = seeds(if is_long() { 3_000 } else { sized(scaled(21), 1_000) });
     let mut failed_seeds = Vec::new();
     for seed in seeds.clone() {
         let mut report = play(seed);

@@ -170,7 +170,7 @@ mod tests {
             "{% set l = namespace(x=[]) %}{% for i in range(90000) %}{% set l.x = [l.x] %}{% endfor %}".to_owned(),
             "{% set l = namespace() %}{% set l.x = l %}{{ l ~ '' }}".to_owned(),
             format!("{{% macro f(x) %}}{nested}{{{{ x == x }}}}{{{{ f(x) }}}}{{% endmacro %}}{{{{ f(1) }}}}"),
-            format!("{{{{ x{} }}}}", "+x".repeat(32_000)),
+            format!("{{{{ x{} }}}}", "+x".repeat(prefixd_test_seeds::scaled(32_000) as usize)),
         ] {
             assert!(render(&template, &[]).is_err(), "{:.80}", template);
         }

@@ -9,6 +9,7 @@ use crate::policy::{EvictionPolicy, PolicySet, TenantPolicy};
 use crate::tests::TestRng;
 use crate::tests::commands::{ADAPTERS, CommandGenerator, REPLICAS, TENANTS};
 use crate::tests::model::Model;
+use prefixd_test_seeds::{scaled, seeds};
 
 /// Generator of chains, most of them new.
 struct Chains {
@@ -95,7 +96,7 @@ impl Chains {
 
 #[test]
 fn deferred_eviction_equals_immediate_eviction() {
-    for seed in prefixd_test_seeds::seeds(60) {
+    for seed in seeds(scaled(60)) {
         let (mut rng, mut generator, mut chains) =
             (TestRng(seed), CommandGenerator::new(seed), Chains { made: 100, other_tenants: 1 + seed % 6 });
         let (mut index, mut model) = (Index::new(seed), Model::default());

@@ -20,6 +20,7 @@ use crate::{
     CacheChange, ChangeKind, EntryFilter, Gate, Index, InputKind, Listing, LookupRequest, LookupScratch, Prompt,
     Reason, RecordDigest, ReplicaMatch, SnapshotAborted, SnapshotLoader, Totals,
 };
+use prefixd_test_seeds::{scaled, seeds};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -30,7 +31,7 @@ const CASES: [(u64, u64); 0] = [];
 #[test]
 fn index_matches_the_model() {
     let steps = setting("PREFIXD_INDEX_STEPS", 250);
-    let drawn = prefixd_test_seeds::seeds(60).map(|seed| (seed, steps));
+    let drawn = seeds(scaled(60)).map(|seed| (seed, steps));
     for (seed, steps) in CASES.into_iter().chain(drawn) {
         RandomRun::new(seed).run(steps);
     }

@@ -129,6 +129,7 @@ fn detects_old_copies_of_disks_that_are_not_checked() {
         run(RunOptions::new(seed), |_| hosts, |world| old_disks(world, false))
     };
     for_each(0..UNCHECKED_SEEDS, run_one, |outcome| {
+        println!("seed {}: {:?}", outcome.seed, outcome.violation);
         is_detected.fetch_or(outcome.violation.is_some(), Ordering::Relaxed);
         outcome.violation.is_some()
     });

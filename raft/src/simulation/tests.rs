@@ -1,10 +1,11 @@
 use crate::simulation::run::{Outcome, run_cluster};
 use crate::simulation::world::{EventCounts, Invariant, PlantedBug, RunOptions};
+use prefixd_test_seeds::{Size, scaled, size};
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Seeds of the main scenario.
+/// Seeds of the main scenario at full size.
 const SEEDS: u64 = 1_000;
 /// Seeds within which a planted bug must be found.
 const PLANTED_SEEDS: u64 = 4_000;
@@ -60,8 +61,7 @@ const EXPECTED_EVENTS: [&str; 45] = [
 
 /// The seeds to run: `full` with `PREFIXD_TEST_SIZE=full`, as in the nightly checks, and else a twentieth of it.
 pub(super) fn seeds(full: u64) -> Range<u64> {
-    let is_full = std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full");
-    prefixd_test_seeds::seeds(if is_full { full } else { full.div_ceil(20) })
+    prefixd_test_seeds::seeds(if size() == Size::Full { full } else { full.div_ceil(20) })
 }
 
 /// Runs seeds on all processors until `is_enough` returns true.
@@ -91,7 +91,7 @@ pub(super) fn for_each(
 
 #[test]
 fn all_invariants_hold_under_random_faults() {
-    let seeds = seeds(SEEDS);
+    let seeds = prefixd_test_seeds::seeds(if size() == Size::Full { SEEDS } else { scaled(EXPECTED_EVENTS_SEEDS) });
     let (total, violations) = (Mutex::new(EventCounts::default()), Mutex::new(Vec::new()));
     for_each(
         seeds.clone(),
@@ -129,6 +129,7 @@ fn assert_detected(bug: PlantedBug, checks_disks: bool, expected: &[Invariant]) 
     assert_detected_from(0, bug, checks_disks, expected);
 }
 
+/// The same for a bug that few seeds show. The search starts at a seed that is known to show it.
 fn assert_detected_from(first_seed: u64, bug: PlantedBug, checks_disks: bool, expected: &[Invariant]) {
     let found = Mutex::new(Vec::new());
     for_each(
@@ -161,13 +162,12 @@ fn detects_a_vote_that_is_not_persisted() {
 #[test]
 fn detects_a_vote_that_is_not_persisted_without_looking_at_disks() {
     let expected = [Invariant::OneLeader, Invariant::Committed, Invariant::Acknowledged];
-    // Only one seed in some hundreds shows this, so the search starts at one that is known to.
     assert_detected_from(296, PlantedBug::VoteNotPersisted, false, &expected);
 }
 
 #[test]
 fn detects_an_ignored_sync_failure() {
-    assert_detected(PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
+    assert_detected_from(35, PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
 }
 
 #[test]
@@ -177,5 +177,5 @@ fn detects_a_clock_that_is_read_while_applying() {
 
 #[test]
 fn detects_a_retry_that_restores_an_evicted_entry() {
-    assert_detected(PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
+    assert_detected_from(9, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
 }

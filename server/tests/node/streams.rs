@@ -310,6 +310,7 @@ const REPORTS: u32 = 500;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_readers_get_all_events_while_one_is_stalled() {
+    let reports = prefixd_test_seeds::scaled(REPORTS.into()) as u32;
     let server = Server::start().await;
     let _stalled = server.client().await.stream_cache_events(request()).await.unwrap().into_inner();
     let mut readers = tokio::task::JoinSet::new();
@@ -317,7 +318,7 @@ async fn a_hundred_readers_get_all_events_while_one_is_stalled() {
         let mut events = server.client().await.stream_cache_events(request()).await.unwrap().into_inner();
         readers.spawn(async move {
             let mut delays = Vec::new();
-            for expected in 0..REPORTS {
+            for expected in 0..reports {
                 let event = next(&mut events).await;
                 let (number, sent_us) = event.prefix_hash.split_at(4);
                 assert_eq!(number, expected.to_be_bytes(), "{event:?}");
@@ -327,7 +328,7 @@ async fn a_hundred_readers_get_all_events_while_one_is_stalled() {
         });
     }
     let mut client = server.client().await;
-    for number in 0..REPORTS {
+    for number in 0..reports {
         let mut report = update("", 100);
         report.prefixes[0].prefix_hash = [&number.to_be_bytes()[..], &now_us().to_be_bytes()].concat().into();
         client.report_cache_state(tokio_stream::iter([report])).await.unwrap();

@@ -1,5 +1,6 @@
 //! Environment variables that set the length of a run, and its random numbers.
 
+use prefixd_test_seeds::{Size, size};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::str::FromStr;
@@ -28,5 +29,5 @@ pub fn seeded_rng() -> (u64, StdRng) {
 
 /// Size of a test: `full` in long runs and if PREFIXD_TEST_SIZE is `full`, as in the nightly checks, and else `quick`.
 pub fn sized<T>(quick: T, full: T) -> T {
-    if is_long() || std::env::var("PREFIXD_TEST_SIZE").is_ok_and(|size| size == "full") { full } else { quick }
+    if is_long() || size() == Size::Full { full } else { quick }
 }

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | `PREFIXD_SEED` | the seed of a test, or the first of its seeds | 0 |
 //! | `PREFIXD_SEEDS` | the number of seeds of a test that plays several | set by the test |
+//! | `PREFIXD_TEST_SIZE` | `quick`, `ci` or `full`, see [`Size`] | `quick` |
 //!
 //! This crate isn't part of `tests/support`, because the index's tests also run under loom, where tokio has no sockets.
 
@@ -13,6 +14,33 @@ use std::ops::Range;
 
 const SEED_VARIABLE: &str = "PREFIXD_SEED";
 const COUNT_VARIABLE: &str = "PREFIXD_SEEDS";
+
+/// How much work the tests do.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Size {
+    /// A few seeds and rounds, for `cargo test`.
+    Quick,
+    /// For the part `simulations` of `.ci/run`.
+    Ci,
+    /// For `.ci/nightly`.
+    Full,
+}
+
+/// Returns the size that the environment asks for.
+pub fn size() -> Size {
+    match std::env::var("PREFIXD_TEST_SIZE").as_deref() {
+        Err(_) | Ok("quick") => Size::Quick,
+        Ok("ci") => Size::Ci,
+        Ok("full") => Size::Full,
+        Ok(other) => panic!("PREFIXD_TEST_SIZE is {other:?}, but must be quick, ci or full"),
+    }
+}
+
+/// Returns a number of seeds or rounds, or a twentieth of it in a quick run. List each test that calls this function in
+/// the part `simulations` of `.ci/run`.
+pub fn scaled(count: u64) -> u64 {
+    if size() == Size::Quick { count.div_ceil(20) } else { count }
+}
 
 /// Returns the seed of a test, and prints it.
 pub fn seed() -> u64 {

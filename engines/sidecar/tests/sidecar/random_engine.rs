@@ -12,6 +12,7 @@ use prefixd_sidecar::decode::{Adapter, Attention, Batch, Event, ExtraKey, Medium
 use prefixd_sidecar::reporter::{Identity, Reporter, Step};
 use prefixd_sidecar::subscription::{Position, Update};
 use prefixd_storage::codec;
+use prefixd_test_seeds::{scaled, seeds};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
@@ -327,7 +328,7 @@ fn run_with_node(seed: u64) {
 }
 
 fn each_seed(run: fn(u64)) {
-    for seed in prefixd_test_seeds::seeds(200) {
+    for seed in seeds(scaled(200)) {
         run(seed);
     }
 }

@@ -1,6 +1,7 @@
 //! Damages the files of a log: flips bits and truncates them. The log must open unchanged or be refused, never with
 //! fewer records or an older vote. By default this tests a sample of all places; PREFIXD_DAMAGE=full tests all.
 
+use prefixd_test_seeds::scaled;
 use std::fs;
 use std::path::Path;
 
@@ -71,13 +72,13 @@ fn is_full() -> bool {
 }
 
 /// Returns the offsets at which to damage a file: all, or `dense` ones of non-zero bytes and `sparse` ones of zeros.
-fn places(bytes: &[u8], dense: usize, sparse: usize) -> Vec<usize> {
+fn places(bytes: &[u8], dense: u64, sparse: u64) -> Vec<usize> {
     if is_full() {
         return (0..bytes.len()).collect();
     }
     let (used, unused): (Vec<_>, Vec<_>) = (0..bytes.len()).partition(|at| bytes[*at] != 0);
-    let pick = |from: &[usize], count: usize| -> Vec<usize> {
-        from.iter().copied().step_by((from.len() / count).max(1)).collect()
+    let pick = |from: &[usize], count: u64| -> Vec<usize> {
+        from.iter().copied().step_by((from.len() / scaled(count) as usize).max(1)).collect()
     };
     let mut places = [pick(&used, dense), pick(&unused, sparse)].concat();
     places.sort_unstable();
@@ -129,7 +130,7 @@ fn opens_unchanged_or_refuses_with_larger_damage() {
     };
     let dir = tempfile::tempdir().unwrap();
     let (mut unaffected, mut refused) = (0, 0);
-    for round in 0..rounds("PREFIXD_DAMAGE_ROUNDS", 300) {
+    for round in 0..rounds("PREFIXD_DAMAGE_ROUNDS", scaled(300)) {
         let mut files = [subject.witness.clone(), subject.store.clone()];
         let bytes = &mut files[usize::from(random.random_bool(0.8))];
         let unit = [1, 64, 512, 4096][random.random_range(0..4)];

@@ -4,6 +4,7 @@
 //! A fault hook records what was synced and what was only written. After a power loss a random part of the latter is on
 //! disk: whole writes, single sectors, or nothing.
 
+use prefixd_test_seeds::scaled;
 use std::collections::HashMap;
 use std::fs;
 use std::io;
@@ -216,7 +217,7 @@ fn test_power_losses(seed: u64) -> usize {
 #[test]
 fn durable_changes_survive_power_losses() {
     let seed = prefixd_test_seeds::seed();
-    let logs = rounds("PREFIXD_POWER_LOSS_ROUNDS", 40);
+    let logs = rounds("PREFIXD_POWER_LOSS_ROUNDS", scaled(40));
     let losses: usize = (0..logs).map(|log| test_power_losses(seed.wrapping_add(log))).sum();
     println!("{losses} power losses of {logs} logs");
 }

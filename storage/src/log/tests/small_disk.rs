@@ -1,5 +1,6 @@
 //! A log on a full file system.
 
+use prefixd_test_seeds::scaled;
 use std::fs;
 use std::io::Write;
 
@@ -18,7 +19,7 @@ fn loses_nothing_on_a_full_disk() {
     fs::create_dir(&dir).unwrap();
     create(&dir);
     let ballast = disk.join("log-ballast");
-    for round in 0..20 {
+    for round in 0..scaled(20).max(4) {
         let store = open(&dir);
         let mut acknowledged = all(&store).len();
         store.save_vote(Vote { term: round, voted_for: None, committed: false }).unwrap();

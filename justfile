@@ -44,17 +44,15 @@ example-nginx:
 example-trace *ARGS:
     python3 examples/make_trace.py {{ ARGS }}
 
-# Run the tests that need only the Rust toolchain
+# Run the quick tests; with `--test NAME` another suite
 [group('check')]
 test *ARGS:
     cargo test --workspace {{ ARGS }}
 
-# This script compiles the tests with the wrapper .ci/unoptimized-tests.
-
 # Run everything that must pass before a change lands
 [group('check')]
-ci:
-    .ci/run
+ci *PARTS:
+    .ci/run {{ PARTS }}
 
 # Run the long checks: new seeds, chaos, cluster, drift, loom, miri, fuzz, advisories, race, soak
 [group('check')]

@@ -15,7 +15,8 @@ jobs:
       image: rust:1-trixie
       # The tests create namespaces and mount file systems.
       options: --privileged
-    timeout-minutes: 45
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run

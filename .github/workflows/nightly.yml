@@ -19,8 +19,30 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [seeds, rustdoc, chaos, upgrade, dashboard, drift, loom, miri, fuzz, mutants, advisories, soak]
+        part:
+          - seeds
+          - rustdoc
+          - chaos
+          - losses
+          - upgrade
+          - elections
+          - cluster
+          - dashboard
+          - drift
+          - vllm
+          - offloading
+          - sglang
+          - ollama
+          - loom
+          - miri
+          - fuzz
+          - mutants
+          - advisories
+          - race
+          - peers
+          - soak
     steps:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0 }
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/nightly ${{ matrix.part }}

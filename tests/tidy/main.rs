@@ -1,6 +1,7 @@
 //! Rules for the source tree: imports, dependencies, lengths and names of files, unsafe code. ARCHITECTURE.md explains
 //! the layers. The Markdown pages are checked too, in `pages` and `page_commands`, and the Kubernetes manifests in `manifests`.
 
+mod ci;
 mod dependencies;
 mod findings;
 mod imports;

@@ -20,7 +20,7 @@ const COUNT_VARIABLE: &str = "PREFIXD_SEEDS";
 pub enum Size {
     /// A few seeds and rounds, for `cargo test`.
     Quick,
-    /// For the part `simulations` of `.ci/run`.
+    /// For `.ci/run`.
     Ci,
     /// For `.ci/nightly`.
     Full,
@@ -36,8 +36,8 @@ pub fn size() -> Size {
     }
 }
 
-/// Returns a number of seeds or rounds, or a twentieth of it in a quick run. List each test that calls this function in
-/// the part `simulations` of `.ci/run`.
+/// Returns a number of seeds or rounds, or a twentieth of it in a quick run. `.ci/run` must name each test that
+/// calls this function.
 pub fn scaled(count: u64) -> u64 {
     if size() == Size::Quick { count.div_ceil(20) } else { count }
 }

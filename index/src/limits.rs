@@ -9,6 +9,8 @@ pub const MAX_ID_BYTES: usize = 1_024;
 pub const MAX_HASH_BYTES: usize = 128;
 /// Maximum number of blocks in a chain.
 pub const MAX_CHAIN_BLOCKS: usize = 65_536;
+/// Maximum number of registered block sizes, and of inferred block sizes, with which a lookup hashes its token ids.
+pub const MAX_BLOCK_SIZES: usize = 3;
 /// Maximum number of token ids in a lookup.
 pub const MAX_LOOKUP_TOKENS: usize = 1 << 20;
 /// Maximum number of registered engines.

@@ -1,5 +1,5 @@
-//! Infers the block size of each scope from its entries, for lookups by token ids. `token_histogram` infers the size of
-//! each replica, and the size of the most replicas is that of the scope.
+//! Infers the block sizes of each scope from its entries, for lookups by token ids. `token_histogram` infers the size of
+//! each replica, and the scope has the sizes of the most replicas.
 //!
 //! The result depends only on the visible entries, never on their order of arrival or their layout in memory. It is
 //! therefore equal on all nodes and after loading a snapshot, although it is neither stored nor part of the digest.
@@ -78,11 +78,12 @@ impl BlockSizes {
         }
     }
 
-    /// The block size with the most votes, or the larger of two with equal votes.
-    fn winner(&self, scope: u32) -> Option<u32> {
+    /// The block sizes of a scope by descending votes. Of two sizes with equal votes, the larger comes first.
+    fn ranked(&self, scope: u32) -> impl Iterator<Item = u32> {
         let of_scope = self.votes.range((scope, 0)..=(scope, u32::MAX));
-        let (&(_, block_tokens), _) = of_scope.max_by_key(|(_, votes)| **votes)?;
-        Some(block_tokens)
+        let mut sizes: Vec<(Votes, u32)> = of_scope.map(|(&(_, block_tokens), &votes)| (votes, block_tokens)).collect();
+        sizes.sort_unstable();
+        sizes.into_iter().rev().map(|(_, block_tokens)| block_tokens)
     }
 }
 
@@ -123,7 +124,10 @@ impl Index {
         }
         while let Some(number) = self.block_sizes.changed_scopes.pop_first() {
             let Some(scope) = self.scopes.get(number) else { continue };
-            scope.shared.block_tokens.set(self.block_sizes.winner(number).map_or(0, u64::from));
+            let mut ranked = self.block_sizes.ranked(number);
+            for size in &scope.shared.block_tokens {
+                size.set(ranked.next().map_or(0, u64::from));
+            }
         }
     }
 

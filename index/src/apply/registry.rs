@@ -348,7 +348,7 @@ impl Index {
             entries: Counter::default(),
             serving: Default::default(),
             serving_count: Counter::default(),
-            block_tokens: Counter::default(),
+            block_tokens: Default::default(),
         });
         guard.add_name(NameKind::Scope, domain.id, &scope.scheme, NamedItem::Scope(Arc::clone(&scope)));
         self.scopes.insert(ScopeState {

@@ -22,8 +22,9 @@ pub(crate) struct SharedEngine {
 #[derive(Default)]
 pub(crate) struct EngineCatalog {
     all: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>,
-    /// The first engine with a block size in each scope, sorted by scope. The others must agree with it.
-    references: Vec<Arc<SharedEngine>>,
+    /// The engines with a block size, in groups of one scope and one size. The groups are sorted by scope, and each
+    /// group by the time of registration.
+    size_groups: Vec<Vec<Arc<SharedEngine>>>,
     /// All engines, sorted by scope and then by replica.
     by_scope: Vec<Arc<SharedEngine>>,
 }
@@ -63,18 +64,18 @@ impl EngineCatalog {
     }
 
     fn new(all: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>) -> Self {
-        let mut references = BTreeMap::new();
-        for engine in all.values().filter(|engine| engine.engine.registration.info.block_tokens > 0) {
-            let first = references.entry(engine.scope()).or_insert(engine);
-            if engine.engine.registered_us < first.engine.registered_us {
-                *first = engine;
-            }
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for engine in all.values().filter(|engine| engine.block_tokens() > 0) {
+            groups.entry((engine.scope(), engine.block_tokens())).or_default().push(Arc::clone(engine));
         }
-        let references = references.into_values().cloned().collect();
+        let mut size_groups: Vec<_> = groups.into_values().collect();
+        for group in &mut size_groups {
+            group.sort_by_key(|engine| engine.engine.registered_us);
+        }
         let mut by_scope: Vec<_> = all.values().cloned().collect();
         // The sort is stable, so the engines of a scope stay sorted by replica.
         by_scope.sort_by(|a, b| a.scope().cmp(&b.scope()));
-        Self { all, references, by_scope }
+        Self { all, size_groups, by_scope }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -109,15 +110,24 @@ impl EngineCatalog {
         self.all.range(first..).map(|(_, engine)| engine)
     }
 
-    /// Tokens of a block in a scope: those of the engine that registered first. `None` if no engine is registered.
-    pub(crate) fn block_tokens(&self, tenant: &str, model: &str, scheme: &str) -> Option<u32> {
-        self.reference(tenant, model, scheme).map(|first| first.engine.registration.info.block_tokens)
+    /// The engines of a scope in groups of one block size, ascending by size. No group is empty.
+    pub(crate) fn size_groups(&self, tenant: &str, model: &str, scheme: &str) -> &[Vec<Arc<SharedEngine>>] {
+        let scope = (tenant, model, scheme);
+        let start = self.size_groups.partition_point(|group| group[0].scope() < scope);
+        let end = self.size_groups.partition_point(|group| group[0].scope() <= scope);
+        &self.size_groups[start..end]
     }
 
-    /// Engine that the others of its scope must agree with.
+    /// Tokens of a block of the scope's reference engine; `None` if no engine is active.
+    pub(crate) fn block_tokens(&self, tenant: &str, model: &str, scheme: &str) -> Option<u32> {
+        self.reference(tenant, model, scheme).map(|first| first.block_tokens())
+    }
+
+    /// The engine that the others of its scope should agree with: the active engine that registered first.
     fn reference(&self, tenant: &str, model: &str, scheme: &str) -> Option<&Arc<SharedEngine>> {
-        let at = self.references.binary_search_by_key(&(tenant, model, scheme), |engine| engine.scope());
-        self.references.get(at.ok()?)
+        let groups = self.size_groups(tenant, model, scheme).iter();
+        let first_of_each_size = groups.filter_map(|group| group.iter().find(|engine| !engine.is_hidden()));
+        first_of_each_size.min_by_key(|engine| (engine.engine.registered_us, engine.id()))
     }
 
     /// Contradiction between an update of another producer and the engines that are registered for its scope, for people. Only looks at
@@ -138,7 +148,7 @@ impl EngineCatalog {
         }
         let tokens = tokens.filter(|tokens| u32::try_from(*tokens) != Ok(block_tokens))?;
         Some(format!(
-            "blocks of {} have {tokens} tokens, but those of {engine} have {block_tokens}; lookups can't match both",
+            "blocks of {} have {tokens} tokens, but those of {engine} have {block_tokens}; lookups by hashes can't match both",
             update.replica
         ))
     }
@@ -146,7 +156,8 @@ impl EngineCatalog {
     /// Engine with its state, and what contradicts it.
     pub(crate) fn summary(&self, shared: &SharedEngine, now_us: u64) -> EngineSummary {
         let ((tenant, model, scheme), engine) = (shared.scope(), shared.engine.clone());
-        let conflict = conflict(&engine, self.reference(tenant, model, scheme), now_us);
+        let reference = if shared.is_hidden() { None } else { self.reference(tenant, model, scheme) };
+        let conflict = conflict(&engine, reference, now_us);
         EngineSummary { engine, state: shared.live_state(), conflict }
     }
 
@@ -180,6 +191,11 @@ impl SharedEngine {
     fn scope(&self) -> (&str, &str, &str) {
         let Registration { id, info, .. } = &self.engine.registration;
         (&id.tenant, &id.model, &info.scheme)
+    }
+
+    /// Tokens of a block; 0 until the engine has sent an event.
+    pub(crate) fn block_tokens(&self) -> u32 {
+        self.engine.registration.info.block_tokens
     }
 
     pub(crate) fn id(&self) -> &ReplicaId {

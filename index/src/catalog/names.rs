@@ -5,6 +5,7 @@ use crate::catalog::live_stats::LiveStats;
 use crate::catalog::pressure_cell::PressureCell;
 use crate::delta::Stats;
 use crate::engine::ReplicaId;
+use crate::limits::MAX_BLOCK_SIZES;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -225,14 +226,19 @@ pub(crate) struct Scope {
     pub(crate) serving: ArcSwap<Vec<Arc<Replica>>>,
     /// Number of replicas with visible entries.
     pub(crate) serving_count: Counter,
-    /// Block size in tokens that was inferred from the entries; 0 if they fit no size.
-    pub(crate) block_tokens: Counter,
+    /// Block sizes in tokens that were inferred from the entries, the most common first; 0 in unused places.
+    pub(crate) block_tokens: [Counter; MAX_BLOCK_SIZES],
 }
 
 impl Scope {
-    /// Block size in tokens that was inferred from the entries.
+    /// Block sizes in tokens that were inferred from the entries, the most common first.
+    pub(crate) fn reported_block_sizes(&self) -> impl Iterator<Item = u32> {
+        self.block_tokens.iter().filter_map(|size| u32::try_from(size.get()).ok()).filter(|tokens| *tokens > 0)
+    }
+
+    /// The most common of the inferred block sizes.
     pub(crate) fn reported_block_tokens(&self) -> Option<u32> {
-        u32::try_from(self.block_tokens.get()).ok().filter(|tokens| *tokens > 0)
+        self.reported_block_sizes().next()
     }
 }
 

@@ -1,8 +1,9 @@
-//! Chooses the block size with which token ids are hashed, and finds the replicas that report another size.
+//! Chooses the block sizes with which token ids are hashed, and finds the replicas that report an unusual size.
 
 use crate::catalog::names::{ReplicaBlockSize, Scope};
 use crate::catalog::tables::Tables;
 use crate::engine::ReplicaId;
+use crate::limits::MAX_BLOCK_SIZES;
 use crate::lookup::config::RankConfig;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ const DEFAULT_BLOCK_TOKENS: u32 = 16;
 /// Origin of a scope's block size. The first origin in this list that has a size applies.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum BlockSizeSource {
-    /// The engine that registered first.
+    /// The active engine that registered first.
     Registration,
     /// [`RankConfig::block_size`].
     Setting,
@@ -22,7 +23,7 @@ pub enum BlockSizeSource {
     Default,
 }
 
-/// Block size with which the token ids of a scope's lookups are hashed.
+/// Block size that the replicas of a scope are expected to have.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct BlockSize {
     /// Tokens of a block.
@@ -31,7 +32,7 @@ pub struct BlockSize {
     pub source: BlockSizeSource,
 }
 
-/// A replica whose entries have another block size than its scope, so that lookups by token ids can't match them.
+/// A replica whose entries have another block size than its scope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockSizeConflict {
     /// Names of the replica.
@@ -44,8 +45,44 @@ pub struct BlockSizeConflict {
     pub expected: BlockSize,
 }
 
-/// Block size of a tenant, model and hash scheme. `scope` is `None` if they have no entries.
-pub(crate) fn choose(
+/// The block sizes with which a lookup hashes its token ids. Both lists are ascending, and never empty.
+pub(crate) struct LookupSizes {
+    /// The sizes of the active engines, or else the setting, or else the default. They decide every answer that isn't
+    /// a match.
+    pub(crate) stated: Vec<u32>,
+    /// The sizes that the entries probably have. They are tried first, and can only give a match.
+    pub(crate) guessed: Vec<u32>,
+}
+
+/// Block sizes for a lookup in a tenant, model and hash scheme. `scope` is `None` if they have no entries.
+pub(crate) fn of_lookup(
+    tables: &Tables,
+    config: &RankConfig,
+    (tenant, model, scheme): (&str, &str, &str),
+    scope: Option<&Scope>,
+) -> LookupSizes {
+    let engines = tables.engines.load();
+    let groups = engines.size_groups(tenant, model, scheme);
+    let active = groups.iter().filter(|group| group.iter().any(|engine| !engine.is_hidden()));
+    let mut stated: Vec<u32> = active.map(|group| group[0].block_tokens()).take(MAX_BLOCK_SIZES).collect();
+    let mut guessed = stated.clone();
+    for reported in scope.into_iter().flat_map(Scope::reported_block_sizes) {
+        guessed.push(config.block_size.unwrap_or(reported));
+    }
+    if stated.is_empty() {
+        stated.push(config.block_size.unwrap_or(DEFAULT_BLOCK_TOKENS));
+    }
+    if guessed.is_empty() {
+        // With the size of an inactive engine, the gate can say that its match is hidden.
+        guessed.push(groups.first().map_or(stated[0], |group| group[0].block_tokens()));
+    }
+    guessed.sort_unstable();
+    guessed.dedup();
+    LookupSizes { stated, guessed }
+}
+
+/// Expected block size of a tenant, model and hash scheme. `scope` is `None` if they have no entries.
+fn choose(
     tables: &Tables,
     config: &RankConfig,
     (tenant, model, scheme): (&str, &str, &str),

@@ -83,13 +83,19 @@ pub(crate) fn needs_prompt_tokens<B>(request: &LookupRequest<'_, B>, rules: &Loo
     !is_refused && matches!(source(request, rules), KeySource::Untokenized)
 }
 
+/// True if the keys are hashes of the request's tokens, and so depend on a block size.
+#[inline]
+pub(crate) fn hashes_tokens<B>(request: &LookupRequest<'_, B>, rules: &LookupRules) -> bool {
+    matches!(source(request, rules), KeySource::Tokens(_))
+}
+
 /// Determines the keys to look up, or the gate that refuses the request before the index is read.
-/// `block_size` returns the number of tokens of a block, `fingerprints` is a reusable buffer for computed hashes.
+/// `block_size` is the number of tokens of a block, `fingerprints` is a reusable buffer for computed hashes.
 #[inline(always)]
 pub(crate) fn resolve<'a, B>(
     request: &LookupRequest<'a, B>,
     rules: &LookupRules,
-    block_size: impl FnOnce() -> u32,
+    block_size: u32,
     fingerprints: &'a mut Vec<[u8; 8]>,
 ) -> Result<ResolvedKeys<'a, B>, Gate> {
     if rules.strategy.require_chain && !has_valid_chain(request) {
@@ -107,7 +113,7 @@ pub(crate) fn resolve<'a, B>(
             (LookupKeys::Chain { hashes: request.block_hashes, counts }, sum)
         }
         KeySource::Hash => (LookupKeys::Exact(request.prefix_hash), request.prefix_token_count),
-        KeySource::Tokens(tokens) => from_tokens(tokens, salt_root(request), rules, block_size(), fingerprints)?,
+        KeySource::Tokens(tokens) => from_tokens(tokens, salt_root(request), rules, block_size, fingerprints)?,
         KeySource::Untokenized => return Err(Gate::Untokenized),
         // Chain matching is disabled, and the request has nothing but a chain.
         KeySource::Nothing if has_chain_fields(request) => return Err(Gate::ChainMatchingOff),
@@ -192,9 +198,9 @@ mod tests {
             ttft_ms: 0,
         };
         let mut buffer = Vec::new();
-        let is_untokenized = resolve(&request, &rules, || 16, &mut buffer) == Err(Gate::Untokenized);
+        let is_untokenized = resolve(&request, &rules, 16, &mut buffer) == Err(Gate::Untokenized);
         assert_eq!(needs_prompt_tokens(&request, &rules), is_untokenized);
-        match resolve(&request, &rules, || 16, &mut buffer).map(|resolved| resolved.keys) {
+        match resolve(&request, &rules, 16, &mut buffer).map(|resolved| resolved.keys) {
             Ok(LookupKeys::Chain { hashes, .. }) => format!("chain of {}", hashes.len()),
             Ok(LookupKeys::Blocks { hashes, block_tokens }) => format!("{} blocks of {block_tokens}", hashes.len()),
             Ok(LookupKeys::Exact(hash)) => format!("hash of {}", hash.len()),

@@ -12,6 +12,8 @@ pub struct LookupScratch {
     pub(crate) scope_cache: ScopeCache,
     /// Reader slot that this thread tries first, so that threads don't contend for the same one.
     pub(crate) hint: usize,
+    /// Buffers for a second search within the same lookup.
+    pub(crate) spare: Option<Box<LookupScratch>>,
 }
 
 /// Number of scratches created so far. It only determines `hint`.
@@ -25,6 +27,7 @@ impl Default for LookupScratch {
             tokens: Vec::new(),
             scope_cache: ScopeCache::default(),
             hint: SCRATCHES.fetch_add(1, Ordering::Relaxed),
+            spare: None,
         }
     }
 }

@@ -7,12 +7,13 @@ use crate::catalog::tables::Tables;
 use crate::command::EntryAccesses;
 use crate::delta::PackedHashes;
 use crate::limits::{MAX_ACCESSES, RESERVED_TENANT};
+use crate::lookup::block_size::LookupSizes;
 use crate::lookup::config::LookupRules;
 use crate::lookup::config::RankConfig;
 use crate::lookup::ranking::Ranking;
 use crate::lookup::reason::{Gate, Reason};
 use crate::lookup::request::{LookupRequest, ReplicaScore};
-use crate::lookup::resolve::{LookupKeys, ResolvedKeys, resolve};
+use crate::lookup::resolve::{LookupKeys, ResolvedKeys, hashes_tokens, resolve};
 use crate::lookup::response::{AnswerRef, RankedMatches, Scores};
 use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
 use crate::lookup::scoring::Freshness;
@@ -20,6 +21,7 @@ use crate::lookup::scratch::LookupScratch;
 use crate::lookup::{block_size, resume_points, scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::work_limit::WorkLimit;
+use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 
 /// Result of the search, before the fallback to an affinity pick.
@@ -71,9 +73,55 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             return take(&AnswerRef::early(Gate::ReservedTenant), None);
         }
         let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
-        let LookupScratch { fingerprints, ranking, tokens, scope_cache, hint } = scratch;
+        if !hashes_tokens(self.request, &rules) {
+            return self.attempt(&rules, &[], scratch, take);
+        }
+        let sizes = self.block_sizes(scratch.scope_cache.find(self.tables, self.request));
+        if sizes.guessed == sizes.stated {
+            return self.attempt(&rules, &sizes.stated, scratch, take);
+        }
+        self.guess_first(&rules, &sizes, scratch, take)
+    }
+
+    /// Answers with the guessed block sizes if they give a match, and otherwise with the stated sizes.
+    fn guess_first<R>(
+        &self,
+        rules: &LookupRules,
+        sizes: &LookupSizes,
+        scratch: &mut LookupScratch,
+        take: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
+    ) -> R {
+        let mut spare = scratch.spare.take().unwrap_or_default();
+        let without_affinity = LookupRules { affinity_routing: false, ..*rules };
+        let result = self.attempt(&without_affinity, &sizes.guessed, scratch, |guess, guess_steps| {
+            if guess.reason == Reason::PrefixMatch {
+                return take(guess, guess_steps);
+            }
+            self.attempt(rules, &sizes.stated, &mut spare, |answer, steps| {
+                // If the stated sizes find nothing at all, the guess has the better explanation.
+                if answer.gate == Some(Gate::NoMatch) && guess_steps.is_some() {
+                    return take(&AnswerRef { gate: guess.gate, accesses: Vec::new(), ..*answer }, guess_steps);
+                }
+                take(answer, steps)
+            })
+        });
+        scratch.spare = Some(spare);
+        result
+    }
+
+    /// Answers the lookup with some block sizes, in ascending order. A request with hashes needs none.
+    #[inline]
+    fn attempt<R>(
+        &self,
+        rules: &LookupRules,
+        block_sizes: &[u32],
+        scratch: &mut LookupScratch,
+        take: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
+    ) -> R {
+        let LookupScratch { fingerprints, ranking, tokens, scope_cache, hint, .. } = scratch;
         let names = scope_cache.find(self.tables, self.request);
-        let resolved = match resolve(self.request, &rules, || self.block_tokens(names), fingerprints) {
+        let (block_size, larger_sizes) = block_sizes.split_first().unwrap_or((&0, &[]));
+        let resolved = match resolve(self.request, rules, *block_size, fingerprints) {
             Ok(resolved) => resolved,
             Err(gate) => return take(&AnswerRef::early(gate), None),
         };
@@ -88,7 +136,14 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let slots: &ReplicaSlots = held.as_ref().map_or(&NO_SLOTS, |held| held);
         let mut buffers = Buffers { ranking, tokens };
         let found = match thresholds::missing_name(self.request) {
-            None => self.find(&resolved, &rules, names.map(|names| (names, probe.as_ref())), slots, &mut buffers),
+            None => self.find(
+                &resolved,
+                larger_sizes,
+                rules,
+                names.map(|names| (names, probe.as_ref())),
+                slots,
+                &mut buffers,
+            ),
             Some(gate) => SearchResult::Refused(gate),
         };
         let Buffers { ranking, .. } = &buffers;
@@ -102,7 +157,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             }
             SearchResult::TenantHot(scores, gate) => (Reason::TenantHot, gate, scores),
             SearchResult::Refused(gate) => match gate.reason() {
-                Reason::NoHint => match self.affinity(&resolved, &rules, names.map(|names| &*names.scope)) {
+                Reason::NoHint => match self.affinity(&resolved, rules, names.map(|names| &*names.scope)) {
                     Some(pick) => (Reason::AffinityHint, gate, vec![pick]),
                     None => (Reason::NoHint, gate, Vec::new()),
                 },
@@ -113,11 +168,11 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         take(&AnswerRef { reason, gate: Some(gate), adapter_echo: true, accesses, scores }, Some(&steps))
     }
 
-    /// Tokens of a block of the request's scope.
-    fn block_tokens(&self, names: Option<&ResolvedNames>) -> u32 {
+    /// Block sizes of the request's scope.
+    pub(crate) fn block_sizes(&self, names: Option<&ResolvedNames>) -> LookupSizes {
         let LookupRequest { tenant, model, scheme, .. } = *self.request;
         let scope = names.map(|names| &*names.scope);
-        block_size::choose(self.tables, self.config, (tenant, model, scheme), scope).tokens
+        block_size::of_lookup(self.tables, self.config, (tenant, model, scheme), scope)
     }
 
     /// Tokens of a block that the engines of the scope registered.
@@ -143,6 +198,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     fn find(
         &self,
         resolved: &ResolvedKeys<'_, B>,
+        larger_sizes: &[u32],
         rules: &LookupRules,
         names: Option<(&ResolvedNames, Option<&(ChainProbe, Freshness)>)>,
         slots: &ReplicaSlots,
@@ -152,7 +208,10 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         if let Some((names, probe)) = names {
             let scope = &names.scope;
             if let Some((probe, freshness)) = probe {
-                buffers.find_matches(self.tables, probe, &resolved.keys, slots, self.is_interrupted);
+                buffers.find_matches(self, probe, &resolved.keys, slots);
+                for block_size in larger_sizes {
+                    self.add_matches(*block_size, &resolved.keys, rules, probe, slots, buffers.ranking);
+                }
                 if buffers.ranking.match_count() > 0 {
                     let weights = WeightRule::new(rules, &resolved.keys, names, buffers.ranking);
                     self.rank(freshness, names, &weights, slots, buffers.ranking);
@@ -179,6 +238,33 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             }
         }
         SearchResult::Refused(self.unknown_name().unwrap_or(gate))
+    }
+
+    /// Adds the matches of the request's tokens in blocks of a larger size to the matches of `keys`. Each replica keeps
+    /// its longest match.
+    #[cold]
+    fn add_matches(
+        &self,
+        block_size: u32,
+        keys: &LookupKeys<'_, B>,
+        rules: &LookupRules,
+        probe: &ChainProbe,
+        slots: &ReplicaSlots,
+        ranking: &mut Ranking,
+    ) {
+        let mut fingerprints = Vec::new();
+        let Ok(larger) = resolve(self.request, rules, block_size, &mut fingerprints) else { return };
+        let earlier = std::mem::take(&mut ranking.matches);
+        Buffers { ranking, tokens: &mut Vec::new() }.find_matches(self, probe, &larger.keys, slots);
+        if let LookupKeys::Blocks { block_tokens, .. } = keys {
+            for found in &mut ranking.matches {
+                found.depth = (found.tokens / block_tokens).cast_unsigned();
+            }
+        }
+        ranking.matches.extend(earlier);
+        ranking.matches.sort_by_key(|found| (found.slot, Reverse(found.tokens)));
+        ranking.matches.dedup_by_key(|found| found.slot);
+        ranking.group(slots.orders(), i32::MIN, |found| found.tokens);
     }
 
     /// Scope for the store, and the freshness of its entries.
@@ -338,14 +424,14 @@ impl Buffers<'_> {
     /// Finds all matches and groups them for the ranking.
     fn find_matches<B: AsRef<[u8]>>(
         &mut self,
-        tables: &Tables,
+        search: &Search<'_, '_, B>,
         probe: &ChainProbe,
         keys: &LookupKeys<'_, B>,
         slots: &ReplicaSlots,
-        is_interrupted: &dyn Fn() -> bool,
     ) {
-        let (store, matches) = (&tables.store, &mut self.ranking.matches);
-        let mut limit = WorkLimit::new(is_interrupted);
+        let store = &search.tables.store;
+        let matches = &mut self.ranking.matches;
+        let mut limit = WorkLimit::new(search.is_interrupted);
         match *keys {
             LookupKeys::Chain { hashes, counts } => {
                 let reached = probe.chain(store, hashes, matches, &mut limit);

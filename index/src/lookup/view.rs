@@ -110,12 +110,12 @@ impl View {
         has_timestamp && !update.entries.is_empty() && now_us.saturating_sub(update.timestamp_us) > ttl_us
     }
 
-    /// Block size with which lookups hash the token ids of a tenant, model and hash scheme.
+    /// Block size that the replicas of a tenant, model and hash scheme are expected to have.
     pub fn block_size(&self, tenant: &str, model: &str, scheme: &str, config: &RankConfig) -> BlockSize {
         block_size::of_names(&self.tables, config, tenant, model, scheme)
     }
 
-    /// Replicas whose entries have another block size than lookups use, sorted by name. Doesn't scan the entries.
+    /// Replicas whose entries have another block size than expected, sorted by name. Doesn't scan the entries.
     pub fn block_size_conflicts(&self, config: &RankConfig) -> Vec<BlockSizeConflict> {
         block_size::conflicts(&self.tables, config)
     }

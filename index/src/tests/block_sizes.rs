@@ -69,7 +69,7 @@ fn lookups_follow_an_upgrade_to_larger_blocks() {
     for block in stored("a", 64).into_iter().rev() {
         apply(&mut index, vec![block]);
     }
-    assert_eq!(matching(&index, &config), ["b", "c"]);
+    assert_eq!(matching(&index, &config), ["a", "b", "c"]);
     assert_eq!(conflicting(&index, &config), ["a"]);
 
     apply(&mut index, stored("b", 64));
@@ -77,7 +77,7 @@ fn lookups_follow_an_upgrade_to_larger_blocks() {
         let hash = fingerprint::to_bytes(hash).to_vec();
         apply(&mut index, vec![event("b", EventKind::PrefixEvicted { hash, adapter: String::new() })]);
     }
-    assert_eq!(matching(&index, &config), ["a", "b"]);
+    assert_eq!(matching(&index, &config), ["a", "b", "c"]);
     assert_eq!(conflicting(&index, &config), ["c"]);
 
     apply(&mut index, vec![event("c", EventKind::AllCleared)]);
@@ -88,10 +88,25 @@ fn lookups_follow_an_upgrade_to_larger_blocks() {
 fn the_setting_overrides_the_reports() {
     let mut index = Index::new(1);
     apply(&mut index, [stored("a", 64), stored("b", 64), stored("c", 1)].concat());
-    assert_eq!(matching(&index, &RankConfig::default()), ["a", "b"], "the most entries don't outvote two replicas");
+    assert_eq!(conflicting(&index, &RankConfig::default()), ["c"], "the most entries don't outvote two replicas");
 
     let config = RankConfig { block_size: Some(1), ..RankConfig::default() };
     assert_eq!(matching(&index, &config), ["c"]);
     assert_eq!(conflicting(&index, &config), ["a", "b"]);
     assert_eq!(index.view().block_size("t", "m", "s", &config).source, BlockSizeSource::Setting);
+}
+
+#[test]
+fn an_inferred_size_changes_no_answer_that_is_not_a_match() {
+    let mut index = Index::new(1);
+    apply(&mut index, [stored("a", 128), stored("b", 128), stored("c", 128)].concat());
+    let with_default = RankConfig { block_size: Some(16), ..RankConfig::default() };
+    for tokens in [0..15, 0..32, 0..200, 0..PROMPT_TOKENS, 5..300, 6..400, 7..500] {
+        let token_ids: Vec<u32> = tokens.collect();
+        let request: LookupRequest<'_, Vec<u8>> =
+            LookupRequest { tenant: "t", model: "m", scheme: "s", token_ids: &token_ids, ..LookupRequest::default() };
+        let inferred = index.view().lookup(&request, 1, &RankConfig::default(), &mut LookupScratch::default());
+        let expected = index.view().lookup(&request, 1, &with_default, &mut LookupScratch::default());
+        assert_eq!((inferred.reason, inferred.scores), (expected.reason, expected.scores), "{token_ids:?}");
+    }
 }

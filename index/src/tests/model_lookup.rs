@@ -1,7 +1,7 @@
 //! Lookups of the model: the steps of the contract in order, with full scans and scores in f64.
 
 use crate::apply::token_histogram::TokenHistogram;
-use crate::engine::{EngineState, RegisteredEngine};
+use crate::engine::{EngineState, EngineStatus, RegisteredEngine};
 use crate::tests::model::{Entry, Key, Model, PROBE, Who};
 use crate::{LookupRequest, Prompt, RankConfig, Reason};
 use sha2::{Digest, Sha256};
@@ -60,14 +60,15 @@ impl Model {
         active
     }
 
-    /// Tokens of a block that the engines of the scope registered.
+    /// The smallest block size of the active engines of the scope. The random commands report no hashes of tokens, so
+    /// other sizes change no answer. `block_sizes` tests them.
     fn registered_block_tokens(&self, r: &Request<'_>) -> Option<u32> {
-        let here = |((tenant, model, _), (engine, _)): &(&Who, &(RegisteredEngine, EngineState))| {
+        let here = |((tenant, model, _), (engine, state)): &(&Who, &(RegisteredEngine, EngineState))| {
             let info = &engine.registration.info;
-            tenant == r.tenant && model == r.model && info.scheme == r.scheme && info.block_tokens > 0
+            let is_of_scope = tenant == r.tenant && model == r.model && info.scheme == r.scheme;
+            is_of_scope && info.block_tokens > 0 && state.status == EngineStatus::Active
         };
-        let first = self.engines.iter().filter(here).min_by_key(|(_, (engine, _))| engine.registered_us);
-        first.map(|(_, (engine, _))| engine.registration.info.block_tokens)
+        self.engines.iter().filter(here).map(|(_, (engine, _))| engine.registration.info.block_tokens).min()
     }
 
     /// Block size of the request's scope, from histograms that are built anew. The rule for a single histogram is that
@@ -144,8 +145,7 @@ impl Model {
                 (tokens, _) => Some(tokens),
             };
             if let Some(tokens) = tokens {
-                let stated = self.registered_block_tokens(r).or(c.block_size);
-                let block_tokens = stated.or_else(|| self.reported_block_tokens(r)).unwrap_or(16);
+                let block_tokens = self.registered_block_tokens(r).or(c.block_size).unwrap_or(16);
                 let hashes = fingerprints(tokens, r.cache_salt, block_tokens as usize);
                 if hashes.is_empty() || tokens.len() > 1 << 20 {
                     return early(Reason::NoHint);

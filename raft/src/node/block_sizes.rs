@@ -1,4 +1,4 @@
-//! Describes the replicas whose block size differs from the size that lookups by token ids use.
+//! Describes the replicas whose block size differs from the expected size.
 
 use crate::context::Context;
 use crate::finding_codes as codes;
@@ -6,14 +6,14 @@ use crate::producer_names;
 use prefixd_index::{BlockSizeConflict, BlockSizeSource};
 use prefixd_proto::finding::{Finding, Severity};
 
-/// Names the replicas that lookups by token ids can't match because of their block size.
+/// Names the replicas that some lookups can't match because of their block size.
 pub(super) fn finding(context: &Context) -> Option<Finding> {
     let conflicts = context.state.published.view.load().block_size_conflicts(&context.config.rank);
     if conflicts.is_empty() {
         return None;
     }
     let replicas = producer_names::list(&conflicts, describe);
-    let problem = format!("lookups by token ids or text can't match some replicas: {replicas}");
+    let problem = format!("lookups with the expected block size can't match some replicas: {replicas}");
     let fix = if conflicts.iter().any(|conflict| conflict.expected.source == BlockSizeSource::Setting) {
         "remove --engine-block-size from the nodes, or start the engines with that block size"
     } else {

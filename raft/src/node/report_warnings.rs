@@ -30,7 +30,7 @@ impl Node {
         let view = self.view();
         if view.has_replica(id) {
             let conflict = view.block_size_conflict(id, scheme, &self.inner.context.config.rank)?;
-            return Some(format!("{}; lookups by token ids can't match it", block_sizes::describe(&conflict)));
+            return Some(format!("{}; lookups with that block size can't match it", block_sizes::describe(&conflict)));
         }
         let now_us = self.now_us();
         if !self.published().dropped_reports.lock().is_at_replica_limit(&id.tenant, now_us) {

@@ -8,6 +8,10 @@ service:
     - { name: http, port: 8080, targetPort: http }
     - { name: snapshot, port: 8081, targetPort: internal }
 
+settings:
+  # The subscribers report each block only once, so a system prompt expires although the engines keep it.
+  PREFIXD_MATCH_RULE: deepest-block
+
 policies:
   source: push
   # The controller sends service account tokens, and doesn't use TLS.

@@ -3,7 +3,7 @@
 use crate::admin as wire;
 use crate::json::{hex, number};
 use crate::lookups::score_to_wire;
-use prefixd_index::{Explanation, Gate, InputKind, ReplicaMatch, RunEnd, ScoreRef};
+use prefixd_index::{Explanation, Gate, InputKind, ReplicaDepth, ReplicaMatch, RunEnd, ScoreRef};
 use serde_json::{Value, json};
 
 /// Converts an explanation.
@@ -34,6 +34,16 @@ pub fn response(explanation: Explanation) -> wire::ExplainRouteResponse {
         matching_block_tokens: explanation.matching_block_tokens.unwrap_or(0),
         registered_block_tokens: explanation.registered_block_tokens.unwrap_or(0),
         reported_block_tokens: explanation.reported_block_tokens.unwrap_or(0),
+        gaps: explanation.gaps.into_iter().map(gap).collect(),
+    }
+}
+
+fn gap(depth: ReplicaDepth) -> wire::Gap {
+    wire::Gap {
+        replica_id: depth.replica.as_ref().to_owned(),
+        registered: depth.is_registered,
+        matched_blocks: depth.matched_blocks,
+        deepest_block: depth.deepest_block,
     }
 }
 
@@ -90,6 +100,12 @@ pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
     );
     let elsewhere = response.known_elsewhere.iter();
     let elsewhere = elsewhere.map(|place| json!({"hash_scheme": place.hash_scheme, "adapter_id": place.adapter_id}));
+    let gaps = response.gaps.iter().map(|gap| {
+        json!({
+            "replica_id": gap.replica_id, "registered": gap.registered, "matched_blocks": gap.matched_blocks,
+            "deepest_block": gap.deepest_block,
+        })
+    });
     json!({
         "reason_code": response.reason_code, "gate": response.gate, "recommended": recommended.collect::<Vec<_>>(),
         "input": response.input, "blocks": response.blocks, "tokens": response.tokens,
@@ -100,6 +116,6 @@ pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
         "known_names": response.known_names, "known_elsewhere": elsewhere.collect::<Vec<_>>(),
         "matching_block_tokens": response.matching_block_tokens,
         "registered_block_tokens": response.registered_block_tokens,
-        "reported_block_tokens": response.reported_block_tokens,
+        "reported_block_tokens": response.reported_block_tokens, "gaps": gaps.collect::<Vec<_>>(),
     })
 }

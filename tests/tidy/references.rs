@@ -14,7 +14,7 @@ use std::fs;
 use std::path::Path;
 
 /// Maximum number of settings. No setting is hidden, so this limits all that an operator may have to read.
-const MAX_SETTINGS: usize = 87;
+const MAX_SETTINGS: usize = 88;
 
 /// Pages in docs/ that are generated or that describe experiments.
 const NOT_GUIDES: [&str; 3] = ["configuration.md", "benchmarks.md", "reliability.md"];

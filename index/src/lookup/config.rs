@@ -1,6 +1,7 @@
 //! Ranking settings of a node, and how a tenant's policy overrides them. The settings aren't replicated: nodes with
 //! different flags may answer differently, but their state stays equal.
 
+use crate::lookup::match_rule::MatchRule;
 use crate::policy::{Strategy, TenantPolicy};
 
 /// Ranking settings, set by flags of the node. [`RankConfig::default`] has the documented defaults.
@@ -27,6 +28,8 @@ pub struct RankConfig {
     /// Tokens per block when a request's tokens are hashed, unless engines are registered; 0 counts as 1. With `None`,
     /// the size is inferred from the entries of the scope.
     pub block_size: Option<u32>,
+    /// How much of a chain a replica without a registration matches.
+    pub match_rule: MatchRule,
     /// True if callers must not learn whether other tenants have entries: then a tenant without entries gets UNKNOWN_TENANT even
     /// if the index is empty.
     pub hides_other_tenants: bool,
@@ -45,6 +48,7 @@ impl Default for RankConfig {
             affinity_routing: true,
             strategy: Strategy::default(),
             block_size: None,
+            match_rule: MatchRule::default(),
             hides_other_tenants: false,
         }
     }

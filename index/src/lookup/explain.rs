@@ -5,7 +5,8 @@ use crate::catalog::names::{NamedItem, Replica};
 use crate::catalog::tables::{NameKind, Tables};
 use crate::fingerprint;
 use crate::lookup::config::LookupRules;
-use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaMatch, RunEnd};
+use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDepth, ReplicaMatch, RunEnd};
+use crate::lookup::match_rule::of_slot;
 use crate::lookup::reason::Gate;
 use crate::lookup::request::{LookupRequest, Prompt};
 use crate::lookup::resolve::{LookupKeys, salt_root};
@@ -29,6 +30,10 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Runs the lookup and explains it.
     pub(crate) fn explain(&self) -> Explanation {
         let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
+        let mut gaps = self.depths();
+        gaps.retain(ReplicaDepth::has_gap);
+        gaps.sort_by_key(|gap| std::cmp::Reverse(gap.deepest_block));
+        gaps.truncate(MAX_NAMES);
         self.answer_with_steps(&mut LookupScratch::default(), |answer, steps| {
             let answer = answer.to_owned();
             let keys = steps.map(|steps| &steps.resolved.keys);
@@ -55,6 +60,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                 matching_block_tokens: steps
                     .filter(|_| is_unmatched)
                     .and_then(|steps| self.matching_block_tokens(steps)),
+                gaps,
                 answer,
             }
         })
@@ -72,6 +78,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             read: BTreeMap::new(),
         };
         let expired = holders.of_block(0).iter().filter(|found| freshness.expired_us(found.seen_us).is_some());
+        let expired = expired.filter(|found| of_slot(&steps.ranking.matches, found.slot).is_none());
         let expired: Vec<Match> = expired.map(|found| Match { depth: 0, tokens: 0, ..*found }).collect();
         let found = steps.ranking.matches.iter().chain(&expired).filter_map(|found| {
             let replica = slots.get_any(found.slot)?;
@@ -190,9 +197,7 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
 
     /// Entry of one replica for a block.
     fn entry(&mut self, block: usize, slot: u32) -> Option<Match> {
-        let holders = self.of_block(block);
-        let at = holders.binary_search_by_key(&slot, |found| found.slot).ok()?;
-        holders.get(at).copied()
+        of_slot(self.of_block(block), slot)
     }
 
     /// Adds why the run of a replica ends. Call it for the shortest runs first.

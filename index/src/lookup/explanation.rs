@@ -33,6 +33,28 @@ pub struct Explanation {
     pub reported_block_tokens: Option<u32>,
     /// Tokens per block with which the first block of the token ids would have matched.
     pub matching_block_tokens: Option<u32>,
+    /// Replicas that hold a block beyond their match, the deepest first. At most 20.
+    pub gaps: Vec<ReplicaDepth>,
+}
+
+/// How much of a chain a replica matches, and how deep its entries reach.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaDepth {
+    /// Replica id.
+    pub replica: Arc<str>,
+    /// True if a registered engine has reported the deepest block.
+    pub is_registered: bool,
+    /// Number of blocks that match under the node's rule.
+    pub matched_blocks: u32,
+    /// Position of the deepest block that the replica holds, starting at 1.
+    pub deepest_block: u32,
+}
+
+impl ReplicaDepth {
+    /// True if the match ends at a missing block, although the replica holds a later block.
+    pub fn has_gap(&self) -> bool {
+        self.deepest_block > self.matched_blocks
+    }
 }
 
 /// Input of a lookup.

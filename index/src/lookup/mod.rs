@@ -6,7 +6,7 @@
 //! 2. `scope_cache`: find the names in the catalog: (tenant, model), hash scheme, adapter.
 //! 3. `resolve`: decide what to look up: the request's chain of block hashes, its single hash, or hashes computed
 //!    from its tokens (`block_size`). Some requests are answered here, for example with POLICY_REQUIRES_CHAIN.
-//! 4. `store::chain_lookup`: find how many leading blocks each replica holds. `resume_points` shortens the matches of
+//! 4. `match_rule`: find how many blocks each replica matches. `resume_points` shortens the matches of
 //!    hybrid models.
 //! 5. `search`, `scoring`: score each match by its tokens, freshness, the replica's pressure, and how
 //!    few other replicas match as well.
@@ -24,10 +24,12 @@ pub(crate) mod affinity;
 pub(crate) mod aggregates;
 pub(crate) mod block_size;
 pub(crate) mod config;
+pub(crate) mod depths;
 pub(crate) mod explain;
 pub(crate) mod explanation;
 pub(crate) mod fallback;
 pub(crate) mod heartbeats;
+pub(crate) mod match_rule;
 pub(crate) mod matches;
 pub(crate) mod ranking;
 pub(crate) mod reason;

@@ -20,7 +20,6 @@ use crate::lookup::scoring::Freshness;
 use crate::lookup::scratch::LookupScratch;
 use crate::lookup::{block_size, resume_points, scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
-use crate::store::work_limit::WorkLimit;
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 
@@ -268,7 +267,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     }
 
     /// Scope for the store, and the freshness of its entries.
-    fn chain_probe(&self, names: &ResolvedNames) -> Option<(ChainProbe, Freshness)> {
+    pub(crate) fn chain_probe(&self, names: &ResolvedNames) -> Option<(ChainProbe, Freshness)> {
         let partition = names.partition.as_ref()?;
         let ttl_us = self.settings.ttl_us(self.request.tenant);
         let freshness = Freshness::new(self.now_us, ttl_us);
@@ -431,15 +430,15 @@ impl Buffers<'_> {
     ) {
         let store = &search.tables.store;
         let matches = &mut self.ranking.matches;
-        let mut limit = WorkLimit::new(search.is_interrupted);
+        let rule = search.config.match_rule;
         match *keys {
             LookupKeys::Chain { hashes, counts } => {
-                let reached = probe.chain(store, hashes, matches, &mut limit);
+                let reached = rule.find(probe, store, hashes, matches, search.is_interrupted);
                 resume_points::shorten(probe, store, hashes, matches);
                 self.group_runs(counts.get(..reached as usize).unwrap_or(counts), slots);
             }
             LookupKeys::Blocks { hashes, block_tokens } => {
-                probe.chain(store, hashes, matches, &mut limit);
+                rule.find(probe, store, hashes, matches, search.is_interrupted);
                 resume_points::shorten(probe, store, hashes, matches);
                 self.group_runs_of_equal_blocks(block_tokens, hashes.len(), slots);
             }

@@ -11,7 +11,7 @@ use crate::lookup::aggregates;
 use crate::lookup::aggregates::{CacheState, IndexSummary, ReplicaStatus};
 use crate::lookup::block_size::{self, BlockSize, BlockSizeConflict};
 use crate::lookup::config::{LookupRules, RankConfig};
-use crate::lookup::explanation::Explanation;
+use crate::lookup::explanation::{Explanation, ReplicaDepth};
 use crate::lookup::heartbeats;
 use crate::lookup::matches::{self, Holders};
 use crate::lookup::request::{LookupAnswer, LookupRequest};
@@ -84,6 +84,19 @@ impl View {
         let settings = self.tables.settings.load();
         let is_interrupted = &|| false;
         Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted }.explain()
+    }
+
+    /// Returns each active replica that holds any block of the request's chain, with its match and its deepest block.
+    /// It takes about as long as two lookups.
+    pub fn depths<B: AsRef<[u8]>>(
+        &self,
+        request: &LookupRequest<'_, B>,
+        now_us: u64,
+        config: &RankConfig,
+    ) -> Vec<ReplicaDepth> {
+        let settings = self.tables.settings.load();
+        let is_interrupted = &|| false;
+        Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted }.depths()
     }
 
     /// Gives `take` the replicas that hold the first blocks of the request's chain (`block_hashes`), or without one its single

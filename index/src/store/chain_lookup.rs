@@ -141,6 +141,57 @@ impl ChainProbe {
         done
     }
 
+    /// Finds the deepest block of a chain that each replica holds, whatever it lacks before that block. `matches` gets
+    /// the depth, the tier and the last-seen time of these blocks, ascending by replica slot.
+    pub(crate) fn deepest<B: AsRef<[u8]>>(
+        &self,
+        shared: &SharedStore,
+        hashes: &[B],
+        matches: &mut Vec<Match>,
+        limit: &mut WorkLimit<'_>,
+    ) {
+        let hashes = limit.chain(hashes);
+        matches.clear();
+        let mut done = 0;
+        while let Some(rest @ [hash, ..]) = hashes.get(done as usize..) {
+            if let Some(later) = rest.get(MISSES_AHEAD) {
+                self.prefetch(shared, later.as_ref());
+            }
+            let table_hash = shared.table.hash(self.domain, hash.as_ref());
+            let Some((slab, position, matching)) = self.find(shared, table_hash, rest) else {
+                done += 1;
+                continue;
+            };
+            let count = limit.without_repeats(slab.granule, position, matching);
+            let spans = slab.spans();
+            if count == 0 || !limit.allows_spans(spans.len()) {
+                break;
+            }
+            self.deepen(spans, Segment { position, end: position + count, done }, matches);
+            done += count;
+        }
+        matches.retain(|found| found.depth > 0);
+    }
+
+    /// Moves the match of each replica to its last block in the segment. `by_slot` has one element for each slot.
+    fn deepen(&self, spans: &[SpanWords], segment: Segment, by_slot: &mut Vec<Match>) {
+        for range in spans.iter().map(span::read_range) {
+            let end = range.end.min(segment.end);
+            if range.seen_us < self.oldest_us || end <= range.start.max(segment.position) {
+                continue;
+            }
+            let slot = range.slot as usize;
+            if by_slot.len() <= slot {
+                by_slot.resize(slot + 1, Match::default());
+            }
+            let depth = segment.done + end - segment.position;
+            if depth > by_slot[slot].depth {
+                let coldness = span::coldness(range.tier);
+                by_slot[slot] = Match { slot: range.slot, coldness, tokens: 0, depth, seen_us: range.seen_us };
+            }
+        }
+    }
+
     /// Starts a run for each replica that holds the first position, replacing the content of `matches`. Returns true
     /// if a run reaches the end of the segment.
     #[inline]
@@ -243,6 +294,9 @@ type SpanWords = [AtomicU64; SPAN_WORDS];
 
 /// Spans to read before the next slab is prefetched: by then its table bucket has probably arrived.
 const SPANS_BEFORE_PREFETCH: usize = 24;
+
+/// Number of hashes by which the prefetching is ahead of a search that goes on after a missing hash.
+const MISSES_AHEAD: usize = 8;
 
 /// Range of a slab's positions that match a part of the chain.
 #[derive(Copy, Clone)]

@@ -3,7 +3,7 @@
 use crate::apply::token_histogram::TokenHistogram;
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine};
 use crate::tests::model::{Entry, Key, Model, PROBE, Who};
-use crate::{LookupRequest, Prompt, RankConfig, Reason};
+use crate::{LookupRequest, MatchRule, Prompt, RankConfig, Reason};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -244,8 +244,13 @@ impl Model {
         let chain = &chain[..chain.iter().take_while(|(hash, _)| seen.insert(hash)).count()];
         for id in &scope {
             let mut run: (i32, Vec<Entry>) = (0, vec![]);
-            for (hash, tokens) in chain {
-                let Some(entry) = self.held(r, hash, id, now) else { break };
+            // The deepest block stands for all blocks before it.
+            let held = chain.iter().enumerate().filter_map(|(at, (hash, _))| Some((at, self.held(r, hash, id, now)?)));
+            let deepest = held.max_by_key(|(at, _)| *at);
+            let deepest = deepest.filter(|(_, entry)| c.match_rule == MatchRule::DeepestBlock && entry.seen >> 63 == 0);
+            for (at, (hash, tokens)) in chain.iter().enumerate() {
+                let proof = deepest.filter(|(last, _)| at <= *last).map(|(_, entry)| entry);
+                let Some(entry) = proof.or_else(|| self.held(r, hash, id, now)) else { break };
                 run.0 = run.0.saturating_add(*tokens);
                 run.1.push(entry.clone());
             }

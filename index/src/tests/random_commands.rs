@@ -17,8 +17,8 @@ use crate::tests::explain;
 use crate::tests::model::{Key, Model, PROBE};
 use crate::tests::setting;
 use crate::{
-    CacheChange, ChangeKind, EntryFilter, Gate, Index, InputKind, Listing, LookupRequest, LookupScratch, Prompt,
-    Reason, RecordDigest, ReplicaMatch, SnapshotAborted, SnapshotLoader, Totals,
+    CacheChange, ChangeKind, EntryFilter, Gate, Index, InputKind, Listing, LookupRequest, LookupScratch, MatchRule,
+    Prompt, Reason, RecordDigest, ReplicaMatch, SnapshotAborted, SnapshotLoader, Totals,
 };
 use prefixd_test_seeds::{scaled, seeds};
 use std::collections::{BTreeMap, BTreeSet};
@@ -311,6 +311,11 @@ impl RandomRun {
         };
         let now = self.index.time_us() + rng.below(60) - rng.below(2).min(self.index.time_us());
         self.check_lookup(&request, now, &config);
+        // A repeated hash ends the search for the deepest block only if the store still has its key.
+        let has_repeats = block_hashes.iter().enumerate().any(|(at, hash)| block_hashes[..at].contains(hash));
+        if !has_repeats && !block_hashes.is_empty() {
+            self.check_lookup(&request, now, &RankConfig { match_rule: MatchRule::DeepestBlock, ..config });
+        }
     }
 
     fn check_lookup(&mut self, request: &LookupRequest<'_, Vec<u8>>, now: u64, config: &RankConfig) {
@@ -321,7 +326,8 @@ impl RandomRun {
         let explanation = self.index.view().explain(request, now, config);
         assert_eq!(explanation.reported_block_tokens, self.model.reported_block_tokens(request), "{at}");
         explain::check(&explanation, (request, &ours), (&self.model, now), &at);
-        if explanation.input.is_some_and(|input| input.kind == InputKind::BlockHashes) {
+        let has_chain = explanation.input.is_some_and(|input| input.kind == InputKind::BlockHashes);
+        if has_chain && config.match_rule == MatchRule::LeadingRun {
             let matches: BTreeMap<_, _> = self.index.view().matches(request, now, &mut self.scratch, |holders| {
                 assert!(holders.iter().all(|(replica, held)| holders.get(replica) == Some(held)), "{at}");
                 holders.iter().map(|(replica, held)| (Arc::clone(replica), held.blocks)).collect()

@@ -7,8 +7,33 @@ use prefixd_proto::inferencecache::LookupRouteRequest;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Explains the gate that refused the lookup.
+/// Explains the answer to a lookup, and the blocks of its prompt that the index lacks.
 pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
+    let Some(gap) = response.gaps.first() else { return gate_advice(request, response) };
+    let missing = format!(
+        "The replica {:?} holds block {} of the prompt, but the index lacks its block {}. To match such prompts, {}.",
+        gap.replica_id,
+        gap.deepest_block,
+        gap.matched_blocks + 1,
+        gap_fix(gap.registered)
+    );
+    if response.gate == Gate::NoMatch.as_str() {
+        return missing;
+    }
+    format!("{} {missing}", gate_advice(request, response))
+}
+
+/// Says what to do about the gaps in the entries of a replica.
+pub(crate) fn gap_fix(is_registered: bool) -> &'static str {
+    if is_registered {
+        "check that the index and the tenant's quota aren't full, and that the producer reports whole prompts"
+    } else {
+        "start the nodes with --match-rule deepest-block, or let the producer report its blocks again within the TTL"
+    }
+}
+
+/// Explains the gate that refused the lookup.
+fn gate_advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
     if response.gate.is_empty() {
         return "The replicas below have cached a prefix of the prompt.".into();
     }

@@ -78,6 +78,7 @@ impl Config {
             minimum_matched_tokens: settings.minimum_matched_tokens,
             routing_floor_score: settings.routing_floor_score,
             block_size: settings.engine_block_size.and_then(|tokens| u32::try_from(tokens).ok()),
+            match_rule: settings.match_rule,
             hides_other_tenants: settings.tenant_token_file.is_some(),
             ..RankConfig::default()
         }

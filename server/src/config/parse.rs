@@ -3,6 +3,7 @@
 
 #![expect(clippy::missing_errors_doc, reason = "all parsers fail in the same way, see above")]
 
+use prefixd_index::MatchRule;
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, Peer};
@@ -154,6 +155,15 @@ pub fn bootstrap(given: &str) -> Parsed<BootstrapMode> {
         "peers" => Ok(BootstrapMode::Peers),
         "never" => Ok(BootstrapMode::Never),
         _ => Err("solo, peers or never".into()),
+    }
+}
+
+/// Parses the name of a match rule.
+pub fn match_rule(given: &str) -> Parsed<MatchRule> {
+    match given {
+        "leading-run" => Ok(MatchRule::LeadingRun),
+        "deepest-block" => Ok(MatchRule::DeepestBlock),
+        _ => Err("leading-run or deepest-block".into()),
     }
 }
 

@@ -7,8 +7,8 @@
 
 use crate::config::parse::{self, days, ms};
 use crate::config::table::settings_table;
-use prefixd_index::RankConfig;
 use prefixd_index::limits::MAX_INDEX_BYTES;
+use prefixd_index::{MatchRule, RankConfig};
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{BootstrapMode, Peer};
@@ -127,6 +127,10 @@ settings_table! {
         /// Tokens per KV cache block, for lookups by token ids or text in all models without registered engines.
         /// Default: the block size of each model's reports, or 16 if it can't be inferred.
         engine_block_size: Option<u64> = "", parse::optional(parse::whole(1..=65_536));
+        /// How much of a prompt a replica without a registration matches: leading-run ends at the first block that the
+        /// index lacks, and deepest-block at the last block that the index has. Use deepest-block if producers report
+        /// each block only once, unless their models have sliding windows.
+        match_rule: MatchRule = "leading-run", parse::match_rule;
         /// Omit replicas that match fewer tokens; 0 for no minimum. Applies to tenants without a policy.
         minimum_matched_tokens: i32 = RankConfig::default().minimum_matched_tokens, parse::tokens;
         /// Minimum score of the best replica for a PREFIX_MATCH; 0 or less for no minimum. The policy field

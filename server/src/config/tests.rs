@@ -170,6 +170,7 @@ fn rejects_settings_that_contradict_each_other() {
         ("--heartbeat 1s --election-min 1s", "--election-min: must be at least twice --heartbeat"),
         ("--election-min 2s --election-max 2s", "--election-max: must be longer"),
         ("--internal-addr 0.0.0.0:8081", "--internal-addr: 0.0.0.0:8081 is not a loopback address"),
+        ("--match-rule longest", "--match-rule: expected leading-run or deepest-block"),
         ("--propose-timeout 31s", "--propose-timeout: expected a duration"),
         ("--policy-source file", "--policy-source: must be file if and only if --policy-file is set"),
         ("--policy-file /nonexistent/p.json", "--policy-file: /nonexistent/p.json: No such file"),

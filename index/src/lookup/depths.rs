@@ -1,0 +1,53 @@
+//! Compares the match of each replica with the deepest block of the prompt that the replica holds. A deeper block is
+//! direct evidence that the index lacks blocks before it.
+
+use crate::lookup::config::LookupRules;
+use crate::lookup::explanation::ReplicaDepth;
+use crate::lookup::match_rule::{is_registered, of_slot};
+use crate::lookup::resolve::{LookupKeys, resolve};
+use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
+use crate::lookup::search::Search;
+use crate::store::work_limit::WorkLimit;
+use std::sync::Arc;
+
+impl<B: AsRef<[u8]>> Search<'_, '_, B> {
+    /// See [`crate::View::depths`].
+    pub(crate) fn depths(&self) -> Vec<ReplicaDepth> {
+        let mut depths = Vec::new();
+        let names = resolve_names(self.tables, self.request);
+        let Some(names) = names.filter(|names| !names.domain.tenant.reserved) else { return depths };
+        let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
+        for block_size in self.block_sizes(Some(&names)).guessed {
+            match resolve(self.request, &rules, block_size, &mut Vec::new()).map(|resolved| resolved.keys) {
+                Ok(LookupKeys::Chain { hashes, .. }) => return self.depths_in(hashes, &names),
+                Ok(LookupKeys::Blocks { hashes, .. }) => depths.extend(self.depths_in(hashes, &names)),
+                Ok(LookupKeys::Exact(_)) | Err(_) => break,
+            }
+        }
+        depths
+    }
+
+    fn depths_in(&self, hashes: &[impl AsRef<[u8]>], names: &ResolvedNames) -> Vec<ReplicaDepth> {
+        let Some((probe, _)) = self.chain_probe(names) else { return Vec::new() };
+        let store = &self.tables.store;
+        let _pin = store.readers.pin(0);
+        let slots = names.directory.slots.load();
+        // In this order, a report that is applied between the two searches doesn't look like a gap.
+        let mut deepest = Vec::new();
+        probe.deepest(store, hashes, &mut deepest, &mut WorkLimit::new(self.is_interrupted));
+        let mut matches = Vec::new();
+        self.config.match_rule.find(&probe, store, hashes, &mut matches, self.is_interrupted);
+
+        let mut depths = Vec::new();
+        for block in deepest {
+            let Some(replica) = slots.get(block.slot) else { continue };
+            depths.push(ReplicaDepth {
+                replica: Arc::clone(&replica.name),
+                is_registered: is_registered(&block),
+                matched_blocks: of_slot(&matches, block.slot).map_or(0, |found| found.depth),
+                deepest_block: block.depth,
+            });
+        }
+        depths
+    }
+}

@@ -1,0 +1,56 @@
+//! The rules for how much of a chain a replica matches.
+
+use crate::period::REGISTERED;
+use crate::store::SharedStore;
+use crate::store::chain_lookup::{ChainProbe, Match};
+use crate::store::work_limit::WorkLimit;
+
+/// How much of a chain a replica without a registration matches. A registered engine always matches its leading run,
+/// because its producer reports missing blocks again.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub enum MatchRule {
+    /// The blocks before the first one that the replica lacks. This is the rule of the API contract.
+    #[default]
+    LeadingRun,
+    /// All blocks up to the deepest one that the replica holds, with the freshness and the tier of that block. It
+    /// assumes that hashes are chained, and that engines evict a prompt from its end.
+    DeepestBlock,
+}
+
+impl MatchRule {
+    /// Finds the match of each replica, ascending by slot. Returns an upper bound of their depths.
+    #[inline]
+    pub(crate) fn find<B: AsRef<[u8]>>(
+        self,
+        probe: &ChainProbe,
+        store: &SharedStore,
+        hashes: &[B],
+        matches: &mut Vec<Match>,
+        is_interrupted: &dyn Fn() -> bool,
+    ) -> u32 {
+        if self == Self::LeadingRun {
+            return probe.chain(store, hashes, matches, &mut WorkLimit::new(is_interrupted));
+        }
+        probe.deepest(store, hashes, matches, &mut WorkLimit::new(is_interrupted));
+        if matches.iter().any(is_registered) {
+            let mut runs = Vec::new();
+            probe.chain(store, hashes, &mut runs, &mut WorkLimit::new(is_interrupted));
+            for found in matches.iter_mut().filter(|found| is_registered(found)) {
+                *found = of_slot(&runs, found.slot).unwrap_or_default();
+            }
+            matches.retain(|found| found.depth > 0);
+        }
+        matches.iter().map(|found| found.depth).max().unwrap_or(0)
+    }
+}
+
+/// True if a registered engine has reported the matched blocks.
+pub(crate) fn is_registered(found: &Match) -> bool {
+    found.seen_us & REGISTERED != 0
+}
+
+/// The match of a replica, among matches that are ascending by slot.
+pub(crate) fn of_slot(matches: &[Match], slot: u32) -> Option<Match> {
+    let at = matches.binary_search_by_key(&slot, |found| found.slot).ok()?;
+    Some(matches[at])
+}

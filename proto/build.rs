@@ -88,7 +88,7 @@ fn derive_deserialize(prost: &mut tonic_prost_build::Config, message: &Descripto
             ("CacheEvent", "type") => r#"deserialize_with = "crate::json::read_event_type""#,
             // Only nodes set these.
             ("CacheEvent", "log_index" | "log_position" | "hash_scheme" | "missed_events") => "skip_deserializing",
-            ("CacheEvent", "listing_started" | "listing_finished") => "skip_deserializing",
+            ("CacheEvent", "listing_started" | "listing_finished" | "cluster_id") => "skip_deserializing",
             _ => "",
         };
         let attribute = format!("#[serde(alias = {:?}, {rule})]", field.json_name());

@@ -7,10 +7,10 @@
 
 use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
-use crate::grpc::GrpcContext;
 use crate::grpc::call_bytes::Caller;
 use crate::grpc::drain::drained_status;
 use crate::grpc::lookup::{APPLIED_INDEX, STALE_MS};
+use crate::grpc::{CLUSTER_HEADER, GrpcContext};
 use parking_lot::Mutex;
 use prefixd_index::{CacheChange, ChangeKind, EntryFilter, ListedEntry, Listing, ListingPage};
 use prefixd_net::caller_usage::CallerUsage;
@@ -99,19 +99,27 @@ impl GrpcContext {
         let open = OpenStream::new(self, caller)?;
         let (sender, responses) = mpsc::channel(QUEUE);
         let applied_index = self.node.applied_index();
-        let next = match request.after_log_index {
-            0 => (applied_index + 1, 0),
-            index => (index, request.after_log_position),
+        let Some(cluster_id) = self.node.cluster_id() else {
+            return Err(Status::unavailable("this node belongs to no cluster yet"));
         };
-        let tenant = request.tenant_id.clone();
-        let is_listing = request.send_initial_entries && request.after_log_index == 0;
-        let context = Arc::clone(self);
-        let reader = EventReader { request, caller, next, is_listing, sender: sender.clone(), context };
-        tokio::spawn(serve(open, (token, tenant), sender, reader.run()));
+        let cluster_id = format!("{cluster_id:032x}");
+        let start = Start::of(&request, &cluster_id);
+        let next = match start {
+            Start::AfterPosition => (request.after_log_index, request.after_log_position),
+            Start::NextEvent | Start::Listing | Start::MissedEvents => (applied_index + 1, 0),
+        };
         // Tells where another node continues if the stream breaks before its first event.
         let mut headers = HeaderMap::new();
         headers.insert(APPLIED_INDEX, applied_index.into());
         headers.insert(STALE_MS, self.node.stale_ms().into());
+        if let Ok(cluster) = cluster_id.parse() {
+            headers.insert(CLUSTER_HEADER, cluster);
+        }
+        let tenant = request.tenant_id.clone();
+        let is_listing = start == Start::Listing;
+        let context = Arc::clone(self);
+        let reader = EventReader { request, caller, cluster_id, next, is_listing, sender: sender.clone(), context };
+        tokio::spawn(serve(open, (token, tenant), sender, reader.run(start)));
         Ok(Response::from_parts(
             MetadataMap::from_headers(headers),
             ReceiverStream::new(responses),
@@ -194,6 +202,34 @@ async fn send<T>(sender: &mpsc::Sender<Result<T, Status>>, message: T) -> Result
     sender.send(Ok(message)).await.map_err(|_| Status::cancelled("the reader has gone"))
 }
 
+/// The beginning of a stream of events.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Start {
+    NextEvent,
+    AfterPosition,
+    Listing,
+    MissedEvents,
+}
+
+impl Start {
+    /// A position is valid only in the cluster that issued it. If the request names no cluster, a reader that keeps a
+    /// copy of the index gets a new listing, because a wrong position would corrupt that copy silently.
+    fn of(request: &StreamEventsRequest, cluster_id: &str) -> Self {
+        let has_position = request.after_log_index > 0;
+        if has_position && request.after_cluster_id == cluster_id {
+            Self::AfterPosition
+        } else if request.send_initial_entries {
+            Self::Listing
+        } else if !has_position {
+            Self::NextEvent
+        } else if request.after_cluster_id.is_empty() {
+            Self::AfterPosition
+        } else {
+            Self::MissedEvents
+        }
+    }
+}
+
 /// Result of sending events.
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Sent {
@@ -206,6 +242,7 @@ enum Sent {
 struct EventReader {
     request: StreamEventsRequest,
     caller: Caller,
+    cluster_id: String,
     /// Log index of the next event, and number of its entry's events that were read.
     next: (u64, u32),
     /// True while a listing is due or in progress.
@@ -215,7 +252,10 @@ struct EventReader {
 }
 
 impl EventReader {
-    async fn run(mut self) -> Result<Infallible, Status> {
+    async fn run(mut self, start: Start) -> Result<Infallible, Status> {
+        if start == Start::MissedEvents {
+            self.send_missed_events().await?;
+        }
         let mut applied = self.context.node.watch_applied();
         loop {
             if self.is_listing {
@@ -234,11 +274,13 @@ impl EventReader {
             match self.send_changes(last_index).await? {
                 Sent::All => tokio::time::sleep(READ_INTERVAL).await,
                 Sent::MissedChanges if self.request.send_initial_entries => self.is_listing = true,
-                Sent::MissedChanges => {
-                    send(&self.sender, CacheEvent { missed_events: true, ..self.bookmark() }).await?
-                }
+                Sent::MissedChanges => self.send_missed_events().await?,
             }
         }
+    }
+
+    async fn send_missed_events(&self) -> Result<(), Status> {
+        send(&self.sender, CacheEvent { missed_events: true, ..self.bookmark() }).await
     }
 
     /// Fails on a stale node, because the reader can't tell its silence from a cluster without changes.
@@ -321,7 +363,7 @@ impl EventReader {
         for (position, change) in (1..).zip(entry.sorted()) {
             if position > sent && self.is_wanted(change) {
                 // No other stream can continue a listing, so its events have no position.
-                let event = if self.is_listing { event(change, 0, 0) } else { event(change, entry.index, position) };
+                let event = if self.is_listing { event(change) } else { self.at(entry.index, position, event(change)) };
                 send(&self.sender, event).await?;
             }
         }
@@ -331,7 +373,12 @@ impl EventReader {
 
     /// Event with only the position after all log entries that the stream has read.
     fn bookmark(&self) -> CacheEvent {
-        CacheEvent { log_index: self.next.0 - 1, log_position: u32::MAX, ..CacheEvent::default() }
+        self.at(self.next.0 - 1, u32::MAX, CacheEvent::default())
+    }
+
+    /// Gives an event a position in the log of this cluster.
+    fn at(&self, log_index: u64, log_position: u32, event: CacheEvent) -> CacheEvent {
+        CacheEvent { log_index, log_position, cluster_id: self.cluster_id.clone(), ..event }
     }
 
     fn is_wanted(&self, change: &CacheChange) -> bool {
@@ -351,7 +398,7 @@ fn event_type(kind: ChangeKind) -> Type {
     }
 }
 
-fn event(change: &CacheChange, log_index: u64, log_position: u32) -> CacheEvent {
+fn event(change: &CacheChange) -> CacheEvent {
     let (scheme, adapter) = change.partition.clone().unwrap_or_default();
     CacheEvent {
         r#type: event_type(change.kind) as i32,
@@ -361,8 +408,6 @@ fn event(change: &CacheChange, log_index: u64, log_position: u32) -> CacheEvent 
         prefix_hash: change.hash.to_vec().into(),
         adapter_id: adapter.to_string(),
         hash_scheme: scheme.to_string(),
-        log_index,
-        log_position,
         ..CacheEvent::default()
     }
 }

@@ -221,6 +221,7 @@ async fn a_listing_includes_the_changes_during_it_and_is_continued_without_a_gap
     assert_eq!(content(&after), (Type::PrefixAdded, "r1", &b"after"[..]));
     let resume = wire::StreamEventsRequest {
         send_initial_entries: true,
+        after_cluster_id: finished.cluster_id.clone(),
         after_log_index: finished.log_index,
         after_log_position: finished.log_position,
         ..request()
@@ -244,7 +245,12 @@ async fn a_listing_starts_over_after_missed_changes() {
     assert_eq!(watcher.listings, 2);
     assert!(finished.log_index > 70, "{finished:?}");
 
-    let listing = wire::StreamEventsRequest { send_initial_entries: true, after_log_index: 1, ..request() };
+    let listing = wire::StreamEventsRequest {
+        send_initial_entries: true,
+        after_log_index: 1,
+        after_cluster_id: finished.cluster_id,
+        ..request()
+    };
     let mut too_late = server.client().await.stream_cache_events(listing).await.unwrap().into_inner();
     assert!(next(&mut too_late).await.listing_started);
     drop(too_late);
@@ -343,4 +349,23 @@ async fn a_hundred_readers_get_all_events_while_one_is_stalled() {
 fn now_us() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     u64::try_from(now.as_micros()).unwrap()
+}
+
+#[tokio::test]
+async fn a_position_of_another_cluster_is_not_continued() {
+    let server = Server::start().await;
+    assert_serving(&server).await;
+    let mut client = server.client().await;
+    for (cluster, send_initial_entries) in [("another", true), ("", true), ("another", false)] {
+        let request = wire::StreamEventsRequest {
+            after_log_index: server.running.node.applied_index(),
+            after_cluster_id: cluster.into(),
+            send_initial_entries,
+            ..request()
+        };
+        let first = next(&mut client.stream_cache_events(request).await.unwrap().into_inner()).await;
+        assert_eq!(first.listing_started, send_initial_entries, "{first:?}");
+        assert_eq!(first.missed_events, !send_initial_entries, "{first:?}");
+    }
+    server.stop().await;
 }

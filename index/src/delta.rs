@@ -412,7 +412,7 @@ pub struct EngineDelta {
 }
 
 /// Sign of life of a registered engine. It is no part of the replicated state.
-#[derive(Copy, Clone, Debug, PartialEq)]
+#[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct Heartbeat {
     /// Epoch of the registration.
     pub epoch: u64,
@@ -422,11 +422,20 @@ pub struct Heartbeat {
     pub current_us: u64,
     /// True if the engine may hold blocks that its reports lack.
     pub is_cache_incomplete: bool,
+    /// Blocks that the engine has stored in about the last minute.
+    pub stored_blocks: u32,
+    /// The stored blocks that its producer couldn't report, because the blocks before them are unknown.
+    pub unplaced_blocks: u32,
     /// Stats of the engine, if they are known.
     pub stats: Option<Stats>,
 }
 
 impl Heartbeat {
+    /// Share of the recently stored blocks that are unplaced, from 0 to 1; `None` if no block was counted.
+    pub fn unplaced_share(&self) -> Option<f64> {
+        (self.stored_blocks > 0).then(|| f64::from(self.unplaced_blocks) / f64::from(self.stored_blocks))
+    }
+
     pub(crate) fn timed_stats(&self) -> Option<(Stats, u64)> {
         Some((self.stats?, self.at_us))
     }

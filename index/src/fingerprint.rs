@@ -54,6 +54,11 @@ pub fn chain_of_contents(parent: Option<u64>, contents: impl Iterator<Item = u64
     })
 }
 
+/// Positions in a chain of prefix hashes of the blocks with this content hash, apart from the first block.
+pub fn positions_of(chain: &[u64], content: u64) -> Vec<usize> {
+    (1..chain.len()).filter(|&at| chained(chain[at - 1], content) == chain[at]).collect()
+}
+
 /// Content hash of a block that overlaps an image or the like, whose placeholder tokens don't tell which one it is. `id`
 /// is the engine's identifier of the image, and `offset` the position of its first token relative to the block's. Apply
 /// it once for each image, in their order.

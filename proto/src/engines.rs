@@ -16,7 +16,7 @@ pub const MAX_REPORT_BYTES: usize = 256 << 10;
 /// Most orphans in one call of FindAncestors.
 pub const MAX_ORPHANS: usize = 16;
 /// Blocks of an orphan that FindAncestors compares.
-pub const MAX_ORPHAN_BLOCKS: usize = 8;
+pub const MAX_ORPHAN_BLOCKS: usize = 1_024;
 
 /// Converts a registration in a cluster.
 ///
@@ -83,11 +83,16 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
     let (tenant, model, replica) = (message.tenant_id.clone(), message.model_id.clone(), message.replica_id.clone());
     let current_us = at_us.saturating_sub(message.report_delay_ms.saturating_mul(1_000));
     let stats = message.stats.as_ref().map(ingest::stats);
-    let is_cache_incomplete = message.cache_incomplete;
-    (
-        ReplicaId { tenant, model, replica },
-        Heartbeat { epoch: message.epoch, at_us, current_us, is_cache_incomplete, stats },
-    )
+    let heartbeat = Heartbeat {
+        epoch: message.epoch,
+        at_us,
+        current_us,
+        is_cache_incomplete: message.cache_incomplete,
+        stored_blocks: message.stored_blocks,
+        unplaced_blocks: message.unplaced_blocks.min(message.stored_blocks),
+        stats,
+    };
+    (ReplicaId { tenant, model, replica }, heartbeat)
 }
 
 /// Converts a heartbeat back to its message.
@@ -100,6 +105,10 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
         stats: heartbeat.stats.map(|stats| replica_stats("", &stats)),
         report_delay_ms: heartbeat.at_us.saturating_sub(heartbeat.current_us) / 1_000,
         cache_incomplete: heartbeat.is_cache_incomplete,
+        // Nodes act on this field when a heartbeat arrives, and don't keep it.
+        needs_lookups: false,
+        stored_blocks: heartbeat.stored_blocks,
+        unplaced_blocks: heartbeat.unplaced_blocks,
     }
 }
 

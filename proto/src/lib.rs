@@ -34,7 +34,6 @@ pub use generated::prefixd::subscribe::v1 as subscribe;
 #[expect(
     missing_docs,
     clippy::allow_attributes,
-    clippy::large_enum_variant,
     clippy::missing_errors_doc,
     reason = "generated; the comments are in the .proto files"
 )]

@@ -28,7 +28,7 @@ mod member;
 mod membership;
 mod node;
 mod node_status;
-mod producer_names;
+pub mod producer_names;
 mod recovery;
 mod retry;
 mod runtime;

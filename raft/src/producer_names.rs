@@ -17,12 +17,12 @@ pub(crate) fn shorten(name: &str) -> &str {
 }
 
 /// Names a replica: `replica "r1" of tenant "acme" and model "llama"`.
-pub(crate) fn describe(id: &ReplicaId) -> String {
+pub fn describe(id: &ReplicaId) -> String {
     format!("replica {:?} of tenant {:?} and model {:?}", shorten(&id.replica), shorten(&id.tenant), shorten(&id.model))
 }
 
 /// Describes the first [`MAX_LISTED`] items, and counts the others.
-pub(crate) fn list<T>(items: &[T], describe_item: impl Fn(&T) -> String) -> String {
+pub fn list<T>(items: &[T], describe_item: impl Fn(&T) -> String) -> String {
     let mut parts: Vec<String> = items.iter().take(MAX_LISTED).map(describe_item).collect();
     if items.len() > MAX_LISTED {
         parts.push(format!("and {} more", items.len() - MAX_LISTED));

@@ -76,3 +76,9 @@ pub const SETTINGS_OVERRIDDEN: Code = Code::new("settings_overridden", "Changed 
 
 /// A watch or another call to the API server fails.
 pub const KUBERNETES_FAILING: Code = Code::new("kubernetes_failing", "Calls to Kubernetes fail");
+
+/// A subscriber can't report new blocks, because it doesn't know the blocks before them.
+pub const BLOCKS_UNPLACED: Code = Code::new("blocks_unplaced", "New blocks of some engines aren't indexed");
+
+/// Matches end at a block that the index lacks, although it has later blocks.
+pub const BLOCKS_MISSING: Code = Code::new("blocks_missing", "Missing blocks hide cached prompts");

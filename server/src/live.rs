@@ -2,9 +2,12 @@
 //! replicated state.
 //!
 //! The index service shares the heartbeats of registered engines, which carry their load and show that they are alive.
+//! It also shares the [gaps](crate::gaps) that a node finds in its lookups.
 //! An extension adds its own messages to the same streams. `live.proto` defines the messages.
 
+use crate::gaps::Gaps;
 use crate::health::{HealthSampler, SAMPLE_INTERVAL};
+use crate::recent_lookups::RecentLookups;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use prefixd_net::links::{Frames, Links, SharedState, Subscription, Transport, merge};
@@ -17,7 +20,7 @@ use prefixd_raft::Node;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio_util::sync::CancellationToken;
 
 /// Memory for the heartbeats that wait for one peer. It holds about 15,000 of them.
@@ -27,17 +30,41 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Difference from the wall clock above which a starting node sets its cluster time, and its longest wait for that.
 const MAX_CLOCK_LAG: Duration = Duration::from_millis(500);
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which the recent and the sampled lookups are reviewed.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Records the heartbeats of engines in the index of this node, and passes them on to its peers.
+/// The live state of the index service. It records the heartbeats of engines, and passes them on to the peers.
 pub(crate) struct Heartbeats {
     node: Node,
     health: Arc<HealthSampler>,
     outbox: Outbox,
+    /// The lookups that heartbeats have asked for.
+    pub(crate) lookups: Arc<RecentLookups>,
+    pub(crate) gaps: Arc<Gaps>,
 }
 
 impl Heartbeats {
     pub(crate) fn new(node: Node, health: Arc<HealthSampler>) -> Arc<Self> {
-        Arc::new(Self { node, health, outbox: Outbox::new(OUTBOX_BYTES) })
+        Arc::new(Self {
+            node,
+            health,
+            outbox: Outbox::new(OUTBOX_BYTES),
+            lookups: Arc::default(),
+            gaps: Arc::default(),
+        })
+    }
+
+    /// Forgets old lookups, and shares the notable gaps of this node with its peers. It never ends.
+    pub(crate) async fn review_lookups(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(REVIEW_INTERVAL).await;
+            let now = Instant::now();
+            self.lookups.expire(now);
+            for gaps in self.gaps.evaluate(now) {
+                self.outbox.publish(|| encode(Kind::Gaps(gaps.clone())));
+                self.gaps.show(gaps, now);
+            }
+        }
     }
 
     /// Records a heartbeat that a producer has sent to this node, and publishes it.
@@ -55,21 +82,27 @@ impl Heartbeats {
     /// Returns false if the engine isn't registered with the heartbeat's epoch.
     fn record(&self, message: &Heartbeat) -> bool {
         let Some(heartbeat) = &message.heartbeat else { return false };
+        let needs_lookups = heartbeat.needs_lookups;
         let now_us = self.node.now_us();
         let stale_us = self.node.stale_ms().saturating_mul(1_000);
         let (id, mut heartbeat) = engines::heartbeat(heartbeat, now_us.saturating_sub(message.age_us));
         // The index of a node without a leader lacks the engine's changes, however well the sidecar delivers them.
         heartbeat.current_us = heartbeat.current_us.min(now_us.saturating_sub(stale_us));
-        self.node.view().record_heartbeat(&id, heartbeat)
+        let view = self.node.view();
+        if needs_lookups && let Some(summary) = view.engine(&id) {
+            self.lookups.request(&summary.engine.registration, Instant::now());
+        }
+        view.record_heartbeat(&id, heartbeat)
     }
 
-    /// Records the heartbeat in a frame of another process, if it has one. Returns true if the frame completes the
+    /// Records the heartbeat or the gaps in a frame of another process. Returns true if the frame completes the
     /// snapshot of that process.
     fn receive(&self, frame: Bytes) -> Result<bool, String> {
         let update = IndexUpdate::decode(frame).map_err(|error| format!("sent an {error}"))?;
         match update.kind {
             Some(Kind::Synced(_)) => return Ok(true),
             Some(Kind::Heartbeat(message)) => _ = self.record(&message),
+            Some(Kind::Gaps(gaps)) => self.gaps.show(gaps, Instant::now()),
             None => {}
         }
         Ok(false)

@@ -6,6 +6,7 @@ mod chain;
 mod chooser;
 mod client;
 mod config;
+mod dropped_entries;
 mod error;
 #[cfg(feature = "flags")]
 pub mod flags;
@@ -18,6 +19,7 @@ pub use chain::HashChain;
 pub use chooser::{EngineChooser, InFlightRequest};
 pub use client::{Client, ClientResponse, ClientStream};
 pub use config::ClientConfig;
+pub use dropped_entries::DroppedEntries;
 pub use error::Error;
 
 #[cfg(doctest)]

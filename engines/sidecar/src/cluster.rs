@@ -37,8 +37,8 @@ pub trait Cluster: Send + Sync {
     /// Sends a heartbeat. `None` if it fails.
     fn heartbeat(&self, request: HeartbeatRequest) -> BoxFuture<'_, Option<HeartbeatResponse>>;
 
-    /// Asks all nodes for the ancestors of orphans, and returns the answers that came.
-    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, Vec<FindAncestorsResponse>>;
+    /// Asks for the ancestors of orphans. The list is empty if the call fails.
+    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, FindAncestorsResponse>;
 
     /// Is called when somebody else has registered the replica. Returns when it may be registered again.
     fn replaced<'a>(&'a self, identity: &'a Identity) -> BoxFuture<'a, ()>;

@@ -1,6 +1,7 @@
 //! Decides whether an engine may hold blocks that its reports lack. Heartbeats carry the result, so that the router can
 //! tell an unknown block from an evicted block. This module does no IO and takes the time as an argument.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// Time after which a gap no longer matters, because session affinity has forgotten the prompts from before the gap.
@@ -11,6 +12,12 @@ const TURNOVER_SHARE: f64 = 0.03;
 const SETTLING_READINGS: u32 = 2;
 /// Fewest computed tokens for which an engine is expected to send a message.
 const MIN_UNANNOUNCED_TOKENS: u32 = 256;
+/// Time for which stored blocks count as recent.
+const PLACEMENT_WINDOW: Duration = Duration::from_secs(60);
+/// Time that the search for an orphan's ancestors may take before the orphan counts as unplaced.
+const SEARCH_TIME: Duration = Duration::from_secs(2);
+/// Time after an orphan for which more orphans are expected.
+const ORPHANS_EXPECTED_FOR: Duration = Duration::from_secs(15 * 60);
 
 /// A loss of events, after which the engine may hold unknown blocks.
 ///
@@ -35,9 +42,51 @@ impl Gap {
         self.has_turned_over |= self.evicted_blocks as f64 > TURNOVER_SHARE * held_before as f64;
     }
 
+    /// True if the engine has evicted the blocks from before the gap, except for those in constant use.
+    pub(crate) fn has_turned_over(&self) -> bool {
+        self.has_turned_over
+    }
+
     /// True if the engine may still hold blocks from before the gap.
     pub(crate) fn is_open(&self, now: Instant) -> bool {
         !self.has_turned_over && now < self.at + GAP_LIMIT
+    }
+}
+
+/// Blocks that an engine has stored in its GPU since the subscription began.
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct Placement {
+    pub(crate) stored: u64,
+    /// Stored blocks whose parent was unknown.
+    pub(crate) orphaned: u64,
+    /// Orphaned blocks that were placed later.
+    pub(crate) recovered: u64,
+}
+
+/// The readings of a [`Placement`] in the last minute.
+#[derive(Debug, Default)]
+pub(crate) struct RecentPlacement {
+    /// The oldest first.
+    readings: VecDeque<(Instant, Placement)>,
+    orphaned_at: Option<Instant>,
+}
+
+impl RecentPlacement {
+    /// Adds a reading. Returns the number of recently stored blocks, and how many of them are still unplaced.
+    pub(crate) fn update(&mut self, latest: Placement, now: Instant) -> (u64, u64) {
+        if latest.orphaned > self.readings.back().map_or(0, |(_, previous)| previous.orphaned) {
+            self.orphaned_at = Some(now);
+        }
+        self.readings.retain(|(at, _)| now < *at + PLACEMENT_WINDOW);
+        self.readings.push_back((now, latest));
+        let (_, first) = self.readings[0];
+        let searched = self.readings.iter().rfind(|(at, _)| *at + SEARCH_TIME <= now);
+        let orphaned = searched.map_or(0, |(_, searched)| searched.orphaned - first.orphaned);
+        (latest.stored - first.stored, orphaned.saturating_sub(latest.recovered - first.recovered))
+    }
+
+    pub(crate) fn expects_orphans(&self, now: Instant) -> bool {
+        self.orphaned_at.is_some_and(|at| now < at + ORPHANS_EXPECTED_FOR)
     }
 }
 
@@ -72,6 +121,22 @@ impl SilenceDetector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn orphans_are_unplaced_after_their_search_and_until_their_recovery() {
+        let mut recent = RecentPlacement::default();
+        let start = Instant::now();
+        for (second, stored, orphaned, recovered, expected) in [
+            (0, 50, 50, 0, (0, 0)),
+            (1, 90, 80, 0, (40, 0)),
+            (3, 90, 80, 0, (40, 30)),
+            (4, 90, 80, 20, (40, 10)),
+            (62, 95, 80, 20, (5, 0)),
+        ] {
+            let now = start + Duration::from_secs(second);
+            assert_eq!(recent.update(Placement { stored, orphaned, recovered }, now), expected, "at {second} s");
+        }
+    }
 
     #[test]
     fn events_are_missing_while_an_engine_computes_without_a_message() {

@@ -13,6 +13,7 @@ use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engine::{
     self, FindAncestorsRequest, RegisterRequest, RegisterResponse, ReportRequest, ReportResponse,
 };
+use prefixd_proto::engines::MAX_ORPHANS;
 use prefixd_proto::inferencecache::ReplicaStats;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,7 +31,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for the messages that are being applied when the sidecar stops.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a search for the ancestors of orphans that found none.
-const SEARCH_PAUSE: Duration = Duration::from_millis(500);
+const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 /// Updates that are applied before the next report is considered.
 const UPDATES_AT_ONCE: usize = 64;
 
@@ -166,7 +167,7 @@ async fn finishes_before_stop(work: impl Future<Output = ()>, stop: &Cancellatio
     stop.run_until_cancelled(&mut work).await.is_some() || tokio::time::timeout(APPLY_TIMEOUT, work).await.is_ok()
 }
 
-/// Asks all nodes for the ancestors of orphans. Returns those on which the nodes that know any agree.
+/// Asks for the ancestors of orphans, and returns the orphans that have some.
 async fn find_ancestors(
     cluster: Arc<dyn Cluster>,
     identity: Identity,
@@ -182,16 +183,12 @@ async fn find_ancestors(
         replica_id: identity.replica.replica_id,
         orphans: orphans.iter().map(on_wire).collect(),
     };
-    let answers = cluster.find_ancestors(request).await;
-    let agreed = |(at, orphan): (usize, Orphan)| {
-        let all = answers.iter().filter_map(|answer| Some(&answer.ancestors.get(at)?.prefix_hashes));
-        let mut known = all.filter(|hashes| !hashes.is_empty());
-        let first = known.next()?;
-        known.all(|other| other == first).then(|| (orphan, first.clone()))
-    };
+    let answers = cluster.find_ancestors(request).await.ancestors;
+    let may_have_more = answers.len() == MAX_ORPHANS;
+    let hashes = answers.into_iter().map(|ancestors| ancestors.prefix_hashes);
     // The oldest first, since it may have the parents of later ones.
-    let found: Vec<_> = orphans.into_iter().enumerate().rev().filter_map(agreed).collect();
-    if found.is_empty() {
+    let found: Vec<_> = orphans.into_iter().zip(hashes).rev().filter(|(_, hashes)| !hashes.is_empty()).collect();
+    if found.is_empty() && !may_have_more {
         tokio::time::sleep(SEARCH_PAUSE).await;
     }
     found
@@ -228,6 +225,9 @@ fn handle(
         Answer::Reported(response) if response.result() == ReportResult::Accepted => {
             counters.reports.inc();
             reporter.set_period(response.period);
+            if let Some(entries) = response.entries {
+                reporter.set_indexed_entries(entries, Instant::now());
+            }
         }
         Answer::Reported(response) if response.result() == ReportResult::Replaced => {
             counters.reporting.set(0);

@@ -18,8 +18,6 @@ use tonic::Code;
 /// Timeout of calls to the cluster until the first failure, so that a wrong address shows soon. Later calls have the
 /// client's default timeouts, which allow for slow commits.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a call to one node, which is not repeated.
-const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between two checks whether another sidecar still reports a replica.
 const TAKEOVER_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -82,8 +80,10 @@ impl Cluster for RemoteCluster {
         Box::pin(async move { self.client().heartbeat(request).await.ok().map(|response| response.message) })
     }
 
-    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, Vec<FindAncestorsResponse>> {
-        Box::pin(async move { self.client().find_ancestors(request, NODE_TIMEOUT).await })
+    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, FindAncestorsResponse> {
+        Box::pin(async move {
+            self.client().find_ancestors(request).await.map(|response| response.message).unwrap_or_default()
+        })
     }
 
     /// Waits until the cluster gets no reports of this replica from another sidecar.

@@ -5,10 +5,11 @@
 //! unreachable. Heartbeats are independent of that call.
 
 use crate::blocks::{BlockMap, Chain, Changes, Orphan, reported_block_tokens};
-use crate::completeness::Gap;
+use crate::completeness::{Gap, RecentPlacement};
 use crate::decode::Event;
 use crate::subscription::{Position, Update};
 use bytes::{BufMut, Bytes, BytesMut};
+use prefixd_client::DroppedEntries;
 use prefixd_proto::engine::{HeartbeatRequest, RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest};
 use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::inferencecache as pb;
@@ -75,6 +76,10 @@ pub struct Reporter {
     position: Option<Position>,
     /// The latest loss of events, unless the engine's cache has been empty since.
     gap: Option<Gap>,
+    placement: RecentPlacement,
+    dropped: DroppedEntries,
+    /// Entries that the index should have after the report in flight; `None` if that report left changes behind.
+    expected_entries: Option<u64>,
     /// See [`Reporter::set_silent`].
     is_silent: bool,
     identity: Identity,
@@ -115,6 +120,9 @@ impl Reporter {
             map,
             position: None,
             gap,
+            placement: RecentPlacement::default(),
+            dropped: DroppedEntries::default(),
+            expected_entries: None,
             is_silent: false,
             identity,
             session: None,
@@ -168,6 +176,12 @@ impl Reporter {
         self.is_silent || self.gap.as_ref().is_some_and(|gap| gap.is_open(now))
     }
 
+    /// True if the engine's next event may have an unknown parent. The lookup of that prompt precedes the event.
+    fn needs_lookups(&self, now: Instant) -> bool {
+        let has_unknown_blocks = self.gap.as_ref().is_some_and(|gap| !gap.has_turned_over());
+        self.position.is_none() || has_unknown_blocks || self.placement.expects_orphans(now)
+    }
+
     /// See [`BlockMap::take_orphans`].
     pub fn take_orphans(&mut self) -> Vec<Orphan> {
         if self.is_current { self.map.take_orphans() } else { Vec::new() }
@@ -192,9 +206,10 @@ impl Reporter {
     }
 
     /// Returns a heartbeat with the engine's statistics; `None` unless the engine is registered and subscribed to.
-    pub fn heartbeat(&self, stats: Option<pb::ReplicaStats>, now: Instant) -> Option<HeartbeatRequest> {
+    pub fn heartbeat(&mut self, stats: Option<pb::ReplicaStats>, now: Instant) -> Option<HeartbeatRequest> {
         let Session { epoch, registered, .. } = self.session.as_ref().filter(|_| self.is_current && !self.is_down)?;
         let delay = self.sent_at.map_or(Duration::ZERO, |sent_at| now - sent_at);
+        let (stored_blocks, unplaced_blocks) = self.placement.update(self.map.placement(), now);
         Some(HeartbeatRequest {
             tenant_id: registered.tenant_id.clone(),
             model_id: registered.model_id.clone(),
@@ -203,6 +218,9 @@ impl Reporter {
             stats,
             report_delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
             cache_incomplete: self.is_cache_incomplete(now),
+            needs_lookups: self.needs_lookups(now),
+            stored_blocks: u32::try_from(stored_blocks).unwrap_or(u32::MAX),
+            unplaced_blocks: u32::try_from(unplaced_blocks).unwrap_or(u32::MAX),
         })
     }
 
@@ -279,6 +297,10 @@ impl Reporter {
         if session.registered != self.identity {
             return self.register();
         }
+        if self.dropped.take_repeat(now) {
+            self.map.repeat_prompts_in_use();
+            self.changed_at.get_or_insert(now);
+        }
         let due = match self.changed_at {
             _ if self.is_due => now,
             Some(_) if self.map.changed() >= BATCH_BLOCKS => now,
@@ -314,6 +336,13 @@ impl Reporter {
         });
         self.map.start_period();
         (self.has_left, self.is_due) = (false, true);
+    }
+
+    /// Handles the number of entries that the index had after the latest report.
+    pub fn set_indexed_entries(&mut self, indexed: u64, now: Instant) {
+        if let Some(expected) = self.expected_entries.take() {
+            self.dropped.record(expected, indexed, now);
+        }
     }
 
     /// Handles the period that the cluster has named. A node that is behind may name an earlier one.
@@ -352,6 +381,7 @@ impl Reporter {
     fn report(&mut self, now: Instant, leaving: bool) -> Step {
         let changes = self.map.take_changes(CHANGES_MAX_BYTES);
         self.changed_at = (self.map.changed() > 0).then_some(now);
+        self.expected_entries = (self.map.changed() == 0).then(|| self.map.entries() as u64);
         if changes.is_empty() && !self.is_due && !leaving {
             return Step::Wait(None);
         }

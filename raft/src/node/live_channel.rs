@@ -22,10 +22,9 @@ impl Node {
         _ = self.inner.publisher.set(Box::new(publisher));
     }
 
-    /// Sets the function that answers the calls of other members, or refuses them with `None`. Only the first call has an
-    /// effect.
-    pub fn set_responder(&self, responder: impl Fn(Bytes) -> Option<Frames> + Send + Sync + 'static) {
-        _ = self.inner.responder.set(Box::new(responder));
+    /// Adds a function that answers calls of other members. It returns `None` for a call that it doesn't know.
+    pub fn add_responder(&self, responder: impl Fn(Bytes) -> Option<Frames> + Send + Sync + 'static) {
+        self.inner.responders.lock().push(Box::new(responder));
     }
 
     /// Sets the function that answers [`Node::activity_of`] on this node, or refuses with `None`. The function gets the
@@ -56,7 +55,7 @@ impl Node {
         Ok(messages(subscribed.map_err(|status| describe_error(&status))?.into_inner()))
     }
 
-    /// Sends a message to the responder of a member. The answer may be large.
+    /// Sends a message to the responders of a member. The answer may be large.
     ///
     /// # Errors
     /// Why the member can't be reached or refuses, as the end of a sentence that begins with it.
@@ -94,7 +93,7 @@ pub(super) fn serve(node: &Inner, requests: Streaming<Frame>) -> Result<Response
 
 /// Answers a call that was admitted.
 pub(super) fn answer(node: &Inner, message: Bytes) -> Result<Response, Status> {
-    response(node, node.responder.get().and_then(|respond| respond(message)))
+    response(node, node.responders.lock().iter().find_map(|respond| respond(message.clone())))
 }
 
 /// Answers a call of Activity that was admitted.

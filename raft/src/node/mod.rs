@@ -67,8 +67,8 @@ pub(crate) struct Inner {
     pub(crate) admin_extension: OnceLock<Option<Weak<dyn AdminExtension>>>,
     /// See [`Node::set_publisher`].
     pub(crate) publisher: OnceLock<Publisher>,
-    /// See [`Node::set_responder`].
-    pub(crate) responder: OnceLock<Responder>,
+    /// See [`Node::add_responder`].
+    pub(crate) responders: parking_lot::Mutex<Vec<Responder>>,
     /// See [`Node::set_activity_source`].
     pub(crate) activity: OnceLock<ActivitySource>,
     /// Earliest time for the next page of any listing. See [`Node::list`].

@@ -136,7 +136,7 @@ fn assemble(
         findings: OnceLock::new(),
         admin_extension: OnceLock::new(),
         publisher: OnceLock::new(),
-        responder: OnceLock::new(),
+        responders: parking_lot::Mutex::default(),
         activity: OnceLock::new(),
         next_page_at: tokio::sync::Mutex::new(tokio::time::Instant::now()),
     })

@@ -6,9 +6,9 @@ use crate::pods::{PodWatches, Pods};
 use crate::settings::{ENGINE_KEY_FLAG, RouterSettings};
 use crate::{engine_admin, pd_route};
 use futures::future::BoxFuture;
+use prefixd_index::engine::ReplicaId;
 use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, PoolPolicy, TenantModel};
-use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
 use prefixd_raft::AdminExtension;
@@ -21,6 +21,7 @@ use prefixd_server::config::credentials::read_authorization;
 use prefixd_server::extension::{Extension, UpgradeStatus};
 use prefixd_server::metrics::traffic::LastHour;
 use prefixd_server::overview::{Overview, Window};
+use prefixd_server::recent_lookups::RecentPrompt;
 use prefixd_sidecar::Replicas;
 use prometheus_client::registry::Registry;
 use serde_json::json;
@@ -92,8 +93,12 @@ impl Extension for RouterService {
         self.router.pools().check_registration(tenant, address)
     }
 
-    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, FindAncestorsResponse> {
-        Box::pin(self.router.find_ancestors(request))
+    fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt> {
+        self.router
+            .recent_prompts(replica)
+            .into_iter()
+            .map(|(adapter, hashes)| RecentPrompt { adapter, hashes })
+            .collect()
     }
 
     fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, is_completion: bool) -> BoxFuture<'a, Option<Vec<u32>>> {

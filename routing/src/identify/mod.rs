@@ -8,9 +8,9 @@
 //!
 //! This module stores digests and hashes, but no text, and shares turns and placements with the other nodes.
 
-pub(crate) mod ancestors;
 pub(crate) mod blocks;
 mod placements;
+mod recent_prompts;
 mod system_prompts;
 mod turns;
 
@@ -23,10 +23,10 @@ use crate::outbox::Outbox;
 use crate::request::prompt::{Content, Digest, Prompt, Role, Sequence};
 use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, Target};
-use ancestors::RecentPrompts;
 use blocks::BlockScheme;
 use placements::Placements;
 use prefixd_proto::live::{self, update::Kind};
+use recent_prompts::RecentPrompts;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;

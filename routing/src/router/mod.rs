@@ -46,7 +46,6 @@ use crate::engines::large_pool::PoolKey;
 use crate::engines::pool::Replica;
 use crate::engines::registry::PoolRegistry;
 use crate::engines::tenant::Tenant;
-use crate::identify::ancestors::ancestors;
 use crate::identify::{Identifier, PromptBlocks};
 use crate::journal::{Journal, JournalConfig};
 use crate::live::{Live, LiveState};
@@ -65,9 +64,9 @@ use crate::{Freshness, IndexView, ReadIndex, Reason};
 use arc_swap::{ArcSwap, Guard};
 use members::members;
 use parking_lot::Mutex;
+use prefixd_index::engine::ReplicaId;
 use prefixd_net::environment;
 use prefixd_net::keys::ClientId;
-use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
 use prefixd_tokenizer::Tokenizers;
 use queued::WaitingRequests;
 use route::{PromptRecords, RequestSummary, Route};
@@ -200,29 +199,16 @@ impl Router {
         Some(tokens.await?.into_iter().next()?.ids)
     }
 
-    /// Finds the blocks before those whose parents a sidecar doesn't know, among the latest prompts of its replica.
-    pub async fn find_ancestors(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
-        let FindAncestorsRequest { tenant_id, model_id, replica_id, orphans } = request;
-        let find = async {
-            let tenant = self.pools.tenants().into_iter().find(|tenant| *tenant.name == *tenant_id)?;
-            let is_it = |one: &&Arc<Replica>| {
-                *one.id == *replica_id && one.model_name().is_some_and(|name| **name == *model_id)
-            };
-            let prompts =
-                self.identifier.recent_prompts(&tenant.name, &tenant.pools().registered.iter().find(is_it)?.key);
-            let of_orphan = move |orphan: Orphan| {
-                let of_adapter = prompts.iter().filter(|(adapter, _)| **adapter == *orphan.adapter_id);
-                Ancestors {
-                    prefix_hashes: ancestors(of_adapter.map(|(_, blocks)| &**blocks), &orphan.content_hashes).into(),
-                }
-            };
-            self.tokenizer()
-                .workers()
-                .admit(&tenant.name)?
-                .run(move || orphans.into_iter().map(of_orphan).collect())
-                .await
-        };
-        FindAncestorsResponse { ancestors: find.await.unwrap_or_default() }
+    /// Returns the adapter and the block hashes of the latest prompts of a registered replica.
+    pub fn recent_prompts(&self, id: &ReplicaId) -> Vec<(Arc<str>, Arc<[u64]>)> {
+        let tenant = self.pools.tenants().into_iter().find(|tenant| *tenant.name == *id.tenant);
+        let Some(tenant) = tenant else { return Vec::new() };
+        let has_id =
+            |one: &&Arc<Replica>| *one.id == *id.replica && one.model_name().is_some_and(|name| **name == *id.model);
+        match tenant.pools().registered.iter().find(has_id) {
+            Some(replica) => self.identifier.recent_prompts(&tenant.name, &replica.key),
+            None => Vec::new(),
+        }
     }
 
     /// Chooses engines for the prefill and the decode of a prompt that is given by its tokens, or else by the hash of a

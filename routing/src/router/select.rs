@@ -323,7 +323,7 @@ impl Candidates {
 
     /// True if the index lacks at least half of a sequence's blocks, or its last block while a replica's reports are
     /// incomplete. Tokenizing the sequence lets the ledger follow its prefill, and lets a subscriber that has missed
-    /// events find the [ancestors](crate::identify::ancestors) of its new blocks.
+    /// events find the ancestors of its new blocks.
     pub(super) fn is_missing(&self, index: &IndexView, known: &PromptBlocks) -> bool {
         if !known.is_exact || self.all().any(|replica| !self.is_reported(replica)) {
             return false;

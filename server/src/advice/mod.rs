@@ -1,5 +1,6 @@
 //! Human-readable diagnoses and next steps, for the command line and the overview page.
 
+pub(crate) mod accuracy;
 pub mod findings;
 pub mod lookup;
 pub mod summary;

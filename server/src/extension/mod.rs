@@ -8,9 +8,10 @@
 use crate::config::Config;
 use crate::metrics::traffic::LastHour;
 use crate::overview::{Overview, Window};
+use crate::recent_lookups::RecentPrompt;
 use futures::future::BoxFuture;
+use prefixd_index::engine::ReplicaId;
 use prefixd_net::links::{Frames, SharedState};
-use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
 use prefixd_raft::AdminExtension;
@@ -47,8 +48,8 @@ pub trait Extension: AdminExtension {
     /// Why the extension must not connect to this address.
     fn check_engine_address(&self, tenant: &str, address: &str) -> Result<(), String>;
 
-    /// Answers FindAncestors from recent prompts, which the index never sees.
-    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, FindAncestorsResponse>;
+    /// Returns the prompts that the extension has recently sent to a replica, for FindAncestors.
+    fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt>;
 
     /// Returns the token ids of a lookup's `prompt_text`, as a completion or else as a message of a chat.
     fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, is_completion: bool) -> BoxFuture<'a, Option<Vec<u32>>>;

@@ -4,12 +4,13 @@
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
 use crate::grpc::ack_warning::AckWarning;
+use crate::grpc::ancestors::AncestorSearch;
 use crate::grpc::service::authorize;
 use crate::health::HealthSampler;
 use crate::live::Heartbeats;
 use crate::metrics::Metrics;
 use prefixd_index::command::Command;
-use prefixd_index::delta::{Delta, Heartbeat};
+use prefixd_index::delta::{Delta, EngineDelta, Heartbeat};
 use prefixd_index::engine::ReplicaId;
 use prefixd_net::{BaseUrl, is_link_local};
 use prefixd_proto::engine as wire;
@@ -64,12 +65,7 @@ impl EngineReports for EngineReportsService {
         if request.get_ref().orphans.len() > engines::MAX_ORPHANS {
             return Err(Status::invalid_argument(format!("there are more than {} orphans", engines::MAX_ORPHANS)));
         }
-        let Some(extension) = &self.0.extension else {
-            // The index service never sees a prompt.
-            let ancestors = vec![wire::Ancestors::default(); request.get_ref().orphans.len()];
-            return Ok(Response::new(wire::FindAncestorsResponse { ancestors }));
-        };
-        Ok(Response::new(extension.find_ancestors(request.into_inner()).await))
+        Ok(Response::new(self.0.reporting.ancestors.find(request.into_inner()).await))
     }
 }
 
@@ -96,6 +92,8 @@ pub struct EngineReporting {
     pub(crate) node: Node,
     pub(crate) health: Arc<HealthSampler>,
     pub(crate) heartbeats: Arc<Heartbeats>,
+    /// Answers FindAncestors.
+    pub ancestors: Arc<AncestorSearch>,
     pub(crate) metrics: Arc<Metrics>,
     /// Cancelled when the node accepts no more reports.
     pub(crate) stopping: CancellationToken,
@@ -154,25 +152,30 @@ impl EngineReporting {
     /// # Errors
     /// The status of `EngineReports.Report`.
     pub async fn report(&self, message: wire::ReportRequest) -> Result<wire::ReportResponse, Status> {
-        let has_period = message.period > 0;
-        let result = self.submit_report(message).await?.into();
-        Ok(wire::ReportResponse { result, period: if has_period { self.period() } else { 0 } })
-    }
-
-    async fn submit_report(&self, message: wire::ReportRequest) -> Result<ReportResult, Status> {
         self.check_not_stopping()?;
         self.metrics.ingest.update();
+        let has_period = message.period > 0;
         let mut drops = DropCounts::default();
         let report = engines::report(message, &mut drops);
         self.metrics.ingest.drops(&drops);
-        let mut report = report.map_err(Status::invalid_argument)?;
-        let (id, epoch, stats) = (report.replica_id(), report.epoch, report.update.stats.take());
+        let report = report.map_err(Status::invalid_argument)?;
+        let id = report.replica_id();
         // The response has no field for a warning, and the names identify the producer without an address.
         AckWarning::new(None).add_drops(&self.node, (&id.tenant, &id.model, &id.replica), &drops);
+        // A report without changes may not pass through the log, and this node may then be behind.
+        let has_changes = !report.is_empty();
+        let result = self.submit_report(report).await?;
+        let entries = (has_changes && result == ReportResult::Accepted).then(|| self.node.view().entries_of(&id));
+        let period = if has_period { self.period() } else { 0 };
+        Ok(wire::ReportResponse { result: result.into(), period, entries })
+    }
+
+    async fn submit_report(&self, mut report: EngineDelta) -> Result<ReportResult, Status> {
+        let (id, epoch, stats) = (report.replica_id(), report.epoch, report.update.stats.take());
         if stats.is_some() || report.is_empty() {
             // A report doesn't say whether the cache is complete.
-            let is_cache_incomplete = self.node.view().heartbeat(&id).is_some_and(|last| last.is_cache_incomplete);
-            let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, is_cache_incomplete, stats };
+            let last = self.node.view().heartbeat(&id).unwrap_or_default();
+            let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats, ..last };
             self.heartbeats.publish(engines::heartbeat_message(id.clone(), &heartbeat));
         }
         if report.is_empty() && !self.needs_report(&id, epoch) {

@@ -5,7 +5,7 @@
 use crate::grpc::call_bytes::{AnswerBytes, Caller};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext, deadline};
 use prefixd_index::limits::RESERVED_TENANT;
-use prefixd_index::{Gate, LookupRequest, LookupScratch, Prompt, Reason, View};
+use prefixd_index::{Gate, LookupRequest, LookupScratch, Prompt, Reason, ReplicaDepth, View};
 use prefixd_proto::codec::decode_failed;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::lookup_decoder::LookupDecoder;
@@ -92,13 +92,30 @@ impl GrpcContext {
                         self.access_counts.record(answer.accesses.clone());
                         let matched = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
                         self.metrics.lookups.record_tokens(prompt_tokens(request), matched);
+                        self.sample(&view, request, now_us);
                     }
                     let latency_us = record(answer.reason, answer.gate, !answer.is_empty());
                     write(LookupReply { answer: Ok(answer), adapter, latency_us, max_replicas })
                 })
             })
         };
+        if is_counted {
+            self.reporting.heartbeats.lookups.record(request, started);
+        }
         (written, headers)
+    }
+
+    /// Checks a sample of the lookups for [gaps](crate::gaps).
+    fn sample<B: AsRef<[u8]>>(&self, view: &View, request: &LookupRequest<'_, B>, now_us: u64) {
+        let gaps = &self.reporting.heartbeats.gaps;
+        if !gaps.take_turn(now_us) {
+            return;
+        }
+        let depths = view.depths(request, now_us, &self.rank);
+        if !depths.is_empty() {
+            self.metrics.lookups.record_sample(depths.iter().any(ReplicaDepth::has_gap));
+            gaps.record(request.tenant, request.model, depths, Instant::now());
+        }
     }
 
     /// Deadline by the tenant's lookup timeout.

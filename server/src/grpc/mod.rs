@@ -3,6 +3,7 @@
 //! in `prefixd-index`. A lookup waits only for the removals of its own connection.
 
 mod ack_warning;
+pub mod ancestors;
 mod answers;
 mod call_bytes;
 mod deadline;

@@ -1,5 +1,6 @@
-//! Metrics of the load that registered engines report.
+//! Metrics of the load and the unplaced blocks that registered engines report.
 
+use crate::advice::accuracy::unplaced_share;
 use crate::metrics::MAX_LABEL_VALUES;
 use crate::metrics::sample::gauges;
 use prefixd_index::View;
@@ -49,4 +50,29 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, engines: &EngineLoads)
     family("prefixd_replica_hit_rate_ratio", "Hit rate of the prefix cache of a registered engine", |stats| {
         Some(f64::from(stats.hit_rate))
     })
+}
+
+/// Share of the recently stored blocks that are unplaced, by model and replica id.
+pub(super) type UnplacedShares = BTreeMap<(String, String), f64>;
+
+/// Shares of at most [`MAX_LABEL_VALUES`] engines that have recently stored blocks.
+pub(super) fn read_unplaced(view: &View, now_us: u64) -> UnplacedShares {
+    let mut shares = BTreeMap::new();
+    for (id, heartbeat) in view.heartbeats() {
+        if let Some(share) = unplaced_share(&heartbeat, now_us)
+            && shares.len() < MAX_LABEL_VALUES
+        {
+            shares.insert((id.model, id.replica), share);
+        }
+    }
+    shares
+}
+
+/// Encodes the shares of unplaced blocks.
+pub(super) fn encode_unplaced(encoder: &mut DescriptorEncoder<'_>, shares: &UnplacedShares) -> fmt::Result {
+    let help = "Share of the recently stored blocks of a registered engine that follow unknown blocks";
+    let samples = shares
+        .iter()
+        .map(|((model, replica), share)| ([("model", model.as_str()), ("replica", replica.as_str())], *share));
+    gauges(encoder, "prefixd_replica_unplaced_blocks_ratio", help, samples)
 }

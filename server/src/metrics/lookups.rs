@@ -18,6 +18,9 @@ const MIN_CONTRACT_BOUND: f64 = 0.0001;
 /// Counters of all models.
 #[derive(Debug, Default)]
 pub struct LookupCounters {
+    /// Sampled lookups of which a replica holds a block.
+    complete_samples: AtomicU64,
+    samples_with_gap: AtomicU64,
     models: papaya::HashMap<Box<str>, Arc<ModelCounters>>,
     other: ModelCounters,
     prompt_tokens: AtomicU64,
@@ -60,6 +63,12 @@ impl ModelCounters {
 }
 
 impl LookupCounters {
+    /// Counts a lookup that was checked for [gaps](crate::gaps).
+    pub(crate) fn record_sample(&self, has_gap: bool) {
+        let counter = if has_gap { &self.samples_with_gap } else { &self.complete_samples };
+        counter.fetch_add(1, Relaxed);
+    }
+
     /// Records one call. `is_known` is true if the index holds the model, `gate` refused a PREFIX_MATCH.
     pub fn record(
         &self,
@@ -163,6 +172,13 @@ impl LookupCounters {
             "prefixd_lookup_prompt_tokens",
             "Prompt tokens of LookupRoute calls: all, and the most that a recommended replica has",
             tokens.map(|(kind, n)| ([("kind", kind)], n.load(Relaxed))),
+        )?;
+        let samples = [("complete", &self.complete_samples), ("gap", &self.samples_with_gap)];
+        counters(
+            encoder,
+            "prefixd_lookup_samples",
+            "Sampled lookups of which a replica holds a block, by whether a missing block has ended a match",
+            samples.map(|(result, n)| ([("result", result)], n.load(Relaxed))),
         )?;
         let mut total = Buckets::default();
         models.iter().for_each(|(_, counters)| total.add(&counters.buckets()));

@@ -24,7 +24,7 @@ use crate::advice;
 use crate::config::credentials::Credentials;
 use auth::AuthCounters;
 use connections::ConnectionCounters;
-use engine_loads::EngineLoads;
+use engine_loads::{EngineLoads, UnplacedShares};
 use ingest::IngestCounters;
 use lookups::LookupCounters;
 use model_labels::ModelLabels;
@@ -80,6 +80,7 @@ struct Scrape {
     is_known_tenant: Box<dyn Fn(&str) -> bool>,
     credentials: Arc<Credentials>,
     engine_loads: EngineLoads,
+    unplaced_shares: UnplacedShares,
     process: Option<process::ProcessResources>,
 }
 
@@ -119,6 +120,7 @@ impl Collector for NodeCollector {
         )?;
         self.metrics.texts.encode(&mut encoder)?;
         engine_loads::encode(&mut encoder, &scrape.engine_loads)?;
+        engine_loads::encode_unplaced(&mut encoder, &scrape.unplaced_shares)?;
         self.metrics.policies.encode(&mut encoder)?;
         findings::encode(&mut encoder, &scrape.findings)?;
         process::encode(&mut encoder, scrape.process)?;
@@ -140,6 +142,7 @@ pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>
             published,
             models: view.models(),
             engine_loads: engine_loads::read(&view),
+            unplaced_shares: engine_loads::read_unplaced(&view, node.now_us()),
             process: process::read().ok(),
             is_known_tenant: Box::new(move |tenant| view.has_tenant(tenant)),
             credentials: credentials.clone(),

@@ -36,6 +36,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
         is_known_tenant: Box::new(|tenant| tenant == "known"),
         credentials: Arc::default(),
         engine_loads: EngineLoads::new(),
+        unplaced_shares: UnplacedShares::new(),
         process: process::read().ok(),
     };
     let registry = registry_of(NodeCollector { metrics: metrics.clone(), scrape: Box::new(scrape) });
@@ -194,6 +195,7 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
             move |tenant| view.has_tenant(tenant)
         }),
         engine_loads: EngineLoads::new(),
+        unplaced_shares: UnplacedShares::new(),
         process: None,
         credentials: Arc::default(),
     };

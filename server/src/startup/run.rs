@@ -125,7 +125,10 @@ impl RunningNode {
         let live = LiveState::new(Arc::clone(&index.reporting.heartbeats), shared_state, Arc::clone(links));
         startup.spawn_until_closed(Arc::clone(&live).run(Arc::clone(links), caught_up, restored));
         tokio::spawn(Arc::clone(&index.health).run(index.node.clone()));
-        startup.complete_admin_service(&index.node, kubernetes_failures, extension.as_ref());
+        if let Some(extension) = &extension {
+            index.reporting.ancestors.set_extension(Arc::downgrade(extension));
+        }
+        startup.complete_admin_service(&index, kubernetes_failures, extension.as_ref());
         let stopping = &startup.lifecycle.stopping;
         let current_config =
             Reloader::start(config, &index.credentials, extension.clone(), &startup.metrics, stopping)?;

@@ -1,8 +1,10 @@
 //! The steps that start the index service. [`crate::startup::run`] takes them in order.
 
+use crate::advice::accuracy;
 use crate::config::credentials::Credentials;
 use crate::config::{Config, memory};
 use crate::extension::Extension;
+use crate::grpc::ancestors::AncestorSearch;
 use crate::grpc::engine_reports::EngineReporting;
 use crate::health::HealthSampler;
 use crate::http::loaded::LoadedNode;
@@ -101,10 +103,13 @@ impl<'a> Startup<'a> {
         let tls = self.credentials.node.as_ref().and_then(PortCertificates::node_tls);
         let node = Node::start(NodeConfig { tls, ..self.config.node() }, node_port).await?;
         let health = HealthSampler::new(&node, self.lifecycle.stopping.clone());
+        let heartbeats = Heartbeats::new(node.clone(), Arc::clone(&health));
+        self.spawn_until_closed(Arc::clone(&heartbeats).review_lookups());
         let reporting = Arc::new(EngineReporting {
             node: node.clone(),
             health: Arc::clone(&health),
-            heartbeats: Heartbeats::new(node.clone(), Arc::clone(&health)),
+            ancestors: AncestorSearch::start(node.clone(), Arc::clone(&heartbeats.lookups)),
+            heartbeats,
             metrics: Arc::clone(&self.metrics),
             stopping: self.lifecycle.ingest_ended.clone(),
         });
@@ -133,22 +138,29 @@ impl<'a> Startup<'a> {
     /// Gives the node port the findings of the other parts, the node's activity, and the calls of the extension.
     pub(super) fn complete_admin_service(
         &self,
-        node: &Node,
+        index: &IndexService,
         kubernetes: Failures,
         extension: Option<&Arc<dyn Extension>>,
     ) {
+        let node = &index.node;
         // The extension holds the node, so the node must not hold the extension.
         let extension = extension.map(Arc::downgrade);
         node.set_admin_extension(extension.clone().map(|extension| extension as Weak<dyn AdminExtension>));
         self.serve_activity(node, extension.clone());
         let settings = Arc::clone(&self.metrics.settings);
         let credentials = Arc::clone(&self.credentials);
+        let reporting = Arc::downgrade(&index.reporting);
         node.set_findings(move || {
             let mut findings = settings.lock().findings();
             findings.extend(credentials.findings());
             findings.extend(kubernetes.findings());
             if let Some(extension) = extension.as_ref().and_then(Weak::upgrade) {
                 findings.extend(extension.findings());
+            }
+            if let Some(reporting) = reporting.upgrade() {
+                findings
+                    .extend(accuracy::unplaced_blocks(&reporting.node.view().heartbeats(), reporting.node.now_us()));
+                findings.extend(accuracy::missing_blocks(&reporting.heartbeats.gaps.notable()));
             }
             findings
         });

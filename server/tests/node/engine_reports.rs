@@ -68,7 +68,7 @@ impl Sidecar {
             epoch,
             stats,
             report_delay_ms,
-            cache_incomplete: false,
+            ..Default::default()
         };
         self.client.heartbeat(request).await.unwrap().into_inner().needs_report
     }

@@ -2,13 +2,10 @@
 
 use super::{Client, ClientResponse, Kind};
 use crate::Error;
-use futures::future::join_all;
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
     RegisterResponse, ReportRequest, ReportResponse,
 };
-use std::time::Duration;
-use tonic::Response;
 
 impl Client {
     /// Registers an engine, and waits until a quorum has committed it.
@@ -47,16 +44,19 @@ impl Client {
         .await
     }
 
-    /// Asks every node, once, for the blocks before stored ones whose parent is unknown. Returns the answers that
-    /// arrive within `timeout`.
-    pub async fn find_ancestors(&self, request: FindAncestorsRequest, timeout: Duration) -> Vec<FindAncestorsResponse> {
-        let mut calls = Vec::new();
-        for node in self.inner.all() {
-            let mut stub = node.engine_stub.clone();
-            let request = self.timed(request.clone(), timeout);
-            calls.push(async move { tokio::time::timeout(timeout, stub.find_ancestors(request)).await.ok()?.ok() });
-        }
-        let answers = join_all(calls).await;
-        answers.into_iter().flatten().map(Response::into_inner).collect()
+    /// Finds the blocks before stored blocks whose parent is unknown, among the recent lookups of all nodes.
+    ///
+    /// # Errors
+    /// [`Error::Exhausted`] and [`Error::Refused`].
+    pub async fn find_ancestors(
+        &self,
+        request: FindAncestorsRequest,
+    ) -> Result<ClientResponse<FindAncestorsResponse>, Error> {
+        // Like a report, the call waits for other nodes, so the short delays of lookups would repeat it needlessly.
+        self.call(Kind::EngineReport, |node, timeout| {
+            let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
+            async move { stub.find_ancestors(request).await }
+        })
+        .await
     }
 }

@@ -26,6 +26,8 @@ pub(super) struct Residency {
     pub(super) tier: Tier,
     /// True if it is known to be held, but not in host memory, which is the only tier that peers can pull from.
     pub(super) lacks_host_copy: bool,
+    /// True if it is in the GPU under a name that the engine has given it.
+    pub(super) has_named_gpu_copy: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -65,7 +67,7 @@ pub(super) struct Block {
 pub(super) const CHANGED: u8 = 1;
 /// The block is in the queue of blocks that no storage has.
 pub(super) const UNHELD: u8 = 2;
-/// The block was held before events were lost, and may still be.
+/// The block was known before events were lost, and may be held.
 pub(super) const LOST: u8 = 4;
 /// The slot is free.
 pub(super) const FREE: u8 = 8;
@@ -132,7 +134,12 @@ impl Block {
     pub(super) fn residency(&self) -> Residency {
         let tier = self.tier();
         // The events about an inferred block were missed, or have an unknown name.
-        Residency { tier, lacks_host_copy: tier > 0 && self.host_copies == 0 && !self.has(INFERRED) }
+        let is_named = !self.has(INFERRED);
+        Residency {
+            tier,
+            lacks_host_copy: tier > 0 && self.host_copies == 0 && is_named,
+            has_named_gpu_copy: tier == 1 && is_named,
+        }
     }
 
     /// True if a hybrid model can resume a prompt after this block.

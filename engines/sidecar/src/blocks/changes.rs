@@ -3,6 +3,9 @@
 use super::block::{CHANGED, NO_SLOT, REPEATED, Slot, Tier};
 use super::{BlockMap, slot_of};
 
+/// Number of the latest chains that are reported again after the index has dropped entries.
+const RECENT_CHAINS: usize = 256;
+
 /// Changes of an engine's cache. Each prefix has its last state. Only a prefix with several blocks can be repeated.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Changes {
@@ -83,12 +86,34 @@ impl BlockMap {
                         }
                     }
                     last_stored = slot;
+                    self.remember_end(slot);
                 }
                 bytes += self.entry_bytes(adapter);
             }
             self.forget(slot);
         }
         changes
+    }
+
+    fn remember_end(&mut self, slot: Slot) {
+        if self.recent_ends.back() == Some(&self.blocks[slot as usize].parent) {
+            self.recent_ends.pop_back();
+        } else if self.recent_ends.len() == RECENT_CHAINS {
+            self.recent_ends.pop_front();
+        }
+        self.recent_ends.push_back(slot);
+    }
+
+    /// Reports the latest prompts again, and every other prompt with its next block, because the index has dropped
+    /// entries. Reporting all blocks would make a full index evict the prompts that are in use.
+    pub(crate) fn repeat_prompts_in_use(&mut self) {
+        self.start_period();
+        for slot in std::mem::take(&mut self.recent_ends) {
+            let block = &mut self.blocks[slot as usize];
+            if block.tier() > 0 && block.set(REPEATED) && block.set(CHANGED) {
+                self.changed.push_back(slot);
+            }
+        }
     }
 
     /// True if a block in the queue of changes has news for the index.

@@ -10,7 +10,7 @@ const SLOT_BYTES: usize = 64;
 impl BlockMap {
     /// Estimated memory.
     pub fn bytes(&self) -> usize {
-        let of_names = self.aliases.bytes() + self.twins.bytes();
+        let of_names = self.aliases.bytes() + self.twins.bytes() + self.guesses.bytes();
         let tables = of_names + self.hybrid.bytes() + self.orphans.bytes() + self.pages.bytes();
         self.blocks.len() * SLOT_BYTES + tables + self.adapter_bytes + self.early_chunks.allocation_size()
     }

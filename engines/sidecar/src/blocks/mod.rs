@@ -6,7 +6,7 @@
 //! storage has any more, because a late event may say that another storage got a copy.
 //!
 //! `store` adds blocks. `chunks` tracks storage that keeps several blocks together, `hybrid` finds where a hybrid model
-//! can resume a prompt, and `orphans` recovers blocks whose parent was stored before the sidecar started. `pages`
+//! can resume a prompt, and `orphans` recovers blocks whose parent is unknown, which `guesses` can undo. `pages`
 //! merges pages of one token into blocks. `offload` keeps the copies that survive a reset, and marks what peers can't
 //! pull. `twins` combines blocks that have different names, but the same prefix hash.
 
@@ -14,6 +14,7 @@ mod aliases;
 mod block;
 mod changes;
 mod chunks;
+mod guesses;
 mod hybrid;
 mod memory;
 mod offload;
@@ -28,10 +29,12 @@ pub use block::reported_block_tokens;
 pub use changes::{Chain, Changes};
 pub use orphans::Orphan;
 
-use crate::decode::{Event, Medium, Removed};
+use crate::completeness::Placement;
+use crate::decode::{Attention, Event, Medium, Removed, Stored};
 use crate::drops::{DropCounts, DropReason};
 use aliases::Aliases;
 use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, SYNTHETIC, Slot, UNHELD};
+use guesses::Guesses;
 use hashbrown::{DefaultHashBuilder, HashSet, HashTable};
 use hybrid::Hybrid;
 use offload::Reset;
@@ -72,6 +75,16 @@ pub struct BlockMap {
     aliases: Aliases,
     #[serde(skip)]
     orphans: Orphans,
+    #[serde(skip)]
+    guesses: Guesses,
+    #[serde(skip)]
+    placement: Placement,
+    /// The last blocks of the latest chains that were reported, the oldest first.
+    #[serde(skip)]
+    recent_ends: VecDeque<Slot>,
+    /// Number of [`SYNTHETIC`] entries that the index should have.
+    #[serde(skip)]
+    synthetic: usize,
     #[serde(skip)]
     pages: Pages,
     #[serde(skip)]
@@ -118,6 +131,8 @@ impl BlockMap {
             self.twins.insert(blocks, slot);
         }
         self.held = self.twins.count_held(blocks);
+        self.synthetic = blocks.iter().filter(|block| block.has(SYNTHETIC) && block.tier() > 0).count();
+        self.guesses = Guesses::restore(blocks);
         self.recount_resume_points();
         self
     }
@@ -135,6 +150,16 @@ impl BlockMap {
     /// Number of blocks that the engine holds. Blocks with the same prefix count once.
     pub fn held(&self) -> usize {
         self.held
+    }
+
+    /// Number of entries that the index has once all changes are reported.
+    pub(crate) fn entries(&self) -> usize {
+        self.held + self.synthetic
+    }
+
+    /// Counts of the blocks that the engine has stored.
+    pub(crate) fn placement(&self) -> Placement {
+        self.placement
     }
 
     /// True if some blocks were held before events were lost, and no later event has confirmed or removed them.
@@ -174,6 +199,7 @@ impl BlockMap {
             Event::Stored(stored) => {
                 let result =
                     if self.has_pages_to_merge(stored) { self.store_pages(stored) } else { self.store(stored) };
+                self.count_placement(stored, result);
                 if let Err((reason, blocks)) = result {
                     self.drops.add(reason, blocks);
                 }
@@ -182,6 +208,20 @@ impl BlockMap {
             Event::Cleared => self.apply_reset(),
         }
         self.enforce_limits();
+    }
+
+    fn count_placement(&mut self, event: &Stored, result: Result<(), store::Dropped>) {
+        if event.medium != Medium::Gpu || matches!(event.attention, Attention::Window(_) | Attention::State) {
+            return;
+        }
+        match result {
+            Ok(()) => self.placement.stored += event.tokens.len() as u64 / u64::from(self.block_size.max(1)),
+            Err((DropReason::UnknownParent, blocks)) => {
+                self.placement.stored += blocks as u64;
+                self.placement.orphaned += blocks as u64;
+            }
+            Err(_) => {}
+        }
     }
 
     /// Ends a change of the map. Orphans are the first to give way when memory is short.
@@ -224,6 +264,9 @@ impl BlockMap {
         self.twins = Twins::default();
         self.hybrid.clear();
         (self.aliases, self.orphans) = Default::default();
+        self.guesses = Guesses::default();
+        self.recent_ends.clear();
+        self.synthetic = 0;
         (self.held, self.lost) = (0, 0);
         self.cleared = true;
     }
@@ -231,6 +274,14 @@ impl BlockMap {
     /// Reports no block any more that is held now, because events were lost, and some may have been removals. The engine
     /// stores a block only after those before it: a later event proves that they are still there.
     pub fn lose_track(&mut self) {
+        self.mark_held_blocks_lost();
+        // A lost event may also have stored a block again that was evicted before.
+        for block in &mut self.blocks {
+            self.lost += usize::from(!block.has(FREE | INFERRED | SYNTHETIC) && block.set(LOST));
+        }
+    }
+
+    fn mark_held_blocks_lost(&mut self) {
         self.reset = None;
         self.early_chunks = HashSet::new();
         self.cleared = true;
@@ -240,6 +291,7 @@ impl BlockMap {
         self.orphans = Orphans::default();
         self.twins.remove_all_copies();
         self.held = 0;
+        self.synthetic = 0;
         for slot in 0..self.blocks.len() {
             let block = &mut self.blocks[slot];
             block.blocks_to_resume = self.hybrid.longest_window();
@@ -274,6 +326,11 @@ impl BlockMap {
 
     /// Marks a block and those before it as held, as far as they were lost track of.
     fn regain(&mut self, mut slot: Slot) {
+        let block = &self.blocks[slot as usize];
+        // A guess counts as one copy, but the engine may have had several.
+        if block.gpu_copies == 0 && self.guesses.contains(block, slot) {
+            self.store_in_gpu(slot);
+        }
         while slot != NO_SLOT && self.blocks[slot as usize].has(LOST) {
             self.change(slot, |block| block.add_copy(Medium::Gpu));
             self.mark_hybrid(self.blocks[slot as usize].adapter);
@@ -296,10 +353,12 @@ impl BlockMap {
             if event.medium == Medium::Host {
                 self.early_chunks.remove(name);
             }
+            if event.medium == Medium::Gpu {
+                self.orphans.remove(*name);
+            }
             match self.find(*name) {
                 Some(slot) if event.medium == Medium::Gpu => self.change(slot, |block| block.remove_copy(Medium::Gpu)),
                 Some(slot) => self.change_chunk(slot, |block| block.remove_copy(event.medium)),
-                None if event.medium == Medium::Gpu => self.orphans.remove(*name),
                 None => {}
             }
         }
@@ -334,7 +393,10 @@ impl BlockMap {
         if tier != before.tier && block.set(CHANGED) {
             self.changed.push_back(slot);
         }
-        if !block.has(SYNTHETIC) {
+        if block.has(SYNTHETIC) {
+            self.synthetic += usize::from(tier > 0);
+            self.synthetic -= usize::from(before.tier > 0);
+        } else {
             self.held += usize::from(self.twins.residency(block).tier > 0);
             self.held -= usize::from(was_prefix_held);
         }
@@ -353,7 +415,7 @@ impl BlockMap {
 
     fn insert(&mut self, mut block: Block) -> Slot {
         block.blocks_to_resume = self.hybrid.longest_window();
-        let (name, parent) = (block.name, block.parent);
+        let parent = block.parent;
         let slot = match self.free.pop() {
             Some(slot) => {
                 self.blocks[slot as usize] = block;
@@ -372,9 +434,26 @@ impl BlockMap {
             parent.children += 1;
         }
         self.twins.insert(&self.blocks, slot);
-        let (blocks, hasher) = (&self.blocks, &self.hasher);
-        self.by_name.insert_unique(hasher.hash_one(name), slot, |slot| hasher.hash_one(blocks[*slot as usize].name));
+        self.add_name(slot);
         slot
+    }
+
+    fn add_name(&mut self, slot: Slot) {
+        let hash = |slot: &Slot| self.hasher.hash_one(self.blocks[*slot as usize].name);
+        self.by_name.insert_unique(hash(&slot), slot, hash);
+    }
+
+    fn remove_name(&mut self, slot: Slot) {
+        let hash = self.hasher.hash_one(self.blocks[slot as usize].name);
+        if let Ok(entry) = self.by_name.find_entry(hash, |other| *other == slot) {
+            entry.remove();
+        }
+    }
+
+    fn rename(&mut self, slot: Slot, name: u64) {
+        self.remove_name(slot);
+        self.blocks[slot as usize].name = name;
+        self.add_name(slot);
     }
 
     fn add_unheld(&mut self, slot: Slot) {
@@ -402,13 +481,12 @@ impl BlockMap {
         {
             self.lost -= usize::from(block.unset(LOST));
             block.set(FREE);
-            let (name, parent) = (block.name, block.parent);
+            let parent = block.parent;
+            self.guesses.remove(block, slot);
             self.aliases.remove(block, slot);
             self.twins.remove(block, slot);
             self.hybrid.unlink(parent, slot);
-            if let Ok(entry) = self.by_name.find_entry(self.hasher.hash_one(name), |other| *other == slot) {
-                entry.remove();
-            }
+            self.remove_name(slot);
             self.free.push(slot);
             if let Some(parent) = self.blocks.get_mut(parent as usize) {
                 parent.children -= 1;

@@ -61,7 +61,7 @@ impl BlockMap {
                 }
             }
         }
-        self.lose_track();
+        self.mark_held_blocks_lost();
         for (slot, medium) in persistent {
             self.change_one(slot, |block| block.add_copy(medium));
             self.update_gpu_only_mark(slot);

@@ -1,14 +1,15 @@
-//! Recovers blocks whose parent was stored before the sidecar started.
+//! Recovers blocks whose parent is unknown, because it was stored before the subscription or its event was lost.
 //!
 //! An engine announces a block only once, so a system prompt that stays in use would hide all blocks after it. The nodes
-//! know the prompts that they have routed, and can tell which prefix an event continues. The event then proves that the
-//! engine holds all of that prefix.
+//! know the prompts of recent lookups, and can tell which prefix an event continues. The event then proves that the
+//! engine holds all of that prefix. The answer of the nodes can be wrong, so it remains a [guess](super::guesses).
 
 use super::BlockMap;
-use super::block::INFERRED;
+use super::block::{INFERRED, Slot};
 use super::store::{Continuation, content_hash};
 use crate::decode::{Adapter, ExtraKey, Stored};
 use hashbrown::HashMap;
+use prefixd_index::fingerprint;
 use prefixd_proto::engines::{MAX_ORPHAN_BLOCKS, MAX_ORPHANS};
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ const MAX_BYTES: usize = 16 << 20;
 /// Memory of a name in an event and in the table of names.
 const NAME_BYTES: usize = 32;
 /// How often the nodes are asked about an event. They may still be tokenizing its prompt the first time.
-const MAX_ATTEMPTS: u8 = 2;
+const MAX_ATTEMPTS: u8 = 3;
 
 /// Stored blocks whose parent is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,11 +32,21 @@ pub struct Orphan {
     pub content_hashes: Vec<u64>,
 }
 
-/// Events that wait for their parent.
+/// An event that the nodes are asked about.
+#[derive(Debug)]
+struct Pending {
+    event: Stored,
+    /// Events with more attempts left are asked about first.
+    attempts_left: u8,
+    /// True if the event's blocks are in the map, after a guess. The answer of the nodes then tests that guess.
+    is_placed: bool,
+}
+
+/// Events that wait for their parent, or test a guess.
 #[derive(Debug, Default)]
 pub(super) struct Orphans {
-    /// Events in their order, with the attempts that are left.
-    events: BTreeMap<u64, (Stored, u8)>,
+    /// Events in their order.
+    events: BTreeMap<u64, Pending>,
     /// Key in `events` by the name of a block.
     by_name: HashMap<u64, u64>,
     /// False if no attempt is left.
@@ -49,41 +60,75 @@ impl Orphans {
         self.bytes
     }
 
+    /// Adds an event whose parent is unknown.
     pub(super) fn add(&mut self, event: &Stored) {
+        let attempts = match self.waiting_parent(event) {
+            None => MAX_ATTEMPTS,
+            // The next turn of a conversation can succeed where the first turn has failed.
+            Some(_) if event.hashes.len() > 1 => MAX_ATTEMPTS - 1,
+            // A single block is usually a part of an answer, which no lookup has.
+            Some(parent) => u8::from(parent.attempts_left == 0),
+        };
+        self.insert(event, attempts, false);
+    }
+
+    /// Adds an event that was stored after a guess.
+    pub(super) fn add_test(&mut self, event: &Stored) {
+        self.insert(event, 1, true);
+    }
+
+    /// The event that has the parent of `event`, if it waits for its own parent.
+    fn waiting_parent(&self, event: &Stored) -> Option<&Pending> {
+        self.events.get(self.by_name.get(&event.parent?)?).filter(|parent| !parent.is_placed)
+    }
+
+    /// Lets the event that has a block wait again, because the block was withdrawn.
+    pub(super) fn mark_unplaced(&mut self, name: u64) {
+        if let Some(pending) = self.by_name.get(&name).and_then(|key| self.events.get_mut(key)) {
+            pending.is_placed = false;
+        }
+    }
+
+    fn insert(&mut self, event: &Stored, attempts_left: u8, is_placed: bool) {
         let bytes = event_bytes(event);
         if bytes > MAX_BYTES {
             return;
         }
-        // The event that has the parent is asked about instead.
-        let has_parent = event.parent.is_some_and(|parent| self.by_name.contains_key(&parent));
         event.hashes.iter().for_each(|name| self.remove(*name));
         self.added += 1;
-        self.is_due |= !has_parent;
+        self.is_due |= attempts_left > 0;
         self.bytes += bytes;
         self.by_name.extend(event.hashes.iter().map(|name| (*name, self.added)));
-        self.events.insert(self.added, (event.clone(), if has_parent { 0 } else { MAX_ATTEMPTS }));
+        self.events.insert(self.added, Pending { event: event.clone(), attempts_left, is_placed });
         while (self.events.len() > MAX_EVENTS || self.bytes > MAX_BYTES)
             && let Some(oldest) = self.events.keys().next().copied()
         {
-            self.take(oldest);
+            self.forget(oldest);
         }
     }
 
     /// Forgets the event that has a block, because the engine has removed the block.
     pub(super) fn remove(&mut self, name: u64) {
         if let Some(key) = self.by_name.get(&name) {
-            self.take(*key);
+            self.forget(*key);
         }
     }
 
-    fn take(&mut self, key: u64) -> Option<Stored> {
-        let (event, _) = self.events.remove(&key)?;
+    fn forget_finished_tests(&mut self) {
+        let finished = self.events.iter().filter(|(_, pending)| pending.is_placed && pending.attempts_left == 0);
+        let keys: Vec<u64> = finished.map(|(key, _)| *key).collect();
+        for key in keys {
+            self.forget(key);
+        }
+    }
+
+    fn forget(&mut self, key: u64) {
+        let Some(Pending { event, .. }) = self.events.remove(&key) else { return };
         event.hashes.iter().for_each(|name| _ = self.by_name.remove(name));
         self.bytes -= event_bytes(&event);
         if self.by_name.len() < self.by_name.capacity() / 4 {
             self.by_name.shrink_to_fit();
         }
-        Some(event)
     }
 }
 
@@ -104,52 +149,109 @@ fn event_bytes(event: &Stored) -> usize {
     bytes
 }
 
+/// Content hashes of an event's blocks, as far as they can be computed.
+fn content_hashes(event: &Stored) -> impl Iterator<Item = u64> {
+    let blocks = event.tokens.chunks(event.block_size as usize).enumerate();
+    blocks.map_while(|(position, tokens)| content_hash(event, position, tokens))
+}
+
 impl BlockMap {
-    /// Returns the next orphans to ask the nodes about, the newest first.
+    /// Returns the next orphans to ask the nodes about. Call it again only after their answers have been adopted.
     pub fn take_orphans(&mut self) -> Vec<Orphan> {
         if !self.orphans.is_due {
             return Vec::new();
         }
-        let due = self.orphans.events.values_mut().rev().filter(|(_, attempts)| *attempts > 0).take(MAX_ORPHANS);
-        let orphan = |(event, attempts): &mut (Stored, u8)| {
-            *attempts -= 1;
-            let blocks = event.tokens.chunks(event.block_size as usize).take(MAX_ORPHAN_BLOCKS).enumerate();
-            Some(Orphan {
-                name: *event.hashes.first()?,
-                adapter: if let Adapter::Named(name) = &event.adapter { name.clone() } else { String::new() },
-                content_hashes: blocks.map_while(|(position, tokens)| content_hash(event, position, tokens)).collect(),
-            })
-        };
-        let orphans: Vec<Orphan> = due.filter_map(orphan).collect();
+        self.orphans.forget_finished_tests();
+        let mut due: Vec<_> = self.orphans.events.values_mut().filter(|pending| pending.attempts_left > 0).collect();
+        due.sort_by_key(|pending| pending.attempts_left);
+        let mut orphans = Vec::new();
+        for Pending { event, attempts_left, .. } in due.into_iter().rev().take(MAX_ORPHANS) {
+            *attempts_left -= 1;
+            let Some(&name) = event.hashes.first() else { continue };
+            let adapter = if let Adapter::Named(name) = &event.adapter { name.clone() } else { String::new() };
+            orphans.push(Orphan {
+                name,
+                adapter,
+                content_hashes: content_hashes(event).take(MAX_ORPHAN_BLOCKS).collect(),
+            });
+        }
         self.orphans.is_due = !orphans.is_empty();
         orphans
     }
 
-    /// Stores an orphan after these prefix hashes, and then the events that waited for any of its blocks. Returns the
-    /// number of blocks that are held in addition.
+    /// Applies the answer that an orphan follows these prefix hashes. Unless the answer contradicts the map, stores the
+    /// orphan and the events that waited with it. Returns the number of blocks that are held in addition.
     pub fn adopt(&mut self, orphan: &Orphan, ancestors: &[u64]) -> usize {
         let held = self.held;
-        if self.store_ancestors(orphan, ancestors).is_some() {
-            for key in self.orphans.events.keys().copied().collect::<Vec<_>>() {
-                let parent = self.orphans.events.get(&key).and_then(|(event, _)| self.find(event.parent?));
-                if let Some(event) = parent.and_then(|_| self.orphans.take(key))
-                    && event.block_size == self.block_size
-                    && let Ok(at) = self.continuation(&event)
-                {
-                    // Its blocks were counted as dropped when it arrived.
-                    _ = self.store_after(at, &event, 1);
-                }
-            }
+        if self.apply_answer(orphan, ancestors).is_some() {
+            self.place_waiting_events();
         }
         self.enforce_limits();
         self.held.saturating_sub(held)
     }
 
-    fn store_ancestors(&mut self, orphan: &Orphan, ancestors: &[u64]) -> Option<()> {
-        let (event, _) = self.orphans.events.get(self.orphans.by_name.get(&orphan.name)?)?;
-        let name = event.parent.filter(|name| self.find(*name).is_none())?;
+    /// Returns `None` if the answer lets no waiting event be placed.
+    fn apply_answer(&mut self, orphan: &Orphan, ancestors: &[u64]) -> Option<()> {
+        let key = *self.orphans.by_name.get(&orphan.name)?;
+        let pending = self.orphans.events.get_mut(&key).filter(|pending| pending.event.hashes[0] == orphan.name)?;
+        // Each event is evidence only once.
+        pending.attempts_left = 0;
+        let is_placed = pending.is_placed;
+        let parent_name = pending.event.parent?;
+        if let Some(parent) = self.find(parent_name) {
+            self.test_guess(parent, *ancestors.last()?);
+            return (!is_placed).then_some(());
+        }
+        let (name, ancestors) = self.first_unknown_parent(&self.orphans.events[&key].event, ancestors)?;
+        let adapter = self.adapter(&orphan.adapter).ok()?;
+        if self.find(name).is_none() && self.admit_guess(adapter, *ancestors.last()?) {
+            let slot = self.store_ancestors(adapter, name, ancestors)?;
+            self.guesses.insert(&self.blocks, slot);
+        }
+        Some(())
+    }
+
+    /// Follows the waiting events before `event` to the first of them. Returns the name of its parent, and the part of
+    /// `ancestors` that ends with that parent. `None` if the tokens of these events contradict `ancestors`.
+    fn first_unknown_parent<'e, 'a>(
+        &'e self,
+        mut event: &'e Stored,
+        mut ancestors: &'a [u64],
+    ) -> Option<(u64, &'a [u64])> {
+        while let Some(Pending { event: earlier, .. }) = self.orphans.waiting_parent(event) {
+            let blocks = earlier.hashes.iter().position(|name| Some(*name) == event.parent)? + 1;
+            let (before, own) = ancestors.split_at(ancestors.len().checked_sub(blocks)?);
+            let expected = fingerprint::chain_of_contents(Some(*before.last()?), content_hashes(earlier).take(blocks));
+            if !expected.eq(own.iter().copied()) {
+                return None;
+            }
+            event = earlier;
+            ancestors = before;
+        }
+        Some((event.parent?, ancestors))
+    }
+
+    /// Stores the waiting events whose parents are known now.
+    fn place_waiting_events(&mut self) {
+        let keys: Vec<u64> = self.orphans.events.keys().copied().collect();
+        for key in keys {
+            let Some(Pending { event, is_placed: false, .. }) = self.orphans.events.get(&key) else { continue };
+            if event.block_size != self.block_size || event.parent.and_then(|name| self.find(name)).is_none() {
+                continue;
+            }
+            let event = event.clone();
+            let Ok(at) = self.continuation(&event) else { continue };
+            // Its blocks were counted as dropped when it arrived.
+            _ = self.store_after(at, &event, 1);
+            self.placement.recovered += event.hashes.len() as u64;
+            self.orphans.events.entry(key).and_modify(|pending| pending.is_placed = true);
+        }
+    }
+
+    /// Stores a prefix of which only the last block has a known name, and returns that block.
+    fn store_ancestors(&mut self, adapter: u16, name: u64, ancestors: &[u64]) -> Option<Slot> {
         let (parent, before) = ancestors.split_last()?;
-        let mut at = Continuation::start(self.adapter(&orphan.adapter).ok()?, None);
+        let mut at = Continuation::start(adapter, None);
         for hash in before {
             let slot = self.append(&mut at, None, *hash).ok()?;
             // The block has a name if the engine names its blocks by their prefix hashes.
@@ -162,6 +264,6 @@ impl BlockMap {
         if block.has(INFERRED) || block.gpu_copies == 0 {
             self.store_in_gpu(slot);
         }
-        Some(())
+        Some(slot)
     }
 }

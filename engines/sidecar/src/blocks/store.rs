@@ -64,7 +64,14 @@ impl BlockMap {
         }
         let blocks_per_name = self.blocks_per_name(event).ok_or((DropReason::OtherBlockSize, all))?;
         match self.continuation(event) {
-            Ok(at) => self.store_after(at, event, blocks_per_name),
+            Ok(at) => {
+                let is_test = event.medium == Medium::Gpu && self.tests_guess(event, at.parent);
+                self.store_after(at, event, blocks_per_name)?;
+                if is_test {
+                    self.orphans.add_test(event);
+                }
+                Ok(())
+            }
             Err(reason) => {
                 if reason == DropReason::UnknownParent && event.medium == Medium::Gpu {
                     self.orphans.add(event);
@@ -94,6 +101,9 @@ impl BlockMap {
             }
             let content = content_hash(event, position, last).ok_or(dropped(DropReason::UnknownKey))?;
             let hash = self.offloaded_hash(event, *name).unwrap_or_else(|| at.prefix_hash(content));
+            if event.medium == Medium::Gpu {
+                self.check_guesses(at.parent, at.adapter, *name, hash);
+            }
             let slot = self.append(&mut at, Some(*name), hash).map_err(dropped)?;
             match event.medium {
                 Medium::Gpu => {

@@ -198,6 +198,92 @@ fn an_orphan_that_was_removed_is_not_adopted() {
     assert_eq!(run.map.adopt(&orphan, &[fingerprint::content_hash(&[1, 2])]), 0);
 }
 
+/// Two system prompts of two blocks, each followed by the same document or by another text.
+const A_DOCUMENT: [u32; 8] = [1, 1, 1, 1, 5, 5, 6, 6];
+const B_DOCUMENT: [u32; 8] = [2, 2, 2, 2, 5, 5, 6, 6];
+const A_OTHER: [u32; 8] = [1, 1, 1, 1, 7, 7, 8, 8];
+const B_OTHER: [u32; 8] = [2, 2, 2, 2, 9, 9, 3, 3];
+
+impl Run {
+    /// Stores a prompt from its block `first` on. The nodes answer with the beginning of `looked_up`.
+    fn store_and_ask(&mut self, prompt: &[u32], first: usize, looked_up: &[u32]) {
+        self.store(stored(prompt, first..prompt.len() / BLOCK));
+        let ancestors: Vec<u64> = fingerprint::chain(looked_up, BLOCK).take(first).collect();
+        let orphans = self.map.take_orphans();
+        let orphan = orphans.iter().find(|orphan| orphan.name == names(prompt)[first]).unwrap();
+        self.map.adopt(orphan, &ancestors);
+        self.report();
+    }
+
+    fn with_wrong_guess() -> Self {
+        let mut run = Self::default();
+        run.store_and_ask(&B_DOCUMENT, 2, &A_DOCUMENT);
+        assert_eq!(run.tiers(&A_DOCUMENT), [1; 4]);
+        run
+    }
+}
+
+#[test]
+fn a_prompt_that_is_stored_from_its_beginning_ends_a_wrong_guess() {
+    for prompt in [A_OTHER, B_OTHER] {
+        let mut run = Run::with_wrong_guess();
+        run.store(stored(&prompt, 0..4));
+        assert_eq!(run.index, fingerprint::chain(&prompt, BLOCK).map(|hash| (hash, 1)).collect());
+    }
+}
+
+#[test]
+fn a_contradicting_lookup_ends_a_wrong_guess_and_the_next_turn_heals() {
+    for prompt in [A_OTHER, B_OTHER] {
+        let mut run = Run::with_wrong_guess();
+        run.store_and_ask(&prompt, 2, &prompt);
+        assert!(run.index.is_empty(), "one lookup stands against another");
+        let next_turn = [&prompt[..], &[4; 4]].concat();
+        run.store_and_ask(&next_turn, 4, &next_turn);
+        assert_eq!(run.index, fingerprint::chain(&next_turn, BLOCK).map(|hash| (hash, 1)).collect());
+    }
+}
+
+#[test]
+fn one_misleading_lookup_does_not_end_a_confirmed_guess() {
+    let mut run = Run::default();
+    for prompt in [A_OTHER, [1; 8]] {
+        run.store_and_ask(&prompt, 2, &prompt);
+    }
+    run.store_and_ask(&B_DOCUMENT, 2, &A_DOCUMENT);
+    assert_eq!(run.tiers(&A_OTHER), [1; 4]);
+    assert_eq!(run.tiers(&A_DOCUMENT), [1, 1, 0, 0]);
+}
+
+#[test]
+fn a_prefix_with_a_known_name_is_not_guessed() {
+    let mut run = Run::default();
+    run.store(stored(&A_OTHER, 0..4));
+    run.store_and_ask(&B_DOCUMENT, 2, &A_DOCUMENT);
+    assert_eq!(run.tiers(&A_DOCUMENT), [1, 1, 0, 0]);
+}
+
+#[test]
+fn a_block_that_a_lost_event_has_stored_again_is_proven_by_its_child() {
+    let mut run = Run::default();
+    run.store(stored(&PROMPT, 0..4));
+    run.remove(&names(&PROMPT)[2..4], Medium::Gpu, 0);
+    run.map.lose_track();
+    run.store(stored(&PROMPT, 4..6));
+    assert_eq!(run.tiers(&PROMPT), [1; 6]);
+}
+
+#[test]
+fn the_prompts_in_use_are_repeated_with_their_ancestors() {
+    let mut run = Run::default();
+    run.store(stored(&PROMPT, 0..4));
+    run.index.clear();
+    run.store(stored(&PROMPT, 4..6));
+    run.map.repeat_prompts_in_use();
+    run.report();
+    assert_eq!(run.tiers(&PROMPT), [1; 6]);
+}
+
 /// Event with some tokens of a prompt, in pages of one token.
 fn pages(prompt: &[u32], tokens: Range<usize>) -> Stored {
     let names: Vec<u64> = fingerprint::chain(prompt, 1).collect();
@@ -348,7 +434,7 @@ fn a_prefix_is_a_resume_point_while_one_twin_is_in_all_groups() {
 #[test]
 fn a_recovered_prefix_outlives_its_twins() {
     let hashes: Vec<u64> = fingerprint::chain(&PROMPT, BLOCK).collect();
-    let twins = twins_of(stored(&PROMPT, 0..3));
+    let twins = twins_of(stored(&PROMPT, 0..2));
     for are_twins_first in [false, true] {
         let mut run = Run::default();
         if are_twins_first {

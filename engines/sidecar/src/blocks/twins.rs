@@ -36,6 +36,7 @@ struct Counts {
     /// The first element counts the blocks without storage.
     by_tier: [u32; 4],
     without_host_copy: u32,
+    named_in_gpu: u32,
 }
 
 impl Prefix {
@@ -48,11 +49,13 @@ impl Counts {
     fn add(&mut self, block: Residency) {
         self.by_tier[usize::from(block.tier)] += 1;
         self.without_host_copy += u32::from(block.lacks_host_copy);
+        self.named_in_gpu += u32::from(block.has_named_gpu_copy);
     }
 
     fn subtract(&mut self, block: Residency) {
         self.by_tier[usize::from(block.tier)] -= 1;
         self.without_host_copy -= u32::from(block.lacks_host_copy);
+        self.named_in_gpu -= u32::from(block.has_named_gpu_copy);
     }
 
     fn blocks(&self) -> u32 {
@@ -72,9 +75,17 @@ impl Twins {
 
     /// True if inserting a block takes further memory.
     pub(super) fn grows_by(&self, blocks: &[Block], block: &Block) -> bool {
-        let prefix = Prefix::of(block);
-        let has_prefix = |slot: &Slot| Prefix::of(&blocks[*slot as usize]) == prefix;
-        self.shared.len() >= self.most_shared && self.singles.find(self.hasher.hash_one(prefix), has_prefix).is_some()
+        self.shared.len() >= self.most_shared && self.single(blocks, Prefix::of(block)).is_some()
+    }
+
+    /// True if a block of the map with the prefix of `block` is in the GPU under a name of the engine.
+    pub(super) fn has_named_gpu_copy(&self, blocks: &[Block], block: &Block) -> bool {
+        let single = self.single(blocks, Prefix::of(block)).map(|slot| &blocks[slot as usize]);
+        self.residency(single.unwrap_or(block)).has_named_gpu_copy
+    }
+
+    fn single(&self, blocks: &[Block], prefix: Prefix) -> Option<Slot> {
+        self.singles.find(self.hasher.hash_one(prefix), |slot| Prefix::of(&blocks[*slot as usize]) == prefix).copied()
     }
 
     /// Adds the block in a slot.
@@ -123,7 +134,7 @@ impl Twins {
     /// Records that no storage has any block.
     pub(super) fn remove_all_copies(&mut self) {
         for counts in self.shared.values_mut() {
-            *counts = Counts { by_tier: [counts.blocks(), 0, 0, 0], without_host_copy: 0 };
+            *counts = Counts { by_tier: [counts.blocks(), 0, 0, 0], ..Counts::default() };
         }
     }
 
@@ -135,7 +146,11 @@ impl Twins {
     /// Storage of the prefix of a block. It lacks a host copy if any twin does, since a peer may need that twin.
     pub(super) fn residency(&self, block: &Block) -> Residency {
         match self.shared.get(&Prefix::of(block)) {
-            Some(counts) => Residency { tier: counts.fastest_tier(), lacks_host_copy: counts.without_host_copy > 0 },
+            Some(counts) => Residency {
+                has_named_gpu_copy: counts.named_in_gpu > 0,
+                tier: counts.fastest_tier(),
+                lacks_host_copy: counts.without_host_copy > 0,
+            },
             None => block.residency(),
         }
     }

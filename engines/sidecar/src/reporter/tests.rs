@@ -117,16 +117,16 @@ fn heartbeats_tell_how_long_a_report_is_unanswered() {
     assert_eq!(run.reporter.heartbeat(None, run.now), None, "not registered");
     run.register();
     run.report();
-    let delay_ms = |run: &Run| run.reporter.heartbeat(None, run.now).map(|heartbeat| heartbeat.report_delay_ms);
+    let delay_ms = |run: &mut Run| run.reporter.heartbeat(None, run.now).map(|heartbeat| heartbeat.report_delay_ms);
     run.now += Duration::from_secs(2);
     assert_eq!(run.reporter.next(run.now), Step::Wait(None), "an idle engine reports nothing");
-    assert_eq!(delay_ms(&run), Some(0));
+    assert_eq!(delay_ms(&mut run), Some(0));
     run.reporter.needs_report();
     assert!(matches!(run.reporter.next(run.now), Step::Report(_)));
     run.now += Duration::from_secs(3);
-    assert_eq!(delay_ms(&run), Some(3_000));
+    assert_eq!(delay_ms(&mut run), Some(3_000));
     run.update(&Update::Down);
-    assert_eq!(delay_ms(&run), None);
+    assert_eq!(delay_ms(&mut run), None);
 }
 
 #[test]
@@ -138,18 +138,18 @@ fn after_lost_events_the_cache_is_incomplete_until_the_unknown_blocks_are_gone()
         |run| run.update(&Update::Events(Batch::default(), Position::default())),
         |run| run.now += Duration::from_secs(3_600),
     ];
-    let is_incomplete = |run: &Run| run.reporter.heartbeat(None, run.now).unwrap().cache_incomplete;
+    let is_incomplete = |run: &mut Run| run.reporter.heartbeat(None, run.now).unwrap().cache_incomplete;
     for (number, ending) in endings.into_iter().enumerate() {
         let mut run = Run::new();
         run.update(&Update::Current);
         run.register();
         run.events(vec![store(1, 9, None)]);
-        assert!(!is_incomplete(&run));
+        assert!(!is_incomplete(&mut run));
         run.update(&Update::Lost);
         run.events(vec![store(100, 100, None), remove(&[5, 6, 7, 8, 9]), remove(&[199])]);
-        assert!(is_incomplete(&run));
+        assert!(is_incomplete(&mut run));
         ending(&mut run);
-        assert!(!is_incomplete(&run), "ending {number}");
+        assert!(!is_incomplete(&mut run), "ending {number}");
     }
 }
 

@@ -86,7 +86,9 @@ impl EngineReports for Cluster {
         if state.invalid_sequence.take_if(|sequence| *sequence == request.sequence).is_some() {
             return Err(Status::invalid_argument("a hash is too long"));
         }
-        let answer = |result: ReportResult| Ok(Response::new(ReportResponse { result: result.into(), period: 1 }));
+        let answer = |result: ReportResult| {
+            Ok(Response::new(ReportResponse { result: result.into(), period: 1, entries: None }))
+        };
         let update = request.update.unwrap();
         let Some(replica) = state.replicas.get_mut(&update.replica_id) else {
             return answer(ReportResult::NotRegistered);
@@ -124,6 +126,6 @@ impl EngineReports for Cluster {
         _: Request<FindAncestorsRequest>,
     ) -> Result<Response<FindAncestorsResponse>, Status> {
         let prefix_hashes = self.0.lock().unwrap().ancestors.clone();
-        Ok(Response::new(FindAncestorsResponse { ancestors: vec![Ancestors { prefix_hashes }] }))
+        Ok(Response::new(FindAncestorsResponse { ancestors: vec![Ancestors { ambiguous: false, prefix_hashes }] }))
     }
 }

@@ -44,8 +44,8 @@ impl Cluster for Silent {
         Box::pin(async move { None })
     }
 
-    fn find_ancestors(&self, _: FindAncestorsRequest) -> BoxFuture<'_, Vec<FindAncestorsResponse>> {
-        Box::pin(async move { Vec::new() })
+    fn find_ancestors(&self, _: FindAncestorsRequest) -> BoxFuture<'_, FindAncestorsResponse> {
+        Box::pin(async move { FindAncestorsResponse::default() })
     }
 
     fn replaced<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, ()> {

@@ -178,12 +178,8 @@ impl Subscribers {
             ..EngineSettings::new(api)
         };
         let (peers, counters, stop) = (Arc::clone(&self.peers), Arc::clone(&self.counters), CancellationToken::new());
-        let reports = Arc::new(OwnReports::new(
-            Arc::clone(&self.reporting),
-            Arc::clone(&self.router),
-            Arc::clone(&peers),
-            Arc::clone(probed),
-        ));
+        let reports =
+            Arc::new(OwnReports::new(Arc::clone(&self.reporting), Arc::clone(&self.router), Arc::clone(probed)));
         engine.subscriber = Some(Subscriber { reports: Arc::clone(&reports), stop: stop.clone(), key });
         engine.task = Some(tokio::spawn(async move {
             stop.run_until_cancelled(peers.fetch_blocks(&name)).await;

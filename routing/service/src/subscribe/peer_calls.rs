@@ -1,11 +1,8 @@
-//! Calls from a subscriber to its peers, for saved blocks and for the ancestors of orphans. `subscribe.proto` defines
-//! the messages.
+//! Calls from a subscriber to its peers, for saved blocks. `subscribe.proto` defines the messages.
 
 use bytes::Bytes;
-use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 use prefixd_net::links::Frames;
-use prefixd_proto::engine::{FindAncestorsRequest, FindAncestorsResponse};
 use prefixd_proto::subscribe::call::Kind;
 use prefixd_proto::subscribe::{Call, FetchBlocks, FileChunk};
 use prefixd_raft::Node;
@@ -41,7 +38,10 @@ impl PeerCalls {
         spawn_blocking(move || std::fs::create_dir(created));
         let calls = Arc::new(Self { node, router, dir, max_bytes });
         let weak = Arc::downgrade(&calls);
-        calls.node.set_responder(move |message| Some(weak.upgrade()?.answer(Call::decode(message).ok()?.kind?)));
+        calls.node.add_responder(move |message| {
+            let Kind::FetchBlocks(request) = Call::decode(message).ok()?.kind? else { return None };
+            Some(weak.upgrade()?.answer(request))
+        });
         calls
     }
 
@@ -54,17 +54,6 @@ impl PeerCalls {
     pub(super) fn dir_of(&self, engine: &str) -> PathBuf {
         let hash = Sha256::digest(engine).first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
         self.dir.join(format!("{hash:016x}"))
-    }
-
-    /// The answers of this node and of all others that give one in time.
-    pub(super) async fn find_ancestors(&self, request: FindAncestorsRequest) -> Vec<FindAncestorsResponse> {
-        let ask = async |peer| {
-            let mut frames = self.call(peer, Kind::FindAncestors(request.clone())).await?;
-            FindAncestorsResponse::decode(timeout(TIMEOUT, frames.next()).await.ok()??).ok()
-        };
-        let others = join_all(self.router.live().peers().into_iter().map(ask));
-        let (own, others) = tokio::join!(self.router.find_ancestors(request.clone()), others);
-        others.into_iter().flatten().chain([own]).collect()
     }
 
     /// Copies the blocks of an engine from the nodes that have saved them later than this one.
@@ -104,18 +93,10 @@ impl PeerCalls {
         answer.inspect_err(|why| tracing::debug!(peer, why, "a call to a peer for an engine's blocks failed")).ok()
     }
 
-    fn answer(&self, call: Kind) -> Frames {
-        match call {
-            Kind::FindAncestors(request) => {
-                let router = Arc::clone(&self.router);
-                async move { router.find_ancestors(request).await.encode_to_vec().into() }.into_stream().boxed()
-            }
-            Kind::FetchBlocks(FetchBlocks { engine, saved_us }) => {
-                let dir = self.dir_of(&engine);
-                let chunks = spawn_blocking(move || newer_files(&dir, &saved_us)).map(Result::unwrap_or_default);
-                chunks.into_stream().flat_map(stream::iter).map(|chunk| chunk.encode_to_vec().into()).boxed()
-            }
-        }
+    fn answer(&self, request: FetchBlocks) -> Frames {
+        let dir = self.dir_of(&request.engine);
+        let chunks = spawn_blocking(move || newer_files(&dir, &request.saved_us)).map(Result::unwrap_or_default);
+        chunks.into_stream().flat_map(stream::iter).map(|chunk| chunk.encode_to_vec().into()).boxed()
     }
 }
 

@@ -1,7 +1,6 @@
 //! Submits the reports of this node's own subscriptions, in the same way as the gRPC port submits a sidecar's reports.
 
 use crate::subscribe::failover::Stage;
-use crate::subscribe::peer_calls::PeerCalls;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prefixd_kinds::LoadReading;
@@ -22,27 +21,14 @@ use tonic::{Code, Status};
 pub(super) struct OwnReports {
     reporting: Arc<EngineReporting>,
     router: Arc<Router>,
-    peers: Arc<PeerCalls>,
     engine: Arc<Engine>,
     stage: Mutex<Stage>,
     has_successor: AtomicBool,
 }
 
 impl OwnReports {
-    pub(super) fn new(
-        reporting: Arc<EngineReporting>,
-        router: Arc<Router>,
-        peers: Arc<PeerCalls>,
-        engine: Arc<Engine>,
-    ) -> Self {
-        Self {
-            reporting,
-            router,
-            peers,
-            engine,
-            stage: Mutex::new(Stage::Starting),
-            has_successor: AtomicBool::new(false),
-        }
+    pub(super) fn new(reporting: Arc<EngineReporting>, router: Arc<Router>, engine: Arc<Engine>) -> Self {
+        Self { reporting, router, engine, stage: Mutex::new(Stage::Starting), has_successor: AtomicBool::new(false) }
     }
 
     pub(super) fn stage(&self) -> Stage {
@@ -87,8 +73,8 @@ impl Cluster for OwnReports {
         Box::pin(async move { self.reporting.heartbeat(request).ok() })
     }
 
-    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, Vec<FindAncestorsResponse>> {
-        Box::pin(self.peers.find_ancestors(request))
+    fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, FindAncestorsResponse> {
+        Box::pin(self.reporting.ancestors.find(request))
     }
 
     /// Never returns: the node cancels the subscription.

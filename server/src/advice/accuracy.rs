@@ -1,0 +1,61 @@
+//! Findings about blocks that the engines hold and the index lacks.
+
+use crate::advice::lookup::gap_fix;
+use crate::finding_codes as codes;
+use prefixd_index::delta::Heartbeat;
+use prefixd_index::engine::ReplicaId;
+use prefixd_proto::finding::{Finding, Severity};
+use prefixd_proto::live::ModelGaps;
+use prefixd_raft::producer_names;
+
+/// Number and share of an engine's recently stored blocks from which its unplaced blocks are a finding.
+const MIN_UNPLACED_BLOCKS: u32 = 16;
+const MIN_UNPLACED_SHARE: f64 = 0.2;
+/// Age from which the counts in a heartbeat are no longer recent.
+const MAX_HEARTBEAT_AGE_US: u64 = 30_000_000;
+
+/// Share of an engine's recently stored blocks that its subscriber couldn't place; `None` if it is unknown.
+pub(crate) fn unplaced_share(heartbeat: &Heartbeat, now_us: u64) -> Option<f64> {
+    let is_recent = now_us.saturating_sub(heartbeat.at_us) < MAX_HEARTBEAT_AGE_US;
+    heartbeat.unplaced_share().filter(|_| is_recent)
+}
+
+/// Names the engines whose subscribers can't place many of their new blocks.
+pub(crate) fn unplaced_blocks(heartbeats: &[(ReplicaId, Heartbeat)], now_us: u64) -> Option<Finding> {
+    let mut affected = Vec::new();
+    for (id, heartbeat) in heartbeats {
+        let Some(share) = unplaced_share(heartbeat, now_us) else { continue };
+        if heartbeat.unplaced_blocks >= MIN_UNPLACED_BLOCKS && share >= MIN_UNPLACED_SHARE {
+            affected.push((id, share));
+        }
+    }
+    if affected.is_empty() {
+        return None;
+    }
+    let replicas = producer_names::list(&affected, |(id, share)| {
+        format!("{:.0}% on {}", share * 100.0, producer_names::describe(id))
+    });
+    let problem =
+        format!("the index lacks new blocks, because they follow blocks that no subscriber has seen: {replicas}");
+    let fix = "look up the prompts of these engines before sending them, or reset the engines' prefix caches";
+    Some(Finding::new(Severity::Degraded, codes::BLOCKS_UNPLACED, problem, fix))
+}
+
+/// Names the replicas whose matches often end at a block that the index has lost.
+pub(crate) fn missing_blocks(models: &[ModelGaps]) -> Option<Finding> {
+    if models.is_empty() {
+        return None;
+    }
+    let replicas = producer_names::list(models, |gaps| {
+        let id = ReplicaId {
+            tenant: gaps.tenant_id.clone(),
+            model: gaps.model_id.clone(),
+            replica: gaps.replica_id.clone(),
+        };
+        let replica = producer_names::describe(&id);
+        format!("{} of {} sampled lookups, most often for {replica}", gaps.lookups_with_gap, gaps.lookups)
+    });
+    let problem = format!("matches end at a missing block, although the index has later blocks: {replicas}");
+    let fix = gap_fix(models.iter().all(|gaps| gaps.is_registered));
+    Some(Finding::new(Severity::Degraded, codes::BLOCKS_MISSING, problem, fix))
+}

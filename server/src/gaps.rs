@@ -1,0 +1,134 @@
+//! Samples lookups for *gaps*: a match ends at a block that the index lacks, although the replica holds a later block.
+//! An engine extends only a prefix that it holds, so a gap is direct evidence of a lost entry.
+
+use parking_lot::Mutex;
+use prefixd_index::ReplicaDepth;
+use prefixd_proto::live::ModelGaps;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+/// A node samples the first lookup in each interval of this length. This also bounds the memory of the samples.
+const SAMPLE_INTERVAL_US: u64 = 50_000;
+/// Maximum number of samples that wait for the next evaluation.
+const QUEUE_LENGTH: usize = 64;
+/// Time for which a sample counts.
+const WINDOW: Duration = Duration::from_secs(60);
+/// Number and share of a model's samples with a gap from which the gaps are notable.
+const MIN_GAPS: u32 = 10;
+const MIN_SHARE: f64 = 0.05;
+/// Time for which an evaluation is shown. Nodes repeat their evaluations every second.
+const SHOWN_FOR: Duration = Duration::from_secs(5);
+
+/// A lookup of which a replica holds at least one block.
+struct Sample {
+    at: Instant,
+    tenant: String,
+    model: String,
+    /// The replica whose gap costs the most blocks.
+    gap: Option<ReplicaDepth>,
+}
+
+struct Window {
+    queue: mpsc::Receiver<Sample>,
+    samples: VecDeque<Sample>,
+}
+
+/// The sampled lookups of this node, and the notable gaps of all nodes.
+pub(crate) struct Gaps {
+    /// Number of the interval of the latest sample.
+    interval: AtomicU64,
+    queue: mpsc::SyncSender<Sample>,
+    window: Mutex<Window>,
+    /// By tenant and model, with the time of the evaluation.
+    notable: Mutex<BTreeMap<(String, String), (ModelGaps, Instant)>>,
+}
+
+impl Default for Gaps {
+    fn default() -> Self {
+        let (sender, queue) = mpsc::sync_channel(QUEUE_LENGTH);
+        let window = Mutex::new(Window { queue, samples: VecDeque::new() });
+        Self { interval: AtomicU64::new(0), queue: sender, window, notable: Mutex::default() }
+    }
+}
+
+impl Gaps {
+    /// Returns true if the caller should sample the lookup that it runs at this time.
+    pub(crate) fn take_turn(&self, now_us: u64) -> bool {
+        let interval = now_us / SAMPLE_INTERVAL_US;
+        self.interval.load(Ordering::Relaxed) != interval && self.interval.swap(interval, Ordering::Relaxed) != interval
+    }
+
+    /// Records a sampled lookup, without a lock.
+    pub(crate) fn record(&self, tenant: &str, model: &str, depths: Vec<ReplicaDepth>, now: Instant) {
+        let gaps = depths.into_iter().filter(ReplicaDepth::has_gap);
+        let gap = gaps.max_by_key(|gap| gap.deepest_block - gap.matched_blocks);
+        _ = self.queue.try_send(Sample { at: now, tenant: tenant.into(), model: model.into(), gap });
+    }
+
+    /// Returns the models with notable gaps among the recent samples of this node.
+    pub(crate) fn evaluate(&self, now: Instant) -> Vec<ModelGaps> {
+        self.notable.lock().retain(|_, (_, at)| now < *at + SHOWN_FOR);
+        let Window { queue, samples } = &mut *self.window.lock();
+        samples.extend(queue.try_iter());
+        samples.retain(|sample| now < sample.at + WINDOW);
+        let mut by_model: BTreeMap<(&str, &str), Vec<&Sample>> = BTreeMap::new();
+        for sample in samples.iter() {
+            by_model.entry((&sample.tenant, &sample.model)).or_default().push(sample);
+        }
+        by_model.values().filter_map(|samples| summarize(samples)).filter(is_notable).collect()
+    }
+
+    /// Shows the result of an evaluation on any node in [`Gaps::notable`].
+    pub(crate) fn show(&self, gaps: ModelGaps, now: Instant) {
+        self.notable.lock().insert((gaps.tenant_id.clone(), gaps.model_id.clone()), (gaps, now));
+    }
+
+    /// The models in whose lookups any node finds notable gaps.
+    pub(crate) fn notable(&self) -> Vec<ModelGaps> {
+        self.notable.lock().values().map(|(gaps, _)| gaps.clone()).collect()
+    }
+}
+
+/// Counts the samples of one model; `None` if none has a gap.
+fn summarize(samples: &[&Sample]) -> Option<ModelGaps> {
+    let mut gaps: Vec<&ReplicaDepth> = samples.iter().filter_map(|sample| sample.gap.as_ref()).collect();
+    gaps.sort_by_key(|gap| &gap.replica);
+    let worst = gaps.chunk_by(|a, b| a.replica == b.replica).max_by_key(|of_replica| of_replica.len())?[0];
+    Some(ModelGaps {
+        tenant_id: samples[0].tenant.clone(),
+        model_id: samples[0].model.clone(),
+        lookups: samples.len() as u32,
+        lookups_with_gap: gaps.len() as u32,
+        replica_id: worst.replica.to_string(),
+        is_registered: worst.is_registered,
+    })
+}
+
+fn is_notable(gaps: &ModelGaps) -> bool {
+    gaps.lookups_with_gap >= MIN_GAPS && f64::from(gaps.lookups_with_gap) >= MIN_SHARE * f64::from(gaps.lookups)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_are_notable_while_they_are_frequent_and_recent() {
+        for (with_gap, complete, expected) in [(0, 50, false), (9, 0, false), (10, 100, true), (10, 200, false)] {
+            let gaps = Gaps::default();
+            let now = Instant::now();
+            let mut notable = Vec::new();
+            for sample in 0..with_gap + complete {
+                let matched_blocks = if sample < with_gap { 0 } else { 5 };
+                let depth =
+                    ReplicaDepth { replica: "r".into(), is_registered: false, matched_blocks, deepest_block: 5 };
+                gaps.record("t", "m", vec![depth], now);
+                notable = gaps.evaluate(now);
+            }
+            assert_eq!(!notable.is_empty(), expected, "{with_gap} with a gap, {complete} without");
+            assert_eq!(gaps.evaluate(now + WINDOW), []);
+        }
+    }
+}

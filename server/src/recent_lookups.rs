@@ -1,0 +1,272 @@
+//! Remembers the hashes of recent lookups, in which a producer can find the ancestors of a stored block.
+//!
+//! A node remembers a lookup only while the producer of a registered engine in its scope asks for that. The hashes stay
+//! in memory, within a limit for each tenant. A lookup only adds to a queue, and takes no lock.
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use prefixd_index::engine::Registration;
+use prefixd_index::limits::{MAX_BLOCK_SIZES, MAX_CHAIN_BLOCKS};
+use prefixd_index::{LookupRequest, Prompt, fingerprint};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+/// Time for which a lookup is kept, and for which a producer's request for lookups lasts. It covers a request's wait
+/// for its prefill.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+/// Memory for the lookups of one tenant, and of all tenants. The queues can take as much again.
+const MAX_TENANT_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 16 << 20;
+/// Memory of a lookup besides its hashes and its adapter.
+const LOOKUP_BYTES: usize = 128;
+
+/// A prompt that an engine may have received.
+#[derive(Clone, Debug)]
+pub struct RecentPrompt {
+    /// Adapter; empty for the base model.
+    pub adapter: Arc<str>,
+    /// Prefix hash of each block.
+    pub hashes: Arc<[u64]>,
+}
+
+/// The engines of a tenant that can use the same hashes.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Scope {
+    model: String,
+    scheme: String,
+    /// 0 if the engine hasn't sent an event yet.
+    block_tokens: u32,
+}
+
+impl Scope {
+    fn of(engine: &Registration) -> Self {
+        Self {
+            model: engine.id.model.clone(),
+            scheme: engine.info.scheme.clone(),
+            block_tokens: engine.info.block_tokens,
+        }
+    }
+
+    fn names(&self) -> (&str, &str) {
+        (&self.model, &self.scheme)
+    }
+}
+
+struct Lookup {
+    at: Instant,
+    scope: Arc<Scope>,
+    prompt: RecentPrompt,
+}
+
+impl Lookup {
+    fn bytes(&self) -> usize {
+        LOOKUP_BYTES + self.prompt.adapter.len() + size_of_val(&*self.prompt.hashes)
+    }
+}
+
+/// The part of a tenant that its lookups use.
+struct Inbox {
+    /// The scopes that are needed, sorted.
+    scopes: ArcSwap<Vec<Arc<Scope>>>,
+    queue: mpsc::Sender<Lookup>,
+    queued_bytes: AtomicUsize,
+}
+
+impl Inbox {
+    fn push(&self, lookup: Lookup, max_bytes: usize) {
+        let add = |queued: usize| Some(queued + lookup.bytes()).filter(|sum| *sum <= max_bytes);
+        if self.queued_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok() {
+            // This fails only if the tenant no longer needs lookups.
+            _ = self.queue.send(lookup);
+        }
+    }
+}
+
+struct Tenant {
+    inbox: Arc<Inbox>,
+    queue: mpsc::Receiver<Lookup>,
+    /// Time of the latest request for the lookups of each scope.
+    needed_at: BTreeMap<Arc<Scope>, Instant>,
+    /// The oldest first.
+    lookups: VecDeque<Lookup>,
+    bytes: usize,
+    search_turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Default for Tenant {
+    fn default() -> Self {
+        let (sender, queue) = mpsc::channel();
+        let inbox = Arc::new(Inbox { scopes: ArcSwap::default(), queue: sender, queued_bytes: AtomicUsize::new(0) });
+        Self {
+            inbox,
+            queue,
+            needed_at: BTreeMap::new(),
+            lookups: VecDeque::new(),
+            bytes: 0,
+            search_turn: Arc::default(),
+        }
+    }
+}
+
+impl Tenant {
+    fn publish_scopes(&self) {
+        self.inbox.scopes.store(Arc::new(self.needed_at.keys().cloned().collect()));
+    }
+
+    /// Takes the lookups out of the queue, and forgets the oldest lookups.
+    fn update(&mut self, max_bytes: usize, now: Instant) {
+        let mut taken_bytes = 0;
+        for lookup in self.queue.try_iter() {
+            taken_bytes += lookup.bytes();
+            self.lookups.push_back(lookup);
+        }
+        self.inbox.queued_bytes.fetch_sub(taken_bytes, Ordering::Relaxed);
+        self.bytes += taken_bytes;
+        while let Some(oldest) = self.lookups.front()
+            && (self.bytes > max_bytes || oldest.at + KEPT_FOR < now)
+        {
+            self.bytes -= oldest.bytes();
+            self.lookups.pop_front();
+        }
+    }
+}
+
+/// The recent lookups of a node.
+#[derive(Default)]
+pub(crate) struct RecentLookups {
+    inboxes: ArcSwap<BTreeMap<String, Arc<Inbox>>>,
+    tenants: Mutex<BTreeMap<String, Tenant>>,
+}
+
+impl RecentLookups {
+    /// Remembers the lookups in the scope of an engine from now on, for [`KEPT_FOR`]. Returns the lock that keeps a
+    /// tenant from having several searches in the node's queue.
+    pub(crate) fn request(&self, engine: &Registration, now: Instant) -> Arc<tokio::sync::Mutex<()>> {
+        let mut tenants = self.tenants.lock();
+        let tenant = tenants.entry(engine.id.tenant.clone()).or_default();
+        let search_turn = Arc::clone(&tenant.search_turn);
+        if tenant.needed_at.insert(Arc::new(Scope::of(engine)), now).is_none() {
+            tenant.publish_scopes();
+            self.publish_inboxes(&tenants);
+        }
+        search_turn
+    }
+
+    /// Remembers a lookup if an engine of its scope needs it.
+    pub(crate) fn record<B: AsRef<[u8]>>(&self, request: &LookupRequest<'_, B>, now: Instant) {
+        let inboxes = self.inboxes.load();
+        let Some(inbox) = inboxes.get(request.tenant) else { return };
+        let scopes = inbox.scopes.load();
+        let names = (request.model, request.scheme);
+        let first = scopes.partition_point(|scope| scope.names() < names);
+        // Only the hashes of token ids depend on the block size.
+        let max_scopes = if request.block_hashes.is_empty() { MAX_BLOCK_SIZES } else { 1 };
+        for scope in scopes[first..].iter().take(max_scopes).filter(|scope| scope.names() == names) {
+            let hashes = prefix_hashes(request, scope.block_tokens);
+            let has_ancestors = hashes.len() > 1;
+            if has_ancestors {
+                let prompt = RecentPrompt { adapter: request.adapter.into(), hashes: hashes.into() };
+                inbox.push(Lookup { at: now, scope: Arc::clone(scope), prompt }, tenant_bytes(inboxes.len()));
+            }
+        }
+    }
+
+    /// Returns the prompts that were recently looked up in the scope of an engine.
+    pub(crate) fn prompts(&self, engine: &Registration, now: Instant) -> Vec<RecentPrompt> {
+        let mut tenants = self.tenants.lock();
+        let max_bytes = tenant_bytes(tenants.len());
+        let Some(tenant) = tenants.get_mut(&engine.id.tenant) else { return Vec::new() };
+        tenant.update(max_bytes, now);
+        let scope = Scope::of(engine);
+        let of_scope = tenant.lookups.iter().filter(|lookup| lookup.scope.names() == scope.names());
+        of_scope.map(|lookup| lookup.prompt.clone()).collect()
+    }
+
+    /// Forgets old lookups, and the scopes and tenants that no longer need any.
+    pub(crate) fn expire(&self, now: Instant) {
+        let mut tenants = self.tenants.lock();
+        let max_bytes = tenant_bytes(tenants.len());
+        for tenant in tenants.values_mut() {
+            tenant.update(max_bytes, now);
+            tenant.needed_at.retain(|_, at| now <= *at + KEPT_FOR);
+            tenant.publish_scopes();
+        }
+        tenants.retain(|_, tenant| !tenant.needed_at.is_empty());
+        self.publish_inboxes(&tenants);
+    }
+
+    fn publish_inboxes(&self, tenants: &BTreeMap<String, Tenant>) {
+        let inboxes = tenants.iter().map(|(name, tenant)| (name.clone(), Arc::clone(&tenant.inbox)));
+        self.inboxes.store(Arc::new(inboxes.collect()));
+    }
+}
+
+/// Memory of each tenant, if so many tenants need lookups.
+fn tenant_bytes(tenants: usize) -> usize {
+    MAX_TENANT_BYTES.min(MAX_BYTES / tenants.max(1))
+}
+
+/// The chain of a request, as far as its hashes have the format of [`fingerprint`].
+fn prefix_hashes<B: AsRef<[u8]>>(request: &LookupRequest<'_, B>, block_tokens: u32) -> Vec<u64> {
+    if !request.block_hashes.is_empty() {
+        let hashes = request.block_hashes.iter().map_while(|hash| hash.as_ref().try_into().ok());
+        return hashes.map(u64::from_be_bytes).take(MAX_CHAIN_BLOCKS).collect();
+    }
+    let tokens = match (request.token_ids, request.prompt) {
+        ([], Prompt::Tokens(tokens)) | (tokens, _) => tokens,
+    };
+    let root = (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(request.cache_salt));
+    fingerprint::chain_from(root, tokens, block_tokens as usize).take(MAX_CHAIN_BLOCKS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prefixd_index::engine::{EngineInfo, ReplicaId};
+
+    fn engine(tenant: &str) -> Registration {
+        let id = ReplicaId { tenant: tenant.into(), model: "m".into(), replica: "r".into() };
+        let info = EngineInfo { scheme: "s".into(), block_tokens: 2, ..EngineInfo::default() };
+        Registration { number: 1, cluster_id: 1, id, is_new_cache: true, info }
+    }
+
+    fn lookup<'a>(tenant: &'a str, model: &'a str) -> LookupRequest<'a, [u8; 8]> {
+        LookupRequest { tenant, model, scheme: "s", token_ids: &[1, 2, 3, 4], ..LookupRequest::default() }
+    }
+
+    #[test]
+    fn remembers_only_requested_scopes_and_only_for_a_while() {
+        let recent = RecentLookups::default();
+        let now = Instant::now();
+        recent.record(&lookup("t", "m"), now);
+        recent.request(&engine("t"), now);
+        for (tenant, model) in [("t", "m"), ("t", "another"), ("another", "m")] {
+            recent.record(&lookup(tenant, model), now);
+        }
+        assert_eq!(recent.prompts(&engine("t"), now).len(), 1);
+        assert_eq!(recent.tenants.lock()["t"].lookups.len(), 1);
+
+        recent.expire(now + 2 * KEPT_FOR);
+        assert!(recent.inboxes.load().is_empty() && recent.tenants.lock().is_empty());
+    }
+
+    #[test]
+    fn a_busy_tenant_stays_within_its_memory_and_displaces_no_other() {
+        let recent = RecentLookups::default();
+        let now = Instant::now();
+        recent.request(&engine("busy"), now);
+        recent.request(&engine("quiet"), now);
+        recent.record(&lookup("quiet", "m"), now);
+        let long = LookupRequest { block_hashes: &[[0; 8]; 10_000], ..lookup("busy", "m") };
+        for _ in 0..2 {
+            for _ in 0..60 {
+                recent.record(&long, now);
+            }
+            assert!(recent.inboxes.load()["busy"].queued_bytes.load(Ordering::Relaxed) <= MAX_TENANT_BYTES);
+            assert_eq!(recent.prompts(&engine("busy"), now).len(), MAX_TENANT_BYTES / (80_000 + LOOKUP_BYTES));
+        }
+        assert_eq!(recent.prompts(&engine("quiet"), now).len(), 1);
+    }
+}

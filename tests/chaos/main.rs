@@ -4,6 +4,7 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
+mod accuracy;
 mod address_change;
 mod backup_restore;
 mod bootstrap;

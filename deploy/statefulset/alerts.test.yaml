@@ -130,6 +130,16 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="PrefixdFinding",code="one_way_link"}', value: 1 }
+  - name: an index that keeps lacking blocks is an alert, and one that heals is none
+    interval: 1m
+    input_series:
+      - { series: 'prefixd_findings{namespace="p",code="blocks_missing",severity="degraded"}', values: "1x20" }
+      - { series: 'prefixd_findings{namespace="p",code="blocks_unplaced",severity="degraded"}', values: "0x17 1x3" }
+    promql_expr_test:
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PrefixdIndexIncomplete",code="blocks_missing"}', value: 1 }
   - name: a backup that is made each night is no alert; one that was missed is, and so is one that never was
     interval: 5m
     input_series:

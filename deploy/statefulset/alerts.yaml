@@ -60,13 +60,21 @@ groups:
           summary: prefixd in {{ $labels.namespace }} rejects writes with {{ $labels.code }}
           description: 'unavailable: no leader, or no quorum in time. resource_exhausted: a queue is full, because engines report faster than the disks of a quorum can write.'
           runbook: deploy/statefulset/README.md#writes-fail
+      - alert: PrefixdIndexIncomplete
+        expr: max by (namespace, job, code) (prefixd_findings{code=~"blocks_unplaced|blocks_missing"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The index in {{ $labels.namespace }} lacks blocks that the engines hold
+          description: Gateways miss cached prompts. prefixd ctl status names the replicas and the fix.
+          runbook: deploy/statefulset/README.md#the-index-lacks-blocks
       # Covers every finding that has no alert of its own, except those of a fleet that was scaled to zero.
       - alert: PrefixdFinding
         expr: >-
           max by (namespace, job, code) (prefixd_findings{
           severity=~"degraded|no_hints",
           code!~"voter_missing|node_not_ready|disk_problem|data_moved_aside|index_full",
-          code!~"slow_disk|node_behind",
+          code!~"slow_disk|node_behind|blocks_unplaced|blocks_missing",
           code!~"certificate_expiring|certificate_expired|file_rejected|settings_rejected",
           code!~"blind_routing|pool_saturated",
           code!~"no_engines|no_ready_pods|all_engines_stopped"

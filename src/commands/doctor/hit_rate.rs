@@ -2,6 +2,7 @@
 
 use super::node_metrics::MetricsPage;
 use super::report::{Outcome, Problem};
+use super::setup::Domain;
 use prefixd_index::Gate;
 use prefixd_net::metrics_text::Sample;
 use prefixd_routing::journal::Summary;
@@ -16,7 +17,7 @@ const FEW_TOKENS: f64 = 1_000.0;
 /// Judges the recent requests to the proxies, whose misses have known causes, and else the nodes' metrics.
 pub(super) fn check(pages: &[MetricsPage], model: &str, recent: Option<&Summary>) -> Outcome {
     let Some(recent) = recent.filter(|recent| recent.totals.prompt_tokens > 0) else {
-        return check_metrics(pages, model);
+        return check_metrics(pages, model, engines_hit_rate(pages));
     };
     let totals = recent.totals;
     let percent = |tokens: u64| 100.0 * tokens as f64 / totals.prompt_tokens as f64;
@@ -56,10 +57,10 @@ pub(super) fn check(pages: &[MetricsPage], model: &str, recent: Option<&Summary>
 
 /// Judges the lookups on a cluster without a router, where it is no fault that there have been few. An empty `model`
 /// stands for all.
-pub(super) fn check_lookups(pages: &[MetricsPage], model: &str) -> Outcome {
+pub(super) fn check_lookups(pages: &[MetricsPage], model: &str, domains: &[Domain]) -> Outcome {
     let asked: f64 = pages.iter().map(|page| page.sum("prefixd_lookup_prompt_tokens_total", ("kind", "asked"))).sum();
     if asked >= FEW_TOKENS {
-        return check_metrics(pages, model);
+        return check_metrics(pages, model, reported_hit_rate(domains));
     }
     refusals(pages, model).map_or_else(|| Outcome::Skipped("there were too few lookups".to_owned()), Outcome::Warning)
 }
@@ -74,8 +75,15 @@ fn engines_hit_rate(pages: &[MetricsPage]) -> Option<f64> {
     (queried > 0.0).then(|| tokens("found") / queried)
 }
 
-/// Judges what gateways asked the nodes since their start.
-fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
+/// The mean hit rate in the stats of the producers; `None` if all report 0, as they do if they don't know it.
+fn reported_hit_rate(domains: &[Domain]) -> Option<f64> {
+    let rates: Vec<f64> = domains.iter().flat_map(|domain| &domain.hit_rates).map(|rate| f64::from(*rate)).collect();
+    let sum: f64 = rates.iter().sum();
+    (sum > 0.0).then(|| sum / rates.len() as f64)
+}
+
+/// Judges what gateways asked the nodes since their start. `engines_rate` is the engines' own hit rate.
+fn check_metrics(pages: &[MetricsPage], model: &str, engines_rate: Option<f64>) -> Outcome {
     // The sum of no numbers is -0.
     let sum = |name: &str, kind: &str| pages.iter().map(|page| page.sum(name, ("kind", kind))).sum::<f64>() + 0.0;
     let route = |kind| sum("prefixd_route_prompt_tokens_total", kind);
@@ -97,7 +105,7 @@ fn check_metrics(pages: &[MetricsPage], model: &str) -> Outcome {
     }
     let percent = |tokens: f64| format!("{:.0}%", tokens / asked * 100.0);
     let mut text = format!("{} of {asked:.0} prompt tokens were cached on the recommended engine", percent(found));
-    if let Some(rate) = engines_hit_rate(pages) {
+    if let Some(rate) = engines_rate {
         text += &format!(" (the engines found {:.0}%)", rate * 100.0);
     }
     match refusals(pages, model) {
@@ -173,15 +181,17 @@ mod tests {
             (vec![refused.to_owned()], "4 of 10 lookups were refused by the gate minimum_matched_tokens"),
         ] {
             let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
-            match check_metrics(&[page(&lines)], "m") {
+            match check(&[page(&lines)], "m", None) {
                 Outcome::Warning(problem) => assert!(problem.what.contains(expected), "{problem:?}"),
                 other => panic!("{expected}: {other:?}"),
             }
         }
         let good = route(1000, 600, 620);
         assert!(
-            matches!(check_metrics(&[page(&[&good]), page(&[])], "m"), Outcome::Ok(text) if text.starts_with("60% of 1000"))
+            matches!(check_metrics(&[page(&[&good]), page(&[])], "m", None), Outcome::Ok(text) if text.starts_with("60% of 1000"))
         );
-        assert!(matches!(check_metrics(&[], "m"), Outcome::Skipped(_)));
+        let with_rate = check_metrics(&[page(&[&good])], "m", Some(0.9));
+        assert!(matches!(with_rate, Outcome::Ok(text) if text.ends_with("(the engines found 90%)")));
+        assert!(matches!(check_metrics(&[], "m", None), Outcome::Skipped(_)));
     }
 }

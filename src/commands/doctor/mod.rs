@@ -102,7 +102,7 @@ async fn check_without_router(setup: &mut Setup, report: &mut Report) -> Result<
         report.add("request", request::check(setup).await)?;
     }
     let model = setup.args.model.as_deref().unwrap_or_default();
-    report.add_unless_skipped("hit rate", Ok(hit_rate::check_lookups(&setup.pages, model)))
+    report.add_unless_skipped("hit rate", Ok(hit_rate::check_lookups(&setup.pages, model, &setup.domains)))
 }
 
 async fn check_router(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {

@@ -53,24 +53,24 @@ async fn all_names(setup: &Setup) -> Vec<TenantModel> {
 /// Returns `None` if the index has no entries, stats or registrations under these names.
 async fn read_domain(setup: &Setup, name: &TenantModel) -> Option<Domain> {
     let TenantModel { tenant, model } = name.clone();
-    let (prefixes, registered, has_stats) = match setup.admin.clone() {
+    let (prefixes, registered, hit_rates): (_, _, Vec<f32>) = match setup.admin.clone() {
         Some(mut admin) => {
             let request = ListReplicasRequest { tenant: tenant.clone(), model: model.clone() };
             let list = admin.list_replicas(request).await.ok()?.into_inner();
-            (list.prefixes, list.registered, !list.replicas.is_empty())
+            (list.prefixes, list.registered, list.replicas.iter().map(|stats| stats.hit_rate).collect())
         }
         None => {
             let request = GetCacheStateRequest { tenant_id: tenant.clone(), model_id: model.clone() };
             let state = setup.client()?.cache_state(request).await.ok()?.message;
             let prefixes = state.summary.map_or(0, |summary| summary.total_prefixes.unsigned_abs());
-            (prefixes, state.registered_replicas, !state.replicas.is_empty())
+            (prefixes, state.registered_replicas, state.replicas.iter().map(|stats| stats.hit_rate).collect())
         }
     };
-    if prefixes == 0 && registered.is_empty() && !has_stats {
+    if prefixes == 0 && registered.is_empty() && hit_rates.is_empty() {
         return None;
     }
     let schemes = schemes(setup, name).await;
-    Some(Domain { tenant, model, prefixes, registered, schemes })
+    Some(Domain { tenant, model, prefixes, registered, hit_rates, schemes })
 }
 
 /// The explanation of a lookup without a hash scheme lists the schemes that have entries.
@@ -85,7 +85,7 @@ async fn schemes(setup: &Setup, name: &TenantModel) -> Vec<String> {
 }
 
 fn check_domain(setup: &Setup, domain: &Domain) -> Result<Outcome, Problem> {
-    let Domain { tenant, model, prefixes, registered, schemes } = domain;
+    let Domain { tenant, model, prefixes, registered, schemes, .. } = domain;
     let names = format!("tenant {tenant:?}, model {model:?}");
     if let Some(problem) = fault(setup, domain) {
         let problem = Problem::new(format!("{names}: {}", problem.what), problem.cure);

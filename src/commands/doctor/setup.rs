@@ -79,6 +79,8 @@ pub(super) struct Domain {
     pub(super) model: String,
     pub(super) prefixes: u64,
     pub(super) registered: Vec<RegisteredReplica>,
+    /// Hit rate of each replica with stats, from 0 to 1.
+    pub(super) hit_rates: Vec<f32>,
     /// Empty if there are no entries, or no node port answers.
     pub(super) schemes: Vec<String>,
 }

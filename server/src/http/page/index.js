@@ -96,14 +96,22 @@ function showRates({ lookups_per_s, reports_per_s, lookup_p50_us: median, lookup
   draw(reportRateChart, traffic.interval_s, traffic.reports_per_s);
 }
 
-function showTokens({ interval_s, asked, matched, engines_queried: queried, engines_found: found }) {
+// A producer that doesn't know its engine's hit rate reports 0.
+function reportedHitRate(engines) {
+  const rates = engines.map((engine) => engine.hit_rate).filter((rate) => typeof rate === "number");
+  return total(rates) ? ` The engines report a mean hit rate of ${percent(total(rates) / rates.length)}.` : "";
+}
+
+function showTokens({ interval_s, asked, matched, engines_queried: queried, engines_found: found }, engines) {
   const all = total(asked);
   const cached = total(matched);
   $("share").textContent = queried ? percent(found / queried) : all ? percent(cached / all) : "–";
   const predicted = all
     ? `${compact.format(cached)} of ${compact.format(all)} tokens in the last hour were predicted to be cached.`
     : "No prompt tokens were looked up in the last hour.";
-  const counted = queried ? ` The engines found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.` : "";
+  const counted = queried
+    ? ` The engines found ${percent(found / queried)} of ${compact.format(queried)} prompt tokens in their caches.`
+    : reportedHitRate(engines);
   update("traffic", predicted + counted);
   // The last interval isn't over, and would look like a drop in traffic.
   const perSecond = (counts) => [...counts.slice(0, -1).map((count) => count / interval_s), null];
@@ -131,6 +139,6 @@ export function showIndex(overview) {
   showRates(overview.index_summary.rates, overview.traffic);
   showNodes(overview);
   $("lookups").hidden = !overview.has_lookups;
-  showTokens(overview.traffic);
+  showTokens(overview.traffic, overview.engines);
   showReasons(overview.traffic);
 }

@@ -7,7 +7,7 @@
 use crate::budget::{Budget, Share};
 use crate::counters::Counters;
 use crate::decode::Batch;
-use crate::zmtp::{self, Payload, Request, Socket, connect_tcp};
+use crate::zmtp::{self, Payload, Request, Socket};
 use prefixd_kinds::description::Sockets;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
@@ -25,8 +25,6 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 const DOWN_AFTER: Duration = Duration::from_secs(3);
 /// After this time without events, asks once whether one was missed.
 const QUIET: Duration = Duration::from_secs(2);
-/// After each such time without events, checks that the engine's port is still open.
-const PORT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number that ends a replay.
 const END: u64 = u64::MAX;
 
@@ -167,7 +165,6 @@ impl Subscription {
             let message = tokio::select! {
                 message = socket.receive() => message,
                 () = self.restarted.notified() => Err(io::Error::other("the engine was restarted")),
-                () = port_closed(&self.sockets.events) => Err(io::Error::other("the port is closed")),
                 () = tokio::time::sleep(QUIET), if !is_checked && self.can_replay => {
                     is_checked = true;
                     // If there is no answer, nothing says that events are missing.
@@ -368,18 +365,6 @@ impl Subscription {
 
     async fn send(&self, update: Update) -> Result<(), Stopped> {
         self.updates.send(Received::Update(update)).await.map_err(|_| Stopped)
-    }
-}
-
-/// Returns once a port can't be reached. A subscriber never sends, so its connection stays open if the engine's host
-/// vanishes. The kernel accepts connections however busy the engine is.
-async fn port_closed(address: &str) {
-    loop {
-        tokio::time::sleep(PORT_CHECK_INTERVAL).await;
-        // The first attempt may only have lost a packet.
-        if connect_tcp(address).await.is_err() && connect_tcp(address).await.is_err() {
-            return;
-        }
     }
 }
 

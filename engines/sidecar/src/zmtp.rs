@@ -6,6 +6,7 @@
 
 use crate::budget::{MessageMemory, Share};
 use futures::stream::{self, BoxStream, StreamExt};
+use socket2::{SockRef, TcpKeepalive};
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -17,6 +18,13 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 /// Timeout for connecting, and for the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Ends a connection after 13 s without a packet from the engine's host. A subscriber never sends, so it wouldn't
+/// otherwise notice that the host has vanished or that a firewall has dropped the connection. The kernel answers the
+/// probes however busy the engine is.
+const KEEPALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(5)).with_interval(Duration::from_secs(2)).with_retries(4);
+/// The same limit while the request is unacknowledged, when the kernel sends no keepalive probes.
+const USER_TIMEOUT: Duration = Duration::from_secs(13);
 /// Time in which a payload must arrive once it is announced.
 const PAYLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of frames of a message. Engines send up to four.
@@ -118,10 +126,13 @@ impl Socket {
 }
 
 /// Connects to the port of a ZeroMQ address.
-pub(crate) async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
     let address = address.strip_prefix("tcp://").ok_or_else(|| io::Error::other("use tcp://HOST:PORT"))?;
     let stream = timeout(CONNECT_TIMEOUT, connect_to_host(address)).await.map_err(|_| no_answer())??;
     stream.set_nodelay(true)?;
+    let socket = SockRef::from(&stream);
+    socket.set_tcp_keepalive(&KEEPALIVE)?;
+    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
     Ok(stream)
 }
 
@@ -266,4 +277,23 @@ fn invalid(reason: &'static str) -> io::Error {
 
 fn no_answer() -> io::Error {
     io::Error::new(ErrorKind::TimedOut, "no answer")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn the_kernel_is_asked_to_end_a_dead_connection_within_15_seconds() -> io::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let stream = connect_tcp(&format!("tcp://{}", listener.local_addr()?)).await?;
+        let socket = SockRef::from(&stream);
+        assert!(socket.keepalive()?);
+        let probing = socket.tcp_keepalive_interval()? * socket.tcp_keepalive_retries()?;
+        let limit = socket.tcp_keepalive_time()? + probing;
+        assert!(limit <= Duration::from_secs(15), "{limit:?}");
+        assert_eq!(socket.tcp_user_timeout()?, Some(limit));
+        Ok(())
+    }
 }

@@ -20,7 +20,7 @@ pub use hyper::StatusCode;
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or
-/// those in the file that the variable `SSL_CERT_FILE` names.
+/// those in the file that the variable `SSL_CERT_FILE` names. That file may also hold a server's own certificate.
 #[derive(Clone, Debug, Default)]
 pub struct HttpClient(Arc<StreamingClient>);
 

@@ -1,5 +1,6 @@
 //! The error of the HTTP clients.
 
+use crate::tls_trust::Untrusted;
 use std::error::Error;
 use std::io;
 use std::time::Duration;
@@ -26,6 +27,9 @@ impl HttpError {
     pub(crate) fn new(mut cause: &(dyn Error + 'static), is_connect: bool) -> Self {
         while let Some(source) = cause.source() {
             cause = source;
+        }
+        if let Some(untrusted) = Untrusted::find(cause) {
+            return Self::Connect(untrusted.to_string());
         }
         match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
             Some(io::ErrorKind::ConnectionRefused) => Self::Refused,

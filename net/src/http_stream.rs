@@ -3,7 +3,7 @@
 
 use crate::http_error::HttpError;
 use crate::http_server::MAX_BUFFER_BYTES;
-use crate::tls_config::client_config;
+use crate::tls_trust::trusting_client_config;
 use crate::{BaseUrl, environment};
 use axum::body::Body;
 use hyper::header::{HOST, HeaderValue};
@@ -13,8 +13,8 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -99,11 +99,8 @@ impl StreamingClient {
             tls.alpn_protocols.clear();
             return Ok(Arc::new(tls));
         }
-        let mut roots = RootCertStore::empty();
-        if is_https {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        client_config(roots, None, None)
+        let trusted = if is_https { rustls_native_certs::load_native_certs().certs } else { Vec::new() };
+        trusting_client_config(trusted).map_err(|error| error.to_string())
     }
 }
 

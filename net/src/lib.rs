@@ -32,6 +32,7 @@ pub mod single_flight;
 pub mod tls;
 mod tls_any_name;
 mod tls_config;
+mod tls_trust;
 mod url;
 
 pub use flag_file::{FileContent, FlagFile, read_limited};

@@ -1,0 +1,136 @@
+//! Decides which servers the HTTP client trusts by default: those whose certificate is in the trust store, or was
+//! issued by a CA in it.
+//!
+//! `openssl req -x509` marks a self-signed certificate as a CA, and the verifier of rustls never accepts a CA as a
+//! server. Here such a certificate needs no issuer, but its name, its validity period and its purpose are verified.
+
+use crate::pem::crypto_provider;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+/// Creates the configuration of a client that trusts these certificates, as CAs and as the certificates of servers.
+///
+/// # Errors
+/// None in practice: the protocol versions are supported.
+pub(crate) fn trusting_client_config(
+    trusted: Vec<CertificateDer<'static>>,
+) -> Result<Arc<ClientConfig>, rustls::Error> {
+    let provider = crypto_provider();
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(trusted.iter().cloned());
+    let store = TrustStore { trusted, roots, algorithms: provider.signature_verification_algorithms };
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(store))
+        .with_no_client_auth();
+    config.resumption = Resumption::disabled();
+    Ok(Arc::new(config))
+}
+
+/// Nothing in the trust store vouches for a server's certificate.
+#[derive(Debug, thiserror::Error)]
+#[error("the certificate isn't trusted ({0}): set SSL_CERT_FILE to a file with the certificate or its CA")]
+pub(crate) struct Untrusted(CertificateError);
+
+impl Untrusted {
+    /// Finds this error in the error of a handshake. Neither `io::Error` nor rustls returns it as a source.
+    pub(crate) fn find<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
+        while let Some(wrapper) = error.downcast_ref::<io::Error>() {
+            error = wrapper.get_ref()?;
+        }
+        match error.downcast_ref::<rustls::Error>()? {
+            rustls::Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct TrustStore {
+    trusted: Vec<CertificateDer<'static>>,
+    roots: RootCertStore,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for TrustStore {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        if self.trusted.contains(certificate) {
+            verify_period_and_purpose(certificate, now)?;
+        } else {
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)
+                .map_err(with_advice)?;
+        }
+        verify_server_name(&parsed, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+fn verify_period_and_purpose(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), CertificateError> {
+    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+    if now < parsed.validity().not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > parsed.validity().not_after.timestamp() {
+        return Err(CertificateError::Expired);
+    }
+    let purposes = parsed.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
+    if purposes.is_some_and(|purposes| !purposes.value.server_auth) {
+        return Err(CertificateError::InvalidPurpose);
+    }
+    Ok(())
+}
+
+/// Adds advice to the errors that a change of the trust store cures. `BadSignature` results from another CA of the same
+/// name, and `Other` from a CA that acts as a server.
+fn with_advice(error: rustls::Error) -> rustls::Error {
+    use CertificateError::{BadSignature, Other, UnknownIssuer};
+    match error {
+        rustls::Error::InvalidCertificate(reason @ (UnknownIssuer | BadSignature | Other(_))) => {
+            Other(OtherError(Arc::new(Untrusted(reason)))).into()
+        }
+        error => error,
+    }
+}
+
+#[cfg(test)]
+mod tests;

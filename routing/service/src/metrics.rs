@@ -29,22 +29,7 @@ fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
             ([("tenant", &**tenant), ("model", &**model), ("state", state.as_str())], 1.0)
         }),
     )?;
-    let engines = router.conditions();
-    gauges(
-        encoder,
-        "prefixd_engine_condition",
-        "1 for the current health condition of each engine in a pool",
-        engines.iter().take(MAX_LABEL_VALUES).map(|(tenant, id, condition)| {
-            ([("tenant", &**tenant), ("endpoint", &**id), ("condition", condition.as_str())], 1.0)
-        }),
-    )?;
-    let drained = router.drained_engines();
-    gauges(
-        encoder,
-        "prefixd_engine_drained",
-        "1 for each engine that an operator has drained",
-        drained.iter().take(MAX_LABEL_VALUES).map(|(tenant, id)| ([("tenant", &**tenant), ("endpoint", &**id)], 1.0)),
-    )?;
+    encode_engines(encoder, router)?;
     let demands = router.demands();
     gauges(
         encoder,
@@ -86,4 +71,32 @@ fn encode(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
     )?;
     router.journal().encode(encoder)?;
     router.metrics().encode(encoder)
+}
+
+fn encode_engines(encoder: &mut DescriptorEncoder<'_>, router: &Router) -> fmt::Result {
+    let engines = router.conditions();
+    gauges(
+        encoder,
+        "prefixd_engine_condition",
+        "1 for the current health condition of each engine in a pool",
+        engines.iter().take(MAX_LABEL_VALUES).map(|(tenant, id, condition)| {
+            ([("tenant", &**tenant), ("endpoint", &**id), ("condition", condition.as_str())], 1.0)
+        }),
+    )?;
+    let drained = router.drained_engines();
+    gauges(
+        encoder,
+        "prefixd_engine_drained",
+        "1 for each engine that an operator has drained",
+        drained.iter().take(MAX_LABEL_VALUES).map(|(tenant, id)| ([("tenant", &**tenant), ("endpoint", &**id)], 1.0)),
+    )?;
+    let urls = router.engine_urls();
+    gauges(
+        encoder,
+        "prefixd_engine_url",
+        "1 for the URL of each engine in a pool",
+        urls.iter()
+            .take(MAX_LABEL_VALUES)
+            .map(|(tenant, id, url)| ([("tenant", &**tenant), ("endpoint", &**id), ("url", url.as_str())], 1.0)),
+    )
 }

@@ -55,6 +55,18 @@ impl Router {
         all
     }
 
+    /// Tenant, id and URL of the engines in service.
+    pub fn engine_urls(&self) -> Vec<(Arc<str>, Arc<str>, String)> {
+        let mut all = Vec::new();
+        for tenant in self.pools.tenants() {
+            for engine in tenant.inventory.engines().iter().filter(|engine| engine.service() == Service::Active) {
+                all.push((Arc::clone(&tenant.name), Arc::clone(&engine.id), engine.public_url().to_string()));
+            }
+        }
+        all.sort();
+        all
+    }
+
     /// The base models of the listed engines that are healthy and in service, and that accept this node's key.
     pub fn served_models(&self) -> BTreeSet<String> {
         let mut models = BTreeSet::new();

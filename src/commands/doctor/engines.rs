@@ -46,6 +46,9 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
     // The index itself never connects to an engine, and a producer may learn of its cache in any way.
     let is_optional = !setup.has_router() && setup.args.engine.is_empty();
     let key = setup.engine_key.clone();
+    let listed_urls: BTreeSet<String> =
+        urls.iter().filter(|url| in_pools.contains(*url)).map(|url| setup.engine_url(url)).collect();
+    let urls: Vec<String> = urls.iter().map(|url| setup.engine_url(url)).collect();
     let mut inspections =
         futures::stream::iter(urls).map(|url| inspect_at(url, key.clone())).buffered(CONCURRENT_ENGINES);
     while let Some(inspection) = inspections.next().await {
@@ -61,7 +64,7 @@ pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
             setup.model = found.models.first().cloned().unwrap_or_default();
         }
         ignore_private_sockets(setup, &api, &found, &mut faults).await;
-        let is_listed = in_pools.contains(&url);
+        let is_listed = listed_urls.contains(&url);
         let lacks_events =
             faults.iter().any(|(effect, _)| matches!(effect, Effect::NoEvents | Effect::EventsUnreachable));
         if is_optional && let Some((_, problem)) = faults.iter().find(|(effect, _)| *effect == Effect::NoHits) {
@@ -145,7 +148,8 @@ pub(super) async fn check_other_engines(setup: &Setup) -> Vec<Result<Outcome, Pr
     if !setup.args.engine.is_empty() {
         return Vec::new();
     }
-    let all = setup.pool_engines().into_iter().filter_map(|url| EngineApi::new(&url, setup.engine_key.as_deref()).ok());
+    let urls: BTreeSet<String> = setup.pool_engines().iter().map(|endpoint| setup.engine_url(endpoint)).collect();
+    let all = urls.into_iter().filter_map(|url| EngineApi::new(&url, setup.engine_key.as_deref()).ok());
     let others = all.filter(|api| setup.inspected.iter().all(|(known, _)| known.url != api.url));
     futures::stream::iter(others).map(|api| check_other_engine(setup, api)).buffered(CONCURRENT_ENGINES).collect().await
 }

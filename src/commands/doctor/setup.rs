@@ -179,6 +179,20 @@ impl Setup {
         of_tenant.filter_map(|sample| Some(sample.label("endpoint")?.to_string())).collect()
     }
 
+    /// The URL of one of [`Setup::pool_engines`], whose address lacks the scheme, the host name and the path. Any other
+    /// text is returned unchanged.
+    pub(super) fn engine_url(&self, endpoint: &str) -> String {
+        for sample in self.pages.iter().flat_map(|page| page.series("prefixd_engine_url")) {
+            if sample.has_label("tenant", &self.tenant)
+                && sample.has_label("endpoint", endpoint)
+                && let Some(url) = sample.label("url")
+            {
+                return url.to_string();
+            }
+        }
+        endpoint.to_owned()
+    }
+
     /// Tenants that have engines in the pools of the nodes.
     fn pool_tenants(&self) -> BTreeSet<String> {
         let samples = self.pages.iter().flat_map(|page| page.series("prefixd_engine_condition"));

@@ -4,6 +4,7 @@
 mod deployment;
 mod engine_settings;
 mod gateway_settings;
+mod https;
 mod index;
 mod node_settings;
 mod requests;

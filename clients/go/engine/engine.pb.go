@@ -392,7 +392,10 @@ type ReportResponse struct {
 	// Result of the report.
 	Result ReportResponse_Result `protobuf:"varint,1,opt,name=result,proto3,enum=prefixd.engine.v1.ReportResponse_Result" json:"result,omitempty"`
 	// The current period, if the request named one.
-	Period        uint64 `protobuf:"varint,2,opt,name=period,proto3" json:"period,omitempty"`
+	Period uint64 `protobuf:"varint,2,opt,name=period,proto3" json:"period,omitempty"`
+	// Number of the replica's entries after an accepted report with changes. If the producer has reported more, the index
+	// has dropped some, and the producer should report the prompts in use again.
+	Entries       *uint64 `protobuf:"varint,3,opt,name=entries,proto3,oneof" json:"entries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -441,6 +444,13 @@ func (x *ReportResponse) GetPeriod() uint64 {
 	return 0
 }
 
+func (x *ReportResponse) GetEntries() uint64 {
+	if x != nil && x.Entries != nil {
+		return *x.Entries
+	}
+	return 0
+}
+
 type HeartbeatRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Tenant of the replica.
@@ -459,8 +469,15 @@ type HeartbeatRequest struct {
 	// True if the engine may hold blocks that the reports lack, for instance because events were lost. The router then
 	// doesn't take a missing block for an evicted block. Lookups aren't affected.
 	CacheIncomplete bool `protobuf:"varint,7,opt,name=cache_incomplete,json=cacheIncomplete,proto3" json:"cache_incomplete,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// True if the producer expects to call FindAncestors. The nodes then remember the hashes of recent lookups in the
+	// engine's tenant, model and hash scheme.
+	NeedsLookups bool `protobuf:"varint,8,opt,name=needs_lookups,json=needsLookups,proto3" json:"needs_lookups,omitempty"`
+	// Blocks that the engine has stored in about the last minute.
+	StoredBlocks uint32 `protobuf:"varint,9,opt,name=stored_blocks,json=storedBlocks,proto3" json:"stored_blocks,omitempty"`
+	// The stored blocks that the producer couldn't report, because it doesn't know the blocks before them.
+	UnplacedBlocks uint32 `protobuf:"varint,10,opt,name=unplaced_blocks,json=unplacedBlocks,proto3" json:"unplaced_blocks,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *HeartbeatRequest) Reset() {
@@ -540,6 +557,27 @@ func (x *HeartbeatRequest) GetCacheIncomplete() bool {
 		return x.CacheIncomplete
 	}
 	return false
+}
+
+func (x *HeartbeatRequest) GetNeedsLookups() bool {
+	if x != nil {
+		return x.NeedsLookups
+	}
+	return false
+}
+
+func (x *HeartbeatRequest) GetStoredBlocks() uint32 {
+	if x != nil {
+		return x.StoredBlocks
+	}
+	return 0
+}
+
+func (x *HeartbeatRequest) GetUnplacedBlocks() uint32 {
+	if x != nil {
+		return x.UnplacedBlocks
+	}
+	return 0
 }
 
 type HeartbeatResponse struct {
@@ -673,7 +711,7 @@ type Orphan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Adapter (LoRA) of the blocks; empty for the base model.
 	AdapterId string `protobuf:"bytes,1,opt,name=adapter_id,json=adapterId,proto3" json:"adapter_id,omitempty"`
-	// Content hashes of consecutive blocks. Only the first 8 are compared.
+	// Content hashes of consecutive blocks. Only the first 1,024 are compared.
 	ContentHashes []uint64 `protobuf:"fixed64,2,rep,packed,name=content_hashes,json=contentHashes,proto3" json:"content_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -772,7 +810,9 @@ type Ancestors struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Prefix hashes from the first block of the prompt to the orphan's parent. Empty unless exactly one prefix is
 	// followed by the orphan's blocks.
-	PrefixHashes  []uint64 `protobuf:"fixed64,1,rep,packed,name=prefix_hashes,json=prefixHashes,proto3" json:"prefix_hashes,omitempty"`
+	PrefixHashes []uint64 `protobuf:"fixed64,1,rep,packed,name=prefix_hashes,json=prefixHashes,proto3" json:"prefix_hashes,omitempty"`
+	// True if several prefixes are followed by the orphan's blocks.
+	Ambiguous     bool `protobuf:"varint,2,opt,name=ambiguous,proto3" json:"ambiguous,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -814,6 +854,13 @@ func (x *Ancestors) GetPrefixHashes() []uint64 {
 	return nil
 }
 
+func (x *Ancestors) GetAmbiguous() bool {
+	if x != nil {
+		return x.Ambiguous
+	}
+	return false
+}
+
 var File_prefixd_engine_v1_engine_proto protoreflect.FileDescriptor
 
 const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
@@ -840,15 +887,18 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\x0fRemovedPrefixes\x12\x1d\n" +
 	"\n" +
 	"adapter_id\x18\x01 \x01(\tR\tadapterId\x12#\n" +
-	"\rprefix_hashes\x18\x02 \x03(\fR\fprefixHashes\"\xbc\x01\n" +
+	"\rprefix_hashes\x18\x02 \x03(\fR\fprefixHashes\"\xe7\x01\n" +
 	"\x0eReportResponse\x12@\n" +
 	"\x06result\x18\x01 \x01(\x0e2(.prefixd.engine.v1.ReportResponse.ResultR\x06result\x12\x16\n" +
-	"\x06period\x18\x02 \x01(\x04R\x06period\"P\n" +
+	"\x06period\x18\x02 \x01(\x04R\x06period\x12\x1d\n" +
+	"\aentries\x18\x03 \x01(\x04H\x00R\aentries\x88\x01\x01\"P\n" +
 	"\x06Result\x12\x16\n" +
 	"\x12RESULT_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bACCEPTED\x10\x01\x12\f\n" +
 	"\bREPLACED\x10\x02\x12\x12\n" +
-	"\x0eNOT_REGISTERED\x10\x03\"\x8f\x02\n" +
+	"\x0eNOT_REGISTERED\x10\x03B\n" +
+	"\n" +
+	"\b_entries\"\x82\x03\n" +
 	"\x10HeartbeatRequest\x12\x1b\n" +
 	"\ttenant_id\x18\x01 \x01(\tR\btenantId\x12\x19\n" +
 	"\bmodel_id\x18\x02 \x01(\tR\amodelId\x12\x1d\n" +
@@ -857,7 +907,11 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12;\n" +
 	"\x05stats\x18\x05 \x01(\v2%.inferencecache.v1alpha1.ReplicaStatsR\x05stats\x12&\n" +
 	"\x0freport_delay_ms\x18\x06 \x01(\x04R\rreportDelayMs\x12)\n" +
-	"\x10cache_incomplete\x18\a \x01(\bR\x0fcacheIncomplete\"N\n" +
+	"\x10cache_incomplete\x18\a \x01(\bR\x0fcacheIncomplete\x12#\n" +
+	"\rneeds_lookups\x18\b \x01(\bR\fneedsLookups\x12#\n" +
+	"\rstored_blocks\x18\t \x01(\rR\fstoredBlocks\x12'\n" +
+	"\x0funplaced_blocks\x18\n" +
+	" \x01(\rR\x0eunplacedBlocks\"N\n" +
 	"\x11HeartbeatResponse\x12!\n" +
 	"\fneeds_report\x18\x01 \x01(\bR\vneedsReport\x12\x16\n" +
 	"\x06period\x18\x02 \x01(\x04R\x06period\"\xa2\x01\n" +
@@ -872,9 +926,10 @@ const file_prefixd_engine_v1_engine_proto_rawDesc = "" +
 	"adapter_id\x18\x01 \x01(\tR\tadapterId\x12%\n" +
 	"\x0econtent_hashes\x18\x02 \x03(\x06R\rcontentHashes\"S\n" +
 	"\x15FindAncestorsResponse\x12:\n" +
-	"\tancestors\x18\x01 \x03(\v2\x1c.prefixd.engine.v1.AncestorsR\tancestors\"0\n" +
+	"\tancestors\x18\x01 \x03(\v2\x1c.prefixd.engine.v1.AncestorsR\tancestors\"N\n" +
 	"\tAncestors\x12#\n" +
-	"\rprefix_hashes\x18\x01 \x03(\x06R\fprefixHashes2\xef\x02\n" +
+	"\rprefix_hashes\x18\x01 \x03(\x06R\fprefixHashes\x12\x1c\n" +
+	"\tambiguous\x18\x02 \x01(\bR\tambiguous2\xef\x02\n" +
 	"\rEngineReports\x12S\n" +
 	"\bRegister\x12\".prefixd.engine.v1.RegisterRequest\x1a#.prefixd.engine.v1.RegisterResponse\x12M\n" +
 	"\x06Report\x12 .prefixd.engine.v1.ReportRequest\x1a!.prefixd.engine.v1.ReportResponse\x12V\n" +
@@ -940,6 +995,7 @@ func file_prefixd_engine_v1_engine_proto_init() {
 	if File_prefixd_engine_v1_engine_proto != nil {
 		return
 	}
+	file_prefixd_engine_v1_engine_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -49,8 +49,8 @@ type EngineReportsClient interface {
 	// Tells that the engine is alive, and its load. Send one every second, also while a report is in flight. Nodes pass it
 	// on to each other outside the log, so it is answered at once, also without a quorum.
 	Heartbeat(ctx context.Context, in *HeartbeatRequest, opts ...grpc.CallOption) (*HeartbeatResponse, error)
-	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that this node has
-	// recently routed to the replica. It changes nothing. Ask every node, since each knows only its own requests.
+	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that any node has
+	// recently looked up or routed to the replica. It changes no entry. The node asks its peers, so call only one node.
 	//
 	// INVALID_ARGUMENT: there are more than 16 orphans.
 	FindAncestors(ctx context.Context, in *FindAncestorsRequest, opts ...grpc.CallOption) (*FindAncestorsResponse, error)
@@ -121,8 +121,8 @@ type EngineReportsServer interface {
 	// Tells that the engine is alive, and its load. Send one every second, also while a report is in flight. Nodes pass it
 	// on to each other outside the log, so it is answered at once, also without a quorum.
 	Heartbeat(context.Context, *HeartbeatRequest) (*HeartbeatResponse, error)
-	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that this node has
-	// recently routed to the replica. It changes nothing. Ask every node, since each knows only its own requests.
+	// Finds the blocks before stored ones whose parent the sidecar doesn't know, among the prompts that any node has
+	// recently looked up or routed to the replica. It changes no entry. The node asks its peers, so call only one node.
 	//
 	// INVALID_ARGUMENT: there are more than 16 orphans.
 	FindAncestors(context.Context, *FindAncestorsRequest) (*FindAncestorsResponse, error)

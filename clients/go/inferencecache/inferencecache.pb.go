@@ -1755,8 +1755,11 @@ type CacheEvent struct {
 	// Only in StreamCacheEvents with send_initial_entries, with TYPE_UNSPECIFIED: the events since listing_started add up
 	// to exactly the entries of the index at log_index.
 	ListingFinished bool `protobuf:"varint,106,opt,name=listing_finished,json=listingFinished,proto3" json:"listing_finished,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Only in StreamCacheEvents, with a log_index: the cluster whose log has the event. A cluster that was restored,
+	// recovered or started empty has a new id.
+	ClusterId     string `protobuf:"bytes,107,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CacheEvent) Reset() {
@@ -1880,6 +1883,13 @@ func (x *CacheEvent) GetListingFinished() bool {
 	return false
 }
 
+func (x *CacheEvent) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
 type StreamEventsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Model to watch. Empty for all.
@@ -1888,14 +1898,18 @@ type StreamEventsRequest struct {
 	TenantId string `protobuf:"bytes,2,opt,name=tenant_id,json=tenantId,proto3" json:"tenant_id,omitempty"`
 	// Kinds of events to watch. Empty for all.
 	Types []CacheEvent_Type `protobuf:"varint,3,rep,packed,name=types,proto3,enum=inferencecache.v1alpha1.CacheEvent_Type" json:"types,omitempty"`
-	// To continue after an event, on any node: its log_index and log_position. Without them, the stream begins with the next event.
+	// To continue after an event, on any node: its log_index, log_position and cluster_id. Without them, the stream
+	// begins with the next event.
 	AfterLogIndex    uint64 `protobuf:"varint,101,opt,name=after_log_index,json=afterLogIndex,proto3" json:"after_log_index,omitempty"`
 	AfterLogPosition uint32 `protobuf:"varint,102,opt,name=after_log_position,json=afterLogPosition,proto3" json:"after_log_position,omitempty"`
+	// In another cluster, the stream begins with missed_events or a new listing.
+	AfterClusterId string `protobuf:"bytes,104,opt,name=after_cluster_id,json=afterClusterId,proto3" json:"after_cluster_id,omitempty"`
 	// Begins the stream with a listing: listing_started, a PREFIX_ADDED for each current entry, and listing_finished.
 	// Changes that happen meanwhile are sent among the entries, and an entry may be sent more than once. `types` selects
 	// only among the changes.
 	//
-	// A stream with after_log_index continues without a listing. Events have the log_index 0 until listing_finished, so
+	// A stream with after_log_index and the after_cluster_id of this cluster continues without a listing.
+	// Events have the log_index 0 until listing_finished, so
 	// continuing after one of them begins a new listing. The node also begins a new listing instead of sending
 	// missed_events.
 	SendInitialEntries bool `protobuf:"varint,103,opt,name=send_initial_entries,json=sendInitialEntries,proto3" json:"send_initial_entries,omitempty"`
@@ -1966,6 +1980,13 @@ func (x *StreamEventsRequest) GetAfterLogPosition() uint32 {
 		return x.AfterLogPosition
 	}
 	return 0
+}
+
+func (x *StreamEventsRequest) GetAfterClusterId() string {
+	if x != nil {
+		return x.AfterClusterId
+	}
+	return ""
 }
 
 func (x *StreamEventsRequest) GetSendInitialEntries() bool {
@@ -2112,7 +2133,8 @@ func (x *Metric) GetTimestampUs() int64 {
 
 type Ack struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// True when everything is committed by a quorum and applied on the node that was called.
+	// True when everything is committed by a quorum and applied on the node that was called. Removals may only be
+	// queued, see PublishEvent.
 	Accepted bool `protobuf:"varint,1,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	// Reason if accepted is false.
 	ReasonCode string `protobuf:"bytes,2,opt,name=reason_code,json=reasonCode,proto3" json:"reason_code,omitempty"`
@@ -2338,7 +2360,7 @@ const file_inferencecache_v1alpha1_inferencecache_proto_rawDesc = "" +
 	"\x06ACTIVE\x10\x01\x12\n" +
 	"\n" +
 	"\x06SILENT\x10\x02\x12\v\n" +
-	"\aLEAVING\x10\x03\"\xc8\x04\n" +
+	"\aLEAVING\x10\x03\"\xe7\x04\n" +
 	"\n" +
 	"CacheEvent\x12<\n" +
 	"\x04type\x18\x01 \x01(\x0e2(.inferencecache.v1alpha1.CacheEvent.TypeR\x04type\x12\x1d\n" +
@@ -2357,19 +2379,22 @@ const file_inferencecache_v1alpha1_inferencecache_proto_rawDesc = "" +
 	"hashScheme\x12#\n" +
 	"\rmissed_events\x18h \x01(\bR\fmissedEvents\x12'\n" +
 	"\x0flisting_started\x18i \x01(\bR\x0elistingStarted\x12)\n" +
-	"\x10listing_finished\x18j \x01(\bR\x0flistingFinished\"h\n" +
+	"\x10listing_finished\x18j \x01(\bR\x0flistingFinished\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18k \x01(\tR\tclusterId\"h\n" +
 	"\x04Type\x12\x14\n" +
 	"\x10TYPE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fPREFIX_ADDED\x10\x01\x12\x12\n" +
 	"\x0ePREFIX_EVICTED\x10\x02\x12\x13\n" +
 	"\x0fREPLICA_UPDATED\x10\x03\x12\x0f\n" +
-	"\vALL_CLEARED\x10\x04\"\x95\x02\n" +
+	"\vALL_CLEARED\x10\x04\"\xbf\x02\n" +
 	"\x13StreamEventsRequest\x12\x19\n" +
 	"\bmodel_id\x18\x01 \x01(\tR\amodelId\x12\x1b\n" +
 	"\ttenant_id\x18\x02 \x01(\tR\btenantId\x12>\n" +
 	"\x05types\x18\x03 \x03(\x0e2(.inferencecache.v1alpha1.CacheEvent.TypeR\x05types\x12&\n" +
 	"\x0fafter_log_index\x18e \x01(\x04R\rafterLogIndex\x12,\n" +
-	"\x12after_log_position\x18f \x01(\rR\x10afterLogPosition\x120\n" +
+	"\x12after_log_position\x18f \x01(\rR\x10afterLogPosition\x12(\n" +
+	"\x10after_cluster_id\x18h \x01(\tR\x0eafterClusterId\x120\n" +
 	"\x14send_initial_entries\x18g \x01(\bR\x12sendInitialEntries\"M\n" +
 	"\x14StreamMetricsRequest\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12\x1f\n" +

@@ -58,7 +58,7 @@ class RemovedPrefixes(_message.Message):
     def __init__(self, adapter_id: _Optional[str] = ..., prefix_hashes: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
-    __slots__ = ("result", "period")
+    __slots__ = ("result", "period", "entries")
     class Result(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         RESULT_UNSPECIFIED: _ClassVar[ReportResponse.Result]
@@ -71,12 +71,14 @@ class ReportResponse(_message.Message):
     NOT_REGISTERED: ReportResponse.Result
     RESULT_FIELD_NUMBER: _ClassVar[int]
     PERIOD_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
     result: ReportResponse.Result
     period: int
-    def __init__(self, result: _Optional[_Union[ReportResponse.Result, str]] = ..., period: _Optional[int] = ...) -> None: ...
+    entries: int
+    def __init__(self, result: _Optional[_Union[ReportResponse.Result, str]] = ..., period: _Optional[int] = ..., entries: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms", "cache_incomplete")
+    __slots__ = ("tenant_id", "model_id", "replica_id", "epoch", "stats", "report_delay_ms", "cache_incomplete", "needs_lookups", "stored_blocks", "unplaced_blocks")
     TENANT_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -84,6 +86,9 @@ class HeartbeatRequest(_message.Message):
     STATS_FIELD_NUMBER: _ClassVar[int]
     REPORT_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     CACHE_INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_LOOKUPS_FIELD_NUMBER: _ClassVar[int]
+    STORED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    UNPLACED_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     tenant_id: str
     model_id: str
     replica_id: str
@@ -91,7 +96,10 @@ class HeartbeatRequest(_message.Message):
     stats: _inferencecache_pb2.ReplicaStats
     report_delay_ms: int
     cache_incomplete: bool
-    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: bool = ...) -> None: ...
+    needs_lookups: bool
+    stored_blocks: int
+    unplaced_blocks: int
+    def __init__(self, tenant_id: _Optional[str] = ..., model_id: _Optional[str] = ..., replica_id: _Optional[str] = ..., epoch: _Optional[int] = ..., stats: _Optional[_Union[_inferencecache_pb2.ReplicaStats, _Mapping[str, object]]] = ..., report_delay_ms: _Optional[int] = ..., cache_incomplete: bool = ..., needs_lookups: bool = ..., stored_blocks: _Optional[int] = ..., unplaced_blocks: _Optional[int] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("needs_report", "period")
@@ -128,7 +136,9 @@ class FindAncestorsResponse(_message.Message):
     def __init__(self, ancestors: _Optional[_Iterable[_Union[Ancestors, _Mapping[str, object]]]] = ...) -> None: ...
 
 class Ancestors(_message.Message):
-    __slots__ = ("prefix_hashes",)
+    __slots__ = ("prefix_hashes", "ambiguous")
     PREFIX_HASHES_FIELD_NUMBER: _ClassVar[int]
+    AMBIGUOUS_FIELD_NUMBER: _ClassVar[int]
     prefix_hashes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, prefix_hashes: _Optional[_Iterable[int]] = ...) -> None: ...
+    ambiguous: bool
+    def __init__(self, prefix_hashes: _Optional[_Iterable[int]] = ..., ambiguous: bool = ...) -> None: ...

@@ -308,7 +308,7 @@ class RegisteredReplica(_message.Message):
     def __init__(self, replica_id: _Optional[str] = ..., address: _Optional[str] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., role: _Optional[_Union[RegisteredReplica.Role, str]] = ..., data_parallel_rank: _Optional[int] = ..., bootstrap_port: _Optional[int] = ..., block_tokens: _Optional[int] = ..., hash_scheme: _Optional[str] = ..., adapters: _Optional[_Iterable[str]] = ..., registered_us: _Optional[int] = ..., last_report_us: _Optional[int] = ..., state: _Optional[_Union[RegisteredReplica.State, str]] = ..., conflict: _Optional[str] = ...) -> None: ...
 
 class CacheEvent(_message.Message):
-    __slots__ = ("type", "replica_id", "model_id", "tenant_id", "prefix_hash", "timestamp_us", "adapter_id", "log_index", "log_position", "hash_scheme", "missed_events", "listing_started", "listing_finished")
+    __slots__ = ("type", "replica_id", "model_id", "tenant_id", "prefix_hash", "timestamp_us", "adapter_id", "log_index", "log_position", "hash_scheme", "missed_events", "listing_started", "listing_finished", "cluster_id")
     class Type(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         TYPE_UNSPECIFIED: _ClassVar[CacheEvent.Type]
@@ -334,6 +334,7 @@ class CacheEvent(_message.Message):
     MISSED_EVENTS_FIELD_NUMBER: _ClassVar[int]
     LISTING_STARTED_FIELD_NUMBER: _ClassVar[int]
     LISTING_FINISHED_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     type: CacheEvent.Type
     replica_id: str
     model_id: str
@@ -347,23 +348,26 @@ class CacheEvent(_message.Message):
     missed_events: bool
     listing_started: bool
     listing_finished: bool
-    def __init__(self, type: _Optional[_Union[CacheEvent.Type, str]] = ..., replica_id: _Optional[str] = ..., model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., prefix_hash: _Optional[bytes] = ..., timestamp_us: _Optional[int] = ..., adapter_id: _Optional[str] = ..., log_index: _Optional[int] = ..., log_position: _Optional[int] = ..., hash_scheme: _Optional[str] = ..., missed_events: bool = ..., listing_started: bool = ..., listing_finished: bool = ...) -> None: ...
+    cluster_id: str
+    def __init__(self, type: _Optional[_Union[CacheEvent.Type, str]] = ..., replica_id: _Optional[str] = ..., model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., prefix_hash: _Optional[bytes] = ..., timestamp_us: _Optional[int] = ..., adapter_id: _Optional[str] = ..., log_index: _Optional[int] = ..., log_position: _Optional[int] = ..., hash_scheme: _Optional[str] = ..., missed_events: bool = ..., listing_started: bool = ..., listing_finished: bool = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class StreamEventsRequest(_message.Message):
-    __slots__ = ("model_id", "tenant_id", "types", "after_log_index", "after_log_position", "send_initial_entries")
+    __slots__ = ("model_id", "tenant_id", "types", "after_log_index", "after_log_position", "after_cluster_id", "send_initial_entries")
     MODEL_ID_FIELD_NUMBER: _ClassVar[int]
     TENANT_ID_FIELD_NUMBER: _ClassVar[int]
     TYPES_FIELD_NUMBER: _ClassVar[int]
     AFTER_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     AFTER_LOG_POSITION_FIELD_NUMBER: _ClassVar[int]
+    AFTER_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SEND_INITIAL_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     model_id: str
     tenant_id: str
     types: _containers.RepeatedScalarFieldContainer[CacheEvent.Type]
     after_log_index: int
     after_log_position: int
+    after_cluster_id: str
     send_initial_entries: bool
-    def __init__(self, model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., types: _Optional[_Iterable[_Union[CacheEvent.Type, str]]] = ..., after_log_index: _Optional[int] = ..., after_log_position: _Optional[int] = ..., send_initial_entries: bool = ...) -> None: ...
+    def __init__(self, model_id: _Optional[str] = ..., tenant_id: _Optional[str] = ..., types: _Optional[_Iterable[_Union[CacheEvent.Type, str]]] = ..., after_log_index: _Optional[int] = ..., after_log_position: _Optional[int] = ..., after_cluster_id: _Optional[str] = ..., send_initial_entries: bool = ...) -> None: ...
 
 class StreamMetricsRequest(_message.Message):
     __slots__ = ("names", "interval_ms")

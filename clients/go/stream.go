@@ -61,9 +61,16 @@ func (c *Client) StreamCacheEvents(ctx context.Context, request *inferencecache.
 			return node.cache.StreamCacheEvents(ctx, request)
 		},
 		opened: func(header metadata.MD) {
-			values := header.Get("x-prefixd-applied-index")
 			// A stream that breaks before its listing is finished needs a new listing.
-			if request.SendInitialEntries || request.AfterLogIndex > 0 || len(values) == 0 {
+			if request.SendInitialEntries {
+				return
+			}
+			cluster := header.Get("x-prefixd-cluster")
+			if len(cluster) > 0 && (request.AfterLogIndex == 0 || request.AfterClusterId == "") {
+				request.AfterClusterId = cluster[0]
+			}
+			values := header.Get("x-prefixd-applied-index")
+			if request.AfterLogIndex > 0 || len(values) == 0 {
 				return
 			}
 			if index, err := strconv.ParseUint(values[0], 10, 64); err == nil {
@@ -72,6 +79,7 @@ func (c *Client) StreamCacheEvents(ctx context.Context, request *inferencecache.
 		},
 		received: func(event *inferencecache.CacheEvent) {
 			request.AfterLogIndex, request.AfterLogPosition = event.GetLogIndex(), event.GetLogPosition()
+			request.AfterClusterId = event.GetClusterId()
 		},
 	})
 }

@@ -154,3 +154,28 @@ func TestTheContextEndsAStream(t *testing.T) {
 		t.Errorf("error %v", err)
 	}
 }
+
+func TestAPositionNamesItsCluster(t *testing.T) {
+	clusters := make(chan string, 3)
+	node := startNode(t, nil)
+	node.events = func(request *inferencecache.StreamEventsRequest, stream eventServer) error {
+		clusters <- request.AfterClusterId
+		err := stream.SendHeader(metadata.Pairs("x-prefixd-applied-index", "3", "x-prefixd-cluster", "old"))
+		if err != nil || request.AfterLogIndex == 0 {
+			return err
+		}
+		return stream.Send(&inferencecache.CacheEvent{LogIndex: 4, ClusterId: "new"})
+	}
+	stream, err := newClient(t, Config{}, node).StreamCacheEvents(t.Context(), &inferencecache.StreamEventsRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 2 {
+		if _, err := stream.Recv(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got := []string{<-clusters, <-clusters, <-clusters}; !slices.Equal(got, []string{"", "old", "new"}) {
+		t.Errorf("clusters %q", got)
+	}
+}

@@ -26,7 +26,7 @@ def applied(index: int) -> Callable[[Any, grpc.ServicerContext], pb.LookupRouteR
     """Answers lookups with the header for the last log index."""
 
     def answer(_request: Any, context: grpc.ServicerContext) -> pb.LookupRouteResponse:
-        context.send_initial_metadata((("x-prefixd-applied-index", str(index)),))
+        context.send_initial_metadata((("x-prefixd-applied-index", str(index)), ("x-prefixd-cluster", "old")))
         return pb.LookupRouteResponse()
 
     return answer
@@ -44,6 +44,16 @@ async def test_a_stream_continues_after_the_last_event_on_another_node(connect: 
     requests = [request for node in nodes for request in node.requests if isinstance(request, pb.StreamEventsRequest)]
     assert {(request.after_log_index, request.after_log_position) for request in requests} == {(7, 2**32 - 1), (9, 3), (11, 3)}
     assert all((request.tenant_id, request.model_id, list(request.types)) == ("t", "m", [1]) for request in requests)
+    stream.close()
+
+
+async def test_a_position_names_its_cluster(connect: Connect, fake_node: Fake) -> None:
+    missed = pb.CacheEvent(missed_events=True, log_index=9, cluster_id="new")
+    fake = fake_node(answer=applied(7), events=lambda _request: iter([missed]), stops_after_events=True)
+    stream = connect(fake.address).stream_cache_events()
+    for _ in range(2):
+        assert (await following(stream)).position == prefixd.Position(9, 0, "new")
+    assert [request.after_cluster_id for request in fake.requests[1:]] == ["old", "new"]
     stream.close()
 
 

@@ -135,7 +135,7 @@ def event(message: pb.CacheEvent) -> results.CacheEvent | None:
         return None
     return results.CacheEvent(
         type=kind,
-        position=results.Position(message.log_index, message.log_position),
+        position=results.Position(message.log_index, message.log_position, message.cluster_id),
         tenant=message.tenant_id,
         model=message.model_id,
         replica_id=message.replica_id,
@@ -148,7 +148,7 @@ def event(message: pb.CacheEvent) -> results.CacheEvent | None:
 def applied_position(headers: Mapping[str, str]) -> results.Position | None:
     """Returns the position after everything that an answer contains, or None if the node doesn't tell."""
     index = int(headers.get("x-prefixd-applied-index", "0"))
-    return results.Position(index, _AFTER_ALL) if index else None
+    return results.Position(index, _AFTER_ALL, headers.get("x-prefixd-cluster", "")) if index else None
 
 
 def metric(message: pb.Metric, node: str) -> results.Metric:

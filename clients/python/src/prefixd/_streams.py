@@ -111,10 +111,11 @@ class EventSubscription(Subscription[CacheEvent]):
         if self._after is not None:
             self._request.after_log_index = self._after.log_index
             self._request.after_log_position = self._after.log_position
+            self._request.after_cluster_id = self._after.cluster_id
         return self._cluster.open_stream(_messages.STREAM_CACHE_EVENTS, self._request)
 
     def _convert(self, message: pb.CacheEvent, node: str) -> CacheEvent | None:
-        self._after = Position(message.log_index, message.log_position)
+        self._after = Position(message.log_index, message.log_position, message.cluster_id)
         return _messages.event(message)
 
 

@@ -202,6 +202,8 @@ class Position:
 
     log_index: int
     log_position: int
+    cluster_id: str = ""
+    """Cluster whose log has the event. The order of positions is meaningful only within one cluster."""
 
 
 @dataclass(frozen=True, slots=True)

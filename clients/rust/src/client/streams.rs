@@ -39,11 +39,18 @@ impl StreamRequest for pb::StreamEventsRequest {
         let applied = headers.get("x-prefixd-applied-index").and_then(|value| value.to_str().ok()?.parse().ok());
         if let (0, Some(applied)) = (self.after_log_index, applied) {
             (self.after_log_index, self.after_log_position) = (applied, u32::MAX);
+            self.after_cluster_id.clear();
+        }
+        if self.after_cluster_id.is_empty()
+            && let Some(cluster) = headers.get("x-prefixd-cluster")
+        {
+            self.after_cluster_id = cluster.to_str().unwrap_or_default().to_owned();
         }
     }
 
     fn received(&mut self, event: &pb::CacheEvent) {
         (self.after_log_index, self.after_log_position) = (event.log_index, event.log_position);
+        self.after_cluster_id.clone_from(&event.cluster_id);
     }
 }
 
@@ -173,6 +180,20 @@ impl<R: StreamRequest> ClientStream<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_position_names_its_cluster() {
+        let mut request = pb::StreamEventsRequest::default();
+        let mut headers = MetadataMap::new();
+        headers.insert("x-prefixd-applied-index", 3_u64.into());
+        for cluster in [1_u64, 2] {
+            headers.insert("x-prefixd-cluster", cluster.into());
+            request.opened(&headers);
+            assert_eq!(request.after_cluster_id, "1");
+        }
+        request.received(&pb::CacheEvent { cluster_id: "2".into(), log_index: 7, ..Default::default() });
+        assert_eq!(request.after_cluster_id, "2");
+    }
 
     #[test]
     fn has_a_position_only_after_a_finished_listing() {

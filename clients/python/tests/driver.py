@@ -47,6 +47,24 @@ class Driver:
         self._result(reporter.flush(FLUSH_TIMEOUT_S))
         return {"ok": True}
 
+    def extend(self, replica: str, tokens: list[int], has_parent: bool) -> dict[str, Any]:
+        """Reports only the last block of a prompt."""
+        reporter = self._reporter(replica)
+        *earlier, last = prefixd.block_hashes(tokens, self.block_tokens)
+        reporter.add([last], start_tokens=len(earlier) * self.block_tokens, parent=earlier[-1] if has_parent else b"")
+        self._result(reporter.flush(FLUSH_TIMEOUT_S))
+        return {"ok": True}
+
+    def clear(self, replica: str) -> dict[str, Any]:
+        reporter = self._reporter(replica)
+        reporter.clear()
+        self._result(reporter.flush(FLUSH_TIMEOUT_S))
+        return {"ok": True}
+
+    def close(self, replica: str) -> dict[str, Any]:
+        self._result(self.reporters.pop(replica).close())
+        return {"ok": True}
+
     def publish(self, replica: str) -> dict[str, Any]:
         self._result(self.client.publish_event(prefixd.EventType.ALL_CLEARED, replica, self.model))
         return {"ok": True}
@@ -60,9 +78,9 @@ class Driver:
         state = self._result(self.client.get_cache_state(self.model))
         return {"replicas": sorted(state.registered.keys() | state.stats.keys())}
 
-    def start_events(self) -> dict[str, Any]:
+    def start_events(self, listing: bool = False) -> dict[str, Any]:
         if self.events is None:
-            stream = self.client.stream_cache_events(self.model)
+            stream = self.client.stream_cache_events(self.model, initial_entries=listing)
             self.events = self._result(stream.__aenter__() if self.is_async else stream.__enter__())
         return {"ok": True}
 
@@ -89,6 +107,9 @@ def answers(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
         "hashes": driver.hashes,
         "report": driver.report,
         "evict": driver.evict,
+        "extend": driver.extend,
+        "clear": driver.clear,
+        "close": driver.close,
         "publish": driver.publish,
         "lookup": driver.lookup,
         "state": driver.state,

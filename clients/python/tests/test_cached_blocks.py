@@ -48,7 +48,7 @@ def test_changes_are_committed_when_all_of_them_were_accepted() -> None:
         assert blocks.wait_s(0) == 0
         report = blocks.report(0)
         assert report.ByteSize() <= 256 << 10, "the limit of the node"
-        blocks.accepted()
+        blocks.accepted(engine_pb.ReportResponse(), 0)
         reports += 1
     assert 2 < reports < 20
     assert blocks.wait_s(0) == HEARTBEAT_S
@@ -58,7 +58,7 @@ def test_all_blocks_are_reported_to_a_cluster_that_forgot_the_engine() -> None:
     blocks = registered()
     blocks.add("", [b"a", b"b"], 16, T1)
     blocks.report(0)
-    blocks.accepted()
+    blocks.accepted(engine_pb.ReportResponse(), 0)
     blocks.add("", [b"c"], 16, T1)
     blocks.report(0)
     blocks.unregistered()
@@ -66,7 +66,7 @@ def test_all_blocks_are_reported_to_a_cluster_that_forgot_the_engine() -> None:
     report = blocks.report(0)
     assert (report.epoch, report.sequence) == (9, 1)
     assert [block_hash for block_hash, _ in added(report)] == [b"a", b"b", b"c"]
-    blocks.accepted()
+    blocks.accepted(engine_pb.ReportResponse(), 0)
     assert blocks.committed == blocks.changes
 
 
@@ -88,3 +88,34 @@ def test_statistics_are_sent_at_once() -> None:
     assert blocks.wait_s(0) == 0
     stats = blocks.report(0).update.stats
     assert (stats.pressure, stats.waiting_requests, stats.HasField("running_requests")) == (0.5, 0, False)
+
+
+def test_a_prompt_is_repeated_after_a_loss() -> None:
+    for parent in (b"a", b""):
+        blocks = registered()
+        blocks.add("", [b"a"], 16, T1)
+        blocks.add("", [b"b"], 32, T1, parent)
+        for second, expected in enumerate([2, 0, 2, 0, 0]):
+            assert len(added(blocks.report(second))) == expected
+            blocks.accepted(engine_pb.ReportResponse(entries=1), second)
+
+
+def test_ancestors_are_reported_once_in_each_period() -> None:
+    blocks = registered()
+    blocks.add("", [b"a"], 16, T1)
+    blocks.report(0)
+    blocks.add("", [b"b"], 32, T1, b"a")
+    blocks.accepted(engine_pb.ReportResponse(period=2), 0)
+    report = blocks.report(0)
+    assert (report.period, sorted(added(report))) == (2, [(b"a", 16), (b"b", 32)])
+    blocks.add("", [b"c"], 48, T1, b"b")
+    assert added(blocks.report(0)) == [(b"c", 48)]
+
+
+def test_the_queue_is_bounded_while_the_cluster_is_away() -> None:
+    blocks = registered()
+    many = [number.to_bytes(8, "big") for number in range(110_000)]
+    blocks.add("", many, 16, T1)
+    blocks.remove("", many[1:])
+    report = blocks.report(0)
+    assert (report.cleared, added(report), len(report.removed)) == (True, [(many[0], 16)], 0)

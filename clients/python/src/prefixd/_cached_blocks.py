@@ -1,8 +1,9 @@
 """What an engine has cached, and what of it the cluster doesn't know yet. It does no IO and gets the time as an argument."""
 
+import math
 import random
-from collections import OrderedDict
-from collections.abc import Iterable
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from prefixd import _messages
@@ -16,6 +17,15 @@ HEARTBEAT_S = 1.0
 _CHANGES_MAX_BYTES = 128 << 10
 _HASH_MAX_BYTES = 128
 
+_RECENT_PROMPTS = 256
+"""Number of the latest prompts that are reported again after the index has dropped entries."""
+
+_QUIET_S = 2.0
+"""Time without a further loss before that repeat. While an index keeps evicting, it would only displace entries."""
+
+_MAX_EXCESS_CHANGES = 100_000
+"""If the queue exceeds the cache by this many blocks, the whole cache is reported instead."""
+
 Key = tuple[str, bytes]
 """Adapter and hash."""
 
@@ -24,14 +34,13 @@ Key = tuple[str, bytes]
 class _Block:
     token_count: int
     tier: CacheTier
+    parent: Key
+    round: int
+    """Round in which the block was last queued."""
 
 
 class CachedBlocks:
-    """Blocks of one engine.
-
-    Changes that come while a report is in flight are merged into the next one, which has the net change of each block. So the queue
-    never has more entries than the engine has blocks, however long the cluster is away.
-    """
+    """Blocks of one engine. A report has only the latest change of each block."""
 
     def __init__(self, tenant: str, model: str, replica: pb.RegisteredReplica) -> None:
         self._tenant, self._model, self._replica = tenant, model, replica
@@ -47,15 +56,43 @@ class CachedBlocks:
         self._pending_changes = 0
         self._epoch = self._sequence = 0
         self._next_heartbeat = 0.0
+        self._period = 0
+        # A round begins with each period and each loss. A new block is reported with its ancestors of earlier rounds.
+        self._round = 0
+        # Last blocks of the latest prompts.
+        self._recent_ends: deque[Key] = deque(maxlen=_RECENT_PROMPTS)
+        self._has_unknown_parents = False
+        # Entries of the replica after the report in flight, if that report has emptied the queue.
+        self._expected_entries: int | None = None
+        self._missing_entries = 0
+        self._repeat_at = math.inf
 
-    def add(self, adapter: str, hashes: Iterable[bytes], first_token_count: int, tier: CacheTier) -> None:
-        """Adds blocks that follow each other. `first_token_count` is that of the prompt up to the end of the first one."""
+    def add(
+        self,
+        adapter: str,
+        hashes: Sequence[bytes],
+        first_token_count: int,
+        tier: CacheTier,
+        parent: bytes = b"",
+    ) -> None:
+        """Adds consecutive blocks. `first_token_count` is that of the prompt up to the end of the first one."""
+        if not hashes:
+            return
+        if first_token_count > self._replica.block_tokens and not parent:
+            self._has_unknown_parents = True
+        previous = (adapter, parent)
+        if self._recent_ends and self._recent_ends[-1] == previous:
+            self._recent_ends.pop()
+        self._queue_chain(previous)
         for position, block_hash in enumerate(hashes):
             if not 1 <= len(block_hash) <= _HASH_MAX_BYTES:
                 raise ValueError(f"a hash has {len(block_hash)} bytes, but it must have 1 to {_HASH_MAX_BYTES}")
             key = (adapter, block_hash)
-            self._held[key] = _Block(first_token_count + position * self._replica.block_tokens, tier)
+            token_count = first_token_count + position * self._replica.block_tokens
+            self._held[key] = _Block(token_count, tier, previous, self._round)
             self._change(key)
+            previous = key
+        self._recent_ends.append(previous)
 
     def remove(self, adapter: str, hashes: Iterable[bytes]) -> None:
         """Removes blocks."""
@@ -63,6 +100,9 @@ class CachedBlocks:
             key = (adapter, block_hash)
             if self._held.pop(key, None) is not None:
                 self._change(key)
+        if len(self._changed) > len(self._held) + _MAX_EXCESS_CHANGES:
+            self._is_cleared = True
+            self._restart_queue()
 
     def clear(self) -> None:
         """Removes all blocks."""
@@ -79,6 +119,22 @@ class CachedBlocks:
     def _change(self, key: Key) -> None:
         self.changes += 1
         self._changed.setdefault(key, self.changes)
+
+    def _restart_queue(self) -> None:
+        """Replaces the queue with all blocks, for an index that has none of them."""
+        self._changed = OrderedDict.fromkeys(self._held, self.committed + 1)
+
+    def _queue_chain(self, key: Key) -> None:
+        """Queues a block and its ancestors, unless they were queued in this round."""
+        while (block := self._held.get(key)) is not None and block.round != self._round:
+            block.round = self._round
+            self._change(key)
+            key = block.parent
+
+    def _start_round(self, ends: Iterable[Key]) -> None:
+        self._round += 1
+        for end in ends:
+            self._queue_chain(end)
 
     @property
     def is_registered(self) -> bool:
@@ -103,7 +159,10 @@ class CachedBlocks:
     def registered(self, response: engine_pb.RegisterResponse) -> None:
         """Handles the answer to a registration. All blocks have to be reported."""
         self._epoch, self._sequence = response.epoch, 0
-        self._changed = OrderedDict.fromkeys(self._held, self.committed + 1)
+        self._period = response.period
+        self._missing_entries = 0
+        self._repeat_at = math.inf
+        self._restart_queue()
         self._next_heartbeat = 0.0
 
     def unregistered(self) -> None:
@@ -112,6 +171,10 @@ class CachedBlocks:
 
     def report(self, now: float, *, leaving: bool = False) -> engine_pb.ReportRequest:
         """Returns the next report. It must be repeated unchanged until it is answered."""
+        if now >= self._repeat_at:
+            self._repeat_at = math.inf
+            # Reporting all blocks would make a full index evict the prompts in use, so that is only the last resort.
+            self._start_round(self._held if self._has_unknown_parents else self._recent_ends)
         update = pb.CacheStateUpdate(
             replica_id=self._replica.replica_id, model_id=self._model, tenant_id=self._tenant, hash_scheme=self._replica.hash_scheme
         )
@@ -125,6 +188,7 @@ class CachedBlocks:
                 removed.setdefault(key[0], []).append(key[1])
             size += _size(key)
         self._pending_changes = next(iter(self._changed.values())) - 1 if self._changed else self.changes
+        self._expected_entries = None if self._changed else len(self._held)
         if now >= self._next_heartbeat:
             if self._stats is not None:
                 update.stats.CopyFrom(_messages.stats_message(self._stats))
@@ -138,11 +202,21 @@ class CachedBlocks:
             removed=[engine_pb.RemovedPrefixes(adapter_id=adapter, prefix_hashes=hashes) for adapter, hashes in removed.items()],
             update=update,
             leaving=leaving,
+            # A period promises that blocks are reported with their ancestors.
+            period=0 if self._has_unknown_parents else self._period,
         )
 
-    def accepted(self) -> None:
+    def accepted(self, response: engine_pb.ReportResponse, now: float) -> None:
         """Handles the answer that the last report was applied."""
-        self.committed = self._pending_changes
+        self.committed = max(self.committed, self._pending_changes)
+        if self._expected_entries is not None and response.HasField("entries"):
+            missing = max(self._expected_entries - response.entries, 0)
+            if missing > self._missing_entries:
+                self._repeat_at = now + _QUIET_S
+            self._missing_entries = missing
+        if response.period > self._period:
+            self._period = response.period
+            self._start_round(list(self._changed))
 
     def _add_entry(self, update: pb.CacheStateUpdate, key: Key) -> None:
         block = self._held[key]

@@ -55,17 +55,27 @@ class _Reporter:
         self.add(hashes, adapter=adapter, tier=tier)
         return hashes
 
-    def add(self, hashes: Sequence[bytes], *, start_tokens: int = 0, adapter: str = "", tier: CacheTier = CacheTier.T1) -> None:
+    def add(
+        self,
+        hashes: Sequence[bytes],
+        *,
+        start_tokens: int = 0,
+        parent: bytes = b"",
+        adapter: str = "",
+        tier: CacheTier = CacheTier.T1,
+    ) -> None:
         """Says that the engine has cached blocks that follow each other. Doesn't wait.
 
         Args:
             hashes: Hash of each block, which covers the block and all before it.
             start_tokens: Number of tokens of the prompt before the first block.
+            parent: Hash of the block that ends at `start_tokens`. Without it, the reporter must resend the whole cache
+                when the index drops entries.
             adapter: Adapter (LoRA) of the blocks; empty for the base model.
             tier: Storage that has the blocks. To report a move, add them again.
         """
         with self._condition:
-            self._blocks.add(adapter, hashes, start_tokens + self._replica.block_tokens, tier)
+            self._blocks.add(adapter, hashes, start_tokens + self._replica.block_tokens, tier, parent)
             self._condition.notify_all()
 
     def remove(self, hashes: Sequence[bytes], *, adapter: str = "") -> None:
@@ -142,7 +152,7 @@ class _Reporter:
                 )
                 _LOG.error("stopped reporting: %s", self._error)
             elif response.result == engine_pb.ReportResponse.ACCEPTED:
-                self._blocks.accepted()
+                self._blocks.accepted(response, time.monotonic())
             else:
                 self._blocks.unregistered()
             self._condition.notify_all()

@@ -279,35 +279,30 @@ func TestAReportIsRepeatedOnTheNextNode(t *testing.T) {
 func TestARepeatedReportKeepsItsNumber(t *testing.T) {
 	a, b := startNode(t, fails(codes.Unavailable)), startNode(t, nil)
 	client := newClient(t, Config{}, b, a)
-	reporter, err := client.RegisterEngine(t.Context(), &engine.RegisterRequest{Replica: &inferencecache.RegisteredReplica{ReplicaId: "r"}})
-	if err != nil {
+	reporter := client.ReportEngine("t", "m", &inferencecache.RegisteredReplica{ReplicaId: "r"})
+	if err := reporter.Flush(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	for range 2 {
-		if err := reporter.Report(t.Context(), Changes{}); err != nil {
-			t.Fatal(err)
-		}
-	}
+	reporter.Close()
 	if len(a.reports) != 1 || a.reports[0].Sequence != 1 {
 		t.Errorf("the first node got %v", a.reports)
 	}
-	if len(b.reports) != 2 || b.reports[0].Sequence != 1 || b.reports[1].Sequence != 2 || b.reports[1].Epoch != 7 {
+	last := b.reports[len(b.reports)-1]
+	if b.reports[0].Sequence != 1 || last.Sequence < 2 || last.Epoch != 7 || !last.Leaving {
 		t.Errorf("the second node got %v", b.reports)
 	}
 }
 
-func TestReportsWithoutAValidRegistration(t *testing.T) {
-	for result, replaced := range map[engine.ReportResponse_Result]bool{engine.ReportResponse_REPLACED: true, engine.ReportResponse_NOT_REGISTERED: false} {
-		node := startNode(t, nil)
-		node.result = result
-		reporter, err := newClient(t, Config{}, node).RegisterEngine(t.Context(), &engine.RegisterRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		var registration *RegistrationError
-		if err := reporter.Report(t.Context(), Changes{}); !errors.As(err, &registration) || registration.Replaced != replaced {
-			t.Errorf("%v: error %v", result, err)
-		}
+func TestAReplacedReporterStops(t *testing.T) {
+	node := startNode(t, nil)
+	node.result = engine.ReportResponse_REPLACED
+	reporter := newClient(t, Config{}, node).ReportEngine("t", "m", &inferencecache.RegisteredReplica{})
+	if err := reporter.Flush(t.Context()); !errors.Is(err, ErrReplaced) {
+		t.Errorf("error %v", err)
+	}
+	reporter.Close()
+	if calls := node.callCount(); calls != 1 {
+		t.Errorf("%d reports", calls)
 	}
 }
 

@@ -2,7 +2,7 @@
 //
 // A [Client] calls one node and, if that fails, the next one, until the timeout of the call. Requests and responses are those of the gRPC
 // API, in the package inferencecache. Gateways use [Client.LookupRoute] and an [EngineChooser]. Producers, which report
-// what an engine has cached, register it with [Client.RegisterEngine].
+// what an engine has cached, use [Client.ReportEngine].
 package prefixd
 
 //go:generate ./generate.sh

@@ -1,6 +1,7 @@
 package prefixd
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -91,19 +92,15 @@ func (e *NotAcceptedError) Error() string {
 	return "prefixd: the write was not accepted: " + e.ReasonCode
 }
 
-// RegistrationError is returned if the registration of an engine isn't valid any more, so that nothing was applied.
-type RegistrationError struct {
-	// Replaced is true if another producer has registered the same replica. Otherwise the registration has expired: register the engine
-	// again, and report all that it has cached.
-	Replaced bool
-}
-
-func (e *RegistrationError) Error() string {
-	if e.Replaced {
-		return "prefixd: another producer has registered this replica"
-	}
-	return "prefixd: the registration of this replica has expired"
-}
+// Errors of a [Reporter].
+var (
+	// ErrReplaced means that the reporter has stopped, because another producer has registered the same replica.
+	ErrReplaced = errors.New("prefixd: another process has registered this replica: give each engine its own id")
+	// ErrClosed means that the reporter was closed.
+	ErrClosed = errors.New("prefixd: the reporter is closed")
+	// ErrInvalidHash means that a hash is empty or too long.
+	ErrInvalidHash = errors.New("prefixd: a hash must have 1 to 128 bytes")
+)
 
 func describe(server string, err error) string {
 	answer := status.Convert(err)

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	prefixd "prefixd.invalid/client"
-	"prefixd.invalid/client/engine"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -24,17 +23,11 @@ func Example() {
 
 	// A producer reports that an engine has four blocks of 16 tokens in its cache.
 	prompt := make([]uint32, 64)
-	reporter, err := client.RegisterEngine(ctx, &engine.RegisterRequest{
-		TenantId: "default",
-		ModelId:  "llama",
-		Replica:  &inferencecache.RegisteredReplica{ReplicaId: "engine-1", HashScheme: "vllm", BlockTokens: 16},
-		NewCache: true,
-	})
-	if err != nil {
-		log.Fatal(err)
-	}
-	cached := []*inferencecache.PrefixEntry{prefixd.Prefix(prompt, 16)}
-	if err := reporter.Report(ctx, prefixd.Changes{Cached: cached}); err != nil {
+	replica := &inferencecache.RegisteredReplica{ReplicaId: "engine-1", HashScheme: "vllm", BlockTokens: 16}
+	reporter := client.ReportEngine("default", "llama", replica)
+	defer reporter.Close()
+	reporter.AddTokens(prompt, prefixd.PromptOptions{})
+	if err := reporter.Flush(ctx); err != nil {
 		log.Fatal(err)
 	}
 
@@ -72,31 +65,23 @@ func ExampleEngineChooser() {
 	// Output: send the request to engine-1
 }
 
-func ExampleReporter_Report() {
+func ExampleReporter() {
 	ctx := context.Background()
 	client, err := prefixd.New(prefixd.Config{Servers: strings.Split(os.Getenv("PREFIXD_SERVERS"), ",")})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer client.Close()
-	reporter, err := client.RegisterEngine(ctx, &engine.RegisterRequest{
-		TenantId: "default",
-		ModelId:  "qwen",
-		Replica:  &inferencecache.RegisteredReplica{ReplicaId: "engine-1", HashScheme: "vllm", BlockTokens: 16},
-		NewCache: true,
-	})
-	if err != nil {
-		log.Fatal(err)
-	}
+	replica := &inferencecache.RegisteredReplica{ReplicaId: "engine-1", HashScheme: "vllm", BlockTokens: 16}
+	reporter := client.ReportEngine("default", "qwen", replica)
+	defer reporter.Close()
 	prompt := make([]uint32, 64)
 
 	// The engine has cached a prompt of four blocks, and evicts the last one.
-	cached := prefixd.Prefix(prompt, 16)
-	if err := reporter.Report(ctx, prefixd.Changes{Cached: []*inferencecache.PrefixEntry{cached}}); err != nil {
-		log.Fatal(err)
-	}
-	evicted := &engine.RemovedPrefixes{PrefixHashes: cached.BlockHashes[3:]}
-	if err := reporter.Report(ctx, prefixd.Changes{Evicted: []*engine.RemovedPrefixes{evicted}}); err != nil {
+	hashes := reporter.AddTokens(prompt, prefixd.PromptOptions{})
+	reporter.Remove(hashes[3:], "")
+	// Optional: wait until the cluster has committed the changes.
+	if err := reporter.Flush(ctx); err != nil {
 		log.Fatal(err)
 	}
 

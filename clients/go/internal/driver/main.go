@@ -6,13 +6,13 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log"
 	"os"
 	"slices"
 
 	prefixd "prefixd.invalid/client"
-	"prefixd.invalid/client/engine"
 	"prefixd.invalid/client/inferencecache"
 )
 
@@ -25,10 +25,12 @@ type settings struct {
 }
 
 type operation struct {
-	Op      string   `json:"op"`
-	Tokens  []uint32 `json:"tokens"`
-	Replica string   `json:"replica"`
-	Count   int      `json:"count"`
+	Op        string   `json:"op"`
+	Tokens    []uint32 `json:"tokens"`
+	Replica   string   `json:"replica"`
+	Count     int      `json:"count"`
+	Listing   bool     `json:"listing"`
+	HasParent bool     `json:"has_parent"`
 }
 
 type answer map[string]any
@@ -76,11 +78,20 @@ func (d *driver) run(ctx context.Context, operation operation) (answer, error) {
 		}
 		return answer{"hashes": hashes}, nil
 	case "report":
-		cached := prefixd.Prefix(operation.Tokens, d.BlockTokens)
-		return d.report(ctx, operation.Replica, prefixd.Changes{Cached: []*inferencecache.PrefixEntry{cached}})
+		d.reporter(operation.Replica).AddTokens(operation.Tokens, prefixd.PromptOptions{})
+		return d.flush(ctx, operation.Replica)
+	case "extend":
+		return d.extend(ctx, operation)
 	case "evict":
-		evicted := &engine.RemovedPrefixes{PrefixHashes: prefixd.BlockHashes(operation.Tokens, d.BlockTokens)}
-		return d.report(ctx, operation.Replica, prefixd.Changes{Evicted: []*engine.RemovedPrefixes{evicted}})
+		d.reporter(operation.Replica).Remove(prefixd.BlockHashes(operation.Tokens, d.BlockTokens), "")
+		return d.flush(ctx, operation.Replica)
+	case "clear":
+		d.reporter(operation.Replica).Clear()
+		return d.flush(ctx, operation.Replica)
+	case "close":
+		d.reporter(operation.Replica).Close()
+		delete(d.reporters, operation.Replica)
+		return answer{"ok": true}, nil
 	case "publish":
 		_, err := d.client.PublishEvent(ctx, &inferencecache.CacheEvent{
 			Type:      inferencecache.CacheEvent_ALL_CLEARED,
@@ -94,30 +105,40 @@ func (d *driver) run(ctx context.Context, operation operation) (answer, error) {
 	case "state":
 		return d.state(ctx)
 	case "start_events":
-		return answer{"ok": true}, d.startEvents(ctx)
+		return answer{"ok": true}, d.startEvents(ctx, operation.Listing)
 	case "events":
 		return d.receiveEvents(ctx, operation.Count)
 	}
 	return nil, fmt.Errorf("unknown operation %q", operation.Op)
 }
 
-func (d *driver) report(ctx context.Context, replica string, changes prefixd.Changes) (answer, error) {
+func (d *driver) reporter(replica string) *prefixd.Reporter {
 	if d.reporters[replica] == nil {
-		reporter, err := d.client.RegisterEngine(ctx, &engine.RegisterRequest{
-			TenantId: d.Tenant,
-			ModelId:  d.Model,
-			Replica: &inferencecache.RegisteredReplica{
-				ReplicaId:   replica,
-				HashScheme:  d.HashScheme,
-				BlockTokens: uint32(d.BlockTokens),
-			},
+		d.reporters[replica] = d.client.ReportEngine(d.Tenant, d.Model, &inferencecache.RegisteredReplica{
+			ReplicaId:   replica,
+			HashScheme:  d.HashScheme,
+			BlockTokens: uint32(d.BlockTokens),
 		})
-		if err != nil {
-			return nil, err
-		}
-		d.reporters[replica] = reporter
 	}
-	return answer{"ok": true}, d.reporters[replica].Report(ctx, changes)
+	return d.reporters[replica]
+}
+
+func (d *driver) flush(ctx context.Context, replica string) (answer, error) {
+	return answer{"ok": true}, d.reporter(replica).Flush(ctx)
+}
+
+// extend reports only the last block of a prompt.
+func (d *driver) extend(ctx context.Context, operation operation) (answer, error) {
+	hashes := prefixd.BlockHashes(operation.Tokens, d.BlockTokens)
+	last := len(hashes) - 1
+	options := prefixd.BlockOptions{StartTokens: last * d.BlockTokens}
+	if operation.HasParent {
+		options.Parent = hashes[last-1]
+	}
+	if err := d.reporter(operation.Replica).Add(hashes[last:], options); err != nil {
+		return nil, err
+	}
+	return d.flush(ctx, operation.Replica)
 }
 
 func (d *driver) lookup(ctx context.Context, tokens []uint32) (answer, error) {
@@ -147,24 +168,42 @@ func (d *driver) state(ctx context.Context) (answer, error) {
 	return answer{"replicas": slices.Compact(replicas)}, err
 }
 
-func (d *driver) startEvents(ctx context.Context) (err error) {
+func (d *driver) startEvents(ctx context.Context, listing bool) (err error) {
 	if d.events == nil {
-		d.events, err = d.client.StreamCacheEvents(ctx, &inferencecache.StreamEventsRequest{TenantId: d.Tenant, ModelId: d.Model})
+		d.events, err = d.client.StreamCacheEvents(ctx, &inferencecache.StreamEventsRequest{
+			TenantId: d.Tenant, ModelId: d.Model, SendInitialEntries: listing,
+		})
 	}
 	return err
 }
 
 func (d *driver) receiveEvents(ctx context.Context, count int) (answer, error) {
-	if err := d.startEvents(ctx); err != nil {
+	if err := d.startEvents(ctx, false); err != nil {
 		return nil, err
 	}
 	events := [][3]string{}
 	for len(events) < count {
 		event, err := d.events.Recv()
+		var unavailable *prefixd.UnavailableError
+		if errors.As(err, &unavailable) {
+			continue
+		}
 		if err != nil {
 			return nil, err
 		}
-		events = append(events, [3]string{event.Type.String(), event.ReplicaId, hex.EncodeToString(event.PrefixHash)})
+		events = append(events, [3]string{eventKind(event), event.ReplicaId, hex.EncodeToString(event.PrefixHash)})
 	}
 	return answer{"events": events}, nil
+}
+
+func eventKind(event *inferencecache.CacheEvent) string {
+	switch {
+	case event.ListingStarted:
+		return "LISTING_STARTED"
+	case event.ListingFinished:
+		return "LISTING_FINISHED"
+	case event.MissedEvents:
+		return "MISSED_EVENTS"
+	}
+	return event.Type.String()
 }

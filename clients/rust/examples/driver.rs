@@ -1,13 +1,16 @@
 //! Runs the calls that `tests/clients` writes to the standard input, one JSON object in each line, and writes the answers.
 
-use prefixd_client::{Client, ClientConfig, ClientStream, HashChain};
-use prefixd_proto::engine::{RegisterRequest, RemovedPrefixes, ReportRequest};
+use prefixd_client::{BlockOptions, Client, ClientConfig, ClientStream, EngineReporter, HashChain, PromptOptions};
 use prefixd_proto::inferencecache as pb;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::num::NonZeroUsize;
+use std::time::Duration;
+
+/// Nodes that were frozen need a while until they accept reports.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Deserialize)]
 struct Settings {
@@ -24,18 +27,20 @@ enum Operation {
     Hashes { tokens: Vec<u32> },
     Report { replica: String, tokens: Vec<u32> },
     Evict { replica: String, tokens: Vec<u32> },
+    Extend { replica: String, tokens: Vec<u32>, has_parent: bool },
+    Clear { replica: String },
+    Close { replica: String },
     Publish { replica: String },
     Lookup { tokens: Vec<u32> },
     State,
-    StartEvents,
+    StartEvents { listing: Option<bool> },
     Events { count: usize },
 }
 
 struct Driver {
     settings: Settings,
     client: Client,
-    /// Epoch and last sequence number of each registered replica.
-    registered: BTreeMap<String, (u64, u64)>,
+    reporters: BTreeMap<String, EngineReporter>,
     events: Option<ClientStream<pb::StreamEventsRequest>>,
 }
 
@@ -44,7 +49,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut lines = std::io::stdin().lines();
     let settings: Settings = serde_json::from_str(&lines.next().ok_or("no settings")??)?;
     let client = Client::new(ClientConfig::new(&settings.servers))?;
-    let mut driver = Driver { settings, client, registered: BTreeMap::new(), events: None };
+    let mut driver = Driver { settings, client, reporters: BTreeMap::new(), events: None };
     let mut answer = json!({"ok": true});
     loop {
         println!("{answer}");
@@ -65,14 +70,22 @@ impl Driver {
                 Ok(json!({"hashes": hashes.iter().map(|hash| hex(hash)).collect::<Vec<_>>()}))
             }
             Operation::Report { replica, tokens } => {
-                let prefixes = vec![self.chain(&tokens).into_entry()];
-                let update = pb::CacheStateUpdate { prefixes, ..Default::default() };
-                self.report(replica, ReportRequest { update: Some(update), ..Default::default() }).await
+                self.reporter(&replica).add_tokens(&tokens, PromptOptions::default());
+                self.flush(&replica).await
             }
+            Operation::Extend { replica, tokens, has_parent } => self.extend(&replica, &tokens, has_parent).await,
             Operation::Evict { replica, tokens } => {
-                let prefix_hashes = self.chain(&tokens).into_entry().block_hashes;
-                let removed = vec![RemovedPrefixes { prefix_hashes, ..Default::default() }];
-                self.report(replica, ReportRequest { removed, ..Default::default() }).await
+                let hashes = self.chain(&tokens).into_entry().block_hashes;
+                self.reporter(&replica).remove(&hashes, "");
+                self.flush(&replica).await
+            }
+            Operation::Clear { replica } => {
+                self.reporter(&replica).clear();
+                self.flush(&replica).await
+            }
+            Operation::Close { replica } => {
+                self.reporters.remove(&replica).ok_or("there is no reporter")?.close().await;
+                Ok(json!({"ok": true}))
             }
             Operation::Publish { replica } => {
                 let event = pb::CacheEvent {
@@ -87,16 +100,19 @@ impl Driver {
             }
             Operation::Lookup { tokens } => self.lookup(tokens).await,
             Operation::State => self.state().await,
-            Operation::StartEvents => {
-                self.events().await?;
+            Operation::StartEvents { listing } => {
+                self.events(listing.unwrap_or(false)).await?;
                 Ok(json!({"ok": true}))
             }
             Operation::Events { count } => {
-                let stream = self.events().await?;
+                let stream = self.events(false).await?;
                 let mut events = Vec::new();
                 while events.len() < count {
-                    let event = stream.next().await?;
-                    events.push(json!([event.r#type().as_str_name(), event.replica_id, hex(&event.prefix_hash)]));
+                    match stream.next().await {
+                        Ok(event) => events.push(json!([kind(&event), event.replica_id, hex(&event.prefix_hash)])),
+                        Err(error) if error.is_transient() => {}
+                        Err(error) => return Err(error.into()),
+                    }
                 }
                 Ok(json!({"events": events}))
             }
@@ -107,41 +123,30 @@ impl Driver {
         HashChain::from_tokens(tokens, self.settings.block_tokens)
     }
 
-    async fn report(&mut self, replica: String, report: ReportRequest) -> Result<Value, Box<dyn Error>> {
+    fn reporter(&mut self, replica: &str) -> &EngineReporter {
         let Settings { tenant, model, hash_scheme, block_tokens, .. } = &self.settings;
-        let (epoch, sequence) = match self.registered.get(&replica) {
-            Some(registered) => *registered,
-            None => {
-                let engine = pb::RegisteredReplica {
-                    replica_id: replica.clone(),
-                    hash_scheme: hash_scheme.clone(),
-                    block_tokens: u32::try_from(block_tokens.get())?,
-                    ..Default::default()
-                };
-                let request = RegisterRequest {
-                    tenant_id: tenant.clone(),
-                    model_id: model.clone(),
-                    replica: Some(engine),
-                    new_cache: true,
-                    registration_id: rand::random_range(1..=u64::MAX),
-                };
-                (self.client.register(request).await?.message.epoch, 0)
-            }
-        };
-        let sequence = sequence + 1;
-        self.registered.insert(replica.clone(), (epoch, sequence));
-        let update = pb::CacheStateUpdate {
-            tenant_id: tenant.clone(),
-            model_id: model.clone(),
-            replica_id: replica,
+        let engine = pb::RegisteredReplica {
+            replica_id: replica.to_owned(),
             hash_scheme: hash_scheme.clone(),
-            ..report.update.unwrap_or_default()
+            block_tokens: block_tokens.get() as u32,
+            ..Default::default()
         };
-        let response = self.client.report_changes(ReportRequest { epoch, sequence, update: Some(update), ..report });
-        match response.await?.message.result() {
-            prefixd_proto::engine::report_response::Result::Accepted => Ok(json!({"ok": true})),
-            result => Err(result.as_str_name().into()),
-        }
+        self.reporters.entry(replica.to_owned()).or_insert_with(|| self.client.report_engine(tenant, model, engine))
+    }
+
+    async fn flush(&mut self, replica: &str) -> Result<Value, Box<dyn Error>> {
+        self.reporter(replica).flush(FLUSH_TIMEOUT).await?;
+        Ok(json!({"ok": true}))
+    }
+
+    /// Reports only the last block of a prompt.
+    async fn extend(&mut self, replica: &str, tokens: &[u32], has_parent: bool) -> Result<Value, Box<dyn Error>> {
+        let hashes = self.chain(tokens).into_entry().block_hashes;
+        let last = hashes.len() - 1;
+        let start_tokens = u32::try_from(last * self.settings.block_tokens.get())?;
+        let parent = has_parent.then_some(&hashes[last - 1][..]);
+        self.reporter(replica).add(&hashes[last..], BlockOptions { start_tokens, parent, ..Default::default() })?;
+        self.flush(replica).await
     }
 
     async fn lookup(&self, token_ids: Vec<u32>) -> Result<Value, Box<dyn Error>> {
@@ -168,14 +173,27 @@ impl Driver {
     }
 
     /// Opens the stream of events when it is first used.
-    async fn events(&mut self) -> Result<&mut ClientStream<pb::StreamEventsRequest>, Box<dyn Error>> {
+    async fn events(&mut self, listing: bool) -> Result<&mut ClientStream<pb::StreamEventsRequest>, Box<dyn Error>> {
         if self.events.is_none() {
             let Settings { tenant, model, .. } = &self.settings;
-            let request =
-                pb::StreamEventsRequest { tenant_id: tenant.clone(), model_id: model.clone(), ..Default::default() };
+            let request = pb::StreamEventsRequest {
+                tenant_id: tenant.clone(),
+                model_id: model.clone(),
+                send_initial_entries: listing,
+                ..Default::default()
+            };
             self.events = Some(self.client.events(request).await?);
         }
         self.events.as_mut().ok_or_else(|| "there is no stream".into())
+    }
+}
+
+fn kind(event: &pb::CacheEvent) -> &'static str {
+    match event {
+        pb::CacheEvent { listing_started: true, .. } => "LISTING_STARTED",
+        pb::CacheEvent { listing_finished: true, .. } => "LISTING_FINISHED",
+        pb::CacheEvent { missed_events: true, .. } => "MISSED_EVENTS",
+        _ => event.r#type().as_str_name(),
     }
 }
 

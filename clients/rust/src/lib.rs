@@ -12,6 +12,7 @@ mod error;
 pub mod flags;
 mod health;
 mod nodes;
+mod reporter;
 mod retry;
 mod tls_channel;
 
@@ -21,6 +22,7 @@ pub use client::{Client, ClientResponse, ClientStream};
 pub use config::ClientConfig;
 pub use dropped_entries::DroppedEntries;
 pub use error::Error;
+pub use reporter::{BlockOptions, EngineReporter, PromptOptions, ReporterError};
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -1,0 +1,259 @@
+//! The blocks of an engine, and the changes that the cluster lacks. It does no IO and takes the time as an argument.
+
+use super::BlockOptions;
+use crate::DroppedEntries;
+use prefixd_proto::engine::{RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest, ReportResponse};
+use prefixd_proto::inferencecache as pb;
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Time between two reports without changes, which show that the engine is alive.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Half of the size that a node accepts.
+const CHANGES_MAX_BYTES: usize = 128 << 10;
+/// Largest size of a block in a report, without its adapter and hash.
+const BLOCK_OVERHEAD_BYTES: usize = 24;
+/// Number of the latest prompts that are reported again after the index has dropped entries.
+const RECENT_PROMPTS: usize = 256;
+/// If the queue exceeds the cache by this many blocks, the whole cache is reported instead.
+const MAX_EXCESS_CHANGES: usize = 100_000;
+
+/// Adapter and hash.
+type Key = (Arc<str>, Arc<[u8]>);
+
+struct Block {
+    token_count: u32,
+    tier: pb::CacheTier,
+    parent: Option<Key>,
+    /// Round in which the block was last queued.
+    round: u64,
+}
+
+/// Blocks of one engine. A report has only the latest change of each block.
+#[derive(Default)]
+pub(super) struct CachedBlocks {
+    tenant: String,
+    model: String,
+    replica: pb::RegisteredReplica,
+    stats: Option<pb::ReplicaStats>,
+    held: HashMap<Key, Block>,
+    /// Blocks to report, with the number of the change.
+    queue: VecDeque<(Key, u64)>,
+    queued: HashSet<Key>,
+    is_cleared: bool,
+    /// Number of the last change. The first is the registration.
+    pub changes: u64,
+    /// Number up to which the cluster has all changes.
+    pub committed: u64,
+    /// Value of `committed` after the report in flight.
+    pending: u64,
+    epoch: u64,
+    sequence: u64,
+    next_heartbeat: Option<Instant>,
+    period: u64,
+    /// A round begins with each period and each loss. A new block is reported with its ancestors of earlier rounds.
+    round: u64,
+    /// Last blocks of the latest prompts.
+    recent_ends: VecDeque<Key>,
+    has_unknown_parents: bool,
+    /// Entries of the replica after the report in flight, if that report has emptied the queue.
+    expected_entries: Option<u64>,
+    dropped: DroppedEntries,
+}
+
+impl CachedBlocks {
+    pub fn new(tenant: String, model: String, replica: pb::RegisteredReplica) -> Self {
+        Self { tenant, model, replica, changes: 1, ..Self::default() }
+    }
+
+    pub fn add(&mut self, hashes: &[impl AsRef<[u8]>], options: BlockOptions<'_>) {
+        if hashes.is_empty() {
+            return;
+        }
+        let adapter: Arc<str> = options.adapter.into();
+        let mut parent: Option<Key> = options.parent.map(|hash| (Arc::clone(&adapter), hash.into()));
+        self.has_unknown_parents |= options.start_tokens > 0 && parent.is_none();
+        if self.recent_ends.back() == parent.as_ref() {
+            self.recent_ends.pop_back();
+        }
+        self.queue_chain(parent.clone());
+        let mut token_count = options.start_tokens;
+        for hash in hashes {
+            let key: Key = (Arc::clone(&adapter), hash.as_ref().into());
+            token_count = token_count.saturating_add(self.replica.block_tokens);
+            self.held.insert(key.clone(), Block { token_count, tier: options.tier, parent, round: self.round });
+            self.queue_block(key.clone());
+            parent = Some(key);
+        }
+        self.recent_ends.extend(parent);
+        if self.recent_ends.len() > RECENT_PROMPTS {
+            self.recent_ends.pop_front();
+        }
+    }
+
+    pub fn remove(&mut self, hashes: &[impl AsRef<[u8]>], adapter: &str) {
+        let adapter: Arc<str> = adapter.into();
+        for hash in hashes {
+            let key: Key = (Arc::clone(&adapter), hash.as_ref().into());
+            if self.held.remove(&key).is_some() {
+                self.queue_block(key);
+            }
+        }
+        if self.queue.len() > self.held.len() + MAX_EXCESS_CHANGES {
+            self.is_cleared = true;
+            self.restart_queue();
+        }
+    }
+
+    pub fn clear(&mut self) {
+        self.held.clear();
+        self.restart_queue();
+        self.is_cleared = true;
+        self.changes += 1;
+    }
+
+    pub fn set_stats(&mut self, stats: pb::ReplicaStats) {
+        self.stats = Some(stats);
+        self.next_heartbeat = None;
+    }
+
+    pub fn is_registered(&self) -> bool {
+        self.epoch > 0
+    }
+
+    /// Returns the time until a report is due.
+    pub fn wait(&self, now: Instant) -> Duration {
+        match self.next_heartbeat {
+            Some(at) if self.queue.is_empty() && !self.is_cleared => at.saturating_duration_since(now),
+            _ => Duration::ZERO,
+        }
+    }
+
+    pub fn registration(&self, registration_id: u64) -> RegisterRequest {
+        RegisterRequest {
+            tenant_id: self.tenant.clone(),
+            model_id: self.model.clone(),
+            replica: Some(self.replica.clone()),
+            new_cache: true,
+            registration_id,
+        }
+    }
+
+    pub fn registered(&mut self, response: &RegisterResponse) {
+        self.epoch = response.epoch;
+        self.period = response.period;
+        self.sequence = 0;
+        self.next_heartbeat = None;
+        self.dropped = DroppedEntries::default();
+        self.restart_queue();
+    }
+
+    pub fn unregistered(&mut self) {
+        self.epoch = 0;
+    }
+
+    /// Returns the next report. It must be repeated unchanged until it is answered.
+    pub fn report(&mut self, now: Instant) -> ReportRequest {
+        if self.dropped.take_repeat(now) {
+            self.repeat_prompts_in_use();
+        }
+        let mut update = pb::CacheStateUpdate {
+            tenant_id: self.tenant.clone(),
+            model_id: self.model.clone(),
+            replica_id: self.replica.replica_id.clone(),
+            hash_scheme: self.replica.hash_scheme.clone(),
+            ..Default::default()
+        };
+        let mut removed: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        let mut bytes = 0;
+        while bytes < CHANGES_MAX_BYTES
+            && let Some((key, _)) = self.queue.pop_front()
+        {
+            self.queued.remove(&key);
+            let (adapter, hash) = &key;
+            bytes += adapter.len() + hash.len() + BLOCK_OVERHEAD_BYTES;
+            match self.held.get(&key) {
+                Some(block) => update.prefixes.push(pb::PrefixEntry {
+                    adapter_id: adapter.to_string(),
+                    prefix_hash: hash.to_vec().into(),
+                    token_count: i32::try_from(block.token_count).unwrap_or(i32::MAX),
+                    tier: block.tier.into(),
+                    ..Default::default()
+                }),
+                None => removed.entry(adapter.to_string()).or_default().push(hash.to_vec().into()),
+            }
+        }
+        self.pending = self.queue.front().map_or(self.changes, |(_, change)| change - 1);
+        self.expected_entries = self.queue.is_empty().then_some(self.held.len() as u64);
+        if self.next_heartbeat.is_none_or(|at| at <= now) {
+            update.stats = self.stats.clone();
+            self.next_heartbeat = Some(now + HEARTBEAT_INTERVAL);
+        }
+        self.sequence += 1;
+        let removed =
+            removed.into_iter().map(|(adapter_id, prefix_hashes)| RemovedPrefixes { adapter_id, prefix_hashes });
+        ReportRequest {
+            epoch: self.epoch,
+            sequence: self.sequence,
+            cleared: std::mem::take(&mut self.is_cleared),
+            removed: removed.collect(),
+            update: Some(update),
+            leaving: false,
+            // A period promises that blocks are reported with their ancestors.
+            period: if self.has_unknown_parents { 0 } else { self.period },
+        }
+    }
+
+    pub fn accepted(&mut self, response: &ReportResponse, now: Instant) {
+        self.committed = self.committed.max(self.pending);
+        if let (Some(expected), Some(indexed)) = (self.expected_entries, response.entries) {
+            self.dropped.record(expected, indexed, now);
+        }
+        if response.period > self.period {
+            self.period = response.period;
+            self.start_round(self.queue.iter().map(|(key, _)| key.clone()).collect());
+        }
+    }
+
+    /// Reporting all blocks would make a full index evict the prompts in use, so that is only the last resort.
+    fn repeat_prompts_in_use(&mut self) {
+        if self.has_unknown_parents {
+            self.start_round(self.held.keys().cloned().collect());
+        } else {
+            self.start_round(self.recent_ends.iter().cloned().collect());
+        }
+    }
+
+    fn start_round(&mut self, ends: Vec<Key>) {
+        self.round += 1;
+        for end in ends {
+            self.queue_chain(Some(end));
+        }
+    }
+
+    /// Queues a block and its ancestors, unless they were queued in this round.
+    fn queue_chain(&mut self, mut next: Option<Key>) {
+        while let Some(key) = next
+            && let Some(block) = self.held.get_mut(&key)
+            && block.round != self.round
+        {
+            block.round = self.round;
+            next = block.parent.clone();
+            self.queue_block(key);
+        }
+    }
+
+    fn queue_block(&mut self, key: Key) {
+        self.changes += 1;
+        if self.queued.insert(key.clone()) {
+            self.queue.push_back((key, self.changes));
+        }
+    }
+
+    /// Replaces the queue with all blocks, for an index that has none of them.
+    fn restart_queue(&mut self) {
+        self.queued = self.held.keys().cloned().collect();
+        self.queue = self.held.keys().map(|key| (key.clone(), self.committed + 1)).collect();
+    }
+}

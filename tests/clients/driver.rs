@@ -123,6 +123,11 @@ impl Driver {
         assert_eq!(found, answer, "the {} client, {operation}", self.client);
     }
 
+    /// Makes a call, and asserts that it succeeds.
+    pub async fn run(&mut self, operation: Value) {
+        self.expect(operation, json!({"ok": true})).await;
+    }
+
     /// Repeats a call until all nodes have applied what its answer depends on.
     pub async fn wait(&mut self, operation: Value, answer: Value) {
         let began = Instant::now();
@@ -138,12 +143,12 @@ impl Driver {
 
     /// Reports that replica r1 has cached a prompt.
     pub async fn report(&mut self, tokens: &[u32]) {
-        self.expect(json!({"op": "report", "replica": "r1", "tokens": tokens}), json!({"ok": true})).await;
+        self.run(json!({"op": "report", "replica": "r1", "tokens": tokens})).await;
     }
 
     /// Reports that replica r1 has evicted a prompt.
     pub async fn evict(&mut self, tokens: &[u32]) {
-        self.expect(json!({"op": "evict", "replica": "r1", "tokens": tokens}), json!({"ok": true})).await;
+        self.run(json!({"op": "evict", "replica": "r1", "tokens": tokens})).await;
     }
 }
 
@@ -154,6 +159,23 @@ pub async fn each(drivers: &mut [Driver], steps: impl AsyncFn(&mut Driver)) {
         running.push(steps(driver));
     }
     futures::future::join_all(running).await;
+}
+
+/// Starts a cluster of one node, and a driver for each client.
+pub async fn start_one_node(languages: &[Language], flags: &[&str]) -> (Cluster, Vec<Driver>) {
+    let mut cluster = Cluster::new(1, flags);
+    cluster.start().await;
+    let drivers = Driver::start_all(languages, &servers(&cluster), BLOCK_TOKENS).await;
+    (cluster, drivers)
+}
+
+/// Restarts a cluster without its data.
+pub async fn wipe(cluster: &mut Cluster) {
+    cluster.kill_all();
+    for node in &cluster.nodes {
+        node.delete_data();
+    }
+    cluster.start().await;
 }
 
 /// gRPC addresses of all nodes.

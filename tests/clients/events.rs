@@ -1,9 +1,9 @@
-//! Streams of events while each node is killed once.
+//! Streams of events while nodes are killed or lose their data.
 
-use crate::driver::{BLOCK_TOKENS, Driver, Language, each, prompt, servers};
+use crate::driver::{BLOCK_TOKENS, Driver, Language, each, prompt, servers, start_one_node, wipe};
 use prefixd_harness::cluster::{Cluster, WAIT_LIMIT};
 use prefixd_proto::inferencecache::StreamEventsRequest;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Asserts that the next events are those of one prompt with one block.
 async fn expect_event(driver: &mut Driver, kind: &str, tokens: &[u32]) {
@@ -55,4 +55,58 @@ pub async fn events_arrive_once_and_in_order_while_nodes_fail(languages: &[Langu
         .await;
         cluster.start().await;
     }
+}
+
+/// Applies events to a copy of the index until a listing is finished, and asserts that it has exactly this prompt.
+async fn expect_copy(driver: &mut Driver, copy: &mut Vec<Value>, tokens: &[u32]) {
+    loop {
+        let answer = driver.call(json!({"op": "events", "count": 1})).await;
+        let event = &answer["events"][0];
+        copy.retain(|hash| *hash != event[2]);
+        match event[0].as_str() {
+            Some("LISTING_STARTED" | "ALL_CLEARED") => copy.clear(),
+            Some("PREFIX_ADDED") => copy.push(event[2].clone()),
+            Some("PREFIX_EVICTED" | "REPLICA_UPDATED") => {}
+            Some("LISTING_FINISHED") => break,
+            _ => panic!("the {} client: {answer}", driver.client),
+        }
+    }
+    driver.expect(json!({"op": "hashes", "tokens": tokens}), json!({"hashes": copy})).await;
+}
+
+async fn applied_index(cluster: &Cluster) -> u64 {
+    cluster.wait_voter(0).await.applied_index
+}
+
+pub async fn a_copy_is_exact_after_a_wipe(languages: &[Language]) {
+    let (mut cluster, mut drivers) = start_one_node(languages, &[]).await;
+    let mut copies = vec![Vec::new(); drivers.len()];
+    for (driver, copy) in drivers.iter_mut().zip(&mut copies) {
+        driver.report(&prompt(1, 1)).await;
+        driver.run(json!({"op": "start_events", "listing": true})).await;
+        expect_copy(driver, copy, &prompt(1, 1)).await;
+        driver.run(json!({"op": "close", "replica": "r1"})).await;
+    }
+    let old_index = applied_index(&cluster).await;
+    wipe(&mut cluster).await;
+    // A stream reconnects only when it is read. By then, its position also exists in the new log.
+    loop {
+        each(&mut drivers, async |driver| driver.report(&prompt(2, 1)).await).await;
+        if applied_index(&cluster).await > old_index {
+            break;
+        }
+    }
+    for (driver, copy) in drivers.iter_mut().zip(&mut copies) {
+        expect_copy(driver, copy, &prompt(2, 1)).await;
+    }
+}
+
+pub async fn a_wipe_before_the_first_event_is_a_gap(languages: &[Language]) {
+    let (mut cluster, mut drivers) = start_one_node(languages, &[]).await;
+    each(&mut drivers, async |driver| driver.run(json!({"op": "start_events"})).await).await;
+    wipe(&mut cluster).await;
+    each(&mut drivers, async |driver| {
+        driver.expect(json!({"op": "events", "count": 1}), json!({"events": [["MISSED_EVENTS", "", ""]]})).await;
+    })
+    .await;
 }

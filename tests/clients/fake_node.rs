@@ -79,7 +79,8 @@ impl FakeNode {
                 LookupRouteResponse { reason_code: self.address.clone(), ..Default::default() }.encode_to_vec()
             }
             "Register" => RegisterResponse { epoch: 1, ..Default::default() }.encode_to_vec(),
-            "Report" => ReportResponse { result: report_response::Result::Accepted.into(), period: 0 }.encode_to_vec(),
+            "Report" => ReportResponse { result: report_response::Result::Accepted.into(), ..Default::default() }
+                .encode_to_vec(),
             _ => Ack { accepted: true, ..Default::default() }.encode_to_vec(),
         }
     }

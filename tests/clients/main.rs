@@ -1,4 +1,4 @@
-//! Runs the same cases with the clients of all languages, on three nodes that fail. A small program drives each client, see `driver.rs`.
+//! Runs the same cases with the clients of all languages. A small program drives each client, see `driver.rs`.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
@@ -8,6 +8,7 @@ mod failover;
 mod fake_node;
 mod faults;
 mod hashes;
+mod reporters;
 
 /// Declares a test of each case for some languages.
 macro_rules! cases {
@@ -15,6 +16,8 @@ macro_rules! cases {
         mod $module {
             use crate::driver::Language::*;
 
+            cases!($(#[$attribute])* events::a_copy_is_exact_after_a_wipe, $languages);
+            cases!($(#[$attribute])* events::a_wipe_before_the_first_event_is_a_gap, $languages);
             cases!($(#[$attribute])* events::events_arrive_once_and_in_order_while_nodes_fail, $languages);
             cases!($(#[$attribute])* failover::a_silent_node_stalls_a_producer_once, $languages);
             cases!($(#[$attribute])* failover::calls_survive_goaway, $languages);
@@ -24,6 +27,11 @@ macro_rules! cases {
             cases!($(#[$attribute])* faults::an_unreachable_cluster_gives_an_error_in_time, $languages);
             cases!($(#[$attribute])* faults::clients_work_while_nodes_fail, $languages);
             cases!($(#[$attribute])* hashes::all_clients_compute_the_same_hashes, $languages);
+            cases!($(#[$attribute])* reporters::a_replaced_reporter_stops, $languages);
+            cases!($(#[$attribute])* reporters::dropped_entries_return_with_the_next_block, $languages);
+            cases!($(#[$attribute])* reporters::heartbeats_keep_an_idle_engine_active, $languages);
+            cases!($(#[$attribute])* reporters::lookups_omit_evicted_blocks_and_closed_engines, $languages);
+            cases!($(#[$attribute])* reporters::the_cache_is_resent_after_a_wipe, $languages);
         }
     };
     ($(#[$attribute:meta])* $file:ident::$case:ident, $languages:expr) => {

@@ -26,6 +26,8 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of blocks that are compared for one orphan. Only very repetitive prompts need more.
 const MAX_COMPARED_BLOCKS: usize = 1 << 20;
+/// Number of blocks that a prompt must share with a longer orphan. Its last block alone can be a chat template's text.
+const MIN_EQUAL_BLOCKS: usize = 2;
 
 /// Searches for ancestors on all nodes.
 pub struct AncestorSearch {
@@ -137,7 +139,8 @@ fn ancestors(prompts: &[RecentPrompt], orphan: &Orphan) -> Ancestors {
             let (before, after) = prompt.hashes.split_at(position);
             let expected = fingerprint::chain_of_contents(before.last().copied(), contents.iter().copied());
             let equal = expected.zip(after).take_while(|(expected, hash)| expected == *hash).count();
-            if equal == contents.len().min(after.len()) {
+            let ends_in_orphan = equal == after.len() && equal >= MIN_EQUAL_BLOCKS;
+            if equal == contents.len() || ends_in_orphan {
                 add_candidate(&mut found, before);
             }
             compared += equal;
@@ -166,7 +169,7 @@ mod tests {
         assert_eq!(find("", &[3, 6, 7]).prefix_hashes, prompts[2].hashes[..2], "the blocks go on into the answer");
         assert_eq!(find("", &[3]), AMBIGUOUS);
         assert_eq!(find("sql", &[2, 3]), Ancestors::default());
-        for contents in [&[3, 7][..], &[1], &[]] {
+        for contents in [&[3, 7][..], &[4, 7], &[1], &[]] {
             assert_eq!(find("", contents), Ancestors::default());
         }
     }

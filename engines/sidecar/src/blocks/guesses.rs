@@ -14,8 +14,7 @@ use crate::decode::Stored;
 use hashbrown::HashMap;
 use prefixd_index::fingerprint;
 
-/// Lead in votes from which only the direct children of a guess test it, and from which no event does.
-const LIKELY_LEAD: u8 = 3;
+/// Lead in votes from which no event tests a guess.
 const MAX_LEAD: u8 = 32;
 
 #[derive(Copy, Clone, Debug)]
@@ -86,16 +85,27 @@ impl BlockMap {
     /// True if the nodes should be asked about an event that continues the block `parent`, to test a guess.
     pub(super) fn tests_guess(&self, event: &Stored, parent: Slot) -> bool {
         let Some(block) = self.blocks.get(parent as usize) else { return false };
-        if self.guesses.contains(block, parent) {
-            return self.guess_of(parent).is_some_and(|guess| guess.lead < MAX_LEAD);
-        }
-        event.hashes.len() > 1 && self.guess_of(parent).is_some_and(|guess| guess.lead < LIKELY_LEAD)
+        // A single block after a deeper block is usually a part of an answer, which no lookup has.
+        let may_be_looked_up = event.hashes.len() > 1 || self.guesses.contains(block, parent);
+        may_be_looked_up && self.guess_of(parent).is_some_and(|guess| guess.lead < MAX_LEAD)
     }
 
-    /// Counts the answer of the nodes that a block has this prefix hash.
-    pub(super) fn test_guess(&mut self, slot: Slot, hash: u64) {
+    /// True if a block and the blocks before it have exactly these prefix hashes.
+    fn has_prefix(&self, mut slot: Slot, prefix: &[u64]) -> bool {
+        for hash in prefix.iter().rev() {
+            match self.blocks.get(slot as usize) {
+                Some(block) if block.fingerprint == *hash => slot = block.parent,
+                _ => return false,
+            }
+        }
+        slot == NO_SLOT
+    }
+
+    /// Counts the answer of the nodes that a block ends this prefix. All hashes are compared, because a lookup can
+    /// have any hashes before the right one.
+    pub(super) fn test_guess(&mut self, slot: Slot, prefix: &[u64]) {
         let Some(guess) = self.guess_of(slot) else { return };
-        if self.blocks[slot as usize].fingerprint != hash {
+        if !self.has_prefix(slot, prefix) {
             self.set_lead(guess, guess.lead - 1);
         } else if guess.slot == slot {
             // A deeper block confirms nothing, because it may belong to the prompt that has caused the guess.

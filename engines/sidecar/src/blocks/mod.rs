@@ -349,6 +349,9 @@ impl BlockMap {
             return;
         }
         self.pages.remove(event);
+        if event.medium == Medium::Gpu && event.hashes.iter().any(|name| self.find(*name).is_none()) {
+            self.orphans.remove_descendants(&event.hashes);
+        }
         for name in &event.hashes {
             if event.medium == Medium::Host {
                 self.early_chunks.remove(name);

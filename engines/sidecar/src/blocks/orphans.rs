@@ -8,7 +8,7 @@ use super::BlockMap;
 use super::block::{INFERRED, Slot};
 use super::store::{Continuation, content_hash};
 use crate::decode::{Adapter, ExtraKey, Stored};
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use prefixd_index::fingerprint;
 use prefixd_proto::engines::{MAX_ORPHAN_BLOCKS, MAX_ORPHANS};
 use std::collections::BTreeMap;
@@ -114,6 +114,24 @@ impl Orphans {
         }
     }
 
+    /// Forgets the waiting events after removed blocks. Their adoption would store these blocks again.
+    pub(super) fn remove_descendants(&mut self, names: &[u64]) {
+        if self.events.is_empty() {
+            return;
+        }
+        let mut removed: HashSet<u64> = names.iter().copied().collect();
+        let mut keys = Vec::new();
+        for (key, Pending { event, is_placed, .. }) in &self.events {
+            if !is_placed && event.parent.is_some_and(|parent| removed.contains(&parent)) {
+                removed.extend(&event.hashes);
+                keys.push(*key);
+            }
+        }
+        for key in keys {
+            self.forget(key);
+        }
+    }
+
     fn forget_finished_tests(&mut self) {
         let finished = self.events.iter().filter(|(_, pending)| pending.is_placed && pending.attempts_left == 0);
         let keys: Vec<u64> = finished.map(|(key, _)| *key).collect();
@@ -198,8 +216,11 @@ impl BlockMap {
         pending.attempts_left = 0;
         let is_placed = pending.is_placed;
         let parent_name = pending.event.parent?;
+        if ancestors.is_empty() {
+            return None;
+        }
         if let Some(parent) = self.find(parent_name) {
-            self.test_guess(parent, *ancestors.last()?);
+            self.test_guess(parent, ancestors);
             return (!is_placed).then_some(());
         }
         let (name, ancestors) = self.first_unknown_parent(&self.orphans.events[&key].event, ancestors)?;

@@ -198,6 +198,15 @@ fn an_orphan_that_was_removed_is_not_adopted() {
     assert_eq!(run.map.adopt(&orphan, &[fingerprint::content_hash(&[1, 2])]), 0);
 }
 
+#[test]
+fn orphans_after_a_removed_parent_are_not_adopted() {
+    let mut run = Run::default();
+    run.store(stored(&PROMPT, 2..4));
+    run.store(stored(&PROMPT, 4..6));
+    run.remove(&names(&PROMPT)[1..2], Medium::Gpu, 0);
+    assert!(run.map.take_orphans().is_empty());
+}
+
 /// Two system prompts of two blocks, each followed by the same document or by another text.
 const A_DOCUMENT: [u32; 8] = [1, 1, 1, 1, 5, 5, 6, 6];
 const B_DOCUMENT: [u32; 8] = [2, 2, 2, 2, 5, 5, 6, 6];
@@ -242,6 +251,32 @@ fn a_contradicting_lookup_ends_a_wrong_guess_and_the_next_turn_heals() {
         run.store_and_ask(&next_turn, 4, &next_turn);
         assert_eq!(run.index, fingerprint::chain(&next_turn, BLOCK).map(|hash| (hash, 1)).collect());
     }
+}
+
+#[test]
+fn later_turns_end_a_wrong_guess_that_was_confirmed() {
+    let mut run = Run::with_wrong_guess();
+    for document in [[10; 4], [11; 4]] {
+        run.store_and_ask(&[[2; 4], document].concat(), 2, &A_DOCUMENT);
+    }
+    let mut conversation = B_DOCUMENT.to_vec();
+    for turn in 0..3 {
+        let first = conversation.len() / BLOCK;
+        conversation.extend([20 + turn; 4]);
+        run.store_and_ask(&conversation, first, &conversation);
+    }
+    assert_eq!(run.tiers(&A_DOCUMENT), [0; 4]);
+}
+
+#[test]
+fn an_honest_lookup_ends_a_guess_with_forged_ancestors() {
+    let mut run = Run::default();
+    run.store(stored(&A_DOCUMENT, 2..4));
+    let [orphan] = run.map.take_orphans().try_into().unwrap();
+    let parent = fingerprint::chain(&A_DOCUMENT, BLOCK).nth(1).unwrap();
+    assert_eq!(run.map.adopt(&orphan, &[71, 72, 73, parent]), 6);
+    run.store_and_ask(&A_OTHER, 2, &A_OTHER);
+    assert!(run.index.is_empty());
 }
 
 #[test]

@@ -409,6 +409,7 @@ async fn chooses_separate_engines_for_prefill_and_decode() {
 }
 
 #[tokio::test]
+#[ignore = "needs 2,000 open files, because the node and all engines are in one process"]
 async fn a_sample_of_a_large_pool_has_the_engine_with_the_prompt() {
     let (server, [a, _]) = start(&[]).await;
     let prompt = |number: u32| TOKENS.take(8).chain(1_000 * number..1_000 * number + 401).collect::<Vec<_>>();

@@ -116,27 +116,34 @@ async fn an_outage_of_all_engines_is_not_the_fault_of_a_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_client_has_its_own_budget_of_retries() {
-    const REQUESTS: usize = 300;
+    /// Concurrent requests. Each takes four file descriptors.
+    const BATCH: usize = 50;
     let mut site = Site::start(&["m"; 2], &[]).await;
-    let mut calls = Vec::new();
-    let mut arrivals = Vec::new();
-    for _ in 0..REQUESTS {
-        calls.push(site.chat("m", &[("authorization", "Bearer greedy")]));
-        arrivals.push(site.arrival().await);
-    }
     let other = site.chat("m", &[("authorization", "Bearer other")]);
     let other_arrival = site.arrival().await;
     let began = Instant::now();
-    join_all(arrivals.into_iter().map(|arrival| arrival.answer(StatusCode::TOO_MANY_REQUESTS))).await;
+    let mut sent = 0;
     let mut retried = 0;
-    for call in calls {
-        retried += usize::from(site.answer_all(call, StatusCode::OK).await.status() == StatusCode::OK);
+    while retried == sent {
+        let mut calls = Vec::new();
+        let mut arrivals = Vec::new();
+        for _ in 0..BATCH {
+            calls.push(site.chat("m", &[("authorization", "Bearer greedy")]));
+            arrivals.push(site.arrival().await);
+        }
+        join_all(arrivals.into_iter().map(|arrival| arrival.answer(StatusCode::TOO_MANY_REQUESTS))).await;
+        for call in calls {
+            retried += usize::from(site.answer_all(call, StatusCode::OK).await.status() == StatusCode::OK);
+        }
+        sent += BATCH;
+        // The budget is a fifth of the recent requests, and 100 retries in each window of 9 to 10 seconds.
+        let windows = 1 + began.elapsed().as_secs() as usize / 9;
+        assert!(retried <= sent / 5 + 100 * windows, "{retried} of {sent}");
+        assert!(sent < 20 * BATCH, "the budget is never exhausted");
     }
-    // The budget is a fifth of the recent requests, and 100 retries in each window of 9 to 10 seconds.
-    let windows = 1 + began.elapsed().as_secs() as usize / 9;
-    assert!((100..REQUESTS).contains(&retried) && retried <= REQUESTS / 5 + 100 * windows, "{retried}");
+    assert!(retried >= 100, "{retried}");
     let denied = site.server.metric("prefixd_proxy_retries_total{result=\"budget_exhausted\"}").await;
-    assert_eq!(denied, Some((REQUESTS - retried) as f64));
+    assert_eq!(denied, Some((sent - retried) as f64));
     other_arrival.answer(StatusCode::TOO_MANY_REQUESTS).await;
     assert_eq!(site.answer_all(other, StatusCode::OK).await.status(), StatusCode::OK);
 }

@@ -84,6 +84,7 @@ async fn a_draining_engine_of_either_role_keeps_only_its_conversations() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs 2,000 open files, because the node and all engines are in one process"]
 async fn each_sample_of_a_large_pool_has_both_roles() {
     let site = Site::start(&[vec!["a:prefill=long"], vec!["a:decode=long"; 130]].concat(), &FRONTENDS).await;
     for conversation in 0..10 {

@@ -285,6 +285,10 @@ pub async fn get(url: String) -> Option<String> {
     tokio::task::spawn_blocking(request).await.unwrap()
 }
 
+/// End of Envoy's error for a response that breaks off while the picker reads its headers. Envoy doesn't repeat a request
+/// whose response has begun.
+const ENVOY_TRUNCATED_RESPONSE: &str = "reset reason: protocol error";
+
 /// Failure of a chat request.
 #[derive(Debug)]
 pub enum ChatError {
@@ -339,7 +343,11 @@ pub fn stream(
     let mut response = response.map_err(|error| ChatError::Refused(error.to_string()))?;
     if !response.status().is_success() {
         let text = response.body_mut().read_to_string().unwrap_or_default();
-        return Err(ChatError::Refused(format!("{}: {text}", response.status())));
+        let error = format!("{}: {text}", response.status());
+        if text.ends_with(ENVOY_TRUNCATED_RESPONSE) {
+            return Err(ChatError::Interrupted(std::io::Error::other(error)));
+        }
+        return Err(ChatError::Refused(error));
     }
     let mut answer = Answer { cached_tokens: 0, text: String::new(), time_to_first_token: Duration::ZERO };
     let (mut prompt_tokens, mut is_complete) = (0, false);

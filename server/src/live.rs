@@ -44,12 +44,12 @@ pub(crate) struct Heartbeats {
 }
 
 impl Heartbeats {
-    pub(crate) fn new(node: Node, health: Arc<HealthSampler>) -> Arc<Self> {
+    pub(crate) fn new(node: Node, health: Arc<HealthSampler>, lookups: RecentLookups) -> Arc<Self> {
         Arc::new(Self {
             node,
             health,
             outbox: Outbox::new(OUTBOX_BYTES),
-            lookups: Arc::default(),
+            lookups: Arc::new(lookups),
             gaps: Arc::default(),
         })
     }

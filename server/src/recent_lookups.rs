@@ -9,7 +9,7 @@ use prefixd_index::engine::Registration;
 use prefixd_index::limits::{MAX_BLOCK_SIZES, MAX_CHAIN_BLOCKS};
 use prefixd_index::{LookupRequest, Prompt, fingerprint};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -75,12 +75,15 @@ struct Inbox {
 }
 
 impl Inbox {
-    fn push(&self, lookup: Lookup, max_bytes: usize) {
+    /// Returns false if the queue is full.
+    fn push(&self, lookup: Lookup, max_bytes: usize) -> bool {
         let add = |queued: usize| Some(queued + lookup.bytes()).filter(|sum| *sum <= max_bytes);
-        if self.queued_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok() {
+        let has_room = self.queued_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        if has_room {
             // This fails only if the tenant no longer needs lookups.
             _ = self.queue.send(lookup);
         }
+        has_room
     }
 }
 
@@ -115,8 +118,8 @@ impl Tenant {
         self.inbox.scopes.store(Arc::new(self.needed_at.keys().cloned().collect()));
     }
 
-    /// Takes the lookups out of the queue, and forgets the oldest lookups.
-    fn update(&mut self, max_bytes: usize, now: Instant) {
+    /// Takes the lookups out of the queue, and forgets the oldest lookups. Counts those that don't fit in `dropped`.
+    fn update(&mut self, max_bytes: usize, now: Instant, dropped: &AtomicU64) {
         let mut taken_bytes = 0;
         for lookup in self.queue.try_iter() {
             taken_bytes += lookup.bytes();
@@ -127,6 +130,9 @@ impl Tenant {
         while let Some(oldest) = self.lookups.front()
             && (self.bytes > max_bytes || oldest.at + KEPT_FOR < now)
         {
+            if oldest.at + KEPT_FOR >= now {
+                dropped.fetch_add(1, Ordering::Relaxed);
+            }
             self.bytes -= oldest.bytes();
             self.lookups.pop_front();
         }
@@ -138,9 +144,15 @@ impl Tenant {
 pub(crate) struct RecentLookups {
     inboxes: ArcSwap<BTreeMap<String, Arc<Inbox>>>,
     tenants: Mutex<BTreeMap<String, Tenant>>,
+    /// Counts the lookups that were forgotten early for lack of memory.
+    dropped: Arc<AtomicU64>,
 }
 
 impl RecentLookups {
+    pub(crate) fn new(dropped: Arc<AtomicU64>) -> Self {
+        Self { dropped, ..Self::default() }
+    }
+
     /// Remembers the lookups in the scope of an engine from now on, for [`KEPT_FOR`]. Returns the lock that keeps a
     /// tenant from having several searches in the node's queue.
     pub(crate) fn request(&self, engine: &Registration, now: Instant) -> Arc<tokio::sync::Mutex<()>> {
@@ -168,7 +180,9 @@ impl RecentLookups {
             let has_ancestors = hashes.len() > 1;
             if has_ancestors {
                 let prompt = RecentPrompt { adapter: request.adapter.into(), hashes: hashes.into() };
-                inbox.push(Lookup { at: now, scope: Arc::clone(scope), prompt }, tenant_bytes(inboxes.len()));
+                if !inbox.push(Lookup { at: now, scope: Arc::clone(scope), prompt }, tenant_bytes(inboxes.len())) {
+                    self.dropped.fetch_add(1, Ordering::Relaxed);
+                }
             }
         }
     }
@@ -178,7 +192,7 @@ impl RecentLookups {
         let mut tenants = self.tenants.lock();
         let max_bytes = tenant_bytes(tenants.len());
         let Some(tenant) = tenants.get_mut(&engine.id.tenant) else { return Vec::new() };
-        tenant.update(max_bytes, now);
+        tenant.update(max_bytes, now, &self.dropped);
         let scope = Scope::of(engine);
         let of_scope = tenant.lookups.iter().filter(|lookup| lookup.scope.names() == scope.names());
         of_scope.map(|lookup| lookup.prompt.clone()).collect()
@@ -189,7 +203,7 @@ impl RecentLookups {
         let mut tenants = self.tenants.lock();
         let max_bytes = tenant_bytes(tenants.len());
         for tenant in tenants.values_mut() {
-            tenant.update(max_bytes, now);
+            tenant.update(max_bytes, now, &self.dropped);
             tenant.needed_at.retain(|_, at| now <= *at + KEPT_FOR);
             tenant.publish_scopes();
         }
@@ -268,5 +282,7 @@ mod tests {
             assert_eq!(recent.prompts(&engine("busy"), now).len(), MAX_TENANT_BYTES / (80_000 + LOOKUP_BYTES));
         }
         assert_eq!(recent.prompts(&engine("quiet"), now).len(), 1);
+        let kept = recent.prompts(&engine("busy"), now).len() as u64;
+        assert_eq!(recent.dropped.load(Ordering::Relaxed), 2 * 60 - kept);
     }
 }

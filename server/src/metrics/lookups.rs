@@ -21,6 +21,8 @@ pub struct LookupCounters {
     /// Sampled lookups of which a replica holds a block.
     complete_samples: AtomicU64,
     samples_with_gap: AtomicU64,
+    /// [Recent lookups](crate::recent_lookups) that were forgotten early.
+    pub(crate) dropped_recent: Arc<AtomicU64>,
     models: papaya::HashMap<Box<str>, Arc<ModelCounters>>,
     other: ModelCounters,
     prompt_tokens: AtomicU64,
@@ -179,6 +181,12 @@ impl LookupCounters {
             "prefixd_lookup_samples",
             "Sampled lookups of which a replica holds a block, by whether a missing block has ended a match",
             samples.map(|(result, n)| ([("result", result)], n.load(Relaxed))),
+        )?;
+        counters(
+            encoder,
+            "prefixd_recent_lookups_dropped",
+            "Lookups that were kept for finding ancestors, and forgotten early for lack of memory",
+            [([], self.dropped_recent.load(Relaxed))],
         )?;
         let mut total = Buckets::default();
         models.iter().for_each(|(_, counters)| total.add(&counters.buckets()));

@@ -13,6 +13,7 @@ use crate::kubernetes::watch::Failures;
 use crate::live::Heartbeats;
 use crate::metrics::{self, Metrics};
 use crate::overview::activity::NodeActivity;
+use crate::recent_lookups::RecentLookups;
 use crate::startup::host::{BoxError, IndexService, Lifecycle, Tasks};
 use crate::startup::listeners::BoundAddrs;
 use crate::startup::local_models;
@@ -103,7 +104,8 @@ impl<'a> Startup<'a> {
         let tls = self.credentials.node.as_ref().and_then(PortCertificates::node_tls);
         let node = Node::start(NodeConfig { tls, ..self.config.node() }, node_port).await?;
         let health = HealthSampler::new(&node, self.lifecycle.stopping.clone());
-        let heartbeats = Heartbeats::new(node.clone(), Arc::clone(&health));
+        let lookups = RecentLookups::new(Arc::clone(&self.metrics.lookups.dropped_recent));
+        let heartbeats = Heartbeats::new(node.clone(), Arc::clone(&health), lookups);
         self.spawn_until_closed(Arc::clone(&heartbeats).review_lookups());
         let reporting = Arc::new(EngineReporting {
             node: node.clone(),

@@ -10,6 +10,7 @@ use futures::future::join_all;
 use futures::{FutureExt, StreamExt};
 use prefixd_index::engine::ReplicaId;
 use prefixd_index::fingerprint;
+use prefixd_proto::admin::MemberStatus;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
 use prefixd_proto::engines::MAX_ORPHAN_BLOCKS;
 use prefixd_proto::subscribe::{Call, call::Kind};
@@ -20,7 +21,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// Time within which a peer must accept the call. Otherwise it counts as down, and its lookups as lost.
+/// Time within which a peer that answers no polls must accept the call. Otherwise it counts as down, and its lookups as
+/// lost.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for a search on one node, including its wait for other searches.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,8 +62,10 @@ impl AncestorSearch {
     /// Returns the ancestors of each orphan. They are all empty if a running node doesn't finish its search, because
     /// that node may know another candidate.
     pub async fn find(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
+        let members = self.node.polled_members();
         let peers = self.node.other_members().map(|(_, members)| members).unwrap_or_default();
-        let of_peers = join_all(peers.into_keys().map(|peer| self.find_on_peer(peer, &request)));
+        let peers = members.members.iter().filter(|member| peers.contains_key(&member.node_id));
+        let of_peers = join_all(peers.map(|peer| self.find_on_peer(peer, &request)));
         let (own, of_peers) = tokio::join!(self.find_locally(request.clone()), of_peers);
         let answers: Vec<_> = of_peers.into_iter().flatten().chain([own]).collect();
 
@@ -81,9 +85,14 @@ impl AncestorSearch {
     }
 
     /// Returns `None` if the peer is down, and an empty list if it hasn't finished.
-    async fn find_on_peer(&self, peer: u64, request: &FindAncestorsRequest) -> Option<FindAncestorsResponse> {
+    async fn find_on_peer(&self, peer: &MemberStatus, request: &FindAncestorsRequest) -> Option<FindAncestorsResponse> {
         let call = Call { kind: Some(Kind::FindAncestors(request.clone())) };
-        let mut frames = timeout(PEER_TIMEOUT, self.node.call(peer, call.encode_to_vec().into())).await.ok()?.ok()?;
+        let is_running = peer.ready.is_some();
+        let limit = if is_running { SEARCH_TIMEOUT } else { PEER_TIMEOUT };
+        let mut frames = match timeout(limit, self.node.call(peer.node_id, call.encode_to_vec().into())).await {
+            Ok(frames) => frames.ok()?,
+            Err(_) => return is_running.then(FindAncestorsResponse::default),
+        };
         let frame = timeout(SEARCH_TIMEOUT, frames.next()).await.ok().flatten().unwrap_or_default();
         Some(FindAncestorsResponse::decode(frame).unwrap_or_default())
     }

@@ -5,6 +5,7 @@
 //! - *Excess* is the share of the found blocks that the engine doesn't hold, in all conversations.
 
 mod engine;
+mod slow_peer;
 
 use engine::{BLOCK_TOKENS, Engine, hashes};
 use prefixd_client::{Client, ClientConfig};

@@ -26,7 +26,8 @@ pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> 
 /// Says what to do about the gaps in the entries of a replica.
 pub(crate) fn gap_fix(is_registered: bool) -> &'static str {
     if is_registered {
-        "check that the index and the tenant's quota aren't full, and that the producer reports whole prompts"
+        "check that the index and the tenant's quota aren't full, and that the producer reports whole prompts; a sidecar \
+         that started beside a warm engine lacks the engine's offloaded blocks until they return to the GPU"
     } else {
         "start the nodes with --match-rule deepest-block, or let the producer report its blocks again within the TTL"
     }

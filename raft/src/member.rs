@@ -17,3 +17,10 @@ pub struct Member {
 pub fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
+
+/// Chooses the next leader among nodes, given as their ids and the ends of their logs: the node with the longest log, and
+/// among equals, with the highest id.
+pub(crate) fn choose_successor<End: Ord>(nodes: impl IntoIterator<Item = (u64, End)>) -> Option<u64> {
+    let (_, id) = nodes.into_iter().map(|(id, end)| (end, id)).max()?;
+    Some(id)
+}

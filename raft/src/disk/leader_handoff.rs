@@ -1,6 +1,7 @@
 //! A leader whose disk is low on space transfers leadership to a voter that has space.
 
 use crate::consensus::instance::Raft;
+use crate::member::choose_successor;
 use crate::membership::raft_metrics::matched;
 use crate::membership::state::MembershipState;
 use crate::runtime::Ticker;
@@ -41,8 +42,9 @@ async fn hand_off_leadership(membership: &MembershipState, own_id: u64, raft: &R
     });
     let with_space: Vec<u64> = with_space.collect();
     context.disk_space.set_no_peer_has_space(with_space.is_empty());
+    let successor = choose_successor(with_space.into_iter().map(|id| (id, matched(&metrics, id))));
     // A voter that lacks entries can't win the election. It soon has them, since this leader proposes nothing new.
-    let Some(successor) = with_space.into_iter().find(|id| has_full_log(&metrics, *id)) else { return };
+    let Some(successor) = successor.filter(|id| has_full_log(&metrics, *id)) else { return };
     tracing::warn!(successor = format!("{successor:016x}"), "low disk space on the leader: transferring leadership");
     if let Err(why) = membership.transfer_leadership(own_id, raft, successor).await {
         tracing::warn!(why, "could not transfer leadership");

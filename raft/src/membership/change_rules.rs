@@ -3,7 +3,7 @@
 //! A rejection contains the reason and the next command to run. No decision may leave the cluster without a voter, or
 //! with voters of which no quorum answers. Two members have the same name only while a new disk replaces a lost one.
 
-use crate::member::{Member, quorum};
+use crate::member::{Member, choose_successor, quorum};
 use crate::membership::peers::{PeerAnswer, PeerState};
 use crate::membership::promise::NAME_BYTES_MAX;
 use std::collections::BTreeMap;
@@ -328,7 +328,7 @@ impl<'a> LeaderView<'a> {
     pub fn successor(&self, not: &[u64]) -> Option<u64> {
         let able = self.voters().filter(|voter| voter.node_id != self.leader && !not.contains(&voter.node_id));
         let able = able.filter(|voter| self.check_caught_up(voter).is_ok());
-        able.max_by_key(|voter| (self.matched.get(&voter.node_id), voter.node_id)).map(|voter| voter.node_id)
+        choose_successor(able.map(|voter| (voter.node_id, self.matched.get(&voter.node_id))))
     }
 
     fn successor_or_reason(&self) -> Result<u64, Decision> {

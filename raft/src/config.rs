@@ -33,7 +33,7 @@ pub enum BootstrapMode {
 pub struct Timing {
     /// Interval of the leader's heartbeats, and of the followers' probes.
     pub heartbeat: Duration,
-    /// Time after which followers replace a leader that is silent or doesn't answer, unless disk or network are slow.
+    /// Time after which followers replace a leader that is silent or doesn't answer, unless their disks are slow.
     pub election_min: Duration,
     /// Lease of the leader, and the duration of a stalled log write after which the leader hands over.
     pub election_max: Duration,

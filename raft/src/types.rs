@@ -62,13 +62,6 @@ pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershi
 pub(crate) type Membership = openraft::Membership<u64, MemberNode>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 
-/// The leader whose lease a voter waives, in a leadership transfer or after it has lost the leader: the leader that it
-/// follows. The message doesn't name the leader. A late transfer can therefore end a newer leader's lease, on which no
-/// read relies.
-pub(crate) fn transferring_leader<C: RaftTypes>(voter: &RaftMetrics<C>) -> C::Vote {
-    voter.vote.clone()
-}
-
 /// An encoded command, as in the log and on the network.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proposal(pub Arc<[u8]>);

@@ -89,6 +89,9 @@ pub(crate) fn config(timing: &Timing) -> openraft::Config {
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
+        // A leader without a quorum falls silent, so that its remaining followers can vote. This is the shortest pause
+        // that openraft allows: a lease and an election timeout.
+        quorum_loss_probe_interval: Some(millis(timing.election_max * 2)),
         // Followers receive entries while the leader's own disk still writes them. A leader that resumed its old term
         // after a restart could therefore reuse an index of that term for a different entry.
         enable_leader_restore: Some(false),

@@ -1,19 +1,20 @@
-//! Decides when to hold an election, and who stands for it.
+//! Starts an election earlier than openraft's timer would.
 //!
-//! openraft's own timer waits for the leader's lease and then for a random timeout, whatever has happened to the leader.
-//! This module replaces that timer, through openraft's public interface:
+//! Progress is Raft's own: openraft's timer, pre-vote and quorum check elect a leader even if no probe is answered. They
+//! wait for the old leader's lease and a random timeout, whatever has happened to that leader. Probes shorten the wait:
 //!
-//! 1. Each follower *probes* its leader. The follower has *lost* the leader if two probes in a row fail, if the leader
-//!    says that it doesn't lead, or if no answer or no heartbeat arrives within the time limit.
-//! 2. A voter without a leader probes all voters. As its *successor* it names the one with the longest log among those
-//!    that answer and have no leader either.
-//! 3. A voter that a quorum names as the successor starts an election. The others vote despite the old leader's lease.
-//! 4. If the voters name no common successor, for example because some run an older release, they use Raft's pre-vote.
+//! 1. Each follower *probes* its leader. It is *leaderless* if two probes in a row fail, if the leader says that it doesn't
+//!    lead, or if no answer or no heartbeat arrives in time. So is a leader without a quorum.
+//! 2. A leaderless voter probes all voters. It is a *candidate* if a quorum is leaderless and has no longer log.
+//! 3. Each leaderless voter names the candidate with the longest log as its *successor*. A candidate that a quorum names
+//!    starts an election, in which leaderless voters ignore the old leader's lease.
 //!
-//! A leader whose disk stalls transfers its leadership instead.
+//! Early elections can't prevent progress. A node starts at most two until it knows a leader again, and the quorum that
+//! has named the winner reaches it in both directions, and so keeps it. They can't affect safety, because openraft decides
+//! each vote by the term and the log. The lease would also protect reads on the leader, but no lookup relies on it.
 //!
-//! These rules affect only liveness. Raft is safe whenever elections start, and openraft still decides each vote by the
-//! term and the log. The lease would also protect reads on the leader, but no lookup relies on it.
+//! A node whose own disk is slow delays openraft's timer, up to a fixed limit, so that it doesn't interrupt the writes of
+//! an election. A leader whose disk stalls transfers its leadership.
 
 pub(crate) mod probe;
 mod rules;

@@ -23,6 +23,7 @@ impl DiskLatency {
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProbeAnswer {
     pub(crate) is_leader: bool,
+    pub(crate) is_leaderless: bool,
     pub(crate) is_candidate: bool,
     pub(crate) successor: Option<u64>,
     pub(crate) last: Option<LogPos>,
@@ -42,6 +43,7 @@ impl ProbeAnswer {
     pub(crate) fn to_wire(self) -> wire::ProbeResponse {
         wire::ProbeResponse {
             is_leader: self.is_leader,
+            is_leaderless: self.is_leaderless,
             is_candidate: self.is_candidate,
             successor: self.successor,
             last: self.last.map(|last| wire::LogPos { term: last.term, index: last.index }),
@@ -53,6 +55,7 @@ impl ProbeAnswer {
     pub(crate) fn from_wire(response: wire::ProbeResponse) -> Self {
         Self {
             is_leader: response.is_leader,
+            is_leaderless: response.is_leaderless || response.successor.is_some(),
             is_candidate: response.is_candidate,
             successor: response.successor,
             last: response.last.map(|last| LogPos { term: last.term, index: last.index }),

@@ -1,33 +1,26 @@
-//! The rules of [`crate::election`], as a state machine without IO.
-//!
-//! A node must not take slowness for a failure. The time limit for a leader is therefore
-//!
-//! ```text
-//! (election_min + 4 × (time of a log write + time of a probe)) × 2 ^ (terms without a stable leader − 1)
-//! ```
-//!
-//! and time doesn't count while this node's own process or disk is stalled.
+//! The rules of [`crate::election`], as a state machine without IO. Their timers pause while this node's own process or
+//! disk is stalled.
 
 use crate::config::Timing;
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
-use crate::member::quorum;
+use crate::member::{choose_successor, quorum};
 use prefixd_storage::{LogPos, Vote};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Pause between two steps while a leader is in doubt, and the shortest pause between two probes of a node.
+/// Pause between two steps while a leader is in doubt.
 const TICK: Duration = Duration::from_millis(20);
+/// Interval of the first probes of a leaderless node. An early election needs three rounds of probes.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Failed probes in a row that show a dead process: its connection is closed, and the next one is refused.
 const FAILURES_OF_DEAD_PROCESS: u32 = 2;
-/// Log writes and round trips that the time limits allow for. An election takes about as many of each.
-const LATENCY_FACTOR: u32 = 4;
-/// Number of probes whose durations are remembered.
-const LATENCY_SAMPLES: usize = 16;
-/// Slowest of these probes that are ignored. They show a leader that was paused, and not a slow network.
-const LATENCY_OUTLIERS: usize = 2;
-/// Most doublings of the time limits.
-const MAX_DOUBLINGS: u32 = 4;
+/// Elections of either kind after which a node starts no early one. Another node may have taken the term of the first.
+const MAX_EARLY_ELECTIONS: u32 = 2;
+/// Log writes that the time limits allow for. An election takes as many, one after the other.
+const ALLOWED_WRITES: u32 = 4;
+/// Ceiling of the time for these writes, in multiples of `election_max`.
+const MAX_ALLOWANCE_TIMEOUTS: u32 = 4;
 /// Factor by which the disks of the other voters must be faster than a stalled one to take over.
 const FASTER_DISK_FACTOR: u32 = 4;
 
@@ -48,6 +41,10 @@ pub(super) struct Observation {
 }
 
 impl Observation {
+    pub(super) fn is_leader(&self) -> bool {
+        self.leader == Some(self.id)
+    }
+
     fn other_voters(&self) -> BTreeSet<u64> {
         self.voters.iter().flatten().copied().filter(|id| *id != self.id).collect()
     }
@@ -63,31 +60,28 @@ impl Observation {
     }
 }
 
-/// What a node tells the others about the leadership.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(super) enum Standing {
-    /// The node leads, follows a leader, or awaits the result of an election.
-    #[default]
-    Settled,
-    /// The node leads, but no quorum answers it.
-    Isolated,
-    /// The node has no leader, for the given reason.
-    Leaderless { reason: &'static str, successor: Option<u64> },
+/// What a voter without a leader tells the others.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Leaderless {
+    pub(super) reason: &'static str,
+    pub(super) is_candidate: bool,
+    pub(super) successor: Option<u64>,
 }
 
 /// A command for openraft.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Elect,
-    PreVote,
     TransferTo(u64),
 }
 
 /// The result of a step.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    pub(super) standing: Standing,
+    pub(super) leaderless: Option<Leaderless>,
     pub(super) action: Option<Action>,
+    /// False while openraft's timer must not start an election.
+    pub(super) is_timer_enabled: bool,
     /// Nodes to probe now.
     pub(super) probes: Vec<u64>,
     /// Longest time until the next step.
@@ -101,7 +95,8 @@ struct Peer {
     sent_at: Option<Instant>,
     failures: u32,
     answered_at: Option<Instant>,
-    answer: Option<ProbeAnswer>,
+    /// The last answer, and the time at which its probe was sent.
+    answer: Option<(ProbeAnswer, Instant)>,
 }
 
 /// The election state of one node.
@@ -111,9 +106,9 @@ pub(super) struct Rules {
     last_pause: Duration,
     vote: Option<Vote>,
     peers: BTreeMap<u64, Peer>,
-    probe_times: VecDeque<Duration>,
-    /// Terms that have begun since a leader was last stable.
-    unstable_terms: u32,
+    /// Elections in which this node has stood since it last knew a leader.
+    elections: u32,
+    waited_for_disk_at: Option<Instant>,
     timers: Timers,
 }
 
@@ -124,10 +119,9 @@ struct Timers {
     silent: Duration,
     /// Time without an answer to a probe of the leader.
     unanswered: Duration,
-    stable: Duration,
     leaderless: Duration,
-    /// Value of `leaderless` at which the next pre-vote is due.
-    pre_vote_due: Option<Duration>,
+    /// Random part of the delay of openraft's timer. Without it, all nodes with slow disks would stand at once.
+    jitter: Duration,
     transferred_at: Option<Instant>,
 }
 
@@ -139,8 +133,8 @@ impl Rules {
             last_pause: Duration::ZERO,
             vote: None,
             peers: BTreeMap::new(),
-            probe_times: VecDeque::new(),
-            unstable_terms: 0,
+            elections: 0,
+            waited_for_disk_at: None,
             timers: Timers::default(),
         }
     }
@@ -152,17 +146,15 @@ impl Rules {
         // A probe from before the current vote says nothing about the current leader.
         let Some(sent_at) = peer.sent_at else { return };
         peer.answer = match result {
-            ProbeResult::Answered(answer) => Some(answer),
+            ProbeResult::Answered(answer) => Some((answer, sent_at)),
             ProbeResult::Unsupported | ProbeResult::Failed => None,
         };
         if result == ProbeResult::Failed {
             peer.failures = peer.failures.saturating_add(1);
-            return;
+        } else {
+            peer.failures = 0;
+            peer.answered_at = Some(now);
         }
-        peer.failures = 0;
-        peer.answered_at = Some(now);
-        self.probe_times.push_front(now.saturating_duration_since(sent_at));
-        self.probe_times.truncate(LATENCY_SAMPLES);
     }
 
     /// Advances the timers, and decides what to do. `is_urgent` is true if a connection from the leader has broken.
@@ -170,216 +162,171 @@ impl Rules {
     pub(super) fn step(&mut self, own: &Observation, now: Instant, is_urgent: bool, random: f64) -> Plan {
         let mut elapsed = now.saturating_duration_since(self.last_step).min(self.last_pause + TICK);
         if self.vote != Some(own.vote) {
-            self.begin_vote(own);
+            self.begin_vote(own, random);
             elapsed = Duration::ZERO;
         }
         // Raft handles no messages while it waits for a vote or a purge to be written.
         if own.disk.pending > self.timing.heartbeat {
             elapsed = Duration::ZERO;
+            self.waited_for_disk_at = Some(now);
         }
         self.timers.silent = advance(self.timers.silent, elapsed, own.contact_age);
 
         let mut plan = Plan { pause: self.timing.heartbeat, ..Plan::default() };
-        let mut lost_reason = None;
+        plan.is_timer_enabled = own.may_lead && !self.delays_timer(own, now);
         match own.leader {
-            Some(leader) if leader == own.id => self.lead(own, now, &mut plan),
+            Some(_) if own.is_leader() => self.hand_over_if_stalled(own, now, &mut plan),
             Some(leader) => {
                 let answer_age = self.peers.get(&leader).and_then(|peer| peer.answered_at).map(|at| now - at);
                 self.timers.unanswered = advance(self.timers.unanswered, elapsed, answer_age);
-                self.watch_leader(own, leader, now, is_urgent, &mut plan);
-                lost_reason = self.reason_for_loss(own, leader);
+                self.watch_leader(leader, now, is_urgent, &mut plan);
             }
-            None if self.timers.silent >= self.election_limit(own) => lost_reason = Some("no leader was elected"),
-            None => plan.pause = TICK,
+            None => {}
         }
-
-        if let Some(reason) = lost_reason {
-            self.timers.stable = Duration::ZERO;
+        if let Some(reason) = self.reason_for_loss(own) {
             self.timers.leaderless += elapsed;
-            self.seek_leader(own, reason, now, random, &mut plan);
+            self.seek_leader(own, reason, now, &mut plan);
         } else {
             self.timers.leaderless = Duration::ZERO;
-            self.timers.pre_vote_due = None;
-            self.count_stable_time(own, elapsed);
+            if own.leader.is_none() || self.timers.silent >= self.timing.heartbeat * 2 {
+                plan.pause = plan.pause.min(TICK);
+            }
         }
         self.last_step = now;
         self.last_pause = plan.pause;
         plan
     }
 
-    fn begin_vote(&mut self, own: &Observation) {
-        if self.vote.is_some_and(|before| before.term != own.vote.term) {
-            self.unstable_terms = self.unstable_terms.saturating_add(1);
+    fn begin_vote(&mut self, own: &Observation, random: f64) {
+        if own.leader.is_some() {
+            self.elections = 0;
+        } else if own.vote.voted_for == Some(own.id) && !own.vote.committed {
+            self.elections = self.elections.saturating_add(1);
         }
         self.vote = Some(own.vote);
-        self.timers = Timers::default();
+        self.timers = Timers { jitter: self.timing.election_max.mul_f64(random), ..Timers::default() };
         self.peers.retain(|_, peer| peer.is_probing);
         for peer in self.peers.values_mut() {
             *peer = Peer { is_probing: true, ..Peer::default() };
         }
     }
 
-    fn count_stable_time(&mut self, own: &Observation, elapsed: Duration) {
-        let is_in_contact = self.timers.silent.max(self.timers.unanswered) < self.timing.election_min;
-        if own.leader.is_none() || !is_in_contact {
-            return;
-        }
-        self.timers.stable += elapsed;
-        if self.timers.stable >= self.timing.election_max {
-            self.unstable_terms = 0;
-        }
+    /// Time by which a disk with this duration of a write lengthens a time limit.
+    fn allowance(&self, write_time: Duration) -> Duration {
+        write_time.saturating_mul(ALLOWED_WRITES).min(self.timing.election_max * MAX_ALLOWANCE_TIMEOUTS)
     }
 
-    /// Lengthens a time limit by the formula at the top of this module.
-    fn lengthen(&self, limit: Duration, own: &Observation) -> Duration {
-        let mut probe_times = Vec::from(self.probe_times.clone());
-        probe_times.sort_unstable();
-        let probe_time = probe_times.iter().rev().nth(LATENCY_OUTLIERS).copied().unwrap_or_default();
-        let doublings = self.unstable_terms.saturating_sub(1).min(MAX_DOUBLINGS);
-        (limit + (own.disk.usual + probe_time) * LATENCY_FACTOR) * (1 << doublings)
-    }
-
-    /// Time for which a leader may be silent.
-    fn leader_limit(&self, own: &Observation) -> Duration {
-        self.lengthen(self.timing.election_min, own)
-    }
-
-    /// Time in which a vote should result in a leader.
-    fn election_limit(&self, own: &Observation) -> Duration {
-        // The supporters of this node must write their votes, and their disks may be slower.
-        let answers = self.peers.values().filter_map(|peer| peer.answer);
-        let supporters = answers.filter(|answer| answer.successor == Some(own.id));
-        let write_time = supporters.map(|answer| answer.write_time).max().unwrap_or_default();
-        self.lengthen(self.timing.heartbeat, own) + write_time * LATENCY_FACTOR
+    /// True if this node's disk is too slow for an election to finish within openraft's timeout.
+    fn delays_timer(&self, own: &Observation, now: Instant) -> bool {
+        let timeout = self.timing.election_min + self.timers.jitter;
+        let allowance = self.allowance(own.disk.usual);
+        let has_just_waited = self.waited_for_disk_at.is_some_and(|at| now - at < timeout);
+        let is_slow = allowance > self.timing.election_min && self.timers.silent < timeout + allowance;
+        (has_just_waited || is_slow) && !own.other_voters().is_empty()
     }
 
     /// Plans a probe, unless one is in flight or the last one was sent within `interval`.
     fn probe(&mut self, id: u64, interval: Duration, now: Instant, plan: &mut Plan) {
         let peer = self.peers.entry(id).or_default();
         let due_in = peer.sent_at.map_or(Duration::ZERO, |at| (at + interval).saturating_duration_since(now));
-        if peer.is_probing {
-            plan.pause = plan.pause.min(TICK);
-        } else if due_in.is_zero() {
+        if !peer.is_probing && due_in.is_zero() {
             peer.is_probing = true;
             peer.sent_at = Some(now);
             plan.probes.push(id);
-            plan.pause = plan.pause.min(TICK);
-        } else {
-            plan.pause = plan.pause.min(due_in);
         }
+        plan.pause = plan.pause.min(if peer.is_probing { TICK } else { due_in });
     }
 
-    /// Returns the last answer of a node, unless it is out of date.
-    fn answer(&self, id: u64, own: &Observation, now: Instant) -> Option<ProbeAnswer> {
-        let peer = self.peers.get(&id)?;
-        peer.answer.filter(|_| peer.answered_at.is_some_and(|at| now - at <= self.leader_limit(own)))
+    /// Probes the other voters, and returns their answers to recent probes.
+    fn probe_voters(&mut self, own: &Observation, interval: Duration, now: Instant, plan: &mut Plan) -> Answers {
+        let mut answers = Answers::new();
+        for id in own.other_voters() {
+            self.probe(id, interval, now, plan);
+            if let Some((answer, sent_at)) = self.peers[&id].answer
+                && now - sent_at <= self.timing.election_min
+            {
+                answers.insert(id, answer);
+            }
+        }
+        answers
     }
 
-    fn watch_leader(&mut self, own: &Observation, leader: u64, now: Instant, is_urgent: bool, plan: &mut Plan) {
+    fn watch_leader(&mut self, leader: u64, now: Instant, is_urgent: bool, plan: &mut Plan) {
         let has_failed_once = self.peers.get(&leader).is_some_and(|peer| peer.failures == 1);
         let interval = if is_urgent || has_failed_once { Duration::ZERO } else { self.timing.heartbeat };
         self.probe(leader, interval, now, plan);
-        if self.timers.silent >= self.timing.heartbeat * 2 && self.timers.silent < self.leader_limit(own) {
-            plan.pause = plan.pause.min(TICK);
-        }
     }
 
-    /// Returns why this follower has lost its leader, if it has.
-    fn reason_for_loss(&self, own: &Observation, leader: u64) -> Option<&'static str> {
+    /// Returns why this node is leaderless, if it is.
+    fn reason_for_loss(&self, own: &Observation) -> Option<&'static str> {
+        // A leader sends no heartbeats while it purges its log, and the supporters of a candidate must write their votes.
+        let mut write_time = own.disk.usual;
+        for (answer, _) in self.peers.values().filter_map(|peer| peer.answer) {
+            if answer.is_leader || answer.successor == Some(own.id) {
+                write_time = write_time.max(answer.write_time);
+            }
+        }
+        let silent = self.timers.silent.saturating_sub(self.allowance(write_time));
+        let Some(leader) = own.leader else {
+            return (silent >= self.timing.heartbeat).then_some("no leader was elected");
+        };
+        if own.is_leader() {
+            let has_lost_quorum = silent >= self.timing.election_max && !own.other_voters().is_empty();
+            return has_lost_quorum.then_some("this node leads, but no quorum answers it");
+        }
         let peer = self.peers.get(&leader)?;
         if peer.failures >= FAILURES_OF_DEAD_PROCESS {
             return Some("calls to the leader fail");
         }
-        if peer.answer.is_some_and(|answer| !answer.is_leader) {
-            return Some("the leader has stepped down or lost its quorum");
+        if peer.answer.is_some_and(|(answer, _)| !answer.is_leader) {
+            return Some("the leader has stepped down");
         }
-        let limit = self.leader_limit(own);
-        if self.timers.unanswered >= limit {
+        if self.timers.unanswered >= self.timing.election_min + self.allowance(own.disk.usual) {
             return Some("the leader does not answer calls");
         }
-        // A leader sends no heartbeats while it purges its log.
-        let leader_write_time = peer.answer.map_or(Duration::ZERO, |answer| answer.write_time);
-        if self.timers.silent >= limit + leader_write_time.min(self.timing.election_min) {
-            return Some("the leader sends no heartbeats");
-        }
-        None
+        (silent >= self.timing.election_min).then_some("the leader sends no heartbeats")
     }
 
-    fn seek_leader(&mut self, own: &Observation, reason: &'static str, now: Instant, random: f64, plan: &mut Plan) {
+    fn seek_leader(&mut self, own: &Observation, reason: &'static str, now: Instant, plan: &mut Plan) {
         // A node that is cut off for long must not flood its network and its name server.
-        let interval = (self.timers.leaderless / 8).max(TICK).min(self.timing.heartbeat);
-        let others = own.other_voters();
-        for id in &others {
-            self.probe(*id, interval, now, plan);
-        }
-        if own.disk.pending > self.timing.election_min {
-            // This node could neither stand nor vote.
+        let interval = (self.timers.leaderless / 8).max(MIN_PROBE_INTERVAL).min(self.timing.heartbeat);
+        let answers = self.probe_voters(own, interval, now, plan);
+        let is_disk_stalled = own.disk.pending > self.timing.election_min;
+        if is_disk_stalled || !own.is_voter() {
             return;
         }
-
-        let pre_vote_delay = self.lengthen(self.timing.election_min.mul_f64(0.5 + random / 2.0), own);
-        let pre_vote_due = *self.timers.pre_vote_due.get_or_insert(self.timers.leaderless + pre_vote_delay);
-        if own.may_lead && self.timers.leaderless >= pre_vote_due {
-            self.timers.pre_vote_due = None;
-            plan.action = Some(Action::PreVote);
-        }
-        if !own.is_voter() {
-            return;
-        }
-
-        let mut best = own.may_lead.then_some((own.last, own.id));
-        for id in others {
-            if let Some(answer) = self.answer(id, own, now).filter(|answer| answer.is_candidate) {
-                best = best.max(Some((answer.last, id)));
-            }
-        }
-        let successor = best.map(|(_, id)| id);
-        plan.standing = Standing::Leaderless { reason, successor };
-        let names_this_node = |id| match self.answer(id, own, now) {
-            Some(answer) => answer.successor == Some(own.id),
-            None => id == own.id,
+        let is_quorum_with = |rule: &dyn Fn(&ProbeAnswer) -> bool| {
+            own.is_quorum(|id| id == own.id || answers.get(&id).is_some_and(rule))
         };
-        if successor == Some(own.id) && own.is_quorum(names_this_node) {
+        let may_stand = own.may_lead && !own.is_leader() && self.elections < MAX_EARLY_ELECTIONS;
+        let is_candidate = may_stand && is_quorum_with(&|answer| answer.is_leaderless && answer.last <= own.last);
+        let others = answers.iter().filter(|(_, answer)| answer.is_candidate).map(|(id, answer)| (*id, answer.last));
+        let successor = choose_successor(others.chain(is_candidate.then_some((own.id, own.last))));
+        plan.leaderless = Some(Leaderless { reason, is_candidate, successor });
+        if successor == Some(own.id) && is_quorum_with(&|answer| answer.successor == successor) {
             plan.action = Some(Action::Elect);
         }
     }
 
-    fn lead(&mut self, own: &Observation, now: Instant, plan: &mut Plan) {
-        let limit = self.leader_limit(own);
-        let is_disk_stalled = own.disk.worst() > self.timing.election_max;
-        if self.timers.silent < limit && !is_disk_stalled {
+    fn hand_over_if_stalled(&mut self, own: &Observation, now: Instant, plan: &mut Plan) {
+        if own.disk.worst() <= self.timing.election_max {
             return;
         }
-        let others = own.other_voters();
-        for id in &others {
-            self.probe(*id, self.timing.heartbeat, now, plan);
-        }
-
-        // Late acknowledgments alone prove nothing: the disks of the followers may be slow.
-        let answered_at = |id| self.peers.get(&id).and_then(|peer| peer.answered_at);
-        let is_reachable = |id| id == own.id || answered_at(id).is_some_and(|at| now - at <= limit);
-        if self.timers.silent >= limit * 2 && !own.is_quorum(is_reachable) {
-            plan.standing = Standing::Isolated;
-        }
-
-        let with_faster_disk = |id| {
-            let answer = self.answer(id, own, now)?;
-            (answer.write_time <= own.disk.worst() / FASTER_DISK_FACTOR).then_some((answer.last, id))
-        };
+        let mut answers = self.probe_voters(own, self.timing.heartbeat, now, plan);
         // With a stalled disk, Raft can't write the vote for the new leader, and still seems to lead.
-        let is_replaced = others.iter().any(|id| self.answer(*id, own, now).is_some_and(|answer| answer.is_leader));
+        let is_replaced = answers.values().any(|answer| answer.is_leader);
         let is_transferring = self.timers.transferred_at.is_some_and(|at| now - at < self.timing.election_max);
-        if is_disk_stalled
-            && !is_replaced
-            && !is_transferring
-            && own.is_quorum(|id| with_faster_disk(id).is_some())
-            && let Some((_, successor)) = others.into_iter().filter_map(with_faster_disk).max()
-        {
-            self.timers.transferred_at = Some(now);
-            plan.action = Some(Action::TransferTo(successor));
+        answers.retain(|_, answer| answer.write_time <= own.disk.worst() / FASTER_DISK_FACTOR);
+        if is_replaced || is_transferring || !own.is_quorum(|id| answers.contains_key(&id)) {
+            return;
         }
+        self.timers.transferred_at = Some(now);
+        plan.action = choose_successor(answers.iter().map(|(id, answer)| (*id, answer.last))).map(Action::TransferTo);
     }
 }
+
+/// Answers to probes, by the id of the node.
+type Answers = BTreeMap<u64, ProbeAnswer>;
 
 /// Advances the time since an event, whose true age is known if it has ever happened.
 fn advance(timer: Duration, elapsed: Duration, true_age: Option<Duration>) -> Duration {

@@ -2,12 +2,14 @@
 
 use crate::config::Timing;
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
-use crate::election::rules::{Action, Observation, Rules, Standing};
+use crate::election::rules::{Action, Leaderless, Observation, Rules};
 use crate::runtime::Runtime;
 use crate::types::{RaftTypes, RaftVote, log_pos, stored_vote};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::error::{Fatal, RaftError};
+use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::RaftStateMachine;
 use openraft::{Instant as _, Raft, ServerState};
 use parking_lot::Mutex;
@@ -23,6 +25,7 @@ pub(crate) trait Voter: Runtime {
 
     /// The running Raft instance, if there is one.
     fn running_raft(&self) -> Option<Raft<Self::Types, Self::Machine>>;
+    fn timing(&self) -> Timing;
     fn election(&self) -> &ElectionState;
     fn disk_latency(&self) -> DiskLatency;
     fn has_disk_space(&self) -> bool;
@@ -30,17 +33,26 @@ pub(crate) trait Voter: Runtime {
     fn probe(&self, id: u64) -> impl Future<Output = ProbeResult> + Send;
 }
 
+/// The kind of a request for a vote.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum VoteKind {
+    PreVote,
+    Vote,
+    /// The leader has asked the candidate to stand, so its lease doesn't count.
+    Transfer,
+}
+
 /// The state that the task shares with the node port.
 #[derive(Default)]
 pub(crate) struct ElectionState {
-    standing: Mutex<Standing>,
+    leaderless: Mutex<Option<Leaderless>>,
     connection_broken: Notify,
 }
 
 impl ElectionState {
     /// True if this node has lost its leader. It then votes although the leader's lease hasn't expired.
     pub(crate) fn is_leaderless(&self) -> bool {
-        matches!(*self.standing.lock(), Standing::Leaderless { .. })
+        self.leaderless.lock().is_some()
     }
 
     /// Makes the task probe the leader at once.
@@ -48,16 +60,10 @@ impl ElectionState {
         self.connection_broken.notify_one();
     }
 
-    fn set_standing(&self, standing: Standing, has_had_leader: bool) {
-        let before = std::mem::replace(&mut *self.standing.lock(), standing);
-        match (before, standing) {
-            (Standing::Settled, Standing::Leaderless { reason, .. }) if has_had_leader => {
-                tracing::warn!(reason, "lost the leader; an election starts if a quorum has lost it too");
-            }
-            (Standing::Settled, Standing::Isolated) => {
-                tracing::warn!("lost contact with the quorum; the other nodes may elect another leader");
-            }
-            _ => {}
+    fn set_leaderless(&self, leaderless: Option<Leaderless>, has_had_leader: bool) {
+        let before = std::mem::replace(&mut *self.leaderless.lock(), leaderless);
+        if let Some(Leaderless { reason, .. }) = leaderless.filter(|_| before.is_none() && has_had_leader) {
+            tracing::warn!(reason, "lost the leader; an election starts if a quorum has lost it too");
         }
     }
 }
@@ -65,37 +71,61 @@ impl ElectionState {
 /// Answers the probe of another node. Doesn't wait for Raft, which may be waiting for the disk.
 pub(crate) fn answer_probe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> ProbeAnswer {
     let own = observe(node, raft);
-    let standing = *node.election().standing.lock();
-    let successor = match standing {
-        Standing::Leaderless { successor, .. } => successor,
-        Standing::Settled | Standing::Isolated => None,
-    };
+    let leaderless = *node.election().leaderless.lock();
     ProbeAnswer {
-        is_leader: own.leader == Some(own.id) && standing != Standing::Isolated,
-        is_candidate: own.may_lead && successor.is_some(),
-        successor,
+        is_leader: own.is_leader(),
+        is_leaderless: leaderless.is_some(),
+        is_candidate: leaderless.is_some_and(|leaderless| leaderless.is_candidate),
+        successor: leaderless.and_then(|leaderless| leaderless.successor),
         last: own.last,
         write_time: own.disk.worst(),
     }
 }
 
-/// Watches the leader and starts elections, until the future is dropped.
-pub(crate) async fn run<V: Voter>(node: Arc<V>, timing: Timing) {
+/// Answers a request for a vote or a pre-vote.
+///
+/// # Errors
+/// Raft has ended.
+pub(crate) async fn answer_vote<V: Voter>(
+    node: &V,
+    raft: &Raft<V::Types, V::Machine>,
+    mut request: VoteRequest<V::Types>,
+    kind: VoteKind,
+) -> Result<VoteResponse<V::Types>, RaftError<V::Types>> {
+    if kind == VoteKind::PreVote {
+        // This node may still be writing its vote for the candidate, which a pre-vote would make stand again.
+        if node.disk_latency().pending > node.timing().heartbeat {
+            return Ok(VoteResponse::new(raft.metrics().borrow_watched().vote, None, false));
+        }
+        return raft.pre_vote(request).await;
+    }
+    if kind == VoteKind::Transfer || node.election().is_leaderless() {
+        // The message doesn't name the leader, so a late transfer can end a newer leader's lease. No read relies on it.
+        request.leadership_transfer_from = Some(raft.metrics().borrow_watched().vote);
+    }
+    raft.vote(request).await
+}
+
+/// Watches the leader and starts early elections, until the future is dropped.
+pub(crate) async fn run<V: Voter>(node: Arc<V>) {
+    let timing = node.timing();
     let mut rules = Rules::new(timing.clone(), node.now());
     let mut probes = FuturesUnordered::new();
     let mut is_urgent = false;
     let mut has_had_leader = false;
     loop {
         let Some(raft) = node.running_raft() else {
-            node.election().set_standing(Standing::Settled, has_had_leader);
+            node.election().set_leaderless(None, has_had_leader);
             node.sleep(timing.heartbeat).await;
             continue;
         };
         let own = observe(&*node, &raft);
         has_had_leader |= own.contact_age.is_some();
-        set_openraft_timer(&raft, &own);
         let plan = rules.step(&own, node.now(), is_urgent, node.random_fraction());
-        node.election().set_standing(plan.standing, has_had_leader);
+        node.election().set_leaderless(plan.leaderless, has_had_leader);
+        if raft.runtime_config().is_elect_enabled() != plan.is_timer_enabled {
+            raft.runtime_config().elect(plan.is_timer_enabled);
+        }
         for id in plan.probes {
             let node = node.clone();
             probes.push(async move { (id, node.probe(id).await) }.boxed());
@@ -139,16 +169,7 @@ fn observe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> Observation
     }
 }
 
-/// Leaves two cases to openraft's timer: the only voter elects itself, and a leader's transfer times out.
-fn set_openraft_timer<C: RaftTypes, M: RaftStateMachine<C>>(raft: &Raft<C, M>, own: &Observation) {
-    let is_only_voter = own.voters.iter().flatten().all(|id| *id == own.id) && !own.voters.is_empty();
-    let is_enabled = own.may_lead && (is_only_voter || own.leader == Some(own.id));
-    if raft.runtime_config().is_elect_enabled() != is_enabled {
-        raft.runtime_config().elect(is_enabled);
-    }
-}
-
-async fn act<C, M>(raft: &Raft<C, M>, own: &Observation, action: Action) -> Result<(), openraft::error::Fatal<C>>
+async fn act<C, M>(raft: &Raft<C, M>, own: &Observation, action: Action) -> Result<(), Fatal<C>>
 where
     C: RaftTypes<Vote = RaftVote>,
     M: RaftStateMachine<C>,
@@ -167,5 +188,5 @@ where
     if !is_same_vote {
         return Ok(());
     }
-    raft.trigger().elect(action == Action::PreVote).await
+    raft.trigger().elect(false).await
 }

@@ -68,7 +68,7 @@ pub(crate) fn start(inner: &Arc<Inner>) {
 /// Runs until Raft has stopped, because the pending writes of a stopping node may need an election.
 async fn hold_elections(inner: Arc<Inner>) {
     let context = &inner.context;
-    context.stopped.run_until_cancelled(election::task::run(inner.clone(), context.config.timing.clone())).await;
+    context.stopped.run_until_cancelled(election::task::run(inner.clone())).await;
 }
 
 async fn run_leader_tasks(inner: Arc<Inner>) {

@@ -4,16 +4,15 @@
 use crate::consensus::instance::Raft;
 use crate::consensus::no_space::no_space_status;
 use crate::disk::snapshot_fetch::SnapshotStream;
-use crate::election::task::answer_probe;
+use crate::election::task::{VoteKind, answer_probe, answer_vote};
 use crate::entry_codec;
 use crate::node::{Inner, live_channel};
 use crate::state::snapshot_codec;
 use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
-use crate::types::{TypeConfig, log_pos, pos_from_wire, transferring_leader, vote_from_wire, wire_pos, wire_vote};
+use crate::types::{TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
 use crate::write::error::{ProposeError, SubmitError};
 use futures::stream::{BoxStream, StreamExt};
 use futures::{FutureExt, stream};
-use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
 use prefixd_proto::node as wire;
@@ -191,16 +190,14 @@ impl Node for NodeService {
     async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
         let request = request.into_inner();
         let raft = self.admit(request.header.as_ref())?;
-        let mut rpc: VoteRequest<TypeConfig> =
-            VoteRequest::new(vote_from_wire(request.vote).ok_or_else(|| missing("vote"))?, pos_from_wire(request.last));
-        if request.leadership_transfer || self.0.context.election.is_leaderless() {
-            rpc.leadership_transfer_from = Some(transferring_leader(&raft.metrics().borrow_watched()));
-        }
-        let answer = match request.pre_vote {
-            true => raft.pre_vote(rpc).await,
-            false => raft.vote(rpc).await,
-        }
-        .map_err(raft_ended)?;
+        let vote = vote_from_wire(request.vote).ok_or_else(|| missing("vote"))?;
+        let rpc = VoteRequest::new(vote, pos_from_wire(request.last));
+        let kind = match request {
+            wire::VoteRequest { pre_vote: true, .. } => VoteKind::PreVote,
+            wire::VoteRequest { leadership_transfer: true, .. } => VoteKind::Transfer,
+            _ => VoteKind::Vote,
+        };
+        let answer = answer_vote(&*self.0, &raft, rpc, kind).await.map_err(raft_ended)?;
         Ok(Response::new(wire::VoteResponse {
             vote: Some(wire_vote(&answer.vote)),
             granted: answer.vote_granted,

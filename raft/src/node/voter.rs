@@ -1,5 +1,6 @@
 //! The parts of a running node that [`crate::election`] needs.
 
+use crate::config::Timing;
 use crate::consensus::instance::Raft;
 use crate::consensus::state_machine::StateMachine;
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
@@ -26,6 +27,10 @@ impl Voter for Inner {
         self.context.raft().map(|(_, raft)| raft)
     }
 
+    fn timing(&self) -> Timing {
+        self.context.config.timing.clone()
+    }
+
     fn election(&self) -> &ElectionState {
         &self.context.election
     }
@@ -41,7 +46,6 @@ impl Voter for Inner {
 
     async fn probe(&self, id: u64) -> ProbeResult {
         let Some((addr, mut client, request)) = self.prepare_probe(id) else { return ProbeResult::Failed };
-        // A node counts as lost much sooner, but a late answer shows how slow the network is.
         let limit = call_timeout(&self.context.config.timing);
         let asked_at = Instant::now();
         let result = match tokio::time::timeout(limit, client.probe(request)).await {

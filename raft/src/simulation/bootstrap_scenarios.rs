@@ -31,6 +31,7 @@ const FAULTY: Conditions = Conditions {
     bootstrap_call_timeout: Duration::from_millis(400),
     deaths_at_writes: 0.05,
     checks_old_disks: false,
+    answers_probes: true,
 };
 /// Nearly every call is late, and its caller waits for the answer.
 const VERY_LATE: Conditions = Conditions {

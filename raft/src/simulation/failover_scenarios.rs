@@ -19,7 +19,7 @@ use std::time::Duration;
 /// Seeds of each scenario.
 const SEEDS: u64 = 100;
 /// Interval at which a scenario checks its condition.
-const POLL: Duration = Duration::from_millis(5);
+pub(super) const POLL: Duration = Duration::from_millis(5);
 /// Longest time until a slow cluster commits again.
 const SLOW_LIMIT: Duration = Duration::from_secs(60);
 
@@ -30,26 +30,31 @@ where
 {
     let hosts = |seed: u64| same_peers(if seed.is_multiple_of(3) { 5 } else { 3 }, BootstrapMode::Peers);
     run_seeds(seeds(SEEDS), hosts, move |world| async move {
-        world.set_conditions(Conditions { late_raft_calls: 0.0, ..Conditions::default() });
-        world.hosts.disks().into_iter().for_each(|id| start(&world, id));
-        executor::spawn(checker::run(world.clone(), CLIENTS));
-        membership_changes::wait_until_complete(&world).await;
-        executor::sleep(executor::random_duration(Duration::from_secs(3), Duration::from_secs(4))).await;
-        let leader = world.leader().unwrap();
+        let leader = start_cluster(&world).await;
         scenario(world, leader).await;
     });
+}
+
+/// Starts all nodes on a healthy network, and returns their leader.
+pub(super) async fn start_cluster(world: &Arc<World>) -> Arc<Node> {
+    world.set_conditions(Conditions { late_raft_calls: 0.0, ..Conditions::default() });
+    world.hosts.disks().into_iter().for_each(|id| start(world, id));
+    executor::spawn(checker::run(world.clone(), CLIENTS));
+    membership_changes::wait_until_complete(world).await;
+    executor::sleep(executor::random_duration(Duration::from_secs(1), Duration::from_secs(2))).await;
+    world.leader().unwrap()
 }
 
 fn term(node: &Node) -> u64 {
     node.raft().metrics().borrow_watched().current_term
 }
 
-fn followers(world: &World, leader: &Node) -> Vec<u64> {
+pub(super) fn followers(world: &World, leader: &Node) -> Vec<u64> {
     world.hosts.disks().into_iter().filter(|id| *id != leader.id).collect()
 }
 
 /// The time that the round trips and log writes of a failover can take in this world.
-fn latencies(world: &World) -> Duration {
+pub(super) fn latencies(world: &World) -> Duration {
     (world.parameters.delay * 4 + world.parameters.sync * 2) * 8
 }
 
@@ -185,16 +190,17 @@ fn a_candidate_waits_for_the_vote_of_a_slow_disk() {
 }
 
 #[test]
-fn a_slow_network_settles_on_a_leader() {
+fn a_slow_network_elects_a_leader_and_keeps_it_within_the_lease() {
     play(|world, leader| async move {
-        let extra_delay = executor::random_duration(timing().election_min / 4, timing().election_min * 3 / 4);
-        for from in world.hosts.numbers() {
-            for to in world.hosts.numbers() {
-                world.change_link(from, to, |link| link.extra_delay = extra_delay);
-            }
-        }
+        // Raft needs a round trip within the shortest election timeout.
+        let extra_delay = executor::random_duration(timing().election_min / 8, timing().election_min / 2);
+        world.change_all_links(|link| link.extra_delay = extra_delay);
         crash(&world, leader.id);
         expect_commit(&world, followers(&world, &leader)[0]).await;
-        expect_no_election(&world).await;
+        // openraft has one heartbeat in flight, so a lease must last until the answer to the next heartbeat.
+        let round_trip = (extra_delay + world.parameters.delay * 2) * 2;
+        if round_trip * 2 + timing().heartbeat < timing().election_max {
+            expect_no_election(&world).await;
+        }
     });
 }

@@ -1,6 +1,7 @@
 //! Network between the hosts, and openraft's calls over it. Messages are lost, delayed, and overtake each other; an answer may be
 //! lost although its request arrived. Entries, votes and positions are converted as the node port converts them.
 
+use crate::election::task::{VoteKind, answer_vote};
 use crate::entry_codec;
 use crate::simulation::SimConfig;
 use crate::simulation::disk::StoredSnapshot;
@@ -10,10 +11,7 @@ use crate::simulation::process::Process;
 use crate::simulation::world::World;
 use crate::state::snapshot_codec;
 use crate::transport::limits::call_timeout;
-use crate::types::{
-    MemberNode, RaftVote, log_pos, pos_from_wire, transferring_leader, vote_from_wire, wire_pos, wire_vote,
-};
-use openraft::async_runtime::WatchReceiver;
+use crate::types::{MemberNode, RaftVote, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -37,9 +35,9 @@ const SNAPSHOT_LOSS_WAIT: Duration = Duration::from_secs(5);
 #[derive(Copy, Clone)]
 pub(super) struct Limits {
     /// Time limit of a call whose request has arrived.
-    answer: Duration,
+    pub(super) answer: Duration,
     /// Longest time until the loss of a request is noticed. TCP retransmits it or fails long before a generous limit.
-    loss: Duration,
+    pub(super) loss: Duration,
 }
 
 impl From<Duration> for Limits {
@@ -65,7 +63,7 @@ fn delay(world: &World, (from, to): (u64, u64), late: LateCalls) -> Option<Durat
         world.count("message lost", from, (to, 0));
         return None;
     }
-    let delay = executor::random_duration(world.parameters.delay / 4, world.parameters.delay * 2) + link.extra_delay;
+    let delay = executor::random_duration(world.parameters.delay / 4, world.parameters.delay * 2) + link.delay();
     if !executor::random_bool(late.probability) {
         return Some(delay);
     }
@@ -87,7 +85,7 @@ where
     F: Future<Output = T> + Send + 'static,
 {
     let limits: Limits = limits.into();
-    let usual = world.parameters.delay * 2 + world.link(from, to).extra_delay;
+    let usual = world.parameters.delay * 2 + world.link(from, to).delay();
     if world.link(from, to).drops_calls {
         executor::sleep(limits.loss).await;
         return Err("no answer in time".into());
@@ -185,24 +183,18 @@ impl SimClient {
         &self,
         rpc: VoteRequest<SimConfig>,
         loss_wait: Duration,
-        is_pre_vote: bool,
+        kind: VoteKind,
     ) -> Answer<VoteResponse<SimConfig>> {
         let (vote, last) = (wire_vote(&rpc.vote), rpc.last_log_id.as_ref().map(wire_pos));
-        let (transfer, term) = (rpc.leadership_transfer_from.is_some(), rpc.vote.leader_id.term);
+        let term = rpc.vote.leader_id.term;
         let answer = self
             .call(loss_wait, move |target| async move {
-                let mut rpc = VoteRequest::new(vote_from_wire(Some(vote)).unwrap(), pos_from_wire(last));
-                if transfer || target.election.is_leaderless() {
-                    rpc.leadership_transfer_from = Some(transferring_leader(&target.raft().metrics().borrow_watched()));
-                }
-                match is_pre_vote {
-                    true => target.raft().pre_vote(rpc).await,
-                    false => target.raft().vote(rpc).await,
-                }
+                let rpc = VoteRequest::new(vote_from_wire(Some(vote)).unwrap(), pos_from_wire(last));
+                answer_vote(&*target, &target.raft(), rpc, kind).await
             })
             .await?;
         if answer.vote_granted
-            && !is_pre_vote
+            && kind != VoteKind::PreVote
             && let Some(process) = self.world.process(self.ends.0)
         {
             process.disk_history.record_vote(self.ends.1, term);
@@ -250,11 +242,12 @@ impl RaftNetworkV2<SimConfig> for SimClient {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<SimConfig>, option: RPCOption) -> Answer<VoteResponse<SimConfig>> {
-        self.request_vote(rpc, option.soft_ttl(), false).await
+        let kind = if rpc.leadership_transfer_from.is_some() { VoteKind::Transfer } else { VoteKind::Vote };
+        self.request_vote(rpc, option.soft_ttl(), kind).await
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<SimConfig>, option: RPCOption) -> Answer<VoteResponse<SimConfig>> {
-        self.request_vote(rpc, option.soft_ttl(), true).await
+        self.request_vote(rpc, option.soft_ttl(), VoteKind::PreVote).await
     }
 
     async fn full_snapshot(

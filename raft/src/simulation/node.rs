@@ -15,13 +15,14 @@ use crate::simulation::executor;
 use crate::simulation::log_recovery;
 use crate::simulation::log_store::SimLog;
 use crate::simulation::membership_changes;
-use crate::simulation::network::{SimNetwork, call};
+use crate::simulation::network::{Limits, SimNetwork, call};
 use crate::simulation::old_disks;
 use crate::simulation::process::{self, Process};
 use crate::simulation::state_machine::{SimStateMachine, load};
 use crate::simulation::world::{Invariant, PlantedBug, World};
 use crate::state::apply_thread::{AppliedState, ApplyHandle, Published, RaftInstanceGuard};
 use crate::state::cluster_clock::median_wall_us;
+use crate::transport::limits::call_timeout;
 use crate::types::{Proposal, current_members};
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
 use crate::write::ingest_queue::{CommandSubmitter, IngestLimits, IngestQueues};
@@ -47,8 +48,8 @@ const TICK: Duration = Duration::from_millis(150);
 const LEADER_WAIT: Duration = Duration::from_millis(200);
 /// Time limit of a question for the wall clock.
 const CLOCK_WAIT: Duration = Duration::from_millis(200);
-/// Time limit of a probe.
-const PROBE_WAIT: Duration = Duration::from_secs(2);
+/// Longest time until the loss of a probe is noticed.
+const PROBE_LOSS_WAIT: Duration = Duration::from_millis(1_200);
 /// Time in which an ingest queue retries a batch.
 pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -127,7 +128,7 @@ pub(super) async fn start(world: &Arc<World>, process: &Process, cluster_id: u12
     let session = || executor::random(|rng| rng.random());
     let ingest_queues = IngestQueues::start(node.clone(), limits, session, &CancellationToken::new());
     assert!(node.ingest_queues.set(ingest_queues).is_ok());
-    executor::spawn(election::task::run(node.clone(), timing()));
+    executor::spawn(election::task::run(node.clone()));
     executor::spawn(log_recovery::run(node.clone()));
     executor::spawn(run_periodic_tasks(node.clone()));
     executor::spawn(compact(node.clone()));
@@ -184,6 +185,10 @@ impl Voter for Node {
         (!self.has_disk_failure()).then(|| self.raft())
     }
 
+    fn timing(&self) -> Timing {
+        timing()
+    }
+
     fn election(&self) -> &ElectionState {
         &self.election
     }
@@ -197,8 +202,12 @@ impl Voter for Node {
     }
 
     async fn probe(&self, id: u64) -> ProbeResult {
+        if !self.world.conditions().answers_probes {
+            return std::future::pending().await;
+        }
+        let limits = Limits { answer: call_timeout(&timing()), loss: PROBE_LOSS_WAIT };
         let answer = |target: Arc<Node>| async move { Some(answer_probe(&*target, &target.running_raft()?)) };
-        match call(&self.world, (self.id, id), PROBE_WAIT, answer).await {
+        match call(&self.world, (self.id, id), limits, answer).await {
             Ok(Some(answer)) => ProbeResult::Answered(answer),
             Ok(None) | Err(_) => ProbeResult::Failed,
         }

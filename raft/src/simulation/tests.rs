@@ -162,12 +162,12 @@ fn detects_a_vote_that_is_not_persisted() {
 #[test]
 fn detects_a_vote_that_is_not_persisted_without_looking_at_disks() {
     let expected = [Invariant::OneLeader, Invariant::Committed, Invariant::Acknowledged];
-    assert_detected_from(296, PlantedBug::VoteNotPersisted, false, &expected);
+    assert_detected_from(327, PlantedBug::VoteNotPersisted, false, &expected);
 }
 
 #[test]
 fn detects_an_ignored_sync_failure() {
-    assert_detected_from(35, PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
+    assert_detected_from(37, PlantedBug::FailedSyncIgnored, true, &[Invariant::OnQuorum]);
 }
 
 #[test]
@@ -177,5 +177,5 @@ fn detects_a_clock_that_is_read_while_applying() {
 
 #[test]
 fn detects_a_retry_that_restores_an_evicted_entry() {
-    assert_detected_from(9, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
+    assert_detected_from(22, PlantedBug::NewSessionPerRetry, false, &[Invariant::StaysEvicted]);
 }

@@ -54,6 +54,7 @@ pub(super) enum Invariant {
     Alive,
     Recovery,
     Failover,
+    Progress,
 }
 
 impl fmt::Display for Invariant {
@@ -78,6 +79,7 @@ impl fmt::Display for Invariant {
             Invariant::Alive => "no node stops by itself",
             Invariant::Recovery => "the cluster recovers when the faults end",
             Invariant::Failover => "a leader is replaced promptly if it can't serve, and only then",
+            Invariant::Progress => "a write commits soon whenever Raft can elect a leader",
         })
     }
 }
@@ -159,6 +161,8 @@ pub(super) struct Conditions {
     pub(super) deaths_at_writes: f64,
     /// Whether nodes ask their peers at the start if their disk is an old copy.
     pub(super) checks_old_disks: bool,
+    /// False if all probes are lost, so that only openraft starts elections.
+    pub(super) answers_probes: bool,
 }
 
 impl Default for Conditions {
@@ -171,6 +175,7 @@ impl Default for Conditions {
             bootstrap_call_timeout: Duration::from_millis(500),
             deaths_at_writes: 0.0,
             checks_old_disks: false,
+            answers_probes: true,
         }
     }
 }
@@ -219,6 +224,15 @@ pub(super) struct Link {
     /// True if calls are lost, but not the answers to calls in the other direction.
     pub(super) drops_calls: bool,
     pub(super) extra_delay: Duration,
+    /// Time until which messages are held.
+    pub(super) stalled_until: Duration,
+}
+
+impl Link {
+    /// The delay of a message that is sent now, in addition to the usual delay.
+    pub(super) fn delay(self) -> Duration {
+        self.extra_delay + self.stalled_until.saturating_sub(executor::now())
+    }
 }
 
 #[derive(Default)]
@@ -349,6 +363,14 @@ impl World {
 
     pub(super) fn change_link(&self, from: u64, to: u64, change: impl FnOnce(&mut Link)) {
         change(self.links.lock().unwrap().entry((from, to)).or_default());
+    }
+
+    pub(super) fn change_all_links(&self, change: impl Fn(&mut Link)) {
+        for from in self.hosts.numbers() {
+            for to in self.hosts.numbers() {
+                self.change_link(from, to, &change);
+            }
+        }
     }
 
     pub(super) fn heal_links(&self) {

@@ -101,6 +101,9 @@ impl CallFailure {
                 )
             }
             Self::Unreachable(why) => format!("can't be reached: {why}"),
+            Self::Broken(why) if why.contains("timed out") => {
+                format!("has stopped answering on its connection ({why})")
+            }
             Self::Broken(why) => {
                 format!("closed the connection ({why}); is this {port}, and do both sides use TLS, or neither?")
             }
@@ -164,6 +167,7 @@ mod tests {
             (Status::from_error(Box::new(ConnectError(refused.into()))), "can't be reached: nobody listens"),
             (Status::from_error(Box::new(ConnectError(not_tls.into()))), "can't be reached: it does not speak TLS"),
             (local(Code::Unknown, io::Error::other("reset")), "closed the connection (reset); is this the gRPC port"),
+            (local(Code::Unknown, io::Error::from(io::ErrorKind::TimedOut)), "has stopped answering on its connection"),
             (local(Code::InvalidArgument, garbage), "sent a response that can't be decoded"),
             (Status::unimplemented(""), "does not know this call (Unimplemented); is this the gRPC port"),
             (Status::unimplemented("later"), "answered Unimplemented: later"),

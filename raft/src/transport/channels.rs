@@ -5,7 +5,8 @@
 
 use crate::config::Peer;
 use crate::transport::address_book::AddressBook;
-use crate::transport::limits::{BULK_STALL_TIMEOUT, KEEPALIVE_TIMEOUT, STALL_TIMEOUT, limit_stalls};
+use crate::transport::checked_stream::CheckedStream;
+use crate::transport::limits::{BULK_STALL_TIMEOUT, KEEPALIVE_TIMEOUT, PING_INTERVAL, STALL_TIMEOUT, limit_stalls};
 use crate::transport::resolver::{Resolver, SlowLookup};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -26,9 +27,6 @@ use tonic::transport::{Channel, Endpoint};
 pub(crate) const MAX_NODE_MESSAGE_BYTES: usize = 64 << 20;
 /// Time limit of opening a TCP connection, and then of the TLS handshake. A name lookup continues beyond it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Time limit of a ping for live state, which is useless when it is late. Any data from the peer makes a ping unnecessary.
-const LIVE_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of cached channels. Above it, all are closed and opened again when needed.
 const MAX_CHANNELS: usize = 256;
 
@@ -83,30 +81,34 @@ impl Dialer {
         if channels.len() >= MAX_CHANNELS {
             channels.clear();
         }
-        let keepalive_timeout = if purpose == Purpose::Live { LIVE_KEEPALIVE_TIMEOUT } else { KEEPALIVE_TIMEOUT };
         let endpoint = Endpoint::from_shared(format!("http://{addr}"))
             .map_err(|e| format!("is not a valid address of a node port (host:port): {e}"))?
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(keepalive_timeout)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
         let resolver = self.resolver.clone();
         let target = addr.to_owned();
+        let stall_timeout = if purpose == Purpose::Bulk { BULK_STALL_TIMEOUT } else { STALL_TIMEOUT };
         let channel = match self.tls.clone() {
             Some(config) => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
                 let resolver = resolver.clone();
                 let target = target.clone();
                 let config = config();
                 async move {
-                    let tcp = connect(&resolver, &target, purpose).await?;
+                    let tcp = connect(&resolver, &target, stall_timeout).await?;
                     let handshake = tls::handshake(tcp, &target, None, config);
                     let stream = within_connect_timeout("no TLS handshake", handshake).await;
-                    stream.map(TokioIo::new).inspect_err(|_| resolver.distrust(&target))
+                    let stream = stream.inspect_err(|_| resolver.distrust(&target))?;
+                    io::Result::Ok(TokioIo::new(CheckedStream::new(stream, stall_timeout)))
                 }
             })),
             None => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
                 let resolver = resolver.clone();
                 let target = target.clone();
-                async move { connect(&resolver, &target, purpose).await.map(TokioIo::new) }
+                async move {
+                    let tcp = connect(&resolver, &target, stall_timeout).await?;
+                    io::Result::Ok(TokioIo::new(CheckedStream::new(tcp, stall_timeout)))
+                }
             })),
         };
         channels.insert(key, channel.clone());
@@ -131,10 +133,9 @@ impl Dialer {
     }
 }
 
-async fn connect(resolver: &Resolver, target: &str, purpose: Purpose) -> io::Result<TcpStream> {
+async fn connect(resolver: &Resolver, target: &str, stall_timeout: Duration) -> io::Result<TcpStream> {
     let tcp = within_connect_timeout("no connection", resolver.connect(target)).await?;
     tcp.set_nodelay(true)?;
-    let stall_timeout = if purpose == Purpose::Bulk { BULK_STALL_TIMEOUT } else { STALL_TIMEOUT };
     limit_stalls(&SockRef::from(&tcp), stall_timeout);
     Ok(tcp)
 }

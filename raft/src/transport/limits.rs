@@ -7,15 +7,17 @@ use crate::config::Timing;
 use socket2::SockRef;
 use std::time::Duration;
 
-/// Time without an acknowledgment by the peer's kernel after which a connection fails. A new connection notices a healed
-/// link sooner than TCP's retransmissions do.
+/// Time without an answer, from the next hop or from the peer, after which a connection fails. A new connection notices a
+/// healed link sooner than TCP's retransmissions do.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for connections that carry snapshots, because an interrupted transfer starts from the beginning.
 pub(crate) const BULK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit of an HTTP/2 ping, which detects a frozen process. A ping waits behind the data on a saturated link.
+/// Time without data from the peer after which a client sends an HTTP/2 ping.
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit of a ping, however much data is ahead of it.
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Bytes per second that the limits of transfers allow for: an eighth of a link of 1 Mbit/s.
-const MIN_RATE: u64 = 16 << 10;
+pub(crate) const MIN_RATE: u64 = 16 << 10;
 /// Time limit of a call, in multiples of `election_max`.
 const CALL_ELECTION_TIMEOUTS: u32 = 10;
 

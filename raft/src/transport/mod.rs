@@ -3,6 +3,7 @@
 pub(crate) mod address_book;
 pub(crate) mod callers;
 pub(crate) mod channels;
+mod checked_stream;
 pub(crate) mod disk_history;
 pub(crate) mod limits;
 pub(crate) mod peer_identity;

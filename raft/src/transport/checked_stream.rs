@@ -1,0 +1,161 @@
+//! Fails a connection on which the peer has stopped answering.
+//!
+//! TCP checks only the first hop, and a proxy can keep a connection open that carries nothing. An HTTP/2 ping reaches the
+//! peer, but waits behind the data on a slow link, so its time limit must be long. This check instead requires any byte
+//! from the peer, within a limit that depends on how much data is ahead of the ping.
+
+use crate::transport::limits::{MIN_RATE, PING_INTERVAL};
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep};
+
+/// The stream under an HTTP/2 client that pings after [`PING_INTERVAL`]. A read fails if the peer sends nothing for the
+/// stall timeout after a write. Any byte ends the wait until the next write, also while a ping is outstanding.
+pub(crate) struct CheckedStream<S> {
+    stream: S,
+    stall_timeout: Duration,
+    /// Time of the first write after the last read.
+    unanswered_since: Option<Instant>,
+    backlog: Backlog,
+    timer: Pin<Box<Sleep>>,
+}
+
+/// The bytes that may be ahead of a ping. They are counted in intervals, each of which ends with an answer.
+struct Backlog {
+    interval_start: Instant,
+    /// Bytes of the current interval.
+    bytes: usize,
+    /// Bytes per second in the previous interval.
+    rate: f64,
+}
+
+impl Backlog {
+    fn record_answer(&mut self, now: Instant) {
+        let elapsed = now - self.interval_start;
+        if elapsed >= PING_INTERVAL {
+            *self = Self { interval_start: now, bytes: 0, rate: self.bytes as f64 / elapsed.as_secs_f64() };
+        }
+    }
+
+    fn drain_time(&self) -> Duration {
+        Duration::from_secs_f64(self.bytes as f64 / self.rate.max(MIN_RATE as f64))
+    }
+}
+
+impl<S> CheckedStream<S> {
+    pub(crate) fn new(stream: S, stall_timeout: Duration) -> Self {
+        Self {
+            stream,
+            stall_timeout,
+            unanswered_since: None,
+            backlog: Backlog { interval_start: Instant::now(), bytes: 0, rate: 0.0 },
+            timer: Box::pin(tokio::time::sleep(stall_timeout)),
+        }
+    }
+
+    /// Becomes ready when the peer has been silent for too long. The timer runs at all times, so that a write needn't wake
+    /// the reader.
+    fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
+        loop {
+            ready!(self.timer.as_mut().poll(context));
+            let now = Instant::now();
+            let limit = self.stall_timeout + self.backlog.drain_time();
+            let waited = self.unanswered_since.map_or(Duration::ZERO, |since| now - since);
+            if waited >= limit {
+                return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {limit:.1?}")));
+            }
+            self.timer.as_mut().reset(now + (limit - waited).min(self.stall_timeout));
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for CheckedStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Poll::Ready(result) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
+            return self.poll_stall(context).map(Err);
+        };
+        self.unanswered_since = None;
+        self.backlog.record_answer(Instant::now());
+        Poll::Ready(result)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for CheckedStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes))?;
+        let now = Instant::now();
+        let since = *self.unanswered_since.get_or_insert(now);
+        let is_ahead_of_ping = now - since <= PING_INTERVAL;
+        if is_ahead_of_ping {
+            self.backlog.bytes += written;
+        }
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+    use tokio::time::{sleep, timeout};
+
+    const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+    /// Returns a stream, and the end of a proxy with a large buffer.
+    fn connect() -> (CheckedStream<DuplexStream>, DuplexStream) {
+        let (stream, proxy) = tokio::io::duplex(64 << 20);
+        (CheckedStream::new(stream, STALL_TIMEOUT), proxy)
+    }
+
+    async fn seconds_until_failure(stream: &mut CheckedStream<DuplexStream>) -> u64 {
+        let began = Instant::now();
+        assert_eq!(stream.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        began.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_unanswered_write_fails_a_connection() {
+        let (mut stream, _proxy) = connect();
+        assert!(timeout(Duration::from_secs(100), stream.read_u8()).await.is_err());
+        stream.write_all(b"ping").await.unwrap();
+        assert_eq!(seconds_until_failure(&mut stream).await, 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_data_ahead_of_the_ping_lengthens_the_limit() {
+        let (mut stream, _proxy) = connect();
+        stream.write_all(&[0; 160 << 10]).await.unwrap();
+        sleep(PING_INTERVAL * 2).await;
+        stream.write_all(&[0; 160 << 10]).await.unwrap();
+        assert_eq!(seconds_until_failure(&mut stream).await, 3 + 10 - 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_limit_follows_the_rate_that_the_peer_has_answered() {
+        for (seconds_per_message, expected) in [(1, 3 + 1), (8, 3 + 8)] {
+            let (mut stream, mut proxy) = connect();
+            stream.write_all(&[0; 1 << 20]).await.unwrap();
+            sleep(Duration::from_secs(seconds_per_message)).await;
+            proxy.write_u8(0).await.unwrap();
+            stream.read_u8().await.unwrap();
+            stream.write_all(&[0; 1 << 20]).await.unwrap();
+            assert_eq!(seconds_until_failure(&mut stream).await, expected);
+        }
+    }
+}

@@ -122,14 +122,14 @@ tests:
   - name: a link in one direction has no alert of its own, but a slow disk and a node that is behind do
     interval: 1m
     input_series:
-      - { series: 'prefixd_findings{namespace="p",code="one_way_link",severity="degraded"}', values: "1x20" }
+      - { series: 'prefixd_findings{namespace="p",code="link_cut",severity="degraded"}', values: "1x20" }
       - { series: 'prefixd_findings{namespace="p",code="slow_disk",severity="degraded"}', values: "1x20" }
       - { series: 'prefixd_findings{namespace="p",code="node_behind",severity="degraded"}', values: "1x20" }
     promql_expr_test:
       - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - { labels: '{alertname="PrefixdFinding",code="one_way_link"}', value: 1 }
+          - { labels: '{alertname="PrefixdFinding",code="link_cut"}', value: 1 }
   - name: an index that keeps lacking blocks is an alert, and one that heals is none
     interval: 1m
     input_series:

@@ -127,6 +127,12 @@ pub fn describe_error(status: &Status, port: ServerPort) -> String {
     CallFailure::from_status(status).describe(port)
 }
 
+/// True if a call failed because nothing listens at the peer's address.
+pub fn is_connection_refused(status: &Status) -> bool {
+    let mut io_errors = causes(status.source()).filter_map(|cause| cause.downcast_ref::<io::Error>());
+    io_errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
 /// Returns the status of a call that the caller has cancelled at its deadline.
 pub fn deadline_exceeded() -> Status {
     let mut status = Status::deadline_exceeded("the deadline of the call has passed");

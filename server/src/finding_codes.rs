@@ -32,8 +32,8 @@ pub const DISK_PROBLEM: Code = Code::new("disk_problem", "A node has a problem w
 /// The log writes of a member are slow, or one of them doesn't end.
 pub const SLOW_DISK: Code = Code::new("slow_disk", "The disk of a node is slow or stalled");
 
-/// A member can't call a peer that calls it.
-pub const ONE_WAY_LINK: Code = Code::new("one_way_link", "A link between nodes works in only one direction");
+/// A member can't call a peer that is running.
+pub const LINK_CUT: Code = Code::new("link_cut", "A link between nodes is cut");
 
 /// The index of a member is stale, although the cluster has a leader.
 pub const NODE_BEHIND: Code = Code::new("node_behind", "A node is behind");

@@ -13,11 +13,11 @@ use crate::disk_space::DiskSpace;
 use crate::election::probe::DiskLatency;
 use crate::election::task::ElectionState;
 use crate::state::apply_thread::ApplyHandle;
-use crate::transport::callers::Callers;
 use crate::transport::channels::Dialer;
 use crate::transport::disk_history::DiskHistory;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::transport::peer_statuses::PeerStatuses;
+use crate::transport::running_peers::RunningPeers;
 use crate::types::{TypeConfig, current_members};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
@@ -38,7 +38,7 @@ pub(crate) struct Context {
     pub(crate) advertise_addr: String,
     pub(crate) dialer: Arc<Dialer>,
     pub(crate) peer_statuses: PeerStatuses,
-    pub(crate) callers: Callers,
+    pub(crate) running_peers: RunningPeers,
     pub(crate) disk_history: Arc<DiskHistory>,
     /// Random id of this start.
     pub(crate) start_id: u64,
@@ -97,7 +97,7 @@ impl Context {
             advertise_addr,
             peer_statuses: PeerStatuses::new(dialer.clone(), config.node_name.clone(), config.timing.election_max),
             dialer,
-            callers: Callers::default(),
+            running_peers: RunningPeers::default(),
             disk_history: Arc::default(),
             start_id: rand::random_range(1..=u64::MAX),
             state,

@@ -52,6 +52,24 @@ impl Context {
         self.answered_at.lock().get(&id).is_some_and(|at| at.elapsed() <= limit)
     }
 
+    /// Names of the peers that answer this node's polls.
+    pub(crate) fn answering_peers(&self) -> Vec<String> {
+        let mut addrs = self.peer_addrs();
+        addrs.retain(|_, addr| self.peer_statuses.recent(addr).is_some());
+        addrs.into_keys().collect()
+    }
+
+    /// Records that the peers are running that have answered another peer.
+    pub(crate) fn record_running_peers(&self) {
+        let addrs = self.peer_addrs();
+        let samples: Vec<_> = addrs.values().filter_map(|addr| self.peer_statuses.recent(addr)).collect();
+        for (name, addr) in &addrs {
+            if samples.iter().any(|sample| sample.status.answering_peers.contains(name)) {
+                self.running_peers.record(name, self.peer_statuses.recent(addr).is_some(), Instant::now());
+            }
+        }
+    }
+
     /// What this node tells its peers.
     pub(crate) fn progress(&self) -> wire::Progress {
         let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);

@@ -64,7 +64,8 @@ impl Health {
             resident_bytes: resident_bytes().unwrap_or(0),
             max_index_bytes: context.config.meta.max_bytes,
             progress: Some(context.progress()),
-            cannot_call: context.callers.not_answering(Instant::now()),
+            cannot_call: context.running_peers.not_answering(Instant::now()),
+            answering_peers: context.answering_peers(),
         }
     }
 

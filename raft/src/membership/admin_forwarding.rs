@@ -196,12 +196,13 @@ impl MembershipState {
         self.describe_members(&statuses)
     }
 
-    /// Adds the staleness of the members that answer this node, but not the leader.
+    /// Adds the staleness and the cut links of the members that answer this node, but not the leader.
     fn with_own_polls(&self, mut list: wire::ListMembersResponse) -> wire::ListMembersResponse {
         for polled in self.polled_members().members {
             if let Some(row) = list.members.iter_mut().find(|row| row.node_id == polled.node_id && row.ready.is_none())
             {
                 row.stale_ms = polled.stale_ms;
+                row.cannot_call = polled.cannot_call;
             }
         }
         list
@@ -235,7 +236,7 @@ impl MembershipState {
                     row.ready = Some(context.readiness().0);
                     row.resident_bytes = resident_bytes();
                     row.low_disk_space = context.disk_space.problem().is_some();
-                    row.cannot_call = context.callers.not_answering(Instant::now());
+                    row.cannot_call = context.running_peers.not_answering(Instant::now());
                     add_progress(row, &context.progress());
                 }
                 let status = statuses.iter().find(|(member, _)| member.node_id == row.node_id);
@@ -244,6 +245,9 @@ impl MembershipState {
                     && other.status.node_id != row.node_id
                 {
                     row.wrong_disk = wrong_disk(&other.status, &cluster_id).into();
+                }
+                if let Some((_, None)) = status {
+                    row.unreachable = row.wrong_disk.is_empty() && !context.peer_statuses.is_refusing(&row.node_addr);
                 }
                 if let Some((_, Some(status))) = status {
                     row.low_disk_space = status.low_disk_space;

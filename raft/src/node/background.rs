@@ -158,6 +158,7 @@ async fn poll_peers(context: Arc<Context>) {
             let mut poll = std::pin::pin!(context.peer_statuses.poll(addrs.clone()));
             let is_late = tokio::time::timeout(POLL_INTERVAL, &mut poll).await.is_err();
             exchange_disk_records(&context, &addrs);
+            context.record_running_peers();
             if is_late {
                 // A later round uses the late answers.
                 context.stopping.run_until_cancelled(poll).await;

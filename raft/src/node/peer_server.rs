@@ -150,7 +150,7 @@ impl Node for NodeService {
         let caller = &request.get_ref().node_name;
         if let (Some(source), Some(addr)) = (request.remote_addr(), context.peer_addrs().get(caller)) {
             context.dialer.resolver.record_source(addr, source.ip());
-            context.callers.record(caller, context.peer_statuses.recent(addr).is_some(), Instant::now());
+            context.running_peers.record(caller, context.peer_statuses.recent(addr).is_some(), Instant::now());
         }
         Ok(Response::new(self.0.health.peer_status(request.get_ref())))
     }

@@ -1,7 +1,6 @@
 //! Connections between nodes: channels and calls to peers.
 
 pub(crate) mod address_book;
-pub(crate) mod callers;
 pub(crate) mod channels;
 mod checked_stream;
 pub(crate) mod disk_history;
@@ -9,3 +8,4 @@ pub(crate) mod limits;
 pub(crate) mod peer_identity;
 pub(crate) mod peer_statuses;
 pub(crate) mod resolver;
+pub(crate) mod running_peers;

@@ -10,8 +10,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use prefixd_proto::call_failure::is_connection_refused;
 use prefixd_proto::node as wire;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -33,6 +34,8 @@ pub(crate) struct PeerStatuses {
     node_name: String,
     timeout: Duration,
     latest: Mutex<BTreeMap<String, PeerSample>>,
+    /// Addresses that have refused the connection of the latest request.
+    refusing: Mutex<BTreeSet<String>>,
     /// Cluster and disk of this node, which each request presents to the peer.
     own_disk: Mutex<Option<(u128, DiskState)>>,
 }
@@ -50,7 +53,14 @@ pub(crate) struct PeerSample {
 impl PeerStatuses {
     /// `timeout` is the time limit of a request to a peer that usually answers at once.
     pub(crate) fn new(dialer: Arc<Dialer>, node_name: String, timeout: Duration) -> Self {
-        Self { dialer, node_name, timeout, latest: Mutex::default(), own_disk: Mutex::default() }
+        Self {
+            dialer,
+            node_name,
+            timeout,
+            latest: Mutex::default(),
+            refusing: Mutex::default(),
+            own_disk: Mutex::default(),
+        }
     }
 
     /// Asks the peer at an address for its status, and remembers it.
@@ -73,6 +83,11 @@ impl PeerStatuses {
         };
         let mut client = self.dialer.node_client(addr, Purpose::Requests)?;
         let response = tokio::time::timeout(limit, client.peer_status(request)).await;
+        if matches!(&response, Ok(Err(error)) if is_connection_refused(error)) {
+            self.refusing.lock().insert(addr.to_owned());
+        } else {
+            self.refusing.lock().remove(addr);
+        }
         let response = response.map_err(|_| format!("did not answer within {limit:.1?}"))?;
         let status = response.map_err(|error| describe_error(&error))?.into_inner();
         let sample = PeerSample { status: Arc::new(status.clone()), asked_at, at: Instant::now() };
@@ -99,9 +114,15 @@ impl PeerStatuses {
         self.latest.lock().get(addr).filter(|sample| sample.at.elapsed() <= RECENT).cloned()
     }
 
+    /// True if nothing listens at the address of a peer, or a firewall rejects the connections.
+    pub(crate) fn is_refusing(&self, addr: &str) -> bool {
+        self.refusing.lock().contains(addr)
+    }
+
     /// Asks all peers of the cluster, and forgets the status of others.
     pub(crate) async fn poll(&self, addrs: Vec<String>) {
         self.latest.lock().retain(|addr, _| addrs.contains(addr));
+        self.refusing.lock().retain(|addr| addrs.contains(addr));
         for addr in &addrs {
             self.dialer.resolver.refresh(addr);
         }

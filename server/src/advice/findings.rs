@@ -35,18 +35,13 @@ pub fn all(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> 
 /// findings are the outage and the links and disks that may cause it.
 pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> {
     let voters = Voters::of(list);
-    let mut findings = Vec::from_iter(list.members.iter().filter_map(one_way_link));
+    let mut findings = Vec::from_iter(list.members.iter().filter_map(cut_links));
     findings.extend(list.members.iter().filter_map(slow_disk));
-    if let Some(mut outage) = outage(status, list, &voters) {
-        // The silent voters are running if their calls arrive.
-        let own_link = list.members.iter().find(|member| member.node_id == status.node_id).and_then(one_way_link);
-        if let Some(link) = own_link.filter(|_| voters.answering.len() < voters.quorum()) {
-            outage.fix = link.fix;
-        }
+    if let Some(outage) = outage(status, list, &voters) {
         findings.insert(0, outage);
         return findings.into_iter().map(Finding::public).collect();
     }
-    findings.extend(missing_voters(&voters));
+    findings.extend(missing_voters(&voters, list));
     findings.extend(list.members.iter().filter_map(member_behind));
     for member in &list.members {
         if member.ready == Some(false) {
@@ -107,7 +102,7 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
         return Some(Finding::new(Severity::NotReady, codes::NO_CLUSTER, problem, ""));
     }
     if voters.answering.len() < voters.quorum() {
-        return Some(no_quorum(voters));
+        return Some(no_quorum(voters, list));
     }
     let low: Vec<&MemberStatus> = voters.answering.iter().copied().filter(|voter| voter.low_disk_space).collect();
     if voters.answering.len() - low.len() < voters.quorum() {
@@ -128,13 +123,44 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
     None
 }
 
-fn no_quorum(voters: &Voters<'_>) -> Finding {
-    let (stopped, replaced): (Vec<&MemberStatus>, Vec<_>) =
+/// Says how to make `needed` of the silent voters answer.
+fn fix_for_silent(silent: &[&MemberStatus], needed: usize, list: &ListMembersResponse) -> String {
+    let mut stopped = Vec::new();
+    let mut cut_off = Vec::new();
+    let mut unconfirmed = Vec::new();
+    for &voter in silent {
+        let is_running = list.members.iter().any(|other| other.cannot_call.contains(&voter.name));
+        if !is_running && !voter.unreachable {
+            stopped.push(voter);
+            continue;
+        }
+        cut_off.push(voter);
+        // A voter that doesn't answer the leader has a staleness if it answers the node that was asked.
+        if !is_running && voter.stale_ms.is_none() {
+            unconfirmed.push(voter);
+        }
+    }
+    let mut steps = Vec::new();
+    if !stopped.is_empty() {
+        steps.push(format!("start {}", any_of(&stopped, needed)));
+    }
+    if !unconfirmed.is_empty() {
+        let verb = if unconfirmed.len() == 1 { "runs" } else { "run" };
+        steps.push(format!("check that {} {verb}", all_of(&unconfirmed)));
+    }
+    if !cut_off.is_empty() {
+        steps.push(format!("check the network from {} to {}", list.seen_by, all_of(&cut_off)));
+    }
+    steps.join(", and ")
+}
+
+fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
+    let (intact, replaced): (Vec<&MemberStatus>, Vec<_>) =
         voters.silent.iter().partition(|voter| voter.wrong_disk.is_empty());
     let missing = voters.quorum() - voters.answering.len();
     let mut problem = voters.describe();
-    let mut fix = format!("start {}", any_of(&stopped, missing));
-    if stopped.len() < missing
+    let mut fix = fix_for_silent(&intact, missing, list);
+    if intact.len() < missing
         && let Some(first) = replaced.first()
     {
         problem += &format!(", and {} {}", first.name, first.wrong_disk);
@@ -148,29 +174,30 @@ fn no_quorum(voters: &Voters<'_>) -> Finding {
     Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix)
 }
 
-fn missing_voters(voters: &Voters<'_>) -> Option<Finding> {
+fn missing_voters(voters: &Voters<'_>, list: &ListMembersResponse) -> Option<Finding> {
     if voters.silent.is_empty() {
         return None;
     }
     let has_margin = voters.answering.len() > voters.quorum();
     let consequence = if has_margin { "writes continue" } else { "writes stop if another voter fails" };
     let problem = format!("{}, {consequence}", voters.describe());
-    let fix = match voters.silent.iter().find(|voter| voter.stale_ms.is_some()) {
-        Some(running) => format!("{} is running: check its link to the leader", running.name),
-        None => format!("start {}", all_of(&voters.silent)),
+    let fix = match voters.silent.iter().find(|voter| !voter.wrong_disk.is_empty()) {
+        Some(voter) => format!("{} {}: its log says whether it can join", voter.name, voter.wrong_disk),
+        None => fix_for_silent(&voters.silent, voters.silent.len(), list),
     };
     Some(Finding::new(Severity::Degraded, codes::VOTER_MISSING, problem, fix))
 }
 
-fn one_way_link(member: &MemberStatus) -> Option<Finding> {
+fn cut_links(member: &MemberStatus) -> Option<Finding> {
     if member.cannot_call.is_empty() {
         return None;
     }
     let name = &member.name;
     let peers = member.cannot_call.join(" or ");
-    let problem = format!("{name} can't call {peers}, although calls in the other direction arrive");
+    let verb = if member.cannot_call.len() == 1 { "is" } else { "are" };
+    let problem = format!("{name} can't call {peers}, which {verb} running");
     let fix = format!("check the firewall, the network policy and the address with which {name} reaches {peers}");
-    Some(Finding::new(Severity::Degraded, codes::ONE_WAY_LINK, problem, fix))
+    Some(Finding::new(Severity::Degraded, codes::LINK_CUT, problem, fix))
 }
 
 fn is_disk_stalled(member: &MemberStatus) -> bool {

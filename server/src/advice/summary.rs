@@ -136,8 +136,8 @@ mod tests {
     use prefixd_proto::admin::MemberStatus;
     use prefixd_proto::finding::Code;
 
-    /// `n0+` is a ready voter, `n0-` an unready one, `n0!` one that doesn't answer, `n0x!` one whose disk was replaced, `n0f+` one whose
-    /// disk is full, `n0?+` a ready learner. The first is asked.
+    /// `n0+` is a ready voter, `n0-` an unready one, `n0!` a stopped one, `n0u!` an unreachable one, `n0x!` one whose
+    /// disk was replaced, `n0f+` one whose disk is full, `n0?+` a ready learner. The first is asked.
     fn list(leader: Option<u64>, members: &str) -> ListMembersResponse {
         let member = |(word, node_id): (&str, u64)| MemberStatus {
             node_id,
@@ -146,11 +146,12 @@ mod tests {
             voter: !word.contains('?'),
             ready: if word.ends_with('!') { None } else { Some(word.ends_with('+')) },
             low_disk_space: word.contains('f'),
+            unreachable: word.contains('u'),
             wrong_disk: if word.contains('x') { "runs with an empty disk".into() } else { String::new() },
             ..Default::default()
         };
         let members = members.split_whitespace().zip(0..).map(member).collect();
-        ListMembersResponse { members, leader, ..Default::default() }
+        ListMembersResponse { members, leader, seen_by: "n0".into(), ..Default::default() }
     }
 
     #[test]
@@ -170,6 +171,17 @@ mod tests {
             (Some(1), "n0- n1+ n2+", "DEGRADED: n0 is not ready: catching up"),
             (Some(0), "n0+ n1! n2!", "WRITES DOWN: 1 of 3 voters answers; start n1 or n2"),
             (None, "n0+ n1! n2!", "WRITES DOWN: 1 of 3 voters answers; start n1 or n2"),
+            (
+                None,
+                "n0+ n1u! n2u!",
+                "WRITES DOWN: 1 of 3 voters answers; check that n1 and n2 run, and check the network from n0 to n1 and n2",
+            ),
+            (
+                Some(0),
+                "n0+ n1+ n2x!",
+                "DEGRADED: 2 of 3 voters answer, writes stop if another voter fails; n2 runs with an empty disk: its log says \
+                 whether it can join",
+            ),
             (None, "n0+ n1!", "WRITES DOWN: 1 of 2 voters answers; start n1"),
             (None, "n0+ n1! n2! n3! n4!", "WRITES DOWN: 1 of 5 voters answers; start 2 of n1, n2, n3, n4"),
             (None, "n0?+ n1! n2!", "WRITES DOWN: 0 of 2 voters answer; start n1 and n2"),
@@ -236,12 +248,12 @@ mod tests {
         assert_eq!(code_names(&slow), ["no_leader", "slow_disk"]);
         let one_way = summary(Some(1), "n0+ n1+ n2!", |n1| n1.cannot_call = vec!["n2".into()]);
         assert!(one_way.to_string().starts_with("DEGRADED: n1 can't call n2,"), "{one_way}");
-        let cut_from_leader = summary(Some(0), "n0+ n1! n2+", |n1| n1.stale_ms = Some(12_000));
-        assert!(cut_from_leader.to_string().ends_with("n1 is running: check its link to the leader"));
+        let cut_from_leader = summary(Some(0), "n0+ n1u! n2+", |n1| n1.stale_ms = Some(12_000));
+        assert!(cut_from_leader.to_string().ends_with("fails; check the network from n0 to n1"));
         let mut cannot_call = list(None, "n0+ n1! n2!");
         cannot_call.members[0].cannot_call = vec!["n1".into()];
-        let own = StatusResponse { node_id: cannot_call.members[0].node_id, ..Default::default() };
-        assert!(StatusSummary::of_cluster(&own, &cannot_call).to_string().contains("answers; check the firewall"));
+        let verdict = StatusSummary::of_cluster(&StatusResponse::default(), &cannot_call).to_string();
+        assert!(verdict.ends_with("answers; start n2, and check the network from n0 to n1"), "{verdict}");
         let healthy = summary(Some(0), "n0+ n1+ n2+", |n1| {
             n1.write_time_us = 20_000;
             n1.stale_ms = Some(700);

@@ -126,7 +126,7 @@ pub(super) fn members_json(members: &[MemberStatus]) -> Vec<Value> {
             "heard_ms": m.heard_ms, "release": release, "feature_max": m.feature_max, "ready": m.ready,
             "resident_bytes": m.resident_bytes, "low_disk_space": m.low_disk_space,
             "stale_ms": m.stale_ms, "write_time_us": m.write_time_us, "write_pending_us": m.write_pending_us,
-            "cannot_call": m.cannot_call,
+            "cannot_call": m.cannot_call, "unreachable": m.unreachable,
             "wrong_disk": Some(&m.wrong_disk).filter(|what| !what.is_empty()),
         })
     };

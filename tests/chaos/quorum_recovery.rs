@@ -5,10 +5,6 @@ use prefixd_harness::cluster::{Cluster, hex};
 use prefixd_harness::command_line::{Output, prefixd};
 use prefixd_harness::producer::Producer;
 use prefixd_proto::admin::StatusResponse;
-use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
-};
-use std::path::Path;
 use std::time::Instant;
 
 /// Runs `prefixd recover` on the disk of n0.
@@ -113,46 +109,11 @@ async fn recovers_a_lost_quorum_and_rejects_old_disks() {
     );
 }
 
-/// Writes a CA and a certificate for these hosts. Returns the paths of the certificate, its key and the CA.
-fn write_certificates(dir: &Path, hosts: &[String]) -> [String; 3] {
-    let mut params = CertificateParams::new(Vec::new()).unwrap();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let mut params = CertificateParams::new(hosts).unwrap();
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let key = KeyPair::generate().unwrap();
-    let certificate = params.signed_by(&key, &ca).unwrap();
-    let files = [("node.crt", certificate.pem()), ("node.key", key.serialize_pem()), ("ca.crt", ca.pem())];
-    files.map(|(name, pem)| {
-        let path = dir.join(name);
-        std::fs::write(&path, pem).unwrap();
-        path.to_str().unwrap().to_owned()
-    })
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reaches_members_with_mutual_tls_by_a_certificate() {
     let mut cluster = Cluster::new(3, &[]);
-    let hosts: Vec<String> = cluster.nodes.iter().map(|node| node.host.clone()).collect();
-    let [certificate, key, ca] = write_certificates(cluster.root(), &hosts);
-    let tls = [
-        format!("--node-tls-cert-file={certificate}"),
-        format!("--node-tls-key-file={key}"),
-        format!("--node-tls-ca-file={ca}"),
-    ];
-    cluster.nodes.iter_mut().for_each(|node| node.flags.extend(tls.clone()));
-    cluster.start_all();
-    let admin = cluster.nodes[0].node_addr();
-    let list = ["ctl", "member", "list", "--admin", &admin];
-    let list = [&list[..], &["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key]].concat();
-    let attempt = async || {
-        let output = prefixd(&list).await;
-        let members = &output.stdout;
-        let is_whole = members.contains("leader") && members.contains("n0") && members.matches("voter").count() == 2;
-        if is_whole { Ok(()) } else { Err(output.text()) }
-    };
-    cluster.wait("three members", attempt).await;
+    let tls = cluster.enable_mutual_tls();
+    cluster.start().await;
     cluster.nodes[0].stop_cleanly().await;
 
     let tls: Vec<&str> = tls.iter().map(String::as_str).collect();

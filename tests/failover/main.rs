@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on says so by panicking")]
 
 mod client_view;
+mod five_nodes;
 mod kill;
 mod partitions;
 mod paused_leader;

@@ -3,9 +3,12 @@
 
 use crate::addresses::AddressRange;
 use crate::proxy::{Proxy, proxy_addr};
+use prefixd_net::tls::{self, ClientTls};
+use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{DigestRequest, StatusRequest, StatusResponse};
 use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
+use prefixd_test_support::certs::TestCa;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -38,6 +41,8 @@ pub struct Node {
     pub peers: Vec<String>,
     pub flags: Vec<String>,
     pub env: Vec<(String, String)>,
+    /// Certificate for calls to the node port, if that requires one.
+    tls: Option<ClientTls>,
     process: Mutex<Option<Child>>,
     /// Earlier processes, which finish their responses after an upgrade.
     predecessors: Mutex<Vec<Child>>,
@@ -72,6 +77,7 @@ impl Cluster {
             peers: list.iter().map(|j| format!("n{j}={}:9091", addresses.host(*j))).collect(),
             flags: flags.iter().map(ToString::to_string).collect(),
             env: Vec::new(),
+            tls: None,
             process: Mutex::default(),
             predecessors: Mutex::default(),
             starts: 0,
@@ -88,6 +94,28 @@ impl Cluster {
             node.peers = (0..hosts.len()).map(|to| format!("n{to}={}", addr(to))).collect();
         }
         (cluster, Proxy::new(&hosts, seed))
+    }
+
+    /// Enables mutual TLS on the node ports, with one certificate for all hosts. Returns the flags of the nodes.
+    pub fn enable_mutual_tls(&mut self) -> Vec<String> {
+        let authority = TestCa::new();
+        let certificate = authority.issue(&Vec::from_iter(self.nodes.iter().map(|node| node.host.as_str())));
+        let write = |flag: &'static str, pem: &str| {
+            let path = self.root().join(flag);
+            std::fs::write(&path, pem).unwrap();
+            FlagFile { flag, path }
+        };
+        let cert = write("node-tls-cert-file", &certificate.cert);
+        let key = write("node-tls-key-file", &certificate.key);
+        let ca = write("node-tls-ca-file", &authority.pem());
+        let config = client_config_from_files(&ca, Some((&cert, &key))).unwrap();
+        let tls: ClientTls = Arc::new(move || config.clone());
+        let flags = [cert, key, ca].map(|file| format!("--{}={}", file.flag, file.path.display()));
+        for node in &mut self.nodes {
+            node.flags.extend(flags.clone());
+            node.tls = Some(tls.clone());
+        }
+        flags.into()
     }
 
     /// Starts every node that doesn't run, and waits until all are ready.
@@ -419,14 +447,20 @@ impl Node {
 
     /// Answer to the status call of the node port; `None` if the node doesn't answer.
     pub async fn status(&self) -> Option<StatusResponse> {
-        status_of(&self.host).await
+        ask_status(self.admin()).await
     }
 
     /// Digest at a log index; `None` if the node doesn't remember that index.
     pub async fn digest(&self, index: u64) -> Option<Vec<u8>> {
-        let mut client = AdminClient::new(channel(&self.host, 9091));
-        let answer = client.digest(DigestRequest { index: Some(index) }).await;
+        let answer = self.admin().digest(DigestRequest { index: Some(index) }).await;
         answer.ok().map(|answer| answer.into_inner().digest)
+    }
+
+    /// A client of the node port.
+    pub fn admin(&self) -> AdminClient<Channel> {
+        let Some(config) = self.tls.clone() else { return AdminClient::new(channel(&self.host, 9091)) };
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.node_addr())).unwrap();
+        AdminClient::new(endpoint.connect_with_connector_lazy(tls::connector(self.node_addr(), None, config)))
     }
 
     /// A client of the gRPC port.
@@ -468,7 +502,10 @@ pub fn is_voter(status: &StatusResponse) -> bool {
 
 /// Answer to the status call of the node port at a host.
 pub async fn status_of(host: &str) -> Option<StatusResponse> {
-    let mut client = AdminClient::new(channel(host, 9091));
+    ask_status(AdminClient::new(channel(host, 9091))).await
+}
+
+async fn ask_status(mut client: AdminClient<Channel>) -> Option<StatusResponse> {
     let answer = tokio::time::timeout(STATUS_TIMEOUT, client.status(StatusRequest {})).await;
     answer.ok()?.ok().map(tonic::Response::into_inner)
 }

@@ -8,7 +8,7 @@
 //! - purged <= snapshot <= applied <= committed; only while a received snapshot is loaded, its index is ahead.
 //! - No log contains a panic.
 
-use crate::cluster::{Cluster, channel};
+use crate::cluster::Cluster;
 use crate::options::sized;
 use crate::producer::Producer;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -89,7 +89,7 @@ impl InvariantChecker {
         let checkers = cluster.nodes.iter().enumerate().map(|(number, node)| NodeChecker {
             number,
             name: node.name.clone(),
-            admin: AdminClient::new(channel(&node.host, 9091)),
+            admin: node.admin(),
             lookups: node.client(),
             producers: producers.to_vec(),
             reported: reported.clone(),

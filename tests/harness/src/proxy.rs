@@ -52,6 +52,8 @@ struct Links {
     links: Vec<Link>,
     targets: Vec<String>,
     next_seed: AtomicU64,
+    /// Changes when the open connections are lost.
+    losses: watch::Sender<()>,
 }
 
 /// The proxy of one cluster. It has a thread of its own and stops when it is dropped.
@@ -75,6 +77,7 @@ impl Proxy {
             links: (0..size * size).map(|_| link()).collect(),
             targets: hosts.iter().map(|host| format!("{host}:9091")).collect(),
             next_seed: seed.into(),
+            losses: watch::Sender::default(),
         });
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         for (from, host) in hosts.iter().enumerate() {
@@ -99,6 +102,11 @@ impl Proxy {
             self.set(node, other, &change);
             self.set(other, node, &change);
         }
+    }
+
+    /// Keeps the present connections open, but carries nothing on them any more. New connections work.
+    pub fn lose_connections(&self) {
+        self.links.losses.send_replace(());
     }
 
     /// Changes the faults of all links.
@@ -223,8 +231,12 @@ async fn carry(
             }
         }
     };
+    let losses = links.losses.subscribe();
     let writing = async {
         while let Some((due, chunk)) = receive.recv().await {
+            if losses.has_changed().unwrap() {
+                continue;
+            }
             tokio::time::sleep_until(due).await;
             link.wait_open().await;
             caller.wait_calls_pass().await;

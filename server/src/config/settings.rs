@@ -199,7 +199,7 @@ settings_table! {
         /// Interval between the Raft leader's heartbeats, and between the calls with which followers check the leader.
         heartbeat: Duration = "250ms", parse::duration(ms(10)..=ms(60_000));
         /// Time after which followers replace a leader that is silent or doesn't answer. It grows with the latency of
-        /// the disk and the network. A dead process is replaced at once.
+        /// the disk. A dead process is replaced at once.
         election_min: Duration = "1s", parse::duration(ms(20)..=ms(600_000));
         /// Lease of the leader, and the duration of a stalled log write after which the leader hands over.
         election_max: Duration = "2s", parse::duration(ms(20)..=ms(600_000));

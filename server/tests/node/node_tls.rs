@@ -96,6 +96,7 @@ async fn three_nodes_form_a_cluster_over_mutual_tls_and_reject_other_clients() {
         .await;
     }
     members.pop().unwrap().running.stop(TIMEOUT).await.unwrap();
+    wait_until_free(&addrs[2]).await;
     // With an empty data directory, so that all other nodes open new connections to it.
     members.push(Member::start("n2", &peers, &addrs[2], &ca, &ca.issue(&["127.0.0.1"])).await);
     wait_until("the restarted node is ready", async || members.iter().all(Member::is_ready)).await;

@@ -8,7 +8,7 @@ use prefixd_server::startup::host::StartExtension;
 use prefixd_server::startup::listeners::{BoundAddrs, Listeners};
 use prefixd_server::startup::run::RunningNode;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
@@ -161,6 +161,11 @@ pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
         assert!(Instant::now() < end, "not within {TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+}
+
+/// Waits until another node can listen on an address. A stopped node closes its node port in the background.
+pub async fn wait_until_free(addr: &str) {
+    wait_until("the port is free", async || TcpListener::bind(addr).is_ok()).await;
 }
 
 /// Update of replica `r1` with one prefix hash, for tenant t, model m and hash scheme vllm.

@@ -45,6 +45,7 @@ impl Restarted {
         let server = start_node_with_limits(&flags, limits).await;
         register(&server, engine("a", &stub.address.to_string()), &tokens).await;
         server.stop().await;
+        wait_until_free(&node_addr).await;
         Self { server: start_node_with_limits(&flags, limits).await, tokenized, _dir: dir }
     }
 }

@@ -137,7 +137,7 @@ impl<'a> HttpRequest<'a> {
         }
         let body = Body::from(self.json.unwrap_or_default());
         let request = request.body(body).map_err(|error| HttpError::new(&error, false))?;
-        self.client.0.send(self.server, request).await
+        self.client.0.send(&self.server.without_path(), request).await
     }
 
     async fn exchange(self) -> Result<HttpResponse, HttpError> {
@@ -179,6 +179,7 @@ mod tests {
         for (base, path, expected) in [
             ("", "", "/?q=a%20b"),
             ("", "/metrics", "/metrics?q=a%20b"),
+            ("/engine", "", "/engine?q=a%20b"),
             ("/engine/", "/metrics", "/engine/metrics?q=a%20b"),
             ("/engine", "/a b?c", "/engine/a%20b%3Fc?q=a%20b"),
         ] {

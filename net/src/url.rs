@@ -125,15 +125,22 @@ impl BaseUrl {
         self.url.path().trim_end_matches('/')
     }
 
+    /// The same server without a path.
+    pub(crate) fn without_path(&self) -> Self {
+        let mut server = self.clone();
+        server.url.set_path("");
+        server
+    }
+
     /// True if only programs on the same machine can reach the server.
     pub fn is_loopback(&self) -> bool {
         self.host() == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
     }
 
-    /// Percent-encodes the path and the query of a request. The result is relative to [`BaseUrl::path`].
+    /// Appends the path of a request to [`BaseUrl::path`], and percent-encodes it and the query.
     pub(crate) fn request_target(&self, path: &str, query: Option<&str>) -> String {
         let mut url = self.url.clone();
-        url.set_path(path);
+        url.set_path(&[self.path(), path].concat());
         url.set_query(query);
         url[Position::BeforePath..].to_owned()
     }

@@ -25,7 +25,7 @@ pub(crate) fn trusting_client_config(
 ) -> Result<Arc<ClientConfig>, rustls::Error> {
     let provider = crypto_provider();
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(trusted.iter().cloned());
+    roots.add_parsable_certificates(trusted.iter().filter(|certificate| may_issue(certificate)).cloned());
     let store = TrustStore { trusted, roots, algorithms: provider.signature_verification_algorithms };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -102,6 +102,14 @@ impl ServerCertVerifier for TrustStore {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
     }
+}
+
+/// False if a certificate says that it is no CA. rustls doesn't check this for the certificates of a trust store.
+fn may_issue(certificate: &CertificateDer<'_>) -> bool {
+    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
+    let is_no_ca = matches!(parsed.basic_constraints(), Ok(Some(constraints)) if !constraints.value.ca);
+    let has_other_usage = matches!(parsed.key_usage(), Ok(Some(usage)) if !usage.value.key_cert_sign());
+    !is_no_ca && !has_other_usage
 }
 
 fn verify_period_and_purpose(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), CertificateError> {

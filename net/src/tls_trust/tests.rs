@@ -2,7 +2,9 @@ use super::*;
 use crate::BaseUrl;
 use crate::http_client::{HttpClient, HttpError};
 use prefixd_test_support::certs::{TestCa, TestCertificate};
-use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, date_time_ymd,
+};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -86,6 +88,17 @@ async fn a_trusted_self_signed_certificate_is_still_verified() {
     ] {
         assert_refused(&certificate, &certificate.cert, reason).await;
     }
+}
+
+#[tokio::test]
+async fn a_trusted_server_vouches_for_no_other_server() {
+    let mut params = CertificateParams::new(["other.test".to_owned()]).unwrap();
+    params.is_ca = IsCa::ExplicitNoCa;
+    let server = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let forged = CertificateParams::new([HOST.to_owned()]).unwrap().signed_by(&key, &server).unwrap();
+    let forged = TestCertificate { cert: forged.pem(), key: key.serialize_pem() };
+    assert_refused(&forged, &server.pem(), "isn't trusted").await;
 }
 
 #[tokio::test]

@@ -1,9 +1,12 @@
 package prefixd
 
 import (
+	"cmp"
+	"log/slog"
 	"maps"
 	"slices"
 	"time"
+	"unicode/utf8"
 
 	"prefixd.invalid/client/engine"
 	"prefixd.invalid/client/inferencecache"
@@ -14,6 +17,8 @@ const (
 	heartbeatInterval = time.Second
 	// Half of the size that a node accepts.
 	changesMaxBytes = 128 << 10
+	// Longest name that a node accepts.
+	adapterMaxBytes = 1024
 	// Largest size of a block in a report, without its adapter and hash.
 	blockOverheadBytes = 24
 	// Number of the latest prompts that are reported again after the index has dropped entries.
@@ -32,6 +37,7 @@ type cachedBlock struct {
 	tier       inferencecache.CacheTier
 	parent     blockKey
 	round      uint64 // in which the block was last queued
+	addedAfter uint64 // number of the last change before the block was first added
 }
 
 // cachedBlocks has the blocks of an engine, and the changes that the cluster lacks. A report has only the latest change
@@ -79,6 +85,11 @@ func (b *cachedBlocks) add(hashes [][]byte, options BlockOptions) {
 	if len(hashes) == 0 {
 		return
 	}
+	// A node would refuse the report, and every later change would wait for it.
+	if len(options.Adapter) > adapterMaxBytes || !utf8.ValidString(options.Adapter) {
+		slog.Warn("ignoring the blocks of an adapter whose name is too long or not UTF-8")
+		return
+	}
 	if options.StartTokens > 0 && len(options.Parent) == 0 {
 		b.hasUnknownParents = true
 	}
@@ -93,7 +104,11 @@ func (b *cachedBlocks) add(hashes [][]byte, options BlockOptions) {
 	for _, hash := range hashes {
 		key := blockKey{options.Adapter, string(hash)}
 		tokenCount += int32(b.replica.GetBlockTokens())
-		b.held[key] = &cachedBlock{tokenCount, options.Tier, parent, b.round}
+		addedAfter := b.changes
+		if known := b.held[key]; known != nil {
+			addedAfter = known.addedAfter
+		}
+		b.held[key] = &cachedBlock{tokenCount, options.Tier, parent, b.round, addedAfter}
 		b.queueBlock(key)
 		parent = key
 	}
@@ -209,7 +224,7 @@ func (b *cachedBlocks) accepted(response *engine.ReportResponse, now time.Time) 
 // repeatPromptsInUse queues all blocks only as the last resort, because a full index would evict the prompts in use.
 func (b *cachedBlocks) repeatPromptsInUse() {
 	if b.hasUnknownParents {
-		b.startRound(slices.Collect(maps.Keys(b.held)))
+		b.startRound(b.heldInOrder())
 	} else {
 		b.startRound(b.recentEnds)
 	}
@@ -241,9 +256,16 @@ func (b *cachedBlocks) queueBlock(key blockKey) {
 
 // restartQueue replaces the queue with all blocks, for an index that has none of them.
 func (b *cachedBlocks) restartQueue() {
-	b.queue = slices.Collect(maps.Keys(b.held))
+	b.queue = b.heldInOrder()
 	clear(b.queued)
 	for _, key := range b.queue {
 		b.queued[key] = b.committed + 1
 	}
+}
+
+// heldInOrder returns all blocks, the oldest first, so that a block is reported after its ancestors.
+func (b *cachedBlocks) heldInOrder() []blockKey {
+	return slices.SortedFunc(maps.Keys(b.held), func(first, second blockKey) int {
+		return cmp.Compare(b.held[first].addedAfter, b.held[second].addedAfter)
+	})
 }

@@ -47,3 +47,18 @@ func TestALargeCacheIsReportedInBatches(t *testing.T) {
 		t.Errorf("%d blocks were reported", reported)
 	}
 }
+
+func TestARegistrationIsFollowedByTheValidBlocksInTheirOrder(t *testing.T) {
+	hashes := BlockHashes(make([]uint32, 100), 1)
+	blocks := newCachedBlocks("t", "m", &inferencecache.RegisteredReplica{BlockTokens: 1})
+	blocks.add(hashes, BlockOptions{})
+	blocks.add(hashes[:10], BlockOptions{})
+	blocks.add(hashes, BlockOptions{Adapter: "\xff"})
+	blocks.add(hashes, BlockOptions{Adapter: string(make([]byte, adapterMaxBytes+1))})
+	blocks.registered(&engine.RegisterResponse{})
+	for position, prefix := range blocks.report(time.Now()).Update.Prefixes {
+		if int(prefix.TokenCount) != position+1 {
+			t.Fatalf("prefix %d is %v", position, prefix)
+		}
+	}
+}

@@ -119,3 +119,10 @@ def test_the_queue_is_bounded_while_the_cluster_is_away() -> None:
     blocks.remove("", many[1:])
     report = blocks.report(0)
     assert (report.cleared, added(report), len(report.removed)) == (True, [(many[0], 16)], 0)
+
+
+def test_an_adapter_that_a_node_would_refuse_is_ignored() -> None:
+    blocks = registered()
+    blocks.add("a" * 1025, [b"a"], 16, T1)
+    blocks.add("", [b"b"], 16, T1)
+    assert added(blocks.report(0)) == [(b"b", 16)]

@@ -1,5 +1,6 @@
 """What an engine has cached, and what of it the cluster doesn't know yet. It does no IO and gets the time as an argument."""
 
+import logging
 import math
 import random
 from collections import OrderedDict, deque
@@ -12,10 +13,12 @@ from prefixd._proto import inferencecache_pb2 as pb
 from prefixd.results import CacheTier, ReplicaStats
 
 HEARTBEAT_S = 1.0
+_LOG = logging.getLogger("prefixd")
 """Time between two reports without changes, which show that the engine is alive."""
 
 _CHANGES_MAX_BYTES = 128 << 10
 _HASH_MAX_BYTES = 128
+_ADAPTER_MAX_BYTES = 1024
 
 _RECENT_PROMPTS = 256
 """Number of the latest prompts that are reported again after the index has dropped entries."""
@@ -77,6 +80,10 @@ class CachedBlocks:
     ) -> None:
         """Adds consecutive blocks. `first_token_count` is that of the prompt up to the end of the first one."""
         if not hashes:
+            return
+        # A node would refuse the report, and every later change would wait for it.
+        if len(adapter.encode()) > _ADAPTER_MAX_BYTES:
+            _LOG.warning("ignoring the blocks of an adapter whose name has more than %d bytes", _ADAPTER_MAX_BYTES)
             return
         if first_token_count > self._replica.block_tokens and not parent:
             self._has_unknown_parents = True

@@ -2,6 +2,7 @@
 
 use super::BlockOptions;
 use crate::DroppedEntries;
+use prefixd_index::limits::MAX_ID_BYTES;
 use prefixd_proto::engine::{RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest, ReportResponse};
 use prefixd_proto::inferencecache as pb;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -28,6 +29,8 @@ struct Block {
     parent: Option<Key>,
     /// Round in which the block was last queued.
     round: u64,
+    /// Number of the last change before the block was first added.
+    added_after: u64,
 }
 
 /// Blocks of one engine. A report has only the latest change of each block.
@@ -71,8 +74,14 @@ impl CachedBlocks {
         if hashes.is_empty() {
             return;
         }
+        // A node would refuse the report, and every later change would wait for it.
+        if options.adapter.len() > MAX_ID_BYTES {
+            tracing::warn!("ignoring the blocks of an adapter whose name has more than {MAX_ID_BYTES} bytes");
+            return;
+        }
         let adapter: Arc<str> = options.adapter.into();
-        let mut parent: Option<Key> = options.parent.map(|hash| (Arc::clone(&adapter), hash.into()));
+        let parent_hash = options.parent.filter(|hash| !hash.is_empty());
+        let mut parent: Option<Key> = parent_hash.map(|hash| (Arc::clone(&adapter), hash.into()));
         self.has_unknown_parents |= options.start_tokens > 0 && parent.is_none();
         if self.recent_ends.back() == parent.as_ref() {
             self.recent_ends.pop_back();
@@ -82,7 +91,9 @@ impl CachedBlocks {
         for hash in hashes {
             let key: Key = (Arc::clone(&adapter), hash.as_ref().into());
             token_count = token_count.saturating_add(self.replica.block_tokens);
-            self.held.insert(key.clone(), Block { token_count, tier: options.tier, parent, round: self.round });
+            let added_after = self.held.get(&key).map_or(self.changes, |block| block.added_after);
+            let block = Block { token_count, tier: options.tier, parent, round: self.round, added_after };
+            self.held.insert(key.clone(), block);
             self.queue_block(key.clone());
             parent = Some(key);
         }
@@ -219,7 +230,7 @@ impl CachedBlocks {
     /// Reporting all blocks would make a full index evict the prompts in use, so that is only the last resort.
     fn repeat_prompts_in_use(&mut self) {
         if self.has_unknown_parents {
-            self.start_round(self.held.keys().cloned().collect());
+            self.start_round(self.held_in_order());
         } else {
             self.start_round(self.recent_ends.iter().cloned().collect());
         }
@@ -254,6 +265,38 @@ impl CachedBlocks {
     /// Replaces the queue with all blocks, for an index that has none of them.
     fn restart_queue(&mut self) {
         self.queued = self.held.keys().cloned().collect();
-        self.queue = self.held.keys().map(|key| (key.clone(), self.committed + 1)).collect();
+        self.queue = self.held_in_order().into_iter().map(|key| (key, self.committed + 1)).collect();
+    }
+
+    /// All blocks, the oldest first, so that a block is reported after its ancestors.
+    fn held_in_order(&self) -> Vec<Key> {
+        let mut keys: Vec<Key> = self.held.keys().cloned().collect();
+        keys.sort_by_cached_key(|key| self.held[key].added_after);
+        keys
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_registration_is_followed_by_the_valid_blocks_in_their_order() {
+        let replica = pb::RegisteredReplica { block_tokens: 1, ..Default::default() };
+        let mut blocks = CachedBlocks::new("t".into(), "m".into(), replica);
+        let hashes: Vec<[u8; 1]> = (1..=100).map(|number| [number]).collect();
+        blocks.add(&hashes, BlockOptions::default());
+        blocks.add(&hashes[..10], BlockOptions::default());
+        blocks.add(&hashes, BlockOptions { adapter: &"a".repeat(MAX_ID_BYTES + 1), ..Default::default() });
+        blocks.registered(&RegisterResponse::default());
+        let prefixes = blocks.report(Instant::now()).update.unwrap_or_default().prefixes;
+        assert!(prefixes.iter().map(|prefix| prefix.token_count).eq(1..=100));
+    }
+
+    #[test]
+    fn an_empty_parent_is_unknown() {
+        let mut blocks = CachedBlocks::default();
+        blocks.add(&[b"a"], BlockOptions { start_tokens: 64, parent: Some(&[]), ..Default::default() });
+        assert!(blocks.has_unknown_parents);
     }
 }

@@ -46,6 +46,10 @@ pub(crate) trait CommandSubmitter: Runtime {
     ) -> impl Future<Output = Result<CommittedCommand, ProposeError>> + Send;
     /// Waits until this node has applied the log up to `index`. Returns false if `until` comes first.
     fn applied(&self, index: u64, until: Instant) -> impl Future<Output = bool> + Send;
+    /// Returns a future that resolves when a node leads that doesn't lead now. It ends the pause after a failed attempt.
+    fn next_leader(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
 }
 
 /// A delta on its way to the log.
@@ -283,6 +287,7 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     let mut last = SubmitError::Unavailable("the time limit passed before it was sent to the leader".into());
     // The process may have been paused at any point, so the time is checked before each attempt.
     while submitter.now() < until {
+        let next_leader = submitter.next_leader();
         last = match submitter.submit_once(command(), bytes, until).await {
             Ok(done) => return Ok(done),
             Err(ProposeError::Invalid(reason)) => return Err(SubmitError::Rejected(reason)),
@@ -295,7 +300,11 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
         if submitter.now() + pause >= until {
             break;
         }
-        submitter.sleep(pause).await;
+        tokio::select! {
+            biased;
+            () = next_leader => backoff.reset(),
+            () = submitter.sleep(pause) => {}
+        }
     }
     Err(last)
 }

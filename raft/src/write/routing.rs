@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::entry_codec;
 use crate::runtime::Runtime;
 use crate::transport::channels::{Purpose, describe_error};
-use crate::types::{Proposal, Reply};
+use crate::types::{Proposal, Reply, TypeConfig};
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
 use crate::write::forwarding::{ForwardQueue, LeaderForwarder};
 use crate::write::ingest_queue::CommandSubmitter;
@@ -12,6 +12,8 @@ use crate::write::proposer::{self, Proposer, RaftWriter};
 use crate::write::refusal::Refusal;
 use crate::write::timestamps::Timestamps;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use prefixd_index::command::Command;
 use prefixd_proto::node as wire;
 use std::sync::Arc;
@@ -133,6 +135,19 @@ impl CommandSubmitter for Router {
         let reached = tokio::time::timeout_at(until, applied.wait_for(|at| *at >= index)).await;
         matches!(reached, Ok(Ok(_)))
     }
+
+    fn next_leader(&self) -> impl Future<Output = ()> + Send {
+        let watched = self.context.raft().map(|(_, raft)| raft.server_metrics());
+        let leader = watched.as_ref().and_then(|watched| watched.borrow_watched().current_leader);
+        async move {
+            if let Some(watched) = watched
+                && another_leader(watched, leader).await
+            {
+                return;
+            }
+            std::future::pending().await
+        }
+    }
 }
 
 impl LeaderForwarder for Router {
@@ -141,27 +156,21 @@ impl LeaderForwarder for Router {
         let addr = self.context.addr_of(&raft.metrics().borrow_watched(), leader);
         let addr = addr.ok_or(ProposeError::NotLeader(None))?;
         // The full metrics change with each entry and would wake each pending call.
-        let mut watched = raft.server_metrics();
+        let leader_changed = another_leader(raft.server_metrics(), Some(leader));
         let command = entry_codec::encode_forward(&command).map_err(|e| ProposeError::Invalid(e.to_string()))?;
         let client = self.context.dialer.node_client(&addr, Purpose::Requests);
         let mut client = client.map_err(|why| unavailable(format!("{addr} {why}")))?;
         let mut request =
             tonic::Request::new(wire::ForwardRequest { header: Some(me.header(leader)), command: command.into() });
         request.set_timeout(until.saturating_duration_since(Instant::now()));
-        let leader_changed = async {
-            while watched.changed().await.is_ok() {
-                if watched.borrow_watched().current_leader.is_some_and(|id| id != leader) {
-                    return;
-                }
-            }
-        };
         let response = tokio::select! {
             response = client.forward(request) => response,
-            () = leader_changed => return Err(ProposeError::NotLeader(None)),
+            _ = leader_changed => return Err(ProposeError::NotLeader(None)),
             error = self.next_refusal() => return Err(ProposeError::Submit(error)),
             () = tokio::time::sleep_until(until) => return Err(unavailable("the leader did not answer in time")),
         };
         let response = response.map_err(|error| {
+            self.context.election.report_broken_connection();
             unavailable(format!("call to the last known leader at {addr}: {}", describe_error(&error)))
         })?;
         let response = response.into_inner();
@@ -176,6 +185,22 @@ impl LeaderForwarder for Router {
             Outcome::Unavailable => Err(unavailable(response.reason)),
             Outcome::NoDiskSpace => Err(ProposeError::Submit(SubmitError::NoDiskSpace(response.reason))),
             Outcome::Refused => Err(ProposeError::Invalid(response.reason)),
+        }
+    }
+}
+
+/// Waits until another node than `leader` leads. Returns false if Raft ends first.
+async fn another_leader(
+    mut watched: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    leader: Option<u64>,
+) -> bool {
+    loop {
+        let current = watched.borrow_watched().current_leader;
+        if current.is_some() && current != leader {
+            return true;
+        }
+        if watched.changed().await.is_err() {
+            return false;
         }
     }
 }

@@ -11,6 +11,7 @@ struct Script {
     answers: Mutex<Vec<Result<u64, ProposeError>>>,
     seen: Mutex<Vec<(u128, u64, usize)>>,
     gate: Option<Arc<tokio::sync::Semaphore>>,
+    is_leader_changing: bool,
 }
 
 impl Runtime for Script {}
@@ -34,6 +35,12 @@ impl CommandSubmitter for Script {
 
     async fn applied(&self, _index: u64, _until: Instant) -> bool {
         true
+    }
+
+    async fn next_leader(&self) {
+        if !self.is_leader_changing {
+            std::future::pending().await
+        }
     }
 }
 
@@ -246,4 +253,14 @@ async fn an_update_behind_an_open_eviction_of_its_hash_waits_for_its_commit() {
     assert!(demote(b"other").is_ok());
     queues.flush(eviction).await;
     assert!(demote(b"evicted").is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_ends_the_pause_between_attempts() {
+    let answers = Mutex::new(vec![Err(ProposeError::NotLeader(None)); 5]);
+    let script = Arc::new(Script { answers, is_leader_changing: true, ..Script::default() });
+    let began = Instant::now();
+    submit(&start(&script), vec![delta("r")]).await.unwrap();
+    assert_eq!(sizes(&script).len(), 6);
+    assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
 }

@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 const NODES: [usize; 5] = [0, 1, 2, 3, 4];
 /// Longest time without writes, while a quorum can talk.
 const MAX_GAP: Duration = Duration::from_secs(5);
+/// The same after all connections have died. Noticing an idle connection takes 4 s of it.
+const MAX_GAP_AFTER_DEAD_CONNECTIONS: Duration = Duration::from_secs(8);
 /// Length of a stall of the network. The time limit of a connection is shorter.
 const STALL: Duration = Duration::from_secs(5);
 
@@ -106,15 +108,15 @@ async fn a_quorum_that_can_talk_accepts_writes() {
         let leader = run.cluster.leader().await;
         let mut followers = [1, 2, 3, 4].map(|offset| (leader + offset) % NODES.len());
         followers.shuffle(&mut rng);
-        let (fault, gap) = match round % 3 {
-            0 => ("a partial partition", run.partial_partition(leader, followers).await),
-            1 => ("a stalled network", run.stalled_network(leader, followers).await),
-            _ => ("dead connections", run.dead_connections().await),
+        let (fault, limit, gap) = match round % 3 {
+            0 => ("a partial partition", MAX_GAP, run.partial_partition(leader, followers).await),
+            1 => ("a stalled network", MAX_GAP, run.stalled_network(leader, followers).await),
+            _ => ("dead connections", MAX_GAP_AFTER_DEAD_CONNECTIONS, run.dead_connections().await),
         };
         println!("{fault}: no writes for {gap:?}");
+        assert!(gap <= limit, "{fault} stopped writes for {gap:?}\n{}", run.cluster.logs());
         gaps.push(gap);
     }
     let summary = run.traffic.finish(&run.cluster).await;
     println!("CHAOS five_nodes | seed {seed} | no writes for {} | {summary}", gaps.summary());
-    gaps.assert_within("write gap", &[(100.0, MAX_GAP)]);
 }

@@ -59,7 +59,7 @@ impl Context {
         addrs.into_keys().collect()
     }
 
-    /// Records that the peers are running that have answered another peer.
+    /// Records each peer as running that another peer reaches.
     pub(crate) fn record_running_peers(&self) {
         let addrs = self.peer_addrs();
         let samples: Vec<_> = addrs.values().filter_map(|addr| self.peer_statuses.recent(addr)).collect();

@@ -5,7 +5,8 @@
 //!
 //! 1. Each follower *probes* its leader. It is *leaderless* if two probes in a row fail, if the leader says that it doesn't
 //!    lead, or if no answer or no heartbeat arrives in time. So is a leader without a quorum.
-//! 2. A leaderless voter probes all voters. It is a *candidate* if a quorum is leaderless and has no longer log.
+//! 2. A leaderless voter probes all voters. It is a *candidate* if a quorum is leaderless, and no log
+//!    in that quorum is longer than its own. Unlike a candidate in Raft, it has not raised its term yet.
 //! 3. Each leaderless voter names the candidate with the longest log as its *successor*. A candidate that a quorum names
 //!    starts an election, in which leaderless voters ignore the old leader's lease.
 //!

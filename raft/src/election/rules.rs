@@ -15,7 +15,8 @@ const TICK: Duration = Duration::from_millis(20);
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Failed probes in a row that show a dead process: its connection is closed, and the next one is refused.
 const FAILURES_OF_DEAD_PROCESS: u32 = 2;
-/// Elections of either kind after which a node starts no early one. Another node may have taken the term of the first.
+/// A node starts no early election once it has stood this often without a leader, counting openraft's elections. The
+/// second attempt is needed if another node has already stood in the term of the first.
 const MAX_EARLY_ELECTIONS: u32 = 2;
 /// Log writes that the time limits allow for. An election takes as many, one after the other.
 const ALLOWED_WRITES: u32 = 4;
@@ -211,7 +212,7 @@ impl Rules {
         }
     }
 
-    /// Time by which a disk with this duration of a write lengthens a time limit.
+    /// Extra time that a limit allows for a disk whose log writes take `write_time`.
     fn allowance(&self, write_time: Duration) -> Duration {
         write_time.saturating_mul(ALLOWED_WRITES).min(self.timing.election_max * MAX_ALLOWANCE_TIMEOUTS)
     }

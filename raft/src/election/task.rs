@@ -93,7 +93,8 @@ pub(crate) async fn answer_vote<V: Voter>(
     kind: VoteKind,
 ) -> Result<VoteResponse<V::Types>, RaftError<V::Types>> {
     if kind == VoteKind::PreVote {
-        // This node may still be writing its vote for the candidate, which a pre-vote would make stand again.
+        // This node may still be writing its vote for the same candidate. Granting the pre-vote would make that
+        // candidate abandon the election in progress.
         if node.disk_latency().pending > node.timing().heartbeat {
             return Ok(VoteResponse::new(raft.metrics().borrow_watched().vote, None, false));
         }

@@ -16,7 +16,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(4);
 #[derive(Default)]
 pub(crate) struct RunningPeers(Mutex<BTreeMap<String, Signs>>);
 
-/// A series of signs without a gap.
+/// An unbroken series of signs that a peer runs. A sign is a poll by that peer, or another peer's report of an answer.
 struct Signs {
     first: Instant,
     last: Instant,

@@ -46,7 +46,7 @@ pub(crate) trait CommandSubmitter: Runtime {
     ) -> impl Future<Output = Result<CommittedCommand, ProposeError>> + Send;
     /// Waits until this node has applied the log up to `index`. Returns false if `until` comes first.
     fn applied(&self, index: u64, until: Instant) -> impl Future<Output = bool> + Send;
-    /// Returns a future that resolves when a node leads that doesn't lead now. It ends the pause after a failed attempt.
+    /// Returns a future that resolves when a different node becomes the leader. It ends the pause after a failed attempt.
     fn next_leader(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }

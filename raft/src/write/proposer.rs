@@ -22,6 +22,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -81,13 +82,15 @@ impl Proposer {
             return Err(full("queue has reached its limit in bytes"));
         }
         let (reply, receive) = oneshot::channel();
-        if self.queue.try_send(QueuedCommand { command, bytes, reply }).is_err() {
+        let stopping = || ProposeError::Submit(SubmitError::Unavailable("this node is stopping".into()));
+        if let Err(error) = self.queue.try_send(QueuedCommand { command, bytes, reply }) {
             self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(full("queue has reached its limit in commands"));
+            return Err(match error {
+                TrySendError::Full(_) => full("queue has reached its limit in commands"),
+                TrySendError::Closed(_) => stopping(),
+            });
         }
-        receive
-            .await
-            .unwrap_or_else(|_| Err(ProposeError::Submit(SubmitError::Unavailable("this node is stopping".into()))))
+        receive.await.unwrap_or_else(|_| Err(stopping()))
     }
 
     /// Latencies of all proposals since the start.

@@ -224,6 +224,8 @@ impl<'a> Process<'a> {
         match self.start_again().await {
             Ok(running) => {
                 let former = std::mem::replace(&mut self.running, running);
+                // The former instance can't write, so it must not accept a connection until its task first runs.
+                former.lifecycle.accepting.hand_over();
                 self.retiring.spawn(former.retire(self.config.stop_timeout(), stop.clone(), ProcessExit::default()));
                 tracing::info!("took the data directory back");
             }

@@ -98,7 +98,7 @@ impl Router {
         let request = resolved.request;
         let nonce = environment::random();
         let first = Round { waited: Duration::ZERO, is_repeated: false, nonce, policy: self.policy(resolved) };
-        let mut wait = match self.choose_or_guess(resolved, first).await {
+        let mut wait = match self.choose_in_current_pool(resolved, first).await {
             Ok(route) => return Ok(route),
             Err(NoRoute::Because(reason)) => return Err(reason),
             Err(NoRoute::Wait(wait)) => wait,
@@ -138,7 +138,7 @@ impl Router {
             }
             let waited = queued_at.elapsed();
             let round = Round { waited, is_repeated: true, nonce, policy: self.policy(resolved) };
-            let chosen = match self.choose_or_guess(resolved, round).await {
+            let chosen = match self.choose_in_current_pool(resolved, round).await {
                 Ok(route) => Ok(route),
                 Err(NoRoute::Because(reason)) => Err(reason),
                 Err(NoRoute::Wait(next)) => {
@@ -149,6 +149,16 @@ impl Router {
             };
             self.metrics.wait_seconds.inc_by(waited.as_secs_f64());
             return chosen;
+        }
+    }
+
+    /// Chooses an engine, and repeats the choice if a reload has moved the request to another pool in the meantime.
+    async fn choose_in_current_pool(&self, resolved: &mut Resolved<'_>, round: Round) -> Result<Route, NoRoute> {
+        loop {
+            let chosen = self.choose_or_guess(resolved, round).await;
+            if chosen.is_ok() || !resolved.apply_reload() {
+                return chosen;
+            }
         }
     }
 

@@ -84,15 +84,35 @@ impl<'a> Resolved<'a> {
             owner: None,
             fingerprint: OnceLock::new(),
         };
-        let is_pool_open = request.is_proxied() && request.pool.is_none();
-        resolved.owner = resolved.find_owner(is_pool_open).await;
-        if is_pool_open {
-            resolved.pool = match &resolved.owner {
-                Some(owner) => pool_of_engine(&resolved.tenant, owner),
-                None => pool_of_model(&resolved.tenant, &resolved.model),
+        resolved.owner = resolved.find_owner(resolved.is_pool_open()).await;
+        resolved.choose_pool();
+        resolved
+    }
+
+    /// True if the router chooses the pool.
+    fn is_pool_open(&self) -> bool {
+        self.request.is_proxied() && self.request.pool.is_none()
+    }
+
+    fn choose_pool(&mut self) {
+        if self.is_pool_open() {
+            self.pool = match &self.owner {
+                Some(owner) => pool_of_engine(&self.tenant, owner),
+                None => pool_of_model(&self.tenant, &self.model),
             };
         }
-        resolved
+    }
+
+    /// Chooses the pool again if a reload has replaced the pools. Returns true if the pool has changed.
+    pub(super) fn apply_reload(&mut self) -> bool {
+        let pools = self.tenant.pools();
+        if Arc::ptr_eq(&self.configured, &pools.configured) {
+            return false;
+        }
+        self.configured = Arc::clone(&pools.configured);
+        let former_pool = self.pool.clone();
+        self.choose_pool();
+        self.pool != former_pool
     }
 
     /// Id of the stored response that the request refers to.
@@ -295,7 +315,8 @@ fn likeliest_pool(tenant: &Tenant, pools: &Pools, model: &str) -> Option<String>
         }
         let pool = name.unwrap_or(DEFAULT_POOL);
         // A reload may have just replaced the default pool by a pool whose models aren't known yet.
-        let is_new = |replica: &Arc<Replica>| replica.engine.condition() == Condition::Unknown;
+        let is_new =
+            |replica: &Arc<Replica>| replica.engine.condition() == Condition::Unknown || may_serve(replica, model);
         let may_be_replaced = || !pools.defined.contains_key(pool) && pools.all().any(is_new);
         if tenant.models.of_pool.get(pool).is_some_and(|latest| latest == model) && !may_be_replaced() {
             rated.push((Likelihood::HasServed, name));
@@ -313,6 +334,10 @@ fn likelihood(replicas: &[Arc<Replica>], model: &str) -> Likelihood {
     if serving.next().is_some() {
         return Likelihood::ServesWhileDraining;
     }
-    let may_serve = |replica: &Arc<Replica>| replica.has_served(model).is_none() && !is_down(replica);
-    if !model.is_empty() && replicas.iter().any(may_serve) { Likelihood::MayServe } else { Likelihood::Unlikely }
+    if replicas.iter().any(|replica| may_serve(replica, model)) { Likelihood::MayServe } else { Likelihood::Unlikely }
+}
+
+/// True if a replica runs, but hasn't listed its models.
+fn may_serve(replica: &Replica, model: &str) -> bool {
+    !model.is_empty() && replica.has_served(model).is_none() && !is_down(replica)
 }

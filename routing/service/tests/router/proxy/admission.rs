@@ -273,3 +273,14 @@ async fn a_trial_does_not_pass_on_that_one_engine_has_lost_the_model() {
     finish(&site, running).await;
     assert_eq!(site.answer_all(call, StatusCode::CREATED).await.status(), StatusCode::CREATED);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_request_moves_to_the_pool_that_replaces_its_own() {
+    let files = TestFiles::new();
+    let mut site = super::reload::start(&files, "").await;
+    let _running = fill(&mut site, &[super::JSON]).await;
+    let call = send(&site, 2, 50_000);
+    wait_until("the request waits", async || site.server.metric(WAITING).await == Some(1.0)).await;
+    super::reload::reload(&site, &files, &format!("engines = 'renamed={}'", site.engines[1])).await;
+    assert_eq!(site.answer_all(call, StatusCode::OK).await.status(), StatusCode::OK);
+}

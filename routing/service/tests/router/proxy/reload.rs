@@ -12,7 +12,7 @@ const FAILURES: &str = r#"prefixd_file_reloads_total{file="config",result="error
 const REJECTED: &str = r#"prefixd_findings{code="settings_rejected",severity="degraded"}"#;
 
 /// Starts two engines, and a node whose settings file has the first engine and these further lines.
-async fn start(files: &TestFiles, lines: &str) -> Site {
+pub async fn start(files: &TestFiles, lines: &str) -> Site {
     let mut site = Site::start(&["m", "m"], &[]).await;
     let settings = files.write("settings", &format!("engines = '{}'\n{lines}", site.engines[0]));
     let flags = [("config", &*settings), ("proxy_addr", "127.0.0.1:0"), ("reload_interval", "20ms")];

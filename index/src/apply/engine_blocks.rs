@@ -131,8 +131,7 @@ impl Index {
         }
         self.changes.added(&write.owner, blocks);
         let added = self.write(&write.owner, blocks, write.attributes, tail);
-        let replica = &mut self.replicas[write.owner.replica.number];
-        replica.tail.into_iter().for_each(|tail| replica.open_chains.push(tail, write.report));
+        self.replicas[write.owner.replica.number].keep_chain_open(write.report);
         added
     }
 }

@@ -202,7 +202,7 @@ impl Index {
                 return added;
             };
             let attributes = EntryAttributes { seen_us: last_seen_us, tier, accesses: 0 };
-            added += self.write_at_cap(guard, &owner, &blocks, attributes, None, applied);
+            added += self.write_open_chain(guard, &owner, &blocks, attributes, None, applied);
             run.owner = self.kept_owner(guard, owner, &blocks, applied);
         }
         for (hash, token_count) in singles.iter() {
@@ -273,14 +273,48 @@ impl Index {
         run: &mut PendingRun<'_>,
         applied: &mut Applied,
     ) -> u64 {
-        let (Some(&(_, tokens)), Some((_, seen_us))) = (run.blocks.first(), run.source) else { return 0 };
+        let Some((_, seen_us)) = run.source.filter(|_| !run.blocks.is_empty()) else { return 0 };
         let Some(owner) = run.owner.take() else { return 0 };
-        let last = self.replicas[owner.replica.number].tail;
-        let before = last.filter(|last| continues_chain(last, owner.partition.number, tokens));
         let attributes = EntryAttributes { seen_us, tier: run.tier, accesses: 0 };
-        let added = self.write_at_cap(guard, &owner, &run.blocks, attributes, before, applied);
+        let mut added = 0;
+        let mut rest = run.blocks.as_slice();
+        while let Some(&(hash, tokens)) = rest.first() {
+            let parent = self.take_parent(&owner, (hash, tokens));
+            // The blocks of different answers can look like a run, but are further apart than a block and its parent.
+            let is_alone = parent.is_some_and(|parent| tokens - parent.tokens < run.step);
+            let (blocks, later) = rest.split_at(if is_alone { 1 } else { rest.len() });
+            added += self.write_open_chain(guard, &owner, blocks, attributes, parent, applied);
+            rest = later;
+        }
         run.owner = self.kept_owner(guard, owner, &run.blocks, applied);
         run.blocks.clear();
+        added
+    }
+
+    /// Returns the end of the chain that a single entry probably continues.
+    fn take_parent(&mut self, owner: &EntryOwner, (hash, tokens): Block<'_>) -> Option<ChainTail> {
+        let is_new = self.store.find(owner.replica.domain.id, owner.partition.id, hash).is_none();
+        let replica = &mut self.replicas[owner.replica.number];
+        if is_new && let Some(parent) = replica.open_chains.take_nearest(owner.partition.number, tokens) {
+            return Some(parent);
+        }
+        replica.tail.filter(|last| continues_chain(last, owner.partition.number, tokens))
+    }
+
+    /// Writes consecutive blocks, and remembers where they end if any is new. Returns the number of new entries.
+    fn write_open_chain(
+        &mut self,
+        guard: &CatalogGuard<'_>,
+        owner: &EntryOwner,
+        blocks: &[Block<'_>],
+        attributes: EntryAttributes,
+        parent: Option<ChainTail>,
+        applied: &mut Applied,
+    ) -> u64 {
+        let added = self.write_at_cap(guard, owner, blocks, attributes, parent, applied);
+        if added > 0 {
+            self.replicas[owner.replica.number].keep_chain_open(attributes.seen_us as u32);
+        }
         added
     }
 

@@ -7,11 +7,13 @@ use std::collections::VecDeque;
 
 /// Most chains that are remembered: the default number of requests that vLLM runs at once.
 const MAX_CHAINS: usize = 256;
+/// Largest difference between the token counts of neighbouring blocks, if the chain has only one block so far.
+pub(super) const MAX_BLOCK_TOKENS: i32 = 256;
 
 /// Ends of chains, the latest last.
 #[derive(Default)]
 pub(crate) struct OpenChains {
-    /// Each end with the low bits of the number of its report.
+    /// Each end with the low bits of the number or the time of its report.
     ends: VecDeque<(ChainTail, u32)>,
     /// Their token counts alone, which are much faster to search.
     tokens: VecDeque<i32>,
@@ -26,6 +28,19 @@ impl OpenChains {
         }
         self.ends.push_back((tail, report));
         self.tokens.push_back(tail.tokens);
+    }
+
+    /// Removes and returns the end that a block with this token count probably follows, if the block size is unknown.
+    /// That is the nearest end, unless its distance exceeds the size of its own last block.
+    pub(super) fn take_nearest(&mut self, partition_number: u32, tokens: i32) -> Option<ChainTail> {
+        let mut nearest = None;
+        for (tail, _) in &self.ends {
+            let max_distance = if tail.step > 0 { tail.step } else { MAX_BLOCK_TOKENS };
+            if (1..=max_distance).contains(&(tokens - tail.tokens)) && tail.partition_number == partition_number {
+                nearest = nearest.max(Some(tail.tokens));
+            }
+        }
+        self.take(partition_number, nearest?)
     }
 
     /// Removes and returns an end with this token count. Of several it is the first one of the latest report, because an

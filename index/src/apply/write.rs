@@ -3,6 +3,7 @@
 
 use crate::applied::Applied;
 use crate::apply::Index;
+use crate::apply::open_chains::MAX_BLOCK_TOKENS;
 use crate::apply::order::replica::EvictionCandidate;
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Partition, Replica};
@@ -17,9 +18,6 @@ pub(crate) struct EntryOwner {
     pub(crate) replica: Arc<Replica>,
     pub(crate) partition: Arc<Partition>,
 }
-
-/// Largest difference between the token counts of neighbouring blocks, if the chain has only one block so far.
-const MAX_BLOCK_TOKENS: i32 = 256;
 
 /// True if an entry with `tokens` tokens looks like the next block of the chain that ends with `tail`.
 pub(crate) fn continues_chain(tail: &ChainTail, partition_number: u32, tokens: i32) -> bool {

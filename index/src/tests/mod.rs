@@ -9,6 +9,7 @@ mod deferred_evictions;
 mod engines;
 mod explain;
 mod listing;
+mod memory;
 mod model;
 mod model_lookup;
 mod random_commands;

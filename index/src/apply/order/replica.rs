@@ -29,7 +29,7 @@ pub(crate) struct ReplicaState {
     pub(crate) scopes: BTreeMap<u32, u64>,
     /// End of the chain that was written last. A single entry that continues it is appended to the same slab.
     pub(crate) tail: Option<ChainTail>,
-    /// Ends of the chains that a registered engine has reported last.
+    /// Ends of the chains that were reported last.
     pub(crate) open_chains: OpenChains,
     /// Slabs with entries of the replica, by age.
     pub(crate) by_age: LazyHeap,
@@ -72,6 +72,13 @@ impl ReplicaState {
         self.by_age.push(0, oldest_us, slab);
         if let Some(uses) = &mut self.uses {
             uses.push(0, 0, slab);
+        }
+    }
+
+    /// Remembers the end of the chain that was written last, for its later blocks.
+    pub(crate) fn keep_chain_open(&mut self, report: u32) {
+        if let Some(tail) = self.tail {
+            self.open_chains.push(tail, report);
         }
     }
 

@@ -1,5 +1,6 @@
-//! Memory that writing and reading a snapshot takes, which must not grow with its size. The test has its own process,
-//! because the kernel reports the peak of a whole process. PREFIXD_SNAPSHOT_MIB sets the size of the snapshot.
+//! Memory that writing and reading a snapshot takes, which must not grow with its size, and the bytes that it writes.
+//! The test has its own process, because the kernel reports both for a whole process.
+//! PREFIXD_SNAPSHOT_MIB sets the size of the snapshot.
 
 #![cfg(target_os = "linux")]
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
@@ -12,6 +13,13 @@ const RECORD_BYTES: u64 = 60_000;
 /// Memory limit: this plus one `MAX_SHARE`th of the snapshot's size.
 const MAX_MIB: u64 = 36;
 const MAX_SHARE: u64 = 10;
+/// Bytes that may be written for each byte of the records.
+const MAX_WRITE_AMPLIFICATION: f64 = 2.5;
+
+fn written_bytes() -> f64 {
+    let io = std::fs::read_to_string("/proc/self/io").unwrap();
+    io.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+}
 
 fn memory_mib(name: &str) -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -27,7 +35,7 @@ fn phase<T>(what: &str, before_mib: f64, work: impl FnOnce() -> T) -> T {
 }
 
 #[test]
-fn memory_does_not_grow_with_the_snapshot() {
+fn a_snapshot_takes_little_memory_and_few_writes() {
     let mib = std::env::var("PREFIXD_SNAPSHOT_MIB").map_or(MIB, |text| text.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = SnapshotStore::open(dir.path()).unwrap();
@@ -55,6 +63,9 @@ fn memory_does_not_grow_with_the_snapshot() {
     });
     assert_eq!(count, records);
     println!("{} MiB of records, {} on disk", generation.record_bytes() >> 20, generation.bytes() >> 20);
+    let amplification = written_bytes() / generation.record_bytes() as f64;
+    println!("{amplification:.2} bytes were written for each byte of the records");
+    assert!(amplification <= MAX_WRITE_AMPLIFICATION);
     let peak_mib = memory_mib("VmHWM") - before_mib;
     assert!(peak_mib < (MAX_MIB + mib / MAX_SHARE) as f64, "a snapshot of {mib} MiB took {peak_mib:.1} MiB of memory");
 }

@@ -8,6 +8,7 @@
 //! - It frees replaced memory only when its epochs advance: each read and write advances them.
 //! - It writes large values to blob files, which it never syncs: values are at most one chunk, and there must be no
 //!   such files.
+//! - It rewrites all values of a leaf when the leaf splits: keys are inserted ahead of their values.
 //! - Its threads may hold the file lock longer than the last handle: closing waits until the lock is free.
 
 use parking_lot::Mutex;
@@ -37,6 +38,8 @@ const REOPEN_AFTER_SHARE: u64 = 64;
 const COPIES_WRITTEN: u64 = 2;
 /// Number of chunks in one read.
 const CHUNKS_AHEAD: usize = 64;
+/// Number of keys that are inserted before the first of them gets its value. A leaf splits at its 17th key.
+const KEYS_AHEAD: usize = 18;
 /// Number of epochs after which sled frees what was replaced.
 const EPOCHS_UNTIL_FREED: usize = 2;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,19 +65,13 @@ struct OpenSled {
 }
 
 impl SledDb {
-    /// Creates a database in `path`, which must not exist.
-    pub fn create(path: &Path) -> Result<SledDb, SnapshotError> {
-        std::fs::create_dir(path).map_err(SnapshotError::io(path))?;
-        Ok(SledDb { path: path.to_owned(), opened: Mutex::new(Some(OpenSled::open_or_create(path, 0)?)) })
-    }
-
     /// Opens the database in `path`, which must exist.
     pub fn open(path: &Path) -> Result<SledDb, SnapshotError> {
         Ok(SledDb { path: path.to_owned(), opened: Mutex::new(Some(OpenSled::open(path)?)) })
     }
 
     /// Stores a chunk under its number.
-    pub fn put(&self, number: u64, chunk: &[u8]) -> Result<(), SnapshotError> {
+    fn put(&self, number: u64, chunk: &[u8]) -> Result<(), SnapshotError> {
         assert!(chunk.len() <= CHUNK_BYTES, "a chunk of {} bytes would become a blob file", chunk.len());
         let mut opened = self.opened.lock();
         let opened = self.with_cache_limit(&mut opened)?;
@@ -171,6 +168,45 @@ impl OpenSled {
             Ok(())
         })?;
         wait_until_unlocked(path)
+    }
+}
+
+/// Writes the chunks of a new database in order.
+pub(super) struct ChunkWriter {
+    db: SledDb,
+    /// Chunks whose keys still have empty values.
+    waiting: VecDeque<Vec<u8>>,
+    written: u64,
+}
+
+impl ChunkWriter {
+    /// Creates a database in `path`, which must not exist.
+    pub fn create(path: &Path) -> Result<ChunkWriter, SnapshotError> {
+        std::fs::create_dir(path).map_err(SnapshotError::io(path))?;
+        let db = SledDb { path: path.to_owned(), opened: Mutex::new(Some(OpenSled::open_or_create(path, 0)?)) };
+        Ok(ChunkWriter { db, waiting: VecDeque::new(), written: 0 })
+    }
+
+    /// Adds the next chunk.
+    pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
+        self.db.put(self.written + self.waiting.len() as u64, &[])?;
+        self.waiting.push_back(chunk.to_vec());
+        self.write_all_but(KEYS_AHEAD)
+    }
+
+    /// Writes the remaining chunks, and closes the database.
+    pub fn close(&mut self) -> Result<(), SnapshotError> {
+        self.write_all_but(0)?;
+        self.db.close()
+    }
+
+    fn write_all_but(&mut self, kept: usize) -> Result<(), SnapshotError> {
+        let due = self.waiting.len().saturating_sub(kept);
+        for chunk in self.waiting.drain(..due) {
+            self.db.put(self.written, &chunk)?;
+            self.written += 1;
+        }
+        Ok(())
     }
 }
 

@@ -9,7 +9,7 @@ use crate::snapshot::generation::{Generation, SnapshotRecords};
 use crate::snapshot::manifest::{
     SLED_DIR_NAME, SnapshotManifest, StoredFile, StoredManifest, checksum_files, sync_tree,
 };
-use crate::snapshot::sled_db::SledDb;
+use crate::snapshot::sled_db::{ChunkWriter, SledDb};
 use crate::snapshot::store::{SnapshotStore, StoreInner, TemporaryDir};
 
 /// Limit of [`reopen_until_unchanged`]. Measured: the files stop changing at the second opening, sometimes at the
@@ -19,9 +19,8 @@ const MAX_REOPENINGS: usize = 8;
 /// A snapshot that is being written. It is deleted when dropped.
 pub struct SnapshotWriter {
     dir: TemporaryDir,
-    db: SledDb,
+    chunks: ChunkWriter,
     frames: FrameWriter,
-    chunks: u64,
     store: Arc<StoreInner>,
 }
 
@@ -33,8 +32,8 @@ impl SnapshotStore {
     pub fn begin(&self) -> Result<SnapshotWriter, SnapshotError> {
         let store = self.inner.clone();
         let dir = store.create_temporary_dir()?;
-        let db = SledDb::create(&dir.path.join(SLED_DIR_NAME))?;
-        Ok(SnapshotWriter { dir, db, frames: FrameWriter::default(), chunks: 0, store })
+        let chunks = ChunkWriter::create(&dir.path.join(SLED_DIR_NAME))?;
+        Ok(SnapshotWriter { dir, chunks, frames: FrameWriter::default(), store })
     }
 
     /// Opens and deletes an empty snapshot, for which sled allocates 20 MiB of counters once in a process. They remain
@@ -56,12 +55,7 @@ impl SnapshotWriter {
         if record.len() > MAX_RECORD_BYTES {
             return Err(SnapshotError::TooLarge { bytes: record.len(), limit: MAX_RECORD_BYTES });
         }
-        let SnapshotWriter { db, frames, chunks, .. } = self;
-        frames.put(record, |chunk| {
-            db.put(*chunks, chunk)?;
-            *chunks += 1;
-            Ok(())
-        })
+        self.frames.put(record, |chunk| self.chunks.push(chunk))
     }
 
     /// Returns the number of added records.
@@ -77,9 +71,8 @@ impl SnapshotWriter {
         if manifest.records != self.frames.records {
             return Err(SnapshotError::WrongCount { manifest: manifest.records, written: self.frames.records });
         }
-        let (db, number) = (&self.db, self.chunks);
-        let stream_checksum = self.frames.finish(|chunk| db.put(number, chunk))?;
-        self.db.close()?;
+        let stream_checksum = self.frames.finish(|chunk| self.chunks.push(chunk))?;
+        self.chunks.close()?;
         let sled_dir = self.dir.path.join(SLED_DIR_NAME);
         let mut stored =
             StoredManifest { manifest, stream_bytes: self.frames.bytes, stream_checksum, files: Vec::new() };

@@ -10,6 +10,7 @@ use prefixd_index::delta::{Chain, Delta, EntryGroup, Event, EventKind, PackedHas
 use prefixd_index::engine::{EngineInfo, Registration, ReplicaId};
 use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
 use prefixd_index::policy::PolicySet;
+use prefixd_index::shares::EntryWeights;
 use prefixd_index::template::{TemplateChange, TemplateId};
 use prefixd_proto::inferencecache as wire;
 use prefixd_raft::encode_command;
@@ -330,6 +331,7 @@ fn commands() -> Vec<Command> {
             is_new_cache: false,
             info: EngineInfo { scheme: "s".into(), block_tokens: 16, ..EngineInfo::default() },
         })),
+        Command::SetEntryWeights(EntryWeights([("t".to_owned(), 60_000)].into())),
         Command::SetEngineOverrides(EngineOverrides {
             revision: 1,
             rows: vec![EngineOverride { tenant: "t".into(), engine: "e".into(), since_us: 1, action: Action::Remove }],

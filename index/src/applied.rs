@@ -36,7 +36,7 @@ pub struct Applied {
     /// Updates of tenants with too many replicas; also updates, entries and events that exceed the limits of
     /// [`crate::limits`], which servers reject before they are logged.
     pub refused: u64,
-    /// Updates and registrations in `refused` whose tenant has too many replicas, by replica.
+    /// Updates and registrations in `refused` whose tenant has too many replicas or names, by replica.
     pub over_replica_limit: BTreeMap<ReplicaId, u64>,
     /// Reports of registered engines that were skipped, because a later report or registration was applied before.
     pub stale_reports: u64,
@@ -49,7 +49,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// Counts an update or a registration that is refused because its tenant has too many replicas.
+    /// Counts an update or a registration that is refused because its tenant has too many replicas or names.
     pub(crate) fn refuse_replica(&mut self, id: ReplicaId) {
         self.refused += 1;
         *self.over_replica_limit.entry(id).or_default() += 1;
@@ -86,7 +86,8 @@ pub struct IndexStatus {
     pub digest: u128,
     /// Size of the index.
     pub totals: Totals,
-    /// Memory of the entries in bytes. It depends on their layout, and so differs a little between nodes.
+    /// Memory of the entries, names and registrations in bytes. It depends on their layout, and so differs
+    /// a little between nodes.
     pub bytes: u64,
     /// Current period.
     pub period: Period,

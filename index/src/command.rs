@@ -7,6 +7,7 @@ use crate::delta::Delta;
 use crate::engine::{Registration, SilentEngine};
 use crate::overrides::EngineOverrides;
 use crate::policy::PolicySet;
+use crate::shares::EntryWeights;
 use crate::template::TemplateChange;
 use serde::{Deserialize, Serialize};
 
@@ -46,6 +47,8 @@ pub enum Command {
     ChangeTemplate(TemplateChange),
     /// Replaces the engine overrides, if the revision is the next one.
     SetEngineOverrides(EngineOverrides),
+    /// Replaces the weights by which the cap chooses a tenant. Needs [`crate::shares::FEATURE_LEVEL`].
+    SetEntryWeights(EntryWeights),
 }
 
 /// The deltas of the reports that one node accepted, in order.
@@ -87,7 +90,8 @@ pub struct ClusterMeta {
     pub default_ttl_us: u64,
     /// Maximum number of entries, without the reserved tenant; 0 for no limit.
     pub max_entries: u64,
-    /// Memory for the entries in bytes; 0 for no limit. Applying ignores it: the leader derives `max_entries` from it.
+    /// Memory for the index in bytes; 0 for no limit. It limits the names of each tenant, and the leader derives
+    /// `max_entries` from it.
     pub max_bytes: u64,
     /// Maximum number of entries removed by a Sweep, or at once by an ALL_CLEARED event.
     pub slice_entries: u32,

@@ -6,6 +6,7 @@ use crate::delta::{EngineLoad, Stats};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration};
 use crate::overrides::{Action, EngineOverrides};
 use crate::policy::{EvictionPolicy, PolicySet, TenantPolicy};
+use crate::shares::EntryWeights;
 use crate::template::{Template, TemplateId};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -20,6 +21,7 @@ const PARTITION: u8 = 6;
 const ENGINE: u8 = 8;
 const TEMPLATE: u8 = 9;
 const OVERRIDES: u8 = 10;
+const WEIGHT: u8 = 11;
 
 /// Hash of names, which takes their place in other encodings.
 pub(crate) type NameHash = [u8; 16];
@@ -170,6 +172,17 @@ pub(crate) fn overrides(overrides: &EngineOverrides) -> u128 {
         bytes.extend_from_slice(&deadline_us.to_le_bytes());
     }
     xxh3_128(&bytes)
+}
+
+/// Digest of the weights of entries.
+pub(crate) fn weights(weights: &EntryWeights) -> u128 {
+    let mut sum = 0u128;
+    for (tenant, weight) in &weights.0 {
+        let mut bytes = strings(WEIGHT, &[tenant]);
+        bytes.extend_from_slice(&weight.to_le_bytes());
+        sum = sum.wrapping_add(xxh3_128(&bytes));
+    }
+    sum
 }
 
 /// Digest of a policy set.

@@ -62,6 +62,16 @@ impl Registration {
         let adapters = info.adapters.iter().map(|adapter| adapter.len() + size_of::<String>());
         size_of::<Self>() + names.iter().map(|name| name.len()).sum::<usize>() + adapters.sum::<usize>()
     }
+
+    /// Bytes that count towards the tenant's share of the index. Apply depends on this formula.
+    pub(crate) fn counted_bytes(&self) -> u64 {
+        let Self { id, info, .. } = self;
+        // The catalog has a second copy of the id as its key.
+        let id_bytes = 2 * (id.tenant.len() + id.model.len() + id.replica.len());
+        let info_bytes = info.address.len() + info.engine.len() + info.version.len() + info.scheme.len();
+        let adapter_bytes: usize = info.adapters.iter().map(|adapter| adapter.len() + 32).sum();
+        (768 + id_bytes + info_bytes + adapter_bytes) as u64
+    }
 }
 
 /// Whether a registered engine is recommended.

@@ -25,6 +25,7 @@ mod lookup;
 pub mod overrides;
 pub mod period;
 pub mod policy;
+pub mod shares;
 pub mod snapshot;
 mod store;
 pub mod template;

@@ -18,6 +18,7 @@ use prefixd_index::engine::{EngineInfo, EngineState, RegisteredEngine, Registrat
 use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
 use prefixd_index::period::Period;
 use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
+use prefixd_index::shares::EntryWeights;
 use prefixd_index::snapshot::{EntryPage, EntryRun, PartitionName, ReplicaName, SessionRow, SnapshotHeader, StatsRow};
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
 use prefixd_proto::node as wire;
@@ -46,6 +47,10 @@ fn format_of(name: impl Into<String>, bytes: Vec<u8>, decodes: impl Fn(&[u8]) ->
 
 fn hashes() -> PackedHashes {
     PackedHashes::pack(&[b"hash-one", b"hash-two"]).unwrap()
+}
+
+fn weights() -> EntryWeights {
+    EntryWeights([("acme".to_owned(), 60_000)].into())
 }
 
 fn stats() -> Stats {
@@ -147,7 +152,7 @@ fn meta() -> ClusterMeta {
 }
 
 /// Name and example of each command.
-fn commands() -> [(&'static str, Command); 12] {
+fn commands() -> [(&'static str, Command); 13] {
     let (tenant, model, scheme) = ("acme".to_owned(), "llama".to_owned(), "vllm".to_owned());
     let entry_accesses = EntryAccesses {
         tenant,
@@ -178,6 +183,7 @@ fn commands() -> [(&'static str, Command); 12] {
         ("set-template", template(Some("Hello {{ name }}"))),
         ("remove-template", template(None)),
         ("set-engine-overrides", Command::SetEngineOverrides(overrides())),
+        ("set-entry-weights", Command::SetEntryWeights(weights())),
     ]
 }
 
@@ -277,6 +283,7 @@ fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
         ("stats", SnapshotRecord::Stats(vec![stats])),
         ("entries", SnapshotRecord::Entries(page)),
         ("engine-overrides", SnapshotRecord::EngineOverrides(overrides())),
+        ("entry-weights", SnapshotRecord::EntryWeights(weights())),
         ("engines", SnapshotRecord::Engines(vec![(engine, EngineState { sequence: 9, ..EngineState::default() })])),
         (
             "templates",

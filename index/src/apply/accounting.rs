@@ -3,6 +3,7 @@
 
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
+use crate::apply::tenant_memory::REPLICA_IN_SCOPE_BYTES;
 use crate::catalog::names::{Domain, Replica};
 use crate::store::SlabEdit;
 use std::sync::Arc;
@@ -43,8 +44,12 @@ impl Index {
         let was = *in_scope;
         *in_scope = was + added - removed;
         let is = *in_scope;
+        if was == 0 {
+            self.add_name_bytes(replica.domain.tenant.number, REPLICA_IN_SCOPE_BYTES);
+        }
         if is == 0 {
             self.replicas[replica.number].scopes.remove(&scope_number);
+            self.remove_name_bytes(replica.domain.tenant.number, REPLICA_IN_SCOPE_BYTES);
         }
         let scope = &self.scopes[scope_number].shared;
         scope.entries.add(added);

@@ -48,7 +48,7 @@ impl Index {
         applied: &mut Applied,
     ) {
         let update = &report.update;
-        if !self.admits_replica(guard, update, applied) {
+        if !self.admits_replica(guard, update, applied) || !self.admits_names(guard, update, applied) {
             applied.refuse_replica(update.replica_id());
             return;
         }

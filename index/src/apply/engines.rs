@@ -27,7 +27,8 @@ impl Index {
             applied.refused += 1;
             return;
         }
-        if old.is_none() && !self.make_room_for_engine(&new.id.tenant) {
+        let has_place = old.is_some() || self.make_room_for_engine(&new.id.tenant);
+        if !has_place || !self.admits_registration(new, old.as_ref().map(|old| &old.engine.registration)) {
             applied.refuse_replica(new.id.clone());
             return;
         }

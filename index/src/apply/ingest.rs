@@ -129,7 +129,7 @@ impl Index {
         if !self.can_defer(&update.tenant, at_us) {
             self.evict_deferred(guard, applied);
         }
-        if !self.admits_replica(guard, update, applied) {
+        if !self.admits_replica(guard, update, applied) || !self.admits_names(guard, update, applied) {
             applied.refuse_replica(update.replica_id());
             return;
         }

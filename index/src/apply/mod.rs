@@ -8,6 +8,7 @@
 //! - `registry` creates and removes tenants, partitions and replicas with their first and last entry; `replica_lists` tells lookups which
 //!   replicas there are.
 //! - `evict` chooses and removes entries at the limits; `order` keeps the order in which they go.
+//! - `tenant_memory` measures each tenant, and limits its names.
 //! - `block_sizes` and `token_histogram` infer the block size of each scope from its entries.
 //! - `changes` records what happened, for streams of events; `listing` lists the current entries.
 //! - `snapshot` takes a snapshot, `restore` loads one.
@@ -35,6 +36,7 @@ mod sessions;
 mod snapshot;
 mod stats;
 mod templates;
+mod tenant_memory;
 pub(crate) mod token_histogram;
 pub(crate) mod write;
 
@@ -111,8 +113,8 @@ pub struct Index {
     totals: Totals,
     /// Changes of the last log entry.
     changes: RecordedChanges,
-    /// Memory of all partitions in bytes.
-    partition_bytes: u64,
+    /// Memory of all replicas and partitions in bytes.
+    name_bytes: u64,
     pub(crate) period: Period,
     pub(crate) sweep_was_full: bool,
 }
@@ -156,7 +158,7 @@ impl Index {
             digest: 0,
             totals: Totals::default(),
             changes: RecordedChanges::default(),
-            partition_bytes: 0,
+            name_bytes: 0,
             period: Period::default(),
             sweep_was_full: false,
         };
@@ -191,6 +193,7 @@ impl Index {
             Command::SilenceEngine(silent) => self.silence_engine(silent),
             Command::ChangeTemplate(change) => self.change_template(index, change),
             Command::SetEngineOverrides(overrides) => self.set_overrides(overrides),
+            Command::SetEntryWeights(weights) => self.set_entry_weights(weights),
         }
         let evictions = &applied.evictions;
         let has_evictions = evictions.lru_cap > 0 || evictions.lfu_cap > 0 || !evictions.over_quota.is_empty();
@@ -233,7 +236,7 @@ impl Index {
             time_us: self.time_us,
             digest: self.digest,
             totals: self.totals(),
-            bytes: self.store.bytes() + self.partition_bytes,
+            bytes: self.store.bytes() + self.name_bytes + self.tables.engines.load().bytes,
             period: self.period,
         }));
     }

@@ -12,6 +12,7 @@ use crate::apply::order::eviction_order::TtlClass;
 use crate::apply::order::lazy_heap::LazyHeap;
 use crate::apply::order::replica::ReplicaState;
 use crate::apply::replica_lists::DomainLists;
+use crate::apply::tenant_memory::{partition_bytes, replica_bytes};
 use crate::catalog::names::{
     Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaDirectory, Scope, Tenant, is_same_name,
 };
@@ -33,6 +34,8 @@ pub(crate) struct TenantState {
     domains: u32,
     /// Replicas with visible entries or stats, counted once for each model.
     pub(crate) replicas: u32,
+    /// Memory of the tenant's replicas and partitions.
+    pub(crate) name_bytes: u64,
     /// True if `tenant_sizes` doesn't have the current size.
     pub(crate) is_resized: bool,
     /// Slabs ordered by their oldest prefix. Only kept while the tenant has a quota, from the first time it is
@@ -44,7 +47,9 @@ pub(crate) struct TenantState {
 
 /// State of a (tenant, model) that only the writer needs.
 pub(crate) struct DomainState {
-    id: u64,
+    pub(crate) id: u64,
+    /// Number of the tenant.
+    pub(crate) tenant: u32,
     pub(crate) directory: Arc<ReplicaDirectory>,
     /// Counts of the model over all tenants; `None` for the reserved tenant.
     pub(crate) model: Option<Arc<Model>>,
@@ -99,11 +104,6 @@ impl<'t> CatalogGuard<'t> {
         self.tables.names.remove(&NameRef { kind, parent, name }, &self.names);
         self.tables.name_changed(kind);
     }
-}
-
-/// Memory of a partition in bytes, as if it had a scope of its own.
-fn partition_bytes(partition: &Partition) -> u64 {
-    (512 + partition.scheme.len() + partition.adapter.len()) as u64
 }
 
 /// Finds the counts of a model over all tenants, or creates them.
@@ -182,6 +182,7 @@ impl Index {
         let is_lfu = self.tenants[domain.tenant.number].is_lfu;
         self.replicas.insert(ReplicaState::new(Arc::clone(&replica), digest::replica(tenant, model, name), is_lfu))?;
         self.domains[domain.number].replicas += 1;
+        self.add_name_bytes(domain.tenant.number, replica_bytes(&replica));
         Some(replica)
     }
 
@@ -245,6 +246,7 @@ impl Index {
         let (slots, free_slots) = (Vec::new(), Vec::new());
         self.domains.insert(DomainState {
             id: domain.id,
+            tenant: tenant.number,
             directory,
             model: sums,
             replicas: 0,
@@ -276,6 +278,7 @@ impl Index {
             is_lfu: settings::is_lfu(&self.policies, name),
             domains: 0,
             replicas: 0,
+            name_bytes: 0,
             is_resized: false,
             prefixes: None,
             cleared: BTreeSet::new(),
@@ -333,7 +336,7 @@ impl Index {
             name_hash: digest::partition(scheme, adapter),
             entries: 0,
         })?;
-        self.partition_bytes += partition_bytes(&partition);
+        self.add_name_bytes(domain.tenant.number, partition_bytes(&partition));
         self.scopes[scope.number].partitions += 1;
         self.domains[domain.number].partitions += 1;
         Some(partition)
@@ -364,7 +367,7 @@ impl Index {
     pub(crate) fn remove_partition(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let Some(partition) = self.partitions.remove(number) else { return };
         self.last_partition = None;
-        self.partition_bytes -= partition_bytes(&partition.shared);
+        self.remove_name_bytes(partition.shared.domain.tenant.number, partition_bytes(&partition.shared));
         if let Some(domain) = self.domains.get_mut(partition.shared.domain.number) {
             domain.partitions -= 1;
         }
@@ -391,6 +394,7 @@ impl Index {
         let Some(replica) = self.replicas.remove(number) else { return };
         let shared = &replica.shared.domain;
         self.free_slot(&replica.shared);
+        self.remove_name_bytes(shared.tenant.number, replica_bytes(&replica.shared));
         let domain = &mut self.domains[shared.number];
         domain.replicas -= 1;
         if domain.replicas > 0 {

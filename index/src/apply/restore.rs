@@ -80,6 +80,10 @@ impl SnapshotLoader {
                 self.index.replace_overrides(overrides);
                 Ok(())
             }
+            SnapshotRecord::EntryWeights(weights) => {
+                self.index.set_entry_weights(&weights);
+                Ok(())
+            }
             SnapshotRecord::Templates(rows) => {
                 rows.into_iter().for_each(|row| self.index.replace_template(&row.id.clone(), Some(row)));
                 Ok(())

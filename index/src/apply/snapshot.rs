@@ -95,6 +95,9 @@ impl Index {
         if overrides.revision > 0 {
             records.push_back(SnapshotRecord::EngineOverrides((**overrides).clone()));
         }
+        if !self.entry_weights().0.is_empty() {
+            records.push_back(SnapshotRecord::EntryWeights(self.entry_weights().clone()));
+        }
         records
     }
 

@@ -27,6 +27,8 @@ pub(crate) struct EngineCatalog {
     size_groups: Vec<Vec<Arc<SharedEngine>>>,
     /// All engines, sorted by scope and then by replica.
     by_scope: Vec<Arc<SharedEngine>>,
+    /// Memory of all registrations.
+    pub(crate) bytes: u64,
 }
 
 /// Registered engine with its current state.
@@ -75,7 +77,13 @@ impl EngineCatalog {
         let mut by_scope: Vec<_> = all.values().cloned().collect();
         // The sort is stable, so the engines of a scope stay sorted by replica.
         by_scope.sort_by(|a, b| a.scope().cmp(&b.scope()));
-        Self { all, size_groups, by_scope }
+        let bytes = all.values().map(|engine| engine.engine.registration.counted_bytes()).sum();
+        Self { all, size_groups, by_scope, bytes }
+    }
+
+    /// Memory of a tenant's registrations.
+    pub(crate) fn bytes_of(&self, tenant: &str) -> u64 {
+        self.of_tenant(tenant).map(|engine| engine.engine.registration.counted_bytes()).sum()
     }
 
     pub(crate) fn len(&self) -> usize {

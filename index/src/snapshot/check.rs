@@ -37,6 +37,7 @@ impl RecordDigest {
                 rows.iter().for_each(|(engine, state)| self.add(digest::engine(engine, state)));
             }
             SnapshotRecord::EngineOverrides(overrides) => self.add(digest::overrides(overrides)),
+            SnapshotRecord::EntryWeights(weights) => self.add(digest::weights(weights)),
             SnapshotRecord::Templates(rows) => rows.iter().for_each(|template| self.add(digest::template(template))),
             SnapshotRecord::Stats(rows) => rows.iter().for_each(|row| self.add_stats(row)),
             SnapshotRecord::Entries(page) => {

@@ -10,6 +10,7 @@ use crate::engine::{EngineState, RegisteredEngine};
 use crate::overrides::EngineOverrides;
 use crate::period::Period;
 use crate::policy::TenantPolicy;
+use crate::shares::EntryWeights;
 use crate::snapshot::LoadError;
 use crate::template::Template;
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,8 @@ pub enum SnapshotRecord {
     Templates(Vec<Template>),
     /// All engine overrides.
     EngineOverrides(EngineOverrides),
+    /// All weights of entries. Only written if there are any.
+    EntryWeights(EntryWeights),
 }
 
 /// Parts of the state that exist once.

@@ -256,7 +256,7 @@ impl Store {
     /// Creates an empty slab.
     fn new_slab(&mut self, owner: &OwnerSlots, width: u32, positions: u32) -> Option<u32> {
         let number = self.slabs.next()?;
-        let record = SlabRecord { granule: 0, partition: owner.partition_number, held: 0 };
+        let record = SlabRecord { granule: 0, partition: owner.partition_number, held: 0, bytes: 0 };
         let granule = self.allocate_slab(number, &record, width, positions)?;
         Slab::at(&self.shared.memory, granule).header[PARTITION].store(owner.partition, Ordering::Relaxed);
         if let Some(preimages) = &mut self.preimages {

@@ -173,6 +173,25 @@ impl Store {
         granules * memory::LINE_BYTES as u64 + self.keys.total() * KEY_BYTES + self.slabs.len() * SLAB_RECORD_BYTES
     }
 
+    /// The part of [`Store::bytes`] that belongs to a domain.
+    pub(crate) fn bytes_of(&self, domain: u64) -> u64 {
+        self.slabs.bytes_of(domain)
+    }
+
+    /// Updates [`Store::bytes_of`] after a change of a slab.
+    fn count_bytes(&mut self, number: u32) {
+        let Some(slab) = self.slab(number) else { return };
+        let shape = slab.shape();
+        let mut granules = self.allocator.rounded(slab::granules(shape.room, shape.width));
+        let (span_array, spans) = slab.spans_word();
+        if span_array != 0 {
+            granules += self.allocator.rounded(update::array_granules(spans));
+        }
+        let key_bytes = u64::from(shape.used) * KEY_BYTES;
+        let bytes = u64::from(granules) * memory::LINE_BYTES as u64 + key_bytes + SLAB_RECORD_BYTES;
+        self.slabs.set_bytes(number, u32::try_from(bytes).unwrap_or(u32::MAX));
+    }
+
     /// Upper bound of the slab numbers in use; some below it may be free.
     pub(crate) fn slab_end(&self) -> u32 {
         self.slabs.end()

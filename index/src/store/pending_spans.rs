@@ -181,6 +181,7 @@ impl Store {
             self.pending.put(number, copy);
             return None;
         }
+        self.count_bytes(number);
         Some(())
     }
 }

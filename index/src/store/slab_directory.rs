@@ -2,6 +2,7 @@
 //! free over time and the memory for their records can be released.
 
 use crate::store::free_ids::FreeIds;
+use std::collections::BTreeMap;
 
 /// Writer's record of a slab.
 #[derive(Copy, Clone)]
@@ -11,9 +12,11 @@ pub(super) struct SlabRecord {
     pub(super) partition: u32,
     /// Positions that at least one replica holds.
     pub(super) held: u32,
+    /// Memory of the slab, as it is counted for its domain.
+    pub(super) bytes: u32,
 }
 
-const FREE: SlabRecord = SlabRecord { granule: 0, partition: 0, held: 0 };
+const FREE: SlabRecord = SlabRecord { granule: 0, partition: 0, held: 0, bytes: 0 };
 /// Spare capacity that is never released, in records.
 const SPARE_RECORDS: usize = 2_048;
 
@@ -27,6 +30,8 @@ pub(super) struct SlabDirectory {
     free: FreeIds,
     /// Domain of each partition, by the writer's number of the partition.
     domains: Vec<u64>,
+    /// Memory of the slabs, by the id of their domain.
+    domain_bytes: BTreeMap<u64, u64>,
 }
 
 impl SlabDirectory {
@@ -43,6 +48,24 @@ impl SlabDirectory {
         }
         if let Some(place) = self.domains.get_mut(at) {
             *place = domain;
+        }
+    }
+
+    /// Memory of a domain's slabs in bytes.
+    pub(super) fn bytes_of(&self, domain: u64) -> u64 {
+        self.domain_bytes.get(&domain).copied().unwrap_or(0)
+    }
+
+    /// Sets the memory of a slab.
+    pub(super) fn set_bytes(&mut self, number: u32, bytes: u32) {
+        let Some(record) = self.get_mut(number).filter(|record| record.bytes != bytes) else { return };
+        let old = *record;
+        record.bytes = bytes;
+        let domain = self.domain(&old);
+        let total = self.domain_bytes.entry(domain).or_default();
+        *total = *total + u64::from(bytes) - u64::from(old.bytes);
+        if *total == 0 {
+            self.domain_bytes.remove(&domain);
         }
     }
 
@@ -92,6 +115,7 @@ impl SlabDirectory {
 
     /// Frees a number.
     pub(super) fn remove(&mut self, number: u32) -> Option<SlabRecord> {
+        self.set_bytes(number, 0);
         let record = std::mem::replace(self.get_mut(number)?, FREE);
         self.len -= 1;
         self.free.insert(number);

@@ -52,7 +52,7 @@ impl Store {
             preimages.save(other, 0, || None);
         }
         let record = *self.record(number)?;
-        self.slabs.insert(SlabRecord { granule: second.granule, held: second.held, ..record });
+        self.slabs.insert(SlabRecord { granule: second.granule, held: second.held, bytes: 0, ..record });
         self.replace_slab(number, &slab, &[(number, first), (other, second)]);
         self.moves.record(number, other);
         Some(other)
@@ -82,7 +82,7 @@ impl Store {
             let by = i32::try_from(span.start - to).ok()?;
             *span = Span { base: span.base.wrapping_add(span.step.wrapping_mul(by)), ..span.cut(to, to + span.len()) };
         }
-        let record = SlabRecord { granule: 0, partition: 0, held };
+        let record = SlabRecord { granule: 0, partition: 0, held, bytes: 0 };
         let granule = self.allocate_slab(number, &record, width, held)?;
         let shared = Arc::clone(&self.shared);
         let new = Slab::at(&shared.memory, granule);
@@ -109,6 +109,7 @@ impl Store {
             if let Some(record) = self.slabs.get_mut(*number) {
                 (record.granule, record.held) = (part.granule, part.held);
             }
+            self.count_bytes(*number);
             for (position, place) in (part.start..).zip(&part.places) {
                 let hash = table.hash(domain, &slab.hash(position));
                 let old = KeyLocation { granule: slab.granule, position };

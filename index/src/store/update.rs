@@ -128,6 +128,7 @@ impl Store {
         if let Some(copy) = pending {
             self.keep_pending(number, copy);
         }
+        self.count_bytes(number);
         edit
     }
 

@@ -7,6 +7,7 @@ use crate::delta::{
 };
 use crate::engine::{EngineInfo, Registration, ReplicaId};
 use crate::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
+use crate::shares::{EntryWeights, USUAL_WEIGHT};
 use crate::template::{TemplateChange, TemplateId};
 use crate::tests::TestRng;
 use crate::tests::model::PROBE;
@@ -289,6 +290,16 @@ impl CommandGenerator {
         }
     }
 
+    pub(super) fn weights(&mut self) -> EntryWeights {
+        let mut weights = EntryWeights::default();
+        for tenant in TENANTS {
+            if self.rng.one_in(2) {
+                weights.0.insert(tenant.into(), *self.rng.choose(&[0, 20_000, 2 * USUAL_WEIGHT, 100 * USUAL_WEIGHT]));
+            }
+        }
+        weights
+    }
+
     fn entry_accesses(&mut self) -> EntryAccesses {
         let hashes = if self.rng.one_in(2) { self.chain() } else { vec![self.hash(), self.hash()] };
         let mut counts: Vec<u32> = hashes.iter().map(|_| self.rng.below(4) as u32).collect();
@@ -323,7 +334,8 @@ impl CommandGenerator {
             76..82 => Command::Sweep,
             82..85 => Command::SetPolicy(self.policies()),
             85..88 => Command::ClusterMeta(self.meta()),
-            88..94 => Command::AccessCounts((0..1 + self.rng.below(3)).map(|_| self.entry_accesses()).collect()),
+            88 => Command::SetEntryWeights(self.weights()),
+            89..94 => Command::AccessCounts((0..1 + self.rng.below(3)).map(|_| self.entry_accesses()).collect()),
             94..96 => Command::ChangeTemplate(self.template_change()),
             96 => Command::Audit(Audit { index: self.rng.below(1_000), digest: u128::from(self.rng.next()) }),
             97 => Command::SetPolicy(self.policies()),

@@ -110,6 +110,7 @@ fn deferred_eviction_equals_immediate_eviction() {
             assert_eq!(index.totals(), model.totals(), "seed {seed}, command {at}: {stamped:?}");
         };
         apply(0, StampedCommand { stamp_us: generator.now, command: Command::ClusterMeta(meta) });
+        apply(0, StampedCommand { stamp_us: generator.now, command: Command::SetEntryWeights(generator.weights()) });
         let is_lfu = rng.one_in(3);
         if is_lfu {
             let policy = TenantPolicy { eviction: EvictionPolicy::Lfu, ..TenantPolicy::default() };

@@ -6,6 +6,7 @@ use crate::command::{ClusterMeta, Command, EntryAccesses, Probe, StampedCommand}
 use crate::delta::{Delta, EngineDelta, Event, EventKind, Stats, Update};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId, SilentEngine};
 use crate::policy::{EvictionPolicy, PolicySet};
+use crate::shares::EntryWeights;
 use crate::template::{Template, TemplateChange, TemplateId};
 use crate::{Applied, BatchOutcome, Totals};
 use std::cmp::Reverse;
@@ -47,6 +48,7 @@ pub(super) struct Model {
     pub(super) stats: BTreeMap<Who, Row>,
     pub(super) engines: BTreeMap<Who, (RegisteredEngine, EngineState)>,
     pub(super) templates: BTreeMap<TemplateId, Template>,
+    weights: EntryWeights,
     retirements: u64,
     sweep_was_full: bool,
 }
@@ -84,6 +86,7 @@ impl Model {
                 accesses.iter().for_each(|entry_accesses| self.entry_accesses(entry_accesses))
             }
             Command::ClusterMeta(meta) => self.meta = meta.clone(),
+            Command::SetEntryWeights(weights) => self.weights = weights.clone(),
             Command::Audit(_) => {}
             Command::Probe(probe) => self.probe(probe, &mut out),
             Command::RegisterEngine(registration) => self.register(index, registration, &mut out),
@@ -478,7 +481,8 @@ impl Model {
         let mut removed = 0;
         while removed < budget && self.is_over_cap() {
             let sizes = self.sizes();
-            let largest = sizes.iter().max_by_key(|(tenant, size)| (**size, Reverse(*tenant)));
+            let largest =
+                sizes.iter().max_by_key(|(tenant, size)| (**size * self.weights.of(tenant), Reverse(*tenant)));
             let largest = largest.map(|(tenant, _)| tenant.as_str());
             if !self.evict_first(largest, out) {
                 break;
@@ -580,6 +584,9 @@ impl Model {
         };
         let mut sum = 0u128;
         let mut add = |bytes: Vec<u8>| sum = sum.wrapping_add(xxh3_128(&bytes));
+        for (tenant, weight) in &self.weights.0 {
+            add([text(11, &[tenant]), weight.to_le_bytes().to_vec()].concat());
+        }
         for (((tenant, model, scheme, adapter, hash), replica), e) in &self.live {
             let mut bytes = vec![1, 1];
             bytes.extend(xxh3_128(&text(5, &[tenant, model, replica])).to_le_bytes());

@@ -144,7 +144,10 @@ impl RandomRun {
         }
         let meta = ClusterMeta { slice_entries: 7, session_ttl_us: 1, ..ClusterMeta::default() };
         self.generator.now += 1 << 40;
-        for command in [Command::ClusterMeta(meta), Command::SetPolicy(PolicySet::default()), Command::Sweep] {
+        let no_weights = Command::SetEntryWeights(Default::default());
+        for command in
+            [Command::ClusterMeta(meta), Command::SetPolicy(PolicySet::default()), no_weights, Command::Sweep]
+        {
             self.step += 1;
             self.apply(StampedCommand { stamp_us: self.generator.now, command });
         }
@@ -153,6 +156,7 @@ impl RandomRun {
             self.apply(StampedCommand { stamp_us: self.generator.now, command: Command::Sweep });
         }
         assert_eq!((self.index.totals(), self.index.digest()), (Totals::default(), 0), "seed {}", self.seed);
+        assert_eq!(self.index.view().status().bytes, self.index.store.bytes(), "seed {}", self.seed);
         let (tables, replicas) = (&self.index.tables, &self.index.replicas);
         let store = &self.index.store;
         assert_eq!((tables.names.len(), store.keys(), replicas.iter().count()), (0, 0, 0), "seed {}", self.seed);

@@ -102,11 +102,7 @@ async fn run_leader_tasks(inner: Arc<Inner>) {
         }
         // The parameters that a new leader has applied may be outdated.
         let Some(metrics) = context.metrics().filter(|metrics| !is_newly_elected(metrics)) else { continue };
-        // A state without any parameters reads as the defaults: propose them until they are in the log.
-        let own_meta = index_cap::parameters(context, &summary.meta);
-        if summary.meta != own_meta || !summary.meta_was_set {
-            write.propose_in_background(Command::ClusterMeta(own_meta)).await;
-        }
+        index_cap::update(context, write, &summary).await;
         for engine in silent_engines {
             let id = &engine.id;
             tracing::warn!(

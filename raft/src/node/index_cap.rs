@@ -1,34 +1,60 @@
 //! The cap on entries that keeps the index within the memory of all nodes.
 //!
 //! The memory of an entry depends on how it was reported, and applying must not depend on the layout in memory. So the
-//! leader measures it, and proposes the number of entries that fit as a parameter of the cluster.
+//! leader measures it, and proposes the number of entries that fit as a parameter of the cluster. It also proposes
+//! the [weight](prefixd_index::shares) of each tenant's entries, which decides who loses entries.
 
 use crate::context::Context;
 use crate::finding_codes as codes;
+use crate::state::apply_thread::{Measurement, StateSummary};
+use crate::write::path::WritePath;
 use prefixd_index::IndexStatus;
-use prefixd_index::command::ClusterMeta;
+use prefixd_index::command::{ClusterMeta, Command};
 use prefixd_index::limits::MAX_INDEX_BYTES;
+use prefixd_index::shares::{
+    self, EntryWeights, MAX_WEIGHTS, TenantMemory, USUAL_ENTRY_BYTES, USUAL_WEIGHT, WEIGHT_PER_BYTE,
+};
 use prefixd_proto::finding::{Finding, Severity};
+use std::cmp::Reverse;
 use std::time::Duration;
 
-/// Bytes of an entry, as long as the index is too small to measure them.
-const USUAL_ENTRY_BYTES: u64 = 32;
+/// The weights stay while they give the size of each tenant to within this part of an equal share.
+const WEIGHT_TOLERANCE_PART: u64 = 32;
 /// The cap stays while it is within this part of the wanted one, which is lower than what fits by the same part.
 const TOLERANCE_PART: u64 = 100;
 /// Time after an eviction by the cap for which the index counts as full.
 const FULL_FOR: Duration = Duration::from_secs(300);
 
-/// The parameters that this node proposes as the leader, given the current ones.
-pub(super) fn parameters(context: &Context, current: &ClusterMeta) -> ClusterMeta {
+/// Proposes the weights and the parameters of the cluster, if they are outdated. Only the leader may call it.
+pub(super) async fn update(context: &Context, write: &WritePath, summary: &StateSummary) {
+    let current = &summary.meta;
+    let max_bytes = lowest_max_bytes(context, current);
+    let status = context.state.published.view.load().status();
+    let mut fitting = fitting_entries(max_bytes, current.max_entries, &status, &[]);
+    if current.feature_level >= shares::FEATURE_LEVEL && (is_half_full(&status, max_bytes) || summary.has_weights) {
+        let Ok(mut measured) = context.state.measure().await else { return };
+        measured.tenants.sort_unstable_by_key(|tenant| Reverse(tenant.bytes));
+        if let Some(weights) = new_weights(max_bytes, &measured) {
+            write.propose_in_background(Command::SetEntryWeights(weights)).await;
+        }
+        fitting = fitting_entries(max_bytes, current.max_entries, &measured.status, &measured.tenants);
+    }
     let own = &context.config.meta;
+    let max_entries = lower_limit(own.max_entries, fitting);
+    let wanted = ClusterMeta { feature_level: current.feature_level, max_entries, max_bytes, ..own.clone() };
+    // A state without any parameters reads as the defaults: propose them until they are in the log.
+    if wanted != *current || !summary.meta_was_set {
+        write.propose_in_background(Command::ClusterMeta(wanted)).await;
+    }
+}
+
+/// The lowest memory limit of the index among all members.
+fn lowest_max_bytes(context: &Context, current: &ClusterMeta) -> u64 {
     // A member that doesn't answer may be the smallest.
     let of_peer = |addr: String| {
         context.peer_statuses.recent(&addr).map_or(current.max_bytes, |peer| peer.status.max_index_bytes)
     };
-    let max_bytes = context.peer_addrs().into_values().map(of_peer).fold(own.max_bytes, lower_limit);
-    let fitting = fitting_entries(max_bytes, current.max_entries, &context.state.published.view.load().status());
-    let max_entries = lower_limit(own.max_entries, fitting);
-    ClusterMeta { feature_level: current.feature_level, max_entries, max_bytes, ..own.clone() }
+    context.peer_addrs().into_values().map(of_peer).fold(context.config.meta.max_bytes, lower_limit)
 }
 
 /// Says that the index is full and which setting limits it, if the cap has recently evicted entries.
@@ -55,18 +81,71 @@ fn lower_limit(a: u64, b: u64) -> u64 {
     if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
 }
 
-/// Number of entries that fit into `max_bytes`; `current` if that is close enough.
-fn fitting_entries(max_bytes: u64, current: u64, index: &IndexStatus) -> u64 {
+/// True if the index is large enough to measure its entries.
+fn is_half_full(index: &IndexStatus, max_bytes: u64) -> bool {
+    max_bytes > 0 && index.bytes > max_bytes / 2
+}
+
+/// Returns the weights that should replace the current ones, if any. The tenants must be sorted by descending size.
+fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
+    let mut weights = EntryWeights::default();
+    if !is_half_full(&measured.status, max_bytes) || measured.tenants.len() < 2 {
+        return (weights != measured.weights).then_some(weights);
+    }
+    let equal_share = max_bytes / measured.tenants.len().min(MAX_WEIGHTS) as u64;
+    let mut is_outdated = false;
+    for memory in measured.tenants.iter().filter(|memory| memory.entries > 0).take(MAX_WEIGHTS) {
+        let mut weight = memory.bytes * WEIGHT_PER_BYTE / memory.entries;
+        if memory.bytes < equal_share / 2 {
+            // The names of a small tenant would make its next entries seem expensive.
+            weight = weight.min(USUAL_WEIGHT);
+        }
+        let error = weight.abs_diff(measured.weights.of(&memory.tenant)).saturating_mul(memory.entries);
+        is_outdated |= error / WEIGHT_PER_BYTE > equal_share / WEIGHT_TOLERANCE_PART;
+        weights.0.insert(memory.tenant.to_string(), weight);
+    }
+    is_outdated.then_some(weights)
+}
+
+/// Number of entries that fit into `max_bytes`; `current` if that is close enough. `tenants` are sorted by descending
+/// size. Without them, all entries count as equally large.
+fn fitting_entries(max_bytes: u64, current: u64, index: &IndexStatus, tenants: &[TenantMemory]) -> u64 {
     let entries = index.totals.entries + index.totals.dead_entries;
     if max_bytes == 0 {
         return 0;
     }
-    if index.bytes <= max_bytes / 2 {
+    if !is_half_full(index, max_bytes) {
         return (max_bytes / USUAL_ENTRY_BYTES).max((2 * entries).next_power_of_two());
     }
+    if index.bytes > max_bytes && tenants.len() > 1 {
+        let excess_bytes = index.bytes - max_bytes + max_bytes / TOLERANCE_PART;
+        return entries.saturating_sub(entries_to_evict(excess_bytes, tenants)).max(1);
+    }
     let fitting = (entries as f64 * max_bytes as f64 / index.bytes as f64) as u64;
-    let wanted = (fitting - fitting / TOLERANCE_PART).max(1);
+    let mut wanted = (fitting - fitting / TOLERANCE_PART).max(1);
+    if index.bytes <= max_bytes {
+        wanted = wanted.max(entries);
+    }
     if current.abs_diff(wanted) <= wanted / TOLERANCE_PART { current } else { wanted }
+}
+
+/// Number of entries that free `excess_bytes` if the largest tenants shrink to a common size.
+fn entries_to_evict(excess_bytes: u64, tenants: &[TenantMemory]) -> u64 {
+    let mut common_bytes = 0;
+    let mut sum_bytes = 0;
+    for (count, memory) in (1..).zip(tenants) {
+        if memory.bytes <= common_bytes {
+            break;
+        }
+        sum_bytes += memory.bytes;
+        common_bytes = sum_bytes.saturating_sub(excess_bytes) / count;
+    }
+    let mut entries = 0;
+    for memory in tenants.iter().take_while(|memory| memory.bytes > common_bytes) {
+        let lost_part = (memory.bytes - common_bytes) as f64 / memory.bytes as f64;
+        entries += (memory.entries as f64 * lost_part).ceil() as u64;
+    }
+    entries
 }
 
 #[cfg(test)]
@@ -76,7 +155,29 @@ mod tests {
 
     fn fitting(current: u64, entries: u64, bytes: u64) -> u64 {
         let totals = Totals { entries, ..Totals::default() };
-        fitting_entries(3_200_000, current, &IndexStatus { totals, bytes, ..IndexStatus::default() })
+        fitting_entries(3_200_000, current, &IndexStatus { totals, bytes, ..IndexStatus::default() }, &[])
+    }
+
+    fn tenants() -> Vec<TenantMemory> {
+        let sizes = [("long names", 1_000, 2_000_000), ("ordinary", 40_000, 1_000_000), ("new", 1, 3_000)];
+        sizes.map(|(tenant, entries, bytes)| TenantMemory { tenant: tenant.into(), entries, bytes }).to_vec()
+    }
+
+    #[test]
+    fn the_largest_tenants_shrink_to_a_common_size() {
+        assert_eq!(entries_to_evict(500_000, &tenants()), 250);
+        assert_eq!(entries_to_evict(2_000_000, &tenants()), 750 + 20_000);
+    }
+
+    #[test]
+    fn weights_are_proposed_once_and_withdrawn_when_there_is_room() {
+        let status = IndexStatus { bytes: 3_003_000, ..IndexStatus::default() };
+        let mut measured = Measurement { status, tenants: tenants(), weights: EntryWeights::default() };
+        measured.weights = new_weights(3_200_000, &measured).expect("the index is full");
+        let bytes = ["long names", "ordinary", "new"].map(|tenant| measured.weights.of(tenant) / WEIGHT_PER_BYTE);
+        assert_eq!(bytes, [2_000, 25, USUAL_ENTRY_BYTES]);
+        assert_eq!(new_weights(3_200_000, &measured), None);
+        assert_eq!(new_weights(32_000_000, &measured), Some(EntryWeights::default()));
     }
 
     #[test]

@@ -7,9 +7,10 @@ use crate::types::{Entry, Membership, Payload, Proposal, Reply, SnapshotMeta, lo
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prefixd_index::command::{ClusterMeta, Command};
+use prefixd_index::shares::{EntryWeights, TenantMemory};
 use prefixd_index::{
-    Applied, BatchOutcome, EvictionCounts, Index, Listing, ListingPage, SnapshotAborted, SnapshotInfo, SnapshotRecord,
-    Totals, View,
+    Applied, BatchOutcome, EvictionCounts, Index, IndexStatus, Listing, ListingPage, SnapshotAborted, SnapshotInfo,
+    SnapshotRecord, Totals, View,
 };
 use prefixd_storage::LogPos;
 use std::collections::VecDeque;
@@ -125,6 +126,15 @@ enum Job {
     EndSnapshot(u64),
     Install(Box<AppliedState>, oneshot::Sender<()>),
     List(Box<Listing>, usize, oneshot::Sender<ListingPage>),
+    Measure(oneshot::Sender<Measurement>),
+}
+
+/// The memory of the index and of its tenants, at one log index.
+pub(crate) struct Measurement {
+    pub(crate) status: IndexStatus,
+    pub(crate) tenants: Vec<TenantMemory>,
+    /// The weights that are in force.
+    pub(crate) weights: EntryWeights,
 }
 
 /// State and counters for status and metrics, published after each job.
@@ -136,6 +146,7 @@ pub(crate) struct StateSummary {
     pub(crate) digest: u128,
     pub(crate) totals: Totals,
     pub(crate) meta: ClusterMeta,
+    pub(crate) has_weights: bool,
     pub(crate) wants_sweep: bool,
     /// True once a ClusterMeta command was applied or a snapshot was loaded.
     pub(crate) meta_was_set: bool,
@@ -328,6 +339,13 @@ impl ApplyHandle {
         receive.await.map_err(|_| thread_ended())
     }
 
+    /// Measures the index after all jobs sent so far.
+    pub(crate) async fn measure(&self) -> io::Result<Measurement> {
+        let (send, receive) = oneshot::channel();
+        self.jobs.send(Job::Measure(send)).await.map_err(|_| thread_ended())?;
+        receive.await.map_err(|_| thread_ended())
+    }
+
     /// Replaces the whole state.
     pub(crate) async fn install(&self, start: AppliedState) -> io::Result<()> {
         let (send, receive) = oneshot::channel();
@@ -390,6 +408,16 @@ impl ApplyThread {
                 reply.send(()).unwrap_or_else(drop);
             }
             Job::List(listing, max, reply) => reply.send(self.state.index.list(*listing, max)).unwrap_or_else(drop),
+            Job::Measure(reply) => reply.send(self.measure()).unwrap_or_else(drop),
+        }
+    }
+
+    fn measure(&self) -> Measurement {
+        let index = &self.state.index;
+        Measurement {
+            status: index.view().status(),
+            tenants: index.tenant_memory(),
+            weights: index.entry_weights().clone(),
         }
     }
 
@@ -552,6 +580,7 @@ impl ApplyThread {
             digest: index.digest(),
             totals: index.totals(),
             meta: index.meta().clone(),
+            has_weights: !index.entry_weights().0.is_empty(),
             wants_sweep: index.wants_sweep(),
             ..self.counters.clone()
         };

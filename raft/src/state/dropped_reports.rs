@@ -24,7 +24,7 @@ const MAX_TENANT_RECORDS: usize = 16;
 pub(crate) enum DropCause {
     /// The node that received the report found it invalid.
     Invalid(DropReason),
-    /// The index refused the replica, because its tenant has too many.
+    /// The index refused the update, because its tenant has too many replicas or names.
     ReplicaLimit,
     /// The timestamp of an update is older than the TTL.
     Expired,
@@ -45,7 +45,8 @@ impl DropCause {
         let reason = match self {
             Self::Invalid(reason) => reason,
             Self::ReplicaLimit => {
-                return "raise --tenant-max-replicas, or keep the replica id of an engine when it restarts".into();
+                return "raise --tenant-max-replicas, or keep the replica id of an engine when it restarts. A tenant with \
+                        thousands of adapters or hash schemes needs a larger --max-index-bytes".into();
             }
             Self::Expired => return "set timestamp_us to the current Unix time in microseconds, or to 0".into(),
         };

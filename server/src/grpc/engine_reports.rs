@@ -121,6 +121,7 @@ impl EngineReporting {
             checked.map_err(|why| Status::invalid_argument(format!("replica.address: {why}")))?;
         }
         let (id, number) = (registration.id.clone(), registration.number);
+        let former_epoch = self.node.view().epoch(&id);
         let proposed = self.node.propose(Command::RegisterEngine(Box::new(registration))).await;
         proposed.map_err(|error| self.submit_status(error))?;
         let view = self.node.view();
@@ -130,8 +131,12 @@ impl EngineReporting {
                 period: self.period(),
                 conflict: summary.conflict.unwrap_or_default(),
             }),
-            Some(_) => Err(Status::aborted("another sidecar registered the same replica id at the same time")),
-            None => Err(Status::resource_exhausted("the tenant has as many engines as --tenant-max-replicas allows")),
+            Some(_) if view.epoch(&id) != former_epoch => {
+                Err(Status::aborted("another sidecar registered the same replica id at the same time"))
+            }
+            _ => Err(Status::resource_exhausted(
+                "the tenant has as many engines as --tenant-max-replicas or its share of --max-index-bytes allows",
+            )),
         }
     }
 

@@ -6,6 +6,7 @@
 use crate::apply::Index;
 use crate::apply::order::replica::EvictionCandidate;
 use crate::apply::registry::CatalogGuard;
+use crate::apply::tenant_memory::REPLICA_IN_SCOPE_BYTES;
 use crate::catalog::names::Replica;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,6 +34,7 @@ impl Index {
             self.scopes[scope].shared.entries.sub(in_scope);
             self.set_serving(scope, replica, false);
             self.forget_block_size(scope, replica.number);
+            self.remove_name_bytes(replica.domain.tenant.number, REPLICA_IN_SCOPE_BYTES);
         }
         self.totals.dead_entries += entries;
         self.register_cleared(replica, self.next_clear_number);

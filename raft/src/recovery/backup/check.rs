@@ -89,7 +89,8 @@ impl Tally {
             SnapshotRecord::Header(_)
             | SnapshotRecord::Engines(_)
             | SnapshotRecord::Templates(_)
-            | SnapshotRecord::EngineOverrides(_) => {}
+            | SnapshotRecord::EngineOverrides(_)
+            | SnapshotRecord::EntryWeights(_) => {}
             SnapshotRecord::Policies(rows) => self.policies += rows.len() as u64,
             SnapshotRecord::Quotas(rows) => self.quotas += rows.len() as u64,
             SnapshotRecord::Sessions(rows) => self.sessions += rows.len() as u64,

@@ -1,0 +1,103 @@
+//! Measures the memory of each tenant, and limits the part that the cap on entries doesn't bound: names and
+//! registrations. That part is computed from the state alone, so that all nodes refuse the same reports.
+
+use crate::applied::Applied;
+use crate::apply::Index;
+use crate::apply::registry::CatalogGuard;
+use crate::catalog::names::{Partition, Replica};
+use crate::delta::Update;
+use crate::engine::Registration;
+use crate::shares::{self, TenantMemory};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The names of a tenant may take one in so many bytes of the index. Its registrations may take half as much.
+const NAME_BYTES_DIVISOR: u64 = 8;
+/// Bytes that the names of a tenant may take in the smallest index.
+const MIN_NAME_BYTES: u64 = 4 << 20;
+/// Memory of a replica for each scope in which it has entries.
+pub(super) const REPLICA_IN_SCOPE_BYTES: u64 = 256;
+
+/// Memory of a partition in bytes, as if it had a scope of its own.
+pub(super) fn partition_bytes(partition: &Partition) -> u64 {
+    (512 + partition.scheme.len() + partition.adapter.len()) as u64
+}
+
+/// Memory of a replica and its stats in bytes, as if it had a tenant and a model of its own.
+pub(super) fn replica_bytes(replica: &Replica) -> u64 {
+    (2_048 + replica.domain.tenant.name.len() + replica.domain.model.len() + replica.name.len()) as u64
+}
+
+impl Index {
+    /// Returns the memory of all tenants with entries or stats, in no particular order.
+    pub fn tenant_memory(&self) -> Vec<TenantMemory> {
+        let engines = self.tables.engines.load();
+        let mut by_number = BTreeMap::new();
+        for (number, state) in self.tenants.iter().filter(|(_, state)| !state.shared.reserved) {
+            let tenant = Arc::clone(&state.shared.name);
+            let cleared = state.cleared.iter().filter_map(|clear_number| self.cleared.get(clear_number));
+            let dead_entries: u64 = cleared.map(|replica| self.replicas[*replica].entries).sum();
+            let entries = state.shared.entries.get() + dead_entries;
+            let bytes = state.name_bytes + engines.bytes_of(&tenant);
+            by_number.insert(number, TenantMemory { tenant, entries, bytes });
+        }
+        for (_, domain) in self.domains.iter() {
+            if let Some(memory) = by_number.get_mut(&domain.tenant) {
+                memory.bytes += self.store.bytes_of(domain.id);
+            }
+        }
+        by_number.into_values().collect()
+    }
+
+    pub(super) fn add_name_bytes(&mut self, tenant: u32, bytes: u64) {
+        self.tenants[tenant].name_bytes += bytes;
+        self.name_bytes += bytes;
+    }
+
+    pub(super) fn remove_name_bytes(&mut self, tenant: u32, bytes: u64) {
+        self.tenants[tenant].name_bytes -= bytes;
+        self.name_bytes -= bytes;
+    }
+
+    /// Bytes that the names of one tenant may take; `None` for no limit.
+    fn max_name_bytes(&self) -> Option<u64> {
+        let is_limited = self.meta.feature_level >= shares::FEATURE_LEVEL && self.meta.max_bytes > 0;
+        is_limited.then(|| (self.meta.max_bytes / NAME_BYTES_DIVISOR).max(MIN_NAME_BYTES))
+    }
+
+    /// True if the tenant may have more names, or the update adds none. The deferred evictions may remove names, so
+    /// they are made before an update is refused.
+    pub(super) fn admits_names(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
+        if !self.is_full_of_names(guard, &update.tenant) {
+            return true;
+        }
+        self.evict_deferred(guard, applied);
+        !self.is_full_of_names(guard, &update.tenant) || self.has_all_names(guard, update)
+    }
+
+    fn is_full_of_names(&self, guard: &CatalogGuard<'_>, tenant: &str) -> bool {
+        let Some(limit) = self.max_name_bytes().filter(|limit| self.name_bytes >= *limit) else { return false };
+        let tenant = guard.tables.tenant(tenant, &guard.names);
+        tenant.is_some_and(|tenant| self.tenants[tenant.number].name_bytes >= limit)
+    }
+
+    fn has_all_names(&self, guard: &CatalogGuard<'_>, update: &Update) -> bool {
+        let Some(replica) = self.find_replica(guard, &update.tenant, &update.model, &update.replica) else {
+            return false;
+        };
+        if update.entries.is_empty() {
+            return true;
+        }
+        let Some(scope) = guard.tables.scope(replica.domain.id, &update.scheme, &guard.names) else { return false };
+        let is_in_scope = self.replicas[replica.number].scopes.contains_key(&scope.number);
+        let has_partition = |adapter: &str| guard.tables.partition(scope.id, adapter, &guard.names).is_some();
+        is_in_scope && update.entries.iter().all(|group| has_partition(&group.adapter))
+    }
+
+    /// True if the tenant has memory for a registration, which replaces `old`.
+    pub(super) fn admits_registration(&self, new: &Registration, old: Option<&Registration>) -> bool {
+        let Some(max_name_bytes) = self.max_name_bytes() else { return true };
+        let growth = new.counted_bytes().saturating_sub(old.map_or(0, Registration::counted_bytes));
+        growth == 0 || self.tables.engines.load().bytes_of(&new.id.tenant) + growth <= max_name_bytes / 2
+    }
+}

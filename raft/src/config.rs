@@ -67,6 +67,8 @@ impl Default for Timing {
 /// Limits of queues, batches, snapshots and the log.
 #[derive(Clone, Debug)]
 pub struct Limits {
+    /// Memory of the node in bytes, from which the sizes of its caches follow.
+    pub memory_bytes: usize,
     /// Target size of a log entry in bytes. A single larger delta still gets an entry of its own.
     pub entry_bytes: usize,
     /// Maximum bytes of deltas that wait on this node; above it, submissions get [`crate::SubmitError::QueueFull`].
@@ -83,9 +85,32 @@ pub struct Limits {
     pub disk_reserve_bytes: Option<u64>,
 }
 
+impl Limits {
+    /// Size of each of the log's two caches.
+    pub(crate) fn log_cache_bytes(&self) -> usize {
+        (self.memory_bytes / 64).min(32 << 20)
+    }
+
+    /// Bytes of log entries that may wait for the disk. As many may wait on a follower until they are applied.
+    pub(crate) fn log_backlog_bytes(&self) -> usize {
+        (self.memory_bytes / 32).min(128 << 20)
+    }
+
+    /// Memory of the changes that are kept for streams of events.
+    pub(crate) fn change_history_bytes(&self) -> usize {
+        self.memory_bytes / 16
+    }
+
+    /// Size of the largest index that keeps answering lookups while a snapshot is loaded beside it.
+    pub(crate) fn second_index_bytes(&self) -> u64 {
+        self.memory_bytes as u64 / 5
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {
+            memory_bytes: 4 << 30,
             entry_bytes: 1 << 20,
             queue_bytes: 64 << 20,
             snapshot_log_entries: None,

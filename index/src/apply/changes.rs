@@ -1,5 +1,6 @@
 //! Records what a log entry changes in the caches of replicas, for streams of events. It isn't part of the state.
 
+use crate::apply::tenant_memory::{partition_bytes, replica_bytes};
 use crate::apply::write::EntryOwner;
 use crate::catalog::names::{Partition, Replica};
 use crate::store::{Block, HashList};
@@ -99,6 +100,25 @@ impl RecordedChanges {
     /// Number of changes.
     pub fn len(&self) -> usize {
         self.len
+    }
+
+    /// Memory in bytes of these changes, of their [sorted](Self::sorted) copy, and of the names that they keep alive.
+    pub fn estimated_bytes(&self) -> usize {
+        let mut bytes = self.changes.capacity() * size_of::<(Arc<Replica>, Recorded)>();
+        bytes += self.len * size_of::<CacheChange>();
+        let mut last_replica = None;
+        let mut last_partition = None;
+        for (replica, change) in &self.changes {
+            if last_replica.replace(Arc::as_ptr(replica)) != Some(Arc::as_ptr(replica)) {
+                bytes += replica_bytes(replica) as usize;
+            }
+            let Recorded::Prefixes { partition, hashes, .. } = change else { continue };
+            bytes += 2 * hashes.bytes();
+            if last_partition.replace(partition.id) != Some(partition.id) {
+                bytes += partition_bytes(partition) as usize;
+            }
+        }
+        bytes
     }
 
     /// True if there are no changes.

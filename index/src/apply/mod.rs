@@ -246,6 +246,22 @@ impl Index {
         std::mem::take(&mut self.changes)
     }
 
+    /// Returns a view with the registrations, policies and templates of this index, but without entries. Its applied
+    /// index is 0. It keeps none of the entries' memory alive.
+    pub fn view_without_entries(&self) -> View {
+        let tables = Tables::new(self.hash_seed);
+        tables.engines.store(self.tables.engines.load_full());
+        tables.overrides.store(self.tables.overrides.load_full());
+        tables.templates.store(self.tables.templates.load_full());
+        tables.settings.store(self.tables.settings.load_full());
+        tables.status.store(Arc::new(IndexStatus {
+            time_us: self.time_us,
+            period: self.period,
+            ..IndexStatus::default()
+        }));
+        View::new(Arc::new(tables), self.hash_seed)
+    }
+
     /// Read access for other threads.
     pub fn view(&self) -> View {
         View::new(Arc::clone(&self.tables), self.hash_seed)

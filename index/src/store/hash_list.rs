@@ -23,6 +23,11 @@ impl HashList {
         Self { width, words }
     }
 
+    /// Memory of the hashes in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of_val(self.words.as_slice())
+    }
+
     /// Copies the hashes in these ranges of a slab's positions.
     pub(super) fn of_slab(slab: &Slab<'_>, ranges: &[(u32, u32)]) -> Self {
         let width = slab.shape().width;

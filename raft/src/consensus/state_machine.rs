@@ -95,17 +95,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMetaOf<TypeConfig>,
         snapshot: SnapshotFile,
     ) -> Result<(), io::Error> {
-        let (seed, store) = (self.hash_seed, self.snapshots.clone());
-        let index = blocking(move || {
-            let index = snapshot.load(seed)?;
-            // Before the log can be purged, the snapshot must be in this node's own store.
-            if !store.latest().is_some_and(|latest| Arc::ptr_eq(&latest, &snapshot.0)) {
-                snapshot.copy_to(&store)?;
-            }
-            Ok(index)
-        })
-        .await?;
-        self.state.install(AppliedState::from_snapshot(index, meta)).await
+        // Before the log can be purged, the snapshot must be in this node's own store.
+        if !self.snapshots.latest().is_some_and(|latest| Arc::ptr_eq(&latest, &snapshot.0)) {
+            let store = self.snapshots.clone();
+            let foreign = snapshot.clone();
+            blocking(move || foreign.copy_to(&store)).await?;
+        }
+        let hash_seed = self.hash_seed;
+        let meta = meta.clone();
+        self.state.install(move || Ok(AppliedState::from_snapshot(snapshot.load(hash_seed)?, &meta))).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<TypeConfig, SnapshotFile>>, io::Error> {

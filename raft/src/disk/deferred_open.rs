@@ -71,7 +71,7 @@ pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(),
 
 async fn first_opening(storage: &Storage) -> Result<RedbLog, OpenLogError> {
     let dir = storage.context.config.data_dir.clone();
-    let options = storage.log_callbacks.options(storage.store_uuid);
+    let options = storage.log_callbacks.options(storage.store_uuid, &storage.context.config.limits);
     let opened = tokio::task::spawn_blocking(move || load(&dir, options)).await;
     let opened =
         opened.unwrap_or_else(|e| Err(OpenLogError::Fatal(format!("opening the log failed unexpectedly: {e}"))));

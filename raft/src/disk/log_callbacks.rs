@@ -1,5 +1,6 @@
 //! Callbacks of the log store: metrics and failures.
 
+use crate::config::Limits;
 use crate::disk_space::DiskSpace;
 use crate::node_status::Histogram;
 use parking_lot::Mutex;
@@ -29,7 +30,7 @@ impl LogCallbacks {
 
     /// Options for opening the log. A node survives a full disk (see [`crate::disk::log_recovery`]); any other failure of the log
     /// ends the process.
-    pub(crate) fn options(&self, store_uuid: u128) -> LogOptions {
+    pub(crate) fn options(&self, store_uuid: u128, limits: &Limits) -> LogOptions {
         let Self { fsync, disk_space, fatal_error } = self.clone();
         LogOptions {
             on_fatal: Some(Arc::new(move |failure| {
@@ -44,6 +45,9 @@ impl LogCallbacks {
                     fsync.lock().observe(took.as_secs_f64());
                 }
             })),
+            pending_max_bytes: limits.log_backlog_bytes(),
+            record_cache_bytes: limits.log_cache_bytes(),
+            page_cache_bytes: limits.log_cache_bytes(),
             ..LogOptions::new(store_uuid)
         }
     }
@@ -59,7 +63,7 @@ mod tests {
         for kind in [FailureKind::DiskFull, FailureKind::Io, FailureKind::Corrupt, FailureKind::Panicked] {
             let callbacks = LogCallbacks::new();
             let failure = StorageFailure { kind, operation: "a sync".into(), detail: "it failed".into() };
-            callbacks.options(7).on_fatal.into_iter().for_each(|on_fatal| on_fatal(&failure));
+            callbacks.options(7, &Limits::default()).on_fatal.into_iter().for_each(|on_fatal| on_fatal(&failure));
             let is_reopening = callbacks.disk_space.is_reopening();
             let is_fatal = callbacks.fatal_error.borrow().is_some();
             assert_eq!(

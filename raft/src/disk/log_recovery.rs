@@ -80,7 +80,7 @@ async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), String> 
 
 async fn open_log_again(storage: &Storage) -> Result<RaftLog, OpenLogError> {
     let dir = storage.context.config.data_dir.clone();
-    let options = storage.log_callbacks.options(storage.store_uuid);
+    let options = storage.log_callbacks.options(storage.store_uuid, &storage.context.config.limits);
     let before = storage.log.current();
     let applied = storage.context.state.published.summary().applied;
     let reached = applied.map(|applied| (applied, storage.snapshot_pos()));

@@ -27,7 +27,7 @@ pub(crate) fn open_disk(
     callbacks: &LogCallbacks,
     hash_seed: u64,
 ) -> Result<OpenedDisk, StartError> {
-    let options = |store_uuid| callbacks.options(store_uuid);
+    let options = |store_uuid| callbacks.options(store_uuid, &config.limits);
     let unusable = |error: DataDirError| start_error(&config.data_dir, error);
     let mut data_dir = DataDir::open(&config.data_dir).map_err(unusable)?;
     if data_dir.presence().is_fresh() {

@@ -89,7 +89,7 @@ impl Storage {
             Ok(index)
         })
         .await?;
-        self.context.state.install(AppliedState::from_snapshot(index, &meta)).await
+        self.context.state.install(move || Ok(AppliedState::from_snapshot(index, &meta))).await
     }
 
     /// Sends the newest snapshot to a peer if it reaches `at_least`, else triggers a new one.

@@ -2,6 +2,7 @@
 
 pub(crate) mod admin_extension;
 pub(crate) mod admin_server;
+mod apply_backlog;
 pub(crate) mod background;
 mod block_sizes;
 pub(crate) mod index_cap;

@@ -6,11 +6,14 @@ use crate::consensus::no_space::no_space_status;
 use crate::disk::snapshot_fetch::SnapshotStream;
 use crate::election::task::{VoteKind, answer_probe, answer_vote};
 use crate::entry_codec;
+use crate::node::apply_backlog::ApplyBacklog;
 use crate::node::{Inner, live_channel};
 use crate::state::snapshot_codec;
 use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
+use crate::transport::limits::call_timeout;
 use crate::types::{TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
 use crate::write::error::{ProposeError, SubmitError};
+use crate::write::ingest_queue::CommandSubmitter;
 use futures::stream::{BoxStream, StreamExt};
 use futures::{FutureExt, stream};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
@@ -105,6 +108,19 @@ impl NodeService {
             self.check_committed(leader_commit.as_ref().map(log_pos));
         }
         Ok((raft, AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }))
+    }
+
+    /// Waits until the backlog of an append stream is within its limit.
+    async fn wait_for_apply(&self, stream: &Mutex<AppendStream>) {
+        let context = &self.0.context;
+        let applied_index = context.state.published.applied_index();
+        let max_bytes = context.config.limits.log_backlog_bytes();
+        let required_index = stream.lock().backlog.required_index(applied_index, max_bytes);
+        if required_index > applied_index {
+            // Entries that Raft has rejected are never applied.
+            let until = Instant::now() + call_timeout(&context.config.timing);
+            self.0.write.router.applied(required_index, until).await;
+        }
     }
 
     /// Stops this node if a leader has another entry than this node applied at the same index: one of the two logs isn't the
@@ -334,6 +350,7 @@ struct AppendStream {
     rejection: Option<Status>,
     /// Commit index in the latest request.
     commit: Option<u64>,
+    backlog: ApplyBacklog,
 }
 
 /// Serves an append stream. Each request is checked by itself; the first that is rejected ends the stream.
@@ -347,6 +364,7 @@ fn serve_append_stream(
     let context = service.0.context.clone();
     let stopped = context.stopped.clone().cancelled_owned();
     let input = stream::unfold((service, requests, for_requests), |(service, mut requests, state)| async move {
+        service.wait_for_apply(&state).await;
         let request = match requests.message().await {
             Ok(request) => request?,
             Err(_) => {
@@ -355,6 +373,7 @@ fn serve_append_stream(
                 return None;
             }
         };
+        state.lock().backlog.push(&request);
         match service.admit_append(request) {
             Ok((_, rpc)) => {
                 state.lock().commit = rpc.leader_commit.map(|id| id.index());

@@ -98,7 +98,7 @@ fn assemble(
         log_open.cancel();
     }
     let on_end = fatal_error.clone();
-    let state = ApplyHandle::start(loaded.state, move |why| {
+    let state = ApplyHandle::start(loaded.state, &config.limits, move |why| {
         on_end.send_if_modified(|error| error.is_none().then(|| *error = Some(why)).is_some());
     });
     let state = state.map_err(|e| StartError::disk(format!("could not start the index thread: {e}")))?;

@@ -100,7 +100,7 @@ pub(super) async fn start(world: &Arc<World>, process: &Process, cluster_id: u12
             membership: Default::default(),
         },
     };
-    let (core, worker) = ApplyHandle::prepare(start, Box::new(world.monotonic_clock(id)));
+    let (core, worker) = ApplyHandle::prepare(start, &crate::Limits::default(), Box::new(world.monotonic_clock(id)));
     executor::spawn(worker.run_as_task());
     executor::spawn(disk.clone().write_changes(world.clone()));
     let (raft, instance) = start_raft(world, (id, cluster_id, hash_seed), &disk, &core).await?;

@@ -115,7 +115,7 @@ impl RaftStateMachine<SimConfig> for SimStateMachine {
         if !self.disk.snapshots().first().is_some_and(|latest| Arc::ptr_eq(latest, &snapshot)) {
             self.disk.save_snapshot(&self.world, snapshot.clone()).await?;
         }
-        self.core.install(start).await?;
+        self.core.install(|| Ok(start)).await?;
         self.world.count("snapshot installed", self.node, (snapshot.last(), 0));
         let mut checker = self.world.checker.lock().unwrap();
         checker.digest(&self.world, self.node, snapshot.last(), self.core.published.summary().digest);

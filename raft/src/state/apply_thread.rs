@@ -2,6 +2,7 @@
 //! or an installed snapshot. After each job it publishes the state for readers, which don't need the thread. Only the
 //! pages of a listing are read here, because each must be consistent with one log index.
 
+use crate::config::Limits;
 use crate::entry_codec;
 use crate::types::{Entry, Membership, Payload, Proposal, Reply, SnapshotMeta, log_pos};
 use arc_swap::ArcSwap;
@@ -119,12 +120,15 @@ struct SnapshotRequest {
     displaces: bool,
 }
 
+/// Loads the state of a snapshot.
+type LoadState = Box<dyn FnOnce() -> io::Result<AppliedState> + Send>;
+
 enum Job {
     Apply(Vec<Entry>, oneshot::Sender<io::Result<Vec<Reply>>>),
     BeginSnapshot(SnapshotRequest, oneshot::Sender<Option<SnapshotPoint>>),
     NextChunk(u64, usize, oneshot::Sender<Result<SnapshotChunk, SnapshotChunkError>>),
     EndSnapshot(u64),
-    Install(Box<AppliedState>, oneshot::Sender<()>),
+    Install(LoadState, oneshot::Sender<io::Result<()>>),
     List(Box<Listing>, usize, oneshot::Sender<ListingPage>),
     Measure(oneshot::Sender<Measurement>),
 }
@@ -245,10 +249,14 @@ fn thread_ended() -> io::Error {
 
 impl ApplyHandle {
     /// Starts the thread. `on_end` is called if it panics.
-    pub(crate) fn start(start: AppliedState, on_end: impl FnOnce(String) + Send + 'static) -> io::Result<Self> {
+    pub(crate) fn start(
+        start: AppliedState,
+        limits: &Limits,
+        on_end: impl FnOnce(String) + Send + 'static,
+    ) -> io::Result<Self> {
         let started = Instant::now();
         let mono = move || u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
-        let (handle, thread) = Self::prepare(start, Box::new(mono));
+        let (handle, thread) = Self::prepare(start, limits, Box::new(mono));
         std::thread::Builder::new().name("prefixd-index".into()).spawn(move || {
             let handle_job = std::panic::AssertUnwindSafe(|| thread.run());
             if let Err(panic) = std::panic::catch_unwind(handle_job) {
@@ -271,7 +279,7 @@ impl ApplyHandle {
     }
 
     /// Creates the handle and the thread's state, without starting a thread.
-    pub(crate) fn prepare(start: AppliedState, mono: Monotonic) -> (Self, ApplyThread) {
+    pub(crate) fn prepare(start: AppliedState, limits: &Limits, mono: Monotonic) -> (Self, ApplyThread) {
         let published = Arc::new(Published {
             view: ArcSwap::from_pointee(start.index.view()),
             clock: ClusterClock::default(),
@@ -279,7 +287,7 @@ impl ApplyHandle {
             applied: watch::Sender::new(start.applied.map_or(0, |pos| pos.index)),
             summary: Mutex::default(),
             digests: Mutex::default(),
-            changes: ChangeHistory::default(),
+            changes: ChangeHistory::new(limits.change_history_bytes()),
             costs: Mutex::default(),
             dropped_reports: Mutex::default(),
             counts_evictions: AtomicBool::new(true),
@@ -287,7 +295,7 @@ impl ApplyHandle {
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS);
         // Publish the state before anything can read it. Raft asks at once for the applied index, and would apply the
         // whole log again if it were 0.
-        let thread = ApplyThread::new(start, published.clone(), queue);
+        let thread = ApplyThread::new(start, limits, published.clone(), queue);
         (Self { jobs, published, instance: Arc::default() }, thread)
     }
 
@@ -346,11 +354,15 @@ impl ApplyHandle {
         receive.await.map_err(|_| thread_ended())
     }
 
-    /// Replaces the whole state.
-    pub(crate) async fn install(&self, start: AppliedState) -> io::Result<()> {
+    /// Replaces the whole state by the result of `load`, which runs on the apply thread. After an error, the thread may
+    /// have ended.
+    pub(crate) async fn install(
+        &self,
+        load: impl FnOnce() -> io::Result<AppliedState> + Send + 'static,
+    ) -> io::Result<()> {
         let (send, receive) = oneshot::channel();
-        self.jobs.send(Job::Install(Box::new(start), send)).await.map_err(|_| thread_ended())?;
-        receive.await.map_err(|_| thread_ended())
+        self.jobs.send(Job::Install(Box::new(load), send)).await.map_err(|_| thread_ended())?;
+        receive.await.map_err(|_| thread_ended())?
     }
 }
 
@@ -370,13 +382,24 @@ pub(crate) struct ApplyThread {
     snapshot: Option<u64>,
     snapshots: u64,
     longest_stop_us: u64,
+    /// See [`Limits::second_index_bytes`].
+    second_index_bytes: u64,
     queue: mpsc::Receiver<Job>,
 }
 
 impl ApplyThread {
-    fn new(state: AppliedState, published: Arc<Published>, queue: mpsc::Receiver<Job>) -> Self {
+    fn new(state: AppliedState, limits: &Limits, published: Arc<Published>, queue: mpsc::Receiver<Job>) -> Self {
         let counters = StateSummary { meta_was_set: state.applied.is_some(), ..StateSummary::default() };
-        let thread = Self { state, published, counters, snapshot: None, snapshots: 0, longest_stop_us: 0, queue };
+        let thread = Self {
+            state,
+            published,
+            counters,
+            snapshot: None,
+            snapshots: 0,
+            longest_stop_us: 0,
+            second_index_bytes: limits.second_index_bytes(),
+            queue,
+        };
         if let Some(pos) = thread.state.applied {
             thread.remember_digest(pos.index);
             thread.published.changes.reset(pos.index);
@@ -403,10 +426,7 @@ impl ApplyThread {
             Job::NextChunk(id, max, reply) => reply.send(self.chunk(id, max)).unwrap_or_else(drop),
             Job::EndSnapshot(id) if self.snapshot == Some(id) => self.end_snapshot(),
             Job::EndSnapshot(_) => {}
-            Job::Install(start, reply) => {
-                self.install(*start);
-                reply.send(()).unwrap_or_else(drop);
-            }
+            Job::Install(load, reply) => reply.send(self.install(load)).unwrap_or_else(drop),
             Job::List(listing, max, reply) => reply.send(self.state.index.list(*listing, max)).unwrap_or_else(drop),
             Job::Measure(reply) => reply.send(self.measure()).unwrap_or_else(drop),
         }
@@ -557,8 +577,23 @@ impl ApplyThread {
         self.snapshot = None;
     }
 
-    fn install(&mut self, start: AppliedState) {
-        self.state = start;
+    /// Frees the index before another one is loaded. Lookups find no entries in the meantime.
+    fn load_in_place(&mut self, load: LoadState) -> io::Result<AppliedState> {
+        tracing::info!("dropping the outdated entries to make room for a snapshot");
+        self.published.view.store(Arc::new(self.state.index.view_without_entries()));
+        self.state = AppliedState::empty(0);
+        let loaded = load();
+        if loaded.is_err() {
+            // The state is lost, so no further job may run.
+            self.queue.close();
+            while self.queue.blocking_recv().is_some() {}
+        }
+        loaded
+    }
+
+    fn install(&mut self, load: LoadState) -> io::Result<()> {
+        let has_room = self.state.index.view().status().bytes <= self.second_index_bytes;
+        self.state = if has_room { load()? } else { self.load_in_place(load)? };
         self.snapshot = None;
         self.counters.meta_was_set = true;
         self.published.digests.lock().clear();
@@ -568,6 +603,7 @@ impl ApplyThread {
         }
         self.published.view.store(Arc::new(self.state.index.view()));
         self.publish();
+        Ok(())
     }
 
     fn publish(&self) {
@@ -592,6 +628,7 @@ impl ApplyThread {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prefixd_index::command::{Probe, StampedCommand};
 
     impl ApplyHandle {
         /// Returns the next records of a snapshot, without blocking, for simulations.
@@ -615,6 +652,21 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_large_index_is_freed_before_a_snapshot_is_loaded() {
+        for (memory_bytes, expected_entries) in [(1 << 30, 1), (1_000, 0)] {
+            let mut start = AppliedState::empty(7);
+            let probe =
+                Probe { replica: "r".into(), model: "m".into(), scheme: "s".into(), hash: vec![1], present: true };
+            start.index.apply(1, &StampedCommand { stamp_us: 1, command: Command::Probe(probe) });
+            let limits = Limits { memory_bytes, ..Limits::default() };
+            let handle = ApplyHandle::start(start, &limits, |_| {}).expect("a thread can be started");
+            assert!(handle.install(|| Err(io::Error::other("damaged"))).await.is_err());
+            assert_eq!(handle.published.view.load().status().totals.entries, expected_entries);
+            assert_eq!(handle.begin_snapshot(1).await.is_ok(), expected_entries > 0, "a lost state has no snapshot");
+        }
+    }
+
     /// Raft asks for the applied index right after the start; a wrong answer would apply entries twice.
     #[test]
     fn publishes_the_loaded_state_before_the_thread_runs() {
@@ -624,7 +676,7 @@ mod tests {
             let digest = index.digest();
             let start =
                 AppliedState { index, applied: Some(at), membership_at: None, membership: Membership::default() };
-            let handle = ApplyHandle::start(start, |_| {}).expect("a thread can be started");
+            let handle = ApplyHandle::start(start, &Limits::default(), |_| {}).expect("a thread can be started");
             assert_eq!((handle.published.summary().applied, handle.published.applied_index()), (Some(at), at.index));
             assert_eq!(handle.published.digest_at(at.index), Some(digest));
         }

@@ -6,7 +6,7 @@ use prefixd_index::{CacheChange, RecordedChanges};
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 
-/// Changes that are kept, unless a single log entry has more. They take up to 40 MB.
+/// Changes that are kept, unless a single log entry has more. There is also a limit in bytes.
 const MAX_CHANGES: usize = 250_000;
 
 /// Changes of one log entry.
@@ -14,6 +14,7 @@ pub struct EntryChanges {
     /// Log index of the entry.
     pub index: u64,
     recorded: RecordedChanges,
+    bytes: usize,
     sorted: OnceLock<Vec<CacheChange>>,
 }
 
@@ -33,40 +34,50 @@ pub struct LatestChanges {
 }
 
 /// The latest changes.
-#[derive(Default)]
-pub(crate) struct ChangeHistory(Mutex<RetainedChanges>);
+pub(crate) struct ChangeHistory {
+    retained: Mutex<RetainedChanges>,
+    max_bytes: usize,
+}
 
 #[derive(Default)]
 struct RetainedChanges {
     entries: VecDeque<Arc<EntryChanges>>,
     changes: usize,
+    bytes: usize,
     /// Log index up to which changes are missing.
     missing_until: u64,
 }
 
 impl ChangeHistory {
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self { retained: Mutex::default(), max_bytes }
+    }
+
     /// Removes all changes, after the state was replaced by that at a log index.
     pub(crate) fn reset(&self, index: u64) {
-        *self.0.lock() = RetainedChanges { missing_until: index, ..RetainedChanges::default() };
+        *self.retained.lock() = RetainedChanges { missing_until: index, ..RetainedChanges::default() };
     }
 
     pub(crate) fn push(&self, index: u64, recorded: RecordedChanges) {
         if recorded.is_empty() {
             return;
         }
-        let mut history = self.0.lock();
+        let bytes = recorded.estimated_bytes();
+        let mut history = self.retained.lock();
+        history.bytes += bytes;
         history.changes += recorded.len();
-        history.entries.push_back(Arc::new(EntryChanges { index, recorded, sorted: OnceLock::new() }));
-        while history.changes > MAX_CHANGES && history.entries.len() > 1 {
+        history.entries.push_back(Arc::new(EntryChanges { index, recorded, bytes, sorted: OnceLock::new() }));
+        while (history.changes > MAX_CHANGES || history.bytes > self.max_bytes) && history.entries.len() > 1 {
             let Some(oldest) = history.entries.pop_front() else { break };
             history.changes -= oldest.recorded.len();
+            history.bytes -= oldest.bytes;
             history.missing_until = oldest.index;
         }
     }
 
     /// Returns the changes of the next `limit` log entries from `from` on.
     pub(crate) fn since(&self, from: u64, limit: usize) -> LatestChanges {
-        let history = self.0.lock();
+        let history = self.retained.lock();
         let first = history.entries.partition_point(|entry| entry.index < from);
         LatestChanges {
             missing_until: (from <= history.missing_until).then_some(history.missing_until),

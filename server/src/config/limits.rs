@@ -1,7 +1,7 @@
 //! The limits that aren't settings, and the limits whose defaults follow from the node's memory or from other settings.
 
 use crate::config::Config;
-use crate::config::memory::node_bytes;
+use crate::config::memory::{default_index_bytes, node_bytes};
 use crate::config::settings::CALL_TIMEOUT;
 use prefixd_net::tls::connections_for_memory;
 use rustix::process::{Resource, getrlimit};
@@ -82,6 +82,11 @@ impl Config {
         let descriptors = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
         let by_memory = connections_for_memory(node_bytes());
         MAX_CONNECTIONS.min(by_memory).min(saturate(descriptors / DESCRIPTORS_PER_CONNECTION))
+    }
+
+    /// Bytes for the index: the setting, or its default for this machine.
+    pub fn max_index_bytes(&self) -> u64 {
+        self.settings.max_index_bytes.map_or_else(default_index_bytes, |bytes| bytes as u64)
     }
 
     /// Bytes for the messages on the gRPC port: the setting, or its default for this machine.

@@ -1,17 +1,53 @@
 //! The memory that a node may use.
 
+use crate::config::Config;
 use prefixd_index::limits::MAX_INDEX_BYTES;
 use procfs::process::Process;
 use std::fs::read_to_string;
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// Memory for the index by default, in percent. A node that gets a snapshot from the leader has two indexes for a while.
+/// Memory for the index by default, in percent. The rest is for calls, queues, caches and snapshots.
 const INDEX_PERCENT: u64 = 40;
 /// Use in percent from which the memory is exhausted.
 const EXHAUSTED_PERCENT: u64 = 90;
 /// Memory that is assumed on systems other than Linux.
 const ASSUMED_BYTES: u64 = 4 << 30;
+
+/// Least memory of a node.
+const MIN_BYTES: u64 = 256 << 20;
+/// Least memory beside the index, the write queue and the messages of calls.
+const BASE_BYTES: u64 = 96 << 20;
+
+/// The node has less memory than its settings need.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TooLittleMemory {
+    #[error("this node has {mib} MiB of memory, but needs at least {} MiB: raise its memory limit", MIN_BYTES >> 20)]
+    ForAnyNode { mib: u64 },
+    #[error(
+        "this node has {mib} MiB of memory, but its settings need at least {needed_mib} MiB: raise its memory limit, or \
+         lower --max-index-bytes, --write-queue-bytes, --max-call-bytes or --max-message-bytes"
+    )]
+    ForSettings { mib: u64, needed_mib: u64 },
+}
+
+/// Checks that the limits of a configuration fit into the memory of this process.
+pub(crate) fn check(config: &Config) -> Result<(), TooLittleMemory> {
+    let buffer_bytes = config.write_queue_bytes() + config.max_call_bytes();
+    check_bytes(node_bytes(), config.max_index_bytes() + buffer_bytes as u64)
+}
+
+fn check_bytes(node_bytes: u64, configured_bytes: u64) -> Result<(), TooLittleMemory> {
+    let mib = node_bytes >> 20;
+    let needed_bytes = configured_bytes + BASE_BYTES;
+    if needed_bytes > node_bytes.max(MIN_BYTES) {
+        return Err(TooLittleMemory::ForSettings { mib, needed_mib: needed_bytes.div_ceil(1 << 20) });
+    }
+    if node_bytes < MIN_BYTES {
+        return Err(TooLittleMemory::ForAnyNode { mib });
+    }
+    Ok(())
+}
 
 /// The memory that this process may use.
 pub fn node_bytes() -> u64 {
@@ -54,6 +90,13 @@ fn limit(root: &Path) -> Option<u64> {
 #[expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn too_little_memory_names_the_minimum() {
+        assert_eq!(check_bytes(256 << 20, 135 << 20), Ok(()));
+        assert!(check_bytes(128 << 20, 84 << 20).unwrap_err().to_string().contains("at least 256 MiB"));
+        assert!(check_bytes(512 << 20, 500 << 20).unwrap_err().to_string().contains("at least 596 MiB"));
+    }
 
     #[test]
     fn the_lowest_limit_counts() {

@@ -35,6 +35,7 @@ impl Config {
                 replica_timeout: settings.replica_timeout,
             },
             limits: Limits {
+                memory_bytes: usize::try_from(memory::node_bytes()).unwrap_or(usize::MAX),
                 queue_bytes: self.write_queue_bytes(),
                 snapshot_log_entries: settings.snapshot_log_entries,
                 keep_log_entries: settings.keep_log_entries,
@@ -90,7 +91,7 @@ impl Config {
         ClusterMeta {
             default_ttl_us: micros(settings.default_ttl),
             max_entries: settings.max_index_entries,
-            max_bytes: settings.max_index_bytes.map_or_else(memory::default_index_bytes, |bytes| bytes as u64),
+            max_bytes: self.max_index_bytes(),
             session_ttl_us: micros(SESSION_TTL),
             tenant_limits: TenantLimits {
                 max_replicas: u32::try_from(settings.tenant_max_replicas).unwrap_or(u32::MAX),

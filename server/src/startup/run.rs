@@ -2,7 +2,7 @@
 
 use crate::config::credentials::Credentials;
 use crate::config::paths::{check_data_dir, check_paths};
-use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs};
+use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs, memory};
 use crate::extension::{Extension, UpgradeStatus};
 use crate::health::HealthSampler;
 use crate::http;
@@ -34,6 +34,7 @@ const NOTICE: Duration = Duration::from_secs(2);
 /// An invalid setting, or a file or directory that it names, by its flag.
 pub fn open_config(args: &ServeArgs) -> Result<(Config, Credentials), BoxError> {
     let config = Config::resolve(args, host_name().as_deref())?;
+    memory::check(&config)?;
     let credentials = Credentials::open(&config)?;
     if args.check || !config.is_standalone() {
         check_data_dir(&config.settings)?;

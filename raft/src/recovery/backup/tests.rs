@@ -86,7 +86,7 @@ async fn state(chains: u64) -> ApplyHandle {
 async fn core_at(chains: u64, time_us: u64) -> ApplyHandle {
     let start =
         AppliedState { index: Index::new(1), applied: None, membership_at: None, membership: Default::default() };
-    let state = ApplyHandle::start(start, |why| panic!("{why}")).unwrap();
+    let state = ApplyHandle::start(start, &crate::Limits::default(), |why| panic!("{why}")).unwrap();
     let entries = (1..).zip(commands(chains)).map(|(index, command)| {
         let stamped = StampedCommand { stamp_us: time_us + index, command };
         Entry {

@@ -20,7 +20,7 @@ async fn machine(updates: u64) -> (TempDir, StateMachine) {
     let (snapshots, _) = SnapshotStore::open(dir.path()).unwrap();
     let start =
         AppliedState { index: Index::new(1), applied: None, membership_at: None, membership: Default::default() };
-    let state = ApplyHandle::start(start, |why| panic!("{why}")).unwrap();
+    let state = ApplyHandle::start(start, &crate::Limits::default(), |why| panic!("{why}")).unwrap();
     let entries = (1..=updates).map(|index| {
         let deltas = vec![Delta::Update(update(index))];
         let batch = Batch { session: 1, sequence: index, deltas };

@@ -1,0 +1,60 @@
+//! Limits the log entries that a follower has received but not applied. openraft reads up to 1,024 committed entries
+//! into memory at once, whatever their size, and a follower that catches up receives entries faster than it applies them.
+
+use prefixd_proto::node::AppendEntriesRequest;
+use std::collections::VecDeque;
+
+/// The requests of one append stream whose entries may not be applied yet.
+#[derive(Default)]
+pub(super) struct ApplyBacklog {
+    requests: VecDeque<Received>,
+    bytes: usize,
+    commit_index: u64,
+}
+
+struct Received {
+    last_index: u64,
+    bytes: usize,
+}
+
+impl ApplyBacklog {
+    /// Adds a request.
+    pub(super) fn push(&mut self, request: &AppendEntriesRequest) {
+        self.commit_index = request.commit.map_or(0, |commit| commit.index);
+        if let Some(last) = request.entries.last() {
+            let bytes = request.entries.iter().map(|entry| entry.body.len()).sum();
+            self.requests.push_back(Received { last_index: last.index, bytes });
+            self.bytes += bytes;
+        }
+    }
+
+    /// Returns the log index that must be applied before the next request is read. It is committed, because only a
+    /// further request could commit more.
+    pub(super) fn required_index(&mut self, applied_index: u64, max_bytes: usize) -> u64 {
+        let mut required_index = applied_index;
+        while let Some(oldest) = self.requests.front() {
+            let is_required = self.bytes > max_bytes && oldest.last_index <= self.commit_index;
+            if oldest.last_index > applied_index && !is_required {
+                break;
+            }
+            required_index = required_index.max(oldest.last_index);
+            self.bytes -= oldest.bytes;
+            self.requests.pop_front();
+        }
+        required_index
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_waits_only_for_committed_entries_above_the_limit() {
+        for (commit_index, applied_index, expected) in [(10, 0, 7), (4, 0, 4), (10, 9, 9)] {
+            let requests = (1..=10).map(|last_index| Received { last_index, bytes: 100 }).collect();
+            let mut backlog = ApplyBacklog { requests, bytes: 1_000, commit_index };
+            assert_eq!(backlog.required_index(applied_index, 300), expected);
+        }
+    }
+}

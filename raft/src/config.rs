@@ -28,6 +28,15 @@ pub enum BootstrapMode {
     Never,
 }
 
+/// When a small report is acknowledged, unless its caller asks for the commit.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum DefaultAck {
+    /// After its commit. Only removals are acknowledged earlier.
+    Commit,
+    /// Once it is in an ingest queue.
+    Queued,
+}
+
 /// Timing of Raft and of the background tasks.
 #[derive(Clone, Debug)]
 pub struct Timing {
@@ -140,6 +149,8 @@ pub struct NodeConfig {
     pub timing: Timing,
     /// Limits.
     pub limits: Limits,
+    /// When small reports are acknowledged.
+    pub default_ack: DefaultAck,
     /// Settings of lookups on this node, for ExplainRoute.
     pub rank: RankConfig,
     /// Maximum number of token ids of a lookup, for ExplainRoute.

@@ -37,7 +37,7 @@ mod transport;
 mod types;
 mod write;
 
-pub use config::{BootstrapMode, Limits, NodeConfig, Peer, StartError, Timing};
+pub use config::{BootstrapMode, DefaultAck, Limits, NodeConfig, Peer, StartError, Timing};
 pub use context::staleness::UNKNOWN_STALE_MS;
 pub use entry_codec::{FEATURE_MAX, decode_command, encode_command};
 pub use member::Member;

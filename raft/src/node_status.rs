@@ -193,7 +193,7 @@ pub struct NodeFigures {
     /// Submissions of removals that were acknowledged before their commit.
     pub early_acks: u64,
     /// Blocks whose removal this node has acknowledged early, and has then given up.
-    pub lost_removals: u64,
+    pub lost_blocks: u64,
     /// Entries that were evicted or expired while this node led.
     pub evictions: EvictionCounts,
 }

@@ -12,6 +12,12 @@ pub(crate) trait Runtime: Send + Sync + 'static {
         Instant::now()
     }
 
+    /// Cluster time in microseconds if this node [queues reports](crate::DefaultAck::Queued). All nodes send their
+    /// queued reports at the same cluster times.
+    fn queued_reports_clock_us(&self) -> Option<u64> {
+        None
+    }
+
     /// Waits.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send {
         tokio::time::sleep(duration)

@@ -121,30 +121,30 @@ impl Node {
         async move { submitted?.await }
     }
 
-    /// Queues removals of one replica, in order with [`Node::submit`], for a caller that doesn't wait for their commit.
+    /// Queues writes of one replica, in order with [`Node::submit`], for a caller that doesn't wait for their commit.
     /// They are lost if the process crashes, or if they aren't committed within the time limit of a write.
     ///
     /// # Errors
-    /// Returns the deltas if this node doesn't expect to commit them promptly, or has too many such removals. The caller
+    /// Returns the deltas if this node doesn't expect to commit them promptly, or has too many such writes. The caller
     /// then passes them to [`Node::submit`].
     pub fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         if self.inner.membership.removal_reason().is_some() {
             return Err(deltas);
         }
-        // A stop waits for this lock, so its drain finds every removal that was accepted before.
-        let _accepting = self.inner.write.accepting_removals.read();
+        // A stop waits for this lock, so its drain finds every write that was accepted before.
+        let _accepting = self.inner.write.acknowledging_early.read();
         if self.is_stopping() {
             return Err(deltas);
         }
         self.inner.write.submit_early(deltas)
     }
 
-    /// True if this node has applied or given up all removals up to an early acknowledgment.
+    /// True if this node has applied or given up all writes up to an early acknowledgment.
     pub fn is_settled(&self, ack: EarlyAck) -> bool {
         self.inner.write.queues().early_acks().is_settled(ack)
     }
 
-    /// Sends the queued removals at once, and waits until [`Node::is_settled`] is true, or the node has stopped.
+    /// Sends the queued writes at once, and waits until [`Node::is_settled`] is true, or the node has stopped.
     pub async fn flush(&self, ack: EarlyAck) {
         self.inner.context.stopped.run_until_cancelled(self.inner.write.queues().flush(ack)).await;
     }
@@ -327,7 +327,7 @@ impl Node {
             fsync: self.inner.storage.log_callbacks.fsync.lock().clone(),
             proposal: self.inner.write.proposal_latency(),
             early_acks: self.inner.write.queues().early_acks().count(),
-            lost_removals: self.inner.write.queues().early_acks().lost_blocks(),
+            lost_blocks: self.inner.write.queues().early_acks().lost_blocks(),
             evictions: self.published().summary().evictions,
         }
     }

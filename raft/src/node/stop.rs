@@ -60,15 +60,15 @@ impl Inner {
         let (started, phases) = (Instant::now(), Phases::within(timeout));
         let context = &self.context;
         context.stopping.cancel();
-        drop(self.write.accepting_removals.write());
+        drop(self.write.acknowledging_early.write());
         let Some((me, raft)) = context.raft() else {
             context.stopped.cancel();
             return;
         };
         // If all nodes are stopped at once, the quorum lasts only for a moment.
         let queues = self.write.queues();
-        let last_removal = queues.early_acks().last();
-        _ = tokio::time::timeout(context.config.timing.heartbeat, queues.flush(last_removal)).await;
+        let last_write = queues.early_acks().last();
+        _ = tokio::time::timeout(context.config.timing.heartbeat, queues.flush(last_write)).await;
         let resigned = self.membership.resign(me.node_id, &raft);
         if timeout_at(started + phases.leadership_transferred, resigned).await.is_err() {
             tracing::warn!("could not transfer leadership in time: an election will find a leader");
@@ -76,9 +76,9 @@ impl Inner {
         if timeout_at(started + phases.writes_drained, self.drain_writes()).await != Ok(true) {
             tracing::warn!("some pending writes are not known to be committed");
         }
-        // No caller will repeat an acknowledged removal, so it also waits for an election.
-        if timeout_at(started + phases.writes_drained, queues.flush(last_removal)).await.is_err() {
-            tracing::warn!("gave up acknowledged removals; their entries may remain until they expire");
+        // No caller will repeat an acknowledged write, so it also waits for an election.
+        if timeout_at(started + phases.writes_drained, queues.flush(last_write)).await.is_err() {
+            tracing::warn!("gave up acknowledged writes; their entries may be stale or missing");
         }
         match timeout_at(started + phases.raft_stopped, raft.shutdown()).await {
             Ok(Ok(())) => {}

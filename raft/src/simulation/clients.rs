@@ -1,7 +1,8 @@
 //! Clients that send updates of chains and single hashes, evictions and clearings through any node, some before the last one
 //! was answered. Each update carries its number in its stats and its token count. Half of the evictions ask for an early
-//! acknowledgment.
+//! acknowledgment, and so do half of the additions on a node that queues reports.
 
+use crate::DefaultAck;
 use crate::runtime::Runtime;
 use crate::simulation::checker::{HASHES, Operation, hash_bytes, replica, tenant, tokens};
 use crate::simulation::executor;
@@ -110,7 +111,7 @@ fn submit(
     })
 }
 
-/// Sends a removal without waiting for its commit, and checks its fate for as long as the process runs. Returns false if
+/// Sends a write without waiting for its commit, and checks its fate for as long as the process runs. Returns false if
 /// the node doesn't acknowledge it early.
 fn submit_early(world: &Arc<World>, node: &Arc<Node>, client: u64, operation: &Operation) -> bool {
     let Some(queues) = node.ingest_queues.get() else { return false };
@@ -121,7 +122,8 @@ fn submit_early(world: &Arc<World>, node: &Arc<Node>, client: u64, operation: &O
         world.count("no early acknowledgment", node.id, (id, 0));
         return false;
     };
-    world.count("acknowledged early", node.id, (id, 0));
+    let is_report = matches!(operation, Operation::Add(_));
+    world.count(if is_report { "report queued" } else { "acknowledged early" }, node.id, (id, 0));
     world.checker.lock().unwrap().acknowledge_early(id);
     let world = world.clone();
     let watched = node.clone();
@@ -133,13 +135,13 @@ fn submit_early(world: &Arc<World>, node: &Arc<Node>, client: u64, operation: &O
         if world.checker.lock().unwrap().is_applied(id) {
             return;
         }
-        world.count("removal lost", watched.id, (id, 0));
-        // A removal is given up together with the oldest one of its queue, and without a last pause between attempts.
+        world.count(if is_report { "report lost" } else { "removal lost" }, watched.id, (id, 0));
+        // A write is given up together with the oldest one of its queue, and without a last pause between attempts.
         let least_wait = PROPOSE_TIMEOUT - MAX_OPEN_TIME - Duration::from_millis(250);
         let waited = watched.now() - accepted_at;
         let is_counted = early_acks.lost_blocks() > lost_before;
         world.check(Invariant::EarlyAck, is_counted && waited >= least_wait, || {
-            format!("removal {id} was lost after {waited:?}; counted: {is_counted}")
+            format!("write {id} was lost after {waited:?}; counted: {is_counted}")
         });
     });
     true
@@ -157,7 +159,12 @@ pub(super) async fn run(world: Arc<World>, client: u64) {
         let Some(node) = node else { continue };
         last = Some(node.id);
         let operation = random_operation();
-        let asks_early = matches!(operation, Operation::Evict(_)) && executor::random_bool(0.5);
+        let may_be_early = match operation {
+            Operation::Add(_) => node.default_ack == DefaultAck::Queued,
+            Operation::Evict(_) => true,
+            Operation::Clear => false,
+        };
+        let asks_early = may_be_early && executor::random_bool(0.5);
         if asks_early && submit_early(&world, &node, client, &operation) {
             continue;
         }

@@ -1,6 +1,7 @@
 //! Simulated member of a cluster: the real Raft, index, ingest queues, proposer and timestamps, put together as the product
 //! does it, with the background tasks of a node. It ends with its process.
 
+use crate::DefaultAck;
 use crate::config::Timing;
 use crate::consensus::instance;
 use crate::election;
@@ -55,6 +56,7 @@ pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A member that runs.
 pub(super) struct Node {
+    pub(super) default_ack: DefaultAck,
     pub(super) id: u64,
     pub(super) cluster_id: u128,
     pub(super) group: u32,
@@ -105,7 +107,9 @@ pub(super) async fn start(world: &Arc<World>, process: &Process, cluster_id: u12
     executor::spawn(disk.clone().write_changes(world.clone()));
     let (raft, instance) = start_raft(world, (id, cluster_id, hash_seed), &disk, &core).await?;
     let (proposer, task) = Proposer::new(2_000, 1 << 20);
+    let default_ack = if hash_seed % 2 == 0 { DefaultAck::Commit } else { DefaultAck::Queued };
     let node = Arc::new(Node {
+        default_ack,
         id,
         cluster_id,
         group: process.group,
@@ -124,7 +128,7 @@ pub(super) async fn start(world: &Arc<World>, process: &Process, cluster_id: u12
         timestamps: Timestamps::default(),
     });
     executor::spawn(task.run(node.clone()));
-    let limits = IngestLimits { batch_bytes: 1_000, queue_bytes: 1 << 20, timeout: PROPOSE_TIMEOUT };
+    let limits = IngestLimits { batch_bytes: 1_000, queue_bytes: 1 << 20, timeout: PROPOSE_TIMEOUT, default_ack };
     let session = || executor::random(|rng| rng.random());
     let ingest_queues = IngestQueues::start(node.clone(), limits, session, &CancellationToken::new());
     assert!(node.ingest_queues.set(ingest_queues).is_ok());
@@ -162,6 +166,10 @@ impl Runtime for Node {
         // Only differences count, so any fixed origin will do.
         static ORIGIN: OnceLock<Instant> = OnceLock::new();
         *ORIGIN.get_or_init(Instant::now) + executor::elapsed()
+    }
+
+    fn queued_reports_clock_us(&self) -> Option<u64> {
+        (self.default_ack == DefaultAck::Queued).then(|| self.core.published.now_us())
     }
 
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send {

@@ -11,7 +11,7 @@ const SEEDS: u64 = 1_000;
 const PLANTED_SEEDS: u64 = 4_000;
 /// Events that must happen at least once in so many seeds, so that the runs prove something.
 const EXPECTED_EVENTS_SEEDS: u64 = 200;
-const EXPECTED_EVENTS: [&str; 45] = [
+const EXPECTED_EVENTS: [&str; 47] = [
     "a disk is lost",
     "a lost disk is replaced",
     "a node is added",
@@ -48,6 +48,8 @@ const EXPECTED_EVENTS: [&str; 45] = [
     "purge",
     "removal lost",
     "repeat skipped",
+    "report lost",
+    "report queued",
     "slow link",
     "snapshot installed",
     "snapshot on a full disk",

@@ -1,9 +1,11 @@
-//! Tracks the removals that a node acknowledges before their commit.
+//! Tracks the writes that a node acknowledges before their commit: removals, and with [`DefaultAck::Queued`] also small
+//! reports.
 //!
-//! Such a removal is *open* until this node has applied it or has given it up, and *settled* from then on. A lost
-//! removal leaves a stale hint. To keep losses rare and small, a node acknowledges early only while its commits succeed
-//! promptly, and only a limited number of blocks is open at a time.
+//! Such a write is *open* until this node has applied it or has given it up, and *settled* from then on. A lost write
+//! leaves a stale or missing hint. To keep losses rare and small, a node acknowledges early only while its commits
+//! succeed promptly, and only a limited number of blocks is open at a time.
 
+use crate::config::DefaultAck;
 use parking_lot::Mutex;
 use prefixd_index::delta::{Delta, Event, EventKind, Update};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,15 +15,15 @@ use tokio::time::Instant;
 
 /// Open blocks of one tenant. They bypass the tenant's [window](super::fair_share), and take a few milliseconds to apply.
 pub(super) const MAX_OPEN_BLOCKS: u64 = 4_096;
-/// Age of the oldest open removal from which a node acknowledges no further removals early.
+/// Age of the oldest open write from which a node acknowledges no further writes early.
 pub(crate) const MAX_OPEN_TIME: Duration = Duration::from_secs(1);
 
 /// The number of an early acknowledgment. Later acknowledgments of a node have higher numbers.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EarlyAck(u64);
 
-/// An open removal.
-pub(super) struct OpenRemoval {
+/// An open write.
+pub(super) struct OpenWrite {
     pub(super) ack: EarlyAck,
     pub(super) accepted_at: Instant,
     tenant: String,
@@ -37,18 +39,18 @@ type Eviction = (usize, Vec<u8>);
 #[derive(Default)]
 pub(crate) struct EarlyAcks {
     state: Mutex<State>,
-    /// All removals up to this one are settled.
+    /// All writes up to this one are settled.
     settled: watch::Sender<EarlyAck>,
 }
 
 #[derive(Default)]
 struct State {
     last: EarlyAck,
-    /// The time at which each open removal was accepted, and its ingest queue.
+    /// The time at which each open write was accepted, and its ingest queue.
     open: BTreeMap<EarlyAck, (Instant, usize)>,
     /// Open blocks by tenant, for the tenants that have any.
     open_blocks: BTreeMap<String, u64>,
-    /// The latest open removal that evicts each hash.
+    /// The latest open write that evicts each hash.
     open_evictions: BTreeMap<Eviction, EarlyAck>,
     /// True if the latest batch of any queue wasn't committed.
     is_failing: bool,
@@ -72,10 +74,16 @@ impl State {
 }
 
 impl EarlyAcks {
-    /// Opens the removal that some deltas of one replica make. Returns `None` if the caller must wait for the commit.
-    pub(super) fn open(&self, queue: usize, deltas: &[Delta], now: Instant) -> Option<OpenRemoval> {
+    /// Opens the write that some deltas of one replica make. Returns `None` if the caller must wait for the commit.
+    pub(super) fn open(
+        &self,
+        queue: usize,
+        deltas: &[Delta],
+        now: Instant,
+        default_ack: DefaultAck,
+    ) -> Option<OpenWrite> {
         let (tenant, ..) = deltas.first()?.names();
-        let blocks = deltas.iter().map(removed_blocks).sum();
+        let blocks = deltas.iter().map(counted_blocks).sum();
         let mut state = self.state.lock();
         let oldest = state.open.values().next();
         let is_slow = oldest.is_some_and(|(oldest, _)| now.saturating_duration_since(*oldest) >= MAX_OPEN_TIME);
@@ -83,13 +91,14 @@ impl EarlyAcks {
         if state.is_failing || is_slow || open_blocks > MAX_OPEN_BLOCKS {
             return None;
         }
+        let may_add = default_ack == DefaultAck::Queued;
         let mut evictions = Vec::new();
         for delta in deltas {
             match delta {
                 Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, .. }) => {
                     evictions.push((queue, hash.clone()))
                 }
-                Delta::Update(update) if state.restores_evicted_entry(queue, update) => return None,
+                Delta::Update(update) if !may_add && state.restores_evicted_entry(queue, update) => return None,
                 _ => {}
             }
         }
@@ -100,7 +109,7 @@ impl EarlyAcks {
         for eviction in &evictions {
             state.open_evictions.insert(eviction.clone(), ack);
         }
-        Some(OpenRemoval { ack, accepted_at: now, tenant: tenant.to_owned(), blocks, evictions })
+        Some(OpenWrite { ack, accepted_at: now, tenant: tenant.to_owned(), blocks, evictions })
     }
 
     /// Records whether a batch of any kind was committed.
@@ -108,28 +117,28 @@ impl EarlyAcks {
         self.state.lock().is_failing = !is_committed;
     }
 
-    /// Counts removals that this node has given up, and returns their number of blocks.
-    pub(super) fn record_loss(&self, removals: &[OpenRemoval]) -> u64 {
-        let blocks = removals.iter().map(|removal| removal.blocks).sum();
+    /// Counts writes that this node has given up, and returns their number of blocks.
+    pub(super) fn record_loss(&self, writes: &[OpenWrite]) -> u64 {
+        let blocks = writes.iter().map(|write| write.blocks).sum();
         self.state.lock().lost_blocks += blocks;
         blocks
     }
 
-    /// Closes removals, and wakes the readers that wait for them.
-    pub(super) fn settle(&self, removals: Vec<OpenRemoval>) {
-        if removals.is_empty() {
+    /// Closes writes, and wakes the readers that wait for them.
+    pub(super) fn settle(&self, writes: Vec<OpenWrite>) {
+        if writes.is_empty() {
             return;
         }
         let mut state = self.state.lock();
-        for removal in removals {
-            state.open.remove(&removal.ack);
-            for eviction in &removal.evictions {
-                if state.open_evictions.get(eviction) == Some(&removal.ack) {
+        for write in writes {
+            state.open.remove(&write.ack);
+            for eviction in &write.evictions {
+                if state.open_evictions.get(eviction) == Some(&write.ack) {
                     state.open_evictions.remove(eviction);
                 }
             }
-            if let Some(open_blocks) = state.open_blocks.get_mut(&removal.tenant) {
-                *open_blocks -= removal.blocks;
+            if let Some(open_blocks) = state.open_blocks.get_mut(&write.tenant) {
+                *open_blocks -= write.blocks;
             }
         }
         state.open_blocks.retain(|_, blocks| *blocks > 0);
@@ -140,17 +149,17 @@ impl EarlyAcks {
         self.settled.send_replace(settled);
     }
 
-    /// Returns the ingest queues that have open removals.
+    /// Returns the ingest queues that have open writes.
     pub(super) fn open_queues(&self) -> BTreeSet<usize> {
         self.state.lock().open.values().map(|(_, queue)| *queue).collect()
     }
 
-    /// True if a removal and all earlier ones are settled.
+    /// True if a write and all earlier ones are settled.
     pub(crate) fn is_settled(&self, ack: EarlyAck) -> bool {
         *self.settled.borrow() >= ack
     }
 
-    /// Waits until a removal and all earlier ones are settled.
+    /// Waits until a write and all earlier ones are settled.
     pub(super) async fn settled(&self, ack: EarlyAck) {
         // Can't fail: `self` holds the sender.
         _ = self.settled.subscribe().wait_for(|settled| *settled >= ack).await;
@@ -166,16 +175,16 @@ impl EarlyAcks {
         self.state.lock().last.0
     }
 
-    /// Blocks whose removal was acknowledged and then given up.
+    /// Blocks whose write was acknowledged and then given up.
     pub(crate) fn lost_blocks(&self) -> u64 {
         self.state.lock().lost_blocks
     }
 }
 
-/// Number of blocks that a removal evicts or moves to a colder tier.
-fn removed_blocks(delta: &Delta) -> u64 {
+/// Number of blocks that a delta counts as.
+fn counted_blocks(delta: &Delta) -> u64 {
     match delta {
-        Delta::Update(update) => update.blocks() as u64,
+        Delta::Update(update) => update.blocks().max(1) as u64,
         Delta::Event(_) | Delta::Engine(_) => 1,
     }
 }

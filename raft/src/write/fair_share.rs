@@ -79,7 +79,7 @@ impl FairShare {
         highest(all).boxed()
     }
 
-    /// See [`IngestQueues::submit_early`]. Removals must not overtake the deltas that wait here, so a tenant that exceeds
+    /// See [`IngestQueues::submit_early`]. Writes must not overtake the deltas that wait here, so a tenant that exceeds
     /// its window gets no early acknowledgment.
     pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         let Some(first) = deltas.first() else { return Err(deltas) };

@@ -5,7 +5,7 @@
 use crate::runtime::Runtime;
 use crate::write::error::{ProposeError, ProposeResult, SubmitError};
 use crate::write::in_flight::InFlight;
-use crate::write::linger::{FOLLOWER_LINGER, are_engine_reports, linger};
+use crate::write::linger::{FOLLOWER_LINGER, FOLLOWER_WINDOW, are_engine_reports, linger, rest_of_window};
 use prefixd_index::command::{Batch, Command};
 use std::collections::VecDeque;
 use std::future::Future;
@@ -73,12 +73,15 @@ impl ForwardTask {
         let mut in_flight = InFlight::new(IN_FLIGHT);
         while in_flight.wait(&mut self.queue, |item| waiting.push_back(item)).await {
             let are_reports = !waiting.is_empty() && waiting.iter().all(|item| are_engine_reports(&item.batches));
-            if in_flight.count() == 0 && are_reports {
+            let time = rest_of_window(&*forwarder, FOLLOWER_WINDOW).or(are_reports.then_some(FOLLOWER_LINGER));
+            if in_flight.count() == 0
+                && let Some(time) = time
+            {
                 let take = |item| {
                     waiting.push_back(item);
                     true
                 };
-                linger(&*forwarder, FOLLOWER_LINGER, &mut self.queue, take).await;
+                linger(&*forwarder, time, &mut self.queue, take).await;
             }
             while in_flight.has_room()
                 && in_flight.is_large_enough(waiting.iter().map(|item| item.bytes).sum())

@@ -2,13 +2,15 @@
 //! one batch in flight, identified by (session, sequence). If the answer is lost, the batch is sent again under the
 //! same number before any later one. Otherwise a retry could restore entries that were evicted in between.
 //!
-//! Removals that were [acknowledged early](crate::write::early_acks) wait briefly for more deltas, since no caller waits
+//! Writes that were [acknowledged early](crate::write::early_acks) wait briefly for more deltas, since no caller waits
 //! for them.
 
+use crate::config::DefaultAck;
 use crate::retry::Backoff;
 use crate::runtime::Runtime;
-use crate::write::early_acks::{EarlyAck, EarlyAcks, OpenRemoval};
+use crate::write::early_acks::{EarlyAck, EarlyAcks, OpenWrite};
 use crate::write::error::{CommittedCommand, ProposeError, SubmitError};
+use crate::write::linger::{QUEUED_INTERVAL, time_in_interval};
 use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::Delta;
 use std::collections::BTreeMap;
@@ -27,10 +29,7 @@ const QUEUES: usize = 64;
 const QUEUE_SUBMISSIONS: usize = 8_192;
 /// Pauses between the attempts to submit a batch.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
-/// Interval at which the queues send the removals for which nobody waits. All queues send at the same times, so that
-/// their batches can share a log entry.
-const REMOVAL_INTERVAL: Duration = Duration::from_millis(100);
-/// Removals are acknowledged early only while the queues use less than this fraction of their limit in bytes.
+/// Writes are acknowledged early only while the queues use less than this fraction of their limit in bytes.
 const EARLY_ACK_BYTES_DIVISOR: usize = 4;
 /// Estimated size of a delta without its hashes.
 const DELTA_OVERHEAD_BYTES: usize = 64;
@@ -82,7 +81,7 @@ enum Caller {
     /// The caller waits for the outcome.
     Waiting(oneshot::Sender<Outcome>),
     /// The caller already has its acknowledgment.
-    Acknowledged(OpenRemoval),
+    Acknowledged(OpenWrite),
 }
 
 /// Handle to the ingest queues.
@@ -113,6 +112,7 @@ pub(crate) struct IngestLimits {
     pub(crate) batch_bytes: usize,
     pub(crate) queue_bytes: usize,
     pub(crate) timeout: Duration,
+    pub(crate) default_ack: DefaultAck,
 }
 
 impl IngestQueues {
@@ -169,7 +169,7 @@ impl IngestQueues {
         let _ended = unanswered.wait_for(|unanswered| *unanswered == 0).await;
     }
 
-    /// Sends the open removals at once, and waits until those up to `ack` are settled.
+    /// Sends the open writes at once, and waits until those up to `ack` are settled.
     pub(crate) async fn flush(&self, ack: EarlyAck) {
         for queue in self.early_acks().open_queues() {
             self.queues[queue].is_awaited.send_replace(true);
@@ -191,7 +191,7 @@ impl IngestQueues {
         }
     }
 
-    /// Queues the removals of one replica for a caller that doesn't wait for their commit.
+    /// Queues the deltas of one replica for a caller that doesn't wait for their commit.
     ///
     /// # Errors
     /// Returns the deltas if they can't be acknowledged early.
@@ -200,22 +200,22 @@ impl IngestQueues {
         let queue = queue_of(first);
         let is_one_replica = deltas.iter().all(|delta| delta.names() == first.names());
         let bytes: usize = deltas.iter().map(estimated_bytes).sum();
-        // Removals leave room for the callers that wait.
+        // Early acknowledgments leave room for the callers that wait.
         let has_room = self.waiting_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
         let has_places = self.queues[queue].submissions.capacity() > QUEUE_SUBMISSIONS / 2;
         if !is_one_replica || !has_room || !has_places {
             return Err(deltas);
         }
         let Ok(place) = self.queues[queue].submissions.try_reserve() else { return Err(deltas) };
-        let Some(removal) = self.early_acks().open(queue, &deltas, now) else {
+        let Some(write) = self.early_acks().open(queue, &deltas, now, self.shared.limits.default_ack) else {
             return Err(deltas);
         };
-        let ack = removal.ack;
+        let ack = write.ack;
         let (deltas, withdrawal) = PendingDelta::of_caller(deltas);
         withdrawal.disarm();
         self.shared.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.shared.unanswered.send_modify(|unanswered| *unanswered += 1);
-        place.send(Submission { deltas, bytes, caller: Caller::Acknowledged(removal) });
+        place.send(Submission { deltas, bytes, caller: Caller::Acknowledged(write) });
         Ok(ack)
     }
 
@@ -315,7 +315,7 @@ struct Gathered {
     deltas: Vec<PendingDelta>,
     bytes: usize,
     replies: Vec<oneshot::Sender<Outcome>>,
-    removals: Vec<OpenRemoval>,
+    writes: Vec<OpenWrite>,
 }
 
 impl Gathered {
@@ -324,7 +324,7 @@ impl Gathered {
         self.bytes += submission.bytes;
         match submission.caller {
             Caller::Waiting(reply) => self.replies.push(reply),
-            Caller::Acknowledged(removal) => self.removals.push(removal),
+            Caller::Acknowledged(write) => self.writes.push(write),
         }
     }
 
@@ -355,22 +355,22 @@ struct IngestQueue<C> {
 impl<C: CommandSubmitter> IngestQueue<C> {
     async fn run(mut self) {
         while let Some(first) = self.next().await {
-            if let Caller::Acknowledged(removal) = &first.caller {
-                self.wait_for_more(removal.accepted_at).await;
+            if let Caller::Acknowledged(write) = &first.caller {
+                self.wait_for_more(write.accepted_at).await;
             }
             let mut batch = self.gather(first);
-            // The time limit of a removal begins with its acknowledgment, which bounds how late it can be applied.
-            let began = match batch.removals.first() {
-                Some(removal) => removal.accepted_at,
+            // The time limit of a write begins with its acknowledgment, which bounds how late it can be applied.
+            let began = match batch.writes.first() {
+                Some(write) => write.accepted_at,
                 None => self.submitter.now(),
             };
             let until = began + self.shared.limits.timeout;
             self.sequence += 1;
             let outcome = self.commit(&batch, until).await;
             if let Err(error) = &outcome
-                && !batch.removals.is_empty()
+                && !batch.writes.is_empty()
             {
-                self.give_up_removals(&mut batch, error);
+                self.give_up_writes(&mut batch, error);
             }
             self.shared.waiting_bytes.fetch_sub(batch.bytes, Ordering::Relaxed);
             self.answer(batch, outcome, until);
@@ -384,11 +384,15 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         }
     }
 
-    /// Waits until a removal is due, or until a caller waits for this queue.
+    /// Waits until a write is due, or until a caller waits for this queue. All queues send at the same times, so that
+    /// their batches can share a log entry.
     async fn wait_for_more(&self, accepted_at: Instant) {
-        let since_start = accepted_at.saturating_duration_since(self.shared.started_at);
-        let into_interval = Duration::from_nanos((since_start.as_nanos() % REMOVAL_INTERVAL.as_nanos()) as u64);
-        let due = accepted_at + (REMOVAL_INTERVAL - into_interval);
+        let age = self.submitter.now().saturating_duration_since(accepted_at);
+        let clock = match self.submitter.queued_reports_clock_us() {
+            Some(now_us) => Duration::from_micros(now_us).saturating_sub(age),
+            None => accepted_at.saturating_duration_since(self.shared.started_at),
+        };
+        let due = accepted_at + (QUEUED_INTERVAL - time_in_interval(clock));
         let mut is_awaited = self.is_awaited.subscribe();
         tokio::select! {
             biased;
@@ -428,9 +432,9 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         Ok(committed?.index)
     }
 
-    /// Counts the removals of a failed batch as lost. The submissions that wait behind them fail too, because an
-    /// acknowledgment would claim that the removals were committed.
-    fn give_up_removals(&mut self, batch: &mut Gathered, error: &SubmitError) {
+    /// Counts the writes of a failed batch as lost. The submissions that wait behind them fail too, because an
+    /// acknowledgment would claim that the writes were committed.
+    fn give_up_writes(&mut self, batch: &mut Gathered, error: &SubmitError) {
         if let Some(held) = self.held.take() {
             batch.add(held);
         }
@@ -439,13 +443,13 @@ impl<C: CommandSubmitter> IngestQueue<C> {
                 batch.add(next);
             }
         }
-        let blocks = self.shared.early_acks.record_loss(&batch.removals);
-        tracing::warn!(blocks, %error, "gave up acknowledged removals; their entries may remain until they expire");
+        let blocks = self.shared.early_acks.record_loss(&batch.writes);
+        tracing::warn!(blocks, %error, "gave up acknowledged writes; their entries may be stale or missing");
     }
 
     /// Answers the callers once this node has applied the batch. The queue continues meanwhile.
     fn answer(&self, batch: Gathered, outcome: Outcome, until: Instant) {
-        let Gathered { replies, removals, .. } = batch;
+        let Gathered { replies, writes, .. } = batch;
         let submitter = self.submitter.clone();
         let shared = self.shared.clone();
         self.submitter.spawn(async move {
@@ -455,8 +459,8 @@ impl<C: CommandSubmitter> IngestQueue<C> {
                 }
                 other => other,
             };
-            let answered = replies.len() + removals.len();
-            shared.early_acks.settle(removals);
+            let answered = replies.len() + writes.len();
+            shared.early_acks.settle(writes);
             for reply in replies {
                 // The caller may have given up.
                 let _gone = reply.send(outcome.clone());

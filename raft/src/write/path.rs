@@ -22,8 +22,8 @@ const BACKGROUND_COMMAND_BYTES: usize = 256;
 pub(crate) struct WritePath {
     pub(crate) router: Arc<Router>,
     ingest: Arc<FairShare>,
-    /// Held for reading from the check that the node isn't stopping until a removal is queued.
-    pub(crate) accepting_removals: RwLock<()>,
+    /// Held for reading from the check that the node isn't stopping until a write is queued.
+    pub(crate) acknowledging_early: RwLock<()>,
 }
 
 impl WritePath {
@@ -34,6 +34,7 @@ impl WritePath {
             batch_bytes: config.limits.entry_bytes,
             queue_bytes: config.limits.queue_bytes,
             timeout: config.timing.propose_timeout,
+            default_ack: config.default_ack,
         };
         let (stopped, published) = (context.stopped.clone(), context.state.published.clone());
         let router = Router::start(context);
@@ -41,7 +42,7 @@ impl WritePath {
         Self {
             router,
             ingest: FairShare::new(ingest_queues, published, limits.queue_bytes),
-            accepting_removals: RwLock::default(),
+            acknowledging_early: RwLock::default(),
         }
     }
 

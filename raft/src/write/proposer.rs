@@ -9,8 +9,8 @@ use crate::types::{Proposal, Reply};
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
 use crate::write::in_flight::InFlight;
 use crate::write::linger::{
-    LEADER_LINGER, REPORT_SPACING, SMALL_ENTRY_BYTES, SMALL_ENTRY_SPACING, are_engine_reports, linger,
-    reporting_replicas,
+    LEADER_LINGER, LEADER_WINDOW, REPORT_SPACING, SMALL_ENTRY_BYTES, SMALL_ENTRY_SPACING, are_engine_reports, linger,
+    reporting_replicas, rest_of_window,
 };
 use openraft::RaftTypeConfig;
 use openraft::error::{ClientWriteError, RaftError};
@@ -153,6 +153,7 @@ impl ProposerTask {
         let mut last_reports = LastReports::default();
         while in_flight.wait(&mut self.queue, |item| add_to_batch(&mut batches, item, self.entry_bytes)).await {
             if in_flight.count() == 0 {
+                self.wait_for_queued_reports(&*node, &mut batches).await;
                 self.wait_for_reports(&*node, &mut batches, &mut last_reports).await;
             }
             while self.may_send(&batches, &in_flight) {
@@ -166,6 +167,23 @@ impl ProposerTask {
                     });
                 }
             }
+        }
+    }
+
+    /// Adds the deltas that arrive while the nodes send their queued reports, until the entry is large.
+    async fn wait_for_queued_reports(&mut self, runtime: &impl Runtime, batches: &mut VecDeque<EntryBatch>) {
+        let entry_bytes = self.entry_bytes;
+        let has_room = |batches: &VecDeque<EntryBatch>| {
+            batches.len() == 1 && batches[0].is_joinable() && batches[0].bytes < entry_bytes / 4
+        };
+        if has_room(batches)
+            && let Some(time) = rest_of_window(runtime, LEADER_WINDOW)
+        {
+            let take = |item| {
+                add_to_batch(batches, item, entry_bytes);
+                has_room(batches)
+            };
+            linger(runtime, time, &mut self.queue, take).await;
         }
     }
 

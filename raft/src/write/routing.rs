@@ -1,5 +1,6 @@
 //! Sends a command to the leader: to the local proposer if this node leads, else over the network.
 
+use crate::config::DefaultAck;
 use crate::context::Context;
 use crate::entry_codec;
 use crate::runtime::Runtime;
@@ -87,7 +88,11 @@ impl Router {
     }
 }
 
-impl Runtime for Router {}
+impl Runtime for Router {
+    fn queued_reports_clock_us(&self) -> Option<u64> {
+        (self.context.config.default_ack == DefaultAck::Queued).then(|| self.context.state.published.now_us())
+    }
+}
 
 impl RaftWriter for Router {
     async fn write(&self, proposal: Proposal) -> ProposeResult {

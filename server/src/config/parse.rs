@@ -6,7 +6,7 @@
 use prefixd_index::MatchRule;
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
-use prefixd_raft::{BootstrapMode, Peer};
+use prefixd_raft::{BootstrapMode, DefaultAck, Peer};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -164,6 +164,15 @@ pub fn match_rule(given: &str) -> Parsed<MatchRule> {
         "leading-run" => Ok(MatchRule::LeadingRun),
         "deepest-block" => Ok(MatchRule::DeepestBlock),
         _ => Err("leading-run or deepest-block".into()),
+    }
+}
+
+/// Parses when reports are acknowledged.
+pub fn default_ack(given: &str) -> Parsed<DefaultAck> {
+    match given {
+        "commit" => Ok(DefaultAck::Commit),
+        "queued" => Ok(DefaultAck::Queued),
+        _ => Err("commit or queued".into()),
     }
 }
 

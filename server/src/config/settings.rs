@@ -11,7 +11,7 @@ use prefixd_index::limits::MAX_INDEX_BYTES;
 use prefixd_index::{MatchRule, RankConfig};
 use prefixd_net::BaseUrl;
 use prefixd_proto::policy::PolicySource;
-use prefixd_raft::{BootstrapMode, Peer};
+use prefixd_raft::{BootstrapMode, DefaultAck, Peer};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -114,6 +114,10 @@ settings_table! {
         /// or `kubernetes` (CachePolicy and CacheTenant resources). Default: `file` if --policy-file is set, otherwise
         /// `push`.
         policy_source: Option<PolicySource> = "", parse::optional(parse::policy_source);
+        /// When a report of up to 512 blocks is acknowledged: `commit` once it is durable, or `queued` once this node
+        /// has queued it. Queued reports share disk writes, but a crash can lose them. Calls with the header
+        /// `x-prefixd-ack: commit` and registered engines always wait for the commit.
+        default_ack: DefaultAck = "commit", parse::default_ack;
         /// Time to live of index entries and replica statistics, unless the tenant's policy overrides it. The entries
         /// of a registered engine do not expire while the engine is active.
         default_ttl: Duration = "30m", parse::duration(ms(1)..=days(36_500));

@@ -1,29 +1,30 @@
 //! Acknowledges removals once they are queued. The contract has one call for each evicted block, and a producer that
 //! waited for each commit couldn't follow an engine. A caller still reads its own writes: its reads on the same
-//! connection wait until this node has applied its removals.
+//! connection wait until this node has applied its removals. With `--default-ack queued`, the same holds for small
+//! reports.
 
 use crate::grpc::{GrpcContext, deadline};
 use prefixd_index::LookupScratch;
 use prefixd_index::delta::{Delta, EventKind};
 use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER};
-use prefixd_raft::EarlyAck;
+use prefixd_raft::{DefaultAck, EarlyAck};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tonic::{Request, Status};
 
-/// Blocks of the largest demotion that is acknowledged early. A larger one is worth a commit of its own.
-const MAX_DEMOTED_BLOCKS: usize = 512;
-/// Longest wait of a lookup for the removals of its connection.
+/// Blocks of the largest report that is acknowledged early. A larger one is worth a commit of its own.
+const MAX_EARLY_BLOCKS: usize = 512;
+/// Longest wait of a lookup for the writes of its connection.
 const MAX_LOOKUP_WAIT: Duration = Duration::from_secs(1);
-/// Number of remembered connections from which those without open removals are forgotten.
+/// Number of remembered connections from which those without open writes are forgotten.
 const MAX_IDLE_CONNECTIONS: usize = 1_024;
 
-/// When a call with only removals is acknowledged.
+/// When a call with only removals or queued reports is acknowledged.
 #[derive(Copy, Clone)]
 pub(super) enum AckMode {
     /// After the commit, like all other calls.
     Commit,
-    /// Once the removals are queued. The address identifies the caller's connection.
+    /// Once its deltas are queued. The address identifies the caller's connection.
     Early(SocketAddr),
 }
 
@@ -54,7 +55,11 @@ impl GrpcContext {
     /// Returns the deltas if the caller must wait for their commit.
     pub(super) fn submit_early(&self, deltas: Vec<Delta>, mode: AckMode) -> Result<(), Vec<Delta>> {
         let AckMode::Early(connection) = mode else { return Err(deltas) };
-        if !self.are_removals(&deltas) {
+        let may_be_early = match self.default_ack {
+            DefaultAck::Commit => self.are_removals(&deltas),
+            DefaultAck::Queued => is_small_report(&deltas),
+        };
+        if !may_be_early {
             return Err(deltas);
         }
         let ack = self.node.submit_early(deltas)?;
@@ -75,7 +80,7 @@ impl GrpcContext {
                 Delta::Event(event) => matches!(event.kind, EventKind::PrefixEvicted { .. }),
                 Delta::Update(update) => {
                     demoted_blocks += update.blocks();
-                    demoted_blocks <= MAX_DEMOTED_BLOCKS
+                    demoted_blocks <= MAX_EARLY_BLOCKS
                         && self.node.view().is_demotion(update, self.node.now_us(), &mut scratch)
                 }
                 Delta::Engine(_) => false,
@@ -87,13 +92,13 @@ impl GrpcContext {
         true
     }
 
-    /// Returns the latest early acknowledgment on the connection of a call, if its removal is still open.
-    pub(super) fn open_removal<T>(&self, request: &Request<T>) -> Option<EarlyAck> {
+    /// Returns the latest early acknowledgment on the connection of a call, if its write is still open.
+    pub(super) fn open_write<T>(&self, request: &Request<T>) -> Option<EarlyAck> {
         let ack = *self.latest_acks.pin().get(&request.remote_addr()?)?;
         (!self.node.is_settled(ack)).then_some(ack)
     }
 
-    /// Waits for the removals of a lookup's connection. Returns the deadline for the lookup, which has passed if they
+    /// Waits for the open writes of a lookup's connection. Returns the deadline for the lookup, which has passed if they
     /// weren't applied in time.
     pub(super) async fn wait_before_lookup(
         &self,
@@ -112,4 +117,17 @@ impl GrpcContext {
             Err(_) => Some(until),
         }
     }
+}
+
+/// True if the loss of these deltas would affect few entries.
+fn is_small_report(deltas: &[Delta]) -> bool {
+    let mut blocks = 0;
+    for delta in deltas {
+        match delta {
+            Delta::Update(update) => blocks += update.blocks(),
+            Delta::Event(event) if !matches!(event.kind, EventKind::AllCleared) => blocks += 1,
+            Delta::Event(_) | Delta::Engine(_) => return false,
+        }
+    }
+    blocks <= MAX_EARLY_BLOCKS
 }

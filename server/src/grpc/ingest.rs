@@ -1,5 +1,5 @@
 //! ReportCacheState and PublishEvent. Messages are converted to deltas and submitted in batches, in arrival order. An
-//! Ack means that every batch is committed and applied on this node, except for [removals](super::early_acks). The
+//! Ack means that every batch is committed and applied on this node, unless it is [early](super::early_acks). The
 //! batches of a stream are pipelined; beyond `max_unacked_bytes` the stream is not read, so that flow control slows a
 //! fast producer down.
 //!

@@ -1,6 +1,6 @@
 //! gRPC server of the public port: InferenceCache, EngineReports, health and reflection. It validates messages (in prefixd-proto),
 //! applies deadlines and load limits, batches ingest streams and maps errors to status codes. All state of the index is
-//! in `prefixd-index`. A lookup waits only for the removals of its own connection.
+//! in `prefixd-index`. A lookup waits only for the writes of its own connection.
 
 mod ack_warning;
 pub mod ancestors;
@@ -47,7 +47,7 @@ use prefixd_net::tls::{self, Connection, ConnectionLimiter, Incoming, PortTls};
 use prefixd_proto::engine::engine_reports_server::EngineReportsServer;
 use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::server::inference_cache_server::InferenceCacheServer;
-use prefixd_raft::Node;
+use prefixd_raft::{DefaultAck, Node};
 use prefixd_tokenizer::Tokenizers;
 use prometheus_client::registry::Registry;
 use std::io;
@@ -92,6 +92,7 @@ pub struct GrpcContext {
     call_bytes: Arc<ByteBudget>,
     cache_states: CacheStates,
     drains: Drains,
+    default_ack: DefaultAck,
     latest_acks: LatestAcks,
     long_lookups: Semaphore,
     ingest_streams: Arc<IngestStreams>,
@@ -132,6 +133,7 @@ impl GrpcContext {
             call_bytes: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
             cache_states: CacheStates::default(),
             drains: Drains::default(),
+            default_ack: settings.default_ack,
             latest_acks: LatestAcks::new(),
             long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),
             ingest_streams: IngestStreams::new(max_ingest_streams, config.limits.ingest_idle_timeout, metrics.clone()),

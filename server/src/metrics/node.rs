@@ -61,7 +61,7 @@ fn raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &Node
     gauge(encoder, "prefixd_feature_level", "Feature level of the cluster", f64::from(status.feature_level))?;
     counter(encoder, "prefixd_ingest_early_acks", "Removals acknowledged before their commit", figures.early_acks)?;
     let help = "Blocks whose removal was acknowledged, but not committed in time";
-    counter(encoder, "prefixd_ingest_lost_removals", help, figures.lost_removals)?;
+    counter(encoder, "prefixd_ingest_lost_removals", help, figures.lost_blocks)?;
     let proposal = [([], buckets(&figures.proposal))];
     let help = "Time from proposing a log entry until it is applied";
     histograms(encoder, "prefixd_raft_proposal_seconds", help, proposal)

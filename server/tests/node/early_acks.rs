@@ -100,3 +100,26 @@ async fn a_header_asks_for_the_commit() {
     mistyped.metadata_mut().insert(ACK_HEADER, "comit".parse().unwrap());
     assert_eq!(client.publish_event(mistyped).await.unwrap_err().code(), Code::InvalidArgument);
 }
+
+#[tokio::test]
+async fn small_reports_are_queued_in_order_if_the_setting_says_so() {
+    let server = Server::start_with(&[("default_ack", "queued")]).await;
+    let mut client = server.client().await;
+    report(&mut client, update("gone", 100)).await;
+    assert_eq!(early_acks(&server).await, 1.0);
+    report(&mut client, update("stored again", 100)).await;
+    for hash in ["gone", "stored again"] {
+        client.publish_event(eviction(hash)).await.unwrap();
+    }
+    report(&mut client, update("stored again", 100)).await;
+    assert_eq!(tier_of(&mut client, "gone").await, None);
+    assert_eq!(tier_of(&mut client, "stored again").await, Some(wire::CacheTier::T1));
+
+    let before = early_acks(&server).await;
+    let prefixes = (0..513).flat_map(|block| update(&block.to_string(), 100).prefixes).collect();
+    report(&mut client, wire::CacheStateUpdate { prefixes, ..update("large", 100) }).await;
+    client.report_cache_state(committed(tokio_stream::once(update("durable", 100)))).await.unwrap();
+    let cleared = wire::CacheEvent { r#type: wire::cache_event::Type::AllCleared.into(), ..eviction("") };
+    client.publish_event(cleared).await.unwrap();
+    assert_eq!(early_acks(&server).await, before);
+}

@@ -88,7 +88,7 @@ fn without_leader() -> Arc<Script> {
 }
 
 fn limits(queue_bytes: usize) -> IngestLimits {
-    IngestLimits { batch_bytes: 1 << 20, queue_bytes, timeout: Duration::from_secs(5) }
+    IngestLimits { batch_bytes: 1 << 20, queue_bytes, timeout: Duration::from_secs(5), default_ack: DefaultAck::Commit }
 }
 
 fn sessions() -> impl FnMut() -> u128 {
@@ -171,7 +171,7 @@ async fn removals_share_a_batch_until_somebody_waits_for_them() {
     let ack = submit_early(&queues).unwrap();
     assert!(!queues.early_acks().is_settled(ack));
     queues.flush(ack).await;
-    assert!(began.elapsed() < REMOVAL_INTERVAL, "a caller has waited for the interval");
+    assert!(began.elapsed() < QUEUED_INTERVAL, "a caller has waited for the interval");
     submit_early(&queues).unwrap();
     queues.drained().await;
     assert_eq!(sizes(&script), [6, 1, 1]);

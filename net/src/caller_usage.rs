@@ -1,8 +1,11 @@
 //! Counts how much of a limited resource each caller holds, such as bytes or streams. Each limit has its own rule for
 //! whom to refuse.
 
+use bytes::Bytes;
 use hashbrown::HashMap;
+use parking_lot::Mutex;
 use std::hash::Hash;
+use std::sync::Arc;
 
 /// Amounts by caller. A caller that holds nothing takes no memory.
 #[derive(Debug)]
@@ -59,6 +62,72 @@ impl<C: Clone + Eq + Hash> CallerUsage<C> {
         if *held == 0 {
             self.by_caller.remove(caller);
         }
+    }
+}
+
+/// A limited resource that callers share. Clones share the usage.
+#[derive(Clone, Debug)]
+pub struct Budget<C> {
+    limit: Limit,
+    usage: Arc<Mutex<CallerUsage<C>>>,
+}
+
+#[derive(Copy, Clone, Debug)]
+enum Limit {
+    Shared(usize),
+    PerCaller(usize),
+}
+
+/// A part of a [`Budget`], which is returned when this value is dropped.
+#[derive(Debug)]
+pub struct Charge<C: Clone + Eq + Hash> {
+    usage: Arc<Mutex<CallerUsage<C>>>,
+    caller: C,
+    amount: usize,
+}
+
+impl<C: Clone + Eq + Hash> Budget<C> {
+    /// Creates a budget in which each caller stays [within its share](CallerUsage::add_within_share) of `limit`.
+    pub fn shared(limit: usize) -> Self {
+        Self { limit: Limit::Shared(limit), usage: Arc::default() }
+    }
+
+    /// Creates a budget in which each caller may hold `limit`, whatever the others hold.
+    pub fn per_caller(limit: usize) -> Self {
+        Self { limit: Limit::PerCaller(limit), usage: Arc::default() }
+    }
+
+    /// Charges an amount to a caller. Returns `None` if the caller may not hold that much.
+    pub fn charge(&self, caller: C, amount: usize) -> Option<Charge<C>> {
+        let mut usage = self.usage.lock();
+        let limit = match self.limit {
+            Limit::Shared(limit) => limit,
+            Limit::PerCaller(limit) => limit + usage.total(),
+        };
+        let fits = usage.add_within_share(&caller, amount, limit);
+        fits.then(|| Charge { usage: Arc::clone(&self.usage), caller, amount })
+    }
+}
+
+impl<C: Clone + Eq + Hash> Drop for Charge<C> {
+    fn drop(&mut self) {
+        self.usage.lock().remove(&self.caller, self.amount);
+    }
+}
+
+/// Returns the same bytes, and keeps `charge` until they have been sent or discarded.
+pub fn hold_until_sent(bytes: Bytes, charge: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(ChargedBytes { bytes, _charge: charge })
+}
+
+struct ChargedBytes<T> {
+    bytes: Bytes,
+    _charge: T,
+}
+
+impl<T> AsRef<[u8]> for ChargedBytes<T> {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 

@@ -1,24 +1,29 @@
 //! Connection limit of a port.
 //!
-//! When the limit is reached, one of three things happens:
+//! When the limit is reached, one of four things happens:
 //!
 //! - [`ConnectionLimiter::new`]: the new connection is closed. Right for gRPC, whose clients try another node.
+//! - [`ConnectionLimiter::evicting_largest_caller`]: a connection without credentials is closed, or one of the caller
+//!   that has most. Right for gRPC with credentials, where nobody may keep others out.
 //! - [`ConnectionLimiter::evicting_oldest`]: an old connection is closed, preferably one without a request. Right for
 //!   probes and scrapers, which need this node and no other.
 //! - [`ConnectionLimiter::evicting_unauthorized`]: a connection without an authorized request is closed, or an idle
 //!   one. Right for the proxy, whose responses must not be cut off.
 //!
-//! This module doesn't close connections. The task that serves one must watch [`ConnectionSlot::evicted`].
+//! This module doesn't close connections. The task that serves one must watch [`ConnectionSlot::evicted`], or use
+//! [`crate::tls::Connection::closing_when_evicted`].
 
+use crate::caller_usage::CallerUsage;
 use crate::memory_guard::MemoryGuard;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// One in so many connections may be unauthorized before idle ones are spared. New clients need time for their first request.
 const NEWCOMER_SHARE: usize = 8;
@@ -50,6 +55,7 @@ enum Rule {
     Reject,
     EvictOldest,
     EvictUnauthorized,
+    EvictLargestCaller,
 }
 
 /// The connections that weren't evicted, by number, the oldest first.
@@ -57,6 +63,8 @@ enum Rule {
 struct Connections {
     unauthorized: BTreeMap<u64, Arc<State>>,
     authorized: BTreeMap<u64, Arc<State>>,
+    /// Number of authorized connections by caller.
+    by_caller: CallerUsage<u64>,
     next_number: u64,
     /// Open HTTP/2 streams, not counting one of each connection.
     extra_streams: usize,
@@ -70,7 +78,9 @@ struct State {
     requests: AtomicUsize,
     /// Open HTTP/2 streams. It changes only under the lock of [`Connections`].
     streams: AtomicUsize,
-    is_authorized: AtomicBool,
+    /// The caller of the first authorized request.
+    caller: OnceLock<u64>,
+    remote_addr: SocketAddr,
     /// End of the last request.
     used_at: Mutex<Instant>,
 }
@@ -87,7 +97,11 @@ impl Connections {
     }
 
     fn remove(&mut self, number: u64) -> Option<Arc<State>> {
-        self.unauthorized.remove(&number).or_else(|| self.authorized.remove(&number))
+        let Some(state) = self.authorized.remove(&number) else { return self.unauthorized.remove(&number) };
+        if let Some(caller) = state.caller.get() {
+            self.by_caller.remove(caller, 1);
+        }
+        Some(state)
     }
 
     /// The number of the connection that makes room for a new one.
@@ -99,7 +113,11 @@ impl Connections {
                 let mut older_half = self.unauthorized.values().take(self.len().div_ceil(2));
                 older_half.find(|state| state.is_idle()).or(oldest_unauthorized)
             }
-            Rule::EvictUnauthorized if self.unauthorized.len() > self.len() / NEWCOMER_SHARE => oldest_unauthorized,
+            _ if self.unauthorized.len() > self.len() / NEWCOMER_SHARE => oldest_unauthorized,
+            Rule::EvictLargestCaller => {
+                let (largest, _) = self.by_caller.largest()?;
+                self.authorized.values().rfind(|state| state.caller.get() == Some(largest))
+            }
             Rule::EvictUnauthorized => {
                 let idle = self.authorized.values().filter(|state| state.is_idle());
                 idle.min_by_key(|state| *state.used_at.lock()).or(oldest_unauthorized)
@@ -130,6 +148,12 @@ impl ConnectionLimiter {
         Self { rule: Rule::EvictUnauthorized, ..Self::new(limit) }
     }
 
+    /// Accepts up to `limit` connections. For each further one it evicts the oldest that has no
+    /// [caller](ConnectionSlot::charge_to), or, if these are few, the newest of the caller that has most.
+    pub fn evicting_largest_caller(limit: usize) -> Self {
+        Self { rule: Rule::EvictLargestCaller, ..Self::new(limit) }
+    }
+
     /// Makes the reads of connections fail that keep sending while `is_exhausted` reports a lack of memory.
     #[must_use]
     pub fn with_memory_guard(self, is_exhausted: fn() -> bool) -> Self {
@@ -148,7 +172,7 @@ impl ConnectionLimiter {
 
     /// Admits a new connection, or returns `None` if it must be closed. Waits until an evicted connection has closed.
     /// Must be called by one task at a time.
-    pub async fn admit(&self) -> Option<ConnectionPermit> {
+    pub async fn admit(&self, remote_addr: SocketAddr) -> Option<ConnectionPermit> {
         let free = match self.free.clone().try_acquire_owned() {
             Ok(free) => free,
             Err(_) => {
@@ -164,7 +188,8 @@ impl ConnectionLimiter {
             closed: CancellationToken::new(),
             requests: AtomicUsize::new(0),
             streams: AtomicUsize::new(0),
-            is_authorized: AtomicBool::new(false),
+            caller: OnceLock::new(),
+            remote_addr,
             used_at: Mutex::new(Instant::now()),
         });
         connections.unauthorized.insert(state.number, Arc::clone(&state));
@@ -186,7 +211,7 @@ impl ConnectionLimiter {
     }
 }
 
-/// A connection as its limiter sees it, shared with the task that serves it.
+/// A connection as its limiter sees it, shared with the task that serves it. It is among the extensions of each request.
 #[derive(Clone, Debug)]
 pub struct ConnectionSlot {
     state: Arc<State>,
@@ -195,9 +220,14 @@ pub struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
+    /// Address of the client.
+    pub fn remote_addr(&self) -> SocketAddr {
+        self.state.remote_addr
+    }
+
     /// Resolves when the connection must be closed for a new one.
-    pub async fn evicted(&self) {
-        self.state.eviction.cancelled().await;
+    pub fn evicted(&self) -> WaitForCancellationFutureOwned {
+        self.state.eviction.clone().cancelled_owned()
     }
 
     /// Resolves when the socket has been closed.
@@ -238,12 +268,19 @@ impl ConnectionSlot {
 
     /// Records that the connection has had an authorized request.
     pub fn authorize(&self) {
-        if self.state.is_authorized.swap(true, Ordering::Relaxed) {
+        self.charge_to(0);
+    }
+
+    /// Like [`ConnectionSlot::authorize`], for a port that distinguishes its callers. Only the first call has an effect
+    /// and takes a lock.
+    pub fn charge_to(&self, caller: u64) {
+        if self.state.caller.set(caller).is_err() {
             return;
         }
         let mut connections = self.connections.lock();
         if let Some(state) = connections.unauthorized.remove(&self.state.number) {
             connections.authorized.insert(state.number, state);
+            connections.by_caller.add(&caller, 1);
         }
     }
 }
@@ -310,8 +347,10 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
+    const CLIENT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 1);
+
     async fn admitted(limiter: &ConnectionLimiter) -> ConnectionPermit {
-        limiter.admit().await.expect("the connection is rejected")
+        limiter.admit(CLIENT).await.expect("the connection is rejected")
     }
 
     fn is_evicted(permit: &ConnectionPermit) -> bool {
@@ -322,10 +361,10 @@ mod tests {
     async fn rejects_a_connection_above_the_limit() {
         let limiter = ConnectionLimiter::new(1);
         let first = admitted(&limiter).await;
-        assert!(limiter.admit().await.is_none() && !is_evicted(&first));
+        assert!(limiter.admit(CLIENT).await.is_none() && !is_evicted(&first));
         assert_eq!((limiter.open(), limiter.closed()), (1, 1));
         drop(first);
-        assert!(limiter.admit().await.is_some());
+        assert!(limiter.admit(CLIENT).await.is_some());
     }
 
     #[tokio::test]
@@ -333,13 +372,13 @@ mod tests {
         let limiter = ConnectionLimiter::evicting_oldest(3);
         let (busy, idle, other) = (admitted(&limiter).await, admitted(&limiter).await, admitted(&limiter).await);
         let first_request = busy.slot().begin_request();
-        let mut fourth = Box::pin(limiter.admit());
+        let mut fourth = Box::pin(limiter.admit(CLIENT));
         assert!(fourth.as_mut().now_or_never().is_none(), "it must wait for the evicted connection");
         assert_eq!([&busy, &idle, &other].map(is_evicted), [false, true, false]);
         drop(idle);
         let fourth = fourth.await.expect("the connection is rejected");
         let _second_request = other.slot().begin_request();
-        let mut fifth = Box::pin(limiter.admit());
+        let mut fifth = Box::pin(limiter.admit(CLIENT));
         assert!(fifth.as_mut().now_or_never().is_none());
         assert_eq!([&busy, &other, &fourth].map(is_evicted), [true, false, false], "the newest connection stays");
         assert_eq!((limiter.open(), limiter.closed()), (3, 2));
@@ -355,26 +394,44 @@ mod tests {
         let unauthorized = admitted(&limiter).await;
         let mut busy = Vec::new();
         for victim in [unauthorized, idle] {
-            let mut next = Box::pin(limiter.admit());
+            let mut next = Box::pin(limiter.admit(CLIENT));
             assert!(next.as_mut().now_or_never().is_none() && is_evicted(&victim));
             drop(victim);
             let client = next.await.expect("the connection is rejected");
             client.slot().authorize();
             busy.push((client.slot().begin_request(), client));
         }
-        assert!(limiter.admit().await.is_none());
+        assert!(limiter.admit(CLIENT).await.is_none());
+    }
+
+    #[tokio::test]
+    async fn evicts_from_the_largest_caller_and_then_the_strangers() {
+        let limiter = ConnectionLimiter::evicting_largest_caller(3);
+        let mut victim = admitted(&limiter).await;
+        let small = admitted(&limiter).await;
+        let large = std::mem::replace(&mut victim, admitted(&limiter).await);
+        small.slot().charge_to(1);
+        large.slot().charge_to(2);
+        victim.slot().charge_to(2);
+        for _ in 0..3 {
+            let mut stranger = Box::pin(limiter.admit(CLIENT));
+            assert!(stranger.as_mut().now_or_never().is_none());
+            assert_eq!([&small, &large, &victim].map(is_evicted), [false, false, true]);
+            drop(victim);
+            victim = stranger.await.expect("the connection is rejected");
+        }
     }
 
     #[tokio::test]
     async fn evicts_one_connection_at_a_time() {
         let limiter = ConnectionLimiter::evicting_oldest(2);
         let (first, second) = (admitted(&limiter).await, admitted(&limiter).await);
-        let mut third = Box::pin(limiter.admit());
+        let mut third = Box::pin(limiter.admit(CLIENT));
         assert!(third.as_mut().now_or_never().is_none() && is_evicted(&first));
         drop(second);
         let third = third.await.expect("the second connection has closed");
         // The first is still closing: its place goes to the next connection.
-        let mut fourth = Box::pin(limiter.admit());
+        let mut fourth = Box::pin(limiter.admit(CLIENT));
         assert!(fourth.as_mut().now_or_never().is_none() && !is_evicted(&third));
         drop(first);
         assert!(fourth.await.is_some());

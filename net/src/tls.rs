@@ -11,11 +11,12 @@ use crate::handshakes::Handshakes;
 use crate::listener::{AcceptPeriod, Listener};
 use crate::preface::PendingPreface;
 pub use crate::tls_any_name::AnyNameConfig;
-use futures::future::select_all;
+use futures::future::{Fuse, FusedFuture, FutureExt, select_all};
 use rustls::pki_types::ServerName;
 use std::fmt;
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,8 +28,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
-use tonic::transport::server::{Connected, TcpConnectInfo};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::Extensions;
+use tonic::transport::server::Connected;
 
 /// Time limit of a TLS handshake. Without TLS, time limit for the first bytes of the client.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,7 +79,8 @@ impl fmt::Debug for NodeTls {
 /// An accepted connection.
 pub struct Connection {
     socket: Box<dyn Socket>,
-    addresses: TcpConnectInfo,
+    /// Resolves when reads and writes must fail.
+    evicted: Option<Fuse<Pin<Box<WaitForCancellationFutureOwned>>>>,
     /// Writes several buffers with one `writev`. h2 then writes each message of 256 bytes or more separately from its
     /// trailers. This saves a copy of large messages and costs small ones a second system call.
     is_vectored: bool,
@@ -94,10 +97,37 @@ impl Connection {
         Self { preface: Some(PendingPreface::new(HANDSHAKE_TIMEOUT)), ..self }
     }
 
+    /// Makes reads and writes fail once the connection is evicted, for servers that don't watch for that.
+    #[must_use]
+    pub fn closing_when_evicted(self) -> Self {
+        Self { evicted: Some(Box::pin(self.slot().evicted()).fuse()), ..self }
+    }
+
+    fn check_eviction(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        let Some(evicted) = &mut self.evicted else { return Ok(()) };
+        if evicted.is_terminated() || evicted.poll_unpin(context).is_ready() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(())
+    }
+
+    /// Returns the result of a write, or an error if it would block an evicted connection.
+    fn unless_evicted<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if written.is_pending() {
+            self.check_eviction(context)?;
+        }
+        written
+    }
+
     /// The connection as its limiter sees it.
     pub fn slot(&self) -> &ConnectionSlot {
         self.guard.permit.slot()
     }
+}
+
+/// Returns the address of the client, given the extensions of its request.
+pub fn remote_addr(extensions: &Extensions) -> Option<SocketAddr> {
+    extensions.get().map(ConnectionSlot::remote_addr)
 }
 
 /// Accepted connections, for one server.
@@ -214,19 +244,19 @@ async fn accept(
             Some((what, why)) = failures.recv() => { log.warn(what, &why); continue }
             accepted = next() => accepted,
         };
-        let tcp = accepted.and_then(|(tcp, _)| tcp.into_std());
-        let Ok(tcp) = tcp.map_err(|error| log.warn("could not accept a connection", &error.to_string())) else {
+        let accepted = accepted.and_then(|(tcp, client)| Ok((tcp.into_std()?, client)));
+        let Ok((tcp, client)) = accepted.map_err(|error| log.warn("could not accept a connection", &error.to_string()))
+        else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let Some(permit) = limiter.admit().await else { continue };
+        let Some(permit) = limiter.admit(client).await else { continue };
         let Some(runtime) = runtimes.iter().min_by_key(|runtime| runtime.open.load(Ordering::Relaxed)) else { return };
         let guard = ConnectionGuard::new(permit, &runtime.open);
         let (tls, accepted, failed) = (tls.clone(), runtime.accepted.clone(), failed.clone());
         let is_vectored = runtime.is_vectored;
         let handed_over = period.handed_over.clone();
         runtime.handle.spawn(async move {
-            let addresses = TcpConnectInfo { local_addr: tcp.local_addr().ok(), remote_addr: tcp.peer_addr().ok() };
             let socket = tokio::select! {
                 socket = open_socket(tcp, tls.as_ref()) => socket,
                 () = guard.permit.slot().evicted() => return,
@@ -234,7 +264,8 @@ async fn accept(
             match socket {
                 // Fails if the server has ended.
                 Ok(socket) => {
-                    let connection = Connection { socket, addresses, is_vectored, guard, preface: None, handed_over };
+                    let connection =
+                        Connection { socket, evicted: None, is_vectored, guard, preface: None, handed_over };
                     drop(accepted.send(Ok(connection)).await);
                 }
                 // Fails if another failure waits to be logged.
@@ -332,16 +363,17 @@ pub fn connector(
 }
 
 impl Connected for Connection {
-    type ConnectInfo = TcpConnectInfo;
+    type ConnectInfo = ConnectionSlot;
 
-    fn connect_info(&self) -> TcpConnectInfo {
-        self.addresses.clone()
+    fn connect_info(&self) -> ConnectionSlot {
+        self.slot().clone()
     }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        this.check_eviction(context)?;
         let filled_before = buf.filled().len();
         let read = Pin::new(&mut this.socket).poll_read(context, buf);
         let bytes = buf.filled().len() - filled_before;
@@ -359,7 +391,9 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write(context, buf)
+        let this = self.get_mut();
+        let written = Pin::new(&mut this.socket).poll_write(context, buf);
+        this.unless_evicted(context, written)
     }
 
     fn poll_write_vectored(
@@ -367,7 +401,9 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write_vectored(context, bufs)
+        let this = self.get_mut();
+        let written = Pin::new(&mut this.socket).poll_write_vectored(context, bufs);
+        this.unless_evicted(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -375,11 +411,15 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().socket).poll_flush(context)
+        let this = self.get_mut();
+        let written = Pin::new(&mut this.socket).poll_flush(context);
+        this.unless_evicted(context, written)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().socket).poll_shutdown(context)
+        let this = self.get_mut();
+        let written = Pin::new(&mut this.socket).poll_shutdown(context);
+        this.unless_evicted(context, written)
     }
 }
 

@@ -18,6 +18,7 @@ use futures::stream::{BoxStream, StreamExt};
 use futures::{FutureExt, stream};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
+use prefixd_net::tls::remote_addr;
 use prefixd_proto::node as wire;
 use prefixd_proto::node::node_server::{Node, NodeServer};
 use prefixd_storage::{LogPos, RejoinHelp};
@@ -164,7 +165,7 @@ impl Node for NodeService {
     ) -> Result<Response<wire::PeerStatusResponse>, Status> {
         let context = &self.0.context;
         let caller = &request.get_ref().node_name;
-        if let (Some(source), Some(addr)) = (request.remote_addr(), context.peer_addrs().get(caller)) {
+        if let (Some(source), Some(addr)) = (remote_addr(request.extensions()), context.peer_addrs().get(caller)) {
             context.dialer.resolver.record_source(addr, source.ip());
             context.running_peers.record(caller, context.peer_statuses.recent(addr).is_some(), Instant::now());
         }

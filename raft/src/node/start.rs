@@ -16,6 +16,7 @@ use crate::recovery::backup::take::Backups;
 use crate::state::apply_thread::ApplyHandle;
 use crate::transport::limits::{BULK_STALL_TIMEOUT, KEEPALIVE_TIMEOUT, limit_stalls};
 use crate::write::path::WritePath;
+use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use prefixd_net::listener::AcceptPeriod;
 use prefixd_net::tls::{self, ConnectionLimiter};
@@ -29,7 +30,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of connections on the node port, for peers and operators.
-const MAX_CONNECTIONS: usize = 1_024;
+const MAX_CONNECTIONS: usize = 256;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Node {
@@ -160,7 +161,12 @@ fn serve(node: &Node, listener: TcpListener) -> Result<(), StartError> {
     let tls = context.config.tls.as_ref().map(|tls| tls.port.clone());
     limit_stalls(&SockRef::from(&listener), BULK_STALL_TIMEOUT);
     let listener = AcceptPeriod::begun().until(&context.stopped).listener(listener);
-    let incoming = tls::incoming(listener, tls, ConnectionLimiter::new(MAX_CONNECTIONS)).map_err(StartError::Port)?;
+    let limiter = ConnectionLimiter::evicting_largest_caller(MAX_CONNECTIONS);
+    let incoming = tls::incoming(listener, tls, limiter).map_err(StartError::Port)?.map_ok(|connection| {
+        // The handshake has checked the certificate. Unfinished handshakes must not keep the peers out.
+        connection.slot().authorize();
+        connection.closing_when_evicted()
+    });
     let server = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))

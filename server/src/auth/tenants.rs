@@ -34,6 +34,13 @@ struct Counts {
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CallerToken(Option<TokenHash>);
 
+impl CallerToken {
+    /// A number that distinguishes this token from the others.
+    pub(crate) fn number(&self) -> u64 {
+        self.0.as_ref().and_then(|hash| hash.first_chunk()).map_or(0, |bytes| u64::from_le_bytes(*bytes))
+    }
+}
+
 impl TenantTokens {
     /// Accepts the tokens of a watched file; with `None` no token is required.
     pub fn new(table: Option<Arc<Reloadable<TenantTable>>>) -> Arc<Self> {

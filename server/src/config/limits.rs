@@ -3,7 +3,7 @@
 use crate::config::Config;
 use crate::config::memory::{default_index_bytes, node_bytes};
 use crate::config::settings::CALL_TIMEOUT;
-use prefixd_net::tls::connections_for_memory;
+use prefixd_net::tls::{CONNECTION_BYTES, connections_for_memory};
 use rustix::process::{Resource, getrlimit};
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ const MAX_CONNECTIONS: usize = 8_192;
 /// File descriptors that a connection counts as: its own, that to its engine, that of one further HTTP/2 stream, and a
 /// reserve for files and other ports.
 const DESCRIPTORS_PER_CONNECTION: u64 = 4;
+/// Memory of a gRPC call with a small request or response.
+const CALL_BYTES: usize = 32 << 10;
 /// Maximum number of `token_ids` in a lookup. Larger lookups return NO_HINT.
 pub(crate) const MAX_TOKEN_IDS: usize = 1 << 20;
 /// Maximum size of `prompt_text` in a lookup, and of a prompt that RenderTemplate returns.
@@ -22,8 +24,8 @@ pub(crate) const MAX_PROMPT_BYTES: usize = MIB;
 /// or raise them to be independent of the machine's speed.
 #[derive(Copy, Clone, Debug)]
 pub struct FixedLimits {
-    /// Maximum number of concurrent calls on the gRPC port, excluding ReportCacheState.
-    pub max_concurrent_calls: u64,
+    /// Maximum number of concurrent calls on the gRPC port, including streams.
+    pub max_concurrent_calls: usize,
     /// Maximum number of concurrent calls per gRPC connection.
     pub max_concurrent_streams: u32,
     /// Timeout of calls on the gRPC port, excluding ReportCacheState.
@@ -51,14 +53,14 @@ pub struct FixedLimits {
 impl Default for FixedLimits {
     fn default() -> Self {
         Self {
-            max_concurrent_calls: 16_384,
+            max_concurrent_calls: (saturate(node_bytes()) / 8 / CALL_BYTES).min(16_384),
             max_concurrent_streams: 1_024,
             call_timeout: CALL_TIMEOUT,
             max_unacked_bytes: 8 * MIB,
             ingest_idle_timeout: Duration::from_secs(60),
             listing_page_timeout: Duration::from_secs(30),
             grpc_keepalive_interval: Duration::from_secs(20),
-            max_http_connections: 512,
+            max_http_connections: (saturate(node_bytes()) / 32 / CONNECTION_BYTES).min(512),
             max_tokenizations: 64,
             tokens_wait: Duration::from_millis(250),
             token_review_timeout: Duration::from_secs(5),

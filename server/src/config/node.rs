@@ -52,6 +52,15 @@ impl Config {
         }
     }
 
+    /// Connection limit of the gRPC port.
+    pub fn grpc_connections(&self) -> ConnectionLimiter {
+        if self.settings.tenant_token_file.is_some() || self.settings.tls_client_ca_file.is_some() {
+            ConnectionLimiter::evicting_largest_caller(self.max_connections())
+        } else {
+            ConnectionLimiter::new(self.max_connections())
+        }
+    }
+
     /// Limits of one HTTP port. Ports don't share them: each call returns a new connection limit.
     pub fn http_limits(&self) -> HttpLimits {
         let connections = ConnectionLimiter::evicting_oldest(self.limits.max_http_connections);

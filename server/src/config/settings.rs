@@ -158,7 +158,7 @@ settings_table! {
         tokenization_timeout: Duration = "5s", parse::duration(ms(1)..=days(1));
     }
     "Limits" {
-        /// Memory limit of the index entries (the metric prefixd_index_bytes), at most 12GiB; 0 for no limit. The
+        /// Memory limit of the index (the metric prefixd_index_bytes), at most 12GiB; 0 for no limit. The
         /// lowest value among all nodes applies. Default: 40% of the cgroup's memory limit or of the machine's memory.
         max_index_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=MAX_INDEX_BYTES));
         /// Maximum number of index entries; 0 to limit the index by --max-index-bytes only.
@@ -167,12 +167,13 @@ settings_table! {
         /// above the limit are ignored.
         tenant_max_replicas: u64 = "4096", parse::whole(0..=1_000_000);
         /// Maximum number of connections on each of --proxy-addr, --grpc-addr, --route-addr and the endpoint picker's
-        /// addresses. At the limit, gRPC ports close new connections, and HTTP ports replace an unauthorized or idle
-        /// connection. Default: one per 768KiB of memory, at most 8192.
+        /// addresses. At the limit, HTTP ports replace an unauthorized or idle connection. With tokens, --grpc-addr
+        /// replaces an unauthorized connection, or one of the token with the most. Other ports close new connections.
+        /// Default: one per 768KiB of memory, at most 8192.
         max_connections: Option<u64> = "", parse::optional(parse::whole(1..=1_000_000));
         /// Maximum number of open ReportCacheState streams. At the limit, a new stream replaces a stream of the caller
-        /// with the most streams, or else fails with RESOURCE_EXHAUSTED.
-        max_ingest_streams: u64 = "4096", parse::whole(1..=1_000_000);
+        /// with the most streams, or else fails with RESOURCE_EXHAUSTED. Each stream also counts as a concurrent call.
+        max_ingest_streams: u64 = "4096", parse::whole(1..=16_384);
         /// Maximum size of a message on --grpc-addr. Larger messages are rejected with OUT_OF_RANGE.
         max_message_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
         /// Memory limit of partly received requests and unsent responses on --grpc-addr, excluding messages up to

@@ -7,6 +7,7 @@ use crate::metrics::Metrics;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
+use prefixd_net::tls::remote_addr;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +16,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::codegen::http::Extensions;
-use tonic::transport::server::TcpConnectInfo;
 
 /// Messages up to this size are not counted, so that most lookups don't touch the budget. The limits on concurrent
 /// calls bound them.
@@ -33,10 +33,7 @@ impl Caller {
     pub(super) fn of(extensions: &Extensions) -> Self {
         match extensions.get::<CallerToken>() {
             Some(token) => Self { token: *token, connection: None },
-            None => {
-                let connection = extensions.get::<TcpConnectInfo>().and_then(TcpConnectInfo::remote_addr);
-                Self { token: CallerToken::default(), connection }
-            }
+            None => Self { token: CallerToken::default(), connection: remote_addr(extensions) },
         }
     }
 }

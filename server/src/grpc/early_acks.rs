@@ -6,6 +6,7 @@
 use crate::grpc::{GrpcContext, deadline};
 use prefixd_index::LookupScratch;
 use prefixd_index::delta::{Delta, EventKind};
+use prefixd_net::tls::remote_addr;
 use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER};
 use prefixd_raft::{DefaultAck, EarlyAck};
 use std::net::SocketAddr;
@@ -34,7 +35,7 @@ impl AckMode {
     /// # Errors
     /// INVALID_ARGUMENT for an unknown value.
     pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
-        match (request.metadata().get(ACK_HEADER), request.remote_addr()) {
+        match (request.metadata().get(ACK_HEADER), remote_addr(request.extensions())) {
             (None, Some(connection)) => Ok(Self::Early(connection)),
             (None, None) => Ok(Self::Commit),
             (Some(value), _) if value == ACK_AFTER_COMMIT => Ok(Self::Commit),
@@ -94,7 +95,7 @@ impl GrpcContext {
 
     /// Returns the latest early acknowledgment on the connection of a call, if its write is still open.
     pub(super) fn open_write<T>(&self, request: &Request<T>) -> Option<EarlyAck> {
-        let ack = *self.latest_acks.pin().get(&request.remote_addr()?)?;
+        let ack = *self.latest_acks.pin().get(&remote_addr(request.extensions())?)?;
         (!self.node.is_settled(ack)).then_some(ack)
     }
 

@@ -1,14 +1,19 @@
 //! Layer that checks the tenant token, and limits concurrent calls, their duration and their bytes. Calls without a valid
 //! token or above a limit are rejected before their body is read; none are queued. LookupRoute fails open: a lookup that
-//! is rejected or too slow gets a normal response with reason TIMEOUT. Health and reflection calls aren't limited.
+//! is rejected or too slow gets a normal response with reason TIMEOUT. Health and reflection calls need no token, and are
+//! charged to their connection.
 
 use crate::auth::CallerToken;
 use crate::grpc::GrpcContext;
 use crate::grpc::answers::{self, EncodedAnswer};
 use crate::grpc::call_bytes::{Caller, RequestBytes};
+use crate::grpc::call_slots::Slot;
 use crate::grpc::ingest_streams::OpenStream;
+use crate::grpc::method::Method;
 use crate::grpc::request_body::CountedBody;
+use crate::grpc::response_body::ChargedBody;
 use crate::metrics::connections::CallKind;
+use prefixd_net::tls::ConnectionSlot;
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
@@ -19,10 +24,6 @@ use tonic::codegen::Service;
 use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::{Code, Status};
-
-/// Path prefix of the limited calls.
-const INFERENCE_CACHE: &str = "/inferencecache.v1alpha1.InferenceCache/";
-const ENGINE_REPORTS: &str = "/prefixd.engine.v1.EngineReports/";
 
 /// Service that applies the limits.
 #[derive(Clone)]
@@ -57,59 +58,62 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Some(kind) = kind(request.uri().path()) else {
-            return Box::pin(self.inner.call(request.map(CountedBody::unlimited)));
-        };
+        let method = Method::of(request.uri().path());
         let context = self.context.clone();
-        match context.tenants.authenticate(request.headers()) {
-            Ok(token) if token == CallerToken::default() => {}
-            Ok(token) => drop(request.extensions_mut().insert(token)),
-            Err(mut status) => {
-                if request.uri().path().strip_prefix(INFERENCE_CACHE) == Some("GetCacheState") {
-                    context.add_discovery_headers(status.metadata_mut());
-                }
-                return Box::pin(async move { Ok(status.into_http()) });
+        if method.needs_token()
+            && let Err(mut status) = context.authenticate(&mut request)
+        {
+            if method == Method::GetCacheState {
+                context.add_discovery_headers(status.metadata_mut());
             }
+            return Box::pin(async move { Ok(status.into_http()) });
         }
         let caller = Caller::of(request.extensions());
-        let (is_admitted, open) = context.admit(kind, caller);
-        if !is_admitted {
-            return Box::pin(async move { Ok(context.rejected(kind)) });
-        }
+        let kind = method.kind();
+        let Some((slot, open)) = context.admit(method, caller) else {
+            return Box::pin(async move { Ok(context.rejected(kind, caller)) });
+        };
         let held = RequestBytes::new(context.call_bytes.clone(), caller);
         let stream = open.as_ref().map(|open| open.stream.clone());
+        context.metrics.connections.begin_call(kind);
         let guard = CallGuard { context, kind };
         let response = self.inner.call(request.map(|body| CountedBody::new(body, held, stream)));
         Box::pin(async move {
-            if let Some(open) = open {
-                let response = tokio::select! {
-                    response = response => response,
-                    status = open.must_end() => Ok(status.into_http()),
-                };
-                drop(guard);
-                return response;
-            }
-            match tokio::time::timeout(guard.context.limits.call_timeout, response).await {
-                Ok(response) => response.map(|response| guard.context.finished(kind, response)),
-                Err(_) => Ok(guard.context.timed_out(kind)),
-            }
+            let response = match open {
+                Some(open) => tokio::select! {
+                    response = response => response?,
+                    status = open.must_end() => status.into_http(),
+                },
+                None => match tokio::time::timeout(guard.context.limits.call_timeout, response).await {
+                    Ok(response) => guard.context.finished(kind, response?),
+                    Err(_) => guard.context.timed_out(kind),
+                },
+            };
+            Ok(response.map(|body| ChargedBody::wrap(body, slot)))
         })
     }
 }
 
 impl GrpcContext {
-    /// Counts a call as running if the limits allow it. Returns false if they don't, and the stream of a ReportCacheState.
-    fn admit(&self, kind: CallKind, caller: Caller) -> (bool, Option<OpenStream>) {
-        let connections = &self.metrics.connections;
-        if kind != CallKind::Stream {
-            return (connections.try_begin_call(kind, self.limits.max_concurrent_calls), None);
+    /// Checks the token of a request, adds it to the extensions, and charges the connection to it.
+    fn authenticate(&self, request: &mut Request<Body>) -> Result<(), Status> {
+        let token = self.tenants.authenticate(request.headers())?;
+        if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
+            connection.charge_to(token.number());
         }
-        let open = self.ingest_streams.open(caller);
-        match open {
-            Some(_) => connections.begin_call(kind),
-            None => connections.call_rejected(kind),
+        if token != CallerToken::default() {
+            request.extensions_mut().insert(token);
         }
-        (open.is_some(), open)
+        Ok(())
+    }
+
+    /// Returns the slot of a call, and the stream of a ReportCacheState; `None` if a limit is reached.
+    fn admit(&self, method: Method, caller: Caller) -> Option<(Slot, Option<OpenStream>)> {
+        let slot = self.call_slots.take(method, caller)?;
+        if method == Method::ReportCacheState {
+            return Some((slot, Some(self.ingest_streams.open(caller)?)));
+        }
+        Some((slot, None))
     }
 
     /// Puts the encoded answer into a response, if there is one. A lookup above the byte budget becomes a TIMEOUT.
@@ -125,11 +129,14 @@ impl GrpcContext {
         response
     }
 
-    fn rejected(&self, kind: CallKind) -> Response<Body> {
-        match kind {
-            CallKind::Lookup => self.lookup_timeout(),
-            _ => Status::resource_exhausted("too many concurrent calls on this node; try another node").into_http(),
+    fn rejected(&self, kind: CallKind, caller: Caller) -> Response<Body> {
+        self.metrics.connections.call_rejected(kind);
+        if kind == CallKind::Lookup
+            && let Some(slot) = self.call_slots.take_for_refusal(caller)
+        {
+            return self.lookup_timeout().map(|body| ChargedBody::wrap(body, slot));
         }
+        Status::resource_exhausted("too many concurrent calls on this node; try another node").into_http()
     }
 
     fn timed_out(&self, kind: CallKind) -> Response<Body> {
@@ -148,16 +155,4 @@ impl GrpcContext {
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         response
     }
-}
-
-/// Kind of a limited call; `None` for all other paths.
-fn kind(path: &str) -> Option<CallKind> {
-    if path.starts_with(ENGINE_REPORTS) {
-        return Some(CallKind::Other);
-    }
-    Some(match path.strip_prefix(INFERENCE_CACHE)? {
-        "LookupRoute" => CallKind::Lookup,
-        "ReportCacheState" => CallKind::Stream,
-        _ => CallKind::Other,
-    })
 }

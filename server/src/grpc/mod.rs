@@ -6,6 +6,7 @@ mod ack_warning;
 pub mod ancestors;
 mod answers;
 mod call_bytes;
+mod call_slots;
 mod deadline;
 mod drain;
 mod early_acks;
@@ -17,9 +18,11 @@ mod lfu_access_counts;
 mod listing_slots;
 mod load_shedding;
 mod lookup;
+mod method;
 pub mod pd_route;
 mod prompt_text;
 mod request_body;
+mod response_body;
 mod service;
 mod streams;
 mod templates;
@@ -33,6 +36,7 @@ use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
 use answers::CacheStates;
 use call_bytes::ByteBudget;
+use call_slots::CallSlots;
 use drain::Drains;
 use early_acks::LatestAcks;
 use engine_reports::EngineReporting;
@@ -90,6 +94,7 @@ pub struct GrpcContext {
     tenants: Arc<TenantTokens>,
     access_counts: AccessCounts,
     call_bytes: Arc<ByteBudget>,
+    call_slots: CallSlots,
     cache_states: CacheStates,
     drains: Drains,
     default_ack: DefaultAck,
@@ -131,6 +136,7 @@ impl GrpcContext {
         let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
         Arc::new(Self {
             call_bytes: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
+            call_slots: CallSlots::new(config.limits.max_concurrent_calls),
             cache_states: CacheStates::default(),
             drains: Drains::default(),
             default_ack: settings.default_ack,
@@ -275,7 +281,7 @@ async fn serve_connections(
         .add_service(health.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES))
         .add_service(reflection().build_v1()?.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES))
         .add_service(reflection().build_v1alpha()?.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES));
-    let incoming = incoming.map_ok(Connection::with_preface_timeout);
+    let incoming = incoming.map_ok(|connection| connection.with_preface_timeout().closing_when_evicted());
     Ok(server.serve_with_incoming_shutdown(incoming, closing.cancelled_owned()).await?)
 }
 

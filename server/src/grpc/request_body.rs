@@ -16,21 +16,15 @@ const PREFIX_BYTES: usize = 5;
 /// The body.
 pub(super) struct CountedBody {
     inner: Body,
-    /// `None` for calls that are not limited.
-    held: Option<RequestBytes>,
+    held: RequestBytes,
     messages: MessageSizes,
     stream: Option<Arc<IngestStream>>,
 }
 
 impl CountedBody {
-    /// Body of a call that is not limited.
-    pub(super) fn unlimited(inner: Body) -> Self {
-        Self { inner, held: None, messages: MessageSizes::default(), stream: None }
-    }
-
     /// Body whose largest message counts against the byte budget. That message's buffer is kept until the body ends.
     pub(super) fn new(inner: Body, held: RequestBytes, stream: Option<Arc<IngestStream>>) -> Self {
-        Self { inner, held: Some(held), messages: MessageSizes::default(), stream }
+        Self { inner, held, messages: MessageSizes::default(), stream }
     }
 }
 
@@ -45,10 +39,8 @@ impl HttpBody for CountedBody {
             if let Some(stream) = &this.stream {
                 stream.waits_for_client();
             }
-            if let Some(held) = &this.held {
-                let status = ready!(held.poll_rejected(context));
-                return Poll::Ready(Some(Err(status)));
-            }
+            let status = ready!(this.held.poll_rejected(context));
+            return Poll::Ready(Some(Err(status)));
         }
         let frame = ready!(polled);
         let data = match &frame {
@@ -59,9 +51,7 @@ impl HttpBody for CountedBody {
         if let (true, Some(stream)) = (is_complete, &this.stream) {
             stream.received();
         }
-        if let Some(held) = &mut this.held
-            && let Err(status) = held.grow_to(this.messages.largest)
-        {
+        if let Err(status) = this.held.grow_to(this.messages.largest) {
             return Poll::Ready(Some(Err(status)));
         }
         Poll::Ready(frame)

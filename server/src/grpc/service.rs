@@ -11,6 +11,7 @@ use crate::grpc::streams::Responses;
 use crate::grpc::trace_layer::HeadersArrived;
 use crate::grpc::{GrpcContext, deadline};
 use prefixd_index::{LookupRequest, Prompt};
+use prefixd_net::tls::remote_addr;
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::ingest::Report;
 use prefixd_proto::lookup_decoder::ReceivedLookup;
@@ -143,14 +144,14 @@ impl InferenceCache for InferenceCacheService {
     async fn report_cache_state(&self, request: Request<Streaming<Report>>) -> Result<Response<wire::Ack>, Status> {
         let token = token_of(&request);
         let mode = AckMode::of(&request)?;
-        let warning = AckWarning::new(request.remote_addr());
+        let warning = AckWarning::new(remote_addr(request.extensions()));
         self.0.report(request.into_inner(), token, mode, warning).await.map(Response::new)
     }
 
     async fn publish_event(&self, request: Request<wire::CacheEvent>) -> Result<Response<wire::Ack>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
         let mode = AckMode::of(&request)?;
-        let mut warning = AckWarning::new(request.remote_addr());
+        let mut warning = AckWarning::new(remote_addr(request.extensions()));
         warning.check_event(&self.0.node, request.get_ref());
         let mut ack = self.0.publish(request.into_inner(), mode).await?;
         ack.warning = warning.finish(&self.0.node).unwrap_or_default();

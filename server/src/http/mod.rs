@@ -10,24 +10,30 @@ mod page;
 mod same_site;
 
 use crate::health::Readiness;
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use bytes::Bytes;
 use loaded::LoadedNode;
 use overview::Overviews;
+use prefixd_net::caller_usage::{Budget, hold_until_sent};
 use prefixd_net::single_flight::SingleFlight;
+use prefixd_net::tls::ConnectionSlot;
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::registry::Registry;
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use tower_http::trace::TraceLayer;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// Bytes of metrics pages that clients haven't read yet. A page counts as at most a quarter of that, so that a large
+/// one can still be scraped.
+const UNSENT_PAGE_BYTES: usize = 8 << 20;
 
 /// State of the request handlers.
 #[derive(Clone)]
@@ -35,6 +41,7 @@ struct PublicState {
     loaded: Arc<OnceLock<LoadedNode>>,
     plain: MetricsPages,
     openmetrics: MetricsPages,
+    unsent_pages: Budget<Option<IpAddr>>,
 }
 
 /// Metrics pages in one format; `None` if encoding failed.
@@ -61,7 +68,7 @@ pub fn health_and_metrics(loaded: Arc<OnceLock<LoadedNode>>) -> Router {
         .route("/health", get(ready))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(PublicState { loaded, plain, openmetrics })
+        .with_state(PublicState { loaded, plain, openmetrics, unsent_pages: Budget::shared(UNSENT_PAGE_BYTES) })
 }
 
 /// Opens a span for each request. Responses with status 503 are normal while a node starts and aren't logged as errors.
@@ -82,8 +89,12 @@ fn unready(reason: &str) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")).into_response()
 }
 
-async fn metrics(State(public): State<PublicState>, headers: HeaderMap) -> Response {
-    let PublicState { loaded, plain, openmetrics } = public;
+async fn metrics(
+    State(public): State<PublicState>,
+    connection: Option<Extension<ConnectionSlot>>,
+    headers: HeaderMap,
+) -> Response {
+    let PublicState { loaded, plain, openmetrics, unsent_pages } = public;
     if loaded.get().is_none() {
         return unready("loading");
     }
@@ -93,9 +104,13 @@ async fn metrics(State(public): State<PublicState>, headers: HeaderMap) -> Respo
         .is_some_and(|accept| accept.contains("application/openmetrics-text"));
     let (pages, content_type) = if is_openmetrics { (openmetrics, OPENMETRICS) } else { (plain, PLAIN) };
     let page = pages.run(move || encode(&loaded.get()?.registry, is_openmetrics)).await;
-    match page.ok().flatten() {
-        Some(page) => ([(CONTENT_TYPE, content_type)], page).into_response(),
-        None => (StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics\n").into_response(),
+    let Some(page) = page.ok().flatten() else {
+        return (StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics\n").into_response();
+    };
+    let client = connection.map(|connection| connection.remote_addr().ip());
+    match unsent_pages.charge(client, page.len().min(UNSENT_PAGE_BYTES / 4)) {
+        Some(charge) => ([(CONTENT_TYPE, content_type)], hold_until_sent(page, charge)).into_response(),
+        None => (StatusCode::TOO_MANY_REQUESTS, "too many responses are unread\n").into_response(),
     }
 }
 

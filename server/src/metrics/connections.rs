@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Kind of a gRPC call. Lookups and other calls share a limit; streams have their own.
+/// Kind of a gRPC call, as a label.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum CallKind {
     /// LookupRoute.
@@ -58,24 +58,6 @@ pub struct ConnectionCounters {
 }
 
 impl ConnectionCounters {
-    /// Counts a call as running, unless `limit` calls that share its limit are running. Returns false if it must be
-    /// rejected.
-    pub fn try_begin_call(&self, kind: CallKind, limit: u64) -> bool {
-        let running = |kind: CallKind| self.running[kind as usize].load(Relaxed);
-        let before = self.running[kind as usize].fetch_add(1, Relaxed);
-        let others = match kind {
-            CallKind::Stream => 0,
-            CallKind::Lookup => running(CallKind::Other),
-            CallKind::Other => running(CallKind::Lookup),
-        };
-        let is_admitted = before.saturating_add(others) < limit;
-        if !is_admitted {
-            self.end_call(kind);
-            self.call_rejected(kind);
-        }
-        is_admitted
-    }
-
     /// Counts a call as running.
     pub fn begin_call(&self, kind: CallKind) {
         self.running[kind as usize].fetch_add(1, Relaxed);
@@ -111,7 +93,7 @@ impl ConnectionCounters {
             CallKind::ALL.map(|kind| ([("kind", kind.as_str())], counters[kind as usize].load(Relaxed)))
         };
         let running = by_kind(&self.running).map(|(labels, n)| (labels, n as f64));
-        gauges(encoder, "prefixd_grpc_calls", "Running calls of the InferenceCache service", running)?;
+        gauges(encoder, "prefixd_grpc_calls", "Running calls on the gRPC port", running)?;
         let help = "Calls rejected because too many were running";
         counters(encoder, "prefixd_grpc_calls_shed", help, by_kind(&self.shed))?;
         let help = "Calls that exceeded the server's timeout";
@@ -127,20 +109,5 @@ impl ConnectionCounters {
         let ended = [("idle", &self.streams_idle), ("replaced", &self.streams_replaced)];
         let ended = ended.map(|(reason, count)| ([("reason", reason)], count.load(Relaxed)));
         counters(encoder, "prefixd_grpc_streams_ended", "Ingest streams that the node ended", ended)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lookups_and_other_calls_share_a_limit_and_streams_have_their_own() {
-        let counters = ConnectionCounters::default();
-        assert!(counters.try_begin_call(CallKind::Lookup, 2) && counters.try_begin_call(CallKind::Other, 2));
-        assert!(!counters.try_begin_call(CallKind::Lookup, 2) && !counters.try_begin_call(CallKind::Other, 2));
-        assert!(counters.try_begin_call(CallKind::Stream, 1) && !counters.try_begin_call(CallKind::Stream, 1));
-        counters.end_call(CallKind::Other);
-        assert!(counters.try_begin_call(CallKind::Lookup, 2));
     }
 }

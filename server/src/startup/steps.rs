@@ -23,7 +23,6 @@ use futures::FutureExt;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server;
 use prefixd_net::port_runtime::PortRuntime;
-use prefixd_net::tls::ConnectionLimiter;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::{AdminExtension, Node, NodeConfig};
 use prefixd_tokenizer::Tokenizers;
@@ -209,7 +208,7 @@ impl<'a> Startup<'a> {
             addresses: serde_json::to_string(bound)?,
         };
         let context = grpc::GrpcContext::new(self.config, parts);
-        let connections = ConnectionLimiter::new(self.config.max_connections()).with_memory_guard(memory::is_exhausted);
+        let connections = self.config.grpc_connections().with_memory_guard(memory::is_exhausted);
         _ = self.metrics.connections.grpc.set(connections.clone());
         let tls = self.credentials.grpc.as_ref().map(PortCertificates::server_tls);
         let draining = self.lifecycle.draining.clone();

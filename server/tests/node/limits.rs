@@ -20,7 +20,7 @@ async fn running_calls(server: &Server, kind: &str) -> Option<f64> {
 #[tokio::test]
 async fn rejects_calls_above_the_limit_and_returns_timeout_for_lookups() {
     let limits = FixedLimits { max_concurrent_calls: 2, ..FixedLimits::default() };
-    let server = Server::start_with_limits(&[("max_ingest_streams", "1")], limits).await;
+    let server = Server::start_with_limits(&[], limits).await;
     assert_serving(&server).await;
     let held = [begin_call(&server, "LookupRoute").await, begin_call(&server, "PublishEvent").await];
     wait_until("both calls are running", async || {
@@ -35,9 +35,7 @@ async fn rejects_calls_above_the_limit_and_returns_timeout_for_lookups() {
     let error = client.get_cache_state(wire::GetCacheStateRequest::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted);
     let health = HealthClient::new(server.channel().await).check(HealthCheckRequest::default()).await;
-    assert!(health.is_ok(), "health checks are not limited");
-    let stream = begin_call(&server, "ReportCacheState").await;
-    wait_until("the stream is open", async || running_calls(&server, "stream").await == Some(1.0)).await;
+    assert!(health.is_ok(), "health checks have their own slots");
     let error = client.report_cache_state(tokio_stream::iter([update("p", 1)])).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted);
     for (kind, shed) in [("lookup", 1.0), ("other", 1.0), ("stream", 1.0)] {
@@ -47,7 +45,7 @@ async fn rejects_calls_above_the_limit_and_returns_timeout_for_lookups() {
     let counted =
         "inferencecache_lookup_route_calls_total{model=\"other\",reason_code=\"TIMEOUT\",hint_used=\"false\"}";
     assert_eq!(server.metric(counted).await, Some(1.0), "a rejected lookup is counted as a lookup");
-    drop((held, stream));
+    drop(held);
     wait_until("no call is running", async || {
         let mut open = 0.0;
         for kind in ["lookup", "other", "stream"] {

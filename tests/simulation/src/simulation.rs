@@ -149,7 +149,7 @@ pub fn serve<H: Handler>(address: SocketAddr, handler: H) -> impl Future<Output 
         let mut connections = JoinSet::new();
         while let Some(Connection { request, respond, closed }) = incoming.recv().await {
             while connections.try_join_next().is_some() {}
-            let Some(permit) = limiter.admit().await else { continue };
+            let Some(permit) = limiter.admit(([127, 0, 0, 1], 0).into()).await else { continue };
             let handler = handler.clone();
             let buffered_pieces = if request.extensions().get::<SmallBuffer>().is_some() { 1 } else { BUFFERED_PIECES };
             connections.spawn(async move {

@@ -1,0 +1,71 @@
+//! Charges each call of the gRPC port to its caller, from the arrival of its headers until its response is sent.
+
+use crate::grpc::call_bytes::Caller;
+use crate::grpc::method::Method;
+use prefixd_net::caller_usage::{Budget, Charge};
+use std::sync::Arc;
+
+/// One in so many slots is given out without asking for the caller, so that a lookup usually takes no lock.
+const UNATTRIBUTED_DIVISOR: usize = 8;
+/// Slots of a stream of events or metrics, which has a queue of responses.
+const RESPONSE_STREAM_SLOTS: usize = 4;
+/// Health calls that each connection may have, whatever other connections do: one check and one watch.
+const GUARANTEED_HEALTH_CALLS: usize = 2;
+/// Slots for all further calls that need no token.
+const ANONYMOUS_SLOTS: usize = 512;
+/// Slots of a reflection stream, whose unread requests can fill its flow-control window.
+const REFLECTION_SLOTS: usize = 32;
+/// Unsent TIMEOUT responses to lookups that got no slot.
+const MAX_REFUSALS: usize = 4_096;
+
+/// The slots of a node. A slot is the memory of an ordinary call.
+pub(super) struct CallSlots {
+    /// Each unattributed call holds a clone.
+    unattributed: Arc<()>,
+    max_unattributed: usize,
+    attributed: Budget<Caller>,
+    health: Budget<Caller>,
+    anonymous: Budget<Caller>,
+    refusals: Budget<Caller>,
+}
+
+/// The slots of one call, which are free again when this value is dropped.
+pub(super) enum Slot {
+    Unattributed { _count: Arc<()> },
+    Attributed { _charge: Charge<Caller> },
+}
+
+impl CallSlots {
+    /// Creates `limit` slots for the calls of tenants, beside those for calls without a token.
+    pub(super) fn new(limit: usize) -> Self {
+        let max_unattributed = limit / UNATTRIBUTED_DIVISOR;
+        Self {
+            unattributed: Arc::default(),
+            max_unattributed,
+            attributed: Budget::shared(limit - max_unattributed),
+            health: Budget::per_caller(GUARANTEED_HEALTH_CALLS),
+            anonymous: Budget::shared(ANONYMOUS_SLOTS),
+            refusals: Budget::shared(MAX_REFUSALS),
+        }
+    }
+
+    /// Takes the slots for a call. Returns `None` if the caller has used up its share.
+    pub(super) fn take(&self, method: Method, caller: Caller) -> Option<Slot> {
+        let charge = match method {
+            Method::Health => self.health.charge(caller, 1).or_else(|| self.anonymous.charge(caller, 1)),
+            Method::Reflection => self.anonymous.charge(caller, REFLECTION_SLOTS),
+            Method::Unknown => self.anonymous.charge(caller, 1),
+            Method::StreamCacheEvents | Method::StreamMetrics => self.attributed.charge(caller, RESPONSE_STREAM_SLOTS),
+            Method::LookupRoute if Arc::strong_count(&self.unattributed) <= self.max_unattributed => {
+                return Some(Slot::Unattributed { _count: Arc::clone(&self.unattributed) });
+            }
+            _ => self.attributed.charge(caller, 1),
+        };
+        Some(Slot::Attributed { _charge: charge? })
+    }
+
+    /// Takes a slot for the response to a refused lookup. Returns `None` if the caller doesn't read such responses.
+    pub(super) fn take_for_refusal(&self, caller: Caller) -> Option<Slot> {
+        Some(Slot::Attributed { _charge: self.refusals.charge(caller, 1)? })
+    }
+}

@@ -1,0 +1,50 @@
+//! The methods of the gRPC port.
+
+use crate::metrics::connections::CallKind;
+
+const TENANT_SERVICES: [&str; 2] = ["/inferencecache.v1alpha1.InferenceCache", "/prefixd.engine.v1.EngineReports"];
+
+/// A method for tenants, or a whole service that needs no token.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, strum::EnumString)]
+pub(super) enum Method {
+    LookupRoute,
+    LookupPDRoute,
+    RenderTemplate,
+    GetCacheState,
+    ReportCacheState,
+    PublishEvent,
+    StreamCacheEvents,
+    StreamMetrics,
+    Register,
+    Report,
+    Heartbeat,
+    FindAncestors,
+    Health,
+    Reflection,
+    Unknown,
+}
+
+impl Method {
+    /// Returns the method of a request with this path.
+    pub(super) fn of(path: &str) -> Self {
+        match path.rsplit_once('/') {
+            Some((service, name)) if TENANT_SERVICES.contains(&service) => name.parse().unwrap_or(Self::Unknown),
+            Some(("/grpc.health.v1.Health", _)) => Self::Health,
+            Some((_, "ServerReflectionInfo")) => Self::Reflection,
+            _ => Self::Unknown,
+        }
+    }
+
+    /// True if the caller needs a token on a node with tokens.
+    pub(super) fn needs_token(self) -> bool {
+        !matches!(self, Self::Health | Self::Reflection | Self::Unknown)
+    }
+
+    pub(super) fn kind(self) -> CallKind {
+        match self {
+            Self::LookupRoute => CallKind::Lookup,
+            Self::ReportCacheState => CallKind::Stream,
+            _ => CallKind::Other,
+        }
+    }
+}

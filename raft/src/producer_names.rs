@@ -6,7 +6,7 @@ use prefixd_index::engine::ReplicaId;
 /// Maximum length of a name in characters.
 const MAX_NAME_CHARS: usize = 100;
 /// Maximum number of producers that one finding names.
-const MAX_LISTED: usize = 5;
+pub(crate) const MAX_LISTED: usize = 5;
 
 /// Returns the first [`MAX_NAME_CHARS`] characters of a name.
 pub(crate) fn shorten(name: &str) -> &str {
@@ -23,9 +23,14 @@ pub fn describe(id: &ReplicaId) -> String {
 
 /// Describes the first [`MAX_LISTED`] items, and counts the others.
 pub fn list<T>(items: &[T], describe_item: impl Fn(&T) -> String) -> String {
+    list_first(items, items.len(), describe_item)
+}
+
+/// Like [`list`], given only the first of `count` items.
+pub(crate) fn list_first<T>(items: &[T], count: usize, describe_item: impl Fn(&T) -> String) -> String {
     let mut parts: Vec<String> = items.iter().take(MAX_LISTED).map(describe_item).collect();
-    if items.len() > MAX_LISTED {
-        parts.push(format!("and {} more", items.len() - MAX_LISTED));
+    if count > MAX_LISTED {
+        parts.push(format!("and {} more", count - MAX_LISTED));
     }
     parts.join("; ")
 }

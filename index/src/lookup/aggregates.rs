@@ -117,6 +117,14 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
     };
     let mut rows: BTreeMap<ReplicaId, ReplicaStatus> = engines.into_iter().map(registered).collect();
     let guard = tables.names.guard();
+    let mut first_schemes = BTreeMap::new();
+    for (_, node) in tables.names.iter(&guard) {
+        let NamedItem::Scope(scope) = node else { continue };
+        for replica in scope.serving.load().iter() {
+            let first = first_schemes.entry((replica.domain.id, replica.number)).or_insert(&scope.scheme);
+            *first = (*first).min(&scope.scheme);
+        }
+    }
     for (_, node) in tables.names.iter(&guard) {
         let NamedItem::Domain(domain, directory) = node else { continue };
         if domain.tenant.reserved {
@@ -125,18 +133,11 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
         for replica in directory.slots.load().iter() {
             let id = replica.id();
             let row = rows.entry(id.clone()).or_insert_with(|| new(id));
+            if let Some(scheme) = first_schemes.get(&(domain.id, replica.number)) {
+                row.scheme = Arc::clone(scheme);
+            }
             row.entries = replica.entries.get();
             row.stats = replica.stats.load().as_ref().map(|report| (report.stats, report.liveness_us));
-        }
-    }
-    for (_, node) in tables.names.iter(&guard) {
-        let NamedItem::Scope(scope) = node else { continue };
-        for replica in scope.serving.load().iter() {
-            if let Some(row) = rows.get_mut(&replica.id())
-                && (row.scheme.is_empty() || scope.scheme < row.scheme)
-            {
-                row.scheme = Arc::clone(&scope.scheme);
-            }
         }
     }
     for engine in tables.engines.load().iter() {
@@ -145,6 +146,12 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
         }
     }
     rows.into_values().collect()
+}
+
+/// Number of replicas with entries or stats.
+pub(crate) fn replica_count(tables: &Tables) -> u64 {
+    let is_replica = |item: &&NamedItem| matches!(item, NamedItem::Replica(replica) if !replica.domain.tenant.reserved);
+    tables.names.pin().values().filter(is_replica).count() as u64
 }
 
 /// All models with their number of distinct prefixes, sorted.

@@ -5,6 +5,7 @@ use crate::catalog::tables::Tables;
 use crate::engine::ReplicaId;
 use crate::limits::MAX_BLOCK_SIZES;
 use crate::lookup::config::RankConfig;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Block size in tokens if no other is known. The API contract defines it.
@@ -43,6 +44,15 @@ pub struct BlockSizeConflict {
     pub block_tokens: u32,
     /// Block size of the scope.
     pub expected: BlockSize,
+}
+
+/// The conflicts of all replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockSizeConflicts {
+    /// The first conflicts, sorted by their names and the hash scheme.
+    pub first: Vec<BlockSizeConflict>,
+    /// Number of all conflicts.
+    pub count: usize,
 }
 
 /// The block sizes with which a lookup hashes its token ids. Both lists are ascending, and never empty.
@@ -108,12 +118,21 @@ pub(crate) fn of_names(tables: &Tables, config: &RankConfig, tenant: &str, model
     choose(tables, config, (tenant, model, scheme), scope.map(|scope| &**scope))
 }
 
-/// The conflicts of all replicas, sorted by their names and the hash scheme.
-pub(crate) fn conflicts(tables: &Tables, config: &RankConfig) -> Vec<BlockSizeConflict> {
+/// Counts the conflicts of all replicas, and copies the names of the first `limit`.
+pub(crate) fn conflicts(tables: &Tables, config: &RankConfig, limit: usize) -> BlockSizeConflicts {
     let sizes = tables.block_sizes.pin();
-    let mut conflicts: Vec<_> = sizes.iter().filter_map(|(_, size)| conflict(tables, config, size)).collect();
-    conflicts.sort_unstable_by(|a, b| a.id.cmp(&b.id).then_with(|| a.scheme.cmp(&b.scheme)));
-    conflicts
+    let mut count = 0;
+    let mut first = BTreeMap::new();
+    for size in sizes.values().filter(|size| other_expected_size(tables, config, size).is_some()) {
+        count += 1;
+        let domain = &size.replica.domain;
+        first.insert([&domain.tenant.name, &domain.model, &size.replica.name, &size.scope.scheme], size);
+        if first.len() > limit {
+            first.pop_last();
+        }
+    }
+    let first = first.into_values().filter_map(|size| conflict(tables, config, size)).collect();
+    BlockSizeConflicts { first, count }
 }
 
 /// The conflict of one replica in a hash scheme.
@@ -137,13 +156,16 @@ pub(crate) fn conflict_of(
 }
 
 fn conflict(tables: &Tables, config: &RankConfig, size: &ReplicaBlockSize) -> Option<BlockSizeConflict> {
+    let expected = other_expected_size(tables, config, size)?;
+    let scheme = Arc::clone(&size.scope.scheme);
+    Some(BlockSizeConflict { id: size.replica.id(), scheme, block_tokens: size.block_tokens, expected })
+}
+
+/// The block size of a replica's scope, if it differs from the replica's.
+fn other_expected_size(tables: &Tables, config: &RankConfig, size: &ReplicaBlockSize) -> Option<BlockSize> {
     let domain = &size.replica.domain;
     let names = (&*domain.tenant.name, &*domain.model, &*size.scope.scheme);
     let expected = choose(tables, config, names, Some(&*size.scope));
     // The writer publishes the size of a new scope just after that of its first replica.
-    if expected.tokens == size.block_tokens || expected.source == BlockSizeSource::Default {
-        return None;
-    }
-    let scheme = Arc::clone(&size.scope.scheme);
-    Some(BlockSizeConflict { id: size.replica.id(), scheme, block_tokens: size.block_tokens, expected })
+    (expected.tokens != size.block_tokens && expected.source != BlockSizeSource::Default).then_some(expected)
 }

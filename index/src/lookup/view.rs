@@ -9,7 +9,7 @@ use crate::engine::{EngineState, RegisteredEngine, ReplicaId};
 use crate::limits::RESERVED_TENANT;
 use crate::lookup::aggregates;
 use crate::lookup::aggregates::{CacheState, IndexSummary, ReplicaStatus};
-use crate::lookup::block_size::{self, BlockSize, BlockSizeConflict};
+use crate::lookup::block_size::{self, BlockSize, BlockSizeConflict, BlockSizeConflicts};
 use crate::lookup::config::{LookupRules, RankConfig};
 use crate::lookup::explanation::{Explanation, ReplicaDepth};
 use crate::lookup::heartbeats;
@@ -128,9 +128,15 @@ impl View {
         block_size::of_names(&self.tables, config, tenant, model, scheme)
     }
 
-    /// Replicas whose entries have another block size than expected, sorted by name. Doesn't scan the entries.
-    pub fn block_size_conflicts(&self, config: &RankConfig) -> Vec<BlockSizeConflict> {
-        block_size::conflicts(&self.tables, config)
+    /// Number of replicas with entries or stats, without those of the reserved tenant.
+    pub fn replica_count(&self) -> u64 {
+        aggregates::replica_count(&self.tables)
+    }
+
+    /// Counts the replicas whose entries have another block size than expected, and names the first `limit`. Doesn't
+    /// scan the entries.
+    pub fn block_size_conflicts(&self, config: &RankConfig, limit: usize) -> BlockSizeConflicts {
+        block_size::conflicts(&self.tables, config, limit)
     }
 
     /// Same as [`View::block_size_conflicts`] for one replica and hash scheme.

@@ -54,7 +54,13 @@ fn matching(index: &Index, config: &RankConfig) -> Vec<String> {
 
 /// Replicas with another block size than their scope.
 fn conflicting(index: &Index, config: &RankConfig) -> Vec<String> {
-    index.view().block_size_conflicts(config).into_iter().map(|conflict| conflict.id.replica).collect()
+    index
+        .view()
+        .block_size_conflicts(config, usize::MAX)
+        .first
+        .into_iter()
+        .map(|conflict| conflict.id.replica)
+        .collect()
 }
 
 #[test]

@@ -135,9 +135,10 @@ impl Node {
             counts.how_to_connect = extension.how_to_connect_engines().to_owned();
             counts.policies = extension.pool_policies();
         }
-        for replica in self.view().replicas() {
-            counts.total += 1;
-            let Some(engine) = replica.engine else { continue };
+        let view = self.view();
+        counts.total = view.replica_count();
+        for engine in view.engines() {
+            counts.total += u64::from(!view.has_replica(&engine.engine.registration.id));
             match engine.state.status {
                 EngineStatus::Active => counts.conflicting += u64::from(engine.conflict.is_some()),
                 EngineStatus::Silent => counts.silent += 1,

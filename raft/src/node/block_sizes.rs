@@ -8,13 +8,14 @@ use prefixd_proto::finding::{Finding, Severity};
 
 /// Names the replicas that some lookups can't match because of their block size.
 pub(super) fn finding(context: &Context) -> Option<Finding> {
-    let conflicts = context.state.published.view.load().block_size_conflicts(&context.config.rank);
-    if conflicts.is_empty() {
+    let conflicts =
+        context.state.published.view.load().block_size_conflicts(&context.config.rank, producer_names::MAX_LISTED);
+    if conflicts.first.is_empty() {
         return None;
     }
-    let replicas = producer_names::list(&conflicts, describe);
+    let replicas = producer_names::list_first(&conflicts.first, conflicts.count, describe);
     let problem = format!("lookups with the expected block size can't match some replicas: {replicas}");
-    let fix = if conflicts.iter().any(|conflict| conflict.expected.source == BlockSizeSource::Setting) {
+    let fix = if conflicts.first.iter().any(|conflict| conflict.expected.source == BlockSizeSource::Setting) {
         "remove --engine-block-size from the nodes, or start the engines with that block size"
     } else {
         "start all engines of a model with the same block size, or report them under different hash schemes"

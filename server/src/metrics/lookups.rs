@@ -4,7 +4,7 @@
 use crate::advice::lookup::gate_label;
 use crate::metrics::sample::{Buckets, counters, histograms};
 use crate::metrics::traffic::{LATENCY_BOUNDS, TrafficTotals};
-use crate::metrics::{MAX_LABEL_VALUES, OTHER};
+use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES, OTHER};
 use prefixd_index::{Gate, Reason};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
@@ -82,7 +82,7 @@ impl LookupCounters {
         latency: Duration,
     ) {
         let models = self.models.pin();
-        let by_name = is_known && model != OTHER;
+        let by_name = is_known && model != OTHER && model.len() <= MAX_LABEL_BYTES;
         let counters = match models.get(model) {
             Some(counters) if by_name => counters,
             None if by_name && models.len() < MAX_LABEL_VALUES => models.get_or_insert_with(model.into(), Arc::default),

@@ -44,6 +44,8 @@ use traffic::TrafficHistory;
 
 /// Maximum values of a label that clients can influence.
 pub const MAX_LABEL_VALUES: usize = 1_000;
+/// Maximum length of such a value in bytes. A page repeats the name of a model in about 40 series.
+pub const MAX_LABEL_BYTES: usize = 256;
 /// Label value of everything above the limit or unknown to the index.
 pub const OTHER: &str = "other";
 

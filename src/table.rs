@@ -1,5 +1,7 @@
 //! Formats tables as text.
 
+pub use prefixd_net::escape::one_line as escape;
+
 /// Formats rows, of which the first is the header. The first column is aligned left, the others right.
 pub fn render<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
     let rows: Vec<[String; COLUMNS]> = rows.iter().map(|row| row.each_ref().map(|cell| escape(cell))).collect();
@@ -26,18 +28,6 @@ pub fn render<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> String {
 /// The text of a value, or a dash if it is unknown.
 pub fn known(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
-}
-
-/// Escapes all control characters, including newlines, which would break a line of the table.
-pub fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c.is_control() {
-            true => escaped.extend(c.escape_default()),
-            false => escaped.push(c),
-        }
-    }
-    escaped
 }
 
 #[cfg(test)]

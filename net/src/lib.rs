@@ -10,6 +10,7 @@ pub mod caller_usage;
 pub mod certificates;
 mod connection_limit;
 pub mod environment;
+pub mod escape;
 mod failure_log;
 mod flag_file;
 pub mod handshakes;

@@ -3,6 +3,7 @@
 
 use crate::advice::findings::{self, describe_quorum};
 use crate::finding_codes as codes;
+use prefixd_net::escape;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, PoolPolicy, StatusResponse};
 use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeSet;
@@ -20,7 +21,7 @@ impl fmt::Display for StatusSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let level = self.level().to_uppercase().replace('_', " ");
         match self.worst() {
-            Some(finding) => write!(f, "{level}: {finding}"),
+            Some(finding) => write!(f, "{level}: {}", escape::one_line(&finding.to_string())),
             None => write!(f, "{level}: {}", self.when_healthy),
         }
     }

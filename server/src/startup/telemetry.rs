@@ -5,13 +5,16 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
+use prefixd_net::escape;
 use prefixd_net::log_writer::STDERR;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
 use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{ParseError, Targets};
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
@@ -35,7 +38,7 @@ impl Telemetry {
         let logs = tracing_subscriber::fmt::layer().with_writer(|| &*STDERR);
         let logs = match format {
             "json" => logs.json().with_filter(filter).boxed(),
-            _ => logs.with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed(),
+            _ => logs.fmt_fields(EscapedFields).with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed(),
         };
         let traces = otlp_endpoint.map(|endpoint| trace_exporter(endpoint, node_name)).transpose()?;
         let spans = traces.as_ref().map(|provider| {
@@ -56,6 +59,17 @@ impl Telemetry {
         {
             tracing::warn!(%error, "could not send the remaining spans");
         }
+    }
+}
+
+/// Formats the message and the fields of an event as one line, whatever names they contain.
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape::one_line(&text))
     }
 }
 

@@ -16,7 +16,7 @@ use std::fmt::Write;
 pub(super) fn status(s: &StatusResponse, current: &[MemberStatus], findings: &[Finding]) -> String {
     let mut out = String::new();
     let mut line = |name: &str, text: String| {
-        let _ = writeln!(out, "{name:<10}{text}");
+        let _ = writeln!(out, "{name:<10}{}", escape(&text));
     };
     let starts = if s.incarnation == 1 { "started once".into() } else { format!("started {} times", s.incarnation) };
     line("node", format!("{} (id {}, {starts}, release {})", s.node_name, id(s.node_id), s.release));
@@ -36,7 +36,7 @@ pub(super) fn status(s: &StatusResponse, current: &[MemberStatus], findings: &[F
     line("clock", clock(s));
     for PoolPolicy { pool, policy, is_compared } in policies(s) {
         let occasion = if *is_compared { ", in the current period of a comparison" } else { "" };
-        line("routing", format!("{policy} in the pool {}{occasion}", escape(pool)));
+        line("routing", format!("{policy} in the pool {pool}{occasion}"));
     }
     for finding in findings {
         line("finding", format!("{} ({}): {finding}", finding.code.name, finding.severity.as_str()));

@@ -1,7 +1,7 @@
 //! `prefixd ctl replicas`: lists the engines by tenant and model.
 
 use crate::print::pretty_json;
-use crate::table::known;
+use crate::table::{escape, known};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{ListReplicasRequest, ListReplicasResponse, Replica, TenantModel};
 use prefixd_proto::inferencecache::RegisteredReplica;
@@ -89,7 +89,8 @@ fn table(list: &ListReplicasResponse) -> String {
         "kv capacity"
     );
     for (name, (registered, stats)) in &rows {
-        let engine = registered.map(|replica| format!("{} {}", replica.engine, replica.engine_version));
+        let name = escape(name);
+        let engine = registered.map(|replica| escape(&format!("{} {}", replica.engine, replica.engine_version)));
         let report =
             registered.map(|replica| format!("{}s", (list.time_us - replica.last_report_us).max(0) / 1_000_000));
         let _ = write!(
@@ -111,7 +112,7 @@ fn table(list: &ListReplicasResponse) -> String {
         let _ = write!(
             out,
             "\n{:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
-            replica.name,
+            escape(&replica.name),
             if matches!(&*replica.condition, "healthy" | "unknown") { "active" } else { "down" },
             "no events",
             "-",
@@ -128,7 +129,7 @@ fn table(list: &ListReplicasResponse) -> String {
         let _ = write!(out, "\nand {left} that left more than a minute ago");
     }
     for replica in list.registered.iter().filter(|replica| !replica.conflict.is_empty()) {
-        let _ = write!(out, "\nCONFLICT: {}: {}", replica.replica_id, replica.conflict);
+        let _ = write!(out, "\nCONFLICT: {}: {}", escape(&replica.replica_id), escape(&replica.conflict));
     }
     out
 }

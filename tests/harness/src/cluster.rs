@@ -420,8 +420,21 @@ impl Node {
 
     /// Resident memory of the process.
     pub fn resident_bytes(&self) -> u64 {
+        self.memory_bytes("VmRSS:")
+    }
+
+    /// Returns the most resident memory in bytes that the process adds during some work.
+    pub async fn peak_growth(&self, work: impl Future<Output = ()>) -> u64 {
+        // This value resets the peak; see proc_pid_clear_refs(5).
+        std::fs::write(format!("/proc/{}/clear_refs", self.process_id().unwrap()), "5").unwrap();
+        let before = self.resident_bytes();
+        work.await;
+        self.memory_bytes("VmHWM:").saturating_sub(before)
+    }
+
+    fn memory_bytes(&self, field: &str) -> u64 {
         let status = self.process_id().and_then(|id| std::fs::read_to_string(format!("/proc/{id}/status")).ok());
-        let line = status.as_deref().and_then(|text| text.lines().find_map(|line| line.strip_prefix("VmRSS:")));
+        let line = status.as_deref().and_then(|text| text.lines().find_map(|line| line.strip_prefix(field)));
         line.and_then(|line| line.trim().split(' ').next()?.parse::<u64>().ok()).unwrap_or(0) << 10
     }
 

@@ -7,6 +7,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says so by panicking")]
 
+mod resources;
+
 use futures::future::join_all;
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::durations::Durations;
@@ -319,7 +321,6 @@ async fn cost(cluster: &Cluster, calls: impl Fn(u64) -> Vec<Call>) -> (Duration,
 
 /// The CPU time is at most that of some small calls and some ordinary messages of the same size. docs/limits.md states
 /// the bound on the log.
-/// same size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_most_expensive_messages_cost_what_the_documentation_says() {
     let _alone = MACHINE.lock().await;

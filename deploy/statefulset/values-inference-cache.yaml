@@ -11,6 +11,8 @@ service:
 settings:
   # The subscribers report each block only once, so a system prompt expires although the engines keep it.
   PREFIXD_MATCH_RULE: deepest-block
+  # The subscribers report in every step of their engines. Queued reports share disk writes, but a crash can lose them.
+  PREFIXD_DEFAULT_ACK: queued
 
 policies:
   source: push

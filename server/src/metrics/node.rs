@@ -59,8 +59,8 @@ fn raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &Node
         status.process_stalls,
     )?;
     gauge(encoder, "prefixd_feature_level", "Feature level of the cluster", f64::from(status.feature_level))?;
-    counter(encoder, "prefixd_ingest_early_acks", "Removals acknowledged before their commit", figures.early_acks)?;
-    let help = "Blocks whose removal was acknowledged, but not committed in time";
+    counter(encoder, "prefixd_ingest_early_acks", "Writes acknowledged before their commit", figures.early_acks)?;
+    let help = "Blocks whose removal or queued report was acknowledged, but not committed in time";
     counter(encoder, "prefixd_ingest_lost_removals", help, figures.lost_blocks)?;
     let proposal = [([], buckets(&figures.proposal))];
     let help = "Time from proposing a log entry until it is applied";
@@ -142,7 +142,7 @@ fn index(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, published: &I
     let per_entry = if totals.entries == 0 { 0.0 } else { published.bytes as f64 / totals.entries as f64 };
     gauge(encoder, "prefixd_index_entries", "Entries in the index", totals.entries as f64)?;
     gauge(encoder, "prefixd_index_prefixes", "Distinct prefixes in the index", totals.prefixes as f64)?;
-    gauge(encoder, "prefixd_index_bytes", "Memory of the entries", published.bytes as f64)?;
+    gauge(encoder, "prefixd_index_bytes", "Memory of the index", published.bytes as f64)?;
     gauge(encoder, "prefixd_index_max_entries", "Cap on the entries; 0 for no limit", status.max_entries as f64)?;
     gauge(encoder, "prefixd_index_bytes_per_entry", "Memory of an entry", per_entry)?;
     let dead = totals.dead_entries as f64;

@@ -21,6 +21,8 @@ class Process:
 
     def __init__(self, process):
         self.process = process
+        self.written = [0, 0]
+        self.disk = 0
 
     async def settle(self):
         """Waits for work that goes on after the answers, such as a snapshot."""
@@ -42,7 +44,11 @@ class Process:
 
     def counters(self):
         """CPU seconds of the process and of its apply thread, bytes written to the disk, and the time."""
-        counters = collections.Counter(cpu=self.cpu(), disk=self.proc("io", "write_bytes"), time=time.monotonic())
+        # Both figures are upper bounds: write_bytes counts whole folios of the page cache, and wchar includes sockets.
+        written = [self.proc("io", name) for name in ("write_bytes", "wchar")]
+        self.disk += min(now - before for now, before in zip(written, self.written))
+        self.written = written
+        counters = collections.Counter(cpu=self.cpu(), disk=self.disk, time=time.monotonic())
         for task in glob.glob(f"/proc/{self.process.pid}/task/*"):
             try:
                 if open(f"{task}/comm").read().strip() == "prefixd-index":
@@ -64,6 +70,7 @@ class Node(Process):
     def start(self):
         if os.path.exists(self.addresses):
             os.remove(self.addresses)
+        self.written = [0, 0]
         # As in the container image.
         environment = {"MIMALLOC_PURGE_DELAY": "10", **os.environ}
         self.process = subprocess.Popen(self.command, stdout=open(self.log, "ab"), stderr=subprocess.STDOUT, env=environment)

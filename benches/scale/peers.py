@@ -18,8 +18,10 @@ import subprocess
 import tempfile
 import time
 
+import numpy as np
+
 from elections import failover, free_ports, start_process
-from engines import BLOCK, MODEL, TENANT, Engine, chain, each, paced, random_hashes, tagged
+from engines import BLOCK, MODEL, TENANT, Engine, chain, each, later_blocks, paced, random_hashes, tagged
 from nodes import Cluster, Process
 from wire import field
 
@@ -33,6 +35,10 @@ LOOKUP_BLOCKS = (16, 256, 4096)
 # Seconds between two changes of an engine's cache, and the number of changes after which a prompt is evicted.
 CHANGE_INTERVAL = 0.1
 PROMPT_LIFETIME = 10
+# A decoding engine adds one token to each of its answers in each step.
+DECODED_ANSWERS = 64
+ANSWER_BLOCKS = 64
+STEP_SECONDS = 0.025
 VALKEY_TIMEOUT = 30
 VALKEY_LOG_FLAGS = ("--appendonly", "yes", "--appendfsync", "everysec", "--auto-aof-rewrite-percentage", "0")
 
@@ -40,6 +46,7 @@ CPU = "CPU time, µs"
 DISK = "disk writes, bytes"
 DELAY = "median time for a change, ms"
 FOOTPRINT = "one server"
+DECODING = "one of three nodes"
 
 
 @dataclasses.dataclass
@@ -70,20 +77,27 @@ class PrefixdClient:
         self.workload = workload
 
     async def change(self, stored, evicted=None):
+        await self.report(chain(stored), evicted)
+
+    async def report(self, entries, evicted):
         if self.workload.is_batched:
-            await self.engine.report(chain(stored), evicted)
+            await self.engine.report(entries, evicted)
             return
         if evicted is not None:
             event = field(1, PREFIX_EVICTED) + field(2, self.engine.name) + field(3, MODEL) + field(4, TENANT)
             for block in tagged(b"\x2a\x08", evicted):
                 await self.write(b"PublishEvent", event + block.tobytes())
-        await self.write(b"ReportCacheState", self.engine.names + chain(stored))
+        await self.write(b"ReportCacheState", self.engine.names + entries)
 
     async def write(self, method, message):
         headers = [(b"x-prefixd-ack", b"commit")] if self.workload.waits_for_commit else []
         ack = await self.engine.connection.call(CONTRACT + method, message, headers=headers)
         if ack != field(1, 1):
             raise SystemExit(f"prefixd answered {method.decode()} with {ack}")
+
+    async def ping(self):
+        if await self.engine.connection.call(b"/grpc.health.v1.Health/Check", b"") != field(1, 1):
+            raise SystemExit("prefixd failed a health check")
 
     async def holds(self, hashes):
         request = field(1, MODEL) + field(2, TENANT) + field(5, "vllm")
@@ -133,6 +147,10 @@ class ValkeyClient:
             await self.write(removal.tobytes(), 1)
         await self.write(request, len(stored))
 
+    async def ping(self):
+        self.writer.write(b"PING\r\n")
+        await asyncio.wait_for(self.reader.readuntil(b"+PONG\r\n"), VALKEY_TIMEOUT)
+
     async def holds(self, hashes):
         # The replies have no fixed length, so a PING marks their end.
         self.writer.write(self.commands(b"HKEYS", hashes).tobytes() + b"PING\r\n")
@@ -142,11 +160,11 @@ class ValkeyClient:
 
 @contextlib.asynccontextmanager
 async def start_prefixd(binary, size):
-    """Yields the nodes, and a function that connects a new engine. The engines are spread over the nodes."""
+    """Yields the nodes, and a function that connects a new engine to the leader."""
     async with Cluster(binary, size, router=False) as cluster:
         async def connect(workload):
             number = len(cluster.connections)
-            engine = Engine(await cluster.connect(number), number)
+            engine = Engine(await cluster.connect(0), number)
             if workload.is_batched:
                 await engine.register()
             return PrefixdClient(engine, workload)
@@ -269,11 +287,66 @@ async def measure(start, seconds):
     figures = {}
     async with start() as (servers, connect):
         prompts = await fill(servers, connect, figures)
+        cpu, _ = await cost_of_call(servers, list(prompts), 0, seconds / 2, lambda client: client.ping())
+        figures[CPU, "empty call"] = cpu * 1e6
         for blocks in LOOKUP_BLOCKS:
             await measure_lookups(servers, prompts, blocks, seconds / 2, figures)
         for workload in WORKLOADS:
             await measure_changes(servers, connect, workload, seconds, figures)
     return figures
+
+
+class DecodingEngine:
+    """An engine that decodes many answers at once. Once it is full, it evicts a block for each block that it stores."""
+
+    def __init__(self, client):
+        self.client = client
+        self.positions = collections.deque(random.sample(range(64, 2000), DECODED_ANSWERS))
+        self.cached = collections.deque()
+        self.is_full = False
+
+    async def decode(self, steps):
+        stored = random_hashes(steps * DECODED_ANSWERS // BLOCK)
+        positions = []
+        for _ in stored:
+            positions.append(self.positions.popleft())
+            self.positions.append(positions[-1] + 1)
+        self.cached.append(stored)
+        evicted = self.cached.popleft() if self.is_full else None
+        await self.client.report(later_blocks(stored, np.array(positions)), evicted)
+
+
+async def measure_decoding(binary, seconds, is_registered, *flags):
+    """Returns what ten decoding engines cost one of three nodes."""
+    # A sidecar reports every 100 ms, and the contract's subscriber in every step.
+    steps = round(CHANGE_INTERVAL / STEP_SECONDS) if is_registered else 1
+    workload = Workload("decoding", ENGINES, 0, is_batched=is_registered)
+    async with Cluster(binary, 3, *flags, router=False) as cluster:
+        engines = []
+        for number in range(ENGINES):
+            engine = Engine(await cluster.connect(number), number)
+            if is_registered:
+                await engine.register()
+            engines.append(DecodingEngine(PrefixdClient(engine, workload)))
+
+        async def fill_cache(engine):
+            for _ in range(ANSWER_BLOCKS * BLOCK // steps):
+                await engine.decode(steps)
+            engine.is_full = True
+
+        await each(engines, fill_cache)
+        node = cluster.nodes[1]
+        filled = await node.metrics()
+        before = node.counters()
+        await paced(engines, steps * STEP_SECONDS, seconds, lambda engine: engine.decode(steps))
+        used = node.counters() - before
+        commits = (await node.metrics())["prefixd_raft_applied_index"] - filled["prefixd_raft_applied_index"]
+    return {
+        (DECODING, "index, bytes per block"): filled["prefixd_index_bytes_per_entry"],
+        (DECODING, "commits per second"): commits / used["time"],
+        (DECODING, "disk writes per commit, kB"): used["disk"] / commits / 1e3,
+        (DECODING, "disk writes per day, GB"): used["disk"] / used["time"] * 86_400 / 1e9,
+    }
 
 
 def print_table(title, columns):
@@ -312,6 +385,12 @@ async def compare(options):
         columns[name] = await measure(start, options.seconds)
     for title in (CPU, DISK, DELAY, FOOTPRINT):
         print_table(title, columns)
+    decoding = functools.partial(measure_decoding, options.prefixd, 2 * options.seconds)
+    print_table(DECODING, {
+        "sidecars": await decoding(True),
+        "subscribers": await decoding(False),
+        "subscribers, queued": await decoding(False, "--default-ack=queued"),
+    })
     await failover(options)
 
 

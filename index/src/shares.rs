@@ -2,7 +2,7 @@
 //!
 //! The memory of a tenant depends on the layout of its entries, which differs between nodes. So the leader measures it
 //! ([`TenantMemory`]), and writes the result to the log ([`EntryWeights`]). A full index evicts from the tenant whose
-//! entries weigh most.
+//! entries weigh most, if that is more than an equal share.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -18,6 +18,7 @@ impl Index {
         let replica = &mut self.replicas[number];
         replica.touch();
         replica.entries = replica.entries + added - removed;
+        replica.open_chains.limit_to(replica.entries);
         let shared = Arc::clone(&replica.shared);
         shared.entries.set(replica.entries);
         if replica.clear_number.is_some() {

@@ -30,6 +30,15 @@ impl OpenChains {
         self.tokens.push_back(tail.tokens);
     }
 
+    /// Forgets the oldest ends if there are more than the replica has entries, so that they don't outlive their chains.
+    pub(super) fn limit_to(&mut self, entries: u64) {
+        let excess = self.ends.len().saturating_sub(usize::try_from(entries).unwrap_or(usize::MAX));
+        if excess > 0 {
+            self.ends = self.ends.split_off(excess);
+            self.tokens = self.tokens.split_off(excess);
+        }
+    }
+
     /// Removes and returns the end that a block with this token count probably follows, if the block size is unknown.
     /// That is the nearest end, unless its distance exceeds the size of its own last block.
     pub(super) fn take_nearest(&mut self, partition_number: u32, tokens: i32) -> Option<ChainTail> {

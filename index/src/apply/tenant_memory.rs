@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// The names of a tenant may take one in so many bytes of the index. Its registrations may take half as much.
 const NAME_BYTES_DIVISOR: u64 = 8;
 /// Bytes that the names of a tenant may take in the smallest index.
-const MIN_NAME_BYTES: u64 = 4 << 20;
+const MIN_NAME_BYTES: u64 = 512 << 10;
 /// Memory of a replica for each scope in which it has entries.
 pub(super) const REPLICA_IN_SCOPE_BYTES: u64 = 256;
 

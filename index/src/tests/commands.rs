@@ -280,7 +280,7 @@ impl CommandGenerator {
             feature_level: 1,
             default_ttl_us: *rng.choose(&[100, 100, 200, 1_000, 0]),
             max_entries: *rng.choose(&[0, 5, 12, 30, 60]),
-            max_bytes: 0,
+            max_bytes: *rng.choose(&[0, 200, 2_000, 20_000]),
             slice_entries: *rng.choose(&[0, 1, 2, 5, 9]),
             session_ttl_us: *rng.choose(&[10, 100, 1_000_000]),
             tenant_limits: TenantLimits {

@@ -481,8 +481,11 @@ impl Model {
         let mut removed = 0;
         while removed < budget && self.is_over_cap() {
             let sizes = self.sizes();
-            let largest =
-                sizes.iter().max_by_key(|(tenant, size)| (**size * self.weights.of(tenant), Reverse(*tenant)));
+            let share = self.meta.max_bytes * 1_024 / sizes.len() as u64;
+            let largest = sizes.iter().max_by_key(|(tenant, size)| {
+                let excess = (**size * self.weights.of(tenant)).saturating_sub(share);
+                (excess, if excess == 0 { **size } else { 0 }, Reverse(*tenant))
+            });
             let largest = largest.map(|(tenant, _)| tenant.as_str());
             if !self.evict_first(largest, out) {
                 break;

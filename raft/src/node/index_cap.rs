@@ -33,6 +33,8 @@ pub(super) async fn update(context: &Context, write: &WritePath, summary: &State
     let mut fitting = fitting_entries(max_bytes, current.max_entries, &status, &[]);
     if current.feature_level >= shares::FEATURE_LEVEL && (is_half_full(&status, max_bytes) || summary.has_weights) {
         let Ok(mut measured) = context.state.measure().await else { return };
+        // The cap can't take anything from a tenant that has only stats or registrations.
+        measured.tenants.retain(|tenant| tenant.entries > 0);
         measured.tenants.sort_unstable_by_key(|tenant| Reverse(tenant.bytes));
         if let Some(weights) = new_weights(max_bytes, &measured) {
             write.propose_in_background(Command::SetEntryWeights(weights)).await;
@@ -94,7 +96,7 @@ fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
     }
     let equal_share = max_bytes / measured.tenants.len().min(MAX_WEIGHTS) as u64;
     let mut is_outdated = false;
-    for memory in measured.tenants.iter().filter(|memory| memory.entries > 0).take(MAX_WEIGHTS) {
+    for memory in measured.tenants.iter().take(MAX_WEIGHTS) {
         let mut weight = memory.bytes * WEIGHT_PER_BYTE / memory.entries;
         if memory.bytes < equal_share / 2 {
             // The names of a small tenant would make its next entries seem expensive.

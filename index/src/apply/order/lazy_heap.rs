@@ -92,6 +92,8 @@ impl Eq for ExactKey {}
 
 /// Below this number of items the heap is never compacted.
 const FEW: usize = 64;
+/// Items for which an empty heap may keep memory.
+const SPARE_ITEMS: usize = 4;
 
 /// Slabs by their first entry. Most have only a lower bound. A slab gets an exact key when it reaches the top, and a
 /// bound again if its first entry was refreshed since.
@@ -243,7 +245,7 @@ impl LazyHeap {
 
     /// Releases unused memory after the number of slabs has fallen.
     fn shrink(&mut self) {
-        let is_roomy = |len: usize, room: usize| room > FEW + len * 2;
+        let is_roomy = |len: usize, room: usize| room > SPARE_ITEMS + len * 2;
         if is_roomy(self.bounds.len(), self.bounds.capacity()) {
             self.bounds.shrink_to(self.bounds.len() * 5 / 4);
         }

@@ -27,6 +27,8 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// One in so many connections may be unauthorized before idle ones are spared. New clients need time for their first request.
 const NEWCOMER_SHARE: usize = 8;
+/// Refused requests in one second at which a connection without credentials is closed.
+const MAX_REFUSALS_PER_SECOND: usize = 256;
 
 /// Memory charged per client connection, including an upstream connection, buffers and headers.
 pub const CONNECTION_BYTES: usize = 128 << 10;
@@ -83,6 +85,8 @@ struct State {
     remote_addr: SocketAddr,
     /// End of the last request.
     used_at: Mutex<Instant>,
+    /// The start of a second, and the requests that were refused in it.
+    refusals: Mutex<(Instant, usize)>,
 }
 
 impl State {
@@ -191,6 +195,7 @@ impl ConnectionLimiter {
             caller: OnceLock::new(),
             remote_addr,
             used_at: Mutex::new(Instant::now()),
+            refusals: Mutex::new((Instant::now(), 0)),
         });
         connections.unauthorized.insert(state.number, Arc::clone(&state));
         let slot = ConnectionSlot { state, limit: self.limit, connections: Arc::clone(&self.connections) };
@@ -264,6 +269,23 @@ impl ConnectionSlot {
     pub fn begin_request(&self) -> RequestGuard {
         self.state.requests.fetch_add(1, Ordering::Relaxed);
         RequestGuard(Arc::clone(&self.state))
+    }
+
+    /// Counts a refused request, and evicts a connection without a caller after a burst of them. An HTTP/2 connection
+    /// keeps the memory of its largest burst.
+    pub fn count_refusal(&self) {
+        if self.state.caller.get().is_some() {
+            return;
+        }
+        let (since, count) = &mut *self.state.refusals.lock();
+        if since.elapsed() > Duration::from_secs(1) {
+            *since = Instant::now();
+            *count = 0;
+        }
+        *count += 1;
+        if *count >= MAX_REFUSALS_PER_SECOND {
+            self.state.eviction.cancel();
+        }
     }
 
     /// Records that the connection has had an authorized request.
@@ -420,6 +442,19 @@ mod tests {
             drop(victim);
             victim = stranger.await.expect("the connection is rejected");
         }
+    }
+
+    #[tokio::test]
+    async fn a_burst_of_refusals_evicts_only_a_stranger() {
+        let limiter = ConnectionLimiter::new(2);
+        let stranger = admitted(&limiter).await;
+        let tenant = admitted(&limiter).await;
+        tenant.slot().charge_to(1);
+        for _ in 0..2 * MAX_REFUSALS_PER_SECOND {
+            stranger.slot().count_refusal();
+            tenant.slot().count_refusal();
+        }
+        assert_eq!([&stranger, &tenant].map(is_evicted), [true, false]);
     }
 
     #[tokio::test]

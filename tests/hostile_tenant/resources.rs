@@ -86,7 +86,7 @@ async fn nobody_takes_the_calls_or_the_connections_of_the_others() {
     let symbol = b"inferencecache.v1alpha1.InferenceCache";
     let question = [&[0, 0, 0, 0, 40, 0x22, 38][..], symbol].concat();
     let memory_before = node.resident_bytes();
-    let mut held = open_calls(node, REFLECTION, "", &question.repeat(16), 500).await;
+    let mut held = open_calls(node, REFLECTION, "", &question.repeat(16), 250).await;
     for _ in 0..10 {
         held.extend(open_calls(node, HEALTH_WATCH, "", EMPTY_MESSAGE, 200).await);
     }

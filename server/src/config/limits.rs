@@ -52,9 +52,10 @@ pub struct FixedLimits {
 
 impl Default for FixedLimits {
     fn default() -> Self {
+        let max_concurrent_calls = (saturate(node_bytes()) / 8 / CALL_BYTES).min(16_384);
         Self {
-            max_concurrent_calls: (saturate(node_bytes()) / 8 / CALL_BYTES).min(16_384),
-            max_concurrent_streams: 1_024,
+            max_concurrent_calls,
+            max_concurrent_streams: (max_concurrent_calls / 8).clamp(128, 1_024) as u32,
             call_timeout: CALL_TIMEOUT,
             max_unacked_bytes: 8 * MIB,
             ingest_idle_timeout: Duration::from_secs(60),

@@ -11,10 +11,12 @@ const UNATTRIBUTED_DIVISOR: usize = 8;
 const RESPONSE_STREAM_SLOTS: usize = 4;
 /// Health calls that each connection may have, whatever other connections do: one check and one watch.
 const GUARANTEED_HEALTH_CALLS: usize = 2;
+/// Calls that each caller may have when the others hold all slots: one stream of reports and one other call.
+const GUARANTEED_CALLS: usize = 2;
 /// Slots for all further calls that need no token.
 const ANONYMOUS_SLOTS: usize = 512;
-/// Slots of a reflection stream, whose unread requests can fill its flow-control window.
-const REFLECTION_SLOTS: usize = 32;
+/// Slots of a reflection stream, which has queues of requests and of large responses.
+const REFLECTION_SLOTS: usize = 16;
 /// Unsent TIMEOUT responses to lookups that got no slot.
 const MAX_REFUSALS: usize = 4_096;
 
@@ -24,6 +26,7 @@ pub(super) struct CallSlots {
     unattributed: Arc<()>,
     max_unattributed: usize,
     attributed: Budget<Caller>,
+    guaranteed: Budget<Caller>,
     health: Budget<Caller>,
     anonymous: Budget<Caller>,
     refusals: Budget<Caller>,
@@ -43,6 +46,7 @@ impl CallSlots {
             unattributed: Arc::default(),
             max_unattributed,
             attributed: Budget::shared(limit - max_unattributed),
+            guaranteed: Budget::per_caller(GUARANTEED_CALLS),
             health: Budget::per_caller(GUARANTEED_HEALTH_CALLS),
             anonymous: Budget::shared(ANONYMOUS_SLOTS),
             refusals: Budget::shared(MAX_REFUSALS),
@@ -59,7 +63,7 @@ impl CallSlots {
             Method::LookupRoute if Arc::strong_count(&self.unattributed) <= self.max_unattributed => {
                 return Some(Slot::Unattributed { _count: Arc::clone(&self.unattributed) });
             }
-            _ => self.attributed.charge(caller, 1),
+            _ => self.guaranteed.charge(caller, 1).or_else(|| self.attributed.charge(caller, 1)),
         };
         Some(Slot::Attributed { _charge: charge? })
     }
@@ -67,5 +71,20 @@ impl CallSlots {
     /// Takes a slot for the response to a refused lookup. Returns `None` if the caller doesn't read such responses.
     pub(super) fn take_for_refusal(&self, caller: Caller) -> Option<Slot> {
         Some(Slot::Attributed { _charge: self.refusals.charge(caller, 1)? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tonic::Extensions;
+
+    #[test]
+    fn a_caller_reports_and_looks_up_although_no_shared_slot_is_free() {
+        let slots = CallSlots::new(0);
+        let caller = Caller::of(&Extensions::new());
+        let methods = [Method::ReportCacheState, Method::LookupRoute, Method::LookupRoute];
+        let taken = methods.map(|method| slots.take(method, caller));
+        assert_eq!(taken.map(|slot| slot.is_some()), [true, true, false]);
     }
 }

@@ -10,7 +10,7 @@ use crate::grpc::call_bytes::{Caller, RequestBytes};
 use crate::grpc::call_slots::Slot;
 use crate::grpc::ingest_streams::OpenStream;
 use crate::grpc::method::Method;
-use crate::grpc::request_body::CountedBody;
+use crate::grpc::request_body::{CountedBody, read_ahead};
 use crate::grpc::response_body::ChargedBody;
 use crate::metrics::connections::CallKind;
 use prefixd_net::tls::ConnectionSlot;
@@ -66,13 +66,18 @@ where
             if method == Method::GetCacheState {
                 context.add_discovery_headers(status.metadata_mut());
             }
+            count_refusal(&request);
             return Box::pin(async move { Ok(status.into_http()) });
         }
         let caller = Caller::of(request.extensions());
         let kind = method.kind();
         let Some((slot, open)) = context.admit(method, caller) else {
+            count_refusal(&request);
             return Box::pin(async move { Ok(context.rejected(kind, caller)) });
         };
+        if method == Method::Reflection {
+            request = request.map(read_ahead);
+        }
         let held = RequestBytes::new(context.call_bytes.clone(), caller);
         let stream = open.as_ref().map(|open| open.stream.clone());
         context.metrics.connections.begin_call(kind);
@@ -91,6 +96,12 @@ where
             };
             Ok(response.map(|body| ChargedBody::wrap(body, slot)))
         })
+    }
+}
+
+fn count_refusal(request: &Request<Body>) {
+    if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
+        connection.count_refusal();
     }
 }
 

@@ -3,15 +3,44 @@
 
 use crate::grpc::call_bytes::RequestBytes;
 use crate::grpc::ingest_streams::IngestStream;
+use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Body as HttpBody, Bytes, Frame, SizeHint};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
 
 /// Bytes before each gRPC message: a flag and the length of the message.
 const PREFIX_BYTES: usize = 5;
+/// Most bytes of a body that is [read ahead](read_ahead).
+const MAX_READ_AHEAD_BYTES: usize = 64 << 10;
+/// Most frames of such a body that wait for the service.
+const MAX_READ_AHEAD_FRAMES: usize = 256;
+
+/// Returns a short body as copies that are made when its frames arrive, for a service that doesn't read while its
+/// responses wait. An unread frame would keep a whole read buffer of the connection. The body ends at either limit.
+pub(super) fn read_ahead(body: Body) -> Body {
+    let (copies, receiver) = mpsc::channel::<Result<Frame<Bytes>, Status>>(MAX_READ_AHEAD_FRAMES);
+    tokio::spawn(async move {
+        let mut body = Limited::new(body, MAX_READ_AHEAD_BYTES);
+        let copy_frames = async {
+            while let Some(Ok(frame)) = body.frame().await {
+                let copy = frame.map_data(|data| Bytes::copy_from_slice(&data));
+                if copies.try_send(Ok(copy)).is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = copy_frames => {}
+            () = copies.closed() => {}
+        }
+    });
+    Body::new(StreamBody::new(ReceiverStream::new(receiver)))
+}
 
 /// The body.
 pub(super) struct CountedBody {
@@ -106,6 +135,15 @@ impl MessageSizes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn an_unread_body_releases_the_buffers_of_its_connection() {
+        let (buffer, released) = tokio::sync::oneshot::channel::<()>();
+        let data = prefixd_net::caller_usage::hold_until_sent("question".into(), buffer);
+        let body = read_ahead(Body::new(http_body_util::Full::new(data)));
+        assert!(released.await.is_err());
+        assert_eq!(body.collect().await.unwrap().to_bytes(), "question");
+    }
 
     #[test]
     fn finds_messages_however_the_bytes_are_cut() {

@@ -19,15 +19,13 @@ async fn running_calls(server: &Server, kind: &str) -> Option<f64> {
 
 #[tokio::test]
 async fn rejects_calls_above_the_limit_and_returns_timeout_for_lookups() {
-    let limits = FixedLimits { max_concurrent_calls: 2, ..FixedLimits::default() };
+    let limits = FixedLimits { max_concurrent_calls: 0, ..FixedLimits::default() };
     let server = Server::start_with_limits(&[], limits).await;
-    assert_serving(&server).await;
-    let held = [begin_call(&server, "LookupRoute").await, begin_call(&server, "PublishEvent").await];
-    wait_until("both calls are running", async || {
-        (running_calls(&server, "lookup").await, running_calls(&server, "other").await) == (Some(1.0), Some(1.0))
-    })
-    .await;
     let mut client = server.client().await;
+    let held = [client.clone(), client.clone()]
+        .map(|mut client| tokio::spawn(async move { client.report_cache_state(tokio_stream::pending()).await }));
+    wait_until("both calls are running", async || running_calls(&server, "stream").await == Some(2.0)).await;
+    assert_serving(&server).await;
     let response = client.lookup_route(lookup("alive")).await.unwrap();
     assert!(response.metadata().contains_key("x-prefixd-applied-index"));
     let response = response.into_inner();
@@ -45,7 +43,9 @@ async fn rejects_calls_above_the_limit_and_returns_timeout_for_lookups() {
     let counted =
         "inferencecache_lookup_route_calls_total{model=\"other\",reason_code=\"TIMEOUT\",hint_used=\"false\"}";
     assert_eq!(server.metric(counted).await, Some(1.0), "a rejected lookup is counted as a lookup");
-    drop(held);
+    for call in held {
+        call.abort();
+    }
     wait_until("no call is running", async || {
         let mut open = 0.0;
         for kind in ["lookup", "other", "stream"] {

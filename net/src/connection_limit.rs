@@ -83,6 +83,7 @@ struct State {
     /// The caller of the first authorized request.
     caller: OnceLock<u64>,
     remote_addr: SocketAddr,
+    certificate_name: OnceLock<String>,
     /// End of the last request.
     used_at: Mutex<Instant>,
     /// The start of a second, and the requests that were refused in it.
@@ -194,6 +195,7 @@ impl ConnectionLimiter {
             streams: AtomicUsize::new(0),
             caller: OnceLock::new(),
             remote_addr,
+            certificate_name: OnceLock::new(),
             used_at: Mutex::new(Instant::now()),
             refusals: Mutex::new((Instant::now(), 0)),
         });
@@ -228,6 +230,15 @@ impl ConnectionSlot {
     /// Address of the client.
     pub fn remote_addr(&self) -> SocketAddr {
         self.state.remote_addr
+    }
+
+    /// Name in the certificate of the client, if the port has asked for one.
+    pub fn certificate_name(&self) -> Option<&str> {
+        self.state.certificate_name.get().map(String::as_str)
+    }
+
+    pub(crate) fn set_certificate_name(&self, name: String) {
+        _ = self.state.certificate_name.set(name);
     }
 
     /// Resolves when the connection must be closed for a new one.

@@ -4,6 +4,7 @@
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
+pub mod audit;
 pub mod authority;
 pub mod bounded_json;
 pub mod caller_usage;

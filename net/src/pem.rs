@@ -100,6 +100,17 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
+/// The subject of a certificate, or its first alternative name if the subject is empty.
+pub(crate) fn holder_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let subject = parsed.subject().to_string();
+    if !subject.is_empty() {
+        return Some(subject);
+    }
+    let alternatives = parsed.subject_alternative_name().ok()??;
+    alternatives.value.general_names.first().map(ToString::to_string)
+}
+
 /// The period in which a certificate is valid, in seconds since the Unix epoch.
 fn validity(certificate: &CertificateDer<'_>) -> Result<Range<i64>, String> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| "invalid certificate".to_owned())?;

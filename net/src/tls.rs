@@ -9,6 +9,7 @@ pub use crate::connection_limit::{
 use crate::failure_log::FailureLog;
 use crate::handshakes::Handshakes;
 use crate::listener::{AcceptPeriod, Listener};
+use crate::pem::holder_name;
 use crate::preface::PendingPreface;
 pub use crate::tls_any_name::AnyNameConfig;
 use futures::future::{Fuse, FusedFuture, FutureExt, select_all};
@@ -258,7 +259,7 @@ async fn accept(
         let handed_over = period.handed_over.clone();
         runtime.handle.spawn(async move {
             let socket = tokio::select! {
-                socket = open_socket(tcp, tls.as_ref()) => socket,
+                socket = open_socket(tcp, tls.as_ref(), guard.permit.slot()) => socket,
                 () = guard.permit.slot().evicted() => return,
             };
             match socket {
@@ -280,6 +281,7 @@ async fn accept(
 async fn open_socket(
     tcp: std::net::TcpStream,
     tls: Option<&PortTls>,
+    slot: &ConnectionSlot,
 ) -> Result<Box<dyn Socket>, (&'static str, String)> {
     let tcp = TcpStream::from_std(tcp).map_err(|error| ("could not register a connection", error.to_string()))?;
     // Small messages would wait for acknowledgements otherwise. A failure does no harm.
@@ -290,16 +292,23 @@ async fn open_socket(
             Err(_) => Err(("closed a connection", format!("the client sent nothing within {HANDSHAKE_TIMEOUT:?}"))),
         };
     };
-    tls_handshake(tcp, tls).await.map_err(|why| ("TLS handshake failed", why))
+    tls_handshake(tcp, tls, slot).await.map_err(|why| ("TLS handshake failed", why))
 }
 
-async fn tls_handshake(tcp: TcpStream, tls: &PortTls) -> Result<Box<dyn Socket>, String> {
-    let peer = tcp.peer_addr().map_or_else(|_| "unknown address".to_owned(), |addr| addr.to_string());
+async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> Result<Box<dyn Socket>, String> {
+    let peer = slot.remote_addr();
     let mut first_byte = [0];
     let handshake = async {
         tcp.peek(&mut first_byte).await?;
         let socket: Box<dyn Socket> = match (tls.server)() {
-            AcceptConfig::Standard(config) => Box::new(TlsAcceptor::from(config).accept(tcp).await?),
+            AcceptConfig::Standard(config) => {
+                let stream = TlsAcceptor::from(config).accept(tcp).await?;
+                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                if let Some(name) = certificate.and_then(holder_name) {
+                    slot.set_certificate_name(name);
+                }
+                Box::new(stream)
+            }
             AcceptConfig::AnyName(config) => Box::new(config.accept(tcp).await?),
         };
         io::Result::Ok(socket)

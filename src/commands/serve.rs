@@ -74,6 +74,7 @@ pub(super) async fn run(Args(args): Args) -> Result<ExitCode> {
     if let Some(finding) = router.missing_frontend() {
         tracing::warn!("{finding}");
     }
+    router.log_open_ports(settings);
     let start_router = config.extension.is_some().then_some(prefixd_routing_service::start as StartExtension);
     let mut rejoins = false;
     let code = match serve(&config, credentials, start_router, print_addresses).await {

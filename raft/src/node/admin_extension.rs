@@ -18,6 +18,9 @@ pub trait AdminExtension: Send + Sync + 'static {
     /// Answers ReadJournal with a JSON document; `None` if the request isn't known. Blocking.
     fn read_journal(&self, request_id: Option<&str>) -> Option<String>;
 
+    /// Describes a ManageEngines call for the audit log; `None` if it only reads the state of the engines.
+    fn describe_change(&self, request: &ManageEnginesRequest) -> Option<String>;
+
     /// Answers ManageEngines with a JSON document.
     ///
     /// # Errors

@@ -5,21 +5,22 @@ use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::other_cluster::split_finding;
 use crate::node::admin_extension::AdminExtension;
-use crate::node::listing::EntryStream;
 use crate::node::{Inner, Node, block_sizes, index_cap};
-use crate::recovery::backup;
 use crate::transport::resolver;
 use crate::write::error::{CommittedCommand, SubmitError};
+use futures::stream::BoxStream;
 use prefixd_index::EntryFilter;
 use prefixd_index::command::Command;
 use prefixd_index::engine::EngineStatus;
 use prefixd_index::limits::MAX_TEMPLATES;
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
+use prefixd_net::audit::AuditLine;
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_server::{Admin, AdminServer};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::{engines, grpc_timeout, policy};
 use std::collections::BTreeSet;
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -53,8 +54,60 @@ impl AdminService {
         })
     }
 
-    async fn change(&self, request: ChangeRequest, forwarded: bool, timeout: Option<Duration>) -> Changed {
-        self.0.inner.membership.change_membership(request, forwarded, timeout).await.map(Response::new)
+    async fn change(
+        &self,
+        line: AuditLine,
+        change: ChangeRequest,
+        forwarded: bool,
+        timeout: Option<Duration>,
+    ) -> Changed {
+        let changed = self.0.inner.membership.change_membership(change, forwarded, timeout).await;
+        line.finish_call(changed).map(Response::new)
+    }
+
+    async fn sweep_all(&self, deadline: Option<Instant>) -> Result<wire::SweepResponse, Status> {
+        let mut response = wire::SweepResponse::default();
+        while response.sweeps < MAX_SWEEPS {
+            let done = self.propose(Command::Sweep, deadline).await?;
+            response.sweeps += 1;
+            response.entries_removed += done.reply.removed;
+            if !done.reply.wants_sweep {
+                break;
+            }
+        }
+        Ok(response)
+    }
+
+    async fn replace_policies(
+        &self,
+        document: &str,
+        deadline: Option<Instant>,
+    ) -> Result<wire::SetPolicyResponse, Status> {
+        self.0.policy_source().check_push().map_err(Status::failed_precondition)?;
+        if document.len() > policy::MAX_BYTES {
+            return Err(Status::invalid_argument(format!("the document is over {} bytes", policy::MAX_BYTES)));
+        }
+        let set = policy::decode(document.as_bytes()).map_err(Status::invalid_argument)?;
+        let done = self.propose(Command::SetPolicy(set), deadline).await?;
+        Ok(wire::SetPolicyResponse { index: done.index })
+    }
+
+    async fn commit_template(
+        &self,
+        change: TemplateChange,
+        deadline: Option<Instant>,
+    ) -> Result<wire::ChangeTemplateResponse, Status> {
+        change.check().map_err(Status::invalid_argument)?;
+        let id = change.id.clone();
+        let is_set = change.text.is_some();
+        let revision = || self.0.view().template(&id).map_or(0, |template| template.revision);
+        let old = revision();
+        self.propose(Command::ChangeTemplate(change), deadline).await?;
+        let new = revision();
+        if is_set && new == 0 {
+            return Err(Status::resource_exhausted(format!("the cluster already has {MAX_TEMPLATES} templates")));
+        }
+        Ok(wire::ChangeTemplateResponse { revision: new, changed: new != old })
     }
 }
 
@@ -168,8 +221,8 @@ fn tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId
 }
 
 impl Admin for AdminService {
-    type BackupStream = backup::take::Parts;
-    type ListEntriesStream = EntryStream;
+    type BackupStream = BoxStream<'static, Result<wire::BackupPart, Status>>;
+    type ListEntriesStream = BoxStream<'static, Result<wire::Entry, Status>>;
 
     async fn status(&self, _request: Request<wire::StatusRequest>) -> Result<Response<wire::StatusResponse>, Status> {
         Ok(Response::new(self.0.admin_status()))
@@ -189,23 +242,14 @@ impl Admin for AdminService {
     }
 
     async fn sweep(&self, request: Request<wire::SweepRequest>) -> Result<Response<wire::SweepResponse>, Status> {
-        let deadline = deadline(&request);
-        let mut response = wire::SweepResponse::default();
-        while response.sweeps < MAX_SWEEPS {
-            let done = self.propose(Command::Sweep, deadline).await?;
-            response.sweeps += 1;
-            response.entries_removed += done.reply.removed;
-            if !done.reply.wants_sweep {
-                break;
-            }
-        }
-        Ok(Response::new(response))
+        audit("Sweep", &request).finish_call(self.sweep_all(deadline(&request)).await).map(Response::new)
     }
 
     async fn get_policy(
         &self,
-        _request: Request<wire::GetPolicyRequest>,
+        request: Request<wire::GetPolicyRequest>,
     ) -> Result<Response<wire::GetPolicyResponse>, Status> {
+        audit("GetPolicy", &request).finish("ok");
         let view = self.0.view();
         let applied_index = view.status().applied_index;
         let (set, source) = (view.policies(), self.0.policy_source().to_string());
@@ -216,21 +260,16 @@ impl Admin for AdminService {
         &self,
         request: Request<wire::SetPolicyRequest>,
     ) -> Result<Response<wire::SetPolicyResponse>, Status> {
-        let deadline = deadline(&request);
-        self.0.policy_source().check_push().map_err(Status::failed_precondition)?;
-        let document = request.into_inner().document;
-        if document.len() > policy::MAX_BYTES {
-            return Err(Status::invalid_argument(format!("the document is over {} bytes", policy::MAX_BYTES)));
-        }
-        let set = policy::decode(document.as_bytes()).map_err(Status::invalid_argument)?;
-        let done = self.propose(Command::SetPolicy(set), deadline).await?;
-        Ok(Response::new(wire::SetPolicyResponse { index: done.index }))
+        let line = audit("SetPolicy", &request);
+        let replaced = self.replace_policies(&request.get_ref().document, deadline(&request)).await;
+        line.finish_call(replaced).map(Response::new)
     }
 
     async fn list_templates(
         &self,
         request: Request<wire::ListTemplatesRequest>,
     ) -> Result<Response<wire::ListTemplatesResponse>, Status> {
+        audit_with_message("ListTemplates", &request).finish("ok");
         let tenant = request.into_inner().tenant;
         let templates = self.0.view().templates();
         let templates = templates.iter().filter(|template| tenant.is_empty() || template.id.tenant == tenant);
@@ -242,18 +281,12 @@ impl Admin for AdminService {
         request: Request<wire::ChangeTemplateRequest>,
     ) -> Result<Response<wire::ChangeTemplateResponse>, Status> {
         let deadline = deadline(&request);
+        let line = audit("ChangeTemplate", &request);
         let wire::ChangeTemplateRequest { tenant, name, text } = request.into_inner();
-        let (id, is_set) = (TemplateId { tenant, name }, text.is_some());
-        let change = TemplateChange { id: id.clone(), text };
-        change.check().map_err(Status::invalid_argument)?;
-        let revision = || self.0.view().template(&id).map_or(0, |template| template.revision);
-        let old = revision();
-        self.propose(Command::ChangeTemplate(change), deadline).await?;
-        let new = revision();
-        if is_set && new == 0 {
-            return Err(Status::resource_exhausted(format!("the cluster already has {MAX_TEMPLATES} templates")));
-        }
-        Ok(Response::new(wire::ChangeTemplateResponse { revision: new, changed: new != old }))
+        let verb = if text.is_some() { "set" } else { "delete" };
+        let line = line.with_detail(&format!("{verb} {name} of tenant {tenant}"));
+        let change = TemplateChange { id: TemplateId { tenant, name }, text };
+        line.finish_call(self.commit_template(change, deadline).await).map(Response::new)
     }
 
     async fn list_replicas(
@@ -294,9 +327,13 @@ impl Admin for AdminService {
         }))
     }
 
-    async fn list_entries(&self, request: Request<wire::ListEntriesRequest>) -> Result<Response<EntryStream>, Status> {
+    async fn list_entries(
+        &self,
+        request: Request<wire::ListEntriesRequest>,
+    ) -> Result<Response<Self::ListEntriesStream>, Status> {
+        let line = audit_with_message("ListEntries", &request);
         let wire::ListEntriesRequest { tenant, model, replica } = request.into_inner();
-        Ok(Response::new(self.0.stream_entries(EntryFilter { tenant, model, replica })))
+        Ok(Response::new(line.finish_after(self.0.stream_entries(EntryFilter { tenant, model, replica }))))
     }
 
     async fn explain_route(
@@ -313,8 +350,14 @@ impl Admin for AdminService {
         &self,
         request: Request<wire::ManageEnginesRequest>,
     ) -> Result<Response<wire::ManageEnginesResponse>, Status> {
-        let document = self.0.admin_extension()?.manage_engines(request.into_inner()).await?;
-        Ok(Response::new(wire::ManageEnginesResponse { document }))
+        let extension = self.0.admin_extension()?;
+        let change = extension.describe_change(request.get_ref());
+        let line = change.map(|detail| audit("ManageEngines", &request).with_detail(&detail));
+        let mut document = extension.manage_engines(request.into_inner()).await;
+        if let Some(line) = line {
+            document = line.finish_call(document);
+        }
+        Ok(Response::new(wire::ManageEnginesResponse { document: document? }))
     }
 
     async fn read_journal(
@@ -338,43 +381,62 @@ impl Admin for AdminService {
     }
 
     async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> Changed {
+        let line = audit_with_message("AddMember", &request);
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::AddMemberRequest { name, node_addr: addr, forwarded } = request.into_inner();
-        self.change(ChangeRequest::Add { name, addr }, forwarded, timeout).await
+        self.change(line, ChangeRequest::Add { name, addr }, forwarded, timeout).await
     }
 
     async fn remove_member(&self, request: Request<wire::RemoveMemberRequest>) -> Changed {
+        let line = audit_with_message("RemoveMember", &request);
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::RemoveMemberRequest { member, forwarded } = request.into_inner();
-        self.change(ChangeRequest::Remove(member), forwarded, timeout).await
+        self.change(line, ChangeRequest::Remove(member), forwarded, timeout).await
     }
 
     async fn promote_member(&self, request: Request<wire::PromoteMemberRequest>) -> Changed {
+        let line = audit_with_message("PromoteMember", &request);
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::PromoteMemberRequest { member, forwarded } = request.into_inner();
-        self.change(ChangeRequest::Promote(member), forwarded, timeout).await
+        self.change(line, ChangeRequest::Promote(member), forwarded, timeout).await
     }
 
     async fn update_member(&self, request: Request<wire::UpdateMemberRequest>) -> Changed {
+        let line = audit_with_message("UpdateMember", &request);
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::UpdateMemberRequest { member, node_addr: addr, forwarded } = request.into_inner();
         let request = ChangeRequest::UpdateAddress { member, addr };
-        self.change(request, forwarded, timeout).await
+        self.change(line, request, forwarded, timeout).await
     }
 
     async fn transfer_leader(&self, request: Request<wire::TransferLeaderRequest>) -> Changed {
+        let line = audit_with_message("TransferLeader", &request);
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let wire::TransferLeaderRequest { to, forwarded } = request.into_inner();
         let to = Some(to).filter(|to| !to.is_empty());
-        self.change(ChangeRequest::TransferLeader(to), forwarded, timeout).await
+        self.change(line, ChangeRequest::TransferLeader(to), forwarded, timeout).await
     }
 
-    async fn backup(&self, _request: Request<wire::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
-        self.0.inner.backups.take().map(Response::new)
+    async fn backup(&self, request: Request<wire::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+        let line = audit("Backup", &request);
+        match self.0.inner.backups.take() {
+            Ok(parts) => Ok(Response::new(line.finish_after(parts))),
+            Err(status) => line.finish_call(Err(status)),
+        }
     }
 }
 
 type Changed = Result<Response<wire::ChangeResponse>, Status>;
+
+/// Begins the line of a call in the audit log.
+fn audit<T>(method: &str, request: &Request<T>) -> AuditLine {
+    AuditLine::new("node", method, request.extensions().get())
+}
+
+/// Like [`audit`], for a message that has only names.
+fn audit_with_message<T: Debug>(method: &str, request: &Request<T>) -> AuditLine {
+    audit(method, request).with_detail(&format!("{:?}", request.get_ref()))
+}
 
 fn template_to_wire(template: &Template) -> wire::Template {
     let Template { id: TemplateId { tenant, name }, text, revision } = template.clone();

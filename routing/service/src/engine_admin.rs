@@ -6,7 +6,7 @@ use prefixd_proto::admin::ManageEnginesRequest;
 use prefixd_raft::Node;
 use prefixd_routing::admin::messages::AdminError;
 use prefixd_routing::admin::{Caller, EngineAdmin};
-use prefixd_routing::router::Router;
+use prefixd_routing::router::{ComparisonCommand, Router};
 use std::sync::Arc;
 use tonic::Status;
 
@@ -19,6 +19,20 @@ pub(crate) fn new(node: &Node, router: &Arc<Router>) -> Arc<EngineAdmin> {
         async move { node.propose(command).await.map(drop).map_err(|error| error.to_string()) }.boxed()
     };
     Arc::new(EngineAdmin::new(Arc::clone(router), Box::new(propose)))
+}
+
+/// Describes a call for the audit log, unless it only reads. Arguments other than names may have secrets.
+pub(crate) fn describe_change(request: &ManageEnginesRequest) -> Option<String> {
+    let ManageEnginesRequest { operation, arguments, .. } = request;
+    let shows_comparison =
+        operation == "compare" && matches!(serde_json::from_str(arguments), Ok(ComparisonCommand::Show));
+    if operation == "list" || shows_comparison {
+        return None;
+    }
+    let arguments: serde_json::Value = serde_json::from_str(arguments).unwrap_or_default();
+    let mut words = vec![operation.as_str()];
+    words.extend(["engine", "pool", "adapter"].iter().filter_map(|name| arguments[name].as_str()));
+    Some(words.join(" "))
 }
 
 /// Answers ManageEngines.

@@ -190,6 +190,10 @@ impl AdminExtension for RouterService {
         }
     }
 
+    fn describe_change(&self, request: &ManageEnginesRequest) -> Option<String> {
+        engine_admin::describe_change(request)
+    }
+
     fn manage_engines(&self, request: ManageEnginesRequest) -> BoxFuture<'_, Result<String, Status>> {
         Box::pin(engine_admin::manage(Arc::clone(&self.admin), request))
     }

@@ -2,9 +2,9 @@
 //! token file, and those that the token reviewer accepts. Without token files and a reviewer every call is allowed; the
 //! configuration then requires a loopback address.
 
-use crate::auth::bearer;
 use crate::auth::token_review::{Audience, ReviewResult, TokenReviewer};
 use crate::auth::token_set::TokenSet;
+use crate::auth::{bearer, token_hash};
 use prefixd_net::reload::Reloadable;
 use std::sync::Arc;
 
@@ -42,14 +42,12 @@ impl HttpTokens {
         self.policy.is_none() && self.controller.is_none() && self.reviewer.is_none()
     }
 
-    /// Checks the Authorization header of a call.
+    /// Checks the Authorization header of a call. Returns the name of the caller: the reviewed user, or the first
+    /// digits of the SHA-256 of a token from a file.
     ///
     /// # Errors
     /// The reason why the call must be rejected.
-    pub async fn authorize(&self, audience: Audience, header: Option<&[u8]>) -> Result<(), AuthError> {
-        if self.allows_everyone() {
-            return Ok(());
-        }
+    pub async fn authorize(&self, audience: Audience, header: Option<&[u8]>) -> Result<String, AuthError> {
         let token = header.and_then(bearer).ok_or(AuthError::Unauthenticated)?;
         let (own, other) = match audience {
             Audience::Policy => (&self.policy, &self.controller),
@@ -58,14 +56,15 @@ impl HttpTokens {
         let is_in =
             |set: &Option<Arc<Reloadable<TokenSet>>>| set.as_ref().is_some_and(|set| set.current().contains(token));
         if is_in(own) {
-            return Ok(());
+            let [first, second, ..] = token_hash(token);
+            return Ok(format!("token {first:02x}{second:02x}"));
         }
         if is_in(other) {
             return Err(AuthError::Forbidden);
         }
         let Some(reviewer) = &self.reviewer else { return Err(AuthError::Unauthenticated) };
         match reviewer.review(audience, token).await {
-            Ok(ReviewResult::Allowed) => Ok(()),
+            Ok(ReviewResult::Allowed(user)) => Ok(user),
             Ok(ReviewResult::UserNotListed) => Err(AuthError::Forbidden),
             Ok(ReviewResult::Invalid) => Err(AuthError::Unauthenticated),
             Err(reason) => Err(AuthError::Unavailable(reason)),

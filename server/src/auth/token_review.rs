@@ -33,10 +33,10 @@ pub enum Audience {
 }
 
 /// Result of a token review.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReviewResult {
-    /// The token is valid for the audience and belongs to a listed user.
-    Allowed,
+    /// The token is valid for the audience and belongs to this listed user.
+    Allowed(String),
     /// The token is valid for the audience, but its user isn't listed.
     UserNotListed,
     /// The token isn't valid for the audience.
@@ -64,8 +64,8 @@ type CacheKey = (TokenHash, &'static str);
 pub struct TokenReviewer {
     config: TokenReviewConfig,
     permits: Semaphore,
-    /// Allowed tokens and when their review began.
-    cache: Mutex<HashMap<CacheKey, Instant>>,
+    /// Allowed tokens, each with its user and the start of its review.
+    cache: Mutex<HashMap<CacheKey, (String, Instant)>>,
 }
 
 /// Used fields of a TokenReview response.
@@ -105,8 +105,8 @@ impl TokenReviewer {
             Audience::Controller => "inferencecache.io/controller",
         };
         let key = (token_hash(token), expected);
-        if self.is_cached(&key) {
-            return Ok(ReviewResult::Allowed);
+        if let Some(user) = self.cached_user(&key) {
+            return Ok(ReviewResult::Allowed(user));
         }
         let begun = Instant::now();
         let request = async {
@@ -118,8 +118,8 @@ impl TokenReviewer {
             .map_err(|_| format!("the token reviewer did not respond within {:?}", self.config.timeout))?
             .map_err(|error| format!("the token reviewer at {} failed: {error}", self.config.url))?;
         let result = self.evaluate(&review.status, expected);
-        if result == ReviewResult::Allowed {
-            self.add_to_cache(key, begun);
+        if let ReviewResult::Allowed(user) = &result {
+            self.add_to_cache(key, user, begun);
         }
         Ok(result)
     }
@@ -129,23 +129,24 @@ impl TokenReviewer {
             return ReviewResult::Invalid;
         }
         match self.config.users.contains(&status.user.username) {
-            true => ReviewResult::Allowed,
+            true => ReviewResult::Allowed(status.user.username.clone()),
             false => ReviewResult::UserNotListed,
         }
     }
 
-    fn is_cached(&self, key: &CacheKey) -> bool {
+    fn cached_user(&self, key: &CacheKey) -> Option<String> {
         let cache = self.cache.lock();
-        cache.get(key).is_some_and(|begun| begun.elapsed() < CACHE_TTL)
+        let (user, begun) = cache.get(key)?;
+        (begun.elapsed() < CACHE_TTL).then(|| user.clone())
     }
 
-    fn add_to_cache(&self, key: CacheKey, begun: Instant) {
+    fn add_to_cache(&self, key: CacheKey, user: &str, begun: Instant) {
         let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED {
-            cache.retain(|_, begun| begun.elapsed() < CACHE_TTL);
+            cache.retain(|_, (_, begun)| begun.elapsed() < CACHE_TTL);
         }
         if cache.len() < MAX_CACHED {
-            cache.insert(key, begun);
+            cache.insert(key, (user.to_owned(), begun));
         }
     }
 
@@ -189,7 +190,7 @@ mod tests {
         for (response, expected) in [
             (
                 json!({"authenticated": true, "user": {"username": "good"}, "audiences": ["p", "x"]}),
-                ReviewResult::Allowed,
+                ReviewResult::Allowed("good".into()),
             ),
             (
                 json!({"authenticated": true, "user": {"username": "bad"}, "audiences": ["p"]}),
@@ -209,11 +210,10 @@ mod tests {
     fn limits_the_size_of_the_cache() {
         let reviewer = reviewer(&[]);
         for i in 0..MAX_CACHED + 10 {
-            reviewer.add_to_cache((token_hash(&i.to_string()), "policy"), Instant::now());
+            reviewer.add_to_cache((token_hash(&i.to_string()), "policy"), "good", Instant::now());
         }
         assert_eq!(reviewer.cache.lock().len(), MAX_CACHED);
-        assert!(
-            reviewer.is_cached(&(token_hash("0"), "policy")) && !reviewer.is_cached(&(token_hash("0"), "controller"))
-        );
+        assert_eq!(reviewer.cached_user(&(token_hash("0"), "policy")).as_deref(), Some("good"));
+        assert_eq!(reviewer.cached_user(&(token_hash("0"), "controller")), None);
     }
 }

@@ -180,6 +180,9 @@ impl Credentials {
         if is_exposed(grpc) && self.grpc.is_none() && settings.tenant_token_file.is_some() {
             tracing::warn!(addr = %grpc, "--grpc-addr has no TLS: tenants' tokens are sent unencrypted");
         }
+        if is_exposed(grpc) && settings.tenant_token_file.is_none() && settings.tls_client_ca_file.is_none() {
+            tracing::warn!(addr = %grpc, "--grpc-addr has no authentication: anyone who can connect can read and change all entries");
+        }
         if is_exposed(internal) && self.http_tokens.allows_everyone() {
             tracing::warn!(addr = %internal, "--internal-addr needs no token: anyone who can connect can set policies");
         }

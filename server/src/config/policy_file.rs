@@ -3,6 +3,7 @@
 
 use prefixd_index::command::Command;
 use prefixd_index::policy::PolicySet;
+use prefixd_net::audit;
 use prefixd_net::read_limited;
 use prefixd_proto::policy::{self, PolicyDocument};
 use prefixd_raft::Node;
@@ -99,7 +100,10 @@ impl PolicyFile {
 
     async fn propose(&self, node: &Node) {
         match node.propose(Command::SetPolicy(self.set.clone())).await {
-            Ok(index) => tracing::info!(file = %self.path.display(), index, "proposed the policy file to the cluster"),
+            Ok(index) => {
+                let file = self.path.display();
+                tracing::info!(target: audit::TARGET, %file, index, "proposed the policy file to the cluster");
+            }
             // The next check tries again.
             Err(error) => tracing::debug!(%error, "could not propose the policy file to the cluster"),
         }

@@ -10,6 +10,7 @@ use kube::api::{ApiResource, DynamicObject, Patch, PatchParams, PostParams};
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use prefixd_index::command::Command;
+use prefixd_net::audit;
 use prefixd_raft::Node;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -75,7 +76,11 @@ impl Controller {
             }
             let Some((policies, tenants)) = policies.as_ref().zip(tenants.as_ref()) else { continue };
             let (set, outcomes) = resources::policy_set(policies, tenants);
+            let is_change = self.node.view().policies() != set;
             let proposed = self.node.propose(Command::SetPolicy(set)).await;
+            if is_change && let Ok(index) = proposed {
+                tracing::info!(target: audit::TARGET, index, "replaced the policies by the resources in Kubernetes");
+            }
             self.failures.record("apply the CachePolicy and CacheTenant resources", &proposed);
             is_pending = proposed.is_err();
             if !is_pending {

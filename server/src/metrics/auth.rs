@@ -38,10 +38,10 @@ pub struct AuthCounters([[AtomicU64; RESULTS.len()]; FAMILIES.len()]);
 
 impl AuthCounters {
     /// Counts one call.
-    pub fn count(&self, path: InternalPath, result: &Result<(), AuthError>) {
+    pub fn count<T>(&self, path: InternalPath, result: &Result<T, AuthError>) {
         let [ok, unauth, forbidden, error] = &self.0[path as usize];
         let count = match result {
-            Ok(()) => ok,
+            Ok(_) => ok,
             Err(AuthError::Unauthenticated) => unauth,
             Err(AuthError::Forbidden) => forbidden,
             Err(AuthError::Unavailable(_)) => error,

@@ -5,8 +5,8 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
-use prefixd_net::escape;
 use prefixd_net::log_writer::STDERR;
+use prefixd_net::{audit, escape};
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
 use std::panic::PanicHookInfo;
@@ -96,6 +96,7 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 }
 
 /// Parses the log filter. Logs of these libraries are off unless the filter names them: prefixd logs what operators need.
+/// The audit log is on unless the filter names it.
 pub(super) fn log_filter(level: &str) -> Result<EnvFilter, String> {
     let invalid = |error: ParseError| format!("--log-level: {error}");
     let mut filter = EnvFilter::try_new(level).map_err(invalid)?;
@@ -103,6 +104,9 @@ pub(super) fn log_filter(level: &str) -> Result<EnvFilter, String> {
         ["kube_client", "kube_runtime", "openraft", "zeromq"].into_iter().filter(|library| !level.contains(library))
     {
         filter = filter.add_directive(format!("{library}=off").parse().map_err(invalid)?);
+    }
+    if !level.contains(audit::TARGET) {
+        filter = filter.add_directive(format!("{}=info", audit::TARGET).parse().map_err(invalid)?);
     }
     Ok(filter)
 }

@@ -107,6 +107,20 @@ impl RouterSettings {
         }
     }
 
+    /// Warns about the ports that other machines can use without a token.
+    pub fn log_open_ports(&self, node: &Settings) {
+        for (key, addr) in self.ports().into_iter().filter(|(_, addr)| !addr.ip().is_loopback()) {
+            let needs_token = match key {
+                "endpoint_picker_health_addr" => continue,
+                "endpoint_picker_addr" | "pool_picker_addrs" if self.insecure_endpoint_picker => false,
+                _ => node.tenant_token_file.is_some(),
+            };
+            if !needs_token {
+                tracing::warn!(%addr, "--{} has no authentication: anyone who can connect can use it", key.replace('_', "-"));
+            }
+        }
+    }
+
     /// Rejects ports that other machines could use without a token, unless `--insecure-anonymous-clients` allows it.
     fn check_exposure(&self, node: &Settings, problems: &mut Vec<Problem>) {
         if self.insecure_anonymous_clients || node.tenant_token_file.is_some() {

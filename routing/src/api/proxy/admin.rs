@@ -12,6 +12,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use prefixd_net::audit::AuditLine;
 
 const MAX_ARGUMENT_BYTES: usize = 1 << 20;
 
@@ -35,14 +36,31 @@ impl Exchange {
         Ok((status, Json(outcome)).into_response())
     }
 
-    /// Runs an operation, or passes the request to the engine with an id.
+    /// Answers an administrator's request, and writes it to the audit log unless it lists the engines.
     pub(super) async fn administer(&self, id: &str, body: Body) -> Result<Response, ProxyError> {
+        let path = self.call.uri.path();
+        if path == OPERATIONS {
+            return self.run_or_forward(id, body).await;
+        }
+        let action = format!("{} {path}", self.call.method);
+        let mut line = AuditLine::new("proxy", &action, Some(&self.protection.connection)).with_detail(id);
+        if let Some(key) = &self.call.key {
+            line.set_caller(&key.name);
+        }
+        let result = self.run_or_forward(id, body).await;
+        match &result {
+            Ok(response) => line.finish(response.status()),
+            Err(error) => line.finish(error.code()),
+        }
+        result
+    }
+
+    /// Runs an operation, or passes the request to the engine with an id.
+    async fn run_or_forward(&self, id: &str, body: Body) -> Result<Response, ProxyError> {
         if let Some(rest) = self.call.uri.path().strip_prefix(OPERATIONS) {
             return self.run_operation(rest, body).await;
         }
         let engine = self.call.tenant.inventory.get(id).ok_or(ProxyError::UnknownEngine)?;
-        let key = self.call.key.as_ref().map(|key| &*key.name);
-        tracing::info!(key, engine = id, method = %self.call.method, path = self.call.uri.path(), "forwarding an admin request to an engine");
         let sent = self.worker.client.send(&engine.url, request_to(&engine, &self.call, body));
         let Ok(outcome) = tokio::time::timeout(self.worker.proxy.config.response_timeout, sent).await else {
             return Err(ProxyError::EngineTimeout);

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 /// The protection of a connection during one request. It ends when dropped.
 pub(super) struct Protection {
-    connection: ConnectionSlot,
+    pub(super) connection: ConnectionSlot,
     guard: OnceLock<RequestGuard>,
 }
 

@@ -24,6 +24,7 @@ use axum::routing::any;
 use bytes::Bytes;
 use futures::StreamExt;
 use prefixd_index::command::Command;
+use prefixd_net::audit::AuditLine;
 use prefixd_net::single_flight::SingleFlight;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::json::lookup_request;
@@ -73,9 +74,9 @@ pub fn routes(
     is_loopback: bool,
 ) -> Router {
     let routes = Router::new()
-        .route("/snapshot", any(get_snapshot))
-        .route("/policy", any(set_policy))
-        .route("/probe", any(run_probe))
+        .route("/snapshot", any(|state, request| audited(state, request, InternalPath::Snapshot, get_snapshot)))
+        .route("/policy", any(|state, request| audited(state, request, InternalPath::Policy, set_policy)))
+        .route("/probe", any(|state, request| audited(state, request, InternalPath::Probe, run_probe)))
         .route("/explain", any(explain_lookup))
         .route("/overview", any(get_overview))
         .route("/requests/{id}", any(get_request))
@@ -116,8 +117,8 @@ impl IntoResponse for ErrorResponse {
 }
 
 impl InternalState {
-    /// Checks the token of a call and counts the result. Nothing is counted when no token is required.
-    async fn authorize(&self, headers: &HeaderMap, path: InternalPath) -> Result<(), ErrorResponse> {
+    /// Checks the token of a call and counts the result. Returns the name of the caller; `None` if no token is required.
+    async fn authorize(&self, headers: &HeaderMap, path: InternalPath) -> Result<Option<String>, ErrorResponse> {
         let audience = match path {
             InternalPath::Policy => Audience::Policy,
             InternalPath::Snapshot | InternalPath::Probe | InternalPath::Explain | InternalPath::Overview => {
@@ -126,12 +127,12 @@ impl InternalState {
         };
         if self.tokens.allows_everyone() {
             let checked = same_site::check(headers, self.is_loopback);
-            return checked.map_err(|reason| ErrorResponse::new(StatusCode::FORBIDDEN, reason));
+            return checked.map(|()| None).map_err(|reason| ErrorResponse::new(StatusCode::FORBIDDEN, reason));
         }
         let header = headers.get(AUTHORIZATION).map(|value| value.as_bytes());
         let result = self.tokens.authorize(audience, header).await;
         self.metrics.auth.count(path, &result);
-        result.map_err(|error| match error {
+        result.map(Some).map_err(|error| match error {
             AuthError::Unauthenticated => {
                 ErrorResponse::new(StatusCode::UNAUTHORIZED, "a valid bearer token is required")
             }
@@ -169,8 +170,28 @@ impl InternalState {
     }
 }
 
-async fn get_snapshot(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
-    state.authorize(request.headers(), InternalPath::Snapshot).await?;
+/// Checks the token of a call, answers it with `handler`, and writes it to the audit log.
+async fn audited<F: Future<Output: IntoResponse>>(
+    State(state): State<InternalState>,
+    request: Request,
+    path: InternalPath,
+    handler: fn(InternalState, Request) -> F,
+) -> Response {
+    let action = format!("{} {}", request.method(), request.uri().path());
+    let mut line = AuditLine::new("internal", &action, request.extensions().get());
+    let authorized = state.authorize(request.headers(), path).await;
+    if let Ok(Some(caller)) = &authorized {
+        line.set_caller(caller);
+    }
+    let response = match authorized {
+        Ok(_) => handler(state, request).await.into_response(),
+        Err(refusal) => refusal.into_response(),
+    };
+    line.finish(response.status());
+    response
+}
+
+async fn get_snapshot(state: InternalState, request: Request) -> Result<Response, ErrorResponse> {
     check_method(&request, &[Method::GET], "GET")?;
     let node = state.node()?.clone();
     // Scanning and encoding a large index is slow, and one thread serves both HTTP ports.
@@ -204,8 +225,7 @@ async fn get_request(
     Ok(json_response(document.into()))
 }
 
-async fn set_policy(State(state): State<InternalState>, request: Request) -> Result<StatusCode, ErrorResponse> {
-    state.authorize(request.headers(), InternalPath::Policy).await?;
+async fn set_policy(state: InternalState, request: Request) -> Result<StatusCode, ErrorResponse> {
     check_method(&request, &[Method::POST, Method::PUT], "POST, PUT")?;
     let body = state.read_body(request, policy::MAX_BYTES).await?;
     state.node()?.policy_source().check_push().map_err(|reason| ErrorResponse::new(StatusCode::CONFLICT, reason))?;
@@ -215,8 +235,7 @@ async fn set_policy(State(state): State<InternalState>, request: Request) -> Res
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn run_probe(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
-    state.authorize(request.headers(), InternalPath::Probe).await?;
+async fn run_probe(state: InternalState, request: Request) -> Result<Response, ErrorResponse> {
     check_method(&request, &[Method::POST], "POST")?;
     let body = state.read_body(request, MAX_PROBE_BYTES).await?;
     let probe = probe::decode(&body).map_err(|reason| ErrorResponse::new(StatusCode::BAD_REQUEST, reason))?;

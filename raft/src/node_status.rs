@@ -108,18 +108,16 @@ pub struct NodeStatus {
     pub snapshot_bytes: u64,
     /// Size of the log after it, as a share of the size at which the next one is taken.
     pub log_growth: f64,
-    /// Maximum number of entries; 0 for no limit.
+    /// Number of entries like the current ones that fit into the index; 0 for no limit.
     pub max_entries: u64,
     /// Age of the newest snapshot in seconds; `None` for no snapshot.
     pub snapshot_age_seconds: Option<u64>,
     /// Digest of the state at `applied_index`.
     pub digest: u128,
-    /// Cluster time in microseconds.
-    pub cluster_time_us: u64,
+    /// Cluster time in microseconds; `None` until this node has caught up with a leader.
+    pub cluster_time_us: Option<u64>,
     /// Wall clock of this node in microseconds.
     pub wall_us: u64,
-    /// Wall clock minus cluster time in microseconds.
-    pub clock_skew_us: i64,
     /// Staleness in milliseconds (see [`crate::Node::stale_ms`]).
     pub stale_ms: u64,
     /// The node is ready to answer.

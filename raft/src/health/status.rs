@@ -1,5 +1,7 @@
 //! Status of this node, for operators and metrics and for its peers.
 
+use crate::context::staleness::UNKNOWN_STALE_MS;
+use crate::health::capacity::capacity;
 use crate::health::quorum_margin::quorum_margin;
 use crate::health::stall_detector;
 use crate::health::state::Health;
@@ -95,7 +97,12 @@ impl Health {
             unready_reason = problem;
         }
         let wall = wall_us();
-        let now = published.now_us();
+        let stale_ms = context.stale_ms();
+        // Until the node has caught up, its clock continues from the last entry of its log, or from 0.
+        let cluster_time_us = (stale_ms < UNKNOWN_STALE_MS && summary.meta_was_set).then(|| published.now_us());
+        let now = cluster_time_us.unwrap_or(wall);
+        let own_meta = &context.config.meta;
+        let meta = if summary.meta_was_set { &summary.meta } else { own_meta };
         let snapshot = storage.snapshots.latest();
         let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let mut status = NodeStatus {
@@ -115,15 +122,14 @@ impl Health {
             process_stalls: storage.process_stalls.load(Ordering::Relaxed),
             snapshot_bytes: snapshot.as_ref().map_or(0, |generation| generation.bytes()),
             log_growth: f64::from_bits(storage.log_growth.load(Ordering::Relaxed)),
-            max_entries: summary.meta.max_entries,
+            max_entries: capacity(meta, own_meta.max_entries, &published.view.load().status()),
             snapshot_age_seconds: snapshot
                 .as_ref()
                 .map(|generation| now.saturating_sub(generation.manifest().taken_at_us) / 1_000_000),
             digest: summary.digest,
-            cluster_time_us: now,
+            cluster_time_us,
             wall_us: wall,
-            clock_skew_us: i64::try_from(i128::from(wall) - i128::from(now)).unwrap_or(i64::MAX),
-            stale_ms: context.stale_ms(),
+            stale_ms,
             ready,
             unready_reason,
             feature_level: summary.meta.feature_level,

@@ -139,7 +139,7 @@ impl Node {
             stale_ms: Some(status.stale_ms),
             ready: status.ready,
             unready_reason: status.unready_reason,
-            cluster_time_us: status.cluster_time_us,
+            cluster_time_us: status.cluster_time_us.unwrap_or(0),
             wall_us: status.wall_us,
             feature_level: status.feature_level,
             release: env!("CARGO_PKG_VERSION").into(),

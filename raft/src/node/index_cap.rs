@@ -6,6 +6,7 @@
 
 use crate::context::Context;
 use crate::finding_codes as codes;
+use crate::health::capacity::{is_half_full, lower_limit};
 use crate::state::apply_thread::{Measurement, StateSummary};
 use crate::write::path::WritePath;
 use prefixd_index::IndexStatus;
@@ -76,16 +77,6 @@ pub(super) fn finding(context: &Context) -> Option<Finding> {
     };
     let problem = format!("the index is full at {max_entries} entries, and evicts prefixes that engines still have");
     Some(Finding::new(Severity::Degraded, codes::INDEX_FULL, problem, fix))
-}
-
-/// The lower of two limits, of which 0 is none.
-fn lower_limit(a: u64, b: u64) -> u64 {
-    if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
-}
-
-/// True if the index is large enough to measure its entries.
-fn is_half_full(index: &IndexStatus, max_bytes: u64) -> bool {
-    max_bytes > 0 && index.bytes > max_bytes / 2
 }
 
 /// Returns the weights that should replace the current ones, if any. The tenants must be sorted by descending size.

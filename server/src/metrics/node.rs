@@ -129,10 +129,10 @@ fn disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result
 }
 
 fn clock(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
-    let cluster = status.cluster_time_us as f64 / 1e6;
-    gauge(encoder, "prefixd_cluster_timestamp_seconds", "Cluster time in seconds since the Unix epoch", cluster)?;
-    let skew = status.clock_skew_us as f64 / 1e6;
-    gauge(encoder, "prefixd_clock_skew_seconds", "Wall clock of this node minus cluster time", skew)?;
+    let cluster = status.cluster_time_us.map(|time_us| ([], time_us as f64 / 1e6));
+    gauges(encoder, "prefixd_cluster_timestamp_seconds", "Cluster time in seconds since the Unix epoch", cluster)?;
+    let skew = status.cluster_time_us.map(|time_us| ([], (status.wall_us as f64 - time_us as f64) / 1e6));
+    gauges(encoder, "prefixd_clock_skew_seconds", "Wall clock of this node minus cluster time", skew)?;
     let help = "Time since the applied index of this node was the commit index of the leader";
     gauge(encoder, "prefixd_stale_seconds", help, status.stale_ms as f64 / 1e3)
 }
@@ -143,7 +143,7 @@ fn index(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, published: &I
     gauge(encoder, "prefixd_index_entries", "Entries in the index", totals.entries as f64)?;
     gauge(encoder, "prefixd_index_prefixes", "Distinct prefixes in the index", totals.prefixes as f64)?;
     gauge(encoder, "prefixd_index_bytes", "Memory of the index", published.bytes as f64)?;
-    gauge(encoder, "prefixd_index_max_entries", "Cap on the entries; 0 for no limit", status.max_entries as f64)?;
+    gauge(encoder, "prefixd_index_max_entries", "Entries that fit; 0 for no limit", status.max_entries as f64)?;
     gauge(encoder, "prefixd_index_bytes_per_entry", "Memory of an entry", per_entry)?;
     let dead = totals.dead_entries as f64;
     gauge(encoder, "prefixd_index_dead_entries", "Entries of cleared replicas that are not removed yet", dead)?;

@@ -18,6 +18,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
         status: NodeStatus {
             members: vec![MemberStatus { name: "n0".into(), voter: true, lag: Some(4), ..Default::default() }],
             snapshot_age_seconds: Some(9),
+            cluster_time_us: Some(1),
             quorum_margin: Some(-1),
             ..Default::default()
         },

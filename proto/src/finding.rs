@@ -19,7 +19,7 @@ pub enum Severity {
     NotReady,
     /// The cluster accepts no reports.
     WritesDown,
-    /// Requests fail through no fault of their clients.
+    /// The lookups or requests of clients fail.
     Failing,
 }
 

@@ -19,3 +19,18 @@ pub const SPLIT_CLUSTER: Code = Code::new("split_cluster", "The nodes belong to 
 
 /// The data directory contains damaged files that were moved aside.
 pub const DATA_MOVED_ASIDE: Code = Code::new("data_moved_aside", "The data directory was damaged");
+
+/// Most lookups on a node fail or time out.
+pub const LOOKUPS_FAILING: Code = Code::new("lookups_failing", "Lookups fail");
+
+/// Most reports on a node fail.
+pub const REPORTS_FAILING: Code = Code::new("reports_failing", "Reports fail");
+
+/// Most heartbeats on a node fail, or most of its other calls.
+pub const CALLS_FAILING: Code = Code::new("calls_failing", "Calls fail");
+
+/// The leader has a log entry that no quorum stores.
+pub const WRITES_UNCOMMITTED: Code = Code::new("writes_uncommitted", "Writes are not committed");
+
+/// This node is no longer a member of its cluster.
+pub const NODE_REMOVED: Code = Code::new("node_removed", "The node was removed from its cluster");

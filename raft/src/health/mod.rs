@@ -1,6 +1,7 @@
 //! Readiness and status of a node, and stalls of its disk and process.
 
 pub(crate) mod capacity;
+pub(crate) mod outcomes;
 pub(crate) mod quorum_margin;
 pub(crate) mod readiness;
 pub(crate) mod readiness_tracker;

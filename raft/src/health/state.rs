@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::disk::storage::Storage;
+use crate::health::outcomes::Outcomes;
 use crate::health::readiness_tracker::ReadinessTracker;
 use crate::membership::state::MembershipState;
 use crate::write::path::WritePath;
@@ -21,6 +22,7 @@ pub(crate) struct Health {
     pub(super) tracker: Mutex<Option<(ReadinessTracker, Instant)>>,
     /// `None` until Raft has started.
     pub(super) refusal_rules: Mutex<Option<RefusalRules>>,
+    pub(crate) outcomes: Mutex<Outcomes>,
     /// Number of leader changes since the start.
     pub(crate) leader_changes: AtomicU64,
 }
@@ -34,6 +36,7 @@ impl Health {
             storage,
             tracker: Mutex::default(),
             refusal_rules: Mutex::default(),
+            outcomes: Mutex::default(),
             leader_changes: AtomicU64::default(),
         }
     }

@@ -39,6 +39,7 @@ impl Health {
         };
         let log = self.storage.log.store().state();
         let (term, leader) = metrics.as_ref().map_or((0, None), |metrics| saved_term_and_leader(metrics, log.vote));
+        let outcomes = self.outcomes.lock().clone();
         wire::PeerStatusResponse {
             node_name: context.config.node_name.clone(),
             node_id: disk.node_id,
@@ -68,6 +69,8 @@ impl Health {
             progress: Some(context.progress()),
             cannot_call: context.running_peers.not_answering(Instant::now()),
             answering_peers: context.answering_peers(),
+            uncommitted_ms: u64::try_from(outcomes.uncommitted_for().as_millis()).unwrap_or(u64::MAX),
+            calls: outcomes.calls,
         }
     }
 

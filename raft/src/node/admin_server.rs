@@ -1,6 +1,7 @@
 //! The admin service: calls of operators on the node port.
 
 use crate::disk::directory_monitor;
+use crate::finding_codes as codes;
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::other_cluster::split_finding;
@@ -17,7 +18,7 @@ use prefixd_index::template::{Template, TemplateChange, TemplateId};
 use prefixd_net::audit::AuditLine;
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_server::{Admin, AdminServer};
-use prefixd_proto::finding::Finding;
+use prefixd_proto::finding::{Finding, Severity};
 use prefixd_proto::{engines, grpc_timeout, policy};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -50,7 +51,7 @@ impl AdminService {
             {
                 membership.no_leader_error()
             }
-            _ => status_of(error),
+            _ => error.into(),
         })
     }
 
@@ -163,6 +164,12 @@ impl Node {
         let now_us = self.now_us();
         findings.extend(self.published().dropped_reports.lock().findings(now_us));
         findings.extend(block_sizes::finding(&self.inner.context));
+        if let Some(reason) = self.inner.membership.removal_reason() {
+            findings.push(Finding::new(Severity::NotReady, codes::NODE_REMOVED, reason, ""));
+        }
+        // The findings above may be the causes of these.
+        let outcomes = self.inner.health.outcomes.lock().clone();
+        findings.extend(outcomes.findings(&self.inner.context));
         findings
     }
 
@@ -446,12 +453,4 @@ fn template_to_wire(template: &Template) -> wire::Template {
 /// Time by which the response must be sent for the caller to receive it, if the caller gave a timeout.
 fn deadline<T>(request: &Request<T>) -> Option<Instant> {
     grpc_timeout::from_metadata(request.metadata()).map(|timeout| Instant::now() + response_time_limit(timeout))
-}
-
-fn status_of(error: SubmitError) -> Status {
-    match error {
-        SubmitError::QueueFull(_) | SubmitError::NoDiskSpace(_) => Status::resource_exhausted(error.to_string()),
-        SubmitError::Unavailable(_) => Status::unavailable(error.to_string()),
-        SubmitError::Rejected(_) => Status::invalid_argument(error.to_string()),
-    }
 }

@@ -305,6 +305,7 @@ async fn watch_raft(inner: Arc<Inner>) {
             warned_at = Some(Instant::now());
         }
         context.update_progress(inner.disk_latency());
+        inner.health.outcomes.lock().observe(context.metrics().as_ref());
         inner.health.update_readiness();
         inner.health.update_write_refusal();
     }

@@ -38,6 +38,7 @@ use prefixd_index::{Totals, View};
 use prefixd_proto::admin::ExplainRouteResponse;
 use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::LookupRouteRequest;
+use prefixd_proto::node::CallOutcomes;
 use prefixd_proto::{explanations, lookups};
 use std::future::Future;
 use std::sync::{Arc, OnceLock, Weak};
@@ -98,6 +99,11 @@ impl Node {
     /// Sets the source of further findings in the status. Only the first call has an effect.
     pub fn set_findings(&self, source: impl Fn() -> Vec<Finding> + Send + Sync + 'static) {
         _ = self.inner.findings.set(Box::new(source));
+    }
+
+    /// Sets the results of the clients' recent calls, from which this node and its peers make findings.
+    pub fn set_call_outcomes(&self, calls: Vec<CallOutcomes>) {
+        self.inner.health.outcomes.lock().calls = calls;
     }
 
     /// Queues deltas and returns a future of their log index. It resolves once they are committed and applied on this node. The

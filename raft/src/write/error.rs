@@ -1,6 +1,7 @@
 //! Results of writes.
 
 use crate::types::Reply;
+use tonic::Status;
 
 /// Error of a submission. The submission may have been applied all the same.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,6 +18,16 @@ pub enum SubmitError {
     /// The submission can never be accepted.
     #[error("{0}")]
     Rejected(String),
+}
+
+impl From<SubmitError> for Status {
+    fn from(error: SubmitError) -> Self {
+        match error {
+            SubmitError::QueueFull(_) | SubmitError::NoDiskSpace(_) => Self::resource_exhausted(error.to_string()),
+            SubmitError::Unavailable(_) => Self::unavailable(error.to_string()),
+            SubmitError::Rejected(_) => Self::invalid_argument(error.to_string()),
+        }
+    }
 }
 
 /// Error of one attempt to commit a command.

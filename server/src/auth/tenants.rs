@@ -64,6 +64,11 @@ impl TenantTokens {
         Some(Arc::new(move |token| table.current().get(&token_hash(token)).cloned()))
     }
 
+    /// The name that a token has in the file.
+    pub(crate) fn name_of(&self, token: &CallerToken) -> Option<Arc<str>> {
+        Some(Arc::clone(&self.table.as_ref()?.current().get(&token.0?)?.name))
+    }
+
     /// True if the headers have a token of the file.
     pub fn has_token(&self, headers: &HeaderMap) -> bool {
         self.known_token(headers).is_some()

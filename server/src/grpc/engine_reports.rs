@@ -18,7 +18,7 @@ use prefixd_proto::engine::engine_reports_server::EngineReports;
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engines;
 use prefixd_proto::ingest::DropCounts;
-use prefixd_raft::{Node, SubmitError};
+use prefixd_raft::Node;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -122,8 +122,7 @@ impl EngineReporting {
         }
         let (id, number) = (registration.id.clone(), registration.number);
         let former_epoch = self.node.view().epoch(&id);
-        let proposed = self.node.propose(Command::RegisterEngine(Box::new(registration))).await;
-        proposed.map_err(|error| self.submit_status(error))?;
+        self.node.propose(Command::RegisterEngine(Box::new(registration))).await?;
         let view = self.node.view();
         match view.engine(&id) {
             Some(summary) if summary.engine.registration.number == number => Ok(wire::RegisterResponse {
@@ -186,8 +185,7 @@ impl EngineReporting {
         if report.is_empty() && !self.needs_report(&id, epoch) {
             return Ok(ReportResult::Accepted);
         }
-        let submitted = self.node.submit(vec![Delta::Engine(Box::new(report))]).await;
-        submitted.map_err(|error| self.submit_status(error))?;
+        self.node.submit(vec![Delta::Engine(Box::new(report))]).await?;
         Ok(match self.epoch(&id) {
             Some(current) if current == epoch => ReportResult::Accepted,
             Some(current) if current > epoch => ReportResult::Replaced,
@@ -220,25 +218,10 @@ impl EngineReporting {
     }
 
     fn check_not_stopping(&self) -> Result<(), Status> {
-        if self.stopping.is_cancelled() { Err(self.stopping_status()) } else { Ok(()) }
+        if self.stopping.is_cancelled() { Err(stopping_status()) } else { Ok(()) }
     }
+}
 
-    pub(super) fn submit_status(&self, error: SubmitError) -> Status {
-        match error {
-            SubmitError::QueueFull(_) | SubmitError::NoDiskSpace(_) => {
-                self.metrics.ingest.resource_exhausted();
-                Status::resource_exhausted(error.to_string())
-            }
-            SubmitError::Unavailable(_) => {
-                self.metrics.ingest.unavailable();
-                Status::unavailable(error.to_string())
-            }
-            SubmitError::Rejected(_) => Status::invalid_argument(error.to_string()),
-        }
-    }
-
-    pub(super) fn stopping_status(&self) -> Status {
-        self.metrics.ingest.unavailable();
-        Status::unavailable("this node is shutting down; send unacknowledged updates to another node")
-    }
+pub(super) fn stopping_status() -> Status {
+    Status::unavailable("this node is shutting down; send unacknowledged updates to another node")
 }

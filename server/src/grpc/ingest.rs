@@ -12,12 +12,15 @@ use crate::grpc::GrpcContext;
 use crate::grpc::ack_warning::AckWarning;
 use crate::grpc::drain::drained_status;
 use crate::grpc::early_acks::AckMode;
+use crate::grpc::engine_reports::stopping_status;
+use crate::metrics::results::CallResult;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use prefixd_index::delta::Delta;
 use prefixd_proto::codec::decode_failed;
 use prefixd_proto::inferencecache::{Ack, CacheEvent};
 use prefixd_proto::ingest::{self, DropCounts, Report};
+use prefixd_proto::node::call_outcomes::Kind;
 use prefixd_raft::SubmitError;
 use tonic::{Status, Streaming};
 
@@ -58,14 +61,16 @@ impl GrpcContext {
         let mut ended: Option<Result<(), Status>> = None;
         loop {
             let may_read = ended.is_none() && unacked_bytes < self.limits.max_unacked_bytes;
+            let mut is_batch_accepted = false;
             tokio::select! {
                 biased;
                 Some((bytes, result)) = in_flight.next(), if !in_flight.is_empty() => {
                     let result: Result<u64, SubmitError> = result;
-                    result.map_err(|error| self.reporting.submit_status(error))?;
+                    result?;
                     unacked_bytes -= bytes;
+                    is_batch_accepted = true;
                 }
-                () = self.stopping.cancelled(), if ended.is_none() => return Err(self.reporting.stopping_status()),
+                () = self.stopping.cancelled(), if ended.is_none() => return Err(stopping_status()),
                 () = drained.cancelled(), if ended.is_none() => ended = Some(Err(drained_status())),
                 message = next_message(&mut rest, &mut stream), if may_read => {
                     let mut batch = PendingBatch::default();
@@ -76,9 +81,15 @@ impl GrpcContext {
                             let bytes = batch.bytes;
                             unacked_bytes += bytes;
                             in_flight.push_back(self.node.submit(deltas).map(move |result| (bytes, result)));
+                        } else {
+                            is_batch_accepted = true;
                         }
                     }
                 }
+            }
+            // A stream may stay open for days, so each of its batches is a result.
+            if is_batch_accepted && ended.is_none() {
+                self.metrics.results.count(Kind::Report, CallResult::Ok);
             }
             if let Some(end) = ended.take_if(|_| in_flight.is_empty()) {
                 return end.map(|()| accepted(warning.finish(&self.node)));
@@ -89,7 +100,7 @@ impl GrpcContext {
     /// Handles one PublishEvent call.
     pub(super) async fn publish(&self, event: CacheEvent, mode: AckMode) -> Result<Ack, Status> {
         if self.stopping.is_cancelled() {
-            return Err(self.reporting.stopping_status());
+            return Err(stopping_status());
         }
         self.metrics.ingest.event();
         let mut drops = DropCounts::default();
@@ -98,7 +109,7 @@ impl GrpcContext {
         if let Some(event) = event {
             end_if_cancelled().await;
             if let Err(deltas) = self.submit_early(vec![Delta::Event(event)], mode) {
-                self.node.submit(deltas).await.map_err(|error| self.reporting.submit_status(error))?;
+                self.node.submit(deltas).await?;
             }
         }
         Ok(accepted(None))

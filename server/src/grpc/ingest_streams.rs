@@ -3,6 +3,7 @@
 
 use crate::grpc::call_bytes::Caller;
 use crate::metrics::Metrics;
+use crate::metrics::results::CallResult;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
 use std::collections::BTreeMap;
@@ -12,6 +13,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::Response;
 
 /// The open streams of a node.
 pub(super) struct IngestStreams {
@@ -106,8 +109,8 @@ impl IngestStream {
 }
 
 impl OpenStream {
-    /// Waits until the node must end the stream. Returns the status for its client.
-    pub(super) async fn must_end(&self) -> Status {
+    /// Waits until the node must end the stream. Returns the response for its client.
+    pub(super) async fn must_end(&self) -> Response<Body> {
         let timeout = self.streams.idle_timeout;
         let idle = async {
             loop {
@@ -121,7 +124,11 @@ impl OpenStream {
         tokio::select! {
             () = idle => {
                 self.streams.metrics.connections.streams_idle.fetch_add(1, Relaxed);
-                Status::unavailable("timed out waiting for a complete message; open a new stream to send more")
+                let status = Status::unavailable("timed out waiting for a complete message; open a new stream to send more");
+                let mut response = status.into_http();
+                // No report has failed.
+                response.extensions_mut().insert(CallResult::Ok);
+                response
             }
             () = self.stream.replaced.cancelled() => {
                 self.streams.metrics.connections.streams_replaced.fetch_add(1, Relaxed);
@@ -129,6 +136,7 @@ impl OpenStream {
                     "this node has reached --max-ingest-streams, and most streams are yours: this stream was closed \
                      to admit another caller",
                 )
+                .into_http()
             }
         }
     }

@@ -7,15 +7,17 @@ use crate::auth::CallerToken;
 use crate::grpc::GrpcContext;
 use crate::grpc::answers::{self, EncodedAnswer};
 use crate::grpc::call_bytes::{Caller, RequestBytes};
+use crate::grpc::call_record::CallRecord;
 use crate::grpc::call_slots::Slot;
 use crate::grpc::ingest_streams::OpenStream;
 use crate::grpc::method::Method;
 use crate::grpc::request_body::{CountedBody, read_ahead};
 use crate::grpc::response_body::ChargedBody;
 use crate::metrics::connections::CallKind;
+use crate::metrics::results::CallResult;
 use prefixd_net::tls::ConnectionSlot;
 use std::convert::Infallible;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -30,18 +32,6 @@ use tonic::{Code, Status};
 pub(super) struct LoadShedding<S> {
     pub(super) inner: S,
     pub(super) context: Arc<GrpcContext>,
-}
-
-/// Counts a call as running until dropped.
-struct CallGuard {
-    context: Arc<GrpcContext>,
-    kind: CallKind,
-}
-
-impl Drop for CallGuard {
-    fn drop(&mut self) {
-        self.context.metrics.connections.end_call(self.kind);
-    }
 }
 
 impl<S> Service<Request<Body>> for LoadShedding<S>
@@ -59,42 +49,45 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let method = Method::of(request.uri().path());
-        let context = self.context.clone();
-        if method.needs_token()
-            && let Err(mut status) = context.authenticate(&mut request)
-        {
-            if method == Method::GetCacheState {
-                context.add_discovery_headers(status.metadata_mut());
+        let context = &self.context;
+        let mut record = CallRecord::begin(Arc::clone(context), method, &request);
+        if method.needs_token() {
+            match context.authenticate(&mut request) {
+                Ok(token) => record.token = token,
+                Err(mut status) => {
+                    if method == Method::GetCacheState {
+                        context.add_discovery_headers(status.metadata_mut());
+                    }
+                    count_refusal(&request);
+                    return Box::pin(ready(Ok(record.finish(status.into_http()))));
+                }
             }
-            count_refusal(&request);
-            return Box::pin(async move { Ok(status.into_http()) });
         }
         let caller = Caller::of(request.extensions());
         let kind = method.kind();
         let Some((slot, open)) = context.admit(method, caller) else {
             count_refusal(&request);
-            return Box::pin(async move { Ok(context.rejected(kind, caller)) });
+            return Box::pin(ready(Ok(record.finish(context.rejected(kind, caller)))));
         };
         if method == Method::Reflection {
             request = request.map(read_ahead);
         }
         let held = RequestBytes::new(context.call_bytes.clone(), caller);
         let stream = open.as_ref().map(|open| open.stream.clone());
-        context.metrics.connections.begin_call(kind);
-        let guard = CallGuard { context, kind };
         let response = self.inner.call(request.map(|body| CountedBody::new(body, held, stream)));
         Box::pin(async move {
+            let context = &record.context;
             let response = match open {
                 Some(open) => tokio::select! {
                     response = response => response?,
-                    status = open.must_end() => status.into_http(),
+                    response = open.must_end() => response,
                 },
-                None => match tokio::time::timeout(guard.context.limits.call_timeout, response).await {
-                    Ok(response) => guard.context.finished(kind, response?),
-                    Err(_) => guard.context.timed_out(kind),
+                None => match tokio::time::timeout(context.limits.call_timeout, response).await {
+                    Ok(response) => context.finished(kind, response?),
+                    Err(_) => context.timed_out(kind),
                 },
             };
-            Ok(response.map(|body| ChargedBody::wrap(body, slot)))
+            Ok(record.finish(response).map(|body| ChargedBody::wrap(body, slot)))
         })
     }
 }
@@ -107,7 +100,7 @@ fn count_refusal(request: &Request<Body>) {
 
 impl GrpcContext {
     /// Checks the token of a request, adds it to the extensions, and charges the connection to it.
-    fn authenticate(&self, request: &mut Request<Body>) -> Result<(), Status> {
+    fn authenticate(&self, request: &mut Request<Body>) -> Result<CallerToken, Status> {
         let token = self.tenants.authenticate(request.headers())?;
         if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
             connection.charge_to(token.number());
@@ -115,7 +108,7 @@ impl GrpcContext {
         if token != CallerToken::default() {
             request.extensions_mut().insert(token);
         }
-        Ok(())
+        Ok(token)
     }
 
     /// Returns the slot of a call, and the stream of a ReportCacheState; `None` if a limit is reached.
@@ -164,6 +157,7 @@ impl GrpcContext {
         let mut response = Response::new(answers::body(answers::encode(&reply.message()).into()));
         *response.headers_mut() = headers;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        response.extensions_mut().insert(CallResult::Timeout);
         response
     }
 }

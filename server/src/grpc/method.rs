@@ -1,6 +1,7 @@
 //! The methods of the gRPC port.
 
 use crate::metrics::connections::CallKind;
+use prefixd_proto::node::call_outcomes::Kind;
 
 const TENANT_SERVICES: [&str; 2] = ["/inferencecache.v1alpha1.InferenceCache", "/prefixd.engine.v1.EngineReports"];
 
@@ -38,6 +39,16 @@ impl Method {
     /// True if the caller needs a token on a node with tokens.
     pub(super) fn needs_token(self) -> bool {
         !matches!(self, Self::Health | Self::Reflection | Self::Unknown)
+    }
+
+    /// The kind as which the results of this method are counted; `None` for the services that need no token.
+    pub(super) fn result_kind(self) -> Option<Kind> {
+        match self {
+            Self::LookupRoute | Self::LookupPDRoute => Some(Kind::Lookup),
+            Self::ReportCacheState | Self::PublishEvent | Self::Register | Self::Report => Some(Kind::Report),
+            Self::Heartbeat => Some(Kind::Heartbeat),
+            _ => self.needs_token().then_some(Kind::Other),
+        }
     }
 
     pub(super) fn kind(self) -> CallKind {

@@ -6,6 +6,7 @@ mod ack_warning;
 pub mod ancestors;
 mod answers;
 mod call_bytes;
+mod call_record;
 mod call_slots;
 mod deadline;
 mod drain;

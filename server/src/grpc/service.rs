@@ -10,7 +10,8 @@ use crate::grpc::early_acks::AckMode;
 use crate::grpc::streams::Responses;
 use crate::grpc::trace_layer::HeadersArrived;
 use crate::grpc::{GrpcContext, deadline};
-use prefixd_index::{LookupRequest, Prompt};
+use crate::metrics::results::CallResult;
+use prefixd_index::{LookupRequest, Prompt, Reason};
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::ingest::Report;
@@ -102,6 +103,9 @@ impl InferenceCache for InferenceCacheService {
             self.0.lookup(&lookup, started, caller_deadline, message.max_replicas, is_counted, |reply| reply.message());
         response.token_ids = tokens.unwrap_or_default();
         let mut extensions = Extensions::default();
+        if response.reason_code == Reason::Timeout.as_str() {
+            extensions.insert(CallResult::Timeout);
+        }
         if response.replica_scores.len() > SMALL_ANSWER_REPLICAS || response.token_ids.len() > SMALL_ANSWER_TOKENS {
             extensions.insert(self.0.encode_answer(&response, Caller::of(request.extensions()))?);
             response = wire::LookupRouteResponse::default();

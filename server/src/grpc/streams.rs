@@ -9,6 +9,7 @@ use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::grpc::call_bytes::Caller;
 use crate::grpc::drain::drained_status;
+use crate::grpc::engine_reports::stopping_status;
 use crate::grpc::lookup::{APPLIED_INDEX, STALE_MS};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
 use parking_lot::Mutex;
@@ -166,7 +167,7 @@ async fn serve<T>(
     let status = tokio::select! {
         () = sender.closed() => return,
         Err(status) = stream => status,
-        () = context.stopping.cancelled() => context.reporting.stopping_status(),
+        () = context.stopping.cancelled() => stopping_status(),
         () = drained.cancelled() => drained_status(),
         status = is_forbidden => status,
     };
@@ -269,7 +270,7 @@ impl EventReader {
             };
             // Fails only when the node ends.
             let Ok(last_index) = waited else {
-                return Err(self.context.reporting.stopping_status());
+                return Err(stopping_status());
             };
             match self.send_changes(last_index).await? {
                 Sent::All => tokio::time::sleep(READ_INTERVAL).await,
@@ -311,7 +312,7 @@ impl EventReader {
         // Only the time that the reader takes counts. A reader that is slow throughout uses up its allowance.
         let mut allowance = context.limits.listing_page_timeout;
         while let Some(listing) = rest {
-            let page = context.node.list(listing).await.map_err(|_| context.reporting.stopping_status())?;
+            let page = context.node.list(listing).await.map_err(|_| stopping_status())?;
             let began = Instant::now();
             let Ok(sent) = tokio::time::timeout(allowance, self.send_page(&page)).await else {
                 return Err(Status::resource_exhausted("you read the listing too slowly"));

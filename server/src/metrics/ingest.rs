@@ -1,4 +1,4 @@
-//! Metrics of the ingest calls: received messages, drops by reason, open streams and failures.
+//! Metrics of the ingest calls: received messages, drops by reason and open streams.
 
 use crate::metrics::sample::{counter, counters, gauge};
 use prefixd_proto::ingest::{DropCounts, DropReason};
@@ -13,8 +13,6 @@ pub struct IngestCounters {
     events: AtomicU64,
     drops: [AtomicU64; DropReason::ALL.len()],
     open_streams: AtomicU64,
-    resource_exhausted: AtomicU64,
-    unavailable: AtomicU64,
     contradictions: AtomicU64,
 }
 
@@ -64,16 +62,6 @@ impl IngestCounters {
         }
     }
 
-    /// Counts a call that failed because the queue was full or a disk was low on space.
-    pub fn resource_exhausted(&self) {
-        self.resource_exhausted.fetch_add(1, Relaxed);
-    }
-
-    /// Counts a call that failed because nothing could be committed in time, or the node is shutting down.
-    pub fn unavailable(&self) {
-        self.unavailable.fetch_add(1, Relaxed);
-    }
-
     /// Counts an update that contradicts the registered engines.
     pub fn contradiction(&self) {
         self.contradictions.fetch_add(1, Relaxed);
@@ -94,15 +82,6 @@ impl IngestCounters {
         let help = "Updates whose block size or hash length contradicts the registered engines of the model";
         counter(encoder, "prefixd_ingest_contradictions", help, self.contradictions.load(Relaxed))?;
         let open = self.open_streams.load(Relaxed) as f64;
-        gauge(encoder, "prefixd_ingest_streams", "Open ReportCacheState streams", open)?;
-        counters(
-            encoder,
-            "prefixd_ingest_failures",
-            "Ingest calls that failed without an Ack, by status code",
-            [
-                ([("code", "resource_exhausted")], self.resource_exhausted.load(Relaxed)),
-                ([("code", "unavailable")], self.unavailable.load(Relaxed)),
-            ],
-        )
+        gauge(encoder, "prefixd_ingest_streams", "Open ReportCacheState streams", open)
     }
 }

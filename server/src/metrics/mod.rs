@@ -13,6 +13,7 @@ pub mod model_labels;
 pub mod node;
 pub mod policies;
 pub mod process;
+pub(crate) mod results;
 pub mod sample;
 pub mod samples;
 pub(crate) mod settings;
@@ -37,6 +38,7 @@ use prefixd_raft::{Node, NodeFigures, NodeStatus};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::registry::Registry;
+use results::ResultCounters;
 use std::fmt;
 use std::sync::Arc;
 use texts::TextCounters;
@@ -62,6 +64,8 @@ pub struct Metrics {
     pub auth: AuthCounters,
     /// Connections and concurrent calls.
     pub connections: ConnectionCounters,
+    /// Results of the gRPC calls.
+    pub(crate) results: ResultCounters,
     /// Tokenized prompts and rendered templates.
     pub texts: TextCounters,
     /// Reads of the policy file.
@@ -113,6 +117,7 @@ impl Collector for NodeCollector {
         self.metrics.lookups.encode(&mut encoder)?;
         self.metrics.ingest.encode(&mut encoder)?;
         self.metrics.connections.encode(&mut encoder)?;
+        self.metrics.results.encode(&mut encoder)?;
         let live_peers = self.metrics.links.connected().len() as f64;
         sample::gauge(
             &mut encoder,

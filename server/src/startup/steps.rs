@@ -106,6 +106,8 @@ impl<'a> Startup<'a> {
         let lookups = RecentLookups::new(Arc::clone(&self.metrics.lookups.dropped_recent));
         let heartbeats = Heartbeats::new(node.clone(), Arc::clone(&health), lookups);
         self.spawn_until_closed(Arc::clone(&heartbeats).review_lookups());
+        let (metrics, published_on) = (Arc::clone(&self.metrics), node.clone());
+        self.spawn_until_closed(async move { metrics.results.keep_publishing(published_on).await });
         let reporting = Arc::new(EngineReporting {
             node: node.clone(),
             health: Arc::clone(&health),

@@ -1,0 +1,228 @@
+//! The results of the calls on the gRPC port, as a metric and as the outcomes of the last minute.
+
+use crate::metrics::sample::counters;
+use parking_lot::Mutex;
+use prefixd_proto::node::CallOutcomes;
+use prefixd_proto::node::call_outcomes::Kind;
+use prefixd_raft::Node;
+use prometheus_client::encoding::DescriptorEncoder;
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use strum::{EnumCount, VariantArray};
+use tonic::Code;
+
+/// The kinds of calls with their label values, in the order of their numbers.
+const KINDS: [(Kind, &str); 4] =
+    [(Kind::Other, "other"), (Kind::Lookup, "lookup"), (Kind::Report, "report"), (Kind::Heartbeat, "heartbeat")];
+/// Seconds that the outcomes cover.
+const WINDOW_SECONDS: usize = 60;
+/// Failures must be spread over so many seconds. An election or a restart is shorter.
+const MIN_FAILING_SECONDS: usize = 5;
+/// Failures have ended after a pause of so many times their average distance.
+const ENDING_PAUSE_FACTOR: usize = 3;
+
+/// What a client got: a gRPC status code, or a lookup's reason TIMEOUT.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, EnumCount, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+pub(crate) enum CallResult {
+    Ok,
+    Timeout,
+    Cancelled,
+    DeadlineExceeded,
+    ResourceExhausted,
+    Unavailable,
+    Aborted,
+    FailedPrecondition,
+    InvalidArgument,
+    OutOfRange,
+    Unimplemented,
+    PermissionDenied,
+    Unauthenticated,
+    /// Also the codes that the port doesn't use.
+    Internal,
+}
+
+impl From<Code> for CallResult {
+    fn from(code: Code) -> Self {
+        match code {
+            Code::Ok => Self::Ok,
+            Code::Cancelled => Self::Cancelled,
+            Code::DeadlineExceeded => Self::DeadlineExceeded,
+            Code::ResourceExhausted => Self::ResourceExhausted,
+            Code::Unavailable => Self::Unavailable,
+            Code::Aborted => Self::Aborted,
+            Code::FailedPrecondition => Self::FailedPrecondition,
+            Code::InvalidArgument => Self::InvalidArgument,
+            Code::OutOfRange => Self::OutOfRange,
+            Code::Unimplemented => Self::Unimplemented,
+            Code::PermissionDenied => Self::PermissionDenied,
+            Code::Unauthenticated => Self::Unauthenticated,
+            Code::Internal | Code::Unknown | Code::DataLoss | Code::NotFound | Code::AlreadyExists => Self::Internal,
+        }
+    }
+}
+
+impl CallResult {
+    pub(crate) fn as_str(self) -> &'static str {
+        self.into()
+    }
+
+    /// True if the node couldn't serve a call, as opposed to a wrong token or an invalid message.
+    pub(crate) fn is_failure(self) -> bool {
+        matches!(
+            self,
+            Self::Timeout
+                | Self::Cancelled
+                | Self::DeadlineExceeded
+                | Self::ResourceExhausted
+                | Self::Unavailable
+                | Self::Internal
+        )
+    }
+}
+
+/// Calls of one kind by result.
+type Counts = [u64; CallResult::COUNT];
+
+/// Counters by kind and result.
+#[derive(Debug, Default)]
+pub(crate) struct ResultCounters {
+    counts: [[AtomicU64; CallResult::COUNT]; KINDS.len()],
+    last_callers: [[Mutex<String>; CallResult::COUNT]; KINDS.len()],
+}
+
+impl ResultCounters {
+    /// Counts a result.
+    pub(crate) fn count(&self, kind: Kind, result: CallResult) {
+        self.counts[kind as usize][result as usize].fetch_add(1, Relaxed);
+    }
+
+    /// Remembers who got a result, unless that would have to wait.
+    pub(crate) fn set_last_caller(&self, kind: Kind, result: CallResult, caller: String) {
+        if let Some(mut last) = self.last_callers[kind as usize][result as usize].try_lock() {
+            *last = caller;
+        }
+    }
+
+    fn read(&self, kind: Kind) -> Counts {
+        self.counts[kind as usize].each_ref().map(|count| count.load(Relaxed))
+    }
+
+    /// Gives the node the outcomes of the last minute, once per second.
+    pub(crate) async fn keep_publishing(&self, node: Node) {
+        let mut windows = KINDS.map(|(kind, _)| (kind, Window::default()));
+        loop {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let mut calls = Vec::new();
+            for (kind, window) in &mut windows {
+                window.advance(self.read(*kind));
+                let mut outcomes = window.outcomes(*kind);
+                if let Some(result) = window.lasting_failure() {
+                    outcomes.code = result.as_str().to_owned();
+                    outcomes.caller.clone_from(&self.last_callers[*kind as usize][result as usize].lock());
+                }
+                calls.push(outcomes);
+            }
+            node.set_call_outcomes(calls);
+        }
+    }
+
+    pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let mut series = Vec::new();
+        for (kind, label) in KINDS {
+            for (result, count) in CallResult::VARIANTS.iter().zip(self.read(kind)) {
+                series.push(([("kind", label), ("code", result.as_str())], count));
+            }
+        }
+        counters(encoder, "prefixd_grpc_results", "Results of the calls on the gRPC port", series)
+    }
+}
+
+/// The results of one kind of calls in each recent second, the latest first.
+#[derive(Default)]
+struct Window {
+    seconds: VecDeque<Counts>,
+    totals: Counts,
+}
+
+impl Window {
+    /// Ends a second, given the counts since the start.
+    fn advance(&mut self, totals: Counts) {
+        self.seconds.push_front(std::array::from_fn(|result| totals[result] - self.totals[result]));
+        self.seconds.truncate(WINDOW_SECONDS);
+        self.totals = totals;
+    }
+
+    fn sum(&self, result: CallResult) -> u64 {
+        self.seconds.iter().map(|counts| counts[result as usize]).sum()
+    }
+
+    fn outcomes(&self, kind: Kind) -> CallOutcomes {
+        let mut outcomes = CallOutcomes { kind: kind.into(), ..CallOutcomes::default() };
+        for &result in CallResult::VARIANTS {
+            match result {
+                CallResult::Ok => outcomes.succeeded += self.sum(result),
+                _ if result.is_failure() => outcomes.failed += self.sum(result),
+                _ => outcomes.refused += self.sum(result),
+            }
+        }
+        outcomes
+    }
+
+    /// The most frequent error, if most calls had one, and that is neither brief nor over.
+    fn lasting_failure(&self) -> Option<CallResult> {
+        let errors = || CallResult::VARIANTS.iter().copied().filter(|result| *result != CallResult::Ok);
+        let mut failing_ages = Vec::new();
+        for (age, counts) in self.seconds.iter().enumerate() {
+            if errors().any(|error| counts[error as usize] > 0) {
+                failing_ages.push(age);
+            }
+        }
+        if failing_ages.len() < MIN_FAILING_SECONDS {
+            return None;
+        }
+        let pause = *failing_ages.first()?;
+        let average_distance = (failing_ages.last()? - pause).div_ceil(failing_ages.len() - 1);
+        let error_count: u64 = errors().map(|error| self.sum(error)).sum();
+        if pause >= ENDING_PAUSE_FACTOR * average_distance || error_count <= self.sum(CallResult::Ok) {
+            return None;
+        }
+        errors().max_by_key(|error| self.sum(*error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each character is a second: `o` has 10 successes, `x` has 10 errors, and `m` has 10 successes and 9 errors.
+    fn is_failing(seconds: &str) -> bool {
+        let mut window = Window::default();
+        for second in seconds.chars() {
+            let mut totals = window.totals;
+            let (successes, errors) = match second {
+                'o' => (10, 0),
+                'x' => (0, 10),
+                'm' => (10, 9),
+                _ => (0, 0),
+            };
+            totals[CallResult::Ok as usize] += successes;
+            totals[CallResult::Unavailable as usize] += errors;
+            window.advance(totals);
+        }
+        window.lasting_failure() == Some(CallResult::Unavailable)
+    }
+
+    #[test]
+    fn failures_count_if_they_are_most_calls_and_last() {
+        assert!(is_failing("oxxxxx"));
+        assert!(is_failing(&"x.........".repeat(5)), "rare calls");
+        assert!(is_failing(&("o".repeat(500) + &"x".repeat(31))), "successes are forgotten");
+        assert!(!is_failing("xxxx"), "an election");
+        assert!(!is_failing("mmmmmmmm"), "a minority");
+        assert!(!is_failing("xxxxxxxxxxooo"), "a repair");
+        assert!(!is_failing("xxxxxxxxxx..."), "clients that have moved to another node");
+    }
+}

@@ -6,10 +6,13 @@ use prefixd_proto::finding::{Finding, Severity};
 use prefixd_server::advice::summary::sentence;
 use std::collections::BTreeMap;
 
+/// The severities that fail the command, as they fail `prefixd ctl status`.
+const OUTAGES: [Severity; 3] = [Severity::NotReady, Severity::WritesDown, Severity::Failing];
+
 /// A finding, as the doctor prints it.
 pub(super) struct NodeProblem {
     pub(super) problem: Problem,
-    /// True if requests fail, and therefore the command does.
+    /// True if the command fails.
     pub(super) is_failing: bool,
 }
 
@@ -17,7 +20,7 @@ pub(super) struct NodeProblem {
 pub(super) fn from_status(finding: &Finding) -> NodeProblem {
     let cure = format!("{} See {} in docs/findings.md.", sentence(&finding.fix), finding.code.name);
     let problem = Problem::new(&finding.problem, cure.trim_start());
-    NodeProblem { problem, is_failing: finding.severity == Severity::Failing }
+    NodeProblem { problem, is_failing: OUTAGES.contains(&finding.severity) }
 }
 
 /// Describes the findings in the nodes' metrics, each code once. The metrics lack the details.
@@ -26,7 +29,7 @@ pub(super) fn from_metrics(pages: &[MetricsPage]) -> Vec<NodeProblem> {
     for page in pages {
         for sample in page.series("prefixd_findings") {
             let Some(code) = sample.label("code") else { continue };
-            let is_failing = sample.has_label("severity", Severity::Failing.as_str());
+            let is_failing = OUTAGES.iter().any(|severity| sample.has_label("severity", severity.as_str()));
             if is_failing || !by_code.contains_key(&code) {
                 let what = format!("{} reports the finding {code}", page.address);
                 let cure = "Run `prefixd ctl status` on that node for the details, or see docs/findings.md.";

@@ -44,7 +44,7 @@ If the nodes run the router, it also checks the router's ports.
 The command sends no inference requests unless you pass --send-request. If you use a gateway, run the command on the \
 gateway's host with the gateway's settings.
 
-Exit code: 0 if cache hits are possible; 1 if a problem prevents them, or requests fail; 2 for invalid flags.";
+Exit code: 0 if cache hits are possible; 1 if a problem prevents them, or calls fail; 2 for invalid flags.";
 
 /// The examples in `--help`.
 pub const EXAMPLES: &str = "\

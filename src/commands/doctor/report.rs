@@ -1,6 +1,7 @@
 //! Results of the checks, and their output.
 
 use crate::{print, table};
+use prefixd_proto::finding::Severity;
 use prefixd_server::advice::summary::StatusSummary;
 use serde_json::json;
 use std::process::ExitCode;
@@ -36,11 +37,13 @@ pub(super) struct Failed;
 pub(super) struct Report {
     prints_json: bool,
     checks: Vec<serde_json::Value>,
+    /// Name of the first check that has failed.
+    first_failed: Option<String>,
 }
 
 impl Report {
     pub(super) fn new(prints_json: bool) -> Self {
-        Self { prints_json, checks: Vec::new() }
+        Self { prints_json, checks: Vec::new(), first_failed: None }
     }
 
     /// Adds the result of a check.
@@ -65,6 +68,9 @@ impl Report {
                 print::line(&format!("{:9}  {}", "", table::escape(cure)));
             }
         }
+        if result.is_err() {
+            self.first_failed.get_or_insert_with(|| name.to_owned());
+        }
         result.map(drop).map_err(|_| Failed)
     }
 
@@ -77,20 +83,22 @@ impl Report {
     }
 
     /// Prints what is left, and returns the exit code.
-    pub(super) fn finish(self, result: Result<(), Failed>, verdict: Option<&StatusSummary>) -> ExitCode {
+    pub(super) fn finish(self, result: Result<(), Failed>, status: Option<&StatusSummary>) -> ExitCode {
+        // The status describes the nodes, which can work although a check has failed.
+        let explains_failure = status.is_some_and(|status| status.severity() > Some(Severity::Degraded));
+        let verdict = match &self.first_failed {
+            Some(check) if !explains_failure => Some(format!("FAILING: see the check of the {check}")),
+            _ => status.map(StatusSummary::to_string),
+        };
         if self.prints_json {
             print::line(&print::pretty_json(&json!({
                 "hits_possible": result.is_ok(),
-                "verdict": verdict.map(StatusSummary::to_string),
-                "findings": verdict.map(StatusSummary::findings),
+                "verdict": verdict,
+                "findings": status.map(StatusSummary::findings),
                 "checks": self.checks,
             })));
-        } else if let Some(verdict) = verdict {
-            // The verdict describes the nodes, which can be healthy although a check has failed.
-            let contradicts_checks = result.is_err() && verdict.severity().is_none();
-            if !contradicts_checks {
-                print::line(&format!("{:9}  {}", "verdict", table::escape(&verdict.to_string())));
-            }
+        } else if let Some(verdict) = verdict.filter(|_| status.is_some()) {
+            print::line(&format!("{:9}  {}", "verdict", table::escape(&verdict)));
         }
         if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }

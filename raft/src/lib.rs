@@ -51,6 +51,7 @@ pub use state::change_history::{EntryChanges, LatestChanges};
 pub use state::dropped_reports::Producer;
 pub use write::early_acks::EarlyAck;
 pub use write::error::SubmitError;
+pub use write::timeline::Timeline;
 
 #[cfg(test)]
 #[expect(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on panics")]

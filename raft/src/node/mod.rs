@@ -28,6 +28,7 @@ use crate::state::change_history::LatestChanges;
 use crate::write::early_acks::EarlyAck;
 use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::path::WritePath;
+use crate::write::timeline::Timeline;
 use admin_extension::AdminExtension;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -117,12 +118,24 @@ impl Node {
         &self,
         deltas: Vec<Delta>,
     ) -> impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<> {
+        self.submit_with_timeline(deltas, None)
+    }
+
+    /// Like [`Node::submit`], and records the progress of the deltas.
+    ///
+    /// # Errors
+    /// Those of [`Node::submit`].
+    pub fn submit_with_timeline(
+        &self,
+        deltas: Vec<Delta>,
+        timeline: Option<&Timeline>,
+    ) -> impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<> {
         let submitted = match self.inner.membership.removal_reason() {
             Some(reason) => Err(SubmitError::Unavailable(reason)),
             None if self.inner.context.stopping.is_cancelled() => {
                 Err(SubmitError::Unavailable("this node is stopping".into()))
             }
-            None => self.inner.write.submit(deltas),
+            None => self.inner.write.submit(deltas, timeline),
         };
         async move { submitted?.await }
     }

@@ -316,6 +316,8 @@ impl Node for NodeService {
                 response.index = done.index;
                 response.removed = done.reply.removed;
                 response.wants_sweep = done.reply.wants_sweep;
+                response.commit_us = u64::try_from(done.times.commit.as_micros()).unwrap_or(u64::MAX);
+                response.apply_us = u64::try_from(done.times.apply.as_micros()).unwrap_or(u64::MAX);
                 Outcome::Committed
             }
             Err(ProposeError::NotLeader(leader)) => {

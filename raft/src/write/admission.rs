@@ -1,6 +1,5 @@
 //! Admission of commands on the leader, by disk space.
 
-use crate::types::Reply;
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
 use crate::write::routing::Router;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -24,7 +23,7 @@ impl Router {
             Some(error) => Err(error),
             None if self.is_policy_in_force(&command).await => {
                 let index = self.context.state.published.applied_index();
-                Ok(CommittedCommand { index, reply: Reply::default() })
+                Ok(CommittedCommand { index, ..CommittedCommand::default() })
             }
             None => self.proposer.propose(command, bytes).await,
         }

@@ -1,6 +1,7 @@
 //! Results of writes.
 
 use crate::types::Reply;
+use crate::write::timeline::LeaderTimes;
 use tonic::Status;
 
 /// Error of a submission. The submission may have been applied all the same.
@@ -42,11 +43,12 @@ pub(crate) enum ProposeError {
 }
 
 /// A committed and applied command.
-#[derive(Copy, Clone, Debug)]
+#[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct CommittedCommand {
     /// Its log index.
     pub(crate) index: u64,
     pub(crate) reply: Reply,
+    pub(crate) times: LeaderTimes,
 }
 
 pub(crate) type ProposeResult = Result<CommittedCommand, ProposeError>;

@@ -123,12 +123,13 @@ impl FairShare {
             return std::future::ready(Err(full)).boxed();
         }
         let (lane, (reply, parts)) = (lanes.entry(tenant.clone()).or_default(), oneshot::channel());
-        for PendingDelta { delta, withdrawn } in deltas {
+        for PendingDelta { delta, withdrawn, timeline } in deltas {
             for delta in divide(delta) {
                 let bytes = estimated_bytes(&delta);
                 lane.bytes += bytes;
                 self.waiting_bytes.send_modify(|waiting| *waiting += bytes);
-                lane.waiting.push_back((PendingDelta { delta, withdrawn: withdrawn.clone() }, bytes, None));
+                let part = PendingDelta { delta, withdrawn: withdrawn.clone(), timeline: timeline.clone() };
+                lane.waiting.push_back((part, bytes, None));
             }
         }
         if let Some((.., caller)) = lane.waiting.back_mut() {

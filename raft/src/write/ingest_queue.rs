@@ -11,6 +11,7 @@ use crate::runtime::Runtime;
 use crate::write::early_acks::{EarlyAck, EarlyAcks, OpenWrite};
 use crate::write::error::{CommittedCommand, ProposeError, SubmitError};
 use crate::write::linger::{QUEUED_INTERVAL, time_in_interval};
+use crate::write::timeline::Timeline;
 use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::Delta;
 use std::collections::BTreeMap;
@@ -57,13 +58,16 @@ pub(crate) struct PendingDelta {
     /// Cancelled when the caller has given up. The delta is left out of later attempts, because the caller may already
     /// have sent later deltas to another node.
     pub(super) withdrawn: CancellationToken,
+    /// Set if the call is traced.
+    pub(super) timeline: Option<Timeline>,
 }
 
 impl PendingDelta {
     /// Wraps the deltas of one caller. Dropping the guard withdraws them.
     pub(crate) fn of_caller(deltas: Vec<Delta>) -> (Vec<Self>, DropGuard) {
         let withdrawn = CancellationToken::new();
-        let pending = deltas.into_iter().map(|delta| Self { delta, withdrawn: withdrawn.clone() }).collect();
+        let pending =
+            deltas.into_iter().map(|delta| Self { delta, withdrawn: withdrawn.clone(), timeline: None }).collect();
         (pending, withdrawn.drop_guard())
     }
 }
@@ -427,9 +431,18 @@ impl<C: CommandSubmitter> IngestQueue<C> {
             let deltas = batch.wanted_deltas();
             Command::Deltas(vec![Batch { session: self.session, sequence: self.sequence, deltas }])
         };
+        let timelines = || batch.deltas.iter().filter_map(|pending| pending.timeline.as_ref());
+        let sent_at = self.submitter.now().into_std();
+        for timeline in timelines() {
+            timeline.sent(sent_at);
+        }
         let committed = submit_with_retry(&*self.submitter, command, batch.bytes, until).await;
         self.shared.early_acks.record_batch(committed.is_ok());
-        Ok(committed?.index)
+        let committed = committed?;
+        for timeline in timelines() {
+            timeline.committed(sent_at..self.submitter.now().into_std(), committed.times);
+        }
+        Ok(committed.index)
     }
 
     /// Counts the writes of a failed batch as lost. The submissions that wait behind them fail too, because an

@@ -17,5 +17,6 @@ pub(crate) mod path;
 pub(crate) mod proposer;
 pub(crate) mod refusal;
 pub(crate) mod routing;
+pub(crate) mod timeline;
 pub(crate) mod timestamps;
 pub(crate) mod voter_clocks;

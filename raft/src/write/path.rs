@@ -8,6 +8,7 @@ use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::fair_share::FairShare;
 use crate::write::ingest_queue::{CommandSubmitter, IngestLimits, IngestQueues, PendingDelta, submit_with_retry};
 use crate::write::routing::Router;
+use crate::write::timeline::Timeline;
 use parking_lot::RwLock;
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
@@ -51,12 +52,16 @@ impl WritePath {
     pub(crate) fn submit(
         &self,
         deltas: Vec<Delta>,
+        timeline: Option<&Timeline>,
     ) -> Result<impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<>, SubmitError> {
         let refused = self.router.next_refusal();
         if let Some(error) = self.router.disk_space_error().or_else(|| self.router.refusal_error()) {
             return Err(error);
         }
-        let (deltas, withdrawal) = PendingDelta::of_caller(deltas);
+        let (mut deltas, withdrawal) = PendingDelta::of_caller(deltas);
+        for pending in &mut deltas {
+            pending.timeline = timeline.cloned();
+        }
         let submitted = self.ingest.submit(deltas);
         Ok(async move {
             let _withdrawal = withdrawal;

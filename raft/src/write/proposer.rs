@@ -12,8 +12,11 @@ use crate::write::linger::{
     LEADER_LINGER, LEADER_WINDOW, REPORT_SPACING, SMALL_ENTRY_BYTES, SMALL_ENTRY_SPACING, are_engine_reports, linger,
     reporting_replicas, rest_of_window,
 };
+use crate::write::timeline::LeaderTimes;
 use openraft::RaftTypeConfig;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::error::ClientWriteError;
+use openraft::impls::ProgressResponder;
+use openraft::raft::ClientWriteResult;
 use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use prefixd_index::command::{Command, StampedCommand};
@@ -303,12 +306,24 @@ fn observe(latency: &Mutex<Histogram>, took: Duration) {
 pub(crate) async fn write<C, M>(raft: &openraft::Raft<C, M>, proposal: Proposal) -> ProposeResult
 where
     C: RaftTypeConfig<D = Proposal, R = Reply, NodeId = u64>,
+    C: RaftTypeConfig<Responder<ClientWriteResult<C>> = ProgressResponder<C, ClientWriteResult<C>>>,
     M: RaftStateMachine<C>,
 {
-    match raft.client_write(proposal).await {
-        Ok(response) => Ok(CommittedCommand { index: response.log_id.index(), reply: response.data }),
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader(to.leader_id)),
-        Err(other) => Err(ProposeError::Submit(SubmitError::Unavailable(other.to_string()))),
+    let unavailable = |why: String| ProposeError::Submit(SubmitError::Unavailable(why));
+    let (responder, committed, applied) = ProgressResponder::new();
+    let proposed_at = Instant::now();
+    raft.client_write_ff(proposal, Some(responder)).await.map_err(|fatal| unavailable(fatal.to_string()))?;
+    // If the entry isn't committed, `applied` has the reason.
+    _ = committed.await;
+    let committed_at = Instant::now();
+    match applied.await {
+        Ok(Ok(response)) => {
+            let times = LeaderTimes { commit: committed_at - proposed_at, apply: committed_at.elapsed() };
+            Ok(CommittedCommand { index: response.log_id.index(), reply: response.data, times })
+        }
+        Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader(to.leader_id)),
+        Ok(Err(other)) => Err(unavailable(other.to_string())),
+        Err(_) => Err(unavailable("Raft has stopped".into())),
     }
 }
 
@@ -329,7 +344,7 @@ mod tests {
     impl RaftWriter for Leader {
         async fn write(&self, _proposal: Proposal) -> ProposeResult {
             self.entries.fetch_add(1, Ordering::Relaxed);
-            Ok(CommittedCommand { index: 1, reply: Reply::default() })
+            Ok(CommittedCommand { index: 1, ..CommittedCommand::default() })
         }
 
         async fn timestamp(&self) -> u64 {

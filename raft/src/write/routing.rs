@@ -11,6 +11,7 @@ use crate::write::forwarding::{ForwardQueue, LeaderForwarder};
 use crate::write::ingest_queue::CommandSubmitter;
 use crate::write::proposer::{self, Proposer, RaftWriter};
 use crate::write::refusal::Refusal;
+use crate::write::timeline::LeaderTimes;
 use crate::write::timestamps::Timestamps;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
@@ -184,6 +185,10 @@ impl LeaderForwarder for Router {
             Outcome::Committed => Ok(CommittedCommand {
                 index: response.index,
                 reply: Reply { removed: response.removed, wants_sweep: response.wants_sweep },
+                times: LeaderTimes {
+                    commit: Duration::from_micros(response.commit_us),
+                    apply: Duration::from_micros(response.apply_us),
+                },
             }),
             Outcome::NotLeader | Outcome::Unspecified => Err(ProposeError::NotLeader(response.leader)),
             Outcome::QueueFull => Err(ProposeError::Submit(SubmitError::QueueFull(response.reason))),

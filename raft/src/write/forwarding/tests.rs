@@ -1,7 +1,6 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::*;
-use crate::types::Reply;
 use crate::write::error::CommittedCommand;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -23,7 +22,7 @@ impl LeaderForwarder for Gate {
         self.open.acquire().await.unwrap().forget();
         match leader {
             9 => Err(ProposeError::NotLeader(Some(1))),
-            _ => Ok(CommittedCommand { index: 70 + leader, reply: Reply::default() }),
+            _ => Ok(CommittedCommand { index: 70 + leader, ..CommittedCommand::default() }),
         }
     }
 }

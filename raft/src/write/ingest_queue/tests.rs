@@ -30,7 +30,7 @@ impl CommandSubmitter for Script {
         let batch = &batches[0];
         self.seen.lock().unwrap().push((batch.session, batch.sequence, batch.deltas.len()));
         let answer = self.answers.lock().unwrap().pop().unwrap_or(Ok(1));
-        answer.map(|index| CommittedCommand { index, reply: crate::types::Reply::default() })
+        answer.map(|index| CommittedCommand { index, ..CommittedCommand::default() })
     }
 
     async fn applied(&self, _index: u64, _until: Instant) -> bool {

@@ -24,7 +24,7 @@ pub fn read_limited(file: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
 /// A file and the flag that names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FlagFile {
-    /// The flag without its dashes.
+    /// The flag without its dashes, or an environment variable.
     pub flag: &'static str,
     /// The file.
     pub path: PathBuf,
@@ -55,7 +55,8 @@ impl FlagFile {
 
 impl fmt::Display for FlagFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "--{} {}", self.flag, self.path.display())
+        let dashes = if self.flag.starts_with(char::is_uppercase) { "" } else { "--" };
+        write!(f, "{dashes}{} {}", self.flag, self.path.display())
     }
 }
 

@@ -3,8 +3,9 @@
 
 use crate::http_error::HttpError;
 use crate::http_server::MAX_BUFFER_BYTES;
+use crate::pem::{Identity, certificates};
 use crate::tls_trust::trusting_client_config;
-use crate::{BaseUrl, environment};
+use crate::{BaseUrl, FlagFile, environment};
 use axum::body::Body;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response, Uri};
@@ -15,6 +16,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -30,7 +32,10 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a connection fails whose data or probes aren't acknowledged, as when the server has lost power.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Pool = Client<HttpsConnector<HttpConnector>, Body>;
+/// Opens connections for `http` and `https` URLs.
+pub type Connector = HttpsConnector<HttpConnector>;
+
+type Pool = Client<Connector, Body>;
 
 /// HTTP/1.1 client that keeps connections alive. A connection runs on the runtime of the request that opened it.
 #[derive(Debug, Default)]
@@ -104,8 +109,31 @@ impl StreamingClient {
     }
 }
 
-/// Creates a pool of connections. Without `server_name`, TLS expects the host of each URI.
-fn new_pool(tls: Arc<ClientConfig>, server_name: Option<ServerName<'static>>) -> Pool {
+/// Creates a connector for the HTTP or gRPC client of a library. For `https` it trusts the certificates in `ca`, or else
+/// those of the system, and presents the certificate and key in `identity`.
+///
+/// # Errors
+/// A file that can't be read or parsed.
+pub fn connector(
+    ca: Option<FlagFile>,
+    identity: Option<(FlagFile, FlagFile)>,
+    alpn: &[u8],
+) -> Result<Connector, String> {
+    let trusted = match ca {
+        Some(ca) => certificates(&ca.read()?.bytes).map_err(|reason| ca.error(&reason))?,
+        None => rustls_native_certs::load_native_certs().certs,
+    };
+    let mut tls = Arc::unwrap_or_clone(trusting_client_config(trusted).map_err(|error| error.to_string())?);
+    tls.alpn_protocols = vec![alpn.to_vec()];
+    if let Some((cert, key)) = identity {
+        let Identity { chain, key, .. } = Identity::parse(&cert.read()?, &key.read()?)?;
+        let certified = CertifiedKey::from_der(chain, key, tls.crypto_provider()).map_err(|error| error.to_string())?;
+        tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
+    }
+    Ok(HttpsConnector::from((tcp_connector(), tls)))
+}
+
+fn tcp_connector() -> HttpConnector {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
@@ -113,6 +141,12 @@ fn new_pool(tls: Arc<ClientConfig>, server_name: Option<ServerName<'static>>) ->
     tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
     tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
     tcp.set_tcp_user_timeout(Some(USER_TIMEOUT));
+    tcp
+}
+
+/// Creates a pool of connections. Without `server_name`, TLS expects the host of each URI.
+fn new_pool(tls: Arc<ClientConfig>, server_name: Option<ServerName<'static>>) -> Pool {
+    let tcp = tcp_connector();
     let connector = match server_name {
         Some(name) => HttpsConnector::new(tcp, tls, true, Arc::new(FixedServerNameResolver::new(name))),
         None => HttpsConnector::from((tcp, tls)),

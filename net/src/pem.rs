@@ -90,7 +90,7 @@ pub fn roots(ca: &[u8]) -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let found = CertificateDer::pem_slice_iter(pem).take(MAX_CERTIFICATES + 1).collect::<Result<Vec<_>, _>>();
     let found = found.map_err(|error| format!("invalid PEM: {error}"))?;
     match found.len() {

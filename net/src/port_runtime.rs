@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// A thread with a runtime. Dropping it stops the thread and drops all tasks on it.
+#[derive(Debug)]
 pub struct PortRuntime {
     handle: Handle,
     _stop: DropGuard,

@@ -82,3 +82,6 @@ pub const BLOCKS_UNPLACED: Code = Code::new("blocks_unplaced", "New blocks of so
 
 /// Matches end at a block that the index lacks, although it has later blocks.
 pub const BLOCKS_MISSING: Code = Code::new("blocks_missing", "Missing blocks hide cached prompts");
+
+/// The OTLP collector fails or is slow, or the exporter's configuration is invalid.
+pub const TRACES_LOST: Code = Code::new("traces_lost", "Traces are lost");

@@ -18,4 +18,4 @@ pub mod metrics;
 pub mod overview;
 pub mod recent_lookups;
 pub mod startup;
-pub mod trace_context;
+pub mod traces;

@@ -7,7 +7,7 @@ use prefixd_client::flags::Target;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_server::config::memory::node_bytes;
 use prefixd_server::startup::reload::catch_hangups;
-use prefixd_server::startup::telemetry::Telemetry;
+use prefixd_server::startup::telemetry::start_logging;
 use prefixd_sidecar::budget::Budget;
 use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::state_file::default_state_dir;
@@ -157,7 +157,7 @@ impl Args {
 /// Runs the subcommand until SIGTERM or SIGINT.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     catch_hangups("ignoring SIGHUP: a sidecar has no settings file")?;
-    Telemetry::start(&args.log_format, &args.log_level, None, "sidecar").map_err(usage)?;
+    start_logging(&args.log_format, &args.log_level).map_err(usage)?;
     let (engines, cluster) = (args.engines().map_err(usage)?, RemoteCluster::new(args.target).map_err(usage)?);
     if args.check {
         return Ok(doctor::check_sidecar(&engines, &cluster.client()).await);

@@ -5,7 +5,7 @@ use crate::error::usage;
 use crate::print;
 use anyhow::Result;
 use prefixd_client::flags::Target;
-use prefixd_server::startup::telemetry::Telemetry;
+use prefixd_server::startup::telemetry::start_logging;
 use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::{EngineSettings, RemoteCluster};
 use prefixd_simulator::engine::{self, Config};
@@ -57,7 +57,7 @@ pub struct Args {
 
 /// Runs the engine and its sidecar until SIGTERM or SIGINT.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
-    Telemetry::start("text", "warn", None, "simulated-engine").map_err(usage)?;
+    start_logging("text", "warn").map_err(usage)?;
     let Args { addr, target, tenant, model, cache_tokens, prefill_rate, decode_rate, no_sidecar } = args;
     let settings =
         EngineSettings { tenant, ..EngineSettings::new(EngineApi::new(&addr.to_string(), None).map_err(usage)?) };

@@ -80,7 +80,7 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
             &["overview"],
             &["metrics"],
             &["config"],
-            &["auth", "advice"],
+            &["auth", "advice", "traces"],
         ],
     ),
     ("src", &[&["commands"]]),

@@ -5,7 +5,7 @@ use axum::response::Response;
 use futures::future::{BoxFuture, FutureExt};
 use prefixd_net::http_server::{Handler, Protocols};
 use prefixd_net::tls::ConnectionSlot;
-use prefixd_server::trace_context::{continue_trace, pass_on_trace};
+use prefixd_server::traces::propagation::{continue_trace, pass_on_trace};
 use tracing::Instrument;
 use tracing::field::Empty;
 

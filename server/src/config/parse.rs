@@ -212,8 +212,8 @@ pub fn review_url(given: &str) -> Parsed<BaseUrl> {
 
 /// Parses the endpoint of an OTLP collector.
 pub fn endpoint(given: &str) -> Parsed<String> {
-    let good = given.strip_prefix("http://").is_some_and(|rest| !rest.is_empty() && !rest.starts_with(['/', ':']));
-    if good { Ok(given.into()) } else { Err("a gRPC endpoint such as http://127.0.0.1:4317".into()) }
+    let is_url = given.contains("://") && given.parse::<BaseUrl>().is_ok();
+    if is_url { Ok(given.into()) } else { Err("a URL such as http://127.0.0.1:4317".into()) }
 }
 
 /// Parses a duration as Go does, such as `1h30m`, but not a negative one.

@@ -103,7 +103,8 @@ settings_table! {
     "Logs and traces" {
         /// Log format: text or json.
         log_format: &'static str = "text", parse::word(&["text", "json"]);
-        /// OTLP collector that receives traces over gRPC, such as `http://127.0.0.1:4317`. Disabled by default.
+        /// OTLP collector that receives traces, such as `http://127.0.0.1:4317`. It overrides the endpoint in the
+        /// standard `OTEL_*` variables.
         otlp_endpoint: Option<String> = "", parse::optional(parse::endpoint);
     }
     "Index and policies" {

@@ -1,9 +1,10 @@
-//! Records the result of a call, whichever part of the server has answered it.
+//! Records the result of a call in the metrics and in its span, whichever part of the server has answered it.
 
 use crate::auth::CallerToken;
 use crate::grpc::GrpcContext;
 use crate::grpc::method::Method;
 use crate::metrics::results::CallResult;
+use crate::traces::spans;
 use prefixd_net::tls::remote_addr;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,8 +16,11 @@ use tonic::codegen::http::{Request, Response};
 pub(super) struct CallRecord {
     pub(super) context: Arc<GrpcContext>,
     pub(super) token: CallerToken,
+    /// Set if the call is sampled.
+    pub(super) span: Option<opentelemetry::Context>,
     method: Method,
     address: Option<SocketAddr>,
+    code: Code,
     result: CallResult,
 }
 
@@ -24,14 +28,16 @@ impl CallRecord {
     pub(super) fn begin(context: Arc<GrpcContext>, method: Method, request: &Request<Body>) -> Self {
         context.metrics.connections.begin_call(method.kind());
         let address = remote_addr(request.extensions());
-        Self { context, token: CallerToken::default(), method, address, result: CallResult::Cancelled }
+        let span = if method.is_traced() { spans::begin_call(request) } else { None };
+        let code = Code::Cancelled;
+        Self { context, token: CallerToken::default(), span, method, address, code, result: code.into() }
     }
 
     /// Ends the call with the status of its response, unless the response has a [`CallResult`] as an extension.
     pub(super) fn finish(mut self, response: Response<Body>) -> Response<Body> {
         let status = response.headers().get(tonic::Status::GRPC_STATUS);
-        let code = status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes()));
-        self.result = response.extensions().get().copied().unwrap_or(code.into());
+        self.code = status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes()));
+        self.result = response.extensions().get().copied().unwrap_or(self.code.into());
         response
     }
 
@@ -52,6 +58,9 @@ impl CallRecord {
 
 impl Drop for CallRecord {
     fn drop(&mut self) {
+        if let Some(span) = &self.span {
+            spans::end_call(span, self.code, self.result.is_failure().then(|| self.result.as_str()));
+        }
         let metrics = &self.context.metrics;
         metrics.connections.end_call(self.method.kind());
         let Some(kind) = self.method.result_kind().filter(|_| !self.is_discovery()) else { return };

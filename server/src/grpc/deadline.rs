@@ -4,6 +4,11 @@ use prefixd_proto::grpc_timeout;
 use std::time::Instant;
 use tonic::metadata::MetadataMap;
 
+/// Request extension: arrival time of the headers, so that a deadline includes the time to read the body. Set only on
+/// calls with a `grpc-timeout`.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct HeadersArrived(pub(super) Instant);
+
 /// Deadline from the caller's `grpc-timeout`, counted from the arrival of the headers.
 pub(super) fn from_metadata(metadata: &MetadataMap, arrived: Instant) -> Option<Instant> {
     arrived.checked_add(grpc_timeout::from_metadata(metadata)?)

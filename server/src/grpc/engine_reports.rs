@@ -9,6 +9,7 @@ use crate::grpc::service::authorize;
 use crate::health::HealthSampler;
 use crate::live::Heartbeats;
 use crate::metrics::Metrics;
+use crate::traces::spans;
 use prefixd_index::command::Command;
 use prefixd_index::delta::{Delta, EngineDelta, Heartbeat};
 use prefixd_index::engine::ReplicaId;
@@ -185,7 +186,7 @@ impl EngineReporting {
         if report.is_empty() && !self.needs_report(&id, epoch) {
             return Ok(ReportResult::Accepted);
         }
-        self.node.submit(vec![Delta::Engine(Box::new(report))]).await?;
+        spans::submit(&self.node, vec![Delta::Engine(Box::new(report))], Duration::ZERO).await?;
         Ok(match self.epoch(&id) {
             Some(current) if current == epoch => ReportResult::Accepted,
             Some(current) if current > epoch => ReportResult::Replaced,

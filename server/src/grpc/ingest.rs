@@ -14,6 +14,7 @@ use crate::grpc::drain::drained_status;
 use crate::grpc::early_acks::AckMode;
 use crate::grpc::engine_reports::stopping_status;
 use crate::metrics::results::CallResult;
+use crate::traces::spans;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use prefixd_index::delta::Delta;
@@ -22,12 +23,15 @@ use prefixd_proto::inferencecache::{Ack, CacheEvent};
 use prefixd_proto::ingest::{self, DropCounts, Report};
 use prefixd_proto::node::call_outcomes::Kind;
 use prefixd_raft::SubmitError;
+use std::time::Duration;
 use tonic::{Status, Streaming};
 
 /// Estimated size at which a batch is submitted.
 const BATCH_BYTES: usize = 256 << 10;
 /// Size at which a batch is submitted, in deltas.
 const BATCH_DELTAS: usize = 1_024;
+/// Duration from which the batches after the first one of a stream get spans.
+const SLOW_BATCH: Duration = Duration::from_millis(100);
 
 /// Acknowledges what was applied.
 fn accepted(warning: Option<String>) -> Ack {
@@ -55,6 +59,7 @@ impl GrpcContext {
         let drained = self.drains.stream_end();
         let mut in_flight = FuturesOrdered::new();
         let mut unacked_bytes = 0;
+        let mut traced_from = Duration::ZERO;
         // Message that is only converted in part so far.
         let mut rest: Option<Report> = None;
         // How the producer ended the stream; None while more messages may come.
@@ -80,7 +85,8 @@ impl GrpcContext {
                         if let Err(deltas) = self.submit_early(batch.deltas, mode) {
                             let bytes = batch.bytes;
                             unacked_bytes += bytes;
-                            in_flight.push_back(self.node.submit(deltas).map(move |result| (bytes, result)));
+                            in_flight.push_back(spans::submit(&self.node, deltas, traced_from).map(move |result| (bytes, result)));
+                            traced_from = SLOW_BATCH;
                         } else {
                             is_batch_accepted = true;
                         }
@@ -109,7 +115,7 @@ impl GrpcContext {
         if let Some(event) = event {
             end_if_cancelled().await;
             if let Err(deltas) = self.submit_early(vec![Delta::Event(event)], mode) {
-                self.node.submit(deltas).await?;
+                spans::submit(&self.node, deltas, Duration::ZERO).await?;
             }
         }
         Ok(accepted(None))

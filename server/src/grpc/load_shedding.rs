@@ -9,18 +9,21 @@ use crate::grpc::answers::{self, EncodedAnswer};
 use crate::grpc::call_bytes::{Caller, RequestBytes};
 use crate::grpc::call_record::CallRecord;
 use crate::grpc::call_slots::Slot;
+use crate::grpc::deadline::HeadersArrived;
 use crate::grpc::ingest_streams::OpenStream;
 use crate::grpc::method::Method;
 use crate::grpc::request_body::{CountedBody, read_ahead};
 use crate::grpc::response_body::ChargedBody;
 use crate::metrics::connections::CallKind;
 use crate::metrics::results::CallResult;
+use opentelemetry::context::FutureExt;
 use prefixd_net::tls::ConnectionSlot;
 use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::CONTENT_TYPE;
@@ -72,10 +75,14 @@ where
         if method == Method::Reflection {
             request = request.map(read_ahead);
         }
+        if request.headers().contains_key("grpc-timeout") {
+            request.extensions_mut().insert(HeadersArrived(Instant::now()));
+        }
         let held = RequestBytes::new(context.call_bytes.clone(), caller);
         let stream = open.as_ref().map(|open| open.stream.clone());
         let response = self.inner.call(request.map(|body| CountedBody::new(body, held, stream)));
-        Box::pin(async move {
+        let span = record.span.clone();
+        let call: Self::Future = Box::pin(async move {
             let context = &record.context;
             let response = match open {
                 Some(open) => tokio::select! {
@@ -88,7 +95,11 @@ where
                 },
             };
             Ok(record.finish(response).map(|body| ChargedBody::wrap(body, slot)))
-        })
+        });
+        match span {
+            Some(span) => Box::pin(call.with_context(span)),
+            None => call,
+        }
     }
 }
 

@@ -41,6 +41,11 @@ impl Method {
         !matches!(self, Self::Health | Self::Reflection | Self::Unknown)
     }
 
+    /// True if a call gets a span. Those that repeat without a request of a user get none.
+    pub(super) fn is_traced(self) -> bool {
+        self.needs_token() && !matches!(self, Self::Heartbeat | Self::FindAncestors)
+    }
+
     /// The kind as which the results of this method are counted; `None` for the services that need no token.
     pub(super) fn result_kind(self) -> Option<Kind> {
         match self {

@@ -27,7 +27,6 @@ mod response_body;
 mod service;
 mod streams;
 mod templates;
-mod trace_layer;
 
 use crate::auth::TenantTokens;
 use crate::config::{Config, FixedLimits};
@@ -275,7 +274,6 @@ async fn serve_connections(
         .max_concurrent_streams(context.limits.max_concurrent_streams)
         // By default, 20 calls that time out before the node reads them would close the connection with all its calls.
         .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
-        .layer(layer_fn(|inner| trace_layer::RpcTrace { inner }))
         .layer(layer_fn(move |inner| load_shedding::LoadShedding { inner, context: Arc::clone(&context) }))
         .add_service(service)
         .add_service(engine_reports)

@@ -6,11 +6,12 @@ use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::ack_warning::AckWarning;
 use crate::grpc::call_bytes::Caller;
+use crate::grpc::deadline::HeadersArrived;
 use crate::grpc::early_acks::AckMode;
 use crate::grpc::streams::Responses;
-use crate::grpc::trace_layer::HeadersArrived;
 use crate::grpc::{GrpcContext, deadline};
 use crate::metrics::results::CallResult;
+use crate::traces::spans;
 use prefixd_index::{LookupRequest, Prompt, Reason};
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::inferencecache as wire;
@@ -102,6 +103,7 @@ impl InferenceCache for InferenceCacheService {
         let (mut response, headers) =
             self.0.lookup(&lookup, started, caller_deadline, message.max_replicas, is_counted, |reply| reply.message());
         response.token_ids = tokens.unwrap_or_default();
+        spans::describe_lookup(message, &response);
         let mut extensions = Extensions::default();
         if response.reason_code == Reason::Timeout.as_str() {
             extensions.insert(CallResult::Timeout);

@@ -21,8 +21,8 @@ pub mod texts;
 mod tls;
 pub mod traffic;
 
-use crate::advice;
 use crate::config::credentials::Credentials;
+use crate::{advice, traces};
 use auth::AuthCounters;
 use connections::ConnectionCounters;
 use engine_loads::{EngineLoads, UnplacedShares};
@@ -129,6 +129,8 @@ impl Collector for NodeCollector {
         engine_loads::encode(&mut encoder, &scrape.engine_loads)?;
         engine_loads::encode_unplaced(&mut encoder, &scrape.unplaced_shares)?;
         self.metrics.policies.encode(&mut encoder)?;
+        let spans = traces::export::counts().map(|(result, count)| ([("result", result)], count));
+        sample::counters(&mut encoder, "prefixd_exported_spans", "Spans sent to the OTLP collector", spans)?;
         findings::encode(&mut encoder, &scrape.findings)?;
         process::encode(&mut encoder, scrape.process)?;
         node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.published)

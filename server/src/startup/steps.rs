@@ -17,7 +17,7 @@ use crate::recent_lookups::RecentLookups;
 use crate::startup::host::{BoxError, IndexService, Lifecycle, Tasks};
 use crate::startup::listeners::BoundAddrs;
 use crate::startup::local_models;
-use crate::{grpc, http, kubernetes};
+use crate::{grpc, http, kubernetes, traces};
 use bytes::Bytes;
 use futures::FutureExt;
 use prefixd_net::certificates::PortCertificates;
@@ -157,6 +157,7 @@ impl<'a> Startup<'a> {
             let mut findings = settings.lock().findings();
             findings.extend(credentials.findings());
             findings.extend(kubernetes.findings());
+            findings.extend(traces::export::finding());
             if let Some(extension) = extension.as_ref().and_then(Weak::upgrade) {
                 findings.extend(extension.findings());
             }

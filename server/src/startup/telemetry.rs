@@ -1,9 +1,6 @@
 //! Logs and traces. Logs go to standard error through a queue; traces are sent only if an OTLP endpoint is configured.
 
-use opentelemetry::trace::TracerProvider;
-use opentelemetry_otlp::{SpanExporter, WithExportConfig};
-use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::propagation::TraceContextPropagator;
+use crate::traces::export;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use prefixd_net::log_writer::STDERR;
 use prefixd_net::{audit, escape};
@@ -28,27 +25,39 @@ pub struct Telemetry {
     traces: Option<SdkTracerProvider>,
 }
 
+/// Sets up the log of a process.
+///
+/// # Errors
+/// An invalid filter.
+pub fn start_logging(format: &str, level: &str) -> Result<(), String> {
+    let (filter, handle) = reload::Layer::new(log_filter(level)?);
+    let logs = tracing_subscriber::fmt::layer().with_writer(|| &*STDERR);
+    let logs = match format {
+        "json" => logs.json().with_filter(filter).boxed(),
+        _ => logs.fmt_fields(EscapedFields).with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed(),
+    };
+    let spans = export::tracer().map(|tracer| {
+        let targets = Targets::new().with_target("prefixd", tracing::Level::DEBUG);
+        tracing_opentelemetry::layer().with_tracer(tracer.clone()).with_filter(targets)
+    });
+    let subscriber = tracing_subscriber::registry().with(logs).with(spans);
+    subscriber.try_init().map_err(|error| format!("logging is already set up: {error}"))?;
+    _ = LOG_FILTER.set(handle);
+    std::panic::set_hook(Box::new(log_panic));
+    Ok(())
+}
+
 impl Telemetry {
-    /// Sets up logs, and traces if there is an endpoint. Must run in a Tokio runtime.
+    /// Sets up the log of a node, and traces if `otlp_endpoint` or the `OTEL_*` variables name a collector.
     ///
     /// # Errors
-    /// An invalid filter or endpoint.
+    /// An invalid filter.
     pub fn start(format: &str, level: &str, otlp_endpoint: Option<&str>, node_name: &str) -> Result<Self, String> {
-        let (filter, handle) = reload::Layer::new(log_filter(level)?);
-        let logs = tracing_subscriber::fmt::layer().with_writer(|| &*STDERR);
-        let logs = match format {
-            "json" => logs.json().with_filter(filter).boxed(),
-            _ => logs.fmt_fields(EscapedFields).with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed(),
-        };
-        let traces = otlp_endpoint.map(|endpoint| trace_exporter(endpoint, node_name)).transpose()?;
-        let spans = traces.as_ref().map(|provider| {
-            let targets = Targets::new().with_target("prefixd", tracing::Level::DEBUG);
-            tracing_opentelemetry::layer().with_tracer(provider.tracer("prefixd")).with_filter(targets)
-        });
-        let subscriber = tracing_subscriber::registry().with(logs).with(spans);
-        subscriber.try_init().map_err(|error| format!("logging is already set up: {error}"))?;
-        _ = LOG_FILTER.set(handle);
-        std::panic::set_hook(Box::new(log_panic));
+        let traces = export::start(otlp_endpoint, node_name);
+        start_logging(format, level)?;
+        if let Some(finding) = export::finding() {
+            tracing::warn!("{finding}");
+        }
         Ok(Self { traces })
     }
 
@@ -109,15 +118,4 @@ pub(super) fn log_filter(level: &str) -> Result<EnvFilter, String> {
         filter = filter.add_directive(format!("{}=info", audit::TARGET).parse().map_err(invalid)?);
     }
     Ok(filter)
-}
-
-fn trace_exporter(endpoint: &str, node_name: &str) -> Result<SdkTracerProvider, String> {
-    let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).build();
-    let exporter = exporter.map_err(|error| format!("--otlp-endpoint: {error}"))?;
-    let resource = Resource::builder()
-        .with_service_name("prefixd")
-        .with_attribute(opentelemetry::KeyValue::new("service.instance.id", node_name.to_owned()))
-        .build();
-    opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
-    Ok(SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build())
 }

@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_client::Client;
 use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
 use prefixd_proto::inferencecache as pb;
-use prefixd_server::startup::telemetry::Telemetry;
+use prefixd_server::startup::telemetry::start_logging;
 use prefixd_simulator::model::LLAMA_70B;
 use prefixd_simulator::replay::{self, Cluster, Lookups, Options, PolicyResult, Recording, Results, Scope, trace};
 use std::io::IsTerminal;
@@ -151,7 +151,7 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
-    Telemetry::start("text", "warn", None, "replay").map_err(usage)?;
+    start_logging("text", "warn").map_err(usage)?;
     let (trace, recording) = read_trace(&args).map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
     let mut basis = tokio::task::block_in_place(|| Basis::new(&args, &trace, recording.as_ref()));
     let trace = trace.requests;

@@ -1,0 +1,151 @@
+//! Sends spans to an OTLP collector from a thread of its own. The library's queue drops spans when it is full, so a
+//! collector never delays a call.
+
+use crate::finding_codes as codes;
+use crate::traces::variables::Destination;
+use opentelemetry::trace::TracerProvider;
+use opentelemetry::{Key, KeyValue};
+use opentelemetry_http::hyper::HyperClient;
+use opentelemetry_otlp::{Protocol, WithExportConfig, WithHttpConfig, WithTonicConfig};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, SpanData, SpanExporter};
+use parking_lot::Mutex;
+use prefixd_net::http_stream::connector;
+use prefixd_net::port_runtime::PortRuntime;
+use prefixd_net::{ALPN_GRPC, ALPN_HTTP};
+use prefixd_proto::finding::{Finding, Severity};
+use std::error::Error;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+use tonic::transport::Endpoint;
+
+/// Duration of an export from which the collector counts as slow.
+const SLOW_EXPORT: Duration = Duration::from_secs(2);
+
+static TRACER: OnceLock<SdkTracer> = OnceLock::new();
+static STATUS: Mutex<ExportStatus> = Mutex::new(ExportStatus { exported: 0, failed: 0, problem: None });
+
+struct ExportStatus {
+    exported: u64,
+    failed: u64,
+    /// What was wrong with the last export, or with the configuration.
+    problem: Option<String>,
+}
+
+/// Starts the exporter if the flag or the environment asks for one. An invalid configuration becomes a [`finding`].
+pub(crate) fn start(endpoint_flag: Option<&str>, node_name: &str) -> Option<SdkTracerProvider> {
+    let destination = Destination::read(endpoint_flag, |name| std::env::var(name).ok())?;
+    let exporter = match Exporter::new(destination) {
+        Ok(exporter) => exporter,
+        Err(error) => {
+            STATUS.lock().problem = Some(format!("tracing is off because of its configuration: {error}"));
+            return None;
+        }
+    };
+    let provider =
+        SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource(node_name)).build();
+    opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
+    _ = TRACER.set(provider.tracer("prefixd"));
+    Some(provider)
+}
+
+/// The tracer, if spans are exported.
+pub(crate) fn tracer() -> Option<&'static SdkTracer> {
+    TRACER.get()
+}
+
+/// Numbers of spans by the result of their export.
+pub(crate) fn counts() -> [(&'static str, u64); 2] {
+    let status = STATUS.lock();
+    [("ok", status.exported), ("error", status.failed)]
+}
+
+/// Says why spans are lost, until an export succeeds in time.
+pub(crate) fn finding() -> Option<Finding> {
+    let problem = STATUS.lock().problem.clone()?;
+    let fix = "check the collector, --otlp-endpoint and the OTEL_ variables";
+    Some(Finding::new(Severity::Degraded, codes::TRACES_LOST, problem, fix))
+}
+
+/// The resource that the environment describes, with defaults for the attributes of the service.
+fn resource(node_name: &str) -> Resource {
+    let detected = Resource::builder().build();
+    let mut resource = Resource::builder();
+    let defaults = [
+        ("service.name", "prefixd"),
+        ("service.version", env!("CARGO_PKG_VERSION")),
+        ("service.instance.id", node_name),
+    ];
+    for (key, default) in defaults {
+        if detected.get(&Key::new(key)).is_none_or(|value| value.as_str().starts_with("unknown_service")) {
+            resource = resource.with_attribute(KeyValue::new(key, default.to_owned()));
+        }
+    }
+    resource.build()
+}
+
+/// The library's exporter, on a runtime that serves nothing else.
+#[derive(Debug)]
+struct Exporter {
+    otlp: Arc<opentelemetry_otlp::SpanExporter>,
+    thread: PortRuntime,
+}
+
+impl Exporter {
+    fn new(destination: Destination) -> Result<Self, Box<dyn Error>> {
+        let Destination { url, protocol, timeout, ca, identity } = destination;
+        let thread = PortRuntime::start("traces")?;
+        let builder = opentelemetry_otlp::SpanExporter::builder();
+        let otlp = if protocol == Protocol::Grpc {
+            let _on_thread = thread.handle().enter();
+            let endpoint = Endpoint::from_shared(url)?.timeout(timeout).connect_timeout(timeout);
+            let channel = endpoint.connect_with_connector_lazy(connector(ca, identity, ALPN_GRPC)?);
+            builder.with_tonic().with_protocol(protocol).with_channel(channel).build()?
+        } else {
+            let client = HyperClient::new(connector(ca, identity, ALPN_HTTP)?, timeout, None);
+            builder.with_http().with_protocol(protocol).with_endpoint(url).with_http_client(client).build()?
+        };
+        Ok(Self { otlp: Arc::new(otlp), thread })
+    }
+}
+
+impl SpanExporter for Exporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let spans = batch.len() as u64;
+        let began = Instant::now();
+        let otlp = Arc::clone(&self.otlp);
+        let joined = self.thread.handle().spawn(async move { otlp.export(batch).await }).await;
+        let result = joined.unwrap_or_else(|error| Err(OTelSdkError::InternalFailure(error.to_string())));
+        STATUS.lock().record(spans, began.elapsed(), &result);
+        result
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        // The provider sets the resource before the first export.
+        if let Some(otlp) = Arc::get_mut(&mut self.otlp) {
+            otlp.set_resource(resource);
+        }
+    }
+}
+
+impl ExportStatus {
+    fn record(&mut self, spans: u64, took: Duration, result: &OTelSdkResult) {
+        let had_problem = self.problem.take().is_some();
+        if let Err(error) = result {
+            self.failed += spans;
+            self.problem = Some(format!("could not export spans to the OTLP collector: {error}"));
+        } else {
+            self.exported += spans;
+            if took >= SLOW_EXPORT {
+                self.problem = Some(format!("the OTLP collector took {} s, so spans may be dropped", took.as_secs()));
+            }
+        }
+        match &self.problem {
+            Some(problem) if !had_problem => tracing::warn!("{problem}"),
+            None if had_problem => tracing::info!("the OTLP collector receives spans again"),
+            _ => {}
+        }
+    }
+}

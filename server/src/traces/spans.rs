@@ -1,0 +1,110 @@
+//! The spans of gRPC calls. While a sampled call runs, its span is in the current [`Context`].
+//!
+//! Source of the names: <https://opentelemetry.io/docs/specs/semconv/rpc/>, version 1.37.
+
+use crate::traces::export::tracer;
+use crate::traces::propagation::callers_context;
+use opentelemetry::trace::{Span, SpanKind, Status, TraceContextExt, Tracer};
+use opentelemetry::{Context, KeyValue};
+use prefixd_index::delta::Delta;
+use prefixd_net::tls::remote_addr;
+use prefixd_proto::inferencecache::{LookupRouteRequest, LookupRouteResponse};
+use prefixd_raft::{Node, SubmitError, Timeline};
+use std::time::{Duration, Instant, SystemTime};
+use tonic::Code;
+use tonic::codegen::http::Request;
+
+/// Longest name from a caller in an attribute, in characters.
+const MAX_NAME_CHARS: usize = 256;
+
+/// Starts the span of a call. Returns its context; `None` if the call isn't sampled.
+pub(crate) fn begin_call<B>(request: &Request<B>) -> Option<Context> {
+    let tracer = tracer()?;
+    let name = request.uri().path().trim_start_matches('/');
+    let (service, method) = name.split_once('/')?;
+    let parent = callers_context(request.headers());
+    let mut span = tracer.span_builder(name.to_owned()).with_kind(SpanKind::Server).start_with_context(tracer, &parent);
+    if !span.is_recording() {
+        return None;
+    }
+    span.set_attribute(KeyValue::new("rpc.system", "grpc"));
+    span.set_attribute(KeyValue::new("rpc.service", service.to_owned()));
+    span.set_attribute(KeyValue::new("rpc.method", method.to_owned()));
+    if let Some(client) = remote_addr(request.extensions()) {
+        span.set_attribute(KeyValue::new("client.address", client.ip().to_canonical().to_string()));
+    }
+    Some(parent.with_span(span))
+}
+
+/// Ends the span of a call. `failure` names the result if the node couldn't serve the call.
+pub(crate) fn end_call(call: &Context, code: Code, failure: Option<&'static str>) {
+    let span = call.span();
+    span.set_attribute(KeyValue::new("rpc.grpc.status_code", code as i64));
+    if let Some(failure) = failure {
+        span.set_attribute(KeyValue::new("error.type", failure));
+        span.set_status(Status::error(failure));
+    }
+    span.end();
+}
+
+fn sampled_call() -> Option<Context> {
+    tracer()?;
+    Context::map_current(|current| current.span().is_recording().then(|| current.clone()))
+}
+
+fn name(key: &'static str, name: &str) -> KeyValue {
+    KeyValue::new(key, name.chars().take(MAX_NAME_CHARS).collect::<String>())
+}
+
+/// Adds the names and the answer of a lookup to the span of the current call.
+pub(crate) fn describe_lookup(request: &LookupRouteRequest, response: &LookupRouteResponse) {
+    let Some(call) = sampled_call() else { return };
+    let matched_tokens = response.replica_scores.iter().map(|score| score.matched_tokens).max().unwrap_or(0);
+    call.span().set_attributes([
+        name("prefixd.tenant", &request.tenant_id),
+        name("prefixd.model", &request.model_id),
+        name("prefixd.reason", &response.reason_code),
+        KeyValue::new("prefixd.matched_tokens", i64::from(matched_tokens)),
+    ]);
+}
+
+/// Calls [`Node::submit`]. If the current call is sampled and the write takes at least `min_duration`, each stage of
+/// the write becomes a span.
+pub(crate) fn submit(
+    node: &Node,
+    deltas: Vec<Delta>,
+    min_duration: Duration,
+) -> impl Future<Output = Result<u64, SubmitError>> + Send + use<> {
+    let write = sampled_call().map(|call| TracedWrite {
+        call,
+        timeline: Timeline::default(),
+        began: Instant::now(),
+        min_duration,
+    });
+    let submitted = node.submit_with_timeline(deltas, write.as_ref().map(|write| &write.timeline));
+    async move {
+        let _write = write;
+        submitted.await
+    }
+}
+
+/// Creates the spans of a write when it is dropped, so that they also show where a cancelled write has waited.
+struct TracedWrite {
+    call: Context,
+    timeline: Timeline,
+    began: Instant,
+    min_duration: Duration,
+}
+
+impl Drop for TracedWrite {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        let Some(tracer) = tracer().filter(|_| now - self.began >= self.min_duration) else { return };
+        let wall_now = SystemTime::now();
+        let wall_time = |at| wall_now - now.saturating_duration_since(at);
+        for (stage, time) in self.timeline.stages(self.began..now) {
+            let builder = tracer.span_builder(stage).with_start_time(wall_time(time.start));
+            builder.start_with_context(tracer, &self.call).end_with_timestamp(wall_time(time.end));
+        }
+    }
+}

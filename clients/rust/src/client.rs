@@ -225,6 +225,9 @@ impl Client {
         if self.inner.config.is_dry_run {
             request.metadata_mut().insert(DRY_RUN_HEADER, AsciiMetadataValue::from_static("true"));
         }
+        if let Some(add_metadata) = self.inner.config.add_metadata {
+            add_metadata(request.metadata_mut());
+        }
         request
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::metadata::AsciiMetadataValue;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 /// Configuration of a [`Client`](crate::Client).
 #[derive(Clone, Debug)]
@@ -34,6 +34,8 @@ pub struct ClientConfig {
     pub authorization: Option<AsciiMetadataValue>,
     /// True if lookups are only tests, which the nodes don't count as traffic.
     pub is_dry_run: bool,
+    /// Adds headers to each attempt, such as the trace context. It runs in the task of the caller.
+    pub add_metadata: Option<fn(&mut MetadataMap)>,
 }
 
 impl ClientConfig {
@@ -57,6 +59,7 @@ impl ClientConfig {
             tls: None,
             authorization: None,
             is_dry_run: false,
+            add_metadata: None,
         }
     }
 

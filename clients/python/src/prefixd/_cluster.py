@@ -1,7 +1,9 @@
 """Connections to the nodes of a cluster, with and without asyncio."""
 
 import asyncio
+import contextlib
 import queue
+import sys
 import threading
 import time
 import weakref
@@ -88,7 +90,8 @@ class Node(_Connection):
         """
         if self._probe is None or self._probe.done():
             check = self._channel.unary_unary("/grpc.health.v1.Health/Check")
-            self._probe = check.future(b"", timeout=_RECONNECT_S, wait_for_ready=True)
+            with _untraced():
+                self._probe = check.future(b"", timeout=_RECONNECT_S, wait_for_ready=True)
 
     def start(self, method: Method[Response], request: Message, timeout: float, on_outcome: Callable[[Any], None]) -> Any:
         """Starts a call. Passes it to `on_outcome` when it has ended, or when the node has accepted its stream."""
@@ -98,7 +101,8 @@ class Node(_Connection):
             call = stub.future(argument, timeout=timeout, metadata=metadata)
             call.add_done_callback(on_outcome)
             return call
-        stream = stub(argument, metadata=metadata)
+        with _untraced():
+            stream = stub(argument, metadata=metadata)
 
         def wait_for_headers() -> None:
             stream.initial_metadata()
@@ -120,7 +124,11 @@ class AsyncNode(_Connection):
     def start(self, method: Method[Response], request: Message, timeout: float) -> Any:
         """Starts a call. The timeout doesn't apply to streams."""
         stub, argument = self._prepare(method, request)
-        return stub(argument, timeout=None if method.streams_responses else timeout, metadata=self._config.metadata(method.kind))
+        metadata = self._config.metadata(method.kind)
+        if not method.streams_responses:
+            return stub(argument, timeout=timeout, metadata=metadata)
+        with _untraced():
+            return stub(argument, metadata=metadata)
 
     async def close(self) -> None:
         """Closes the connection."""
@@ -371,6 +379,12 @@ async def _first_done(tasks: Collection[asyncio.Task[Any]], wait_s: float) -> as
         return None
     done, _ = await asyncio.wait(tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
     return next(iter(done), None)
+
+
+def _untraced() -> contextlib.AbstractContextManager[None]:
+    """Keeps OpenTelemetry's instrumentation, if it is loaded, from a call. It turns a stream into a generator that can't be cancelled."""
+    utilities = sys.modules.get("opentelemetry.instrumentation.utils")
+    return getattr(utilities, "suppress_instrumentation", contextlib.nullcontext)()
 
 
 def _cancel_all(calls: dict[Any, Any]) -> None:

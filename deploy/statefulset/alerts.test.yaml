@@ -76,7 +76,7 @@ tests:
       - { series: 'prefixd_audit_mismatches_total{namespace="p",pod="a"}', values: "0x30 1x30" }
       - { series: 'prefixd_audit_mismatches_total{namespace="p",pod="b"}', values: "0x60" }
     promql_expr_test:
-      - expr: count by (alertname, pod) (ALERTS{alertstate="firing",severity="critical"})
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing",severity="critical",alertname!="PrefixdNoReadyNode"})
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="PrefixdDigestMismatch",pod="a"}', value: 1 }
@@ -102,7 +102,7 @@ tests:
       - { series: 'prefixd_raft_leader_changes_total{namespace="p",pod="prefixd-0"}', values: "0+1x30" }
       - { series: 'prefixd_raft_leader_changes_total{namespace="calm",pod="prefixd-0"}', values: "1x10 2x20" }
     promql_expr_test:
-      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing",alertname!="PrefixdNoReadyNode"})
         eval_time: 25m
         exp_samples:
           - { labels: '{alertname="PrefixdMemberLags",namespace="p"}', value: 1 }
@@ -114,7 +114,7 @@ tests:
       - { series: 'prefixd_stale_seconds{namespace="p",pod="empty"}', values: "2147483.647x10" }
       - { series: 'prefixd_stale_seconds{namespace="p",pod="restarted"}', values: "0.3x7 2147483.647 40 20" }
     promql_expr_test:
-      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing",alertname!="PrefixdNoReadyNode"})
         eval_time: 10m
         exp_samples:
           - { labels: '{alertname="PrefixdNodeStale",pod="cut-off"}', value: 1 }
@@ -126,7 +126,7 @@ tests:
       - { series: 'prefixd_findings{namespace="p",code="slow_disk",severity="degraded"}', values: "1x20" }
       - { series: 'prefixd_findings{namespace="p",code="node_behind",severity="degraded"}', values: "1x20" }
     promql_expr_test:
-      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing",alertname!="PrefixdNoReadyNode"})
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="PrefixdFinding",code="link_cut"}', value: 1 }
@@ -136,7 +136,7 @@ tests:
       - { series: 'prefixd_findings{namespace="p",code="blocks_missing",severity="degraded"}', values: "1x20" }
       - { series: 'prefixd_findings{namespace="p",code="blocks_unplaced",severity="degraded"}', values: "0x17 1x3" }
     promql_expr_test:
-      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing",alertname!="PrefixdNoReadyNode"})
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="PrefixdIndexIncomplete",code="blocks_missing"}', value: 1 }
@@ -175,7 +175,7 @@ tests:
       - { series: 'prefixd_findings{namespace="silent",code="all_engines_silent",severity="no_hints"}', values: "1x30" }
       - { series: 'prefixd_findings{namespace="good",code="engines_silent",severity="degraded"}', values: "_x20 1x10" }
     promql_expr_test:
-      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing",alertname!="PrefixdNoReadyNode"})
         eval_time: 25m
         exp_samples:
           - { labels: '{alertname="PrefixdRoutesBlindly",namespace="blind"}', value: 1 }
@@ -220,9 +220,90 @@ tests:
       - { series: 'prefixd_computed_tokens_total{namespace="p",cause="evicted"}', values: "0+40x50" }
       - { series: 'prefixd_computed_tokens_total{namespace="good",cause="evicted"}', values: "0+5x50" }
     promql_expr_test:
-      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing",alertname!="PrefixdNoReadyNode"})
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="PrefixdFirstTokenSlow",namespace="p"}', value: 1 }
           - { labels: '{alertname="PrefixdEngineFails",namespace="p"}', value: 1 }
           - { labels: '{alertname="PrefixdTokensComputedAgain",namespace="p"}', value: 1 }
+  - name: one ready node, then none, then no pod
+    interval: 1m
+    input_series:
+      - { series: 'prefixd_ready{job="prefixd-nodes",pod="a"}', values: "1x10 0x10 stale" }
+      - { series: 'prefixd_ready{job="prefixd-nodes",pod="b"}', values: "0x21 stale" }
+    promql_expr_test:
+      - expr: count by (severity) (ALERTS{alertstate="firing",alertname="PrefixdNoReadyNode"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count by (severity) (ALERTS{alertstate="firing",alertname="PrefixdNoReadyNode"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{severity="critical"}', value: 1 }
+      - expr: count by (severity) (ALERTS{alertstate="firing",alertname="PrefixdNoReadyNode"})
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{severity="critical"}', value: 1 }
+  - name: a revoked token and timeouts page, but a stranger's tokens don't
+    interval: 1m
+    input_series:
+      - { series: 'prefixd_findings{namespace="revoked",code="lookups_failing",severity="failing"}', values: "1x10" }
+      - { series: 'prefixd_grpc_results_total{namespace="late",kind="lookup",code="TIMEOUT"}', values: "0+20x10" }
+      - { series: 'prefixd_grpc_results_total{namespace="late",kind="lookup",code="OK"}', values: "0+80x10" }
+      - { series: 'prefixd_findings{namespace="stranger",code="lookups_failing",severity="degraded"}', values: "1x10" }
+      - { series: 'prefixd_grpc_results_total{namespace="stranger",kind="lookup",code="UNAUTHENTICATED"}', values: "0+900x10" }
+      - { series: 'prefixd_grpc_results_total{namespace="stranger",kind="lookup",code="TIMEOUT"}', values: "0+1x10" }
+      - { series: 'prefixd_grpc_results_total{namespace="stranger",kind="lookup",code="OK"}', values: "0+80x10" }
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertstate="firing",alertname="PrefixdLookupsFail"})
+        eval_time: 9m
+        exp_samples:
+          - { labels: '{namespace="revoked"}', value: 1 }
+          - { labels: '{namespace="late"}', value: 1 }
+      - expr: count by (namespace) (ALERTS{alertstate="firing",alertname="PrefixdRequestsFail"})
+        eval_time: 9m
+        exp_samples: []
+  - name: uncommitted and rejected reports page, but an election doesn't
+    interval: 1m
+    input_series:
+      - { series: 'prefixd_findings{namespace="stalled",code="writes_uncommitted",severity="writes_down"}', values: "1x10" }
+      - { series: 'prefixd_grpc_results_total{namespace="full",kind="report",code="RESOURCE_EXHAUSTED"}', values: "0+40x10" }
+      - { series: 'prefixd_grpc_results_total{namespace="full",kind="report",code="OK"}', values: "0+60x10" }
+      - { series: 'prefixd_grpc_results_total{namespace="election",kind="report",code="UNAVAILABLE"}', values: "0x5 500x5" }
+      - { series: 'prefixd_grpc_results_total{namespace="election",kind="report",code="OK"}', values: "0+60x10" }
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertstate="firing",alertname="PrefixdReportsFail"})
+        eval_time: 9m
+        exp_samples:
+          - { labels: '{namespace="stalled"}', value: 1 }
+          - { labels: '{namespace="full"}', value: 1 }
+  - name: a node with slow lookups, and one with a few
+    interval: 1m
+    input_series:
+      - { series: 'prefixd_lookup_latency_seconds_bucket{pod="slow",le="0.025"}', values: "0+50x20" }
+      - { series: 'prefixd_lookup_latency_seconds_bucket{pod="slow",le="0.1"}', values: "0+100x20" }
+      - { series: 'prefixd_lookup_latency_seconds_bucket{pod="slow",le="+Inf"}', values: "0+100x20" }
+      - { series: 'prefixd_lookup_latency_seconds_bucket{pod="fast",le="0.025"}', values: "0+99x20" }
+      - { series: 'prefixd_lookup_latency_seconds_bucket{pod="fast",le="0.1"}', values: "0+100x20" }
+      - { series: 'prefixd_lookup_latency_seconds_bucket{pod="fast",le="+Inf"}', values: "0+100x20" }
+    promql_expr_test:
+      - expr: count by (pod) (ALERTS{alertstate="firing",alertname="PrefixdLookupsSlow"})
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{pod="slow"}', value: 1 }
+  - name: hints that end, lookups that end, and prompts that never match
+    interval: 1m
+    input_series:
+      - { series: 'prefixd_lookup_prompt_tokens_total{namespace="lost",kind="asked"}', values: "0+100x90" }
+      - { series: 'prefixd_lookup_prompt_tokens_total{namespace="lost",kind="matched"}', values: "0+50x60 3000x30" }
+      - { series: 'prefixd_lookup_prompt_tokens_total{namespace="idle",kind="asked"}', values: "0+100x60 6000x30" }
+      - { series: 'prefixd_lookup_prompt_tokens_total{namespace="idle",kind="matched"}', values: "0+50x60 3000x30" }
+      - { series: 'prefixd_lookup_prompt_tokens_total{namespace="unique",kind="asked"}', values: "0+100x90" }
+      - { series: 'prefixd_lookup_prompt_tokens_total{namespace="unique",kind="matched"}', values: "0x90" }
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertstate="firing",alertname="PrefixdHintsLost"})
+        eval_time: 55m
+        exp_samples: []
+      - expr: count by (namespace) (ALERTS{alertstate="firing",alertname="PrefixdHintsLost"})
+        eval_time: 85m
+        exp_samples:
+          - { labels: '{namespace="lost"}', value: 1 }

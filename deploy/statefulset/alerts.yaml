@@ -1,6 +1,59 @@
 # `critical` should page somebody, `warning` can wait until the morning. `runbook` names the section that says what to do.
-# The chart replaces "prefixd" in the names of jobs by that of the release.
+# The chart replaces "prefixd" in the names of jobs by that of the release, and limits `absent` to the release.
 groups:
+  - name: prefixd-clients
+    rules:
+      - alert: PrefixdNoReadyNode
+        expr: max by (namespace, job) (prefixd_ready) == 0 or absent(prefixd_ready)
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: prefixd in {{ $labels.namespace }} has no ready node
+          description: Gateways get no hints. The pods are missing, pending or unready, or Prometheus can't reach them.
+          runbook: deploy/statefulset/README.md#node-down-or-not-ready
+      # The findings cover wrong tokens and invalid messages, but only while no other caller is served.
+      - alert: PrefixdLookupsFail
+        expr: >-
+          max by (namespace, job) (prefixd_findings{code="lookups_failing",severity="failing"}) > 0
+          or sum by (namespace, job) (rate(prefixd_grpc_results_total{kind="lookup",code=~"TIMEOUT|CANCELLED|RESOURCE_EXHAUSTED|INTERNAL"}[2m]))
+          > 0.1 * sum by (namespace, job) (rate(prefixd_grpc_results_total{kind="lookup",code="OK"}[2m]))
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: Lookups on prefixd in {{ $labels.namespace }} fail or time out
+          description: Gateways route without hints. prefixd_grpc_results_total has the codes.
+          runbook: deploy/statefulset/README.md#calls-fail
+      - alert: PrefixdLookupsSlow
+        expr: histogram_quantile(0.95, sum by (namespace, job, pod, le) (rate(prefixd_lookup_latency_seconds_bucket[5m]))) > 0.025
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: 5% of the lookups on prefixd node {{ $labels.pod }} take {{ $value | humanizeDuration }} or more
+          description: Every request of a gateway waits for its lookup.
+          runbook: deploy/statefulset/README.md#calls-fail
+      - alert: PrefixdReportsFail
+        expr: >-
+          max by (namespace, job) (prefixd_findings{code=~"reports_failing|writes_uncommitted",severity="writes_down"}) > 0
+          or sum by (namespace, job) (rate(prefixd_grpc_results_total{kind="report",code=~"UNAVAILABLE|CANCELLED|DEADLINE_EXCEEDED|RESOURCE_EXHAUSTED|INTERNAL"}[2m]))
+          > 0.5 * sum by (namespace, job) (rate(prefixd_grpc_results_total{kind="report",code="OK"}[2m]))
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: Reports to prefixd in {{ $labels.namespace }} fail
+          description: Lookups are answered from an index that becomes stale. prefixd_grpc_results_total has the codes.
+          runbook: deploy/statefulset/README.md#calls-fail
+      - alert: PrefixdHintsLost
+        expr: >-
+          sum by (namespace, job) (rate(prefixd_lookup_prompt_tokens_total{kind="matched"}[10m]))
+          / sum by (namespace, job) (rate(prefixd_lookup_prompt_tokens_total{kind="asked"}[10m]))
+          < 0.25 * sum by (namespace, job) (rate(prefixd_lookup_prompt_tokens_total{kind="matched"}[1d]))
+          / sum by (namespace, job) (rate(prefixd_lookup_prompt_tokens_total{kind="asked"}[1d]))
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Lookups on prefixd in {{ $labels.namespace }} match only {{ $value | humanizePercentage }} of their tokens
+          description: That is less than a quarter of the last day's share, so engines compute more of the prompts.
+          runbook: deploy/statefulset/README.md#hints-lost
   - name: prefixd-cluster
     rules:
       - alert: PrefixdNoLeader
@@ -45,21 +98,13 @@ groups:
           description: A quorum can't use it until it has caught up.
           runbook: deploy/statefulset/README.md#member-lags
       - alert: PrefixdNodeStale
-        expr: prefixd_stale_seconds > 10
+        expr: max by (namespace, job, pod) (prefixd_stale_seconds) > 10
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: The index of prefixd node {{ $labels.pod }} is more than 10 s behind the cluster
           description: Its lookups miss recent reports. The node is cut off, or receives or applies the log too slowly.
           runbook: deploy/statefulset/README.md#member-lags
-      - alert: PrefixdWritesFail
-        expr: sum by (namespace, job, code) (rate(prefixd_ingest_failures_total[5m])) > 0
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: prefixd in {{ $labels.namespace }} rejects writes with {{ $labels.code }}
-          description: 'unavailable: no leader, or no quorum in time. resource_exhausted: a queue is full, because engines report faster than the disks of a quorum can write.'
-          runbook: deploy/statefulset/README.md#writes-fail
       - alert: PrefixdIndexIncomplete
         expr: max by (namespace, job, code) (prefixd_findings{code=~"blocks_unplaced|blocks_missing"}) > 0
         for: 10m
@@ -86,7 +131,7 @@ groups:
           description: prefixd ctl status describes the problem and its fix.
           runbook: deploy/statefulset/README.md#other-findings
       - alert: PrefixdRequestsFail
-        expr: max by (namespace, job) (prefixd_findings{severity="failing"}) > 0
+        expr: max by (namespace, job) (prefixd_findings{severity="failing",code!="lookups_failing"}) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -108,7 +153,7 @@ groups:
         annotations:
           summary: No engine reports its cache to prefixd in {{ $labels.namespace }} any more
           description: Hints end with the time to live of the entries. Requests are still answered, but with more prefill.
-          runbook: deploy/statefulset/README.md#reports-stopped
+          runbook: deploy/statefulset/README.md#hints-lost
   # The chart installs this group only with the router.
   - name: prefixd-routing
     rules:
@@ -187,7 +232,7 @@ groups:
   - name: prefixd-node
     rules:
       - alert: PrefixdNodeDown
-        expr: up{job="prefixd-nodes"} == 0
+        expr: max by (namespace, job, pod) (up{job="prefixd-nodes"}) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -195,7 +240,7 @@ groups:
           description: The process is down or starting, or port 8080 is blocked.
           runbook: deploy/statefulset/README.md#node-down-or-not-ready
       - alert: PrefixdNodeNotReady
-        expr: prefixd_ready == 0
+        expr: max by (namespace, job, pod) (prefixd_ready) == 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -242,7 +287,7 @@ groups:
           description: Projected from the last six hours. The log is purged after snapshots, so steady growth means a growing index or failing snapshots.
           runbook: deploy/statefulset/README.md#disk-low
       - alert: PrefixdSnapshotOld
-        expr: prefixd_storage_log_growth_ratio > 2
+        expr: max by (namespace, job, pod) (prefixd_storage_log_growth_ratio) > 2
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -257,7 +302,7 @@ groups:
           description: A snapshot on its disk failed verification. The node recovered without loss from an older one, its log or a peer. Replace the disk.
           runbook: deploy/statefulset/README.md#snapshot-set-aside
       - alert: PrefixdClockSkew
-        expr: abs(prefixd_clock_skew_seconds) > 5
+        expr: abs(max by (namespace, job, pod) (prefixd_clock_skew_seconds)) > 5
         for: 5m
         labels: { severity: warning }
         annotations:

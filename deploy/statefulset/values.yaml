@@ -60,7 +60,7 @@ tenant: ""
 engineKeySecret: ""
 
 logLevel: info
-# Collector of traces (OTLP over gRPC), such as http://collector.monitoring:4317.
+# Collector of traces, such as http://collector.monitoring:4317 (docs/collect-telemetry.md).
 otlpEndpoint: ""
 # Secret whose entry `tokens` has the keys that clients then need, with their rights, names and cache salts
 # (docs/secure-a-cluster.md). Its entry `test-token` is the key for `helm test`: a key of the tenant `helm-test`, or

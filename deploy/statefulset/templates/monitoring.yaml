@@ -12,6 +12,9 @@ spec:
       path: /metrics
       interval: 15s
       scrapeTimeout: 10s
+      # A pod gets a new address with each restart, and would start new series.
+      relabelings:
+        - { action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance }
       {{- if .Values.monitoring.countEntriesOnce }}
       metricRelabelings:
         - action: replace
@@ -27,7 +30,8 @@ kind: PrometheusRule
 {{ include "prefixd.metadata" (list . "") }}
     {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  {{- $alerts := .Files.Get "alerts.yaml" | replace "job=\"prefixd-" (printf "job=\"%s-" (include "prefixd.name" $)) | fromYaml }}
+  {{- $absent := printf "absent(prefixd_ready{namespace=%q,job=\"%s-nodes\"})" .Release.Namespace (include "prefixd.name" $) }}
+  {{- $alerts := .Files.Get "alerts.yaml" | replace "job=\"prefixd-" (printf "job=\"%s-" (include "prefixd.name" $)) | replace "absent(prefixd_ready)" $absent | fromYaml }}
   groups:
     {{- range $alerts.groups }}
     {{- if or (ne .name "prefixd-routing") (include "prefixd.hasRouter" $) }}

@@ -10,8 +10,9 @@ use std::path::Path;
 use std::process::Command;
 
 /// Functions and operators of PromQL that the alerts use.
-const PROMQL_WORDS: [&str; 16] = [
+const PROMQL_WORDS: [&str; 17] = [
     "abs",
+    "absent",
     "and",
     "by",
     "count",
@@ -33,7 +34,11 @@ const TARGET_LABELS: [&str; 4] = ["namespace", "pod", "job", "le"];
 /// Series that Prometheus adds for every target.
 const UP: &str = "up";
 /// Parts of metric names, and codes of findings; there must be an alert for each.
-const REQUIRED: [&str; 16] = [
+const REQUIRED: [&str; 20] = [
+    "lookups_failing",
+    "reports_failing",
+    "lookup_latency",
+    "lookup_prompt_tokens",
     "route_prompt_tokens",
     "ingest_updates",
     "no_leader",

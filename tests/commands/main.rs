@@ -10,6 +10,7 @@ mod exit_codes;
 mod explain;
 mod one_address;
 mod replicas;
+mod telemetry;
 mod templates;
 mod top;
 mod wrong_ports;

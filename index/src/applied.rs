@@ -2,6 +2,7 @@
 
 use crate::engine::ReplicaId;
 use crate::period::Period;
+use crate::restore::RestoreProgress;
 use std::collections::BTreeMap;
 
 /// Result of one batch.
@@ -91,4 +92,6 @@ pub struct IndexStatus {
     pub bytes: u64,
     /// Current period.
     pub period: Period,
+    /// The last restore into the running cluster.
+    pub restore: Option<RestoreProgress>,
 }

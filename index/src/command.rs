@@ -7,6 +7,7 @@ use crate::delta::Delta;
 use crate::engine::{Registration, SilentEngine};
 use crate::overrides::EngineOverrides;
 use crate::policy::PolicySet;
+use crate::restore::RestoreStep;
 use crate::shares::EntryWeights;
 use crate::template::TemplateChange;
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,8 @@ pub enum Command {
     SetEngineOverrides(EngineOverrides),
     /// Replaces the weights by which the cap chooses a tenant. Needs [`crate::shares::FEATURE_LEVEL`].
     SetEntryWeights(EntryWeights),
+    /// A step of a restore. Needs [`crate::restore::FEATURE_LEVEL`].
+    Restore(Box<RestoreStep>),
 }
 
 /// The deltas of the reports that one node accepted, in order.

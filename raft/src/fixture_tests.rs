@@ -18,6 +18,7 @@ use prefixd_index::engine::{EngineInfo, EngineState, RegisteredEngine, Registrat
 use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
 use prefixd_index::period::Period;
 use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
+use prefixd_index::restore::{RestoreAction, RestoreProgress, RestoreStep};
 use prefixd_index::shares::EntryWeights;
 use prefixd_index::snapshot::{EntryPage, EntryRun, PartitionName, ReplicaName, SessionRow, SnapshotHeader, StatsRow};
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
@@ -183,6 +184,14 @@ fn commands() -> [(&'static str, Command); 13] {
         ("set-template", template(Some("Hello {{ name }}"))),
         ("remove-template", template(None)),
         ("set-engine-overrides", Command::SetEngineOverrides(overrides())),
+        (
+            "restore",
+            Command::Restore(Box::new(RestoreStep {
+                id: 7,
+                number: 0,
+                action: RestoreAction::Begin { previous: Some(5), cluster_id: 9 },
+            })),
+        ),
         ("set-entry-weights", Command::SetEntryWeights(weights())),
     ]
 }
@@ -283,6 +292,16 @@ fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
         ("stats", SnapshotRecord::Stats(vec![stats])),
         ("entries", SnapshotRecord::Entries(page)),
         ("engine-overrides", SnapshotRecord::EngineOverrides(overrides())),
+        (
+            "restore",
+            SnapshotRecord::Restore(RestoreProgress {
+                id: 7,
+                last_step: 2,
+                updated_us: 3,
+                entries: 4,
+                is_finished: true,
+            }),
+        ),
         ("entry-weights", SnapshotRecord::EntryWeights(weights())),
         ("engines", SnapshotRecord::Engines(vec![(engine, EngineState { sequence: 9, ..EngineState::default() })])),
         (

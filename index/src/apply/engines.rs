@@ -137,7 +137,7 @@ impl Index {
     }
 
     /// Removes registrations, and clears their replicas.
-    fn remove_engines(&mut self, guard: &CatalogGuard<'_>, gone: &[&Arc<SharedEngine>]) {
+    pub(super) fn remove_engines(&mut self, guard: &CatalogGuard<'_>, gone: &[&Arc<SharedEngine>]) {
         let left = self.tables.engines.load().without(gone.iter().map(|engine| engine.id()));
         for engine in gone {
             self.digest = self.digest.wrapping_sub(digest::engine(&engine.engine, &engine.state.load()));
@@ -168,7 +168,7 @@ impl Index {
         state.store(Arc::new(new));
     }
 
-    fn engine(&self, id: &ReplicaId) -> Option<Arc<SharedEngine>> {
+    pub(super) fn engine(&self, id: &ReplicaId) -> Option<Arc<SharedEngine>> {
         self.tables.engines.load().get(id).cloned()
     }
 
@@ -216,7 +216,7 @@ impl Index {
     }
 }
 
-fn is_valid(registration: &Registration) -> bool {
+pub(super) fn is_valid(registration: &Registration) -> bool {
     let ReplicaId { tenant, model, replica } = &registration.id;
     [tenant, model, replica, &registration.info.scheme].iter().all(|id| (1..=MAX_ID_BYTES).contains(&id.len()))
         && tenant != RESERVED_TENANT

@@ -336,7 +336,7 @@ impl Index {
     }
 
     /// True if the replica has this block with a last-seen time before `seen_us`.
-    fn has_older(&self, owner: &EntryOwner, hash: &[u8], seen_us: u64) -> bool {
+    pub(super) fn has_older(&self, owner: &EntryOwner, hash: &[u8], seen_us: u64) -> bool {
         let found = self.store.find(owner.replica.domain.id, owner.partition.id, hash);
         found.is_some_and(|(slab, at)| self.store.has_older(slab, owner.replica.slot, (at, at + 1), seen_us))
     }

@@ -11,7 +11,7 @@
 //! - `tenant_memory` measures each tenant, and limits its names.
 //! - `block_sizes` and `token_histogram` infer the block size of each scope from its entries.
 //! - `changes` records what happened, for streams of events; `listing` lists the current entries.
-//! - `snapshot` takes a snapshot, `restore` loads one.
+//! - `snapshot` takes a snapshot, `load` loads one; `restore` applies a backup that comes through the log.
 
 mod access_counts;
 mod accounting;
@@ -24,6 +24,7 @@ mod engines;
 pub(crate) mod evict;
 mod ingest;
 pub mod listing;
+pub(crate) mod load;
 mod open_chains;
 pub(crate) mod order;
 mod overrides;
@@ -31,7 +32,7 @@ mod policy;
 mod probe;
 pub(crate) mod registry;
 mod replica_lists;
-pub(crate) mod restore;
+mod restore;
 mod sessions;
 mod snapshot;
 mod stats;
@@ -47,6 +48,7 @@ use crate::command::{Batch, ClusterMeta, Command, StampedCommand};
 use crate::lookup::view::View;
 use crate::period::Period;
 use crate::policy::PolicySet;
+use crate::restore::RestoreProgress;
 use crate::snapshot::walk::SnapshotWalk;
 use crate::store::{SlabEdit, Store};
 use arena::Arena;
@@ -117,6 +119,7 @@ pub struct Index {
     name_bytes: u64,
     pub(crate) period: Period,
     pub(crate) sweep_was_full: bool,
+    restore: Option<RestoreProgress>,
 }
 
 impl Index {
@@ -161,6 +164,7 @@ impl Index {
             name_bytes: 0,
             period: Period::default(),
             sweep_was_full: false,
+            restore: None,
         };
         index.publish_settings();
         index
@@ -194,6 +198,7 @@ impl Index {
             Command::ChangeTemplate(change) => self.change_template(index, change),
             Command::SetEngineOverrides(overrides) => self.set_overrides(overrides),
             Command::SetEntryWeights(weights) => self.set_entry_weights(weights),
+            Command::Restore(step) => self.apply_restore(index, step, &mut applied),
         }
         let evictions = &applied.evictions;
         let has_evictions = evictions.lru_cap > 0 || evictions.lfu_cap > 0 || !evictions.over_quota.is_empty();
@@ -238,6 +243,7 @@ impl Index {
             totals: self.totals(),
             bytes: self.store.bytes() + self.name_bytes + self.tables.engines.load().bytes,
             period: self.period,
+            restore: self.restore,
         }));
     }
 

@@ -1,231 +1,169 @@
-//! Builds an index from snapshot records. It behaves exactly like the index that the snapshot was taken of. Records
-//! come from disks and other nodes, so any value is possible and none may cause a panic.
+//! Applies the steps of a [restore](crate::restore). Whatever a producer has reported since its beginning is kept.
 
+use crate::applied::Applied;
 use crate::apply::Index;
+use crate::apply::engines::is_valid;
+use crate::apply::ingest::is_id;
 use crate::apply::registry::CatalogGuard;
-use crate::apply::write::{EntryOwner, continues_chain};
-use crate::catalog::names::{Replica, StatsReport};
-use crate::limits::{MAX_HASH_BYTES, MAX_ID_BYTES};
-use crate::policy::PolicySet;
-use crate::snapshot::LoadError;
-use crate::snapshot::record::{
-    EntryPage, EntryRun, PageEntry, PartitionName, ReplicaName, SnapshotHeader, SnapshotRecord, StatsRow,
-};
-use crate::store::EntryAttributes;
+use crate::apply::write::EntryOwner;
+use crate::catalog::settings;
+use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
+use crate::limits::{MAX_ENGINES, MAX_ID_BYTES, RESERVED_TENANT};
+use crate::period::REGISTERED;
+use crate::restore::{RestoreAction, RestoreProgress, RestoreStep};
+use crate::rows::{EntryPage, EntryRun, PageEntry, PartitionName, ReplicaName, StatsRow};
+use crate::store::Block;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-/// Builds an index from records.
-pub struct SnapshotLoader {
-    index: Index,
-    header: Option<SnapshotHeader>,
-    policies: PolicySet,
-    /// Cleared replicas that still have entries, by the number of their ALL_CLEARED event.
-    cleared: BTreeMap<u64, Arc<Replica>>,
-}
+/// Cluster id in a restored registration. No cluster has it, so the nodes ask the producer to register again.
+const FROM_BACKUP: u128 = 0;
 
-/// Entries of the current run, with the replica and partition that own them.
-#[derive(Default)]
-struct PendingEntries<'p> {
-    owner: Option<(&'p ReplicaName, &'p PartitionName, EntryOwner)>,
-    run: Option<&'p EntryRun>,
-    blocks: Vec<(&'p [u8], i32)>,
-}
-
-impl PendingEntries<'_> {
-    /// True if an entry can be written with these. That includes the next run if its token counts go on rising, so that
-    /// single blocks that shared a slab do so again.
-    fn is_continued_by(&self, entry: &PageEntry<'_>) -> bool {
-        let fields = |run: &EntryRun| (run.replica, run.partition, run.last_seen_us, run.tier, run.accesses);
-        let rises = || self.blocks.last().is_some_and(|(_, tokens)| *tokens <= entry.tokens);
-        self.run.is_some_and(|run| std::ptr::eq(run, entry.run) || fields(run) == fields(entry.run) && rises())
-    }
-}
-
-impl SnapshotLoader {
-    /// Creates an empty loader. See [`Index::new`] for `hash_seed`.
-    pub fn new(hash_seed: u64) -> Self {
-        Self { index: Index::new(hash_seed), header: None, policies: PolicySet::default(), cleared: BTreeMap::new() }
-    }
-
-    /// Adds the next record.
-    ///
-    /// # Errors
-    /// The record is invalid, or out of order.
-    pub fn push(&mut self, record: SnapshotRecord) -> Result<(), LoadError> {
-        if self.header.is_some() == matches!(record, SnapshotRecord::Header(_)) {
-            return Err(LoadError::Header);
-        }
-        match record {
-            SnapshotRecord::Header(header) => self.header(header),
-            SnapshotRecord::Policies(policies) => {
-                self.policies.policies.extend(policies);
-                Ok(())
-            }
-            SnapshotRecord::Quotas(quotas) => {
-                self.policies.quotas.extend(quotas);
-                Ok(())
-            }
-            SnapshotRecord::Sessions(rows) => {
-                rows.into_iter().for_each(|row| self.index.sessions.insert(row));
-                Ok(())
-            }
-            SnapshotRecord::Stats(rows) => rows.iter().try_for_each(|row| self.stats(row)).map_err(LoadError::Record),
-            SnapshotRecord::Engines(rows) => {
-                self.index.set_engines(rows);
-                Ok(())
-            }
-            SnapshotRecord::EngineOverrides(overrides) => {
-                self.index.replace_overrides(overrides);
-                Ok(())
-            }
-            SnapshotRecord::EntryWeights(weights) => {
-                self.index.set_entry_weights(&weights);
-                Ok(())
-            }
-            SnapshotRecord::Templates(rows) => {
-                rows.into_iter().for_each(|row| self.index.replace_template(&row.id.clone(), Some(row)));
-                Ok(())
-            }
-            SnapshotRecord::Entries(page) => self.page(&page).map_err(LoadError::Record),
-        }
-    }
-
-    /// Finishes the index at `log_index`, if its digest is the expected one.
-    ///
-    /// # Errors
-    /// Records are missing, or the digest or the totals differ from the header.
-    pub fn finish(mut self, log_index: u64, expected_digest: u128) -> Result<Index, LoadError> {
-        let header = self.header.ok_or(LoadError::Header)?;
-        self.index.set_policies(&self.policies);
-        self.index.hide_inactive_engines();
-        self.index.sync_orders();
-        let found = self.index.digest();
-        if found != expected_digest {
-            return Err(LoadError::Digest { found, expected: expected_digest });
-        }
-        let totals = self.index.totals();
-        if totals != header.totals {
-            return Err(LoadError::Totals(format!("{totals:?}, not {:?}", header.totals)));
-        }
-        self.index.publish_status(log_index);
-        Ok(self.index)
-    }
-
-    fn header(&mut self, header: SnapshotHeader) -> Result<(), LoadError> {
-        header.check_version()?;
-        self.index.time_us = header.time_us;
-        self.index.next_clear_number = header.next_clear_number;
-        self.index.sweep_was_full = header.sweep_was_full;
-        self.index.period = header.period;
-        self.index.set_meta(&header.meta);
-        self.header = Some(header);
-        Ok(())
-    }
-
-    fn stats(&mut self, row: &StatsRow) -> Result<(), &'static str> {
-        let stats = row.stats;
-        check_ids(&row.tenant, &row.model, &row.replica)?;
-        let tables = Arc::clone(&self.index.tables);
-        let guard = CatalogGuard::new(&tables);
-        let replica = self.index.ensure_replica(&guard, &row.tenant, &row.model, &row.replica).ok_or(TOO_MANY)?;
-        if replica.stats.load().is_some() {
-            return Err("duplicate stats of a replica");
-        }
-        let report = StatsReport { stats, payload_us: row.payload_us, liveness_us: row.liveness_us };
-        self.index.set_report(&replica, Some(report));
-        Ok(())
-    }
-
-    fn page(&mut self, page: &EntryPage) -> Result<(), &'static str> {
-        let tables = Arc::clone(&self.index.tables);
-        let guard = CatalogGuard::new(&tables);
-        let mut pending: PendingEntries<'_> = PendingEntries::default();
-        page.each(|entry| {
-            if !(1..=MAX_HASH_BYTES).contains(&entry.hash.len()) || entry.tokens < 0 {
-                return Err("an entry has an invalid hash length or token count");
-            }
-            if !pending.is_continued_by(&entry) {
-                self.write_pending(&mut pending)?;
-                let owner = match pending.owner.take() {
-                    Some((replica, partition, owner)) if (replica, partition) == (entry.replica, entry.partition) => {
-                        owner
-                    }
-                    _ => self.find_owner(&guard, &entry)?,
-                };
-                pending.owner = Some((entry.replica, entry.partition, owner));
-                pending.run = Some(entry.run);
-            }
-            pending.blocks.push((entry.hash, entry.tokens));
-            Ok(())
-        })?;
-        self.write_pending(&mut pending)?;
-        self.index.store.reclaim();
-        Ok(())
-    }
-
-    /// Writes the entries collected for a run.
-    fn write_pending(&mut self, pending: &mut PendingEntries<'_>) -> Result<(), &'static str> {
-        let (Some((.., owner)), Some(run)) = (&pending.owner, pending.run) else { return Ok(()) };
-        let attributes = EntryAttributes { seen_us: run.last_seen_us, tier: run.tier, accesses: run.accesses };
-        // If the run continues the previous one, it is appended to the same slab.
-        let last = self.index.replicas[owner.replica.number].tail;
-        let first = pending.blocks.first().map(|(_, tokens)| *tokens);
-        let last = last.filter(|last| first.is_some_and(|first| continues_chain(last, owner.partition.number, first)));
-        let added = self.index.write(owner, &pending.blocks, attributes, last);
-        if added != pending.blocks.len() as u64 {
-            return Err("duplicate entry");
-        }
-        pending.blocks.clear();
-        Ok(())
-    }
-
-    fn find_owner(&mut self, guard: &CatalogGuard<'_>, entry: &PageEntry<'_>) -> Result<EntryOwner, &'static str> {
-        let ReplicaName { tenant, model, replica: name, cleared } = entry.replica;
-        check_ids(tenant, model, name)?;
-        let (scheme, adapter) = (&entry.partition.scheme, &entry.partition.adapter);
-        if !(1..=MAX_ID_BYTES).contains(&scheme.len()) || adapter.len() > MAX_ID_BYTES {
-            return Err("a partition's name has an invalid length");
-        }
-        let replica = match cleared {
-            None => self.index.ensure_replica(guard, tenant, model, name).ok_or(TOO_MANY)?,
-            Some(number) => self.find_cleared(guard, entry.replica, *number)?,
+impl Index {
+    /// Applies a step, if it is the next one. `index` is that of the log entry.
+    pub(crate) fn apply_restore(&mut self, index: u64, step: &RestoreStep, applied: &mut Applied) {
+        let mut entries = match (&step.action, self.restore) {
+            (RestoreAction::Begin { previous, .. }, last) if *previous == last.map(|last| last.id) => 0,
+            (_, Some(last)) if last.id == step.id && last.last_step.checked_add(1) == Some(step.number) => last.entries,
+            _ => return,
         };
-        let partition = self.index.ensure_partition(guard, &replica.domain, scheme, adapter).ok_or(TOO_MANY)?;
-        Ok(EntryOwner { replica, partition })
+        let tables = Arc::clone(&self.tables);
+        let guard = CatalogGuard::new(&tables);
+        match &step.action {
+            RestoreAction::Begin { cluster_id, .. } => self.clear_for_restore(&guard, *cluster_id),
+            RestoreAction::Engines(rows) => self.restore_engines(index, rows),
+            RestoreAction::Stats(rows) => rows.iter().for_each(|row| self.restore_stats(&guard, row)),
+            RestoreAction::Entries(page) => entries = entries.saturating_add(self.restore_page(&guard, page, applied)),
+            RestoreAction::End => {}
+        }
+        let is_finished = step.action == RestoreAction::End;
+        self.restore = Some(RestoreProgress {
+            id: step.id,
+            last_step: step.number,
+            updated_us: self.time_us,
+            entries,
+            is_finished,
+        });
     }
 
-    fn find_cleared(
+    fn clear_for_restore(&mut self, guard: &CatalogGuard<'_>, cluster_id: u128) {
+        let engines = self.tables.engines.load_full();
+        let foreign =
+            Vec::from_iter(engines.iter().filter(|engine| engine.engine.registration.cluster_id != cluster_id));
+        self.remove_engines(guard, &foreign);
+        // The order decides the clear numbers, so it must be the same on all nodes.
+        let mut by_name = BTreeMap::new();
+        for (_, replica) in self.replicas.iter().filter(|(_, replica)| replica.clear_number.is_none()) {
+            by_name.insert(replica.shared.id(), Arc::clone(&replica.shared));
+        }
+        for (id, replica) in by_name {
+            if self.is_restorable(&id) {
+                self.clear_replica(guard, &replica);
+            }
+        }
+    }
+
+    /// True for a valid replica whose engine hasn't registered in this cluster.
+    fn is_restorable(&self, id: &ReplicaId) -> bool {
+        let is_valid =
+            [&id.tenant, &id.model, &id.replica].iter().all(|name| is_id(name)) && id.tenant != RESERVED_TENANT;
+        is_valid && self.engine(id).is_none_or(|engine| engine.engine.registration.cluster_id == FROM_BACKUP)
+    }
+
+    fn has_expired(&self, tenant: &str, last_seen_us: u64) -> bool {
+        let ttl_us = settings::policy_ttl_us(&self.policies, tenant).unwrap_or(self.meta.default_ttl_us);
+        self.time_us.saturating_sub(last_seen_us) >= ttl_us
+    }
+
+    fn restore_engines(&mut self, index: u64, rows: &[(RegisteredEngine, EngineState)]) {
+        let room = MAX_ENGINES.saturating_sub(self.tables.engines.load().len());
+        let mut new = BTreeMap::new();
+        for (saved, state) in rows {
+            let id = &saved.registration.id;
+            if new.len() >= room || !is_valid(&saved.registration) || self.engine(id).is_some() {
+                continue;
+            }
+            let registration =
+                Registration { number: 0, cluster_id: FROM_BACKUP, is_new_cache: true, ..saved.registration.clone() };
+            let engine = RegisteredEngine { registration, epoch: index, registered_us: self.time_us, displaced: None };
+            // The producer of an active engine has the usual time to report.
+            let last_report_us = match state.status {
+                EngineStatus::Active => self.time_us,
+                EngineStatus::Silent | EngineStatus::Leaving => state.last_report_us.min(self.time_us),
+            };
+            new.insert(id, (engine, EngineState { sequence: 0, last_report_us, status: state.status }));
+        }
+        self.set_engines(new.into_values().collect());
+        self.hide_inactive_engines();
+    }
+
+    fn restore_stats(&mut self, guard: &CatalogGuard<'_>, row: &StatsRow) {
+        let StatsRow { tenant, model, replica, .. } = row;
+        let id = ReplicaId { tenant: tenant.clone(), model: model.clone(), replica: replica.clone() };
+        if self.is_restorable(&id)
+            && !self.has_expired(tenant, row.liveness_us)
+            && let Some(replica) = self.ensure_replica(guard, tenant, model, replica)
+            && replica.stats.load().is_none()
+        {
+            self.replace_stats(&replica, &row.stats, row.payload_us.min(self.time_us));
+            self.confirm_alive(&replica, row.liveness_us.min(self.time_us));
+        }
+    }
+
+    /// Returns the number of new entries.
+    fn restore_page(&mut self, guard: &CatalogGuard<'_>, page: &EntryPage, applied: &mut Applied) -> u64 {
+        let mut added_by_tenant: BTreeMap<&str, u64> = BTreeMap::new();
+        let restored = page.each_chain(|entry, blocks| {
+            if self.is_wanted(entry) {
+                *added_by_tenant.entry(&entry.replica.tenant).or_default() +=
+                    self.restore_chain(guard, entry, blocks, applied);
+            }
+            Ok(())
+        });
+        applied.refused += u64::from(restored.is_err());
+        for (tenant, added) in &added_by_tenant {
+            self.enforce_limits(guard, tenant, *added, applied);
+        }
+        added_by_tenant.values().sum()
+    }
+
+    fn is_wanted(&self, entry: &PageEntry<'_>) -> bool {
+        let ReplicaName { tenant, model, replica, cleared } = entry.replica.clone();
+        let id = ReplicaId { tenant, model, replica };
+        // The entries of a registered engine expire only with its registration.
+        let is_current = match entry.run.last_seen_us & REGISTERED {
+            0 => !self.has_expired(&id.tenant, entry.run.last_seen_us),
+            _ => self.engine(&id).is_some(),
+        };
+        let PartitionName { scheme, adapter } = entry.partition;
+        cleared.is_none() && is_current && self.is_restorable(&id) && is_id(scheme) && adapter.len() <= MAX_ID_BYTES
+    }
+
+    fn restore_chain(
         &mut self,
         guard: &CatalogGuard<'_>,
-        name: &ReplicaName,
-        number: u64,
-    ) -> Result<Arc<Replica>, &'static str> {
-        if number >= self.index.next_clear_number {
-            return Err("the number of an ALL_CLEARED event is higher than in the header");
+        entry: &PageEntry<'_>,
+        blocks: &mut Vec<Block<'_>>,
+        applied: &mut Applied,
+    ) -> u64 {
+        let ReplicaName { tenant, model, replica, .. } = entry.replica;
+        let PartitionName { scheme, adapter } = entry.partition;
+        let Some(replica) = self.ensure_replica(guard, tenant, model, replica) else { return 0 };
+        let Some(partition) = self.ensure_partition(guard, &replica.domain, scheme, adapter) else {
+            self.remove_if_empty(guard, replica.number);
+            return 0;
+        };
+        let owner = EntryOwner { replica, partition };
+        for (hash, _) in blocks.iter() {
+            self.store.prefetch(owner.replica.domain.id, hash);
         }
-        if let Some(replica) = self.cleared.get(&number) {
-            let domain = &replica.domain;
-            let is_same_name =
-                *domain.tenant.name == *name.tenant && *domain.model == *name.model && *replica.name == *name.replica;
-            return if is_same_name {
-                Ok(Arc::clone(replica))
-            } else {
-                Err("two replicas have the same ALL_CLEARED number")
-            };
-        }
-        let replica = self.index.create_replica(guard, &name.tenant, &name.model, &name.replica).ok_or(TOO_MANY)?;
-        replica.cleared.store(true, Ordering::Relaxed);
-        self.index.register_cleared(&replica, number);
-        self.cleared.insert(number, Arc::clone(&replica));
-        Ok(replica)
+        blocks.retain(|(hash, _)| !self.has_older(&owner, hash, u64::MAX));
+        // The clock of the backup's cluster may have been ahead.
+        let latest_us = (entry.run.last_seen_us & REGISTERED) | self.time_us;
+        let run = EntryRun { last_seen_us: entry.run.last_seen_us.min(latest_us), ..*entry.run };
+        self.changes.added(&owner, blocks);
+        let added = self.write_saved(&owner, blocks, &run);
+        self.kept_owner(guard, owner, blocks, applied);
+        added
     }
-}
-
-const TOO_MANY: &str = "too many names or replicas";
-
-fn check_ids(tenant: &str, model: &str, name: &str) -> Result<(), &'static str> {
-    let are_ids = [tenant, model, name].into_iter().all(|id| (1..=MAX_ID_BYTES).contains(&id.len()));
-    if are_ids { Ok(()) } else { Err("an id has an invalid length") }
 }

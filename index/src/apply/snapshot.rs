@@ -3,10 +3,9 @@
 use crate::apply::Index;
 use crate::delta::EngineLoad;
 use crate::engine::{EngineState, RegisteredEngine};
+use crate::rows::StatsRow;
 use crate::snapshot::page::SnapshotNames;
-use crate::snapshot::record::{
-    MAX_RECORD_BYTES, SNAPSHOT_VERSION, SessionRow, SnapshotHeader, SnapshotRecord, StatsRow,
-};
+use crate::snapshot::record::{MAX_RECORD_BYTES, SNAPSHOT_VERSION, SessionRow, SnapshotHeader, SnapshotRecord};
 use crate::snapshot::walk::SnapshotWalk;
 use crate::snapshot::{SnapshotAborted, SnapshotInfo, SnapshotSlice};
 use crate::store::Preimages;
@@ -98,6 +97,7 @@ impl Index {
         if !self.entry_weights().0.is_empty() {
             records.push_back(SnapshotRecord::EntryWeights(self.entry_weights().clone()));
         }
+        records.extend(self.restore.map(SnapshotRecord::Restore));
         records
     }
 

@@ -2,8 +2,9 @@
 //! state's digest before the snapshot is used.
 
 use crate::digest::{self, EntryFields, NameHash};
+use crate::rows::StatsRow;
 use crate::snapshot::LoadError;
-use crate::snapshot::record::{SnapshotRecord, StatsRow};
+use crate::snapshot::record::SnapshotRecord;
 
 /// Digest of a sequence of records: the header first, the others in any order.
 #[derive(Default)]
@@ -32,7 +33,7 @@ impl RecordDigest {
             SnapshotRecord::Quotas(rows) => {
                 rows.iter().for_each(|(tenant, quota)| self.add(digest::quota(tenant, *quota)));
             }
-            SnapshotRecord::Sessions(_) => {}
+            SnapshotRecord::Sessions(_) | SnapshotRecord::Restore(_) => {}
             SnapshotRecord::Engines(rows) => {
                 rows.iter().for_each(|(engine, state)| self.add(digest::engine(engine, state)));
             }

@@ -3,7 +3,7 @@
 //!
 //! - `record`: the records. `page`: groups entries into records.
 //! - `walk`: reads the entries of the index slab by slab. `check`: computes the digest of records.
-//! - `apply::snapshot` begins and continues a snapshot; `apply::restore` builds an index from records.
+//! - `apply::snapshot` begins and continues a snapshot; `apply::load` builds an index from records.
 
 mod check;
 pub(crate) mod page;
@@ -12,10 +12,8 @@ pub(crate) mod walk;
 
 pub use check::RecordDigest;
 
-pub use record::{
-    EntryPage, EntryRun, MAX_RECORD_BYTES, PartitionName, ReplicaName, SNAPSHOT_VERSION, SessionRow, SnapshotHeader,
-    SnapshotRecord, StatsRow,
-};
+pub use crate::rows::{EntryPage, EntryRun, PartitionName, ReplicaName, StatsRow};
+pub use record::{MAX_RECORD_BYTES, SNAPSHOT_VERSION, SessionRow, SnapshotHeader, SnapshotRecord};
 
 use crate::applied::Totals;
 

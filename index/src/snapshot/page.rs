@@ -4,7 +4,8 @@
 use crate::block_hash::BlockHash;
 use crate::catalog::names::{Partition, Replica};
 use crate::delta::PackedHashes;
-use crate::snapshot::record::{EntryPage, EntryRun, MAX_RECORD_BYTES, PartitionName, ReplicaName, SnapshotRecord};
+use crate::rows::{EntryPage, EntryRun, PartitionName, ReplicaName};
+use crate::snapshot::record::{MAX_RECORD_BYTES, SnapshotRecord};
 use crate::store::Span;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -15,6 +15,7 @@ mod model_lookup;
 mod random_commands;
 mod readers;
 mod recorded;
+mod restore;
 mod script;
 mod snapshots;
 mod vectors;

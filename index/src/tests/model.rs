@@ -98,7 +98,7 @@ impl Model {
                     state.last_report_us = state.last_report_us.max(self.time.min(*since_us));
                 }
             }
-            Command::SetEngineOverrides(_) => unreachable!("overrides have their own test"),
+            Command::SetEngineOverrides(_) | Command::Restore(_) => unreachable!("these have their own tests"),
             Command::ChangeTemplate(TemplateChange { id, text: None }) => drop(self.templates.remove(id)),
             Command::ChangeTemplate(TemplateChange { id, text: Some(text) }) => {
                 let is_id = |id: &String| !id.is_empty() && id.len() <= 1024;

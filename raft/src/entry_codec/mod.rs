@@ -16,7 +16,7 @@ use std::sync::Arc;
 use stored_command::StoredCommand;
 
 /// Highest feature level that this release reads and writes.
-pub const FEATURE_MAX: u32 = 2;
+pub const FEATURE_MAX: u32 = 3;
 const COMMAND: [u8; 4] = *b"PXCM";
 const MEMBERSHIP: [u8; 4] = *b"PXMB";
 const BLANK: [u8; 4] = *b"PXBL";

@@ -1,0 +1,205 @@
+//! Builds an index from snapshot records. It behaves exactly like the index that the snapshot was taken of. Records
+//! come from disks and other nodes, so any value is possible and none may cause a panic.
+
+use crate::apply::Index;
+use crate::apply::registry::CatalogGuard;
+use crate::apply::write::{EntryOwner, continues_chain};
+use crate::catalog::names::{Replica, StatsReport};
+use crate::limits::MAX_ID_BYTES;
+use crate::policy::PolicySet;
+use crate::rows::{EntryPage, EntryRun, PageEntry, ReplicaName, StatsRow};
+use crate::snapshot::LoadError;
+use crate::snapshot::record::{SnapshotHeader, SnapshotRecord};
+use crate::store::{Block, EntryAttributes};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Builds an index from records.
+pub struct SnapshotLoader {
+    index: Index,
+    header: Option<SnapshotHeader>,
+    policies: PolicySet,
+    /// Cleared replicas that still have entries, by the number of their ALL_CLEARED event.
+    cleared: BTreeMap<u64, Arc<Replica>>,
+}
+
+impl SnapshotLoader {
+    /// Creates an empty loader. See [`Index::new`] for `hash_seed`.
+    pub fn new(hash_seed: u64) -> Self {
+        Self { index: Index::new(hash_seed), header: None, policies: PolicySet::default(), cleared: BTreeMap::new() }
+    }
+
+    /// Adds the next record.
+    ///
+    /// # Errors
+    /// The record is invalid, or out of order.
+    pub fn push(&mut self, record: SnapshotRecord) -> Result<(), LoadError> {
+        if self.header.is_some() == matches!(record, SnapshotRecord::Header(_)) {
+            return Err(LoadError::Header);
+        }
+        match record {
+            SnapshotRecord::Header(header) => self.header(header),
+            SnapshotRecord::Policies(policies) => {
+                self.policies.policies.extend(policies);
+                Ok(())
+            }
+            SnapshotRecord::Quotas(quotas) => {
+                self.policies.quotas.extend(quotas);
+                Ok(())
+            }
+            SnapshotRecord::Sessions(rows) => {
+                rows.into_iter().for_each(|row| self.index.sessions.insert(row));
+                Ok(())
+            }
+            SnapshotRecord::Stats(rows) => rows.iter().try_for_each(|row| self.stats(row)).map_err(LoadError::Record),
+            SnapshotRecord::Engines(rows) => {
+                self.index.set_engines(rows);
+                Ok(())
+            }
+            SnapshotRecord::EngineOverrides(overrides) => {
+                self.index.replace_overrides(overrides);
+                Ok(())
+            }
+            SnapshotRecord::EntryWeights(weights) => {
+                self.index.set_entry_weights(&weights);
+                Ok(())
+            }
+            SnapshotRecord::Restore(progress) => {
+                self.index.restore = Some(progress);
+                Ok(())
+            }
+            SnapshotRecord::Templates(rows) => {
+                rows.into_iter().for_each(|row| self.index.replace_template(&row.id.clone(), Some(row)));
+                Ok(())
+            }
+            SnapshotRecord::Entries(page) => self.page(&page).map_err(LoadError::Record),
+        }
+    }
+
+    /// Finishes the index at `log_index`, if its digest is the expected one.
+    ///
+    /// # Errors
+    /// Records are missing, or the digest or the totals differ from the header.
+    pub fn finish(mut self, log_index: u64, expected_digest: u128) -> Result<Index, LoadError> {
+        let header = self.header.ok_or(LoadError::Header)?;
+        self.index.set_policies(&self.policies);
+        self.index.hide_inactive_engines();
+        self.index.sync_orders();
+        let found = self.index.digest();
+        if found != expected_digest {
+            return Err(LoadError::Digest { found, expected: expected_digest });
+        }
+        let totals = self.index.totals();
+        if totals != header.totals {
+            return Err(LoadError::Totals(format!("{totals:?}, not {:?}", header.totals)));
+        }
+        self.index.publish_status(log_index);
+        Ok(self.index)
+    }
+
+    fn header(&mut self, header: SnapshotHeader) -> Result<(), LoadError> {
+        header.check_version()?;
+        self.index.time_us = header.time_us;
+        self.index.next_clear_number = header.next_clear_number;
+        self.index.sweep_was_full = header.sweep_was_full;
+        self.index.period = header.period;
+        self.index.set_meta(&header.meta);
+        self.header = Some(header);
+        Ok(())
+    }
+
+    fn stats(&mut self, row: &StatsRow) -> Result<(), &'static str> {
+        let stats = row.stats;
+        check_ids(&row.tenant, &row.model, &row.replica)?;
+        let tables = Arc::clone(&self.index.tables);
+        let guard = CatalogGuard::new(&tables);
+        let replica = self.index.ensure_replica(&guard, &row.tenant, &row.model, &row.replica).ok_or(TOO_MANY)?;
+        if replica.stats.load().is_some() {
+            return Err("duplicate stats of a replica");
+        }
+        let report = StatsReport { stats, payload_us: row.payload_us, liveness_us: row.liveness_us };
+        self.index.set_report(&replica, Some(report));
+        Ok(())
+    }
+
+    fn page(&mut self, page: &EntryPage) -> Result<(), &'static str> {
+        let tables = Arc::clone(&self.index.tables);
+        let guard = CatalogGuard::new(&tables);
+        let mut last_owner = None;
+        page.each_chain(|entry, blocks| {
+            let names = (entry.run.replica, entry.run.partition);
+            let owner = match last_owner.take() {
+                Some((last_names, owner)) if last_names == names => owner,
+                _ => self.find_owner(&guard, entry)?,
+            };
+            if self.index.write_saved(&owner, blocks, entry.run) != blocks.len() as u64 {
+                return Err("duplicate entry");
+            }
+            last_owner = Some((names, owner));
+            Ok(())
+        })?;
+        self.index.store.reclaim();
+        Ok(())
+    }
+
+    fn find_owner(&mut self, guard: &CatalogGuard<'_>, entry: &PageEntry<'_>) -> Result<EntryOwner, &'static str> {
+        let ReplicaName { tenant, model, replica: name, cleared } = entry.replica;
+        check_ids(tenant, model, name)?;
+        let (scheme, adapter) = (&entry.partition.scheme, &entry.partition.adapter);
+        if !(1..=MAX_ID_BYTES).contains(&scheme.len()) || adapter.len() > MAX_ID_BYTES {
+            return Err("a partition's name has an invalid length");
+        }
+        let replica = match cleared {
+            None => self.index.ensure_replica(guard, tenant, model, name).ok_or(TOO_MANY)?,
+            Some(number) => self.find_cleared(guard, entry.replica, *number)?,
+        };
+        let partition = self.index.ensure_partition(guard, &replica.domain, scheme, adapter).ok_or(TOO_MANY)?;
+        Ok(EntryOwner { replica, partition })
+    }
+
+    fn find_cleared(
+        &mut self,
+        guard: &CatalogGuard<'_>,
+        name: &ReplicaName,
+        number: u64,
+    ) -> Result<Arc<Replica>, &'static str> {
+        if number >= self.index.next_clear_number {
+            return Err("the number of an ALL_CLEARED event is higher than in the header");
+        }
+        if let Some(replica) = self.cleared.get(&number) {
+            let domain = &replica.domain;
+            let is_same_name =
+                *domain.tenant.name == *name.tenant && *domain.model == *name.model && *replica.name == *name.replica;
+            return if is_same_name {
+                Ok(Arc::clone(replica))
+            } else {
+                Err("two replicas have the same ALL_CLEARED number")
+            };
+        }
+        let replica = self.index.create_replica(guard, &name.tenant, &name.model, &name.replica).ok_or(TOO_MANY)?;
+        replica.cleared.store(true, Ordering::Relaxed);
+        self.index.register_cleared(&replica, number);
+        self.cleared.insert(number, Arc::clone(&replica));
+        Ok(replica)
+    }
+}
+
+impl Index {
+    /// Writes entries with the attributes of a saved run. Returns the number of new ones.
+    pub(super) fn write_saved(&mut self, owner: &EntryOwner, blocks: &[Block<'_>], run: &EntryRun) -> u64 {
+        let attributes = EntryAttributes { seen_us: run.last_seen_us, tier: run.tier, accesses: run.accesses };
+        // If the run continues the previous one, it is appended to the same slab.
+        let last = self.replicas[owner.replica.number].tail;
+        let first = blocks.first().map(|(_, tokens)| *tokens);
+        let last = last.filter(|last| first.is_some_and(|first| continues_chain(last, owner.partition.number, first)));
+        self.write(owner, blocks, attributes, last)
+    }
+}
+
+const TOO_MANY: &str = "too many names or replicas";
+
+fn check_ids(tenant: &str, model: &str, name: &str) -> Result<(), &'static str> {
+    let are_ids = [tenant, model, name].into_iter().all(|id| (1..=MAX_ID_BYTES).contains(&id.len()));
+    if are_ids { Ok(()) } else { Err("an id has an invalid length") }
+}

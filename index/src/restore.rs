@@ -1,0 +1,62 @@
+//! The commands that restore a backup into a running cluster. A restore begins, has numbered parts, and ends, so that a
+//! command that is repeated or late changes nothing. The index is valid after each of them.
+
+use crate::engine::{EngineState, RegisteredEngine};
+use crate::period::REGISTERED;
+use crate::rows::{EntryPage, StatsRow};
+use serde::{Deserialize, Serialize};
+
+/// Feature level that these commands need.
+pub const FEATURE_LEVEL: u32 = 3;
+
+/// One command of a restore.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RestoreStep {
+    /// Random id of the restore.
+    pub id: u64,
+    /// Number of the step, from 0.
+    pub number: u64,
+    /// What the step does.
+    pub action: RestoreAction,
+}
+
+/// Content of a [`RestoreStep`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum RestoreAction {
+    /// Clears every replica, except those whose engines have registered in this cluster.
+    Begin {
+        /// Id of the last restore, finished or not. The step is ignored if there was another one since.
+        previous: Option<u64>,
+        /// Id of this cluster.
+        cluster_id: u128,
+    },
+    /// Adds the engines that aren't registered. Their producers must register again, which clears their replicas.
+    Engines(Vec<(RegisteredEngine, EngineState)>),
+    /// Adds the stats of the replicas that have none.
+    Stats(Vec<StatsRow>),
+    /// Adds the entries that are missing and haven't expired.
+    Entries(EntryPage),
+    /// Marks the restore as finished.
+    End,
+}
+
+/// State of the last restore. Like the sessions, it isn't part of the digest.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreProgress {
+    /// Id of the restore.
+    pub id: u64,
+    /// Number of its last step.
+    pub last_step: u64,
+    /// Cluster time of that step in microseconds.
+    pub updated_us: u64,
+    /// Entries that it has added.
+    pub entries: u64,
+    /// True after [`RestoreAction::End`].
+    pub is_finished: bool,
+}
+
+/// Returns the cluster time at which a saved entry was last known to exist. For the entry of a registered engine, which
+/// reports its evictions, that is the time of the backup.
+pub fn last_known_us(last_seen_us: u64, backup_us: u64) -> u64 {
+    if last_seen_us & REGISTERED == 0 { last_seen_us } else { backup_us }
+}

@@ -1,0 +1,153 @@
+//! Entries and stats as snapshots and restores carry them. The derived encodings are part of both formats.
+
+use crate::delta::{PackedHashes, Stats};
+use crate::limits::MAX_HASH_BYTES;
+use serde::{Deserialize, Serialize};
+
+/// Stats of a replica in a (tenant, model).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct StatsRow {
+    /// Tenant.
+    pub tenant: String,
+    /// Model.
+    pub model: String,
+    /// Replica id.
+    pub replica: String,
+    /// Stats payload.
+    pub stats: Stats,
+    /// Time of the payload in microseconds.
+    pub payload_us: u64,
+    /// Last time that the replica was heard of, in microseconds.
+    pub liveness_us: u64,
+}
+
+/// Page of entries, grouped into runs.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct EntryPage {
+    /// Replicas that the runs refer to by index.
+    pub replicas: Vec<ReplicaName>,
+    /// Partitions that the runs refer to by index.
+    pub partitions: Vec<PartitionName>,
+    /// Runs, in the order of `hashes`.
+    pub runs: Vec<EntryRun>,
+    /// Hashes of all runs.
+    pub hashes: PackedHashes,
+}
+
+/// Replica in a (tenant, model).
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ReplicaName {
+    /// Tenant.
+    pub tenant: String,
+    /// Model.
+    pub model: String,
+    /// Replica id.
+    pub replica: String,
+    /// Number of the ALL_CLEARED event that cleared these entries; `None` if they are visible.
+    pub cleared: Option<u64>,
+}
+
+/// Partition of a (tenant, model).
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PartitionName {
+    /// Hash scheme.
+    pub scheme: String,
+    /// Adapter.
+    pub adapter: String,
+}
+
+/// Run of `blocks` entries with the token counts `tokens`, `tokens + step`, `tokens + 2 * step`, ...
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryRun {
+    /// Index in [`EntryPage::replicas`].
+    pub replica: u32,
+    /// Index in [`EntryPage::partitions`].
+    pub partition: u32,
+    /// Cluster time of the last report of these entries, in microseconds.
+    pub last_seen_us: u64,
+    /// Cache tier.
+    pub tier: i32,
+    /// Access count.
+    pub accesses: u32,
+    /// Token count of the first entry.
+    pub tokens: i32,
+    /// Difference between the token counts of neighbouring entries.
+    pub step: i32,
+    /// Number of entries.
+    pub blocks: u32,
+}
+
+impl EntryRun {
+    /// Token count of the entry at `position`; `None` if it exceeds 32 bits.
+    pub(crate) fn tokens_at(&self, position: u32) -> Option<i32> {
+        let tokens = i64::from(self.tokens) + i64::from(self.step) * i64::from(position);
+        i32::try_from(tokens).ok()
+    }
+}
+
+/// Entry of a page.
+pub(crate) struct PageEntry<'p> {
+    pub(crate) replica: &'p ReplicaName,
+    pub(crate) partition: &'p PartitionName,
+    pub(crate) run: &'p EntryRun,
+    pub(crate) hash: &'p [u8],
+    pub(crate) tokens: i32,
+}
+
+impl EntryPage {
+    /// Calls `take` for every entry of the page. Returns an error if the page is invalid.
+    pub(crate) fn each<'p>(
+        &'p self,
+        mut take: impl FnMut(PageEntry<'p>) -> Result<(), &'static str>,
+    ) -> Result<(), &'static str> {
+        let mut hashes = self.hashes.iter();
+        for run in &self.runs {
+            let replica =
+                self.replicas.get(run.replica as usize).ok_or("a run refers to a replica that isn't in the page")?;
+            let partition = self.partitions.get(run.partition as usize);
+            let partition = partition.ok_or("a run refers to a partition that isn't in the page")?;
+            for position in 0..run.blocks {
+                let hash = hashes.next().ok_or("the page has fewer hashes than entries")?;
+                let tokens = run.tokens_at(position).ok_or("a token count is out of range")?;
+                take(PageEntry { replica, partition, run, hash, tokens })?;
+            }
+        }
+        match hashes.next() {
+            None => Ok(()),
+            Some(_) => Err("the page has more hashes than entries"),
+        }
+    }
+
+    /// Calls `take` for each group of consecutive entries that can be written together, with its first entry, and with
+    /// the hashes and token counts of all. Returns an error if the page is invalid.
+    pub(crate) fn each_chain<'p>(
+        &'p self,
+        mut take: impl FnMut(&PageEntry<'p>, &mut Vec<(&'p [u8], i32)>) -> Result<(), &'static str>,
+    ) -> Result<(), &'static str> {
+        let mut first: Option<PageEntry<'p>> = None;
+        let mut blocks = Vec::new();
+        self.each(|entry| {
+            if !(1..=MAX_HASH_BYTES).contains(&entry.hash.len()) || entry.tokens < 0 {
+                return Err("an entry has an invalid hash length or token count");
+            }
+            let last_tokens = blocks.last().map_or(0, |(_, tokens)| *tokens);
+            if let Some(ended) = first.take_if(|first| !entry.continues(first.run, last_tokens)) {
+                take(&ended, &mut blocks)?;
+                blocks.clear();
+            }
+            blocks.push((entry.hash, entry.tokens));
+            first.get_or_insert(entry);
+            Ok(())
+        })?;
+        first.map_or(Ok(()), |first| take(&first, &mut blocks))
+    }
+}
+
+impl PageEntry<'_> {
+    /// True if this entry can be written with those of a run. That includes a later run whose token counts go on rising,
+    /// so that single blocks that shared a slab do so again.
+    fn continues(&self, run: &EntryRun, last_tokens: i32) -> bool {
+        let fields = |run: &EntryRun| (run.replica, run.partition, run.last_seen_us, run.tier, run.accesses);
+        std::ptr::eq(run, self.run) || fields(run) == fields(self.run) && last_tokens <= self.tokens
+    }
+}

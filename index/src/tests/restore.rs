@@ -1,0 +1,143 @@
+//! Restores of random states into other random states.
+
+use crate::command::{ClusterMeta, Command, StampedCommand};
+use crate::engine::ReplicaId;
+use crate::policy::PolicySet;
+use crate::restore::{RestoreAction, RestoreStep};
+use crate::tests::commands::CommandGenerator;
+use crate::tests::model::PROBE;
+use crate::{CacheChange, ChangeKind, Index, SnapshotLoader, SnapshotRecord};
+use prefixd_test_seeds::{scaled, seeds};
+use std::collections::BTreeSet;
+
+/// The cluster in which the generator registers its engines.
+const CLUSTER: u128 = 1;
+
+/// Replica, hash scheme, adapter and hash.
+type Entries = BTreeSet<(ReplicaId, String, String, Vec<u8>)>;
+
+fn apply(index: &mut Index, stamp_us: u64, command: Command) -> Vec<CacheChange> {
+    index.apply(index.applied_index() + 1, &StampedCommand { stamp_us, command });
+    index.take_changes().sorted()
+}
+
+fn random_index(generator: &mut CommandGenerator) -> Index {
+    let mut index = Index::new(1);
+    for _ in 0..60 {
+        let command = generator.command();
+        apply(&mut index, generator.now, command);
+    }
+    index
+}
+
+fn records(index: &mut Index) -> Vec<SnapshotRecord> {
+    index.begin_snapshot(0);
+    let mut records = Vec::new();
+    while let Ok(slice) = index.snapshot_slice(16) {
+        records.extend(slice.records);
+    }
+    records
+}
+
+fn reloaded(index: &mut Index) -> Index {
+    let mut loader = SnapshotLoader::new(2);
+    records(index).into_iter().for_each(|record| loader.push(record).unwrap());
+    loader.finish(index.applied_index(), index.digest()).unwrap()
+}
+
+fn entries(index: &mut Index) -> Entries {
+    let mut entries = Entries::new();
+    for record in records(index) {
+        let SnapshotRecord::Entries(page) = record else { continue };
+        let walked = page.each(|entry| {
+            let name = entry.replica.clone();
+            if name.cleared.is_none() && name.tenant != PROBE {
+                let id = ReplicaId { tenant: name.tenant, model: name.model, replica: name.replica };
+                entries.insert((
+                    id,
+                    entry.partition.scheme.clone(),
+                    entry.partition.adapter.clone(),
+                    entry.hash.to_vec(),
+                ));
+            }
+            Ok(())
+        });
+        walked.unwrap();
+    }
+    entries
+}
+
+/// Updates the copy that a watcher keeps.
+fn watch(copy: &mut Entries, changes: Vec<CacheChange>) {
+    for CacheChange { kind, tenant, model, replica, partition, hash } in changes {
+        let id = ReplicaId { tenant: tenant.to_string(), model: model.to_string(), replica: replica.to_string() };
+        let (scheme, adapter) = partition.unwrap_or_default();
+        let entry = (id, scheme.to_string(), adapter.to_string(), hash.to_vec());
+        match kind {
+            ChangeKind::Cleared => copy.retain(|held| held.0 != entry.0),
+            ChangeKind::Added => _ = copy.insert(entry),
+            ChangeKind::Removed => _ = copy.remove(&entry),
+            ChangeKind::Updated => {}
+        }
+    }
+}
+
+fn steps(backup: &mut Index) -> Vec<Command> {
+    let mut actions = vec![RestoreAction::Begin { previous: None, cluster_id: CLUSTER }];
+    for record in records(backup) {
+        match record {
+            SnapshotRecord::Engines(rows) => actions.push(RestoreAction::Engines(rows)),
+            SnapshotRecord::Stats(rows) => actions.push(RestoreAction::Stats(rows)),
+            SnapshotRecord::Entries(page) => actions.push(RestoreAction::Entries(page)),
+            _ => {}
+        }
+    }
+    actions.push(RestoreAction::End);
+    (0..)
+        .zip(actions)
+        .map(|(number, action)| Command::Restore(Box::new(RestoreStep { id: 7, number, action })))
+        .collect()
+}
+
+#[test]
+fn a_restore_replaces_all_entries_but_those_of_registered_engines() {
+    for seed in seeds(scaled(30)) {
+        let mut generator = CommandGenerator::new(seed);
+        let mut backup = random_index(&mut generator);
+        let mut index = random_index(&mut generator);
+        apply(&mut index, 0, Command::ClusterMeta(ClusterMeta { default_ttl_us: u64::MAX, ..ClusterMeta::default() }));
+        apply(&mut index, 0, Command::SetPolicy(PolicySet::default()));
+        let view = index.view();
+        let mut expected = entries(&mut index);
+        expected.retain(|(id, ..)| view.epoch(id).is_some());
+        expected.extend(entries(&mut backup).into_iter().filter(|(id, ..)| view.epoch(id).is_none()));
+        for step in steps(&mut backup) {
+            apply(&mut index, 0, step);
+        }
+        assert_eq!(entries(&mut index), expected, "seed {seed}");
+        assert!(view.status().restore.unwrap().is_finished);
+    }
+}
+
+#[test]
+fn nodes_and_watchers_agree_during_a_restore_and_late_steps_change_nothing() {
+    for seed in seeds(scaled(30)) {
+        let mut generator = CommandGenerator::new(seed);
+        let steps = steps(&mut random_index(&mut generator));
+        let mut index = random_index(&mut generator);
+        let mut copy = entries(&mut index);
+        for step in &steps {
+            let mut other_node = reloaded(&mut index);
+            for command in [step.clone(), generator.command()] {
+                let changes = apply(&mut index, generator.now, command.clone());
+                assert_eq!(apply(&mut other_node, generator.now, command), changes, "seed {seed}");
+                assert_eq!((other_node.digest(), other_node.totals()), (index.digest(), index.totals()), "seed {seed}");
+                watch(&mut copy, changes);
+            }
+        }
+        assert_eq!(entries(&mut index), copy, "seed {seed}");
+        for late in steps {
+            assert_eq!(apply(&mut index, generator.now, late), [], "seed {seed}");
+        }
+    }
+}

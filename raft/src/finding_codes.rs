@@ -34,3 +34,6 @@ pub const WRITES_UNCOMMITTED: Code = Code::new("writes_uncommitted", "Writes are
 
 /// This node is no longer a member of its cluster.
 pub const NODE_REMOVED: Code = Code::new("node_removed", "The node was removed from its cluster");
+
+/// A restore is in progress, or was interrupted.
+pub const RESTORE_UNFINISHED: Code = Code::new("restore_unfinished", "A restore is unfinished");

@@ -153,7 +153,7 @@ fn meta() -> ClusterMeta {
 }
 
 /// Name and example of each command.
-fn commands() -> [(&'static str, Command); 13] {
+fn commands() -> [(&'static str, Command); 14] {
     let (tenant, model, scheme) = ("acme".to_owned(), "llama".to_owned(), "vllm".to_owned());
     let entry_accesses = EntryAccesses {
         tenant,

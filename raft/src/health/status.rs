@@ -11,7 +11,7 @@ use crate::membership::promise::Promise;
 use crate::membership::raft_metrics::announced_members;
 use crate::node_status::{NodeStatus, Role};
 use crate::runtime::{resident_bytes, wall_us};
-use crate::transport::disk_history::DiskState;
+use crate::transport::disk_history::{DiskState, pos_to_wire};
 use crate::types::{TypeConfig, member_to_wire};
 use openraft::{RaftMetrics, ServerState};
 use prefixd_proto::node as wire;
@@ -71,6 +71,7 @@ impl Health {
             answering_peers: context.answering_peers(),
             uncommitted_ms: u64::try_from(outcomes.uncommitted_for().as_millis()).unwrap_or(u64::MAX),
             calls: outcomes.calls,
+            last: pos_to_wire(log.last.max(summary.applied)),
         }
     }
 

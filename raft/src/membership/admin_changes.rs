@@ -70,7 +70,7 @@ impl MembershipState {
             let heard: Vec<u64> = view.heard.iter().copied().filter(answers).collect();
             decide_change(&LeaderView { heard: &heard, ..view.clone() }, &change)
         });
-        tracing::info!(?request, ?decision, "membership change requested by an operator");
+        tracing::info!(?request, ?decision, "membership change requested");
         match decision {
             Decision::Nothing(message) => Ok(ChangeDone { message, changed: false }),
             Decision::Unknown(why) => Err(ChangeError::Rejected(Status::not_found(why))),

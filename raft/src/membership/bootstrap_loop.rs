@@ -176,8 +176,8 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 return Err(BootstrapError::Refused(reason));
             }
             Ok(JoinAnswer::NotLeader { .. }) => {
-                "its leader is unknown; if its quorum is permanently lost, run `prefixd recover --data-dir DIR \
-                 --lost NAMES` on a surviving disk, or restore a backup"
+                "its leader is unknown; if its quorum is permanently lost, run `prefixd ctl recover --yes` on a \
+                 surviving node"
                     .to_owned()
             }
             Ok(JoinAnswer::Busy { reason }) => reason,

@@ -46,6 +46,12 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         }
     }
 
+    /// Asks the leader once to add this disk again after its removal. Returns true if it is a member now.
+    pub async fn ask_to_return(&self, cluster_id: u128) -> bool {
+        let others = self.peers.iter().filter(|peer| peer.name != self.identity.name).cloned().collect();
+        matches!(self.ask_leader(cluster_id, false, others).await, Ok(JoinAnswer::Learner | JoinAnswer::Voter))
+    }
+
     /// Asks peers in turn, and follows their redirects, until the leader answers. The error lists the peers that could
     /// not be reached.
     pub(super) async fn ask_leader(

@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | first start | `bootstrap_decision` | `bootstrap_loop`, `bootstrap_state` |
 //! | joining | `join_rules` | `join_leader`, `join_member` |
-//! | changes by operators | `change_rules` | `admin_changes`, `admin_forwarding` |
+//! | changes by operators | `change_rules` | `admin_changes`, `admin_forwarding`, `scaling` |
 //! | removal | `removal`, `other_cluster` | `removal_watch` |
 //! | feature level | `feature_level` | `feature_upgrade` |
 //!
@@ -35,4 +35,5 @@ pub(crate) mod promise;
 pub(crate) mod raft_metrics;
 pub(crate) mod removal;
 pub(crate) mod removal_watch;
+mod scaling;
 pub(crate) mod state;

@@ -24,8 +24,7 @@ pub(crate) fn no_leader_message(context: &Context) -> Option<String> {
     Some(format!(
         "there is no leader now (term {}), so nothing can be changed: {last_leader}. A quorum of the voters elects a \
          leader automatically: `prefixd ctl status` shows what prevents the election. If the quorum is permanently \
-         lost, stop the remaining nodes and run `prefixd recover --data-dir DIR --lost NAMES` on the node with the \
-         longest log",
+         lost, run `prefixd ctl recover --yes` on a surviving node",
         metrics.current_term
     ))
 }

@@ -7,6 +7,7 @@ use crate::membership::admin_forwarding::response_time_limit;
 use crate::membership::other_cluster::split_finding;
 use crate::node::admin_extension::AdminExtension;
 use crate::node::{Inner, Node, block_sizes, index_cap};
+use crate::recovery::backup::online;
 use crate::transport::resolver;
 use crate::write::error::{CommittedCommand, SubmitError};
 use futures::stream::BoxStream;
@@ -25,7 +26,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum number of sweeps of one request. Each removes a limited number of entries.
 const MAX_SWEEPS: u64 = 100_000;
@@ -159,6 +160,7 @@ impl Node {
         if let Some(source) = self.inner.findings.get() {
             findings.extend(source());
         }
+        findings.extend(online::finding(&self.inner.context));
         findings.extend(directory_monitor::finding(&self.inner.storage));
         findings.extend(resolver::finding(&self.inner.context.dialer.slow_lookups()));
         let now_us = self.now_us();
@@ -229,6 +231,7 @@ fn tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId
 
 impl Admin for AdminService {
     type BackupStream = BoxStream<'static, Result<wire::BackupPart, Status>>;
+    type RestoreStream = BoxStream<'static, Result<wire::RestoreProgress, Status>>;
     type ListEntriesStream = BoxStream<'static, Result<wire::Entry, Status>>;
 
     async fn status(&self, _request: Request<wire::StatusRequest>) -> Result<Response<wire::StatusResponse>, Status> {
@@ -422,6 +425,20 @@ impl Admin for AdminService {
         let wire::TransferLeaderRequest { to, forwarded } = request.into_inner();
         let to = Some(to).filter(|to| !to.is_empty());
         self.change(line, ChangeRequest::TransferLeader(to), forwarded, timeout).await
+    }
+
+    async fn restore(
+        &self,
+        request: Request<Streaming<wire::RestoreRequest>>,
+    ) -> Result<Response<Self::RestoreStream>, Status> {
+        let line = audit("Restore", &request);
+        Ok(Response::new(self.0.inner.restores.start(request.into_inner(), line)))
+    }
+
+    async fn recover(&self, request: Request<wire::RecoverRequest>) -> Result<Response<wire::RecoverResponse>, Status> {
+        let line = audit_with_message("Recover", &request);
+        let requested = self.0.request_recovery(request.into_inner()).await;
+        line.finish_call(requested.map_err(Status::failed_precondition)).map(Response::new)
     }
 
     async fn backup(&self, request: Request<wire::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {

@@ -51,6 +51,7 @@ pub(crate) fn start(inner: &Arc<Inner>) {
         poll_peers(inner.context.clone()).boxed(),
         store_disk_history(inner.context.clone()).boxed(),
         inner.membership.clone().watch_for_removal().boxed(),
+        inner.membership.clone().remove_unwanted_members().boxed(),
         space_monitor::run(inner.storage.clone()).boxed(),
         directory_monitor::run(inner.storage.clone()).boxed(),
         leader_handoff::run(inner.membership.clone()).boxed(),

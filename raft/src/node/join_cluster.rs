@@ -1,6 +1,7 @@
 //! Brings a node into its cluster and starts Raft: creates the cluster, joins it, or continues as a member.
 
 use crate::consensus::instance::Raft;
+use crate::context::staleness::UNKNOWN_STALE_MS;
 use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper, CALL_TIMEOUT};
 use crate::membership::files::IdentityFiles;
 use crate::membership::initial_members::initialize_raft;
@@ -57,21 +58,31 @@ async fn run_as_member(
     let _running = raft.with_raft_state(|_| ()).await;
     // A node can become a learner at any time, when the log entry that made it a voter is truncated.
     loop {
+        if was_removed_while_stopped(inner) && inner.membership.is_wanted() {
+            must_ask = bootstrapper.ask_to_return(bootstrapped.cluster_id).await;
+        }
         let members = inner.context.metrics().map(|metrics| current_members(&metrics));
         must_ask |= members.is_some_and(|members| must_join(&members, bootstrapped.node_id, is_founder));
         if must_ask {
             match bootstrapper.become_voter(bootstrapped.cluster_id, rng).await {
                 Ok(()) => must_ask = false,
-                // The node goes on, not ready, and answers lookups. Only an operator can add it again.
+                // The node goes on, not ready, and answers lookups.
                 Err(BootstrapError::Refused(why)) => {
                     inner.membership.set_removed(Some(why));
-                    return Ok(());
+                    if !was_removed_while_stopped(inner) || !inner.membership.is_wanted() {
+                        return Ok(());
+                    }
                 }
                 Err(why) => return Err(why.to_string()),
             }
         }
         tokio::time::sleep(inner.context.config.timing.election_max).await;
     }
+}
+
+/// True for a node that was removed, and has had no leader since its start. A running node never undoes its removal.
+fn was_removed_while_stopped(inner: &Inner) -> bool {
+    inner.membership.removal_reason().is_some() && inner.context.stale_ms() >= UNKNOWN_STALE_MS
 }
 
 async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, String> {

@@ -10,6 +10,7 @@ mod join_cluster;
 mod listing;
 pub(crate) mod live_channel;
 pub(crate) mod peer_server;
+mod recovery;
 mod report_warnings;
 pub(crate) mod silent_engines;
 pub(crate) mod start;
@@ -22,6 +23,7 @@ use crate::disk::storage::Storage;
 use crate::health::state::Health;
 use crate::membership::state::MembershipState;
 use crate::node_status::{NodeFigures, NodeStatus};
+use crate::recovery::backup::online::Restores;
 use crate::recovery::backup::take::Backups;
 use crate::state::apply_thread::Published;
 use crate::state::change_history::LatestChanges;
@@ -41,6 +43,7 @@ use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::node::CallOutcomes;
 use prefixd_proto::{explanations, lookups};
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -62,8 +65,11 @@ pub(crate) struct Inner {
     pub(crate) membership: Arc<MembershipState>,
     pub(crate) write: Arc<WritePath>,
     pub(crate) backups: Backups,
+    pub(crate) restores: Restores,
     pub(crate) storage: Arc<Storage>,
     pub(crate) health: Arc<Health>,
+    /// See [`Node::recovery_requested`].
+    pub(crate) recovery_request: watch::Sender<Option<Vec<String>>>,
     /// See [`Node::set_findings`].
     pub(crate) findings: OnceLock<FindingSource>,
     /// See [`Node::set_admin_extension`].
@@ -100,6 +106,18 @@ impl Node {
     /// Sets the source of further findings in the status. Only the first call has an effect.
     pub fn set_findings(&self, source: impl Fn() -> Vec<Finding> + Send + Sync + 'static) {
         _ = self.inner.findings.set(Box::new(source));
+    }
+
+    /// Sets the names of the nodes that should be members; empty if operators change the members by hand.
+    pub fn set_wanted_members(&self, names: &[String]) {
+        *self.inner.membership.wanted_members.lock() = names.to_vec();
+    }
+
+    /// Ids of the processes of the peers that are ready. A node has a new one after each start.
+    pub fn ready_peers(&self) -> BTreeSet<u64> {
+        let context = &self.inner.context;
+        let peers = context.peer_addrs().into_values().filter_map(|addr| context.peer_statuses.recent(&addr));
+        peers.filter(|peer| peer.status.ready).map(|peer| peer.status.start_id).collect()
     }
 
     /// Sets the results of the clients' recent calls, from which this node and its peers make findings.
@@ -156,6 +174,11 @@ impl Node {
             return Err(deltas);
         }
         self.inner.write.submit_early(deltas)
+    }
+
+    /// The early acknowledgment that covers all writes so far.
+    pub fn last_early_ack(&self) -> EarlyAck {
+        self.inner.write.queues().early_acks().last()
     }
 
     /// True if this node has applied or given up all writes up to an early acknowledgment.

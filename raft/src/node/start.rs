@@ -12,6 +12,7 @@ use crate::disk::{space_monitor, standalone};
 use crate::health::state::Health;
 use crate::membership::state::MembershipState;
 use crate::node::{Inner, Node, admin_server, background, join_cluster, peer_server};
+use crate::recovery::backup::online::Restores;
 use crate::recovery::backup::take::Backups;
 use crate::state::apply_thread::ApplyHandle;
 use crate::transport::limits::{BULK_STALL_TIMEOUT, KEEPALIVE_TIMEOUT, limit_stalls};
@@ -130,10 +131,12 @@ fn assemble(
     Ok(Inner {
         context,
         membership,
+        restores: Restores::new(Arc::clone(&write)),
         write,
         backups,
         storage,
         health,
+        recovery_request: tokio::sync::watch::Sender::new(None),
         findings: OnceLock::new(),
         admin_extension: OnceLock::new(),
         publisher: OnceLock::new(),

@@ -4,13 +4,16 @@
 //! allowed only when a quorum is lost for good.
 
 use crate::member::{Member, quorum};
-use std::collections::BTreeMap;
+use prefixd_storage::LogPos;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// State of a voter, as far as `recover` could find out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerLiveness {
     /// Answers with the disk that the membership names.
     Alive,
+    /// Answers with a disk of this cluster whose log is more recent.
+    Ahead,
     /// Answers with an empty or a different disk.
     DiskLost,
     /// Answers as a member of another cluster.
@@ -23,18 +26,39 @@ pub enum PeerLiveness {
     DeclaredLost,
 }
 
+/// What decides between the disks of a cluster.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct DiskPosition {
+    pub(crate) cluster_id: Option<u128>,
+    pub(crate) node_id: u64,
+    /// Last entry of the log or the snapshot.
+    pub(crate) last: Option<LogPos>,
+}
+
+impl PeerLiveness {
+    /// State of a member at whose address the disk `found` answers.
+    pub(crate) fn of_answer(own: DiskPosition, member: &Member, found: DiskPosition) -> Self {
+        match found.cluster_id {
+            Some(other) if Some(other) != own.cluster_id => Self::InOtherCluster(other),
+            Some(_) if found.last > own.last => Self::Ahead,
+            Some(_) if found.node_id == member.node_id => Self::Alive,
+            _ => Self::DiskLost,
+        }
+    }
+}
+
 /// Result of [`assess`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryAssessment {
     /// Recovery is pointless or would lose more than necessary. Never done.
     Refuse(String),
-    /// A quorum may be alive. Done only if the operator insists on a second cluster.
+    /// A quorum may be alive, or another disk is better. Done only if the operator insists on a second cluster.
     Healthy(String),
     /// The quorum is lost. Done if the operator confirms; the text says what is lost.
     Lost(String),
 }
 
-/// Decides whether the disk `node_id` of `cluster_id` may become a cluster of its own, given the state of the other voters by
+/// Decides whether the disk `node_id` of `cluster_id` may become a cluster of its own, given the state of the other members by
 /// id. A voter of unknown state forbids it: recovering beside it could split the cluster.
 pub fn assess(
     cluster_id: Option<u128>,
@@ -71,8 +95,10 @@ pub fn assess(
         .collect();
     let described: Vec<String> = others.iter().map(|(name, state)| format!("{name} {}", describe(state))).collect();
     let described = described.join(", ");
-    let needed = quorum(voters.len());
-    let may_live = |state: &PeerLiveness| matches!(state, PeerLiveness::Alive | PeerLiveness::NotResponding);
+    // While a disk replaces another one, their name has two voters, of which each quorum needs only one.
+    let needed = quorum(BTreeSet::from_iter(voters.iter().map(|voter| &voter.name)).len());
+    let may_live =
+        |state: &PeerLiveness| matches!(state, PeerLiveness::Alive | PeerLiveness::Ahead | PeerLiveness::NotResponding);
     let alive = others.iter().filter(|(_, state)| may_live(state)).count() + voters.len() - others.len();
     if alive >= needed {
         let certificate = match others.iter().any(|(_, state)| *state == PeerLiveness::NotResponding) {
@@ -83,10 +109,13 @@ pub fn assess(
             false => "",
         };
         return RecoveryAssessment::Healthy(format!(
-            "cluster {cluster_id:032x} has a quorum together with this node ({described}; {needed} of {} voters needed): start this \
+            "cluster {cluster_id:032x} has a quorum together with this node ({described}; {needed} of {} voters needed): run this \
              node with `prefixd serve` instead. Recovering it would create a second cluster{certificate}",
             voters.len(),
         ));
+    }
+    if let Some(why) = members.iter().find_map(|member| objection(&member.name, liveness.get(&member.node_id)?)) {
+        return RecoveryAssessment::Healthy(why);
     }
     let unknown: Vec<&str> =
         others.iter().filter(|(_, state)| *state == PeerLiveness::Unknown).map(|(name, _)| *name).collect();
@@ -103,16 +132,26 @@ pub fn assess(
         None => "no longer a member and lacks all writes since its removal; prefer another disk",
     };
     RecoveryAssessment::Lost(format!(
-        "cluster {cluster_id:032x} needs {needed} of {} voters ({described}); this disk is {role}. If several disks survive, recover \
-         the one with the highest term, then the highest last index. Data that exists only on the lost disks will be lost, and \
-         other disks of this cluster must be emptied before they can join the new one",
+        "cluster {cluster_id:032x} needs {needed} of {} voters ({described}); this disk is {role}. Data that exists \
+         only on the lost disks will be lost, and other disks of this cluster must be emptied before they can join the new one",
         voters.len()
     ))
 }
 
+/// Returns why the state of a member forbids the recovery of another disk.
+fn objection(name: &str, state: &PeerLiveness) -> Option<String> {
+    let advice = match state {
+        PeerLiveness::Ahead => return Some(format!("{name} has newer data: recover that node instead")),
+        PeerLiveness::InOtherCluster(_) => "if that node was recovered, start this one with an empty data directory",
+        PeerLiveness::NotResponding => "it may be recovering itself, so wait for it or stop it",
+        _ => return None,
+    };
+    Some(format!("{name} {}: {advice}", describe(state)))
+}
+
 fn describe(state: &PeerLiveness) -> String {
     match state {
-        PeerLiveness::Alive => "is alive".into(),
+        PeerLiveness::Alive | PeerLiveness::Ahead => "is alive".into(),
         PeerLiveness::DiskLost => "has lost its disk".into(),
         PeerLiveness::InOtherCluster(other) => format!("belongs to cluster {other:032x} now"),
         PeerLiveness::NotResponding => "accepts connections but does not answer".into(),
@@ -141,7 +180,8 @@ mod tests {
             2 => PeerLiveness::InOtherCluster(9),
             3 => PeerLiveness::NotResponding,
             4 => PeerLiveness::Alive,
-            _ => PeerLiveness::Unknown,
+            5 => PeerLiveness::Unknown,
+            _ => PeerLiveness::Ahead,
         }
     }
 
@@ -160,22 +200,23 @@ mod tests {
         }
     }
 
-    /// Healthy exactly when a quorum may be alive: this disk if it is a voter, those that answer, and any of unknown state.
+    /// Healthy exactly when a quorum may be alive, or another disk is newer or may have been recovered.
     #[test]
     fn assesses_every_combination_of_answers() {
         for text in ["a1 b2 c3", "a1 b2 c3 d4 e5", "a1? b2 c3 d4", "b2 c3"] {
             let members = members(text);
             let others: Vec<&Member> = members.iter().filter(|member| member.node_id != 1).collect();
-            for code in 0..6u32.pow(others.len() as u32) {
-                let codes: Vec<u32> = (0..others.len() as u32).map(|i| code / 6u32.pow(i) % 6).collect();
+            for code in 0..7u32.pow(others.len() as u32) {
+                let codes: Vec<u32> = (0..others.len() as u32).map(|i| code / 7u32.pow(i) % 7).collect();
                 let liveness =
                     others.iter().zip(&codes).map(|(member, code)| (member.node_id, liveness_of(*code))).collect();
                 let voters = members.iter().filter(|member| member.voter).count();
                 let own = usize::from(members.iter().any(|member| member.node_id == 1 && member.voter));
-                let alive = codes.iter().filter(|code| matches!(code, 3 | 4)).count() + own;
+                let alive = codes.iter().filter(|code| matches!(code, 3 | 4 | 6)).count() + own;
                 let has_quorum = alive * 2 > voters;
-                let is_unknown = !has_quorum && codes.contains(&5);
-                let healthy = has_quorum || is_unknown;
+                let has_objection = codes.iter().any(|code| matches!(code, 2 | 3 | 6));
+                let is_unknown = !has_quorum && !has_objection && codes.contains(&5);
+                let healthy = has_quorum || has_objection || is_unknown;
                 let found = assess(Some(7), 1, &members, &liveness);
                 match &found {
                     RecoveryAssessment::Healthy(why) => {

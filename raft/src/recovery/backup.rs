@@ -1,18 +1,22 @@
-//! Backups: writes the state of a running node into a file, checks such a file, and creates a new cluster from it.
+//! Backups: writes the state of a running node into a file, checks such a file, and restores it into a running
+//! cluster or into a new one.
 //!
-//! The storage crate defines the layout of the file; its records are those of snapshots. Only a restore holds a whole
+//! The storage crate defines the layout of the file; its records are those of snapshots. Only an offline restore holds a whole
 //! state in memory. A file is accepted only if the digest computed from its records is the one in its header.
 
 mod check;
+pub(crate) mod online;
 mod restore;
 pub(crate) mod take;
+mod worth;
 
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
 pub(crate) mod tests;
 
-pub use check::{Contents, TenantContents, verify};
+pub use check::{Contents, TenantContents, verify, verify_stream};
 pub use restore::{Ids, Restored, restore};
+pub use worth::Worth;
 
 use crate::entry_codec::FEATURE_MAX;
 use prefixd_storage::BackupError;

@@ -1,4 +1,4 @@
-//! Disaster recovery, offline: makes a new one-node cluster from a disk whose cluster has lost its quorum for good.
+//! Disaster recovery: makes a new one-node cluster from a disk whose cluster has lost its quorum for good.
 //!
 //! Recovery keeps the whole log of the disk, committed or not, because any of it may have been acknowledged. It holds the
 //! lock of the directory and can be killed at any time: the disk belongs to the old cluster until the snapshot of the
@@ -8,11 +8,12 @@
 use crate::config::{Peer, StartError};
 use crate::entry_codec;
 use crate::member::Member;
-use crate::recovery::assessment::{PeerLiveness, RecoveryAssessment, assess};
+use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
 use crate::state::apply_thread::{AppliedState, SnapshotPoint};
 use crate::state::snapshot_codec::{self, log_set_aside, set_aside};
 use crate::state::snapshot_load::load_snapshot;
 use crate::transport::channels::Dialer;
+use crate::transport::disk_history::pos_from_wire;
 use crate::transport::peer_statuses::PeerStatuses;
 use crate::types::{MemberNode, Membership, Payload, cluster_id_from_wire, member_from_wire, wire_members};
 use prefixd_net::tls::ClientTls;
@@ -118,7 +119,7 @@ impl Survey {
         }
     }
 
-    /// Asks all other voters for their state, at their address in `peers` or else in the membership. Voters in `lost` that don't
+    /// Asks all other members for their state, at their address in `peers` or else in the membership. Voters in `lost` that don't
     /// answer count as destroyed.
     ///
     /// # Errors
@@ -129,41 +130,9 @@ impl Survey {
         lost: &[String],
         tls: Option<ClientTls>,
     ) -> Result<BTreeMap<u64, PeerLiveness>, String> {
-        let voters = || self.members.iter().filter(|m| m.voter && m.node_id != self.identity.node_id);
-        if let Some(name) = lost.iter().find(|name| !voters().any(|voter| voter.name == **name)) {
-            let names: Vec<&str> = voters().map(|voter| voter.name.as_str()).collect();
-            if names.is_empty() {
-                return Err(
-                    "this disk knows no other voter, so --lost doesn't apply: run this again without --lost".into()
-                );
-            }
-            return Err(format!("--lost names {name}; the other voters are {}", names.join(", ")));
-        }
-        let dialer = Arc::new(Dialer::new(peers, tls));
-        let statuses = PeerStatuses::new(dialer.clone(), self.identity.node_name.clone(), ANSWER_WAIT);
-        let mut liveness = BTreeMap::new();
-        for member in voters() {
-            let addr = dialer.addr(&member.name, &member.addr);
-            let is_declared_lost = lost.contains(&member.name);
-            let liveness_of = match statuses.ask(&addr).await {
-                Ok(status) => {
-                    let theirs = cluster_id_from_wire(&status.cluster_id).ok();
-                    match theirs {
-                        Some(other) if Some(other) != self.identity.cluster_id => PeerLiveness::InOtherCluster(other),
-                        Some(_) if status.node_id == member.node_id => PeerLiveness::Alive,
-                        _ => PeerLiveness::DiskLost,
-                    }
-                }
-                Err(_) if takes_connections(&addr).await => PeerLiveness::NotResponding,
-                Err(_) if is_declared_lost => PeerLiveness::DeclaredLost,
-                Err(_) => PeerLiveness::Unknown,
-            };
-            if is_declared_lost && liveness_of == PeerLiveness::Alive {
-                return Err(format!("--lost names {}, which is alive at {addr}", member.name));
-            }
-            liveness.insert(member.node_id, liveness_of);
-        }
-        Ok(liveness)
+        let own =
+            DiskPosition { cluster_id: self.identity.cluster_id, node_id: self.identity.node_id, last: self.last() };
+        ask_members(Arc::new(Dialer::new(peers, tls)), &self.identity.node_name, own, &self.members, lost).await
     }
 
     /// Assesses whether the disk should be recovered.
@@ -236,6 +205,50 @@ impl Survey {
         }
         Ok(())
     }
+}
+
+/// See [`Survey::ask`].
+pub(crate) async fn ask_members(
+    dialer: Arc<Dialer>,
+    own_name: &str,
+    own: DiskPosition,
+    members: &[Member],
+    lost: &[String],
+) -> Result<BTreeMap<u64, PeerLiveness>, String> {
+    let others = Vec::from_iter(members.iter().filter(|member| member.node_id != own.node_id));
+    let voters = Vec::from_iter(others.iter().filter(|member| member.voter).map(|voter| voter.name.as_str()));
+    if let Some(name) = lost.iter().find(|name| !voters.contains(&name.as_str())) {
+        if voters.is_empty() {
+            return Err("this disk knows no other voter, so --lost doesn't apply: run this again without --lost".into());
+        }
+        return Err(format!("--lost names {name}; the other voters are {}", voters.join(", ")));
+    }
+    let statuses = PeerStatuses::new(dialer.clone(), own_name.to_owned(), ANSWER_WAIT);
+    let mut liveness = BTreeMap::new();
+    for member in others {
+        // An earlier disk of this node has the same address.
+        if member.name == own_name {
+            liveness.insert(member.node_id, PeerLiveness::DiskLost);
+            continue;
+        }
+        let addr = dialer.addr(&member.name, &member.addr);
+        let is_declared_lost = lost.contains(&member.name);
+        let state = match statuses.ask(&addr).await {
+            Ok(status) => {
+                let cluster_id = cluster_id_from_wire(&status.cluster_id).ok();
+                let found = DiskPosition { cluster_id, node_id: status.node_id, last: pos_from_wire(status.last) };
+                PeerLiveness::of_answer(own, member, found)
+            }
+            Err(_) if takes_connections(&addr).await => PeerLiveness::NotResponding,
+            Err(_) if is_declared_lost => PeerLiveness::DeclaredLost,
+            Err(_) => PeerLiveness::Unknown,
+        };
+        if is_declared_lost && matches!(state, PeerLiveness::Alive | PeerLiveness::Ahead) {
+            return Err(format!("--lost names {}, which is alive at {addr}", member.name));
+        }
+        liveness.insert(member.node_id, state);
+    }
+    Ok(liveness)
 }
 
 /// Applies the log from the snapshot on.

@@ -3,13 +3,16 @@
 
 use crate::config::BootstrapMode;
 use crate::member::quorum;
-use crate::simulation::executor;
+use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
 use crate::simulation::process::{crash, crash_for, lose_disk, start};
 use crate::simulation::run::{run, same_peers};
 use crate::simulation::tests::{for_each, seeds};
 use crate::simulation::world::{Conditions, EventCounts, Invariant, RunOptions, World};
+use crate::simulation::{executor, hosts};
+use crate::types::current_members;
+use openraft::async_runtime::watch::WatchReceiver;
 use rand::RngExt;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -105,6 +108,7 @@ async fn start_with_faults(world: &Arc<World>, disk_losses: u32) {
     let mut left = executor::random(|rng| rng.random_range(0..=disk_losses));
     while executor::elapsed() < FAULTS {
         left -= u32::from(random_fault(world, left > 0).await);
+        assess_recoveries(world);
     }
 }
 
@@ -129,12 +133,13 @@ async fn recover(world: &Arc<World>) {
         executor::sleep(Duration::from_millis(200)).await;
     }
     world.count("quorum lost", 0, (0, 0));
+    assess_recoveries(world);
     // Earlier messages don't count.
     world.needs_operator.lock().unwrap().clear();
     let is_reported = |id: &u64| {
         let waiting_for = world.process(*id).map(|process| process.waiting_for()).unwrap_or_default();
         world.disk(*id).cluster_id().is_some()
-            || waiting_for.contains("prefixd recover")
+            || waiting_for.contains("prefixd ctl recover")
             || world.needs_operator.lock().unwrap().contains(id)
     };
     // A node that misses an answer, because the call was late, reports something else until it has asked again.
@@ -145,6 +150,29 @@ async fn recover(world: &Arc<World>) {
     };
     let reported = executor::timeout(REPORT_LIMIT, all_report).await;
     world.check(Invariant::Recovery, reported.is_some(), || describe(world));
+}
+
+/// Checks that no running node would accept `prefixd ctl recover` unless the quorum is lost.
+fn assess_recoveries(world: &World) {
+    let position = |node_id| {
+        let disk = world.disk(node_id);
+        DiskPosition { cluster_id: disk.cluster_id(), node_id, last: disk.log(|log| log.last()) }
+    };
+    for node in world.nodes() {
+        let members = current_members(&node.raft().metrics().borrow_watched());
+        let mut liveness = BTreeMap::new();
+        for member in members.iter().filter(|member| member.node_id != node.id) {
+            let host = hosts::by_name(&member.name);
+            let is_reachable = |id: &u64| world.process(*id).is_some() && !world.link(node.disk.host, host).is_cut;
+            if let Some(found) = world.hosts.disk_of(host).filter(is_reachable) {
+                liveness.insert(member.node_id, PeerLiveness::of_answer(position(node.id), member, position(found)));
+            }
+        }
+        if let RecoveryAssessment::Lost(why) = assess(Some(node.cluster_id), node.id, &members, &liveness) {
+            world.count("recovery allowed", node.id, (0, 0));
+            world.check(Invariant::Recovery, is_quorum_lost(world), || format!("{why}: {}", describe(world)));
+        }
+    }
 }
 
 /// True if so many disks of the cluster are lost that it can't go on.
@@ -190,6 +218,7 @@ fn nodes_with_one_peer_list_create_one_cluster() {
     });
     let (complete, lost) = (counts.of("all nodes are voters"), counts.of("quorum lost"));
     assert!(seeds.end - seeds.start < 100 || (complete > lost && lost > 0), "{complete} complete, {lost} lost");
+    assert!(seeds.end - seeds.start < 100 || counts.of("recovery allowed") > 0);
     assert_eq!(counts.of("process ended for its operator to act") + counts.of("refused as a member"), 0);
 }
 

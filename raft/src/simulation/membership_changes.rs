@@ -244,6 +244,17 @@ async fn remove_host(world: &Arc<World>, id: u64) {
     process::crash(world, id);
 }
 
+/// Stops a node for good before its removal, as a StatefulSet does.
+async fn scale_down(world: &Arc<World>, id: u64) {
+    world.hosts.remove(id);
+    process::crash(world, id);
+    while is_voter(world, id) != Some(false) {
+        change(world, || ResolvedChange::Remove(format!("{id:016x}"))).await;
+        executor::sleep(PAUSE).await;
+    }
+    world.count("a stopped node is removed", id, (0, 0));
+}
+
 /// Replaces the disk of a node by an empty one.
 async fn replace_disk(world: &Arc<World>, id: u64) {
     let new = process::lose_disk(world, id);
@@ -267,6 +278,7 @@ pub(super) async fn run(world: Arc<World>, stopping: CancellationToken) {
         let is_complete = is_complete(&world);
         match (executor::random(|rng| rng.random_range(0..3)), world.hosts.unused()) {
             (0, Some(host)) => add_host(&world, host).await,
+            (1, _) if ids.len() > 3 && is_complete && chosen.is_multiple_of(2) => scale_down(&world, chosen).await,
             (1, _) if ids.len() > 2 => remove_host(&world, chosen).await,
             (2, _) if ids.len() > 2 && is_complete => replace_disk(&world, chosen).await,
             _ => {}

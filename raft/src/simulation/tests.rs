@@ -11,12 +11,13 @@ const SEEDS: u64 = 1_000;
 const PLANTED_SEEDS: u64 = 4_000;
 /// Events that must happen at least once in so many seeds, so that the runs prove something.
 const EXPECTED_EVENTS_SEEDS: u64 = 200;
-const EXPECTED_EVENTS: [&str; 47] = [
+const EXPECTED_EVENTS: [&str; 48] = [
     "a disk is lost",
     "a lost disk is replaced",
     "a node is added",
     "a node is promoted by command",
     "a node is removed",
+    "a stopped node is removed",
     "access counts",
     "acknowledged",
     "acknowledged early",

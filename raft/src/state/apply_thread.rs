@@ -131,6 +131,7 @@ enum Job {
     Install(LoadState, oneshot::Sender<io::Result<()>>),
     List(Box<Listing>, usize, oneshot::Sender<ListingPage>),
     Measure(oneshot::Sender<Measurement>),
+    Retire(oneshot::Sender<()>),
 }
 
 /// The memory of the index and of its tenants, at one log index.
@@ -354,6 +355,13 @@ impl ApplyHandle {
         receive.await.map_err(|_| thread_ended())
     }
 
+    /// Makes room for the index of a successor in this process. Raft must have stopped.
+    pub(crate) async fn retire(&self) {
+        let (done, ended) = oneshot::channel();
+        _ = self.jobs.send(Job::Retire(done)).await;
+        _ = ended.await;
+    }
+
     /// Replaces the whole state by the result of `load`, which runs on the apply thread. After an error, the thread may
     /// have ended.
     pub(crate) async fn install(
@@ -429,6 +437,8 @@ impl ApplyThread {
             Job::Install(load, reply) => reply.send(self.install(load)).unwrap_or_else(drop),
             Job::List(listing, max, reply) => reply.send(self.state.index.list(*listing, max)).unwrap_or_else(drop),
             Job::Measure(reply) => reply.send(self.measure()).unwrap_or_else(drop),
+            Job::Retire(_done) if self.has_room_for_second_index() => {}
+            Job::Retire(_done) => self.drop_entries(),
         }
     }
 
@@ -577,11 +587,19 @@ impl ApplyThread {
         self.snapshot = None;
     }
 
+    fn has_room_for_second_index(&self) -> bool {
+        self.state.index.view().status().bytes <= self.second_index_bytes
+    }
+
     /// Frees the index before another one is loaded. Lookups find no entries in the meantime.
-    fn load_in_place(&mut self, load: LoadState) -> io::Result<AppliedState> {
+    fn drop_entries(&mut self) {
         tracing::info!("dropping the outdated entries to make room for a snapshot");
         self.published.view.store(Arc::new(self.state.index.view_without_entries()));
         self.state = AppliedState::empty(0);
+    }
+
+    fn load_in_place(&mut self, load: LoadState) -> io::Result<AppliedState> {
+        self.drop_entries();
         let loaded = load();
         if loaded.is_err() {
             // The state is lost, so no further job may run.
@@ -592,8 +610,7 @@ impl ApplyThread {
     }
 
     fn install(&mut self, load: LoadState) -> io::Result<()> {
-        let has_room = self.state.index.view().status().bytes <= self.second_index_bytes;
-        self.state = if has_room { load()? } else { self.load_in_place(load)? };
+        self.state = if self.has_room_for_second_index() { load()? } else { self.load_in_place(load)? };
         self.snapshot = None;
         self.counters.meta_was_set = true;
         self.published.digests.lock().clear();

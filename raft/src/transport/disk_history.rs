@@ -134,11 +134,11 @@ fn record_of(records: &mut BTreeMap<u64, PeerDisk>, node_id: u64) -> &mut PeerDi
     records.entry(node_id).or_insert(PeerDisk { node_id, ..Default::default() })
 }
 
-fn pos_from_wire(pos: Option<wire::LogPos>) -> Option<LogPos> {
+pub(crate) fn pos_from_wire(pos: Option<wire::LogPos>) -> Option<LogPos> {
     pos.map(|pos| LogPos { term: pos.term, index: pos.index })
 }
 
-fn pos_to_wire(pos: Option<LogPos>) -> Option<wire::LogPos> {
+pub(crate) fn pos_to_wire(pos: Option<LogPos>) -> Option<wire::LogPos> {
     pos.map(|pos| wire::LogPos { term: pos.term, index: pos.index })
 }
 

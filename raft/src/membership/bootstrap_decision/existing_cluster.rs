@@ -47,10 +47,9 @@ fn ask(seen: &Observations<'_>, cluster_id: u128) -> Action {
         return Action::Wait {
             reason: format!(
                 "cluster {cluster_id:032x} has permanently lost its quorum: the disks of {} are gone, of {} voters; \
-                 run `prefixd recover --data-dir DIR --lost {}` on a surviving disk, or restore a backup",
+                 run `prefixd ctl recover --yes` on a surviving node",
                 gone.join(", "),
-                voters.len(),
-                gone.join(",")
+                voters.len()
             ),
         };
     }
@@ -59,7 +58,7 @@ fn ask(seen: &Observations<'_>, cluster_id: u128) -> Action {
         return Action::Wait {
             reason: format!(
                 "cluster {cluster_id:032x} has no leader to admit this node; if its quorum is permanently lost, run \
-                 `prefixd recover --data-dir DIR --lost NAMES` on a surviving disk"
+                 `prefixd ctl recover --yes` on a surviving node"
             ),
         };
     }

@@ -7,6 +7,7 @@ use prefixd_index::snapshot::StatsRow;
 use prefixd_index::{RecordDigest, SnapshotRecord};
 use prefixd_storage::{BackupEnd, BackupHeader, BackupReader};
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::path::Path;
 
 /// Maximum number of tenants that are counted separately. The others are counted under the name "".
@@ -43,13 +44,30 @@ pub struct TenantContents {
 /// # Errors
 /// The first error found, with the name of the file.
 pub fn verify(path: &Path) -> Result<Contents, BackupFault> {
-    let mut reader = BackupReader::open(path)?;
+    verify_records(BackupReader::open(path)?, path, drop)
+}
+
+/// Like [`verify`], for a backup that isn't in a file. Errors name `path`.
+///
+/// # Errors
+/// The first error found.
+pub fn verify_stream(input: impl Read, path: &Path) -> Result<Contents, BackupFault> {
+    verify_records(BackupReader::new(input, path)?, path, drop)
+}
+
+/// Like [`verify`], and passes each record to `visit`.
+pub(super) fn verify_records(
+    mut reader: BackupReader<impl Read>,
+    path: &Path,
+    mut visit: impl FnMut(SnapshotRecord),
+) -> Result<Contents, BackupFault> {
     let header = reader.header().clone();
     let mut tally = Tally::default();
     while let Some(bytes) = reader.next_record()? {
         let number = tally.records;
         let record = decode_record(bytes).map_err(|e| BackupFault::content(path, format!("record {number}: {e}")))?;
         tally.push(&record).map_err(|what| BackupFault::content(path, format!("record {number}: {what}")))?;
+        visit(record);
     }
     tally.compare(&header).map_err(|what| BackupFault::content(path, what))?;
     let (_, membership) = entry_codec::decode_members(&header.membership)
@@ -90,7 +108,8 @@ impl Tally {
             | SnapshotRecord::Engines(_)
             | SnapshotRecord::Templates(_)
             | SnapshotRecord::EngineOverrides(_)
-            | SnapshotRecord::EntryWeights(_) => {}
+            | SnapshotRecord::EntryWeights(_)
+            | SnapshotRecord::Restore(_) => {}
             SnapshotRecord::Policies(rows) => self.policies += rows.len() as u64,
             SnapshotRecord::Quotas(rows) => self.quotas += rows.len() as u64,
             SnapshotRecord::Sessions(rows) => self.sessions += rows.len() as u64,

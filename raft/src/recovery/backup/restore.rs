@@ -6,6 +6,8 @@
 
 use crate::entry_codec;
 use crate::recovery::backup::BackupFault;
+use crate::recovery::backup::worth::{Expiry, Worth};
+use crate::runtime::wall_us;
 use crate::state::snapshot_codec::{self, decode_record};
 use crate::types::{MemberNode, Membership};
 use prefixd_index::SnapshotLoader;
@@ -53,6 +55,8 @@ pub struct Restored {
     pub node_name: String,
     /// Digest computed from the restored state.
     pub digest: u128,
+    /// Age of the backup, and its entries that the node will remove.
+    pub worth: Worth,
 }
 
 /// Creates a one-node cluster with the content of a backup in `data_dir`, which must be empty or absent. Blocks; needs
@@ -92,9 +96,9 @@ fn fill(
 ) -> Result<Restored, BackupFault> {
     let header = reader.header().clone();
     make_log(dir, &header, node_name, ids)?;
-    let digest = make_snapshot(reader, backup, dir, node_name, ids)?;
+    let (digest, worth) = make_snapshot(reader, backup, dir, node_name, ids)?;
     let (cluster_id, node_id, node_name) = (ids.cluster_id, ids.node_id, node_name.to_owned());
-    Ok(Restored { header, cluster_id, node_id, node_name, digest })
+    Ok(Restored { header, cluster_id, node_id, node_name, digest, worth })
 }
 
 /// Creates the identity and a log that is purged up to the position of the backup. Its vote has the term of that
@@ -116,22 +120,24 @@ fn make_log(dir: &mut DataDir, header: &BackupHeader, node_name: &str, ids: Ids)
     log.close().map_err(BackupFault::disk)
 }
 
-/// Writes the snapshot, and returns the digest of the state that its records make.
+/// Writes the snapshot, and returns the digest of the state that its records make, and their worth.
 fn make_snapshot(
     mut reader: FileReader,
     backup: &Path,
     dir: &DataDir,
     node_name: &str,
     ids: Ids,
-) -> Result<u128, BackupFault> {
+) -> Result<(u128, Worth), BackupFault> {
     let header = reader.header().clone();
     let (store, _) = SnapshotStore::open(&dir.snapshots_path()).map_err(BackupFault::disk)?;
     let mut writer = store.begin().map_err(BackupFault::disk)?;
     let mut loader = SnapshotLoader::new(ids.hash_seed);
+    let mut expiry = Expiry::at(wall_us());
     while let Some(bytes) = reader.next_record()? {
         let number = writer.records();
         let faulty = |what: String| BackupFault::content(backup, format!("record {number}: {what}"));
         let record = decode_record(bytes).map_err(|error| faulty(error.to_string()))?;
+        expiry.push(&record);
         loader.push(record).map_err(|error| faulty(error.to_string()))?;
         writer.put(bytes).map_err(BackupFault::disk)?;
     }
@@ -150,5 +156,5 @@ fn make_snapshot(
         taken_at_us: header.time_us,
     };
     snapshot_codec::publish(writer, manifest).map_err(BackupFault::disk)?;
-    Ok(digest)
+    Ok((digest, expiry.worth()))
 }

@@ -34,10 +34,10 @@ const MAX_DOUBLINGS: u32 = 3;
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(600);
 /// Interval of checking for that.
 const IDLE_POLL: Duration = Duration::from_millis(50);
-/// Longest time in which the receiver may accept no data.
-const MAX_STALL: Duration = Duration::from_secs(60);
+/// Longest time in which the caller may accept or send no data.
+pub(super) const MAX_STALL: Duration = Duration::from_secs(60);
 /// Space that stays free besides the file and the reserve of the node.
-const SPARE_BYTES: u64 = 64 << 20;
+pub(super) const SPARE_BYTES: u64 = 64 << 20;
 /// Upper estimate of the size of an entry in the file.
 const ENTRY_BYTES: u64 = 40;
 /// Name of the temporary file until it is unlinked.
@@ -219,7 +219,7 @@ pub(super) fn write(
 
 /// Creates a file that is removed when it is closed or the process dies. Reuses one that was left before it was
 /// unlinked.
-fn unlinked_file(path: &Path) -> io::Result<File> {
+pub(super) fn unlinked_file(path: &Path) -> io::Result<File> {
     let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
     std::fs::remove_file(path)?;
     Ok(file)

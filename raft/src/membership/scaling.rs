@@ -1,0 +1,63 @@
+//! Follows the list of wanted members in the settings. The leader removes a member that the list lacks once it is gone,
+//! by the same [rules](super::change_rules) as for an operator. Without a list, nothing is removed.
+
+use crate::membership::admin_changes::ChangeRequest;
+use crate::membership::raft_metrics::heard_ids;
+use crate::membership::state::MembershipState;
+use crate::runtime::Ticker;
+use crate::types::current_members;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// A member is gone after so many of the longest election timeouts without a sign of it.
+const GONE_AFTER_TIMEOUTS: u32 = 5;
+
+impl MembershipState {
+    /// True if the settings list this node as a wanted member.
+    pub(crate) fn is_wanted(&self) -> bool {
+        self.wanted_members.lock().contains(&self.context.config.node_name)
+    }
+
+    /// Removes the unwanted members that are gone, whenever this node leads, until it stops.
+    pub(crate) async fn remove_unwanted_members(self: Arc<Self>) {
+        let timing = &self.context.config.timing;
+        let mut ticker = Ticker::new(timing.election_min, &self.context.stopping);
+        let mut silent_since = BTreeMap::new();
+        while ticker.tick().await {
+            let silent = self.silent_unwanted_members();
+            silent_since.retain(|id, _| silent.contains(id));
+            for id in silent {
+                if silent_since.entry(id).or_insert_with(Instant::now).elapsed()
+                    < timing.election_max * GONE_AFTER_TIMEOUTS
+                {
+                    continue;
+                }
+                silent_since.remove(&id);
+                match self.apply_change_on_leader(&ChangeRequest::Remove(format!("{id:016x}"))).await {
+                    Ok(done) => tracing::info!("following --members: {}", done.message),
+                    Err(error) => tracing::warn!(?error, "could not remove a member that --members doesn't list"),
+                }
+            }
+        }
+    }
+
+    /// Ids of the members that the list lacks, and that no node has heard of recently. A list without any member
+    /// describes another cluster, and is ignored.
+    fn silent_unwanted_members(&self) -> Vec<u64> {
+        let context = &self.context;
+        let Some(metrics) = context.metrics().filter(|_| context.is_leader()) else {
+            return Vec::new();
+        };
+        let heard = heard_ids(&metrics, context.config.timing.election_max);
+        let mut staying = self.wanted_members.lock().clone();
+        let members = current_members(&metrics);
+        if !members.iter().any(|member| staying.contains(&member.name)) {
+            return Vec::new();
+        }
+        staying.extend(context.answering_peers());
+        staying.extend(context.running_peers.not_answering(Instant::now()));
+        let unwanted = members.into_iter().filter(|member| !staying.contains(&member.name));
+        unwanted.map(|member| member.node_id).filter(|id| !heard.contains(id)).collect()
+    }
+}

@@ -1,0 +1,70 @@
+//! The recovery of a running node. The node assesses an operator's request, and its owner then stops it, has its data
+//! directory [recovered](crate::recovery::recover), and starts it again.
+//!
+//! The assessment is repeated after the stop. Of two nodes that are recovered at the same time, at least one then finds
+//! that the other doesn't answer, and gives up.
+
+use crate::node::Node;
+use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
+use crate::recovery::recover::{Recovered, Survey, ask_members};
+use crate::types::current_members;
+use prefixd_proto::admin::{RecoverRequest, RecoverResponse};
+use std::error::Error;
+use std::sync::Arc;
+
+impl Node {
+    /// Checks that the quorum is lost, and requests the recovery if the operator has confirmed it.
+    pub(super) async fn request_recovery(&self, request: RecoverRequest) -> Result<RecoverResponse, String> {
+        let context = &self.inner.context;
+        let Some(metrics) = context.metrics() else {
+            return Err(format!("{}; run this on a node whose disk has survived", context.no_raft_reason()));
+        };
+        let members = current_members(&metrics);
+        let last = self.inner.storage.disk_state(metrics.id, false).last;
+        let own = DiskPosition { cluster_id: self.cluster_id(), node_id: metrics.id, last };
+        let liveness =
+            ask_members(Arc::clone(&context.dialer), &context.config.node_name, own, &members, &request.lost).await?;
+        let assessment = match lost_quorum(assess(own.cluster_id, own.node_id, &members, &liveness)) {
+            Err(_) if context.reachable_leader().is_some() => {
+                return Err("the cluster has a quorum and a leader, so it needs no recovery".into());
+            }
+            assessment => assessment?,
+        };
+        if request.confirmed {
+            self.inner.recovery_request.send_replace(Some(request.lost));
+        }
+        let waiting_nodes = liveness.values().filter(|state| **state == PeerLiveness::DiskLost).count() as u32;
+        Ok(RecoverResponse { assessment, waiting_nodes })
+    }
+
+    /// Waits until an operator has requested a recovery. Returns the names of the voters that were declared lost.
+    pub async fn recovery_requested(&self) -> Vec<String> {
+        let request = &self.inner.recovery_request;
+        // Can't fail: this node holds the sender.
+        _ = request.subscribe().wait_for(Option::is_some).await;
+        request.send_replace(None).unwrap_or_default()
+    }
+
+    /// Makes the data directory a new cluster, after [`Node::release_data_dir`]. If the memory has no room for a second
+    /// index, lookups on this node find no entries from now on.
+    ///
+    /// # Errors
+    /// The quorum may not be lost after all, or the disk fails.
+    pub async fn recover_data_dir(&self, lost: &[String]) -> Result<Recovered, Box<dyn Error + Send + Sync>> {
+        let config = &self.inner.context.config;
+        self.inner.context.state.retire().await;
+        let data_dir = config.data_dir.clone();
+        let survey = tokio::task::spawn_blocking(move || Survey::open(&data_dir)).await??;
+        let tls = config.tls.as_ref().map(|tls| Arc::clone(&tls.client));
+        lost_quorum(survey.assess(&survey.ask(&config.peers, lost, tls).await?))?;
+        let cluster_id = rand::random_range(1..=u128::MAX);
+        Ok(tokio::task::spawn_blocking(move || survey.recover(cluster_id)).await??)
+    }
+}
+
+fn lost_quorum(assessment: RecoveryAssessment) -> Result<String, String> {
+    match assessment {
+        RecoveryAssessment::Lost(description) => Ok(description),
+        RecoveryAssessment::Healthy(why) | RecoveryAssessment::Refuse(why) => Err(why),
+    }
+}

@@ -1,0 +1,315 @@
+//! Restores a backup into the running cluster. The node receives the file into an unlinked temporary file, verifies all
+//! of it, and then proposes its content as [ordinary log entries](prefixd_index::restore), one at a time.
+
+use crate::context::Context;
+use crate::finding_codes as codes;
+use crate::recovery::backup::BackupFault;
+use crate::recovery::backup::check::verify_records;
+use crate::recovery::backup::take::{MAX_STALL, SPARE_BYTES, unlinked_file};
+use crate::recovery::backup::worth::Expiry;
+use crate::state::snapshot_codec::decode_record;
+use crate::write::path::WritePath;
+use futures::stream::{BoxStream, StreamExt};
+use prefixd_index::command::Command;
+use prefixd_index::overrides::EngineOverrides;
+use prefixd_index::policy::PolicySet;
+use prefixd_index::restore::{FEATURE_LEVEL, RestoreAction, RestoreStep};
+use prefixd_index::template::{TemplateChange, TemplateId};
+use prefixd_index::{SnapshotRecord, View};
+use prefixd_net::audit::AuditLine;
+use prefixd_proto::admin::restore_plan::Counts;
+use prefixd_proto::admin::{RestorePlan, RestoreProgress, RestoreRequest};
+use prefixd_proto::finding::{Finding, Severity};
+use prefixd_storage::{BackupHeader, BackupReader, disk_free_bytes};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{BufReader, Seek, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, watch};
+use tonic::{Status, Streaming};
+
+/// Name of the temporary file until it is unlinked.
+const SPOOL_NAME: &str = "restore.spool";
+/// Name of the file in errors.
+const SHOWN_NAME: &str = "the backup";
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// Least memory of a prefix without its hash, in bytes.
+const MIN_PREFIX_BYTES: u64 = 12;
+
+/// Restores backups through this node, one after the other.
+pub(crate) struct Restores {
+    write: Arc<WritePath>,
+    turn: Arc<Mutex<()>>,
+}
+
+impl Restores {
+    pub(crate) fn new(write: Arc<WritePath>) -> Self {
+        Self { write, turn: Arc::default() }
+    }
+
+    /// Starts a restore and returns its progress. Once the file has arrived, the restore doesn't depend on the caller.
+    pub(crate) fn start(
+        &self,
+        upload: Streaming<RestoreRequest>,
+        line: AuditLine,
+    ) -> BoxStream<'static, Result<RestoreProgress, Status>> {
+        let (progress, latest) = watch::channel(RestoreProgress::default());
+        let context = Arc::clone(&self.write.router.context);
+        let restore = Restore { context, write: Arc::clone(&self.write), runtime: Handle::current(), progress };
+        let turn = Arc::clone(&self.turn);
+        let task = tokio::spawn(async move {
+            let _turn = turn.lock().await;
+            let result = tokio::task::spawn_blocking(move || restore.run(upload)).await.map_err(internal)?;
+            let line = if let Ok(detail) = &result { line.with_detail(detail) } else { line };
+            line.finish_call(result)
+        });
+        let messages = futures::stream::unfold(Some((task, latest)), |state| async {
+            let (mut task, latest) = state?;
+            let ended = tokio::time::timeout(PROGRESS_INTERVAL, &mut task).await;
+            let progress = *latest.borrow();
+            match ended {
+                Ok(joined) => Some((joined.map_err(internal).flatten().map(|_| progress), None)),
+                Err(_) => Some((Ok(progress), Some((task, latest)))),
+            }
+        });
+        messages.boxed()
+    }
+}
+
+/// Says that the last restore hasn't ended.
+pub(crate) fn finding(context: &Context) -> Option<Finding> {
+    let published = &context.state.published;
+    let restore = published.view.load().status().restore.filter(|restore| !restore.is_finished)?;
+    let idle_seconds = published.now_us().saturating_sub(restore.updated_us) / 1_000_000;
+    let problem = format!(
+        "a restore is unfinished: it has added {} entries, and last wrote {idle_seconds} s ago",
+        restore.entries
+    );
+    let fix = "if it was interrupted, run `prefixd ctl restore` again";
+    Some(Finding::new(Severity::Degraded, codes::RESTORE_UNFINISHED, problem, fix).public())
+}
+
+/// One restore. All its methods block.
+struct Restore {
+    context: Arc<Context>,
+    write: Arc<WritePath>,
+    runtime: Handle,
+    progress: watch::Sender<RestoreProgress>,
+}
+
+/// What the verification keeps of a backup.
+#[derive(Default)]
+struct Summary {
+    expiry: Expiry,
+    templates: BTreeMap<TemplateId, String>,
+    overrides: EngineOverrides,
+    /// Memory limit of the index in the backup's cluster; 0 for none.
+    max_bytes: u64,
+    hash_bytes: u64,
+}
+
+impl Summary {
+    fn push(&mut self, record: SnapshotRecord) {
+        self.expiry.push(&record);
+        match record {
+            SnapshotRecord::Header(header) => self.max_bytes = header.meta.max_bytes,
+            SnapshotRecord::Templates(rows) => self.templates.extend(rows.into_iter().map(|row| (row.id, row.text))),
+            SnapshotRecord::EngineOverrides(overrides) => self.overrides = overrides,
+            SnapshotRecord::Entries(page) => {
+                self.hash_bytes += page.hashes.iter().map(|hash| hash.len() as u64).sum::<u64>()
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Restore {
+    /// Returns a description for the audit log.
+    fn run(&self, upload: Streaming<RestoreRequest>) -> Result<String, Status> {
+        let (file, is_confirmed) = self.receive(upload)?;
+        // This also brings the node's state and clock up to date.
+        self.propose(Command::Sweep).map_err(unchanged)?;
+        let cluster_id = self.context.identity.get().map_or(0, |me| me.cluster_id);
+        let (header, summary) =
+            self.verify(&file).map_err(|fault| unchanged(Status::invalid_argument(fault.to_string())))?;
+        self.check_cluster(&header, &summary).map_err(|why| unchanged(Status::failed_precondition(why)))?;
+        let plan = self.plan(cluster_id, &header, &summary);
+        self.progress.send_modify(|progress| progress.plan = Some(plan));
+        if !is_confirmed {
+            return Ok("dry run".into());
+        }
+        self.write_all(cluster_id, &file, &header, &summary).map_err(|status| {
+            Status::aborted(format!("the restore was interrupted: {}; run it again", status.message()))
+        })?;
+        self.progress.send_modify(|progress| progress.finished = true);
+        Ok(format!("log index {} of cluster {:032x}", header.last.index, header.cluster_id))
+    }
+
+    /// Waits for a future, unless the node stops.
+    fn wait<T>(&self, future: impl Future<Output = T>) -> Result<T, Status> {
+        let output = self.runtime.block_on(self.context.stopping.run_until_cancelled(future));
+        output.ok_or_else(|| Status::unavailable("this node is stopping"))
+    }
+
+    fn view(&self) -> Arc<View> {
+        self.context.state.published.view.load_full()
+    }
+
+    fn propose(&self, command: Command) -> Result<(), Status> {
+        self.wait(self.write.propose(command, None))??;
+        Ok(())
+    }
+
+    /// Returns the file, and true if the caller has confirmed the restore.
+    fn receive(&self, mut upload: Streaming<RestoreRequest>) -> Result<(File, bool), Status> {
+        let dir = &self.context.config.data_dir;
+        let mut file = unlinked_file(&dir.join(SPOOL_NAME))?;
+        let mut is_confirmed = false;
+        let stalled = |_| unchanged(Status::aborted(format!("no data has arrived for {MAX_STALL:?}")));
+        while let Some(part) = self.wait(tokio::time::timeout(MAX_STALL, upload.message()))?.map_err(stalled)?? {
+            if disk_free_bytes(dir)? < self.context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES) {
+                let why = format!("the backup is too large for the free space in {}", dir.display());
+                return Err(unchanged(Status::failed_precondition(why)));
+            }
+            file.write_all(&part.data)?;
+            is_confirmed = part.confirmed;
+            self.progress.send_modify(|progress| progress.received_bytes += part.data.len() as u64);
+        }
+        Ok((file, is_confirmed))
+    }
+
+    fn verify(&self, file: &File) -> Result<(BackupHeader, Summary), BackupFault> {
+        let published = &self.context.state.published;
+        let kept_policies = self.context.config.policy_source.check_push().is_err().then(|| self.view().policies());
+        let expiry = Expiry::in_cluster(published.now_us(), published.summary().meta.default_ttl_us, kept_policies);
+        let mut summary = Summary { expiry, ..Summary::default() };
+        let contents = verify_records(read_from_start(file)?, Path::new(SHOWN_NAME), |record| summary.push(record))?;
+        Ok((contents.header, summary))
+    }
+
+    /// Checks that all nodes can apply a restore, and have room for the entries.
+    fn check_cluster(&self, header: &BackupHeader, summary: &Summary) -> Result<(), String> {
+        let meta = self.context.state.published.summary().meta;
+        if meta.feature_level < FEATURE_LEVEL {
+            return Err(format!("a restore needs feature level {FEATURE_LEVEL}: upgrade and start all members"));
+        }
+        let entries = header.entries.saturating_sub(summary.expiry.worth().expired_entries);
+        let max_entries = self.context.config.meta.max_entries;
+        if max_entries > 0 && entries > max_entries {
+            return Err(format!(
+                "the backup is too large: it has {entries} entries, and --max-index-entries is {max_entries}"
+            ));
+        }
+        let saved_entries = (header.entries + header.dead_entries).max(1);
+        let prefixes = (header.prefixes as f64 * entries as f64 / saved_entries as f64) as u64;
+        let least_bytes = prefixes.saturating_mul(MIN_PREFIX_BYTES + summary.hash_bytes / saved_entries);
+        let has_fitted_before = (1..=meta.max_bytes).contains(&summary.max_bytes);
+        if meta.max_bytes > 0 && least_bytes > meta.max_bytes && !has_fitted_before {
+            return Err(format!(
+                "the backup is too large: it needs at least {least_bytes} bytes, and the index may take {}; give all \
+                 nodes more memory, or raise --max-index-bytes",
+                meta.max_bytes
+            ));
+        }
+        Ok(())
+    }
+
+    fn plan(&self, cluster_id: u128, header: &BackupHeader, summary: &Summary) -> RestorePlan {
+        let view = self.view();
+        let mut kept = Vec::from_iter(view.engines().into_iter().map(|summary| summary.engine.registration));
+        kept.retain(|registration| registration.cluster_id == cluster_id);
+        let kept_entries = kept.iter().map(|registration| view.entries_of(&registration.id)).sum();
+        let counts = |entries, set: &PolicySet, templates: usize| Counts {
+            entries,
+            policies: set.policies.len() as u64,
+            quotas: set.quotas.len() as u64,
+            templates: templates as u64,
+        };
+        let replaced_entries = view.status().totals.entries.saturating_sub(kept_entries);
+        let worth = summary.expiry.worth();
+        RestorePlan {
+            current: Some(counts(replaced_entries, &view.policies(), view.templates().len())),
+            backup: Some(counts(header.entries, &summary.expiry.backup_policies, summary.templates.len())),
+            age_us: worth.age_us,
+            expired_entries: worth.expired_entries,
+            kept_engines: kept.len() as u64,
+            keeps_policies: summary.expiry.kept_policies.is_some(),
+        }
+    }
+
+    fn write_all(&self, cluster_id: u128, file: &File, header: &BackupHeader, summary: &Summary) -> Result<(), Status> {
+        let id = rand::random();
+        let previous = self.view().status().restore.map(|last| last.id);
+        self.write_step(RestoreStep { id, number: 0, action: RestoreAction::Begin { previous, cluster_id } })?;
+        self.write_settings(summary)?;
+        let has_current_entries = summary.expiry.worth().expired_entries < header.entries;
+        let mut number = 1;
+        let mut reader = read_from_start(file).map_err(internal)?;
+        while let Some(bytes) = reader.next_record().map_err(internal)? {
+            let action = match decode_record(bytes).map_err(internal)? {
+                SnapshotRecord::Engines(mut rows) => {
+                    rows.retain(|(engine, _)| !summary.expiry.is_too_old_for(&engine.registration.id.tenant));
+                    RestoreAction::Engines(rows)
+                }
+                SnapshotRecord::Stats(rows) => RestoreAction::Stats(rows),
+                SnapshotRecord::Entries(page) if has_current_entries => {
+                    self.progress.send_modify(|progress| progress.processed_entries += page.hashes.len() as u64);
+                    RestoreAction::Entries(page)
+                }
+                _ => continue,
+            };
+            self.write_step(RestoreStep { id, number, action })?;
+            number += 1;
+        }
+        self.write_step(RestoreStep { id, number, action: RestoreAction::End })
+    }
+
+    fn write_step(&self, step: RestoreStep) -> Result<(), Status> {
+        let id = step.id;
+        self.propose(Command::Restore(Box::new(step)))?;
+        let Some(state) = self.view().status().restore.filter(|state| state.id == id) else {
+            return Err(Status::aborted("another restore has begun"));
+        };
+        self.progress.send_modify(|progress| progress.restored_entries = state.entries);
+        Ok(())
+    }
+
+    /// Replaces the policies, the templates and the engine overrides.
+    fn write_settings(&self, summary: &Summary) -> Result<(), Status> {
+        if summary.expiry.kept_policies.is_none() {
+            self.propose(Command::SetPolicy(summary.expiry.backup_policies.clone()))?;
+        }
+        let templates = self.view().templates();
+        for template in templates.iter().filter(|template| !summary.templates.contains_key(&template.id)) {
+            self.propose(Command::ChangeTemplate(TemplateChange { id: template.id.clone(), text: None }))?;
+        }
+        for (id, text) in &summary.templates {
+            self.propose(Command::ChangeTemplate(TemplateChange { id: id.clone(), text: Some(text.clone()) }))?;
+        }
+        let current = self.view().engine_overrides();
+        if current.rows != summary.overrides.rows {
+            let rows = summary.overrides.rows.clone();
+            self.propose(Command::SetEngineOverrides(EngineOverrides { revision: current.revision + 1, rows }))?;
+        }
+        Ok(())
+    }
+}
+
+fn read_from_start(mut file: &File) -> Result<BackupReader<BufReader<&File>>, BackupFault> {
+    let name = Path::new(SHOWN_NAME);
+    file.rewind().map_err(BackupFault::disk)?;
+    let reader = BackupReader::new(BufReader::new(file), name)?;
+    BackupFault::check_level(name, reader.header().feature_level, &reader.header().release)?;
+    Ok(reader)
+}
+
+fn unchanged(status: Status) -> Status {
+    Status::new(status.code(), format!("{}; nothing was changed", status.message()))
+}
+
+fn internal(error: impl ToString) -> Status {
+    Status::internal(error.to_string())
+}

@@ -1,0 +1,75 @@
+//! What a backup is worth at some time: its age, and the entries that have expired.
+
+use prefixd_index::SnapshotRecord;
+use prefixd_index::policy::PolicySet;
+use prefixd_index::restore::last_known_us;
+
+/// The age of a backup and its consequence.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Worth {
+    /// Age in microseconds.
+    pub age_us: u64,
+    /// Entries that are older than their time to live.
+    pub expired_entries: u64,
+}
+
+/// Counts the expired entries in the records of a backup. Nodes write the policies before the entries.
+#[derive(Default)]
+pub(super) struct Expiry {
+    now_us: u64,
+    backup_us: u64,
+    expired_entries: u64,
+    /// The default time to live of the cluster that gets the backup; else that of the backup.
+    default_ttl_us: Option<u64>,
+    /// The policies of that cluster, if they stay.
+    pub(super) kept_policies: Option<PolicySet>,
+    pub(super) backup_policies: PolicySet,
+}
+
+impl Expiry {
+    /// Counts as of this time, by the settings in the backup.
+    pub(super) fn at(now_us: u64) -> Self {
+        Self { now_us, ..Self::default() }
+    }
+
+    /// Counts by the settings of a running cluster.
+    pub(super) fn in_cluster(now_us: u64, default_ttl_us: u64, kept_policies: Option<PolicySet>) -> Self {
+        Self { default_ttl_us: Some(default_ttl_us), kept_policies, ..Self::at(now_us) }
+    }
+
+    pub(super) fn push(&mut self, record: &SnapshotRecord) {
+        match record {
+            SnapshotRecord::Header(header) => {
+                self.backup_us = header.time_us;
+                self.default_ttl_us.get_or_insert(header.meta.default_ttl_us);
+            }
+            SnapshotRecord::Policies(rows) => self.backup_policies.policies.extend(rows.iter().cloned()),
+            SnapshotRecord::Quotas(rows) => self.backup_policies.quotas.extend(rows.iter().cloned()),
+            SnapshotRecord::Entries(page) => {
+                for run in &page.runs {
+                    let Some(replica) = page.replicas.get(run.replica as usize) else { continue };
+                    let known_us = last_known_us(run.last_seen_us, self.backup_us);
+                    if replica.cleared.is_none() && self.has_expired(&replica.tenant, known_us) {
+                        self.expired_entries += u64::from(run.blocks);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// True if the whole backup is older than the time to live of a tenant.
+    pub(super) fn is_too_old_for(&self, tenant: &str) -> bool {
+        self.has_expired(tenant, self.backup_us)
+    }
+
+    fn has_expired(&self, tenant: &str, known_us: u64) -> bool {
+        let policies = &self.kept_policies.as_ref().unwrap_or(&self.backup_policies).policies;
+        let own_ttl_us = policies.get(tenant).and_then(|policy| policy.ttl_us).filter(|ttl_us| *ttl_us > 0);
+        own_ttl_us.or(self.default_ttl_us).is_some_and(|ttl_us| self.now_us.saturating_sub(known_us) >= ttl_us)
+    }
+
+    pub(super) fn worth(&self) -> Worth {
+        Worth { age_us: self.now_us.saturating_sub(self.backup_us), expired_entries: self.expired_entries }
+    }
+}

@@ -28,6 +28,11 @@ pub struct FixedLimits {
     pub max_concurrent_calls: usize,
     /// Maximum number of concurrent calls per gRPC connection.
     pub max_concurrent_streams: u32,
+    /// Maximum number of open ReportCacheState streams. They leave most calls to the lookups.
+    pub max_ingest_streams: usize,
+    /// Least time after a peer has become ready until the clients are asked to reconnect. It exceeds the 30 s for which
+    /// DNS servers and gRPC libraries keep addresses.
+    pub rebalance_delay: Duration,
     /// Timeout of calls on the gRPC port, excluding ReportCacheState.
     pub call_timeout: Duration,
     /// Maximum size of the unacknowledged updates of an ingest stream. At the limit, the node pauses reading.
@@ -56,6 +61,8 @@ impl Default for FixedLimits {
         Self {
             max_concurrent_calls,
             max_concurrent_streams: (max_concurrent_calls / 8).clamp(128, 1_024) as u32,
+            max_ingest_streams: (max_concurrent_calls / 2).min(4_096),
+            rebalance_delay: Duration::from_secs(40),
             call_timeout: CALL_TIMEOUT,
             max_unacked_bytes: 8 * MIB,
             ingest_idle_timeout: Duration::from_secs(60),

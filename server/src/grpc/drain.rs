@@ -3,7 +3,7 @@
 //! New connections are served as always.
 
 use crate::health::Readiness;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -15,18 +15,45 @@ const STREAM_GRACE: Duration = Duration::from_secs(5);
 /// node.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(15);
 
+/// Number of the drains before a connection was accepted.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Generation(u64);
+
 /// The drains of the gRPC port.
 #[derive(Default)]
 pub(super) struct Drains {
-    begun: watch::Sender<()>,
+    begun: watch::Sender<Generation>,
+    /// The connections of earlier generations are about to close, or closing.
+    oldest_lasting: RwLock<Generation>,
     /// Token of the streams that have begun since the last drain.
     stream_end: Mutex<CancellationToken>,
 }
 
 impl Drains {
     /// Returns a receiver that is notified when the existing connections must be closed.
-    pub(super) fn subscribe(&self) -> watch::Receiver<()> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<Generation> {
         self.begun.subscribe()
+    }
+
+    /// Runs `work` unless the connections of this generation are about to close. [`Drains::announce`] waits for it.
+    pub(super) fn while_lasting<T, U>(
+        &self,
+        generation: Generation,
+        input: T,
+        work: impl FnOnce(T) -> Result<U, T>,
+    ) -> Result<U, T> {
+        let oldest_lasting = self.oldest_lasting.read();
+        if generation < *oldest_lasting { Err(input) } else { work(input) }
+    }
+
+    /// Marks the existing connections as about to close.
+    pub(super) fn announce(&self) {
+        *self.oldest_lasting.write() = Generation(self.begun.borrow().0 + 1);
+    }
+
+    /// Sends GOAWAY on the existing connections. Their calls and streams continue.
+    pub(super) fn close_connections(&self) {
+        self.begun.send_modify(|generation| generation.0 += 1);
     }
 
     /// Returns a token that is cancelled when a stream that begins now must end.
@@ -45,7 +72,8 @@ impl Drains {
             }
             tracing::debug!("asking the clients of the gRPC port to reconnect, because this node is not ready");
             let stream_end = std::mem::take(&mut *self.stream_end.lock());
-            self.begun.send_replace(());
+            self.announce();
+            self.close_connections();
             tokio::time::sleep(STREAM_GRACE).await;
             stream_end.cancel();
             tokio::time::sleep(DRAIN_INTERVAL - STREAM_GRACE).await;

@@ -3,6 +3,7 @@
 //! connection wait until this node has applied its removals. With `--default-ack queued`, the same holds for small
 //! reports.
 
+use crate::grpc::drain::Generation;
 use crate::grpc::{GrpcContext, deadline};
 use prefixd_index::LookupScratch;
 use prefixd_index::delta::{Delta, EventKind};
@@ -26,7 +27,7 @@ pub(super) enum AckMode {
     /// After the commit, like all other calls.
     Commit,
     /// Once its deltas are queued. The address identifies the caller's connection.
-    Early(SocketAddr),
+    Early(SocketAddr, Generation),
 }
 
 impl AckMode {
@@ -36,7 +37,9 @@ impl AckMode {
     /// INVALID_ARGUMENT for an unknown value.
     pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         match (request.metadata().get(ACK_HEADER), remote_addr(request.extensions())) {
-            (None, Some(connection)) => Ok(Self::Early(connection)),
+            (None, Some(connection)) => {
+                Ok(Self::Early(connection, request.extensions().get().copied().unwrap_or_default()))
+            }
             (None, None) => Ok(Self::Commit),
             (Some(value), _) if value == ACK_AFTER_COMMIT => Ok(Self::Commit),
             (Some(_), _) => {
@@ -55,7 +58,7 @@ impl GrpcContext {
     /// # Errors
     /// Returns the deltas if the caller must wait for their commit.
     pub(super) fn submit_early(&self, deltas: Vec<Delta>, mode: AckMode) -> Result<(), Vec<Delta>> {
-        let AckMode::Early(connection) = mode else { return Err(deltas) };
+        let AckMode::Early(connection, generation) = mode else { return Err(deltas) };
         let may_be_early = match self.default_ack {
             DefaultAck::Commit => self.are_removals(&deltas),
             DefaultAck::Queued => is_small_report(&deltas),
@@ -63,7 +66,7 @@ impl GrpcContext {
         if !may_be_early {
             return Err(deltas);
         }
-        let ack = self.node.submit_early(deltas)?;
+        let ack = self.drains.while_lasting(generation, deltas, |deltas| self.node.submit_early(deltas))?;
         let latest_acks = self.latest_acks.pin();
         let is_new_connection = latest_acks.insert(connection, ack).is_none();
         if is_new_connection && latest_acks.len() > MAX_IDLE_CONNECTIONS {

@@ -133,7 +133,7 @@ impl OpenStream {
             () = self.stream.replaced.cancelled() => {
                 self.streams.metrics.connections.streams_replaced.fetch_add(1, Relaxed);
                 Status::resource_exhausted(
-                    "this node has reached --max-ingest-streams, and most streams are yours: this stream was closed \
+                    "this node has reached its limit of streams, and most streams are yours: this stream was closed \
                      to admit another caller",
                 )
                 .into_http()

@@ -10,6 +10,7 @@ use crate::grpc::call_bytes::{Caller, RequestBytes};
 use crate::grpc::call_record::CallRecord;
 use crate::grpc::call_slots::Slot;
 use crate::grpc::deadline::HeadersArrived;
+use crate::grpc::drain::Generation;
 use crate::grpc::ingest_streams::OpenStream;
 use crate::grpc::method::Method;
 use crate::grpc::request_body::{CountedBody, read_ahead};
@@ -35,6 +36,7 @@ use tonic::{Code, Status};
 pub(super) struct LoadShedding<S> {
     pub(super) inner: S,
     pub(super) context: Arc<GrpcContext>,
+    pub(super) generation: Generation,
 }
 
 impl<S> Service<Request<Body>> for LoadShedding<S>
@@ -72,8 +74,10 @@ where
             count_refusal(&request);
             return Box::pin(ready(Ok(record.finish(context.rejected(kind, caller)))));
         };
-        if method == Method::Reflection {
-            request = request.map(read_ahead);
+        match method {
+            Method::Reflection => request = request.map(read_ahead),
+            Method::ReportCacheState | Method::PublishEvent => _ = request.extensions_mut().insert(self.generation),
+            _ => {}
         }
         if request.headers().contains_key("grpc-timeout") {
             request.extensions_mut().insert(HeadersArrived(Instant::now()));

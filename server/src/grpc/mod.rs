@@ -22,6 +22,7 @@ mod lookup;
 mod method;
 pub mod pd_route;
 mod prompt_text;
+mod rebalance;
 mod request_body;
 mod response_body;
 mod service;
@@ -37,7 +38,7 @@ use crate::metrics::samples::MetricSamples;
 use answers::CacheStates;
 use call_bytes::ByteBudget;
 use call_slots::CallSlots;
-use drain::Drains;
+use drain::{Drains, Generation};
 use early_acks::LatestAcks;
 use engine_reports::EngineReporting;
 use futures::{StreamExt, TryStreamExt};
@@ -60,6 +61,7 @@ use streams::OpenStreams;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
+use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::{Health, HealthServer};
@@ -133,7 +135,6 @@ impl GrpcContext {
         let GrpcParts { extension, tokenizers, reporting, registry, tenants, addresses } = parts;
         let metrics = Arc::clone(&reporting.metrics);
         let settings = &config.settings;
-        let max_ingest_streams = usize::try_from(settings.max_ingest_streams).unwrap_or(usize::MAX);
         Arc::new(Self {
             call_bytes: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
             call_slots: CallSlots::new(config.limits.max_concurrent_calls),
@@ -142,7 +143,11 @@ impl GrpcContext {
             default_ack: settings.default_ack,
             latest_acks: LatestAcks::new(),
             long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),
-            ingest_streams: IngestStreams::new(max_ingest_streams, config.limits.ingest_idle_timeout, metrics.clone()),
+            ingest_streams: IngestStreams::new(
+                config.limits.max_ingest_streams,
+                config.limits.ingest_idle_timeout,
+                metrics.clone(),
+            ),
             open_streams: OpenStreams::default(),
             listing_slots: ListingSlots::default(),
             samples: MetricSamples::new(registry),
@@ -201,7 +206,12 @@ pub async fn serve(
     };
     let background = async {
         let count_accesses = context.access_counts.run(context.node.clone(), context.stopping.clone());
-        tokio::join!(update_health, count_accesses, context.drains.run(context.health.readiness()));
+        tokio::join!(
+            update_health,
+            count_accesses,
+            context.drains.run(context.health.readiness()),
+            context.rebalance()
+        );
     };
     tokio::select! {
         served = serving => served,
@@ -221,7 +231,9 @@ async fn serve_runtime(
     let mut servers = JoinSet::new();
     loop {
         let (server, connections) = mpsc::channel(1);
-        servers.spawn(serve_connections(context.clone(), health.clone(), Incoming::new(connections), closing.clone()));
+        let generation = *drains.borrow_and_update();
+        let connections = Incoming::new(connections);
+        servers.spawn(serve_connections(context.clone(), generation, health.clone(), connections, closing.clone()));
         tokio::select! {
             () = pass_connections(&mut incoming, &server) => break,
             () = server.closed() => break,
@@ -249,6 +261,7 @@ async fn pass_connections(incoming: &mut Incoming, server: &mpsc::Sender<io::Res
 /// Serves connections until `incoming` ends or `closing` is cancelled, and then closes them gracefully.
 async fn serve_connections(
     context: Arc<GrpcContext>,
+    generation: Generation,
     health: HealthServer<impl Health>,
     incoming: Incoming,
     closing: CancellationToken,
@@ -262,9 +275,11 @@ async fn serve_connections(
             .with_service_name("grpc.health.v1.Health")
     };
     let service = InferenceCacheServer::new(service::InferenceCacheService(context.clone()))
+        .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(context.max_message_bytes)
         .max_encoding_message_size(usize::MAX);
     let engine_reports = EngineReportsServer::new(engine_reports::EngineReportsService(context.clone()))
+        .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MAX_REPORT_BYTES);
     let server = Server::builder()
         .http2_keepalive_interval(Some(context.limits.grpc_keepalive_interval))
@@ -274,10 +289,12 @@ async fn serve_connections(
         .max_concurrent_streams(context.limits.max_concurrent_streams)
         // By default, 20 calls that time out before the node reads them would close the connection with all its calls.
         .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
-        .layer(layer_fn(move |inner| load_shedding::LoadShedding { inner, context: Arc::clone(&context) }))
+        .layer(layer_fn(move |inner| load_shedding::LoadShedding { inner, context: Arc::clone(&context), generation }))
         .add_service(service)
         .add_service(engine_reports)
-        .add_service(health.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES))
+        .add_service(
+            health.accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES),
+        )
         .add_service(reflection().build_v1()?.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES))
         .add_service(reflection().build_v1alpha()?.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES));
     let incoming = incoming.map_ok(|connection| connection.with_preface_timeout().closing_when_evicted());

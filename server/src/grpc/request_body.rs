@@ -3,8 +3,10 @@
 
 use crate::grpc::call_bytes::RequestBytes;
 use crate::grpc::ingest_streams::IngestStream;
+use flate2::write::GzDecoder;
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Body as HttpBody, Bytes, Frame, SizeHint};
+use std::io::{self, Write};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -15,6 +17,10 @@ use tonic::body::Body;
 
 /// Bytes before each gRPC message: a flag and the length of the message.
 const PREFIX_BYTES: usize = 5;
+/// Value of that flag for a compressed message.
+const COMPRESSED: u8 = 1;
+/// Memory of a gzip decoder.
+const DECODER_BYTES: usize = 80 << 10;
 /// Most bytes of a body that is [read ahead](read_ahead).
 const MAX_READ_AHEAD_BYTES: usize = 64 << 10;
 /// Most frames of such a body that wait for the service.
@@ -102,8 +108,25 @@ struct MessageSizes {
     received: usize,
     /// Length of the current message, as far as its prefix has arrived.
     length: usize,
-    /// Peak number of bytes received of one message, without its prefix.
+    /// Measures the current message if it is compressed. Its own statement of its size may be false.
+    decoder: Option<Box<GzDecoder<ByteCount>>>,
+    /// Peak memory of one message: the bytes received without its prefix, and what they expand to.
     largest: usize,
+}
+
+/// Discards bytes, and counts them.
+#[derive(Debug, Default)]
+struct ByteCount(usize);
+
+impl Write for ByteCount {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl MessageSizes {
@@ -112,6 +135,9 @@ impl MessageSizes {
         let mut is_complete = false;
         while let Some((first, after_first)) = data.split_first() {
             if self.received < PREFIX_BYTES {
+                if self.received == 0 && *first == COMPRESSED {
+                    self.decoder = Some(Box::new(GzDecoder::new(ByteCount::default())));
+                }
                 // The flag, which comes first, is 0 or 1 and no part of the length.
                 let length = if self.received == 0 { 0 } else { (self.length << 8) | usize::from(*first) };
                 self.length = length;
@@ -122,11 +148,21 @@ impl MessageSizes {
                 let (taken, rest) = data.split_at(missing.min(data.len()));
                 self.received += taken.len();
                 data = rest;
+                if let Some(decoder) = &mut self.decoder {
+                    // The service reports invalid data.
+                    _ = decoder.write_all(taken);
+                    _ = decoder.flush();
+                }
             }
-            self.largest = self.largest.max(self.received.saturating_sub(PREFIX_BYTES));
+            let expanded = self.decoder.as_ref().map_or(0, |decoder| decoder.get_ref().0);
+            self.largest = self.largest.max(self.received.saturating_sub(PREFIX_BYTES) + expanded);
             if self.received >= PREFIX_BYTES && self.received == PREFIX_BYTES + self.length {
                 (self.received, self.length, is_complete) = (0, 0, true);
+                self.decoder = None;
             }
+        }
+        if self.decoder.is_some() {
+            self.largest = self.largest.max(DECODER_BYTES);
         }
         is_complete
     }
@@ -143,6 +179,16 @@ mod tests {
         let body = read_ahead(Body::new(http_body_util::Full::new(data)));
         assert!(released.await.is_err());
         assert_eq!(body.collect().await.unwrap().to_bytes(), "question");
+    }
+
+    #[test]
+    fn a_compressed_message_counts_with_its_content() {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(&vec![0; 200_000]).unwrap();
+        let compressed = encoder.finish().unwrap();
+        let mut sizes = MessageSizes::default();
+        assert!(sizes.add(&[&[COMPRESSED][..], &(compressed.len() as u32).to_be_bytes(), &compressed].concat()));
+        assert_eq!(sizes.largest, 200_000 + compressed.len());
     }
 
     #[test]

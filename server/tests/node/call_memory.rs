@@ -122,7 +122,7 @@ async fn ends_ingest_streams_without_a_whole_message() {
 
 #[tokio::test]
 async fn idle_streams_of_one_client_keep_nobody_out() {
-    let server = Server::start_with(&[("max_ingest_streams", "8")]).await;
+    let server = Server::start_with_limits(&[], FixedLimits { max_ingest_streams: 8, ..FixedLimits::default() }).await;
     let mut greedy = RawClient::connect(&server, 1 << 20).await;
     let mut held = Vec::new();
     for _ in 0..8 {

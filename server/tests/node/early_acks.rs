@@ -123,3 +123,30 @@ async fn small_reports_are_queued_in_order_if_the_setting_says_so() {
     client.publish_event(cleared).await.unwrap();
     assert_eq!(early_acks(&server).await, before);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_caller_reconnects_for_a_new_peer_and_keeps_its_stream_and_its_evictions() {
+    let limits = FixedLimits { rebalance_delay: std::time::Duration::ZERO, ..FixedLimits::default() };
+    let server = Server::start_with_limits(&[], limits).await;
+    let mut client = server.client().await.send_compressed(tonic::codec::CompressionEncoding::Gzip);
+    let request = wire::StreamEventsRequest { tenant_id: lookup("a").tenant_id, ..Default::default() };
+    let mut events = client.stream_cache_events(request).await.unwrap().into_inner();
+    let peers = format!("prefixd={}", server.bound.node);
+    let _peer = Server::start_unready(&[("peers", &peers), ("node_name", "new"), ("bootstrap", "never")]).await;
+    // The stream keeps the first connection open.
+    wait_until("the client has a second connection", async || {
+        report(&mut client, update("a", 100)).await;
+        client.publish_event(eviction("a")).await.unwrap();
+        assert_ne!(client.lookup_route(lookup("a")).await.unwrap().get_ref().reason_code, "PREFIX_MATCH");
+        server.metric("prefixd_grpc_connections").await >= Some(2.0)
+    })
+    .await;
+    report(&mut client, update("last", 100)).await;
+    while events.message().await.unwrap().unwrap().prefix_hash != "last" {}
+    let before = early_acks(&server).await;
+    wait_until("an early acknowledgment", async || {
+        client.publish_event(eviction("last")).await.unwrap();
+        early_acks(&server).await > before
+    })
+    .await;
+}

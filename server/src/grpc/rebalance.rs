@@ -1,0 +1,33 @@
+//! Lets plain gRPC stubs find a node that has a new address. A stub resolves its name again only when a connection ends,
+//! so some time after a peer has become ready, this node asks its clients to reconnect.
+
+use crate::grpc::GrpcContext;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Peers that are ready within this part of the delay have started together with this node.
+const START_PART: u32 = 8;
+
+impl GrpcContext {
+    /// Watches the peers. Never ends.
+    pub(super) async fn rebalance(&self) {
+        let delay = self.limits.rebalance_delay;
+        sleep(delay / START_PART).await;
+        let mut known = self.node.ready_peers();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let before = std::mem::replace(&mut known, self.node.ready_peers());
+            if known.is_subset(&before) {
+                continue;
+            }
+            // The nodes close their connections at different times.
+            sleep(delay.mul_f64(rand::random_range(1.0..1.75))).await;
+            tracing::info!("asking the clients of the gRPC port to reconnect, because another node has become ready");
+            // A client must read its early acknowledged writes on its next connection too.
+            self.drains.announce();
+            self.node.flush(self.node.last_early_ack()).await;
+            self.drains.close_connections();
+        }
+    }
+}

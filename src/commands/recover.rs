@@ -19,7 +19,7 @@ use std::sync::Arc;
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
 Creates a new single-node cluster, with a new cluster id, from the data directory of a stopped node. Use this command \
-when a majority of a cluster's data directories is permanently lost.
+when a majority of a cluster's data directories is permanently lost, and no surviving node can run `prefixd ctl recover`.
 
 Every other voter must either respond or be listed in --lost. This check protects the data of voters that are only \
 stopped or unreachable.

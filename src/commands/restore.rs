@@ -3,7 +3,8 @@
 
 use crate::print;
 use anyhow::Result;
-use prefixd_raft::backup::{Ids, Restored, restore};
+use prefixd_raft::backup::{Ids, Restored, Worth, restore};
+use prefixd_server::advice::lookup::duration;
 use prefixd_server::config::parse;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,8 @@ use std::process::ExitCode;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
-Creates a new single-node cluster from a backup, in an empty data directory. The command does not contact any node.
+Creates a new single-node cluster from a backup, in an empty data directory. The command does not contact any node. \
+If the nodes can start, use `prefixd ctl restore` instead.
 
 Afterwards, start the node with `prefixd serve`. To add more nodes, start them with empty data directories and \
 --bootstrap=never. The new cluster has a new id, so it rejects nodes that still have data of the original cluster.";
@@ -45,26 +47,35 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Describes the age of a backup with so many entries.
+pub(super) fn describe_worth(worth: Worth, entries: u64) -> String {
+    format!("{}; {} of its {entries} entries have expired", duration(worth.age_us), worth.expired_entries)
+}
+
 fn to_text(dir: &Path, restored: &Restored) -> String {
-    let Restored { header, cluster_id, node_id, node_name, digest } = restored;
+    let Restored { header, cluster_id, node_id, node_name, digest, worth } = restored;
     let dir = dir.display();
+    let age = describe_worth(*worth, header.entries);
     format!(
         "restored {} entries (log index {}) into {dir}\n\
+         age       {age}\n\
          digest    {digest:032x}, same as the backup\n\
          cluster   {cluster_id:032x} (new); nodes of the old cluster {:032x} can't join it\n\
          member    {node_name} (id {node_id:016x})\n\
          next      prefixd serve --node-name={node_name} --data-dir={dir}, with your other flags\n\
          \x20         then start the other nodes with empty data directories and --bootstrap=never: they join",
-        header.entries, header.last.index, header.cluster_id
+        header.entries.saturating_sub(worth.expired_entries),
+        header.last.index,
+        header.cluster_id
     )
 }
 
 fn to_json(restored: &Restored) -> String {
-    let Restored { header, cluster_id, node_id, node_name, digest } = restored;
+    let Restored { header, cluster_id, node_id, node_name, digest, worth } = restored;
     print::pretty_json(&json!({
         "entries": header.entries, "term": header.last.term, "log_index": header.last.index,
         "digest": format!("{digest:032x}"), "cluster_id": format!("{cluster_id:032x}"),
         "backup_cluster_id": format!("{:032x}", header.cluster_id), "node_id": format!("{node_id:016x}"),
-        "node_name": node_name,
+        "node_name": node_name, "age_us": worth.age_us, "expired_entries": worth.expired_entries,
     }))
 }

@@ -46,16 +46,6 @@ async fn lookup_fails_on_a_miss_only_if_a_match_is_required() {
     server.stop().await;
 }
 
-#[test]
-fn ctl_backup_requires_a_file() {
-    let error = parse(&["ctl", "backup", "-"]).unwrap_err();
-    assert!(
-        error.exit_code() == 2 && error.to_string().contains("a backup can't be written to standard output"),
-        "{error}"
-    );
-    assert!(parse(&["ctl", "backup", "./-"]).is_ok());
-}
-
 #[tokio::test]
 async fn ctl_reports_a_node_without_a_cluster_before_the_timeout() {
     let unreachable_peers = ("peers", "prefixd=127.0.0.1:1,other=127.0.0.1:2");

@@ -165,10 +165,9 @@ fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
     {
         problem += &format!(", and {} {}", first.name, first.wrong_disk);
         fix = format!(
-            "start {} with their original data directories; if the directories are lost, stop all nodes and run \
-             `prefixd recover --data-dir DIR --lost {}` on a surviving node",
-            all_of(&replaced),
-            names(&replaced).join(",")
+            "start {} with their original data directories; if the directories are lost, run \
+             `prefixd ctl recover --yes` on a surviving node",
+            all_of(&replaced)
         );
     }
     Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix)

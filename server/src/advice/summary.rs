@@ -191,8 +191,7 @@ mod tests {
                 None,
                 "n0+ n1x! n2x!",
                 "WRITES DOWN: 1 of 3 voters answers, and n1 runs with an empty disk; start n1 and n2 with their original data \
-                 directories; if the directories are lost, stop all nodes and run `prefixd recover --data-dir DIR \
-                 --lost n1,n2` on a surviving node",
+                 directories; if the directories are lost, run `prefixd ctl recover --yes` on a surviving node",
             ),
             (None, "n0+ n1x! n2!", "WRITES DOWN: 1 of 3 voters answers; start n2"),
             (

@@ -172,9 +172,6 @@ settings_table! {
         /// replaces an unauthorized connection, or one of the token with the most. Other ports close new connections.
         /// Default: one per 768KiB of memory, at most 8192.
         max_connections: Option<u64> = "", parse::optional(parse::whole(1..=1_000_000));
-        /// Maximum number of open ReportCacheState streams. At the limit, a new stream replaces a stream of the caller
-        /// with the most streams, or else fails with RESOURCE_EXHAUSTED. Each stream also counts as a concurrent call.
-        max_ingest_streams: u64 = "4096", parse::whole(1..=16_384);
         /// Maximum size of a message on --grpc-addr. Larger messages are rejected with OUT_OF_RANGE.
         max_message_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
         /// Memory limit of partly received requests and unsent responses on --grpc-addr, excluding messages up to
@@ -197,6 +194,10 @@ settings_table! {
         /// cluster. Default: `peers` if --peers is set, `solo` if --node-addr is a loopback address; otherwise the
         /// setting is required.
         bootstrap: Option<BootstrapMode> = "", parse::optional(parse::bootstrap);
+        /// Names of all nodes that should be members, separated by commas. The leader removes any other member 10 s after
+        /// it has stopped, and a listed node that was removed joins again at its start. If unset, only
+        /// `prefixd ctl member remove` removes a member.
+        members: Vec<String> = "", parse::member_names, Always;
         /// Maximum duration of a graceful shutdown after SIGTERM. Default: 2m if the proxy or the endpoint picker is
         /// enabled, otherwise 10s.
         stop_timeout: Option<Duration> = "", parse::optional(parse::duration(ms(100)..=days(1)));

@@ -104,7 +104,7 @@ struct Process<'a> {
     successors: Successors,
     is_handed_over: bool,
     predecessor_exit: ProcessExit,
-    /// Earlier instances of the node, which finish their responses after a failed upgrade.
+    /// Earlier instances of the node, which finish their responses after a failed upgrade or a recovery.
     retiring: JoinSet<()>,
 }
 
@@ -160,6 +160,7 @@ impl<'a> Process<'a> {
                 }
                 message = must_exit(&node) => return Err(message.into()),
                 error = self.running.server_ended() => return Err(error),
+                lost = node.recovery_requested() => self.recover(&lost, stop).await?,
                 _ = upgrade.recv() => match spawn_successor() {
                     Ok(()) => tracing::info!("SIGUSR2: starting a successor"),
                     Err(error) => tracing::error!(%error, "SIGUSR2: can't start a successor"),
@@ -223,10 +224,7 @@ impl<'a> Process<'a> {
     async fn take_back(&mut self, stop: &CancellationToken) {
         match self.start_again().await {
             Ok(running) => {
-                let former = std::mem::replace(&mut self.running, running);
-                // The former instance can't write, so it must not accept a connection until its task first runs.
-                former.lifecycle.accepting.hand_over();
-                self.retiring.spawn(former.retire(self.config.stop_timeout(), stop.clone(), ProcessExit::default()));
+                self.replace_node(running, stop);
                 tracing::info!("took the data directory back");
             }
             Err(error) => tracing::error!(
@@ -234,6 +232,27 @@ impl<'a> Process<'a> {
                 "can't take the data directory back: this process serves from memory, but writes fail until a successor is started"
             ),
         }
+    }
+
+    /// Recovers the data directory, and starts the node again whatever the result. Lookups are answered meanwhile.
+    async fn recover(&mut self, lost: &[String], stop: &CancellationToken) -> Result<(), BoxError> {
+        tokio::time::timeout(RELEASE_TIMEOUT, self.running.release_data_dir()).await??;
+        match self.running.node.recover_data_dir(lost).await {
+            Ok(done) => {
+                tracing::warn!(entries = done.entries, "recovered this node as cluster {:032x}", done.cluster_id)
+            }
+            Err(error) => tracing::error!(%error, "the recovery failed"),
+        }
+        let running = self.start_again().await?;
+        self.replace_node(running, stop);
+        Ok(())
+    }
+
+    fn replace_node(&mut self, running: RunningNode, stop: &CancellationToken) {
+        let former = std::mem::replace(&mut self.running, running);
+        // The former instance can't write, so it must not accept a connection until its task first runs.
+        former.lifecycle.accepting.hand_over();
+        self.retiring.spawn(former.retire(self.config.stop_timeout(), stop.clone(), ProcessExit::default()));
     }
 
     async fn start_again(&self) -> Result<RunningNode, BoxError> {

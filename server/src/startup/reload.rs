@@ -10,10 +10,12 @@ use crate::config::sources::SettingsFile;
 use crate::extension::Extension;
 use crate::metrics::Metrics;
 use crate::metrics::settings::SettingsStatus;
+use crate::startup::host::IndexService;
 use crate::startup::telemetry;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prefixd_net::FlagFile;
+use prefixd_raft::Node;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +50,7 @@ pub(super) struct Reloader {
     config: Arc<ArcSwap<Config>>,
     /// The content that was last applied or rejected.
     last_content: Option<Content>,
+    node: Node,
     credentials: Arc<Credentials>,
     extension: Option<Arc<dyn Extension>>,
     status: Arc<Mutex<SettingsStatus>>,
@@ -57,7 +60,7 @@ impl Reloader {
     /// Starts the task, which runs until `stopping` is cancelled. Returns the configuration that it keeps current.
     pub(super) fn start(
         config: &Config,
-        credentials: &Arc<Credentials>,
+        index: &IndexService,
         extension: Option<Arc<dyn Extension>>,
         metrics: &Metrics,
         stopping: &CancellationToken,
@@ -67,7 +70,8 @@ impl Reloader {
         let reloader = Self {
             config: Arc::clone(&current),
             last_content: config.file.as_ref().map(|file| Ok(file.first_content.clone())),
-            credentials: Arc::clone(credentials),
+            node: index.node.clone(),
+            credentials: Arc::clone(&index.credentials),
             extension,
             status: Arc::clone(&metrics.settings),
         };
@@ -172,6 +176,7 @@ impl Reloader {
         if new.settings.log_level != old.settings.log_level {
             telemetry::set_log_filter(log_filter);
         }
+        self.node.set_wanted_members(&new.settings.members);
         self.config.store(Arc::new(new.clone()));
         if let Some(extension) = &self.extension {
             extension.apply_reload(&old, new).await;

@@ -131,8 +131,7 @@ impl RunningNode {
         }
         startup.complete_admin_service(&index, kubernetes_failures, extension.as_ref());
         let stopping = &startup.lifecycle.stopping;
-        let current_config =
-            Reloader::start(config, &index.credentials, extension.clone(), &startup.metrics, stopping)?;
+        let current_config = Reloader::start(config, &index, extension.clone(), &startup.metrics, stopping)?;
         loaded.get_or_init(|| LoadedNode {
             node: index.node.clone(),
             health: Arc::clone(&index.health),

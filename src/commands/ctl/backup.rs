@@ -1,44 +1,47 @@
 //! `prefixd ctl backup`: saves a backup of a node's state to a file. The backup is written to FILE.partial, synced, read
-//! back and verified, and only then renamed to FILE.
+//! back and verified, and only then renamed to FILE. A backup to standard output is verified as it passes.
 
 use crate::commands::backup::{summary, to_json};
 use crate::commands::ctl::Args;
+use crate::error::usage;
 use crate::print;
 use anyhow::{Result, anyhow};
-use clap::builder::{OsStringValueParser, TypedValueParser};
-use prefixd_proto::admin::BackupRequest;
+use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::admin::{BackupPart, BackupRequest};
+use prefixd_proto::call_failure::{ServerPort, describe_error};
 use prefixd_raft::backup::{self, Contents};
 use prefixd_storage::atomic_file::sync_dir;
-use std::ffi::OsString;
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, BufRead, Cursor, IsTerminal, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tonic::Streaming;
 use tonic::transport::Channel;
 
 /// Flags of `prefixd ctl backup`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Backup {
-    /// File to write; it is named FILE.partial until the backup is complete
-    #[arg(value_parser = OsStringValueParser::new().try_map(parse_file))]
+    /// File to write, or - for standard output; a file is named FILE.partial until the backup is complete
     file: PathBuf,
     /// Replace FILE if it exists
     #[arg(long)]
     force: bool,
 }
 
-/// Parses a path. Rejects `-`, which means standard output to other programs.
-fn parse_file(name: OsString) -> Result<PathBuf, &'static str> {
-    match name == "-" {
-        true => Err("a backup can't be written to standard output, because it is read back and renamed"),
-        false => Ok(name.into()),
-    }
-}
-
 impl Backup {
-    /// Checks that no file would be overwritten without --force.
+    fn is_stdout(&self) -> bool {
+        self.file.as_os_str() == "-"
+    }
+
+    /// Checks that no file would be overwritten without --force, and that no terminal would get the backup.
     pub(super) fn check_file(&self) -> Result<()> {
+        if self.is_stdout() {
+            let advice = "standard output is a terminal: redirect it, and don't pass -t to kubectl exec";
+            return if io::stdout().is_terminal() { Err(usage(advice)) } else { Ok(()) };
+        }
         let exists = self.file.try_exists().map_err(|error| anyhow!("{}: {error}", self.file.display()))?;
         match self.force || !exists {
             true => Ok(()),
@@ -49,6 +52,9 @@ impl Backup {
 
 /// Saves the backup and prints a summary.
 pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>) -> Result<bool> {
+    if backup.is_stdout() {
+        return write_to_stdout(args, node).await;
+    }
     let mut name = backup.file.clone().into_os_string();
     name.push(".partial");
     let partial = PathBuf::from(name);
@@ -79,16 +85,53 @@ fn open_partial(partial: &Path) -> Result<File> {
     Ok(file)
 }
 
-async fn receive(args: &Args, mut node: AdminClient<Channel>, mut file: &File, partial: &Path) -> Result<()> {
-    let mut parts = node.backup(BackupRequest {}).await?.into_inner();
-    loop {
-        let part = tokio::time::timeout(args.timeout(), parts.message()).await;
-        let part = part.map_err(|_| anyhow!("the node sent no data for {} seconds", args.timeout))?;
-        match part? {
-            Some(part) => file.write_all(&part.data).map_err(|error| anyhow!("{}: {error}", partial.display()))?,
-            None => return Ok(()),
-        }
+/// The bytes of a backup as a node sends them. Whatever is read is also written to `copy`. Blocking.
+struct Download<W> {
+    parts: Streaming<BackupPart>,
+    part: Cursor<Vec<u8>>,
+    copy: W,
+    timeout: Duration,
+    bar: ProgressBar,
+}
+
+impl<W> Download<W> {
+    async fn start(args: &Args, mut node: AdminClient<Channel>, copy: W) -> Result<Self> {
+        let parts = node.backup(BackupRequest {}).await?.into_inner();
+        let bar = ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} received {bytes}")?);
+        Ok(Self { parts, part: Cursor::default(), copy, timeout: args.timeout(), bar })
     }
+}
+
+impl<W: Write> Read for Download<W> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.part.fill_buf()?.is_empty() {
+            let next = Handle::current().block_on(tokio::time::timeout(self.timeout, self.parts.message()));
+            let next = next.map_err(|_| io::Error::other(format!("the node sent no data for {:?}", self.timeout)))?;
+            let Some(part) = next.map_err(|status| io::Error::other(describe_error(&status, ServerPort::Node)))? else {
+                return Ok(0);
+            };
+            self.copy.write_all(&part.data)?;
+            self.copy.flush()?;
+            self.bar.inc(part.data.len() as u64);
+            self.part = Cursor::new(part.data);
+        }
+        self.part.read(buffer)
+    }
+}
+
+async fn receive(args: &Args, node: AdminClient<Channel>, file: &File, partial: &Path) -> Result<()> {
+    let mut download = Download::start(args, node, file.try_clone()?).await?;
+    let received = tokio::task::spawn_blocking(move || io::copy(&mut download, &mut io::sink())).await?;
+    received.map(drop).map_err(|error| anyhow!("{}: {error}", partial.display()))
+}
+
+/// Writes the backup to standard output, and its summary to standard error.
+async fn write_to_stdout(args: &Args, node: AdminClient<Channel>) -> Result<bool> {
+    let name = Path::new("standard output");
+    let download = Download::start(args, node, io::stdout()).await?;
+    let contents = tokio::task::spawn_blocking(move || backup::verify_stream(download, name)).await??;
+    writeln!(io::stderr(), "{}", if args.json { to_json(name, &contents) } else { summary(name, &contents) })?;
+    Ok(true)
 }
 
 async fn verify_and_rename(backup: &Backup, partial: PathBuf, file: File) -> Result<Contents> {

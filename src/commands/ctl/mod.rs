@@ -10,8 +10,10 @@ mod input_file;
 mod member;
 pub(crate) mod node_port;
 mod policy;
+mod recover;
 mod replicas;
 mod request;
+mod restore;
 mod template;
 
 use crate::commands::ports::Discovery;
@@ -53,7 +55,7 @@ pub struct Args {
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
-    /// Timeout in seconds; a backup times out only after this time without progress
+    /// Timeout in seconds; a backup or a restore times out only after this time without progress
     #[arg(
         long,
         value_name = "SECONDS",
@@ -115,8 +117,18 @@ enum Command {
     },
     /// Remove all expired entries now
     Sweep,
-    /// Save a backup of the cluster's state to a file
+    /// Save a backup of the cluster's state to a file or to standard output
     Backup(Backup),
+    /// Replace the entries, policies and templates of the running cluster by those of a backup
+    ///
+    /// The whole file is verified before anything changes. Registered engines keep their current entries. If the restore
+    /// is interrupted, the status says so, and the command can be repeated.
+    Restore(restore::Restore),
+    /// Make this node a new cluster, after a majority of the data directories was lost
+    ///
+    /// The node keeps its data, and nodes with empty data directories join it. The command is refused if a quorum may be
+    /// alive, or if another node has newer data.
+    Recover(recover::Recover),
     /// Show, set and validate policies and quotas of tenants
     #[command(subcommand)]
     Policy(PolicyCommand),
@@ -144,6 +156,8 @@ impl Command {
             | Self::Entries(_)
             | Self::Request { .. }
             | Self::Backup(_) => false,
+            Self::Restore(command) => command.yes,
+            Self::Recover(command) => command.yes,
             Self::Compare(command) => command.changes_state(),
             Self::Engine(command) => command.changes_state(),
             Self::Policy(command) => matches!(command, PolicyCommand::Set { .. }),
@@ -231,6 +245,8 @@ async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<bool> {
         Command::Member(command) => member::run(node, command, args.timeout(), args.json).await,
         Command::TransferLeader { to } => member::transfer_leader(node, to.as_deref(), args.timeout(), args.json).await,
         Command::Backup(backup) => backup::run(args, backup, node).await,
+        Command::Restore(command) => command.run(args, node).await,
+        Command::Recover(command) => command.run(args, node).await,
         Command::Template(command) => template::run(node, command, args.timeout(), args.json).await,
         Command::Policy(PolicyCommand::Get) => policy::get(node, args.json).await,
         Command::Policy(PolicyCommand::Set { file }) => policy::set(node, file, args.timeout(), args.json).await,

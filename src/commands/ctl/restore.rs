@@ -1,0 +1,139 @@
+//! `prefixd ctl restore`: sends a backup to a node, which verifies it and replaces the state of the running cluster.
+
+use crate::commands::ctl::Args;
+use crate::commands::restore::describe_worth;
+use crate::error::usage;
+use crate::print;
+use anyhow::{Result, anyhow, bail};
+use indicatif::{ProgressBar, ProgressStyle};
+use prefixd_proto::admin::admin_client::AdminClient;
+use prefixd_proto::admin::restore_plan::Counts;
+use prefixd_proto::admin::{RestorePlan, RestoreProgress, RestoreRequest};
+use prefixd_raft::backup::Worth;
+use serde_json::json;
+use std::fs::File;
+use std::io::{self, IsTerminal, Read};
+use std::path::PathBuf;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+/// Size of one message.
+const PART_BYTES: u64 = 256 << 10;
+/// Messages that are read ahead.
+const PARTS_AHEAD: usize = 4;
+
+/// Flags of `prefixd ctl restore`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Restore {
+    /// The backup file, or - for standard input
+    file: PathBuf,
+    /// Restore the backup; without this flag, the command only says what it would replace
+    #[arg(long)]
+    pub(super) yes: bool,
+}
+
+impl Restore {
+    /// Runs the command and prints its result.
+    pub(super) async fn run(&self, args: &Args, mut node: AdminClient<Channel>) -> Result<bool> {
+        let input = self.open()?;
+        let (parts, upload) = mpsc::channel(PARTS_AHEAD);
+        let (read_result, was_read) = oneshot::channel();
+        let is_confirmed = self.yes;
+        // The runtime would wait for one of its own threads, and standard input may never end.
+        std::thread::spawn(move || read_result.send(send_parts(input, is_confirmed, &parts)));
+        let responses = node.restore(ReceiverStream::new(upload)).await?.into_inner();
+        let progress = tokio::select! {
+            biased;
+            Ok(Err(error)) = was_read => bail!("{}: {error}", self.file.display()),
+            progress = follow(args, responses) => progress?,
+        };
+        let plan = progress.plan.unwrap_or_default();
+        print::line(&if args.json { to_json(&plan, &progress) } else { to_text(&plan, &progress) });
+        if !progress.finished {
+            bail!("nothing was changed; run this again with --yes to restore the backup");
+        }
+        Ok(true)
+    }
+
+    fn open(&self) -> Result<Box<dyn Read + Send>> {
+        if self.file.as_os_str() != "-" {
+            return Ok(Box::new(File::open(&self.file).map_err(|error| anyhow!("{}: {error}", self.file.display()))?));
+        }
+        if io::stdin().is_terminal() {
+            return Err(usage("standard input is a terminal: redirect it, and pass -i but not -t to kubectl exec"));
+        }
+        Ok(Box::new(io::stdin()))
+    }
+}
+
+fn send_parts(mut input: impl Read, is_confirmed: bool, parts: &mpsc::Sender<RestoreRequest>) -> io::Result<()> {
+    loop {
+        let mut data = Vec::new();
+        let is_last = input.by_ref().take(PART_BYTES).read_to_end(&mut data)? == 0;
+        // If the call has ended, its status says why.
+        if parts.blocking_send(RestoreRequest { data, confirmed: is_last && is_confirmed }).is_err() || is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// Shows the progress on a terminal, and returns the last message.
+async fn follow(args: &Args, mut responses: Streaming<RestoreProgress>) -> Result<RestoreProgress> {
+    let bar =
+        ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} sending and verifying {bytes}")?);
+    let restoring = ProgressStyle::with_template("{bar} {human_pos} of {human_len} entries")?;
+    let silent = |_| {
+        anyhow!("the node was silent for {} seconds; `prefixd ctl status` shows an unfinished restore", args.timeout)
+    };
+    let mut last = RestoreProgress::default();
+    while let Some(progress) = tokio::time::timeout(args.timeout(), responses.message()).await.map_err(silent)?? {
+        match progress.plan.and_then(|plan| plan.backup) {
+            Some(backup) => {
+                bar.set_style(restoring.clone());
+                bar.set_length(backup.entries);
+                bar.set_position(progress.processed_entries);
+            }
+            None => bar.set_position(progress.received_bytes),
+        }
+        last = progress;
+    }
+    Ok(last)
+}
+
+fn to_text(plan: &RestorePlan, progress: &RestoreProgress) -> String {
+    let describe = |counts: Option<Counts>| {
+        let Counts { entries, policies, quotas, templates } = counts.unwrap_or_default();
+        format!("{entries} entries, {policies} policies, {quotas} quotas, {templates} templates")
+    };
+    let worth = Worth { age_us: plan.age_us, expired_entries: plan.expired_entries };
+    let mut lines = vec![
+        format!("backup    {}", describe(plan.backup)),
+        format!("age       {}", describe_worth(worth, plan.backup.unwrap_or_default().entries)),
+        format!("replaces  {}", describe(plan.current)),
+    ];
+    if plan.kept_engines > 0 {
+        lines.push(format!("keeps     the entries of {} registered engines", plan.kept_engines));
+    }
+    if plan.keeps_policies {
+        lines.push("keeps     the policies and quotas, because they come from a file or from Kubernetes".into());
+    }
+    if progress.finished {
+        lines.push(format!("restored  {} entries", progress.restored_entries));
+    }
+    lines.join("\n")
+}
+
+fn to_json(plan: &RestorePlan, progress: &RestoreProgress) -> String {
+    let describe = |counts: Option<Counts>| {
+        let Counts { entries, policies, quotas, templates } = counts.unwrap_or_default();
+        json!({"entries": entries, "policies": policies, "quotas": quotas, "templates": templates})
+    };
+    print::pretty_json(&json!({
+        "backup": describe(plan.backup), "replaces": describe(plan.current),
+        "age_us": plan.age_us, "expired_entries": plan.expired_entries,
+        "kept_engines": plan.kept_engines, "keeps_policies": plan.keeps_policies,
+        "finished": progress.finished, "restored_entries": progress.restored_entries,
+    }))
+}

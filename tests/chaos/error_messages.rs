@@ -20,8 +20,12 @@ async fn errors_without_a_leader_say_so() {
         let error = &output.stderr;
         assert!(!output.succeeded, "{args:?}: {}", output.stdout);
         let leads_without_quorum = error.contains("leads, but has lost contact with the quorum");
-        let parts =
-            ["there is no leader now (term ", " was the last leader, and ", "prefixd ctl status", "prefixd recover"];
+        let parts = [
+            "there is no leader now (term ",
+            " was the last leader, and ",
+            "prefixd ctl status",
+            "prefixd ctl recover",
+        ];
         assert!(leads_without_quorum || parts.iter().all(|part| error.contains(part)), "{args:?}: {error}");
         assert!(!error.contains("connect error") && !error.contains("does not lead"), "{args:?}: {error}");
     }

@@ -76,16 +76,15 @@ async fn two_empty_nodes_of_three_create_no_cluster() {
         lost.iter().for_each(|i| cluster.nodes[*i].delete_data());
         cluster.start_all();
         for i in &lost {
-            let names_command = |s: &StatusResponse| !s.ready && s.unready_reason.contains("prefixd recover");
+            let names_command = |s: &StatusResponse| !s.ready && s.unready_reason.contains("prefixd ctl recover");
             let status = cluster.wait_status(*i, "the command that recovers", names_command).await;
             assert!(status.cluster_id.is_empty(), "{status:?}");
         }
-        let names: Vec<String> = lost.iter().map(|i| format!("n{i}")).collect();
         cluster
             .wait("the verdict of the remaining node", async || {
                 let shown = ctl(&cluster, kept, &["status"]).await.stdout;
-                let command = format!("prefixd recover --data-dir DIR --lost {}", names.join(","));
-                if shown.starts_with("WRITES DOWN") && shown.contains(&command) { Ok(()) } else { Err(shown) }
+                let command = "prefixd ctl recover --yes";
+                if shown.starts_with("WRITES DOWN") && shown.contains(command) { Ok(()) } else { Err(shown) }
             })
             .await;
         let survivor = cluster.wait_status(kept, "any status", |_| true).await;

@@ -34,6 +34,7 @@ mod proxy_without_disk;
 mod quorum_recovery;
 mod random_faults;
 mod reload;
+mod repairs;
 mod staleness;
 mod start_on_full_disk;
 mod subscribed_engines;

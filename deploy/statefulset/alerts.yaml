@@ -8,7 +8,7 @@ groups:
         for: 3m
         labels: { severity: critical }
         annotations:
-          summary: prefixd in {{ $labels.namespace }} has no ready node
+          summary: prefixd {{ with $labels.namespace }}in {{ . }} {{ end }}has no ready node
           description: Gateways get no hints. The pods are missing, pending or unready, or Prometheus can't reach them.
           runbook: deploy/statefulset/README.md#node-down-or-not-ready
       # The findings cover wrong tokens and invalid messages, but only while no other caller is served.

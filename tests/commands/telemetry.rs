@@ -7,7 +7,9 @@ use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use prefixd_client::{Client, ClientConfig};
 use prefixd_harness::cluster::Cluster;
 use prefixd_harness::command_line::{ctl, ctl_ok, prefixd};
+use prefixd_harness::in_process::with_token;
 use prefixd_harness::producer::Producer;
+use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_test_support::certs::TestFiles;
 use prost::Message;
@@ -48,7 +50,8 @@ async fn spans_describe_lookups_and_the_reports_through_a_follower() {
     let mut cluster = Cluster::new(2, &[]);
     for node in &mut cluster.nodes {
         node.env.push(("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT".into(), url.clone()));
-        node.env.push(("OTEL_BSP_SCHEDULE_DELAY".into(), "50".into()));
+        node.env.push(("OTEL_BSP_SCHEDULE_DELAY".into(), "0".into()));
+        node.env.push(("OTEL_BSP_MAX_QUEUE_SIZE".into(), "99999999999".into()));
     }
     cluster.start().await;
     let leader = cluster.leader().await;
@@ -87,9 +90,11 @@ async fn every_node_reports_refused_lookups_and_a_missing_collector() {
         let mut ticks = tokio::time::interval(Duration::from_millis(100));
         loop {
             ticks.tick().await;
-            let mut request = tonic::Request::new(lookup());
-            request.metadata_mut().insert("authorization", "Bearer gateway-token".parse().unwrap());
-            client.lookup_route(request).await.unwrap_err();
+            client.lookup_route(with_token(lookup(), "gateway-token")).await.unwrap_err();
+            let mut of_doctor =
+                with_token(LookupRouteRequest { tenant_id: "other".into(), ..lookup() }, "gateway-token");
+            of_doctor.metadata_mut().insert(DRY_RUN_HEADER, "true".parse().unwrap());
+            client.lookup_route(of_doctor).await.unwrap();
         }
     });
     let is_failing = async || {
@@ -108,8 +113,10 @@ async fn every_node_reports_refused_lookups_and_a_missing_collector() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn administrative_calls_are_logged_at_every_level() {
     let mut cluster = Cluster::new(1, &["--log-level=error"]);
+    cluster.nodes[0].env.push(("OTEL_EXPORTER_OTLP_ENDPOINT".into(), "http://user:password@a b/c".into()));
     cluster.start().await;
-    ctl(&cluster, 0, &["status"]).await;
+    let status = ctl(&cluster, 0, &["status"]).await.stdout;
+    assert!(status.contains("tracing is off") && !status.contains("password"), "{status}");
     ctl_ok(&cluster, 0, &["entries"]).await;
     ctl(&cluster, 0, &["member", "remove", "n7"]).await;
     let url = format!("http://{}:8081/policy", cluster.nodes[0].host);

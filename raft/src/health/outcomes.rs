@@ -114,9 +114,9 @@ fn is_outage(kind: Kind, calls: &[(String, CallOutcomes)]) -> bool {
             succeeded += outcomes.succeeded;
             failed += outcomes.failed;
         }
-        // The producer of an idle engine sends only heartbeats.
-        let has_same_callers = outcomes.kind() == kind || (kind, outcomes.kind()) == (Kind::Report, Kind::Heartbeat);
-        has_served_any |= has_same_callers && outcomes.succeeded > 0;
+        // The producers of idle engines send no reports, so any other traffic shows that the cluster is in use.
+        let is_comparable = outcomes.kind() == kind || kind == Kind::Report;
+        has_served_any |= is_comparable && outcomes.succeeded > 0;
     }
     failed > succeeded || !has_served_any
 }
@@ -139,7 +139,7 @@ mod tests {
             ([calls(Lookup, 0, 0, 100), calls(Lookup, 5, 0, 0)], Some(Severity::Degraded)),
             ([calls(Lookup, 0, 100, 0), calls(Lookup, 5, 0, 0)], Some(Severity::Failing)),
             ([calls(Lookup, 0, 100, 0), calls(Lookup, 500, 0, 0)], Some(Severity::Degraded)),
-            ([calls(Report, 0, 0, 100), calls(Heartbeat, 5, 0, 0)], Some(Severity::Degraded)),
+            ([calls(Report, 0, 0, 100), calls(Lookup, 5, 0, 0)], Some(Severity::Degraded)),
             ([calls(Report, 0, 100, 0), calls(Heartbeat, 500, 0, 0)], Some(Severity::WritesDown)),
         ] {
             let finding = failing_calls(nodes[0].1.kind(), &nodes);

@@ -6,11 +6,12 @@ use crate::grpc::method::Method;
 use crate::metrics::results::CallResult;
 use crate::traces::spans;
 use prefixd_net::tls::remote_addr;
+use prefixd_proto::DRY_RUN_HEADER;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
+use tonic::{Code, Status};
 
 /// A call that counts as running. Its result is recorded when this value is dropped, and is CANCELLED without a response.
 pub(super) struct CallRecord {
@@ -20,6 +21,8 @@ pub(super) struct CallRecord {
     pub(super) span: Option<opentelemetry::Context>,
     method: Method,
     address: Option<SocketAddr>,
+    /// True for the test call of an operator, which says nothing about the clients.
+    is_dry_run: bool,
     code: Code,
     result: CallResult,
 }
@@ -29,14 +32,18 @@ impl CallRecord {
         context.metrics.connections.begin_call(method.kind());
         let address = remote_addr(request.extensions());
         let span = if method.is_traced() { spans::begin_call(request) } else { None };
+        let is_dry_run = request.headers().contains_key(DRY_RUN_HEADER);
         let code = Code::Cancelled;
-        Self { context, token: CallerToken::default(), span, method, address, code, result: code.into() }
+        Self { context, token: CallerToken::default(), span, method, address, is_dry_run, code, result: code.into() }
     }
 
     /// Ends the call with the status of its response, unless the response has a [`CallResult`] as an extension.
     pub(super) fn finish(mut self, response: Response<Body>) -> Response<Body> {
-        let status = response.headers().get(tonic::Status::GRPC_STATUS);
+        let status = response.headers().get(Status::GRPC_STATUS);
         self.code = status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes()));
+        if self.code == Code::Internal && lacks_request(&response) {
+            self.code = Code::Cancelled;
+        }
         self.result = response.extensions().get().copied().unwrap_or(self.code.into());
         response
     }
@@ -56,6 +63,11 @@ impl CallRecord {
     }
 }
 
+/// True for tonic's answer to a call that was cancelled before its message arrived.
+fn lacks_request(response: &Response<Body>) -> bool {
+    Status::from_header_map(response.headers()).is_some_and(|status| status.message().starts_with("Missing request"))
+}
+
 impl Drop for CallRecord {
     fn drop(&mut self) {
         if let Some(span) = &self.span {
@@ -63,7 +75,7 @@ impl Drop for CallRecord {
         }
         let metrics = &self.context.metrics;
         metrics.connections.end_call(self.method.kind());
-        let Some(kind) = self.method.result_kind().filter(|_| !self.is_discovery()) else { return };
+        let Some(kind) = self.method.result_kind().filter(|_| !self.is_dry_run && !self.is_discovery()) else { return };
         if self.result != CallResult::Ok {
             metrics.results.set_last_caller(kind, self.result, self.describe_caller());
         }

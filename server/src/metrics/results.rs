@@ -20,7 +20,7 @@ const KINDS: [(Kind, &str); 4] =
 const WINDOW_SECONDS: usize = 60;
 /// Failures must be spread over so many seconds. An election or a restart is shorter.
 const MIN_FAILING_SECONDS: usize = 5;
-/// Failures have ended after a pause of so many times their average distance.
+/// Failures have ended after a pause of so many times their longest distance.
 const ENDING_PAUSE_FACTOR: usize = 3;
 
 /// What a client got: a gRPC status code, or a lookup's reason TIMEOUT.
@@ -184,9 +184,9 @@ impl Window {
             return None;
         }
         let pause = *failing_ages.first()?;
-        let average_distance = (failing_ages.last()? - pause).div_ceil(failing_ages.len() - 1);
+        let longest_distance = failing_ages.windows(2).map(|ages| ages[1] - ages[0]).max()?;
         let error_count: u64 = errors().map(|error| self.sum(error)).sum();
-        if pause >= ENDING_PAUSE_FACTOR * average_distance || error_count <= self.sum(CallResult::Ok) {
+        if pause >= ENDING_PAUSE_FACTOR * longest_distance || error_count <= self.sum(CallResult::Ok) {
             return None;
         }
         errors().max_by_key(|error| self.sum(*error))
@@ -220,6 +220,7 @@ mod tests {
         assert!(is_failing("oxxxxx"));
         assert!(is_failing(&"x.........".repeat(5)), "rare calls");
         assert!(is_failing(&("o".repeat(500) + &"x".repeat(31))), "successes are forgotten");
+        assert!(is_failing(&"xxxx................".repeat(3)), "bursts");
         assert!(!is_failing("xxxx"), "an election");
         assert!(!is_failing("mmmmmmmm"), "a minority");
         assert!(!is_failing("xxxxxxxxxxooo"), "a repair");

@@ -2,7 +2,7 @@
 //! collector never delays a call.
 
 use crate::finding_codes as codes;
-use crate::traces::variables::Destination;
+use crate::traces::variables::{Destination, batch_config};
 use opentelemetry::trace::TracerProvider;
 use opentelemetry::{Key, KeyValue};
 use opentelemetry_http::hyper::HyperClient;
@@ -10,7 +10,7 @@ use opentelemetry_otlp::{Protocol, WithExportConfig, WithHttpConfig, WithTonicCo
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, SpanData, SpanExporter};
+use opentelemetry_sdk::trace::{BatchSpanProcessor, SdkTracer, SdkTracerProvider, SpanData, SpanExporter};
 use parking_lot::Mutex;
 use prefixd_net::http_stream::connector;
 use prefixd_net::port_runtime::PortRuntime;
@@ -19,7 +19,7 @@ use prefixd_proto::finding::{Finding, Severity};
 use std::error::Error;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use tonic::transport::Endpoint;
+use tonic::transport::{Endpoint, Uri};
 
 /// Duration of an export from which the collector counts as slow.
 const SLOW_EXPORT: Duration = Duration::from_secs(2);
@@ -44,8 +44,8 @@ pub(crate) fn start(endpoint_flag: Option<&str>, node_name: &str) -> Option<SdkT
             return None;
         }
     };
-    let provider =
-        SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource(node_name)).build();
+    let batches = BatchSpanProcessor::builder(exporter).with_batch_config(batch_config()).build();
+    let provider = SdkTracerProvider::builder().with_span_processor(batches).with_resource(resource(node_name)).build();
     opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
     _ = TRACER.set(provider.tracer("prefixd"));
     Some(provider)
@@ -96,11 +96,13 @@ struct Exporter {
 impl Exporter {
     fn new(destination: Destination) -> Result<Self, Box<dyn Error>> {
         let Destination { url, protocol, timeout, ca, identity } = destination;
+        // The library's error would quote the URL, which may have a password.
+        let uri: Uri = url.parse()?;
         let thread = PortRuntime::start("traces")?;
         let builder = opentelemetry_otlp::SpanExporter::builder();
         let otlp = if protocol == Protocol::Grpc {
             let _on_thread = thread.handle().enter();
-            let endpoint = Endpoint::from_shared(url)?.timeout(timeout).connect_timeout(timeout);
+            let endpoint = Endpoint::from(uri).timeout(timeout).connect_timeout(timeout);
             let channel = endpoint.connect_with_connector_lazy(connector(ca, identity, ALPN_GRPC)?);
             builder.with_tonic().with_protocol(protocol).with_channel(channel).build()?
         } else {

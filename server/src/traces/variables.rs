@@ -4,10 +4,13 @@
 //! Source: <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>.
 
 use opentelemetry_otlp::{OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Protocol};
+use opentelemetry_sdk::trace::{BatchConfig, BatchConfigBuilder};
 use prefixd_net::FlagFile;
 use std::time::Duration;
 
 const TRACES_PATH: &str = "/v1/traces";
+const MAX_QUEUED_SPANS: u64 = 65_536;
+const MIN_BATCH_DELAY: Duration = Duration::from_millis(10);
 
 /// Where spans are sent.
 #[derive(Debug)]
@@ -31,7 +34,7 @@ impl Destination {
         let file = |name| option(name).map(|path| FlagFile { flag: name, path: path.into() });
 
         let exporters = variable("OTEL_TRACES_EXPORTER").unwrap_or_default().to_lowercase();
-        if is_true("OTEL_SDK_DISABLED") || exporters == "none" {
+        if is_true("OTEL_SDK_DISABLED") || !(exporters.is_empty() || exporters.contains("otlp")) {
             return None;
         }
         let endpoint = flag.map(str::to_owned).or_else(|| option("OTEL_EXPORTER_OTLP_ENDPOINT"));
@@ -61,6 +64,22 @@ impl Destination {
     }
 }
 
+/// The library's settings for batches, without the values at which it would spin, drop every span, or exhaust the memory.
+pub(super) fn batch_config() -> BatchConfig {
+    let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
+    let mut config = BatchConfigBuilder::default();
+    if let Some(spans) = number("OTEL_BSP_MAX_QUEUE_SIZE") {
+        config = config.with_max_queue_size(spans.clamp(1, MAX_QUEUED_SPANS) as usize);
+    }
+    if number("OTEL_BSP_MAX_QUEUE_SIZE") == Some(0) || number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE") == Some(0) {
+        config = config.with_max_export_batch_size(1);
+    }
+    if let Some(ms) = number("OTEL_BSP_SCHEDULE_DELAY") {
+        config = config.with_scheduled_delay(Duration::from_millis(ms).max(MIN_BATCH_DELAY));
+    }
+    config.build()
+}
+
 /// True for a URL with the standard port of OTLP over HTTP, or with a path, which gRPC can't have.
 fn suggests_http(url: &str) -> bool {
     let after_scheme = url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/');
@@ -86,6 +105,7 @@ mod tests {
             ("ENDPOINT=", "off"),
             ("ENDPOINT=http://c SDK_DISABLED=TRUE", "off"),
             ("ENDPOINT=http://c TRACES_EXPORTER=none", "off"),
+            ("ENDPOINT=http://c TRACES_EXPORTER=console", "off"),
             ("TRACES_EXPORTER=otlp", "Grpc http://localhost:4317"),
             ("ENDPOINT=c:4317", "Grpc https://c:4317"),
             ("ENDPOINT=c:4317 INSECURE=true", "Grpc http://c:4317"),

@@ -195,3 +195,13 @@ async fn responds_to_probes_while_clients_hold_all_http_connections() {
     drop(held);
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_lookup_that_ends_before_its_message_counts_as_cancelled() {
+    let server = Server::start().await;
+    let mut call = begin_call(&server, "LookupRoute").await;
+    call.body.send_data(bytes::Bytes::new(), true).unwrap();
+    head(call.response).await;
+    assert_eq!(server.metric(r#"prefixd_grpc_results_total{kind="lookup",code="CANCELLED"}"#).await, Some(1.0));
+    server.stop().await;
+}

@@ -81,7 +81,7 @@ groups:
         annotations:
           summary: prefixd in {{ $labels.namespace }} can lose no further node
           description: A node is down, unreachable or still catching up. Writes stop if another one fails.
-          runbook: deploy/statefulset/README.md#quorum-margin
+          runbook: deploy/statefulset/README.md#node-down-or-not-ready
       - alert: PrefixdDigestMismatch
         expr: prefixd_audit_mismatches_total > 0
         labels: { severity: critical }
@@ -137,7 +137,7 @@ groups:
         annotations:
           summary: Clients of prefixd in {{ $labels.namespace }} get errors
           description: More than 5% of a model's requests fail, or clients refuse the certificate.
-          runbook: deploy/statefulset/README.md#requests-fail
+          runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdIndexFull
         expr: max by (namespace, job) (prefixd_findings{code="index_full"}) > 0
         for: 15m
@@ -168,7 +168,7 @@ groups:
         annotations:
           summary: Only {{ $value | humanizePercentage }} of the prompt tokens in {{ $labels.namespace }} are cached, less than half of yesterday
           description: Engines compute more of the prompts, so answers begin later.
-          runbook: deploy/statefulset/README.md#hits-fell
+          runbook: deploy/statefulset/README.md#hints-lost
       - alert: PrefixdRoutesBlindly
         expr: max by (namespace, job) (prefixd_findings{code="blind_routing"}) > 0
         for: 10m
@@ -176,7 +176,7 @@ groups:
         annotations:
           summary: prefixd in {{ $labels.namespace }} refuses many requests, or routes them without their cache
           description: The label reason of prefixd_route_requests_total says why, and prefixd ctl status says what to do.
-          runbook: deploy/statefulset/README.md#routes-blindly
+          runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdFirstTokenSlow
         expr: >-
           histogram_quantile(0.95, sum by (namespace, job, gen_ai_request_model, le)
@@ -186,7 +186,7 @@ groups:
         annotations:
           summary: 5% of the requests for {{ $labels.gen_ai_request_model }} in {{ $labels.namespace }} wait {{ $value | humanizeDuration }} or more for their first token
           description: The access log splits the time of each request into its phases.
-          runbook: deploy/statefulset/README.md#first-token-slow
+          runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdEngineFails
         expr: >-
           sum by (namespace, job, engine) (rate(prefixd_engine_errors_total[10m]))
@@ -196,7 +196,7 @@ groups:
         annotations:
           summary: The engine {{ $labels.engine }} in {{ $labels.namespace }} fails or refuses {{ $value | humanizePercentage }} of its requests
           description: Retries may hide this from clients, but other engines compute the prompts again.
-          runbook: deploy/statefulset/README.md#engine-fails
+          runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdTokensComputedAgain
         expr: >-
           sum by (namespace, job) (rate(prefixd_computed_tokens_total{cause!="new"}[10m]))
@@ -206,7 +206,7 @@ groups:
         annotations:
           summary: The engines in {{ $labels.namespace }} compute {{ $value | humanizePercentage }} of the prompt tokens again
           description: The label cause of prefixd_computed_tokens_total says why.
-          runbook: deploy/statefulset/README.md#tokens-computed-again
+          runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdRequestsWait
         expr: max by (namespace, job) (prefixd_findings{code="pool_saturated"}) > 0
         for: 10m
@@ -214,7 +214,7 @@ groups:
         annotations:
           summary: Requests keep waiting for saturated engines in {{ $labels.namespace }}
           description: prefixd_pool_needed_engines says how many engines each pool needs, and the overview names the scarce resource.
-          runbook: deploy/statefulset/README.md#requests-wait
+          runbook: deploy/statefulset/README.md#slow-or-failing-requests
       - alert: PrefixdDiskFailed
         expr: prefixd_storage_disk_condition{condition="failed"} > 0
         labels: { severity: critical }
@@ -293,14 +293,14 @@ groups:
         annotations:
           summary: A snapshot of prefixd node {{ $labels.pod }} is overdue
           description: The log has grown by {{ $value | humanize }} times as much as calls for one. It fills the disk, and a restart replays all of it.
-          runbook: deploy/statefulset/README.md#snapshot-old
+          runbook: deploy/statefulset/README.md#disk-low
       - alert: PrefixdSnapshotSetAside
         expr: prefixd_storage_snapshots_set_aside_total > 0
         labels: { severity: warning }
         annotations:
           summary: prefixd node {{ $labels.pod }} found a corrupted snapshot
           description: A snapshot on its disk failed verification. The node recovered without loss from an older one, its log or a peer. Replace the disk.
-          runbook: deploy/statefulset/README.md#snapshot-set-aside
+          runbook: deploy/statefulset/README.md#disk-failed
       - alert: PrefixdClockSkew
         expr: abs(max by (namespace, job, pod) (prefixd_clock_skew_seconds)) > 5
         for: 5m

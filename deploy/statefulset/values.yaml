@@ -67,17 +67,15 @@ otlpEndpoint: ""
 # with pools a key of their tenant.
 tenantTokensSecret: ""
 
-# Number of nodes. To use fewer later, remove members first: README.md, "Scale the nodes".
+# Number of nodes. Lower it by two at a time, and not below three: README.md, "Scale the nodes".
 replicas: 3
-# If true, no node runs: for a restore or a recovery.
-stopped: false
-# The index takes up to 40% of the memory limit (docs/size-a-cluster.md). There is no CPU limit, since a throttled leader
-# misses heartbeats.
+# The index takes up to 40% of the memory limit (docs/size-a-cluster.md), so the memory request defaults to the limit.
+# There is no CPU limit, since a throttled leader misses heartbeats.
 resources:
-  requests: { cpu: 500m, memory: 1Gi }
-  limits: { memory: 4Gi }
-# Volume of each node. The default holds the snapshots and the log of the largest index that the default memory limit
-# allows, 1.6 GiB. Kubernetes refuses to change these values later: README.md, "Disk low".
+  requests: { cpu: 500m }
+  limits: { memory: 2Gi }
+# Volume of each node. The default holds the snapshots and the log of the largest index that 8 GiB of memory
+# allow. To change these values later: README.md, "Enlarge the volumes".
 storage: { size: 20Gi, class: "" }
 # Time for which a terminating pod still accepts requests, until every gateway has dropped its endpoint.
 stopDelaySeconds: 15
@@ -146,7 +144,8 @@ tls:
   #   none          no TLS, for a service mesh
   nodes: helm
   # Secret with tls.crt and tls.key for the ports of clients. Without one only the endpoint picker has TLS.
-  # `helm test` of the index also needs the secret's ca.crt, and the name *.RELEASE-nodes.NAMESPACE.svc in the certificate.
+  # The certificate needs the names RELEASE-grpc and RELEASE-grpc.NAMESPACE.svc for clients, and
+  # *.RELEASE-nodes.NAMESPACE.svc for `helm test`. That test and the commands in the pods also need the secret's ca.crt.
   clientPortsSecret: ""
   # If true, clients need a certificate of the CA in that secret's ca.crt.
   requireClientCertificates: false
@@ -200,14 +199,11 @@ monitoring:
   # inferencecache_node_index_entries, and records their maximum under the original name, so that a sum is correct.
   countEntriesOnce: false
 
-# Verified backups on a volume of their own.
+# Verified backups on a volume of their own. The nightly schedule protects policies, quotas and templates. Entries expire
+# within their TTL, and producers report them again (docs/back-up-and-restore.md).
 backup:
   enabled: false
   schedule: "17 3 * * *"
   keepDays: 14
   # Allow 20 bytes per backup for each entry of the index.
   storage: { size: 20Gi, class: "" }
-
-# For the commands of the runbook only, never for `helm install` or `helm upgrade`.
-restore: { file: "" }
-recover: { node: "", lost: [], confirm: false }

@@ -26,6 +26,7 @@ USER = 1000680000
 ARBITRARY_USER = f"podSecurityContext.runAsUser={USER},podSecurityContext.runAsGroup=0,podSecurityContext.fsGroup={USER}"
 # The flags of the guide's first lookup.
 FIRST_CALL = "--tenant demo --model llama --blocks 0a01,0a02 --block-tokens 64"
+UPGRADE = "helm upgrade prefixd deploy/statefulset --reset-then-reuse-values"
 ZONE = "topology.kubernetes.io/zone"
 Request = collections.namedtuple("Request", "client pool start end turn status engine reason cached error")
 
@@ -77,7 +78,9 @@ def wait_until(what, condition, seconds=120):
 
 class Story:
     def __init__(self, args, namespace):
-        self.args, self.namespace, self.clients, self.backup = args, namespace, {}, ""
+        self.args, self.namespace, self.clients = args, namespace, {}
+        # The values so far, if there is no Helm release to remember them.
+        self.values = ""
         self.client_namespace = f"{namespace}-gateway"
         self.server = f"prefixd-grpc.{namespace}.svc:9090"
         machines = json.loads(kubectl("get nodes -o json"))["items"]
@@ -110,15 +113,18 @@ class Story:
                 periods[-1][3] = time.time()
 
     def runbook(self, section, block=0, page=RUNBOOK, values=""):
-        """Runs a block of commands. Only the image, the user id, a namespace and `values` differ from the page."""
+        """Runs a block of commands. Only the image, the user id, a namespace, a folder and `values` differ from the page."""
         text = re.search(rf"^#+ {section}\n(.*?)(^## |\Z)", page, re.S | re.M)[1]
-        commands = re.findall(r"```sh\n(.*?)```", text, re.S)[block].replace("deploy/statefulset", self.chart)
-        values = f"--set image.repository={self.repository},{ARBITRARY_USER} {values} "
-        commands = re.sub("helm (install|upgrade --install) ", rf"\g<0>{values}", commands)
-        commands = commands.replace("{gateway,", f"{{{self.client_namespace},")
-        output = run("bash", "-euo", "pipefail", "-c", f"backup={self.backup}\n{commands}echo backup=$backup")
-        self.backup = output.rsplit("backup=", 1)[1].strip()
-        return output
+        return self.shell(re.findall(r"```sh\n(.*?)```", text, re.S)[block], values)
+
+    def shell(self, commands, values=""):
+        commands = commands.replace("{gateway,", f"{{{self.client_namespace},").replace("index.pfbk", f"{self.directory.name}/index.pfbk")
+        if self.args.without_release and (upgrade := re.search(f"{UPGRADE}(.*)", commands)):
+            self.values += upgrade[1]
+            commands = commands.replace(upgrade[0], "helm template prefixd deploy/statefulset --set tls.nodes=secret | kubectl apply -f -")
+        values = f"--set image.repository={self.repository},{ARBITRARY_USER} {self.values} {values} "
+        commands = re.sub("helm (install|upgrade --install|template) ", rf"\g<0>{values}", commands)
+        return run("bash", "-euo", "pipefail", "-c", commands.replace("deploy/statefulset", self.chart))
 
     def is_healthy(self, voters=3):
         """True if every node sees all voters ready. The verdict of `ctl status` would include advice about caches."""
@@ -212,6 +218,12 @@ class Story:
             assert "PREFIX_MATCH" in run("bash", "-ec", "\n".join(first_call))
             assert "PREFIX_MATCH" in self.runbook("On Kubernetes", 1, GUIDE)
 
+    def apply_index(self):
+        with self.step("install the index without a Helm release"):
+            self.runbook("Install without a Helm release")
+            wait_until("three voters", self.is_healthy)
+            assert "PREFIX_MATCH" in self.runbook("On Kubernetes", 1, GUIDE)
+
     def on_client(self, line, **options):
         return kubectl(f"exec -n {self.client_namespace} client -- prefixd {line} --server {self.server}", **options)
 
@@ -255,6 +267,33 @@ class Story:
         wait_until(f"every node has {len(blocks)} reports", lambda: all(map(has_all, range(3))))
         print(f"   every node has all {len(blocks)} acknowledged reports")
 
+    @contextlib.contextmanager
+    def counted_calls(self, may_fail=()):
+        """Sends lookups and reports for as long as a step takes, and checks that only the kinds in `may_fail` do."""
+        is_done = threading.Event()
+
+        def call(line):
+            count, errors = 0, []
+            while count == 0 or not is_done.wait(0.3):
+                count += 1
+                try:
+                    self.on_client(line)
+                except AssertionError as error:
+                    errors.append(error)
+            return count, errors
+
+        lines = {"lookups": f"lookup {FIRST_CALL}", "reports": "report --tenant load --replica a --blocks 01 --block-tokens 64"}
+        with concurrent.futures.ThreadPoolExecutor() as threads:
+            callers = {kind: threads.submit(call, line) for kind, line in lines.items()}
+            try:
+                yield
+            finally:
+                is_done.set()
+        for kind, caller in callers.items():
+            count, errors = caller.result()
+            print(f"   {len(errors)} of {count} {kind} failed")
+            assert kind in may_fail or not errors, errors[0]
+
     def lose_leader(self):
         with self.step("delete the leader's pod under lookups and reports"), self.lookups_and_reports("deleted"):
             old_leader = leader()
@@ -276,13 +315,12 @@ class Story:
 
     def restore_index(self):
         later = "--tenant later --blocks 0b01 --block-tokens 64"
-        with self.step("back up the index, and restore it"):
+        with self.step("back up the index, and restore it"), self.counted_calls():
             self.runbook("Back up")
             self.on_client(f"report {later} --replica a")
             self.runbook("Restore a backup")
-            assert self.is_healthy() and every_node_matches(FIRST_CALL)
-            assert "PREFIX_MATCH" not in self.on_client(f"lookup {later}"), "the old volumes are still in use"
-            run("helm", "test", "prefixd")
+            assert "PREFIX_MATCH" not in on_node(0, f"lookup {later}"), "an entry that the backup lacks remains"
+            wait_until("every node has the backup's entry", lambda: every_node_matches(FIRST_CALL))
 
     def add_router(self):
         apply(*objects.engines("llama", 3, self.args.image), *objects.engines("canary", 2 * self.args.all, self.args.image))
@@ -301,7 +339,7 @@ class Story:
         with self.step("refuse to lose the quorum, and reload the settings"):
             pods = of_nodes("metadata.uid")
             refusal = run("helm", "upgrade", "prefixd", self.chart, "--reset-then-reuse-values", "--set=replicas=1", check=False)
-            assert "could lose the quorum" in refusal, refusal
+            assert "would lose the quorum" in refusal, refusal
             self.runbook("Reload settings")
             wait_until("every node reloads", lambda: all("reloaded the settings file" in kubectl(f"logs prefixd-{n}") for n in range(3)))
             assert of_nodes("metadata.uid") == pods
@@ -366,15 +404,17 @@ class Story:
             assert kubectl("get secret prefixd-node-tls -o jsonpath={.data}") == certificate
 
     def scale_nodes(self):
-        with self.step("scale the nodes to 5 and back"):
+        with self.step("scale the nodes to 5 and back"), self.counted_calls():
             self.runbook("Scale the nodes")
             wait_until("five voters", lambda: self.is_healthy(5))
-            self.runbook("Scale the nodes", 1)
-            wait_until("three voters", self.is_healthy)
+            self.shell(f"{UPGRADE} --set replicas=3")
+            wait_until("three voters", self.is_healthy, 180)
 
     def lose_disk(self):
-        with self.step("lose a disk"):
+        with self.step("replace a disk by a larger one"), self.counted_calls():
+            self.runbook("Enlarge the volumes")
             self.runbook("Replace a lost disk")
+            assert kubectl("get pvc data-prefixd-1 -o jsonpath={.status.capacity.storage}") == "40Gi"
             wait_until("three voters", self.is_healthy)
 
     def power_failure(self):
@@ -403,26 +443,38 @@ class Story:
             first = [one for one in self.requests(deleted) if one.client == client and one.status == "200"][:5]
             assert {one.reason for one in first} <= {"cached_prefix", "load"} and sum(one.cached > 0 for one in first) >= 3, first
 
-    def restore_and_recover(self):
-        entry = "--tenant kept --model m --scheme s --blocks 0a0b --block-tokens 64"
-        is_kept = lambda: every_node_matches(entry)
-        on_node(0, f"report --server 127.0.0.1:9090 {entry} --replica a")
-        with self.step("back up"):
-            self.runbook("Back up")
-        with self.step("a restore with a mistyped file name changes nothing"):
-            backup = self.backup
-            self.backup = "mistyped.pfbk"
-            try:
-                output = self.runbook("Restore a backup")
-            except AssertionError as failure:
-                output = str(failure)
-            self.backup = backup
-            assert "mistyped.pfbk: No such file" in output, output
-            assert self.is_healthy() and is_kept()
-        for section in ("Restore a backup", "Recover from a lost quorum", "Rotate certificates"):
-            with self.step(section.lower(), lambda one: True):
-                self.runbook(section)
-                wait_until("three voters with the old entries", lambda: self.is_healthy() and is_kept())
+    def scheduled_backup(self):
+        with self.step("restore a scheduled backup"):
+            self.shell(f"{UPGRADE} --set backup.enabled=true")
+            kubectl("create job --from=cronjob/prefixd-backup prefixd-backup-now")
+            kubectl("wait --for=condition=complete --timeout=5m job/prefixd-backup-now")
+            self.runbook("Back up", 1)
+            self.runbook("Restore a backup")
+
+    def recover(self):
+        entry = "--tenant kept --blocks 0a0b --block-tokens 64"
+        on_node(0, f"report {entry} --replica a")
+        with self.step("lose two volumes, and recover"), self.counted_calls(may_fail=["reports"]):
+            kubectl("delete pvc data-prefixd-1 data-prefixd-2 --wait=false")
+            kubectl("delete pod prefixd-1 prefixd-2")
+            wait_until("the status names the command", lambda: "ctl recover --yes" in on_node(0, "ctl status", check=False))
+            self.runbook("Recover from a lost quorum")
+            wait_until("three voters with the old entries", lambda: self.is_healthy() and every_node_matches(entry))
+
+    def new_ca(self):
+        reloads = lambda: [kubectl(f"logs prefixd-{number}").count("reloaded changed files") for number in range(3)]
+        with self.step("replace the CA"), self.counted_calls():
+            before = reloads()
+            self.runbook("Rotate certificates")
+            wait_until("every node reloads", lambda: all(new > old for new, old in zip(reloads(), before)))
+            wait_until("three voters", self.is_healthy)
+
+    def undo_scale_down(self):
+        with self.step("lose the quorum by scaling to 1, and return to 5 with the old volumes"):
+            self.shell(f"{UPGRADE} --set replicas=1")
+            kubectl("wait --for=delete --timeout=2m pod/prefixd-1 pod/prefixd-2")
+            self.shell(f"{UPGRADE} --set replicas=5")
+            wait_until("five voters with the old entries", lambda: self.is_healthy(5) and every_node_matches(FIRST_CALL), 300)
 
     def second_release(self):
         with self.step("a second release in the namespace, with tokens, another name, IPv6 sockets and engines by URL"):
@@ -440,19 +492,22 @@ class Story:
         self.runbook("Uninstall")
 
 
-SHORT = [Story.install_index, Story.admit_namespace, Story.add_router]
+SHORT = [Story.install_index, Story.admit_namespace, Story.restore_index, Story.add_router, Story.uninstall]
+WITHOUT_RELEASE = [Story.apply_index, Story.admit_namespace, Story.restore_index, Story.scheduled_backup, Story.new_ca, Story.recover,
+                   Story.lose_disk, Story.scale_nodes, Story.undo_scale_down]
 ALL = [Story.install_index, Story.admit_namespace, Story.lose_leader, Story.restore_index, Story.add_router, Story.start_load,
        Story.reload, Story.connect_gateway, Story.second_pool, Story.scale_engines, Story.roll_engines, Story.policies,
-       Story.roll_nodes, Story.scale_nodes, Story.power_failure, Story.lose_disk, Story.delete_all_nodes, Story.restore_and_recover,
-       Story.second_release]
+       Story.roll_nodes, Story.scale_nodes, Story.power_failure, Story.lose_disk, Story.delete_all_nodes, Story.recover,
+       Story.new_ca, Story.second_release, Story.uninstall]
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--all", action="store_true", help="all steps, not only the first few")
+    parser.add_argument("--without-release", action="store_true", help="the repairs of the index, with `helm template | kubectl apply`")
     parser.add_argument("--image", default="prefixd:0.1.0")
     parser.add_argument("--next-tag", help="another tag of the image, to which the nodes are upgraded")
-    parser.add_argument("--skip", nargs="+", default=[], choices=[step.__name__ for step in ALL[1:]], help="steps to leave out")
+    parser.add_argument("--skip", nargs="+", default=[], choices=[step.__name__ for step in ALL[1:] + WITHOUT_RELEASE[1:]], help="steps to leave out")
     parser.add_argument("--envoy-image", default="localhost/envoy:1")
     parser.add_argument("--power", metavar="PROGRAM", help="a program with the commands stop-node N and start-node N")
     args, namespace = parser.parse_args(), f"prefixd-test-{os.urandom(3).hex()}"
@@ -463,10 +518,9 @@ def main():
         kubectl(f"create namespace {namespace}")
         story = Story(args, namespace)
         try:
-            for step in ALL if args.all else SHORT:
+            for step in WITHOUT_RELEASE if args.without_release else ALL if args.all else SHORT:
                 if step.__name__ not in args.skip:
                     step(story)
-            story.uninstall()
         except BaseException:
             print(kubectl("get pods -o wide", check=False), kubectl(f"logs -l {NODES} --prefix --tail=40", check=False))
             print(kubectl("events --types=Warning", check=False))

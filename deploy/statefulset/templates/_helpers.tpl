@@ -24,6 +24,12 @@
 {{- if or (include "prefixd.hasRouter" .) (eq .Values.policies.source "kubernetes") .Values.policies.controller.serviceAccount }}true{{ end }}
 {{- end }}
 
+{{/* "true" if Helm manages the release, or with `--api-versions helm.sh/test`. kubectl would run a test pod at once,
+and could never update it. */}}
+{{- define "prefixd.hasTests" -}}
+{{- if or (lookup "v1" "ServiceAccount" .Release.Namespace "") (.Capabilities.APIVersions.Has "helm.sh/test") }}true{{ end }}
+{{- end }}
+
 {{/* The longest graceful shutdown of a node, in seconds. Only the router has long responses to finish. */}}
 {{- define "prefixd.stopTimeout" -}}
 {{ include "prefixd.hasRouter" . | empty | ternary 10 (int .Values.stopTimeoutSeconds) }}

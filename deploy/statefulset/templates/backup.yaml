@@ -35,14 +35,6 @@ spec:
               volumeMounts:
                 - { name: backups, mountPath: /backups }
                 - { name: node-tls, mountPath: /secrets/node, readOnly: true }
-            - name: verify
-              {{- include "prefixd.image" (list $ $.Values.image) | nindent 14 }}
-              args: [backup, verify, "/backups/$(POD_NAME).pfbk"]
-              env:
-                - name: POD_NAME
-                  valueFrom: { fieldRef: { fieldPath: metadata.name } }
-              {{- include "prefixd.smallContainer" . | nindent 14 }}
-              volumeMounts: [{ name: backups, mountPath: /backups, readOnly: true }]
           containers:
             # Deletes old backups, only after the new one was verified, and lists the others.
             - name: prune

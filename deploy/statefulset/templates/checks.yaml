@@ -23,16 +23,14 @@
 {{- fail "policies.controller needs a secret, or a serviceAccount and plaintext=true" }}
 {{- end }}
 
-{{- range $number := until 7 }}
-{{- $node := printf "%s-%d" $name $number }}
-{{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (print "data-" $node) }}
-{{- if and $claim (not $claim.metadata.deletionTimestamp) }}
-{{- $isPending := eq $claim.status.phase "Pending" }}
-{{- $class := $.Values.storage.class }}
-{{- if and (not $isPending) (ge $number (int $.Values.replicas)) }}
-{{- fail (printf "replicas=%v could lose the quorum: %s still has a volume, so it may be a voter. First run `prefixd ctl member remove %s`, then delete its claim. See \"Scale the nodes\" in the chart's README.md" $.Values.replicas $node $node) }}
-{{- else if and $isPending $class (ne $class ($claim.spec.storageClassName | default "")) }}
-{{- fail (printf "the pending claim data-%s can't change to the storage class %s. Uninstall the release, delete the pending claims, and install again" $node $class) }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 }}
+{{- if le (mul 2 .Values.replicas) (int64 $running) }}
+{{- fail (printf "replicas=%v would lose the quorum of %v nodes. See \"Scale the nodes\" in the chart's README.md" .Values.replicas $running) }}
 {{- end }}
+
+{{- $class := .Values.storage.class }}
+{{- with lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name) }}
+{{- if and (eq .status.phase "Pending") $class (ne $class (.spec.storageClassName | default "")) }}
+{{- fail (printf "the pending claim %s can't change to the storage class %s. Uninstall the release, delete the pending claims, and install again" .metadata.name $class) }}
 {{- end }}
 {{- end }}

@@ -4,6 +4,10 @@
 {{- range $name, $value := $values.settings }}
 {{- $_ := set $settings $name $value }}
 {{- end }}
+{{- $resources := deepCopy ($values.resources | default dict) }}
+{{- with dig "limits" "memory" "" $resources }}
+{{- $resources = merge $resources (dict "requests" (dict "memory" .)) }}
+{{- end }}
 {{- $affinity := include "prefixd.antiAffinity" . | fromYaml }}
 {{- range $kind, $rules := $values.affinity }}
 {{- $_ := set $affinity $kind $rules }}
@@ -22,11 +26,12 @@ kind: StatefulSet
   {{- end }}
 spec:
   serviceName: {{ include "prefixd.name" $ }}-nodes
-  replicas: {{ ternary 0 $values.replicas $values.stopped }}
+  replicas: {{ $values.replicas }}
   # All pods start at once: a new cluster needs every founding member.
   podManagementPolicy: Parallel
   # Gives endpoints and the connections of clients time to settle before the next pod is replaced.
   minReadySeconds: 10
+  # With its volume, a pod can return after a scale-down that has lost the quorum.
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }
   selector:
     matchLabels: {{- include "prefixd.nodeLabels" . | nindent 6 }}
@@ -60,6 +65,13 @@ spec:
             - { name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
             {{- end }}
             {{- include "prefixd.ctlVariables" . | nindent 12 }}
+            {{- if $values.tls.clientPortsSecret }}
+            - { name: PREFIXD_CLIENT_TLS_CA, value: /secrets/clients/ca.crt }
+            {{- end }}
+            {{- if $values.tls.requireClientCertificates }}
+            - { name: PREFIXD_CLIENT_TLS_CERT, value: /secrets/clients/tls.crt }
+            - { name: PREFIXD_CLIENT_TLS_KEY, value: /secrets/clients/tls.key }
+            {{- end }}
             {{- range $values.env }}
             - {{ toJson . }}
             {{- end }}
@@ -99,7 +111,7 @@ spec:
           lifecycle:
             # The ports stay open until Services and gateways have dropped this pod: Istio doesn't retry another node.
             preStop: { sleep: { seconds: {{ $values.stopDelaySeconds }} } }
-          resources: {{- toYaml $values.resources | nindent 12 }}
+          resources: {{- toYaml $resources | nindent 12 }}
           {{- include "prefixd.container" . | nindent 10 }}
           volumeMounts:
             - { name: data, mountPath: /data }

@@ -19,7 +19,7 @@ env: [{ name: POD_UID, valueFrom: { fieldRef: { fieldPath: metadata.uid } } }]
 {{ include "prefixd.smallContainer" $ }}
 volumeMounts: [{ name: secrets, mountPath: /secrets, readOnly: true }]
 {{- end }}
-{{- if not (or .Values.pools .Values.tls.requireClientCertificates) }}
+{{- if and (include "prefixd.hasTests" .) (not (or .Values.pools .Values.tls.requireClientCertificates)) }}
 {{- /* The adapter differs in each run, so that a lookup can't match the entries of an earlier run. */}}
 {{- $prefix := list "--adapter=$(POD_UID)" "--blocks=0a01,0a02" "--block-tokens=64" -}}
 # Reports a prefix to the first node, looks it up on each node, and removes it. The image has no shell, so each step is

@@ -1,4 +1,4 @@
-{{- if and .Values.pools (not .Values.tls.requireClientCertificates) -}}
+{{- if and (include "prefixd.hasTests" .) .Values.pools (not .Values.tls.requireClientCertificates) -}}
 apiVersion: v1
 kind: Pod
 metadata:

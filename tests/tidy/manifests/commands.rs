@@ -96,8 +96,10 @@ pub(super) fn assert_flags_exist(documents: &[Value]) {
     let own = documents.iter().flat_map(containers).filter(|one| one["image"].to_string().contains("prefixd:"));
     for container in own {
         let mut helps = check_command(&words(&container["args"])).expect("a valid command");
-        // `prefixd ctl` in a node's pod reads the pod's variables too.
-        helps.extend(help(&["ctl"]).filter(|_| container["args"][0] == "serve"));
+        // Other commands in a node's pod read the pod's variables too.
+        if container["args"][0] == "serve" {
+            helps.extend([help(&["ctl"]), help(&["doctor"])].into_iter().flatten());
+        }
         let variables = items(&container["env"]).iter().filter_map(|variable| variable["name"].as_str());
         for variable in variables.filter(|name| name.starts_with("PREFIXD_")) {
             assert!(helps.iter().any(|help| help.has_variable(variable)), "{}: {variable}", container["name"]);

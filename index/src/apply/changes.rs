@@ -1,6 +1,5 @@
 //! Records what a log entry changes in the caches of replicas, for streams of events. It isn't part of the state.
 
-use crate::apply::tenant_memory::{partition_bytes, replica_bytes};
 use crate::apply::write::EntryOwner;
 use crate::catalog::names::{Partition, Replica};
 use crate::store::{Block, HashList};
@@ -110,12 +109,12 @@ impl RecordedChanges {
         let mut last_partition = None;
         for (replica, change) in &self.changes {
             if last_replica.replace(Arc::as_ptr(replica)) != Some(Arc::as_ptr(replica)) {
-                bytes += replica_bytes(replica) as usize;
+                bytes += replica.counted_bytes() as usize;
             }
             let Recorded::Prefixes { partition, hashes, .. } = change else { continue };
             bytes += 2 * hashes.bytes();
             if last_partition.replace(partition.id) != Some(partition.id) {
-                bytes += partition_bytes(partition) as usize;
+                bytes += partition.counted_bytes() as usize;
             }
         }
         bytes

@@ -12,7 +12,6 @@ use crate::apply::order::eviction_order::TtlClass;
 use crate::apply::order::lazy_heap::LazyHeap;
 use crate::apply::order::replica::ReplicaState;
 use crate::apply::replica_lists::DomainLists;
-use crate::apply::tenant_memory::{partition_bytes, replica_bytes};
 use crate::catalog::names::{
     Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaDirectory, Scope, Tenant, is_same_name,
 };
@@ -182,7 +181,7 @@ impl Index {
         let is_lfu = self.tenants[domain.tenant.number].is_lfu;
         self.replicas.insert(ReplicaState::new(Arc::clone(&replica), digest::replica(tenant, model, name), is_lfu))?;
         self.domains[domain.number].replicas += 1;
-        self.add_name_bytes(domain.tenant.number, replica_bytes(&replica));
+        self.add_name_bytes(domain.tenant.number, replica.counted_bytes());
         Some(replica)
     }
 
@@ -336,7 +335,7 @@ impl Index {
             name_hash: digest::partition(scheme, adapter),
             entries: 0,
         })?;
-        self.add_name_bytes(domain.tenant.number, partition_bytes(&partition));
+        self.add_name_bytes(domain.tenant.number, partition.counted_bytes());
         self.scopes[scope.number].partitions += 1;
         self.domains[domain.number].partitions += 1;
         Some(partition)
@@ -367,7 +366,7 @@ impl Index {
     pub(crate) fn remove_partition(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let Some(partition) = self.partitions.remove(number) else { return };
         self.last_partition = None;
-        self.remove_name_bytes(partition.shared.domain.tenant.number, partition_bytes(&partition.shared));
+        self.remove_name_bytes(partition.shared.domain.tenant.number, partition.shared.counted_bytes());
         if let Some(domain) = self.domains.get_mut(partition.shared.domain.number) {
             domain.partitions -= 1;
         }
@@ -394,7 +393,7 @@ impl Index {
         let Some(replica) = self.replicas.remove(number) else { return };
         let shared = &replica.shared.domain;
         self.free_slot(&replica.shared);
-        self.remove_name_bytes(shared.tenant.number, replica_bytes(&replica.shared));
+        self.remove_name_bytes(shared.tenant.number, replica.shared.counted_bytes());
         let domain = &mut self.domains[shared.number];
         domain.replicas -= 1;
         if domain.replicas > 0 {

@@ -4,7 +4,6 @@
 use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
-use crate::catalog::names::{Partition, Replica};
 use crate::delta::Update;
 use crate::engine::Registration;
 use crate::shares::{self, TenantMemory};
@@ -17,16 +16,6 @@ const NAME_BYTES_DIVISOR: u64 = 8;
 const MIN_NAME_BYTES: u64 = 512 << 10;
 /// Memory of a replica for each scope in which it has entries.
 pub(super) const REPLICA_IN_SCOPE_BYTES: u64 = 256;
-
-/// Memory of a partition in bytes, as if it had a scope of its own.
-pub(super) fn partition_bytes(partition: &Partition) -> u64 {
-    (512 + partition.scheme.len() + partition.adapter.len()) as u64
-}
-
-/// Memory of a replica and its stats in bytes, as if it had a tenant and a model of its own.
-pub(super) fn replica_bytes(replica: &Replica) -> u64 {
-    (2_048 + replica.domain.tenant.name.len() + replica.domain.model.len() + replica.name.len()) as u64
-}
 
 impl Index {
     /// Returns the memory of all tenants with entries or stats, in no particular order.

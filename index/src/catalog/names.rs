@@ -259,6 +259,11 @@ pub(crate) struct Partition {
 }
 
 impl Partition {
+    /// Memory in bytes, as if the partition had a scope of its own.
+    pub(crate) fn counted_bytes(&self) -> u64 {
+        (512 + self.scheme.len() + self.adapter.len()) as u64
+    }
+
     /// Compares model, hash scheme and adapter, for the order of entries of one tenant.
     pub(crate) fn key_order(&self, other: &Self) -> std::cmp::Ordering {
         if std::ptr::eq(self, other) {
@@ -290,6 +295,11 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
+    /// Memory of the replica and its stats in bytes, as if it had a tenant and a model of its own.
+    pub(crate) fn counted_bytes(&self) -> u64 {
+        (2_048 + self.domain.tenant.name.len() + self.domain.model.len() + self.name.len()) as u64
+    }
+
     pub(crate) fn is_cleared(&self) -> bool {
         self.cleared.load(Ordering::Relaxed)
     }

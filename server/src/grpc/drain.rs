@@ -81,6 +81,11 @@ impl Drains {
     }
 }
 
+/// Status of a call that ends because the node stops.
+pub(super) fn stopping_status() -> Status {
+    Status::unavailable("this node is shutting down; send unacknowledged updates to another node")
+}
+
 /// Status that ends a stream of a drained connection.
 pub(super) fn drained_status() -> Status {
     Status::unavailable("this node has become unready; continue the stream on another node")

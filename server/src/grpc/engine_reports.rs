@@ -5,6 +5,7 @@ use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
 use crate::grpc::ack_warning::AckWarning;
 use crate::grpc::ancestors::AncestorSearch;
+use crate::grpc::drain::stopping_status;
 use crate::grpc::service::authorize;
 use crate::health::HealthSampler;
 use crate::live::Heartbeats;
@@ -221,8 +222,4 @@ impl EngineReporting {
     fn check_not_stopping(&self) -> Result<(), Status> {
         if self.stopping.is_cancelled() { Err(stopping_status()) } else { Ok(()) }
     }
-}
-
-pub(super) fn stopping_status() -> Status {
-    Status::unavailable("this node is shutting down; send unacknowledged updates to another node")
 }

@@ -74,6 +74,7 @@ where
             count_refusal(&request);
             return Box::pin(ready(Ok(record.finish(context.rejected(kind, caller)))));
         };
+        context.detect_stub(request.headers());
         match method {
             Method::Reflection => request = request.map(read_ahead),
             Method::ReportCacheState | Method::PublishEvent => _ = request.extensions_mut().insert(self.generation),

@@ -57,6 +57,7 @@ use prefixd_tokenizer::Tokenizers;
 use prometheus_client::registry::Registry;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use streams::OpenStreams;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
@@ -99,6 +100,8 @@ pub struct GrpcContext {
     call_slots: CallSlots,
     cache_states: CacheStates,
     drains: Drains,
+    /// True if a stub has called since the last [`rebalance`].
+    has_stubs: AtomicBool,
     default_ack: DefaultAck,
     latest_acks: LatestAcks,
     long_lookups: Semaphore,
@@ -140,6 +143,7 @@ impl GrpcContext {
             call_slots: CallSlots::new(config.limits.max_concurrent_calls),
             cache_states: CacheStates::default(),
             drains: Drains::default(),
+            has_stubs: AtomicBool::default(),
             default_ack: settings.default_ack,
             latest_acks: LatestAcks::new(),
             long_lookups: Semaphore::new(MAX_LONG_LOOKUPS),

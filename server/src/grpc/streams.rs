@@ -8,8 +8,7 @@
 use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::grpc::call_bytes::Caller;
-use crate::grpc::drain::drained_status;
-use crate::grpc::engine_reports::stopping_status;
+use crate::grpc::drain::{drained_status, stopping_status};
 use crate::grpc::lookup::{APPLIED_INDEX, STALE_MS};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
 use parking_lot::Mutex;

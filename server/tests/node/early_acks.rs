@@ -128,16 +128,25 @@ async fn small_reports_are_queued_in_order_if_the_setting_says_so() {
 async fn a_caller_reconnects_for_a_new_peer_and_keeps_its_stream_and_its_evictions() {
     let limits = FixedLimits { rebalance_delay: std::time::Duration::ZERO, ..FixedLimits::default() };
     let server = Server::start_with_limits(&[], limits).await;
-    let mut client = server.client().await.send_compressed(tonic::codec::CompressionEncoding::Gzip);
+    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", server.bound.grpc)).unwrap();
+    let channel = endpoint.user_agent("grpc-test").unwrap().connect_lazy();
+    let mut client = InferenceCacheClient::new(channel).send_compressed(tonic::codec::CompressionEncoding::Gzip);
     let request = wire::StreamEventsRequest { tenant_id: lookup("a").tenant_id, ..Default::default() };
     let mut events = client.stream_cache_events(request).await.unwrap().into_inner();
     let peers = format!("prefixd={}", server.bound.node);
     let _peer = Server::start_unready(&[("peers", &peers), ("node_name", "new"), ("bootstrap", "never")]).await;
     // The stream keeps the first connection open.
     wait_until("the client has a second connection", async || {
-        report(&mut client, update("a", 100)).await;
-        client.publish_event(eviction("a")).await.unwrap();
-        assert_ne!(client.lookup_route(lookup("a")).await.unwrap().get_ref().reason_code, "PREFIX_MATCH");
+        let calls = async {
+            client.report_cache_state(tokio_stream::once(update("a", 100))).await?;
+            client.publish_event(eviction("a")).await?;
+            client.lookup_route(lookup("a")).await
+        };
+        match calls.await {
+            Ok(answer) => assert_ne!(answer.get_ref().reason_code, "PREFIX_MATCH"),
+            // Unlike the stubs, tonic doesn't repeat a call that it couldn't send after GOAWAY.
+            Err(status) => assert!(std::error::Error::source(&status).is_some(), "{status}"),
+        }
         server.metric("prefixd_grpc_connections").await >= Some(2.0)
     })
     .await;

@@ -82,11 +82,11 @@ fn uncommitted(leader: &str, time: Duration) -> Option<Finding> {
 fn failing_calls(kind: Kind, calls: &[(String, CallOutcomes)]) -> Option<Finding> {
     let failing = calls.iter().filter(|(_, outcomes)| outcomes.kind() == kind && !outcomes.code.is_empty());
     let (node, worst) = failing.max_by_key(|(_, outcomes)| (outcomes.failed, outcomes.refused))?;
-    let (noun, finding_code, outage_severity) = match kind {
-        Kind::Lookup => ("lookups", codes::LOOKUPS_FAILING, Severity::Failing),
-        Kind::Report => ("reports", codes::REPORTS_FAILING, Severity::WritesDown),
-        Kind::Heartbeat => ("heartbeats", codes::CALLS_FAILING, Severity::Degraded),
-        Kind::Other => ("other calls", codes::CALLS_FAILING, Severity::Degraded),
+    let (noun, outage_severity) = match kind {
+        Kind::Lookup => ("lookups", Severity::Failing),
+        Kind::Report => ("reports", Severity::WritesDown),
+        Kind::Heartbeat => ("heartbeats", Severity::Degraded),
+        Kind::Other => ("other calls", Severity::Degraded),
     };
     let severity = if is_outage(kind, calls) { outage_severity } else { Severity::Degraded };
     let CallOutcomes { code, caller, .. } = worst;
@@ -100,7 +100,11 @@ fn failing_calls(kind: Kind, calls: &[(String, CallOutcomes)]) -> Option<Finding
         "TIMEOUT" | "CANCELLED" | "DEADLINE_EXCEEDED" => "check the node's CPU and disk, and the caller's deadline",
         _ => "see the error message that the caller gets, and the log of that node",
     };
-    Some(Finding::new(severity, finding_code, problem, fix))
+    Some(match kind {
+        Kind::Lookup => Finding::new(severity, codes::LOOKUPS_FAILING, problem, fix),
+        Kind::Report => Finding::new(severity, codes::REPORTS_FAILING, problem, fix),
+        Kind::Heartbeat | Kind::Other => Finding::new(severity, codes::CALLS_FAILING, problem, fix),
+    })
 }
 
 /// True if the whole cluster fails most calls of a kind, or serves none. Anybody can cause refusals, so they don't

@@ -1,4 +1,5 @@
-//! Applies the steps of a [restore](crate::restore). Whatever a producer has reported since its beginning is kept.
+//! Applies the steps of a [restore](crate::restore). Entries that were reported since its beginning are kept, and a
+//! registered engine receives none from the backup. An entry that another producer has removed meanwhile can return.
 
 use crate::applied::Applied;
 use crate::apply::Index;

@@ -11,6 +11,7 @@ use prefixd_proto::admin::restore_plan::Counts;
 use prefixd_proto::admin::{RestorePlan, RestoreProgress, RestoreRequest};
 use prefixd_raft::backup::Worth;
 use serde_json::json;
+use std::error::Error;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::path::PathBuf;
@@ -88,7 +89,15 @@ async fn follow(args: &Args, mut responses: Streaming<RestoreProgress>) -> Resul
         anyhow!("the node was silent for {} seconds; `prefixd ctl status` shows an unfinished restore", args.timeout)
     };
     let mut last = RestoreProgress::default();
-    while let Some(progress) = tokio::time::timeout(args.timeout(), responses.message()).await.map_err(silent)?? {
+    loop {
+        let progress = match tokio::time::timeout(args.timeout(), responses.message()).await.map_err(silent)? {
+            Ok(Some(progress)) => progress,
+            Ok(None) => return Ok(last),
+            Err(status) if status.source().is_some() => {
+                bail!("the connection to the node was lost; `prefixd ctl status` shows an unfinished restore")
+            }
+            Err(status) => return Err(status.into()),
+        };
         match progress.plan.and_then(|plan| plan.backup) {
             Some(backup) => {
                 bar.set_style(restoring.clone());
@@ -99,7 +108,6 @@ async fn follow(args: &Args, mut responses: Streaming<RestoreProgress>) -> Resul
         }
         last = progress;
     }
-    Ok(last)
 }
 
 fn to_text(plan: &RestorePlan, progress: &RestoreProgress) -> String {

@@ -23,7 +23,7 @@ use prefixd_proto::finding::{Finding, Severity};
 use prefixd_storage::{BackupHeader, BackupReader, disk_free_bytes};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufReader, Seek, Write};
+use std::io::{BufReader, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +35,8 @@ use tonic::{Status, Streaming};
 const SPOOL_NAME: &str = "restore.spool";
 /// Name of the file in errors.
 const SHOWN_NAME: &str = "the backup";
+/// More than any header. A file of another kind is refused after this many bytes.
+const HEADER_CHECK_BYTES: u64 = 2 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Least memory of a prefix without its hash, in bytes.
 const MIN_PREFIX_BYTES: u64 = 12;
@@ -133,8 +135,7 @@ impl Restore {
         // This also brings the node's state and clock up to date.
         self.propose(Command::Sweep).map_err(unchanged)?;
         let cluster_id = self.context.identity.get().map_or(0, |me| me.cluster_id);
-        let (header, summary) =
-            self.verify(&file).map_err(|fault| unchanged(Status::invalid_argument(fault.to_string())))?;
+        let (header, summary) = self.verify(&file).map_err(invalid_file)?;
         self.check_cluster(&header, &summary).map_err(|why| unchanged(Status::failed_precondition(why)))?;
         let plan = self.plan(cluster_id, &header, &summary);
         self.progress.send_modify(|progress| progress.plan = Some(plan));
@@ -142,7 +143,10 @@ impl Restore {
             return Ok("dry run".into());
         }
         self.write_all(cluster_id, &file, &header, &summary).map_err(|status| {
-            Status::aborted(format!("the restore was interrupted: {}; run it again", status.message()))
+            Status::aborted(format!(
+                "the restore was interrupted: {}; run it again, unless another restore replaces it",
+                status.message()
+            ))
         })?;
         self.progress.send_modify(|progress| progress.finished = true);
         Ok(format!("log index {} of cluster {:032x}", header.last.index, header.cluster_id))
@@ -168,6 +172,7 @@ impl Restore {
         let dir = &self.context.config.data_dir;
         let mut file = unlinked_file(&dir.join(SPOOL_NAME))?;
         let mut is_confirmed = false;
+        let mut has_header = false;
         let stalled = |_| unchanged(Status::aborted(format!("no data has arrived for {MAX_STALL:?}")));
         while let Some(part) = self.wait(tokio::time::timeout(MAX_STALL, upload.message()))?.map_err(stalled)?? {
             if disk_free_bytes(dir)? < self.context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES) {
@@ -175,6 +180,11 @@ impl Restore {
                 return Err(unchanged(Status::failed_precondition(why)));
             }
             file.write_all(&part.data)?;
+            if !has_header && file.stream_position()? > HEADER_CHECK_BYTES {
+                read_from_start(&file).map_err(invalid_file)?;
+                file.seek(SeekFrom::End(0))?;
+                has_header = true;
+            }
             is_confirmed = part.confirmed;
             self.progress.send_modify(|progress| progress.received_bytes += part.data.len() as u64);
         }
@@ -304,6 +314,10 @@ fn read_from_start(mut file: &File) -> Result<BackupReader<BufReader<&File>>, Ba
     let reader = BackupReader::new(BufReader::new(file), name)?;
     BackupFault::check_level(name, reader.header().feature_level, &reader.header().release)?;
     Ok(reader)
+}
+
+fn invalid_file(fault: BackupFault) -> Status {
+    unchanged(Status::invalid_argument(fault.to_string()))
 }
 
 fn unchanged(status: Status) -> Status {

@@ -139,6 +139,8 @@ pub struct NodeConfig {
     pub node_name: String,
     /// All members, this node included; empty for a single node.
     pub peers: Vec<Peer>,
+    /// The nodes that should be members; empty if operators change the members by hand.
+    pub members: Vec<Peer>,
     /// Start with an empty data directory.
     pub bootstrap: BootstrapMode,
     /// host:port that peers use for this node. `None`: the bound address.

@@ -66,6 +66,7 @@ pub(crate) fn config(dir: &Path) -> NodeConfig {
         data_dir: dir.to_owned(),
         node_name: "n0".into(),
         peers: Vec::new(),
+        members: Vec::new(),
         bootstrap: BootstrapMode::Solo,
         advertise_addr: None,
         meta: ClusterMeta::default(),

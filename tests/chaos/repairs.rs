@@ -120,6 +120,7 @@ async fn a_restore_refuses_bad_files_and_says_what_has_expired() {
     ctl(&small, 0, &["restore", file, "--yes"]).await.assert_refused(&["too large", "nothing was changed"]);
     let later = start("--default-ttl=1ms").await;
     ctl(&later, 0, &["restore", truncated, "--yes"]).await.assert_refused(&["the backup", "nothing was changed"]);
+    ctl(&later, 0, &["restore", "/dev/zero", "--yes"]).await.assert_refused(&["not a", "nothing was changed"]);
     ctl(&later, 0, &["restore", file]).await.assert_refused(&["with --yes"]);
     assert!(!has_quota(&small).await && !has_quota(&later).await);
     let restored = ctl(&later, 0, &["restore", file, "--yes", "--json"]).await.json();
@@ -180,22 +181,58 @@ async fn a_survivor_is_recovered_despite_a_kill_and_refuses_the_lost_disks() {
 async fn only_an_unlisted_member_that_has_stopped_is_removed_and_it_can_return() {
     let mut cluster = Cluster::new(5, &["--reload-interval=100ms"]);
     let settings = cluster.root().join("settings");
-    let list = |names: &str| std::fs::write(&settings, format!("members = '{names}'")).unwrap();
-    list("n0,n1,n2,n3,n4");
+    let all = cluster.nodes[0].peers.clone();
+    let list_first =
+        |count: usize| std::fs::write(&settings, format!("members = '{}'", all[..count].join(","))).unwrap();
+    list_first(5);
     for node in &mut cluster.nodes {
         node.flags.push(format!("--config={}", settings.display()));
     }
     let disk = cluster.start().await[4].node_id;
     cluster.nodes[2].kill();
     cluster.nodes[4].kill();
-    list("n0,n1,n2");
+    list_first(3);
     let status = cluster.wait_status(0, "a removal", |status| status.members.len() < 5).await;
     assert!(status.members.iter().map(|member| &member.name).eq(["n0", "n1", "n2", "n3"]), "{status:?}");
 
-    list("n0,n1,n2,n3,n4");
+    list_first(5);
     cluster.nodes[2].start();
     cluster.nodes[4].start();
     cluster.wait_status(0, "the return", |status| status.members.iter().any(|m| m.node_id == disk && m.voter)).await;
     cluster.wait_ready().await;
     cluster.assert_digests_equal().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_founders_join_one_of_two_later_members_after_its_recovery() {
+    let mut cluster = Cluster::new(5, &[]);
+    for node in &mut cluster.nodes {
+        node.flags.push(format!("--members={}", node.peers.join(",")));
+        node.peers.truncate(3);
+    }
+    cluster.start().await;
+    for node in 3..5 {
+        cluster.wait_voter(node).await;
+    }
+    let producer = Producer::new(0);
+    producer.report_all(&cluster, 0, 0..10).await;
+    cluster.assert_digests_equal().await;
+    cluster.nodes[..3].iter().for_each(|node| node.kill());
+    for node in &mut cluster.nodes[..3] {
+        node.delete_data();
+        node.start();
+    }
+    // A survivor refuses if the other one has a later entry.
+    let recover_either = async || {
+        let request = RecoverRequest { lost: Vec::new(), confirmed: true };
+        if cluster.nodes[3].admin().recover(request.clone()).await.is_ok() {
+            return Ok(());
+        }
+        cluster.nodes[4].admin().recover(request).await.map(drop)
+    };
+    cluster.wait("a recovery", recover_either).await;
+    for node in 0..3 {
+        cluster.wait_status(node, "the old entries", |status| status.ready && status.entries > 0).await;
+    }
+    cluster.assert_no_panic();
 }

@@ -35,7 +35,7 @@ const QUOTA: u64 = 5_000;
 const REPLICAS: usize = 500;
 /// Growth of a node's memory under attack: twice the budgets of calls and queues below, the index, and what the
 /// allocator keeps.
-const MAX_GROWTH_BYTES: u64 = (2 * (32 + 16) + 100) * MIB;
+const MAX_GROWTH_BYTES: u64 = (2 * (24 + 24) + 100) * MIB;
 /// CPU time for each byte of the attacker, compared with that of ordinary messages.
 const MAX_CPU_RATIO: f64 = 5.0;
 /// The same ratio for [`crowded`]. The work depends on the number of blocks, and its blocks take 5 bytes instead of 19.
@@ -261,8 +261,7 @@ async fn a_hostile_tenant_stays_within_its_limits() {
     let flags = [
         "--max-index-entries=50000",
         "--max-message-bytes=4MiB",
-        "--max-call-bytes=32MiB",
-        "--write-queue-bytes=16MiB",
+        "--max-call-bytes=24MiB",
         "--snapshot-log-entries=1000",
     ];
     let mut cluster = Cluster::new(NODES as u32, &flags);

@@ -111,12 +111,17 @@ metadata:
 {{- end }}
 {{- end }}
 
-{{/* The founding members. Further pods join through them, so scaling beyond three restarts no pod. */}}
-{{- define "prefixd.peers" -}}
+{{/* All pods as NAME=HOST:PORT, separated by commas. */}}
+{{- define "prefixd.members" -}}
 {{- $name := include "prefixd.name" $ }}
-{{- range $n := until (min 3 .Values.replicas | int) }}
+{{- range $n := until (int .Values.replicas) }}
 {{- if $n }},{{ end }}{{ $name }}-{{ $n }}={{ $name }}-{{ $n }}.{{ $name }}-nodes:9091
 {{- end }}
+{{- end }}
+
+{{/* The founding members. Further pods join through them, so scaling beyond three restarts no pod. */}}
+{{- define "prefixd.peers" -}}
+{{- slice (include "prefixd.members" . | splitList ",") 0 (min 3 .Values.replicas | int) | join "," }}
 {{- end }}
 
 {{/* The names in the nodes' certificate, as a YAML list. */}}

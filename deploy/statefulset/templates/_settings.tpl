@@ -1,7 +1,7 @@
 {{/* The settings file, which the nodes reload. docs/configuration.md explains each setting. */}}
 {{- define "prefixd.settingsFile" -}}
 log_level = {{ quote .Values.logLevel }}
-members = "{{ range until (int .Values.replicas) }}{{ if . }},{{ end }}{{ include "prefixd.name" $ }}-{{ . }}{{ end }}"
+members = {{ include "prefixd.members" . | quote }}
 {{- if include "prefixd.hasRouter" . }}
 {{ include "prefixd.routerSettingsFile" . }}
 {{- end }}

@@ -4,7 +4,7 @@
 mod progress;
 pub(crate) mod staleness;
 
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, Peer};
 use crate::consensus::instance::{Raft, RaftInstance};
 use crate::consensus::no_space::PeersWithoutSpace;
 use crate::context::progress::FreshestPeer;
@@ -49,6 +49,8 @@ pub(crate) struct Context {
     pub(crate) identity: OnceLock<Arc<PeerIdentity>>,
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) peers_without_space: Arc<PeersWithoutSpace>,
+    /// Current value of [`NodeConfig::members`].
+    pub(crate) wanted_members: Mutex<Vec<Peer>>,
     /// Reason why a node has no Raft instance yet.
     pub(crate) waiting: watch::Sender<String>,
     /// Readiness of the node, with the reason if it isn't ready. Kept up to date by [`crate::health::readiness`].
@@ -106,6 +108,7 @@ impl Context {
             identity: OnceLock::new(),
             disk_space,
             peers_without_space: Arc::default(),
+            wanted_members: Mutex::new(config.members.clone()),
             waiting: watch::Sender::new("starting".into()),
             readiness: Mutex::new((false, "starting".into())),
             leader_contact: Mutex::default(),

@@ -90,7 +90,7 @@ pub struct DiskState {
     pub promise: Option<Promise>,
 }
 
-/// Answer of each peer, or the reason why there is none, by name.
+/// Answer of each peer and of each further wanted member, or the reason why there is none, by name.
 pub type Answers = BTreeMap<String, Result<PeerAnswer, String>>;
 
 /// Next action of the node.
@@ -150,9 +150,9 @@ pub fn decide(identity: &NodeIdentity, disk: &DiskState, answers: &Answers, fres
     let clusters = seen.clusters();
     let mut ids = clusters.keys();
     match (ids.next(), ids.next()) {
-        (None, _) => new_cluster::bootstrap_with_peers(&seen, fresh_cluster_id),
+        (None, _) => new_cluster::bootstrap_with_members(&seen, fresh_cluster_id),
         (Some(cluster_id), None) => existing_cluster::join_existing(&seen, *cluster_id),
-        (Some(_), Some(_)) => Action::Stop { reason: two_clusters(&clusters) },
+        (Some(_), Some(_)) => existing_cluster::join_one_of_several(&seen),
     }
 }
 
@@ -210,13 +210,4 @@ impl Observations<'_> {
             twin.name, twin.node_id
         ))
     }
-}
-
-fn two_clusters(clusters: &BTreeMap<u128, Vec<&str>>) -> String {
-    let seen: Vec<String> = clusters.iter().map(|(id, names)| format!("{id:032x} at {}", names.join(","))).collect();
-    format!(
-        "the peers belong to different clusters ({}); remove the nodes of the wrong cluster from --peers, or empty \
-         their data directories, then start this node again",
-        seen.join("; ")
-    )
 }

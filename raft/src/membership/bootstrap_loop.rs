@@ -166,7 +166,8 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     }
 
     async fn ask_to_join(&self, seen: &DiskState, cluster_id: u128, via: &[String]) -> Result<Step, BootstrapError> {
-        let via = via.iter().filter_map(|name| self.peers.iter().find(|peer| peer.name == *name));
+        let others = self.other_nodes();
+        let via = via.iter().filter_map(|name| others.iter().find(|peer| peer.name == *name));
         let answer = self.ask_leader(cluster_id, false, via.cloned().collect()).await;
         let reason = match answer {
             Ok(JoinAnswer::Learner) => return self.adopt(seen, cluster_id, None, true),
@@ -205,10 +206,19 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         Step::Done(Bootstrapped { cluster_id, node_id: seen.node_id, initial_members, join })
     }
 
-    /// Asks all peers for their state.
+    /// Returns the peers and the further wanted members, without this node.
+    pub(super) fn other_nodes(&self) -> Vec<Peer> {
+        let mut nodes = self.net.wanted_members();
+        nodes.retain(|member| self.peers.iter().all(|peer| peer.name != member.name));
+        nodes.splice(..0, self.peers.iter().cloned());
+        nodes.retain(|node| node.name != self.identity.name);
+        nodes
+    }
+
+    /// Asks all other nodes for their state.
     async fn ask_all(&self) -> Answers {
-        let others = self.peers.iter().filter(|peer| peer.name != self.identity.name);
-        let requested = others.map(async |peer| {
+        let others = self.other_nodes();
+        let requested = others.iter().map(async |peer| {
             let answer = self.in_time(self.net.status(peer)).await;
             (peer.name.clone(), answer.and_then(|answer| check_answer(peer, answer)))
         });

@@ -25,7 +25,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     pub async fn become_voter(&self, cluster_id: u128, rng: &mut impl Rng) -> Result<(), BootstrapError> {
         let mut backoff = BACKOFF;
         loop {
-            let others = self.peers.iter().filter(|peer| peer.name != self.identity.name).cloned().collect();
+            let others = self.other_nodes();
             let reason = match self.ask_leader(cluster_id, true, others).await {
                 Ok(JoinAnswer::Voter) => {
                     self.set_waiting("");
@@ -48,7 +48,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
 
     /// Asks the leader once to add this disk again after its removal. Returns true if it is a member now.
     pub async fn ask_to_return(&self, cluster_id: u128) -> bool {
-        let others = self.peers.iter().filter(|peer| peer.name != self.identity.name).cloned().collect();
+        let others = self.other_nodes();
         matches!(self.ask_leader(cluster_id, false, others).await, Ok(JoinAnswer::Learner | JoinAnswer::Voter))
     }
 

@@ -14,6 +14,10 @@ use std::sync::Arc;
 pub(crate) struct PeerCalls(pub(crate) Arc<Context>);
 
 impl Peers for PeerCalls {
+    fn wanted_members(&self) -> Vec<Peer> {
+        self.0.wanted_members.lock().clone()
+    }
+
     async fn status(&self, peer: &Peer) -> Result<PeerAnswer, String> {
         peer_answer(self.0.peer_statuses.ask(&peer.addr).await?)
     }

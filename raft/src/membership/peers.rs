@@ -95,6 +95,11 @@ pub trait Peers: Send + Sync {
     /// Asks to join the cluster of the peer.
     fn join(&self, peer: &Peer, ask: &JoinRequest) -> impl Future<Output = Result<JoinAnswer, String>> + Send;
 
+    /// Returns the nodes that should be members now, which may be more than the peer list.
+    fn wanted_members(&self) -> Vec<Peer> {
+        Vec::new()
+    }
+
     /// Waits. Overridden by the simulation.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send {
         tokio::time::sleep(duration)

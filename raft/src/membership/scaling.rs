@@ -16,7 +16,11 @@ const GONE_AFTER_TIMEOUTS: u32 = 5;
 impl MembershipState {
     /// True if the settings list this node as a wanted member.
     pub(crate) fn is_wanted(&self) -> bool {
-        self.wanted_members.lock().contains(&self.context.config.node_name)
+        self.wanted_names().contains(&self.context.config.node_name)
+    }
+
+    fn wanted_names(&self) -> Vec<String> {
+        self.context.wanted_members.lock().iter().map(|member| member.name.clone()).collect()
     }
 
     /// Removes the unwanted members that are gone, whenever this node leads, until it stops.
@@ -50,7 +54,7 @@ impl MembershipState {
             return Vec::new();
         };
         let heard = heard_ids(&metrics, context.config.timing.election_max);
-        let mut staying = self.wanted_members.lock().clone();
+        let mut staying = self.wanted_names();
         let members = current_members(&metrics);
         if !members.iter().any(|member| staying.contains(&member.name)) {
             return Vec::new();

@@ -19,8 +19,6 @@ pub(crate) struct MembershipState {
     pub(crate) bootstrap_state: Arc<BootstrapState<IdentityFiles>>,
     /// Held during a membership change: there is one at a time.
     pub(crate) change_lock: Arc<tokio::sync::Mutex<()>>,
-    /// See [`crate::Node::set_wanted_members`].
-    pub(crate) wanted_members: Mutex<Vec<String>>,
     /// Highest feature level that this node has proposed.
     pub(super) level_proposed: AtomicU32,
     /// Why this disk is no longer a member, and when this node learned of it.
@@ -33,7 +31,6 @@ impl MembershipState {
             context,
             bootstrap_state: Arc::new(bootstrap_state),
             change_lock: Arc::default(),
-            wanted_members: Mutex::default(),
             level_proposed: AtomicU32::default(),
             removed: Mutex::default(),
         }

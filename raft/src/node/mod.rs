@@ -18,6 +18,7 @@ pub(crate) mod start_check;
 pub(crate) mod stop;
 mod voter;
 
+use crate::config::Peer;
 use crate::context::Context;
 use crate::disk::storage::Storage;
 use crate::health::state::Health;
@@ -108,9 +109,9 @@ impl Node {
         _ = self.inner.findings.set(Box::new(source));
     }
 
-    /// Sets the names of the nodes that should be members; empty if operators change the members by hand.
-    pub fn set_wanted_members(&self, names: &[String]) {
-        *self.inner.membership.wanted_members.lock() = names.to_vec();
+    /// Replaces [`NodeConfig::members`](crate::config::NodeConfig::members).
+    pub fn set_wanted_members(&self, members: &[Peer]) {
+        *self.inner.context.wanted_members.lock() = members.to_vec();
     }
 
     /// Ids of the processes of the peers that are ready. A node has a new one after each start.

@@ -105,9 +105,9 @@ impl Config {
         self.settings.max_call_bytes.unwrap_or(default)
     }
 
-    /// Bytes for the updates that wait for the log: the setting, or its default for this machine.
+    /// Bytes for the updates that wait for the log.
     pub fn write_queue_bytes(&self) -> usize {
-        self.settings.write_queue_bytes.unwrap_or(saturate(node_bytes() / 16).clamp(16 * MIB, 64 * MIB))
+        self.max_call_bytes().clamp(16 * MIB, 64 * MIB)
     }
 }
 

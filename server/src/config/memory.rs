@@ -26,7 +26,7 @@ pub(crate) enum TooLittleMemory {
     ForAnyNode { mib: u64 },
     #[error(
         "this node has {mib} MiB of memory, but its settings need at least {needed_mib} MiB: raise its memory limit, or \
-         lower --max-index-bytes, --write-queue-bytes, --max-call-bytes or --max-message-bytes"
+         lower --max-index-bytes, --max-call-bytes or --max-message-bytes"
     )]
     ForSettings { mib: u64, needed_mib: u64 },
 }

@@ -21,6 +21,7 @@ impl Config {
             data_dir: settings.data_dir.clone(),
             node_name: self.node_name.clone(),
             peers: settings.peers.clone(),
+            members: settings.members.clone(),
             bootstrap: self.bootstrap,
             advertise_addr: settings.node_advertise_addr.clone(),
             meta: self.cluster_meta(),

@@ -148,11 +148,6 @@ pub fn member_name(given: &str) -> Parsed<String> {
     if good { Ok(given.into()) } else { Err("a name of letters, digits, '-', '_' and '.'".into()) }
 }
 
-/// Parses names of members that are separated by commas.
-pub fn member_names(given: &str) -> Parsed<Vec<String>> {
-    words(given)?.iter().map(|name| member_name(name)).collect()
-}
-
 /// Parses a bootstrap mode.
 pub fn bootstrap(given: &str) -> Parsed<BootstrapMode> {
     match given {

@@ -176,10 +176,8 @@ settings_table! {
         max_message_bytes: usize = "8MiB", parse::bytes(64 << 10..=1 << 30);
         /// Memory limit of partly received requests and unsent responses on --grpc-addr, excluding messages up to
         /// 16KiB. Default: 1/16 of the node's memory up to 256MiB, but at least twice --max-message-bytes.
+        /// Updates that wait for the Raft log may take as much again, but between 16MiB and 64MiB.
         max_call_bytes: Option<usize> = "", parse::optional(parse::bytes(256 << 10..=1 << 40));
-        /// Memory limit of the updates that wait on this node for the Raft log. Default: 1/16 of the node's memory,
-        /// between 16MiB and 64MiB.
-        write_queue_bytes: Option<usize> = "", parse::optional(parse::bytes(1 << 20..=16 << 30));
         /// Timeout for HTTP request headers, request bodies, idle connections and clients that stop reading. On
         /// --proxy-addr, the timeout applies to each chunk of a body, and a client may stop reading for six times as
         /// long. The idle timeout on --proxy-addr and --route-addr is always 620s.
@@ -194,10 +192,10 @@ settings_table! {
         /// cluster. Default: `peers` if --peers is set, `solo` if --node-addr is a loopback address; otherwise the
         /// setting is required.
         bootstrap: Option<BootstrapMode> = "", parse::optional(parse::bootstrap);
-        /// Names of all nodes that should be members, separated by commas. The leader removes any other member 10 s after
-        /// it has stopped, and a listed node that was removed joins again at its start. If unset, only
-        /// `prefixd ctl member remove` removes a member.
-        members: Vec<String> = "", parse::member_names, Always;
+        /// All nodes that should be members, in the format of --peers. The leader removes any other member once no node
+        /// has heard of it for 10s, and a listed node that was removed joins again at its start. No cluster is created
+        /// until all of them answer. If unset, only `prefixd ctl member remove` removes a member.
+        members: Vec<Peer> = "", parse::peers, Always;
         /// Maximum duration of a graceful shutdown after SIGTERM. Default: 2m if the proxy or the endpoint picker is
         /// enabled, otherwise 10s.
         stop_timeout: Option<Duration> = "", parse::optional(parse::duration(ms(100)..=days(1)));

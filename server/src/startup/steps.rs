@@ -102,7 +102,6 @@ impl<'a> Startup<'a> {
         let tokenizers = Arc::new(Tokenizers::new(models, self.config.token_limits()));
         let tls = self.credentials.node.as_ref().and_then(PortCertificates::node_tls);
         let node = Node::start(NodeConfig { tls, ..self.config.node() }, node_port).await?;
-        node.set_wanted_members(&self.config.settings.members);
         let health = HealthSampler::new(&node, self.lifecycle.stopping.clone());
         let lookups = RecentLookups::new(Arc::clone(&self.metrics.lookups.dropped_recent));
         let heartbeats = Heartbeats::new(node.clone(), Arc::clone(&health), lookups);

@@ -109,10 +109,9 @@ fn the_index_alone_has_nothing_of_the_router() {
     assert_eq!(Vec::from_iter(services), expected);
     let ports = items(at(node_pod(&objects), "spec/containers/0/ports"));
     assert_eq!(ports.iter().map(|port| &port["name"]).collect::<Vec<_>>(), ["http", "grpc", "node"]);
-    assert_eq!(
-        at(of_kind(&objects, "ConfigMap")[0], "data/prefixd.toml"),
-        "log_level = \"info\"\nmembers = \"prefixd-0,prefixd-1,prefixd-2\"\n"
-    );
+    let members = [0, 1, 2].map(|pod| format!("prefixd-{pod}=prefixd-{pod}.prefixd-nodes:9091")).join(",");
+    let settings = format!("log_level = \"info\"\nmembers = \"{members}\"\n");
+    assert_eq!(at(of_kind(&objects, "ConfigMap")[0], "data/prefixd.toml"), settings.as_str());
     assert!(of_kind(&objects, "Pod").is_empty(), "kubectl can't apply a test pod twice");
     let resources = at(node_pod(&objects), "spec/containers/0/resources");
     assert_eq!(resources["requests"]["memory"], resources["limits"]["memory"]);

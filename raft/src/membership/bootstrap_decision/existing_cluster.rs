@@ -34,22 +34,56 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
     }
 }
 
+/// Next action of a node whose peers belong to different clusters, as after a recovery that several disks have survived.
+/// The node joins a cluster once the answers prove that all other clusters have lost their quorum.
+pub(super) fn join_one_of_several(seen: &Observations<'_>) -> Action {
+    let mut answers = seen.answers.clone();
+    for answer in seen.answered() {
+        if let PeerState::Member { cluster_id, members, .. } = &answer.state
+            && lost_quorum(seen, *cluster_id, members).is_some()
+        {
+            answers.remove(&answer.name);
+        }
+    }
+    let remaining = Observations { answers: &answers, ..*seen };
+    if let [cluster_id] = Vec::from_iter(remaining.clusters().into_keys())[..]
+        && seen.disk.promise.is_none()
+    {
+        return join_existing(&remaining, cluster_id);
+    }
+    let described = seen.clusters().into_iter().map(|(id, names)| format!("{id:032x} at {}", names.join(",")));
+    let reason = format!(
+        "the peers belong to different clusters ({}); remove the nodes of the wrong cluster from --peers, or empty \
+         their data directories, then start this node again",
+        Vec::from_iter(described).join("; ")
+    );
+    Action::Stop { reason }
+}
+
+/// Describes the loss if so many voters answer with another disk, or for another cluster, that the rest are no quorum.
+fn lost_quorum(seen: &Observations<'_>, cluster_id: u128, members: &[Member]) -> Option<String> {
+    let mut other_clusters = seen.clusters();
+    other_clusters.remove(&cluster_id);
+    let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
+    let mut gone = Vec::new();
+    for voter in &voters {
+        let has_other_disk = seen.current_id(&voter.name).is_some_and(|id| id != voter.node_id);
+        if has_other_disk || other_clusters.values().flatten().any(|name| *name == voter.name) {
+            gone.push(voter.name.as_str());
+        }
+    }
+    let is_lost = !voters.is_empty() && voters.len() - gone.len() < quorum(voters.len());
+    is_lost.then(|| format!("the disks of {} are gone, of {} voters", gone.join(", "), voters.len()))
+}
+
 /// Asks to join, unless the cluster has lost its quorum or has no leader.
 fn ask(seen: &Observations<'_>, cluster_id: u128) -> Action {
     let members = leaders_members(seen).or_else(|| any_members(seen)).unwrap_or_default();
-    let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
-    let gone: Vec<&str> = voters
-        .iter()
-        .filter(|voter| seen.current_id(&voter.name).is_some_and(|id| id != voter.node_id))
-        .map(|voter| voter.name.as_str())
-        .collect();
-    if !voters.is_empty() && voters.len() - gone.len() < quorum(voters.len()) {
+    if let Some(loss) = lost_quorum(seen, cluster_id, members) {
         return Action::Wait {
             reason: format!(
-                "cluster {cluster_id:032x} has permanently lost its quorum: the disks of {} are gone, of {} voters; \
-                 run `prefixd ctl recover --yes` on a surviving node",
-                gone.join(", "),
-                voters.len()
+                "cluster {cluster_id:032x} has permanently lost its quorum: {loss}; run `prefixd ctl recover --yes` on \
+                 a surviving node"
             ),
         };
     }

@@ -1,7 +1,7 @@
 //! Creates a cluster, while no peer that answers belongs to one.
 
 use crate::config::BootstrapMode;
-use crate::membership::bootstrap_decision::{Action, Observations};
+use crate::membership::bootstrap_decision::{Action, Answers, Observations};
 use crate::membership::peers::{PeerAnswer, PeerState};
 use crate::membership::promise::Promise;
 
@@ -32,8 +32,23 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
     }
 }
 
+/// Next action of a node while no answer shows a cluster. Wanted members outside the peer list take no part in the
+/// creation, but they must answer, because one of them may have the last disk of a cluster.
+pub(super) fn bootstrap_with_members(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
+    let mut of_peers = Answers::new();
+    for (name, answer) in seen.answers {
+        if seen.identity.peer_names.contains(name) {
+            of_peers.insert(name.clone(), answer.clone());
+        } else if let Err(error) = answer {
+            let reason = format!("creating a cluster requires all --members; no answer from {name} ({error})");
+            return Action::Wait { reason };
+        }
+    }
+    bootstrap_with_peers(&Observations { answers: &of_peers, ..*seen }, fresh_cluster_id)
+}
+
 /// Next action of a node that creates a cluster with its peers.
-pub(super) fn bootstrap_with_peers(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
+fn bootstrap_with_peers(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     if let Some(held) = &seen.disk.promise {
         return promised(seen, held);
     }

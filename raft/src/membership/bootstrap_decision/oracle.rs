@@ -91,9 +91,27 @@ impl World<'_> {
         let clusters: Vec<u8> = self.members().filter_map(|(_, word)| cluster(word)).collect();
         match clusters[..] {
             [] => self.founding(),
-            [x, y] if x != y => "stop".into(),
+            [x, y] if x != y => self.choosing(),
             [cluster, ..] => self.entering(cluster),
         }
+    }
+
+    /// Expected action when the two others belong to different clusters.
+    fn choosing(&self) -> String {
+        if promised(self.held).is_some() {
+            return "stop".into();
+        }
+        let (five, seven): (Vec<_>, Vec<_>) = self.members().partition(|(_, word)| cluster(word) == Some(5));
+        let voters: Vec<_> = self.listing(seven[0]).into_iter().filter(|(_, _, voter)| *voter).collect();
+        let is_gone = |(name, disk, _): &&(&str, Disk, bool)| {
+            let identity = PLACES.iter().position(|known| known == name);
+            identity.is_some_and(|identity| identity == five[0].0 || self.current(identity) != Some(*disk))
+        };
+        // The only voter of cluster 5 answers, so only cluster 7 can have lost its quorum.
+        if !voters.is_empty() && voters.iter().filter(is_gone).count() * 2 >= voters.len() {
+            return World { others: [five[0], (seven[0].0, "-")], ..*self }.entering(5);
+        }
+        "stop".into()
     }
 
     fn entering(&self, cluster: u8) -> String {

@@ -125,6 +125,18 @@ fn decides_as_listed_in_cases_txt() {
 }
 
 #[test]
+fn a_member_outside_the_peer_list_must_answer_and_may_have_the_cluster() {
+    let disk = disk("empty", "a");
+    for (word, expected) in
+        [("-", "wait"), ("empty", "propose 6 a1 b2 c3 to b,c"), ("m5", "wait"), ("m5*", "ask 5 via d")]
+    {
+        let mut answers = answers(&["empty", "empty"], "a", &disk);
+        answers.insert("d".into(), answer(word, "d", &disk));
+        assert_eq!(words(&decide(&identity("peers", "a"), &disk, &answers, FRESH)).0, expected, "{word}");
+    }
+}
+
+#[test]
 fn bootstrap_single() {
     let disk = |word: &str, promise| DiskState { node_id: 1, cluster_id: (word == "m").then_some(7), promise };
     let mine = Promise::new(4, vec![("a".into(), 1)]).unwrap();
@@ -219,11 +231,12 @@ fn check(mode: &str, me: &str, held: &str, theirs: [&str; 2]) {
                 && initial_members.as_ref().is_none_or(|initial_members| initial_members.cluster_id() == *cluster_id)
         }
         Action::DropPromise { .. } => disk.promise.is_some() && (a_member || all_answered),
-        Action::AskJoin { via, .. } => a_member && clusters.len() == 1 && disk.promise.is_none() && !via.is_empty(),
+        Action::AskJoin { via, .. } => a_member && disk.promise.is_none() && !via.is_empty(),
         Action::Wait { reason } | Action::Stop { reason } => !reason.is_empty(),
     };
     assert!(ok, "{mode} {me} {held} | {theirs:?} => {action:?}");
-    if clusters.len() > 1 && held != "m7" {
+    let have_both_a_quorum = held != "empty'" && !theirs.contains(&"m7-") && !theirs.contains(&"m7l*");
+    if clusters.len() > 1 && held != "m7" && have_both_a_quorum {
         assert!(matches!(action, Action::Stop { .. }), "{mode} {me} {held} | {theirs:?} => {action:?}");
     }
 }

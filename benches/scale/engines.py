@@ -72,7 +72,8 @@ class Engine:
         if removed is not None:
             request += field(4, tagged(b"\x12\x08", removed).tobytes())
         for _ in range(5):
-            if await self.connection.call(b"/prefixd.engine.v1.EngineReports/Report", request) == b"\x08\x01":
+            answer = await self.connection.call(b"/prefixd.engine.v1.EngineReports/Report", request)
+            if answer and answer.startswith(field(1, 1)):
                 return
         raise SystemExit(f"the cluster doesn't accept the reports of {self.name}")
 

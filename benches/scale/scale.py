@@ -8,7 +8,9 @@ import asyncio
 import json
 import random
 import resource
+import shutil
 import statistics
+import subprocess
 import time
 
 import numpy as np
@@ -212,14 +214,47 @@ async def disk(args):
         row("  data directory at its peak", peak_bytes / 1e6, "MB")
 
 
-SECTIONS = {section.__name__: section for section in (choice, idle, busy, cap, memory, large, disk)}
+async def restore(args):
+    """One node. A backup of 100,000 blocks per engine is restored offline, and then twice through the log."""
+    async with Cluster(args.binary, 1, router=False) as cluster:
+        node = cluster.nodes[0]
+        backup = f"{cluster.root}/backup"
+
+        def run(*words):
+            subprocess.run([args.binary, *words], check=True, stdout=subprocess.DEVNULL)
+
+        engines = await register(cluster, range(args.engines))
+        await each(engines, lambda engine: engine.fill(100_000), 8)
+        run("ctl", f"--admin={node.host}", "backup", backup)
+        node.stop()
+        shutil.rmtree(node.data)
+        started = time.monotonic()
+        run("restore", backup, f"--data-dir={node.data}", "--node-name=n0")
+        node.start()
+        await node.ready()
+        row("offline restore and start", time.monotonic() - started, "s")
+        node.stop()
+        shutil.rmtree(node.data)
+        node.start()
+        await node.ready()
+        for state in ("empty", "full"):
+            await node.settle()
+            started = time.monotonic()
+            run("ctl", f"--admin={node.host}", "restore", backup, "--yes")
+            row(f"restore into a running node that is {state}", time.monotonic() - started, "s")
+        entries = (await node.metrics())["prefixd_index_entries"]
+        row("  entries", entries)
+        row("  resident memory at its peak", node.memory("VmHWM") / entries, "bytes an entry")
+
+
+SECTIONS = {section.__name__: section for section in (choice, idle, busy, cap, memory, large, disk, restore)}
 
 
 async def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="a release build of prefixd")
     parser.add_argument("sections", nargs="*", help=f"some of {', '.join(SECTIONS)}; default: all")
-    parser.add_argument("--engines", type=int, default=100, help="engines of the sections `large` and `disk`")
+    parser.add_argument("--engines", type=int, default=100, help="engines of the sections `large`, `disk` and `restore`")
     args = parser.parse_intermixed_args()
     if unknown := set(args.sections) - set(SECTIONS):
         parser.error(f"no such section: {', '.join(unknown)}")

@@ -41,7 +41,8 @@ impl PeerLiveness {
         match found.cluster_id {
             Some(other) if Some(other) != own.cluster_id => Self::InOtherCluster(other),
             Some(_) if found.last > own.last => Self::Ahead,
-            Some(_) if found.node_id == member.node_id => Self::Alive,
+            // A founder that has only promised the cluster so far will adopt it.
+            _ if found.node_id == member.node_id => Self::Alive,
             _ => Self::DiskLost,
         }
     }

@@ -16,14 +16,15 @@ use crate::simulation::world::{Conditions, Invariant, RunOptions, World};
 use openraft::async_runtime::watch::WatchReceiver;
 use rand::RngExt;
 use std::future::ready;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Seeds of the scenario.
 const SEEDS: u64 = 30;
-/// Seeds within which disks that nobody checks must violate an invariant.
-const UNCHECKED_SEEDS: u64 = 300;
+/// Seeds within which disks that nobody checks must violate an invariant. The first one is known to do so.
+const UNCHECKED_SEEDS: Range<u64> = 29..329;
 /// Duration of the faults.
 const FAULTS: Duration = Duration::from_secs(10);
 /// Longest time until a node with an old disk is a voter again.
@@ -128,10 +129,10 @@ fn detects_old_copies_of_disks_that_are_not_checked() {
         let hosts = same_peers(3, BootstrapMode::Peers);
         run(RunOptions::new(seed), |_| hosts, |world| old_disks(world, false))
     };
-    for_each(0..UNCHECKED_SEEDS, run_one, |outcome| {
+    for_each(UNCHECKED_SEEDS, run_one, |outcome| {
         println!("seed {}: {:?}", outcome.seed, outcome.violation);
         is_detected.fetch_or(outcome.violation.is_some(), Ordering::Relaxed);
         outcome.violation.is_some()
     });
-    assert!(is_detected.into_inner(), "{UNCHECKED_SEEDS} seeds without a violation");
+    assert!(is_detected.into_inner(), "no violation in the seeds {UNCHECKED_SEEDS:?}");
 }

@@ -8,19 +8,27 @@ use std::collections::BTreeMap;
 
 /// The severities that fail the command, as they fail `prefixd ctl status`.
 const OUTAGES: [Severity; 3] = [Severity::NotReady, Severity::WritesDown, Severity::Failing];
+/// The severities that a lost quorum causes.
+const WITHOUT_QUORUM: [Severity; 2] = [Severity::NotReady, Severity::WritesDown];
 
 /// A finding, as the doctor prints it.
 pub(super) struct NodeProblem {
     pub(super) problem: Problem,
     /// True if the command fails.
     pub(super) is_failing: bool,
+    /// True if a lost quorum would explain the finding.
+    pub(super) follows_from_quorum: bool,
 }
 
 /// Describes a finding in the status of a node.
 pub(super) fn from_status(finding: &Finding) -> NodeProblem {
     let cure = format!("{} See {} in docs/findings.md.", sentence(&finding.fix), finding.code.name);
     let problem = Problem::new(&finding.problem, cure.trim_start());
-    NodeProblem { problem, is_failing: OUTAGES.contains(&finding.severity) }
+    NodeProblem {
+        problem,
+        is_failing: OUTAGES.contains(&finding.severity),
+        follows_from_quorum: WITHOUT_QUORUM.contains(&finding.severity),
+    }
 }
 
 /// Describes the findings in the nodes' metrics, each code once. The metrics lack the details.
@@ -29,11 +37,14 @@ pub(super) fn from_metrics(pages: &[MetricsPage]) -> Vec<NodeProblem> {
     for page in pages {
         for sample in page.series("prefixd_findings") {
             let Some(code) = sample.label("code") else { continue };
-            let is_failing = OUTAGES.iter().any(|severity| sample.has_label("severity", severity.as_str()));
+            let has_severity = |severity: &Severity| sample.has_label("severity", severity.as_str());
+            let is_failing = OUTAGES.iter().any(has_severity);
+            let follows_from_quorum = WITHOUT_QUORUM.iter().any(has_severity);
             if is_failing || !by_code.contains_key(&code) {
                 let what = format!("{} reports the finding {code}", page.address);
                 let cure = "Run `prefixd ctl status` on that node for the details, or see docs/findings.md.";
-                by_code.insert(code, NodeProblem { problem: Problem::new(what, cure), is_failing });
+                by_code
+                    .insert(code, NodeProblem { problem: Problem::new(what, cure), is_failing, follows_from_quorum });
             }
         }
     }

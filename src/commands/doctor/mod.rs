@@ -68,7 +68,11 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 
 async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
     report.add("nodes", nodes::check_access(setup).await)?;
-    report.add("quorum", nodes::check_quorum(setup).await)?;
+    let quorum = nodes::check_quorum(setup).await;
+    if quorum.is_err() {
+        setup.findings.retain(|finding| !finding.follows_from_quorum);
+    }
+    report.add("quorum", quorum)?;
     report.add("clocks", nodes::check_clocks(setup).await)?;
     for finding in setup.findings.iter().filter(|finding| !finding.is_failing) {
         report.add("status", Ok(Outcome::Warning(finding.problem.clone())))?;

@@ -3,7 +3,9 @@
 use crate::config::Config;
 use crate::config::credentials::Credentials;
 use crate::health::{Readiness, SAMPLE_INTERVAL, wait_for_start};
-use crate::startup::handover::{Predecessor, ProcessExit, Successor, Successors, spawn_successor, take_ports};
+use crate::startup::handover::{
+    LiveStateWriter, Predecessor, ProcessExit, Successor, Successors, spawn_successor, take_ports,
+};
 use crate::startup::host::{BoxError, StartExtension};
 use crate::startup::listeners::{BoundAddrs, Listeners, Sockets};
 use crate::startup::run::RunningNode;
@@ -102,7 +104,8 @@ struct Process<'a> {
     running: RunningNode,
     sockets: RefCell<Sockets>,
     successors: Successors,
-    is_handed_over: bool,
+    /// Set once a successor serves.
+    handed_over: Option<LiveStateWriter>,
     predecessor_exit: ProcessExit,
     /// Earlier instances of the node, which finish their responses after a failed upgrade or a recovery.
     retiring: JoinSet<()>,
@@ -142,7 +145,7 @@ impl<'a> Process<'a> {
             running,
             sockets,
             successors,
-            is_handed_over: false,
+            handed_over: None,
             predecessor_exit,
             retiring: JoinSet::new(),
         })
@@ -150,7 +153,7 @@ impl<'a> Process<'a> {
 
     /// Serves until a successor does, the node fails, or it has drained after `stop`.
     async fn serve(&mut self, stop: &CancellationToken, mut upgrade: Signal) -> Result<(), BoxError> {
-        while !self.is_handed_over {
+        while self.handed_over.is_none() {
             let node = self.running.node.clone();
             let extension = self.running.extension.clone();
             tokio::select! {
@@ -167,7 +170,7 @@ impl<'a> Process<'a> {
                 },
                 successor = self.successors.next(self.config, &node, extension.as_deref(), &self.sockets) => {
                     self.hand_over(successor).await;
-                    if !self.is_handed_over && !stop.is_cancelled() {
+                    if self.handed_over.is_none() && !stop.is_cancelled() {
                         self.take_back(stop).await;
                     }
                 }
@@ -181,7 +184,7 @@ impl<'a> Process<'a> {
         tracing::info!("stopping");
         let timeout = self.config.stop_timeout();
         systemd::notify_stopping(timeout);
-        while !self.is_handed_over {
+        while self.handed_over.is_none() {
             let drained = async {
                 self.running.announce_stop(timeout).await;
                 while self.config.is_standalone() && awaits_successor(&self.running, timeout) {
@@ -203,9 +206,9 @@ impl<'a> Process<'a> {
         let released = tokio::time::timeout(RELEASE_TIMEOUT, self.running.release_data_dir()).await;
         match released.unwrap_or_else(|_| Err(format!("its files were not closed within {RELEASE_TIMEOUT:?}"))) {
             Ok(()) => match successor.start(self.running.updates_for_successor()).await {
-                Ok(()) => {
+                Ok(writer) => {
                     tracing::info!("the successor serves; finishing the open connections");
-                    self.is_handed_over = true;
+                    self.handed_over = Some(writer);
                     return;
                 }
                 Err(error) => tracing::error!(%error, "the upgrade failed: see the log of the successor"),
@@ -277,8 +280,9 @@ impl<'a> Process<'a> {
         drop(self.sockets);
         self.successors.hold_until_exit();
         let timeout = self.config.stop_timeout();
-        if self.is_handed_over {
+        if let Some(writer) = self.handed_over {
             self.running.retire(timeout, stop, self.predecessor_exit).await;
+            writer.finish().await;
         } else {
             self.running.stop(timeout).await?;
             stop.cancel();

@@ -15,4 +15,4 @@ mod predecessor;
 mod successor;
 
 pub(super) use predecessor::{Predecessor, ProcessExit, take_ports};
-pub(super) use successor::{Successor, Successors, spawn_successor};
+pub(super) use successor::{LiveStateWriter, Successor, Successors, spawn_successor};

@@ -4,6 +4,7 @@ use crate::config::Config;
 use crate::extension::Extension;
 use crate::startup::handover::channel::{self, Channel, Message};
 use crate::startup::listeners::Sockets;
+use futures::{FutureExt, StreamExt};
 use prefixd_net::links::Frames;
 use prefixd_raft::Node;
 use rustix::process::{Pid, Signal, getpid, kill_process};
@@ -12,12 +13,17 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 use tokio::net::UnixStream;
+use tokio::task::JoinHandle;
+use tokio::task::coop::unconstrained;
 use tokio_seqpacket::{UnixSeqpacket, UnixSeqpacketListener};
+use tokio_util::sync::CancellationToken;
 
 /// Time limit for a successor to accept the offer.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a successor to load the data directory and become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time limit for a successor to read the last updates.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failed offer, which limits the log lines that another user can cause.
 const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 
@@ -115,16 +121,43 @@ impl Successor {
     }
 
     /// Lets the successor open the data directory, and waits until it serves. A successor that takes too long is killed.
-    pub(crate) async fn start(self, live_state: Frames) -> io::Result<()> {
-        tokio::spawn(channel::write_frames(self.live_state, live_state));
+    pub(crate) async fn start(self, live_state: Frames) -> io::Result<LiveStateWriter> {
+        let writer = LiveStateWriter::spawn(self.live_state, live_state);
         self.channel.send(&Message::Released, &[]).await?;
         if let Ok(outcome) = tokio::time::timeout(START_TIMEOUT, self.channel.wait_for(&Message::Serving)).await {
-            return outcome;
+            return outcome.map(|()| writer);
         }
         if let Some(pid) = self.channel.pid.and_then(Pid::from_raw) {
             kill_process(pid, Signal::KILL)?;
         }
         Err(io::Error::other(format!("the successor was not ready within {START_TIMEOUT:?}")))
+    }
+}
+
+/// The task that sends the live state to a successor.
+pub(crate) struct LiveStateWriter {
+    finishing: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+impl LiveStateWriter {
+    fn spawn(socket: UnixStream, frames: Frames) -> Self {
+        let finishing = CancellationToken::new();
+        let until_finished = futures::stream::unfold((frames, finishing.clone()), |(mut frames, finishing)| async {
+            let frame = tokio::select! {
+                biased;
+                frame = frames.next() => frame?,
+                () = finishing.cancelled() => unconstrained(frames.next()).now_or_never()??,
+            };
+            Some((frame, (frames, finishing)))
+        });
+        Self { finishing, task: tokio::spawn(channel::write_frames(socket, until_finished.boxed())) }
+    }
+
+    /// Sends the updates that are still queued, which the exit of the process would lose.
+    pub(crate) async fn finish(self) {
+        self.finishing.cancel();
+        _ = tokio::time::timeout(FLUSH_TIMEOUT, self.task).await;
     }
 }
 
@@ -136,4 +169,19 @@ pub(crate) fn spawn_successor() -> io::Result<()> {
     // The shell exits at once, so the successor becomes a child of systemd, which only sees its own children exit.
     tokio::process::Command::new("/bin/sh").args(["-c", r#""$@" &"#, "sh"]).args(std::env::args_os()).spawn()?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::stream;
+
+    #[tokio::test]
+    async fn queued_updates_are_sent_before_the_exit() {
+        let (writer, reader) = UnixStream::pair().unwrap();
+        let frames = stream::repeat("update".into()).take(500).chain(stream::pending());
+        LiveStateWriter::spawn(writer, frames.boxed()).finish().await;
+        let received = channel::read_frames(reader.into_std().unwrap().into()).unwrap();
+        assert_eq!(tokio::time::timeout(OFFER_TIMEOUT, received.count()).await, Ok(500));
+    }
 }

@@ -12,8 +12,8 @@ pub(crate) trait Runtime: Send + Sync + 'static {
         Instant::now()
     }
 
-    /// Cluster time in microseconds if this node [queues reports](crate::DefaultAck::Queued). All nodes send their
-    /// queued reports at the same cluster times.
+    /// Clock by which all nodes send their queued reports at the same times, in microseconds; `None` if this node queues
+    /// none. Clocks that differ cost further log entries.
     fn queued_reports_clock_us(&self) -> Option<u64> {
         None
     }

@@ -3,7 +3,7 @@
 use crate::config::DefaultAck;
 use crate::context::Context;
 use crate::entry_codec;
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, wall_us};
 use crate::transport::channels::{Purpose, describe_error};
 use crate::types::{Proposal, Reply, TypeConfig};
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
@@ -91,7 +91,8 @@ impl Router {
 
 impl Runtime for Router {
     fn queued_reports_clock_us(&self) -> Option<u64> {
-        (self.context.config.default_ack == DefaultAck::Queued).then(|| self.context.state.published.now_us())
+        // Cluster time lags by the delay with which a node applies entries, so the wall clocks agree better.
+        (self.context.config.default_ack == DefaultAck::Queued).then(wall_us)
     }
 }
 

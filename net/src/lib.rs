@@ -11,6 +11,7 @@ pub mod caller_usage;
 pub mod certificates;
 mod connection_limit;
 pub mod environment;
+mod error_chain;
 pub mod escape;
 mod failure_log;
 mod flag_file;
@@ -37,6 +38,7 @@ mod tls_config;
 mod tls_trust;
 mod url;
 
+pub use error_chain::error_chain;
 pub use flag_file::{FileContent, FlagFile, read_limited};
 pub use pem::{Identity, roots};
 pub use tls_config::{

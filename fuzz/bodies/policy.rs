@@ -9,7 +9,7 @@ use prefixd_proto::policy;
 pub fn run(data: &[u8]) {
     let set = match policy::decode(data) {
         Ok(set) => set,
-        Err(reason) => return assert!(!reason.is_empty()),
+        Err(error) => return assert!(!error.to_string().is_empty()),
     };
     for (tenant, policy) in &set.policies {
         let is_normal = policy.ttl_us != Some(0)
@@ -20,7 +20,7 @@ pub fn run(data: &[u8]) {
     }
     assert!(!set.quotas.contains_key(""));
     let written = policy::encode(&set);
-    assert_eq!(policy::decode(written.as_bytes()).as_ref(), Ok(&set), "{written}");
+    assert_eq!(policy::decode(written.as_bytes()).ok().as_ref(), Some(&set), "{written}");
     let mut index = Index::new(1);
     index.apply(1, &StampedCommand { stamp_us: 1, command: Command::SetPolicy(set.clone()) });
     index.apply(2, &StampedCommand { stamp_us: u64::MAX, command: Command::Sweep });

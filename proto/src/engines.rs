@@ -18,17 +18,47 @@ pub const MAX_ORPHANS: usize = 16;
 /// Blocks of an orphan that FindAncestors compares.
 pub const MAX_ORPHAN_BLOCKS: usize = 1_024;
 
+/// Why a registration or a report is rejected.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum InvalidMessage {
+    #[error("{field} is missing")]
+    Missing { field: &'static str },
+    #[error("{field} must not be 0")]
+    Zero { field: &'static str },
+    #[error("{field} is empty")]
+    EmptyId { field: &'static str },
+    #[error("{field} has {bytes} bytes, but the limit is {MAX_ID_BYTES}")]
+    IdTooLong { field: &'static str, bytes: usize },
+    #[error("tenant_id {RESERVED_TENANT} is reserved")]
+    ReservedTenant,
+    #[error("the registration takes {bytes} bytes, but the limit is {MAX_REGISTRATION_BYTES}; name fewer adapters")]
+    RegistrationTooLarge { bytes: usize },
+    #[error(
+        "removed has an adapter_id over {MAX_ID_BYTES} bytes, or a hash that is empty or over {MAX_HASH_BYTES} bytes"
+    )]
+    InvalidRemoval,
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+}
+
+impl From<InvalidMessage> for tonic::Status {
+    fn from(error: InvalidMessage) -> Self {
+        Self::invalid_argument(error.to_string())
+    }
+}
+
 /// Converts a registration in a cluster.
 ///
 /// # Errors
-/// The name of the invalid field, and what is wrong with it.
-pub fn registration(message: wire::RegisterRequest, cluster_id: u128) -> Result<Registration, String> {
+/// A field is missing or invalid.
+pub fn registration(message: wire::RegisterRequest, cluster_id: u128) -> Result<Registration, InvalidMessage> {
     let wire::RegisterRequest { tenant_id, model_id, replica, new_cache, registration_id } = message;
-    let replica = replica.ok_or("replica is missing")?;
+    let replica = replica.ok_or(InvalidMessage::Missing { field: "replica" })?;
     check_ids(&tenant_id, &model_id, &replica.replica_id)?;
     check_id("replica.hash_scheme", &replica.hash_scheme)?;
     if registration_id == 0 {
-        return Err("registration_id must not be 0".into());
+        return Err(InvalidMessage::Zero { field: "registration_id" });
     }
     let registration = Registration {
         number: registration_id,
@@ -50,22 +80,20 @@ pub fn registration(message: wire::RegisterRequest, cluster_id: u128) -> Result<
     };
     match registration.estimated_bytes() {
         0..=MAX_REGISTRATION_BYTES => Ok(registration),
-        bytes => Err(format!(
-            "the registration takes {bytes} bytes, but the limit is {MAX_REGISTRATION_BYTES}; name fewer adapters"
-        )),
+        bytes => Err(InvalidMessage::RegistrationTooLarge { bytes }),
     }
 }
 
 /// Converts a report. Invalid entries of the update are dropped and counted.
 ///
 /// # Errors
-/// The name of the invalid field, and what is wrong with it.
-pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<EngineDelta, String> {
+/// A field is missing or invalid.
+pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<EngineDelta, InvalidMessage> {
     let wire::ReportRequest { epoch, sequence, cleared, removed, update, leaving, period } = message;
-    let fields = update.ok_or("update is missing")?;
+    let fields = update.ok_or(InvalidMessage::Missing { field: "update" })?;
     check_ids(&fields.tenant_id, &fields.model_id, &fields.replica_id)?;
     if sequence == 0 {
-        return Err("sequence must not be 0".into());
+        return Err(InvalidMessage::Zero { field: "sequence" });
     }
     Ok(EngineDelta {
         epoch,
@@ -128,19 +156,17 @@ pub(crate) fn replica_stats(replica: &str, stats: &Stats) -> ReplicaStats {
     }
 }
 
-fn removed_hashes(message: wire::RemovedPrefixes) -> Result<RemovedHashes, String> {
+fn removed_hashes(message: wire::RemovedPrefixes) -> Result<RemovedHashes, InvalidMessage> {
     let wire::RemovedPrefixes { adapter_id, prefix_hashes } = message;
     let are_valid = prefix_hashes.iter().all(|hash| (1..=MAX_HASH_BYTES).contains(&hash.len()));
     match PackedHashes::pack(&prefix_hashes).filter(|_| are_valid && adapter_id.len() <= MAX_ID_BYTES) {
         Some(hashes) => Ok(RemovedHashes { adapter: adapter_id.into(), hashes }),
-        None => Err(format!(
-            "removed has an adapter_id over {MAX_ID_BYTES} bytes, or a hash that is empty or over {MAX_HASH_BYTES} bytes"
-        )),
+        None => Err(InvalidMessage::InvalidRemoval),
     }
 }
 
-fn convert_update(fields: &CacheStateUpdate, drops: &mut DropCounts) -> Result<Update, String> {
-    let mut parts = Report::decode(Bytes::from(fields.encode_to_vec())).map_err(|error| error.to_string())?;
+fn convert_update(fields: &CacheStateUpdate, drops: &mut DropCounts) -> Result<Update, InvalidMessage> {
+    let mut parts = Report::decode(Bytes::from(fields.encode_to_vec()))?;
     let mut update = Update {
         replica: fields.replica_id.clone(),
         tenant: fields.tenant_id.clone(),
@@ -151,7 +177,7 @@ fn convert_update(fields: &CacheStateUpdate, drops: &mut DropCounts) -> Result<U
         stats: None,
     };
     while !parts.is_done() {
-        if let Some(part) = parts.next_update(usize::MAX, drops).map_err(|error| error.to_string())? {
+        if let Some(part) = parts.next_update(usize::MAX, drops)? {
             update.entries.extend(part.entries);
             if !part.scheme.is_empty() {
                 update.scheme = part.scheme;
@@ -162,18 +188,18 @@ fn convert_update(fields: &CacheStateUpdate, drops: &mut DropCounts) -> Result<U
     Ok(update)
 }
 
-fn check_ids(tenant: &str, model: &str, replica: &str) -> Result<(), String> {
+fn check_ids(tenant: &str, model: &str, replica: &str) -> Result<(), InvalidMessage> {
     check_id("tenant_id", tenant)?;
     check_id("model_id", model)?;
     check_id("replica_id", replica)?;
-    if tenant == RESERVED_TENANT { Err(format!("tenant_id {RESERVED_TENANT} is reserved")) } else { Ok(()) }
+    if tenant == RESERVED_TENANT { Err(InvalidMessage::ReservedTenant) } else { Ok(()) }
 }
 
-fn check_id(field: &str, id: &str) -> Result<(), String> {
+fn check_id(field: &'static str, id: &str) -> Result<(), InvalidMessage> {
     match id.len() {
-        0 => Err(format!("{field} is empty")),
+        0 => Err(InvalidMessage::EmptyId { field }),
         1..=MAX_ID_BYTES => Ok(()),
-        length => Err(format!("{field} has {length} bytes, but the limit is {MAX_ID_BYTES}")),
+        bytes => Err(InvalidMessage::IdTooLong { field, bytes }),
     }
 }
 

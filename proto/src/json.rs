@@ -8,6 +8,32 @@ use bytes::Bytes;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
+/// Why a message or one of its values can't be parsed. Reports are numbered from 1.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ParseError {
+    #[error(transparent)]
+    Syntax(serde_json::Error),
+    #[error("the hash is empty")]
+    EmptyHash,
+    #[error("{0:?} is not a hex digit")]
+    NotHex(char),
+    #[error("{digits:?} has an odd number of hex digits")]
+    OddHashLength { digits: String },
+    #[error("{name:?} is not a cache tier (T1, T2 or T3)")]
+    UnknownTier { name: String },
+    #[error("the request is not a JSON object")]
+    RequestNotObject,
+    #[error("invalid request: {0}")]
+    InvalidRequest(#[source] serde_json::Error),
+    #[error("nothing to report")]
+    NoReports,
+    #[error("message {number} is not a JSON object")]
+    ReportNotObject { number: usize },
+    #[error("message {number}: {source}")]
+    InvalidReport { number: usize, source: serde_json::Error },
+}
+
 /// A message that reports cached prefixes. In JSON, an event has a `type` and an update has none.
 #[derive(Debug)]
 pub enum Report {
@@ -30,20 +56,20 @@ enum EnumValue {
 pub struct Hash(pub Vec<u8>);
 
 impl std::str::FromStr for Hash {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let digits = text.trim();
         let digits = digits.strip_prefix("0x").unwrap_or(digits);
         if digits.is_empty() {
-            return Err("the hash is empty".into());
+            return Err(ParseError::EmptyHash);
         }
         let nibbles = digits
             .chars()
-            .map(|c| c.to_digit(16).map(|nibble| nibble as u8).ok_or_else(|| format!("{c:?} is not a hex digit")))
+            .map(|c| c.to_digit(16).map(|nibble| nibble as u8).ok_or(ParseError::NotHex(c)))
             .collect::<Result<Vec<_>, _>>()?;
         if !nibbles.len().is_multiple_of(2) {
-            return Err(format!("{digits:?} has an odd number of hex digits"));
+            return Err(ParseError::OddHashLength { digits: digits.to_owned() });
         }
         Ok(Self(nibbles.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect()))
     }
@@ -94,10 +120,10 @@ pub(crate) fn read_event_type<'de, D: Deserializer<'de>>(deserializer: D) -> Res
 ///
 /// # Errors
 /// There is no such tier.
-pub fn parse_tier(name: &str) -> Result<pb::CacheTier, String> {
+pub fn parse_tier(name: &str) -> Result<pb::CacheTier, ParseError> {
     let name = name.to_uppercase();
     let full = if name.starts_with("CACHE_TIER_") { name.clone() } else { format!("CACHE_TIER_{name}") };
-    pb::CacheTier::from_str_name(&full).ok_or_else(|| format!("{name:?} is not a cache tier (T1, T2 or T3)"))
+    pb::CacheTier::from_str_name(&full).ok_or(ParseError::UnknownTier { name })
 }
 
 /// Returns the short name of a tier.
@@ -123,22 +149,22 @@ pub(crate) fn number(value: f32) -> f64 {
 ///
 /// # Errors
 /// The text is no JSON, or has an unknown field or an invalid value.
-pub fn lookup_request(text: &str) -> Result<pb::LookupRouteRequest, String> {
+pub fn lookup_request(text: &str) -> Result<pb::LookupRouteRequest, ParseError> {
     // serde would accept an array of the fields' values.
     if !text.trim_start().starts_with('{') {
-        return Err("the request is not a JSON object".into());
+        return Err(ParseError::RequestNotObject);
     }
-    serde_json::from_str(text).map_err(|error| format!("invalid request: {error}"))
+    serde_json::from_str(text).map_err(ParseError::InvalidRequest)
 }
 
 /// Parses one or more reports, in sequence (as in JSON Lines) or in arrays.
 ///
 /// # Errors
 /// The text is no JSON, or has an unknown field or an invalid value.
-pub fn reports(text: &str) -> Result<Vec<Report>, String> {
+pub fn reports(text: &str) -> Result<Vec<Report>, ParseError> {
     let mut reports = Vec::new();
     for value in serde_json::Deserializer::from_str(text).into_iter::<serde_json::Value>() {
-        match value.map_err(|error| error.to_string())? {
+        match value.map_err(ParseError::Syntax)? {
             serde_json::Value::Array(values) => {
                 for value in values {
                     reports.push(report(value, reports.len() + 1)?);
@@ -147,12 +173,12 @@ pub fn reports(text: &str) -> Result<Vec<Report>, String> {
             value => reports.push(report(value, reports.len() + 1)?),
         }
     }
-    if reports.is_empty() { Err("nothing to report".into()) } else { Ok(reports) }
+    if reports.is_empty() { Err(ParseError::NoReports) } else { Ok(reports) }
 }
 
-fn report(value: serde_json::Value, number: usize) -> Result<Report, String> {
+fn report(value: serde_json::Value, number: usize) -> Result<Report, ParseError> {
     if !value.is_object() {
-        return Err(format!("message {number} is not a JSON object"));
+        return Err(ParseError::ReportNotObject { number });
     }
     let is_event = value.get("type").is_some();
     let read = if is_event {
@@ -160,7 +186,7 @@ fn report(value: serde_json::Value, number: usize) -> Result<Report, String> {
     } else {
         pb::CacheStateUpdate::deserialize(value).map(Report::Update)
     };
-    read.map_err(|error| format!("message {number}: {error}"))
+    read.map_err(|source| ParseError::InvalidReport { number, source })
 }
 
 #[cfg(test)]

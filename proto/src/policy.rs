@@ -15,6 +15,25 @@ const VERSIONS: std::ops::RangeInclusive<u64> = 3..=7;
 /// First version in which a missing or zero `minimumMatchedTokens` means "no minimum".
 const VERSION_OF_MATCHED_TOKENS: u64 = 4;
 
+/// The first problem of an invalid policy document.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum PolicyError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("version {0} is not one of {first} to {last}", first = VERSIONS.start(), last = VERSIONS.end())]
+    UnsupportedVersion(u64),
+    #[error("namespace {namespace:?}: routingFloorScore is out of range")]
+    FloorOutOfRange { namespace: String },
+    #[error("namespace {namespace:?}: requireChain contradicts enableChainMatching=false")]
+    ContradictoryStrategy { namespace: String },
+}
+
+/// A document can't be pushed, because the policies come from another source.
+#[derive(Debug, thiserror::Error)]
+#[error("the node has --policy-source={0}: change the policies there, or use push")]
+pub struct PushDisabled(PolicySource);
+
 /// Who sets the policies of a cluster.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub enum PolicySource {
@@ -35,10 +54,10 @@ impl PolicySource {
     ///
     /// # Errors
     /// The leader would replace it at once.
-    pub fn check_push(self) -> Result<(), String> {
+    pub fn check_push(self) -> Result<(), PushDisabled> {
         match self {
             Self::Push => Ok(()),
-            _ => Err(format!("the node has --policy-source={self}: change the policies there, or use push")),
+            _ => Err(PushDisabled(self)),
         }
     }
 }
@@ -110,8 +129,8 @@ struct Tenant {
 ///
 /// # Errors
 /// The document is invalid. The error describes the first problem.
-pub fn decode(text: &[u8]) -> Result<PolicySet, String> {
-    let document: PolicyDocument = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+pub fn decode(text: &[u8]) -> Result<PolicySet, PolicyError> {
+    let document: PolicyDocument = serde_json::from_slice(text)?;
     document.into_set()
 }
 
@@ -120,16 +139,15 @@ impl PolicyDocument {
     ///
     /// # Errors
     /// The document is invalid. The error describes the first problem.
-    pub fn into_set(self) -> Result<PolicySet, String> {
+    pub fn into_set(self) -> Result<PolicySet, PolicyError> {
         let Self(StrictObject(Fields { version, policies, tenants })) = self;
         if !VERSIONS.contains(&version) {
-            return Err(format!("version {version} is not one of {} to {}", VERSIONS.start(), VERSIONS.end()));
+            return Err(PolicyError::UnsupportedVersion(version));
         }
         let mut set = PolicySet::default();
         for StrictObject(policy) in policies.unwrap_or_default() {
             let namespace = policy.namespace.clone().unwrap_or_default();
-            let tenant =
-                tenant_policy(policy, version).map_err(|reason| format!("namespace {namespace:?}: {reason}"))?;
+            let tenant = tenant_policy(&namespace, policy, version)?;
             if !namespace.is_empty() {
                 set.policies.insert(namespace, tenant);
             }
@@ -181,14 +199,18 @@ fn to_fields(tenant: &str, policy: &TenantPolicy) -> Policy {
     }
 }
 
-fn tenant_policy(policy: Policy, version: u64) -> Result<TenantPolicy, String> {
+fn tenant_policy(namespace: &str, policy: Policy, version: u64) -> Result<TenantPolicy, PolicyError> {
     let minimum_matched_tokens = match policy.minimum_matched_tokens {
         None | Some(0) if version < VERSION_OF_MATCHED_TOKENS => None,
         sent => Some(sent.unwrap_or(0)),
     };
     let routing_floor_score = policy.routing_floor_score.map(|score| score as f32);
     if routing_floor_score.is_some_and(|score| !score.is_finite()) {
-        return Err("routingFloorScore is out of range".into());
+        return Err(PolicyError::FloorOutOfRange { namespace: namespace.to_owned() });
+    }
+    let strategy = policy.strategy.map(|StrictObject(gates)| strategy(gates));
+    if strategy.is_some_and(|strategy| strategy.require_chain && !strategy.enable_chain_matching) {
+        return Err(PolicyError::ContradictoryStrategy { namespace: namespace.to_owned() });
     }
     Ok(TenantPolicy {
         ttl_us: policy.eviction_ttl_ns.and_then(ttl_us),
@@ -198,7 +220,7 @@ fn tenant_policy(policy: Policy, version: u64) -> Result<TenantPolicy, String> {
         lookup_timeout_ms: policy.lookup_timeout_ms.and_then(|ms| u32::try_from(ms).ok()).filter(|ms| *ms > 0),
         eviction: if policy.eviction.as_deref() == Some("lfu") { EvictionPolicy::Lfu } else { EvictionPolicy::Lru },
         affinity_routing: policy.affinity_routing,
-        strategy: policy.strategy.map(|StrictObject(gates)| strategy(gates)).transpose()?,
+        strategy,
     })
 }
 
@@ -207,17 +229,13 @@ fn ttl_us(ns: i64) -> Option<u64> {
     u64::try_from(ns).ok().filter(|ns| *ns > 0).map(|ns| (ns / 1_000).max(1))
 }
 
-fn strategy(gates: Gates) -> Result<Strategy, String> {
+fn strategy(gates: Gates) -> Strategy {
     let default = Strategy::default();
-    let strategy = Strategy {
+    Strategy {
         enable_chain_matching: gates.enable_chain_matching.unwrap_or(default.enable_chain_matching),
         require_chain: gates.require_chain.unwrap_or(default.require_chain),
         enable_tenant_hot: gates.enable_tenant_hot.unwrap_or(default.enable_tenant_hot),
-    };
-    if strategy.require_chain && !strategy.enable_chain_matching {
-        return Err("requireChain contradicts enableChainMatching=false".into());
     }
-    Ok(strategy)
 }
 
 #[cfg(test)]
@@ -370,10 +388,10 @@ mod tests {
             );
             let set = decode(text.as_bytes()).unwrap();
             let written = encode(&set);
-            assert_eq!(decode(written.as_bytes()), Ok(set), "{written}");
+            assert_eq!(decode(written.as_bytes()).unwrap(), set, "{written}");
             assert!(written.contains("\"routingFloorScore\":0.1,"), "{written}");
         }
-        assert_eq!(decode(encode(&PolicySet::default()).as_bytes()), Ok(PolicySet::default()));
+        assert_eq!(decode(encode(&PolicySet::default()).as_bytes()).unwrap(), PolicySet::default());
     }
 
     proptest::proptest! {

@@ -28,7 +28,11 @@ fn errors_name_the_invalid_value() {
         (r#"{"block_token_counts":[2147483648]}"#, "2147483648"),
         ("[]", "the request"),
     ] {
-        assert!(lookup_request(text).unwrap_err().contains(word), "{text}: {}", lookup_request(text).unwrap_err());
+        assert!(
+            lookup_request(text).unwrap_err().to_string().contains(word),
+            "{text}: {}",
+            lookup_request(text).unwrap_err()
+        );
     }
     for (text, word) in [
         ("", "nothing to report"),
@@ -42,7 +46,7 @@ fn errors_name_the_invalid_value() {
         ("7", "message 1"),
         ("[[]]", "message 1"),
     ] {
-        assert!(reports(text).unwrap_err().contains(word), "{text}: {}", reports(text).unwrap_err());
+        assert!(reports(text).unwrap_err().to_string().contains(word), "{text}: {}", reports(text).unwrap_err());
     }
 }
 
@@ -68,7 +72,7 @@ fn parses_and_formats_tiers() {
     for name in ["T1", "T2", "T3", "UNSPECIFIED"] {
         assert_eq!(tier_name(parse_tier(name).unwrap() as i32), name);
     }
-    assert_eq!(parse_tier("CACHE_TIER_T1"), Ok(pb::CacheTier::T1));
+    assert_eq!(parse_tier("CACHE_TIER_T1").unwrap(), pb::CacheTier::T1);
     assert_eq!(tier_name(9), "9");
 }
 
@@ -76,6 +80,6 @@ fn parses_and_formats_tiers() {
 fn parses_hashes() {
     assert_eq!("0xDeadBEEF".parse::<Hash>().unwrap(), Hash(vec![0xde, 0xad, 0xbe, 0xef]));
     for (text, part) in [("", "empty"), ("0x", "empty"), ("abc", "odd"), ("zz", "'z'"), ("aé", "'é'")] {
-        assert!(text.parse::<Hash>().unwrap_err().contains(part), "{text}");
+        assert!(text.parse::<Hash>().unwrap_err().to_string().contains(part), "{text}");
     }
 }

@@ -85,11 +85,11 @@ impl AdminService {
         document: &str,
         deadline: Option<Instant>,
     ) -> Result<wire::SetPolicyResponse, Status> {
-        self.0.policy_source().check_push().map_err(Status::failed_precondition)?;
+        self.0.policy_source().check_push().map_err(|error| Status::failed_precondition(error.to_string()))?;
         if document.len() > policy::MAX_BYTES {
             return Err(Status::invalid_argument(format!("the document is over {} bytes", policy::MAX_BYTES)));
         }
-        let set = policy::decode(document.as_bytes()).map_err(Status::invalid_argument)?;
+        let set = policy::decode(document.as_bytes()).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let done = self.propose(Command::SetPolicy(set), deadline).await?;
         Ok(wire::SetPolicyResponse { index: done.index })
     }

@@ -2,9 +2,12 @@
 //! opened in crate::tls.
 
 use crate::handshakes::{FailingHandshakes, Handshakes};
-use crate::reload::Reloadable;
+use crate::reload::{LoadError, Reloadable};
 use crate::tls::{AcceptConfig, AnyNameConfig, NodeTls, PortTls};
-use crate::{ALPN_GRPC, ALPN_HTTP, FileContent, FlagFile, Identity, client_config, roots, server_config};
+use crate::{
+    ALPN_GRPC, ALPN_HTTP, BoxError, CertificateError, FileContent, FileError, FlagFile, Identity, TlsError,
+    client_config, roots, server_config,
+};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::ops::Range;
 use std::path::PathBuf;
@@ -31,7 +34,7 @@ pub struct PortConfigs {
 
 impl PortConfigs {
     /// Creates the part that all ports have. With `client_roots`, clients must present a certificate.
-    fn new(identity: Identity, client_roots: Option<RootCertStore>, alpn: &[u8]) -> Result<Self, String> {
+    fn new(identity: Identity, client_roots: Option<RootCertStore>, alpn: &[u8]) -> Result<Self, TlsError> {
         let validity = identity.not_before..identity.not_after;
         let server = server_config(identity, client_roots, alpn)?;
         Ok(Self { loaded_at: Instant::now(), server, http: None, any_name: None, client: None, validity })
@@ -51,7 +54,7 @@ impl PortCertificates {
     ///
     /// # Errors
     /// A file that can't be read or parsed, by its flag.
-    pub fn grpc(cert: PathBuf, key: PathBuf, client_ca: Option<PathBuf>) -> Result<Self, String> {
+    pub fn grpc(cert: PathBuf, key: PathBuf, client_ca: Option<PathBuf>) -> Result<Self, LoadError> {
         let mut files =
             vec![FlagFile { flag: "tls-cert-file", path: cert }, FlagFile { flag: "tls-key-file", path: key }];
         files.extend(client_ca.map(|path| FlagFile { flag: "tls-client-ca-file", path }));
@@ -68,14 +71,14 @@ impl PortCertificates {
     ///
     /// # Errors
     /// A file that can't be read or parsed, by its flag.
-    pub fn internal(cert: PathBuf, key: PathBuf) -> Result<Self, String> {
+    pub fn internal(cert: PathBuf, key: PathBuf) -> Result<Self, LoadError> {
         let files = vec![
             FlagFile { flag: "internal-tls-cert-file", path: cert },
             FlagFile { flag: "internal-tls-key-file", path: key },
         ];
         Self::open(files, |contents| {
             let (identity, _) = parse(contents)?;
-            PortConfigs::new(identity, None, ALPN_HTTP)
+            Ok(PortConfigs::new(identity, None, ALPN_HTTP)?)
         })
     }
 
@@ -83,7 +86,7 @@ impl PortCertificates {
     ///
     /// # Errors
     /// A file that can't be read or parsed, by its flag.
-    pub fn node(cert: PathBuf, key: PathBuf, ca: PathBuf) -> Result<Self, String> {
+    pub fn node(cert: PathBuf, key: PathBuf, ca: PathBuf) -> Result<Self, LoadError> {
         let files = vec![
             FlagFile { flag: "node-tls-cert-file", path: cert },
             FlagFile { flag: "node-tls-key-file", path: key },
@@ -93,8 +96,7 @@ impl PortCertificates {
             let (identity, ca) = parse(contents)?;
             let ca = ca.ok_or("no CA")?;
             let roots = parse_ca(ca)?;
-            let refusal = |reason| ca.error(&format!("doesn't accept this node's own certificate: {reason}"));
-            identity.verify(roots.clone()).map_err(refusal)?;
+            identity.verify(roots.clone()).map_err(|error| ca.error(error))?;
             let client = Some(client_config(roots.clone(), Some(identity.clone()), Some(ALPN_GRPC))?);
             Ok(PortConfigs { client, ..PortConfigs::new(identity, Some(roots), ALPN_GRPC)? })
         })
@@ -102,8 +104,8 @@ impl PortCertificates {
 
     fn open(
         files: Vec<FlagFile>,
-        build: impl Fn(&[FileContent]) -> Result<PortConfigs, String> + Send + Sync + 'static,
-    ) -> Result<Self, String> {
+        build: impl Fn(&[FileContent]) -> Result<PortConfigs, BoxError> + Send + Sync + 'static,
+    ) -> Result<Self, LoadError> {
         Ok(Self { configs: Reloadable::open(files, build)?, handshakes: Arc::default() })
     }
 
@@ -176,14 +178,14 @@ impl PortCertificates {
 }
 
 /// Parses a certificate and its key, and returns them with the CA file, if there is one.
-fn parse(contents: &[FileContent]) -> Result<(Identity, Option<&FileContent>), String> {
+fn parse(contents: &[FileContent]) -> Result<(Identity, Option<&FileContent>), BoxError> {
     let [cert, key, rest @ ..] = contents else { return Err("no certificate and key".into()) };
     let identity = Identity::parse(cert, key)?;
     if identity.not_after <= now_s() {
-        return Err(cert.error("the certificate has expired"));
+        return Err(cert.error(CertificateError::Expired).into());
     }
     if identity.not_before > now_s() {
-        return Err(cert.error("the certificate isn't valid yet"));
+        return Err(cert.error(CertificateError::NotYetValid).into());
     }
     Ok((identity, rest.first()))
 }
@@ -192,15 +194,15 @@ fn now_s() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs().cast_signed())
 }
 
-fn parse_ca(ca: &FileContent) -> Result<RootCertStore, String> {
-    roots(&ca.bytes).map_err(|reason| ca.error(&reason))
+fn parse_ca(ca: &FileContent) -> Result<RootCertStore, FileError> {
+    roots(&ca.bytes).map_err(|error| ca.error(error))
 }
 
 /// Creates the configuration of an HTTP client that trusts a CA.
 ///
 /// # Errors
 /// Content without a CA certificate.
-pub fn client_config_from_ca(ca: &[u8]) -> Result<Arc<ClientConfig>, String> {
+pub fn client_config_from_ca(ca: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
     client_config(roots(ca)?, None, None)
 }
 
@@ -235,11 +237,12 @@ mod tests {
         for (hours, expected) in [(-2..-1, "expired"), (1..9, "isn't valid yet"), (-1..9, "own certificate")] {
             write(dir.path(), hours);
             port.configs.reload();
-            assert!(port.configs.error().unwrap().contains(expected), "{expected}");
+            assert!(port.configs.error().unwrap().to_string().contains(expected), "{expected}");
             assert!(port.seconds_until_expiry().is_some());
         }
         trust();
         port.configs.reload();
-        assert_eq!((port.configs.error(), port.seconds_until_expiry()), (None, None));
+        assert!(port.configs.error().is_none());
+        assert_eq!(port.seconds_until_expiry(), None);
     }
 }

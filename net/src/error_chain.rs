@@ -2,6 +2,9 @@
 
 use std::error::Error;
 
+/// An error of any type. An `anyhow::Error` converts into it with all of its causes.
+pub type BoxError = Box<dyn Error + Send + Sync>;
+
 /// Returns the messages of `error` and of its sources, separated by colons.
 ///
 /// A source is left out if an earlier message already quotes it. The error types of this workspace quote their sources,

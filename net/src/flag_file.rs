@@ -1,5 +1,6 @@
 //! Files named by command-line flags.
 
+use crate::error_chain::{BoxError, error_chain};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
@@ -21,6 +22,14 @@ pub fn read_limited(file: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
+/// A file that can't be read or has invalid content. The message begins with the flag and the path.
+#[derive(Debug, thiserror::Error)]
+#[error("{file}: {}", error_chain(&**source))]
+pub struct FileError {
+    file: FlagFile,
+    source: BoxError,
+}
+
 /// A file and the flag that names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FlagFile {
@@ -40,16 +49,16 @@ impl FlagFile {
     ///
     /// # Errors
     /// A file that can't be read or is too large.
-    pub fn read(&self) -> Result<FileContent, String> {
+    pub fn read(&self) -> Result<FileContent, FileError> {
         match File::open(&self.path).and_then(|file| read_limited(file, MAX_FILE_BYTES)) {
             Ok(bytes) => Ok(FileContent { file: self.clone(), bytes }),
-            Err(error) => Err(self.error(&error.to_string())),
+            Err(error) => Err(self.error(error)),
         }
     }
 
-    /// Returns an error message that starts with the flag and the path.
-    pub fn error(&self, reason: &str) -> String {
-        format!("{self}: {reason}")
+    /// Creates an error about this file. `reason` must not quote the content, which may be secret.
+    pub fn error(&self, reason: impl Into<BoxError>) -> FileError {
+        FileError { file: self.clone(), source: reason.into() }
     }
 }
 
@@ -70,8 +79,8 @@ pub struct FileContent {
 }
 
 impl FileContent {
-    /// Returns an error message that starts with the flag and the path.
-    pub fn error(&self, reason: &str) -> String {
+    /// Creates an error about this file. `reason` must not quote the content, which may be secret.
+    pub fn error(&self, reason: impl Into<BoxError>) -> FileError {
         self.file.error(reason)
     }
 }

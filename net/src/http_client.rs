@@ -131,19 +131,19 @@ impl<'a> HttpRequest<'a> {
         if let Some(authorization) = self.authorization {
             let value = HeaderValue::from_str(authorization);
             let mut value =
-                value.map_err(|_| HttpError::Invalid("the token has characters that HTTP doesn't allow".into()))?;
+                value.map_err(|_| HttpError::invalid("the token has characters that HTTP doesn't allow"))?;
             value.set_sensitive(true);
             request = request.header(AUTHORIZATION, value);
         }
         let body = Body::from(self.json.unwrap_or_default());
-        let request = request.body(body).map_err(|error| HttpError::new(&error, false))?;
+        let request = request.body(body).map_err(HttpError::invalid)?;
         self.client.0.send(&self.server.without_path(), request).await
     }
 
     async fn exchange(self) -> Result<HttpResponse, HttpError> {
         let max_bytes = self.max_bytes;
         let response = self.start().await?;
-        let too_large = || HttpError::Invalid(format!("it is larger than {max_bytes} bytes"));
+        let too_large = || HttpError::invalid(format!("it is larger than {max_bytes} bytes"));
         if response.body().size_hint().lower() > max_bytes as u64 {
             return Err(too_large());
         }
@@ -151,7 +151,7 @@ impl<'a> HttpRequest<'a> {
         let mut chunks = response.into_body().into_data_stream();
         let mut body = Vec::new();
         while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(|error| HttpError::new(&error, false))?;
+            let chunk = chunk.map_err(HttpError::invalid)?;
             if body.len() + chunk.len() > max_bytes {
                 return Err(too_large());
             }

@@ -5,7 +5,7 @@ use crate::http_error::HttpError;
 use crate::http_server::MAX_BUFFER_BYTES;
 use crate::pem::{Identity, certificates};
 use crate::tls_trust::trusting_client_config;
-use crate::{BaseUrl, FlagFile, environment};
+use crate::{BaseUrl, FlagFile, TlsError, environment};
 use axum::body::Body;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response, Uri};
@@ -15,7 +15,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{InvalidDnsNameError, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -43,7 +43,7 @@ pub struct StreamingClient {
     tls: Option<Arc<ClientConfig>>,
     /// Connections for `http` and for `https`. A pool is created at its first use, because the CAs of the system take
     /// milliseconds to load.
-    pools: [OnceLock<Result<Pool, String>>; 2],
+    pools: [OnceLock<Pool>; 2],
     /// Connections for `https` URLs with an address, by their TLS server name.
     by_name: Mutex<HashMap<String, Pool>>,
 }
@@ -63,7 +63,7 @@ impl StreamingClient {
         if let Some(world) = environment::simulation() {
             return world.send(server, request).await;
         }
-        let pool = self.pool(server).map_err(HttpError::Connect)?;
+        let pool = self.pool(server).map_err(|error| HttpError::Connect(error.into()))?;
         let path = request.uri().path_and_query().map(|path| path.as_str()).filter(|path| path.starts_with('/'));
         let path = path.unwrap_or("/");
         let scheme = if server.is_https() { "https" } else { "http" };
@@ -71,18 +71,18 @@ impl StreamingClient {
             Some(address) => format!("{scheme}://{address}{}{path}", server.path()),
             None => [scheme, "://", server.authority(), server.path(), path].concat(),
         };
-        *request.uri_mut() = Uri::try_from(uri).map_err(|error| HttpError::new(&error, false))?;
-        let host = HeaderValue::from_str(server.authority()).map_err(|error| HttpError::new(&error, false))?;
+        *request.uri_mut() = Uri::try_from(uri).map_err(HttpError::invalid)?;
+        let host = HeaderValue::from_str(server.authority()).map_err(HttpError::invalid)?;
         request.headers_mut().insert(HOST, host);
-        let response = pool.request(request).await.map_err(|error| HttpError::new(&error, error.is_connect()))?;
+        let response = pool.request(request).await?;
         Ok(response.map(Body::new))
     }
 
-    fn pool(&self, server: &BaseUrl) -> Result<Cow<'_, Pool>, String> {
+    fn pool(&self, server: &BaseUrl) -> Result<Cow<'_, Pool>, InvalidDnsNameError> {
         let is_https = server.is_https();
         if !is_https || server.address().is_none() {
-            let pool = self.pools[usize::from(is_https)].get_or_init(|| Ok(new_pool(self.tls_config(is_https)?, None)));
-            return pool.as_ref().map(Cow::Borrowed).map_err(String::clone);
+            let pool = self.pools[usize::from(is_https)].get_or_init(|| new_pool(self.tls_config(is_https), None));
+            return Ok(Cow::Borrowed(pool));
         }
         let mut pools = self.by_name.lock();
         if let Some(pool) = pools.get(server.host()) {
@@ -91,21 +91,21 @@ impl StreamingClient {
         if pools.len() >= MAX_TLS_SERVERS {
             pools.clear();
         }
-        let name = ServerName::try_from(server.host().to_owned()).map_err(|error| error.to_string())?;
-        let pool = new_pool(self.tls_config(true)?, Some(name));
+        let name = ServerName::try_from(server.host().to_owned())?;
+        let pool = new_pool(self.tls_config(true), Some(name));
         pools.insert(server.host().to_owned(), pool.clone());
         Ok(Cow::Owned(pool))
     }
 
-    fn tls_config(&self, is_https: bool) -> Result<Arc<ClientConfig>, String> {
+    fn tls_config(&self, is_https: bool) -> Arc<ClientConfig> {
         if let Some(tls) = &self.tls {
             let mut tls = ClientConfig::clone(tls);
             // The configuration may be one for gRPC.
             tls.alpn_protocols.clear();
-            return Ok(Arc::new(tls));
+            return Arc::new(tls);
         }
         let trusted = if is_https { rustls_native_certs::load_native_certs().certs } else { Vec::new() };
-        trusting_client_config(trusted).map_err(|error| error.to_string())
+        trusting_client_config(trusted)
     }
 }
 
@@ -118,16 +118,16 @@ pub fn connector(
     ca: Option<FlagFile>,
     identity: Option<(FlagFile, FlagFile)>,
     alpn: &[u8],
-) -> Result<Connector, String> {
+) -> Result<Connector, TlsError> {
     let trusted = match ca {
-        Some(ca) => certificates(&ca.read()?.bytes).map_err(|reason| ca.error(&reason))?,
+        Some(ca) => certificates(&ca.read()?.bytes).map_err(|error| ca.error(error))?,
         None => rustls_native_certs::load_native_certs().certs,
     };
-    let mut tls = Arc::unwrap_or_clone(trusting_client_config(trusted).map_err(|error| error.to_string())?);
+    let mut tls = Arc::unwrap_or_clone(trusting_client_config(trusted));
     tls.alpn_protocols = vec![alpn.to_vec()];
     if let Some((cert, key)) = identity {
         let Identity { chain, key, .. } = Identity::parse(&cert.read()?, &key.read()?)?;
-        let certified = CertifiedKey::from_der(chain, key, tls.crypto_provider()).map_err(|error| error.to_string())?;
+        let certified = CertifiedKey::from_der(chain, key, tls.crypto_provider()).map_err(TlsError::Identity)?;
         tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
     }
     Ok(HttpsConnector::from((tcp_connector(), tls)))

@@ -3,6 +3,7 @@
 //! Every node subscribes to every peer, and receives a snapshot of the peer's state followed by updates. This module
 //! keeps the subscriptions open. It doesn't read their frames: a [`SharedState`] produces and applies them.
 
+use crate::{BoxError, error_chain};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -35,7 +36,7 @@ pub trait Transport: Send + Sync + 'static {
     ///
     /// # Errors
     /// Why the member can't be reached, as the end of a sentence that begins with it.
-    fn subscribe(&self, member: u64, requests: Frames) -> impl Future<Output = Result<Frames, String>> + Send;
+    fn subscribe(&self, member: u64, requests: Frames) -> impl Future<Output = Result<Frames, BoxError>> + Send;
 }
 
 /// The state that a node shares with its peers.
@@ -57,7 +58,7 @@ pub trait Subscription: Send {
     ///
     /// # Errors
     /// The frame is invalid, as the end of a sentence that begins with the peer. This ends the subscription.
-    fn receive(&mut self, frame: Bytes) -> Result<bool, String>;
+    fn receive(&mut self, frame: Bytes) -> Result<bool, BoxError>;
 }
 
 /// The subscriptions of one node to its peers.
@@ -142,7 +143,8 @@ impl<T: Transport> Link<T> {
         let mut backoff = MIN_BACKOFF;
         while !removed.is_cancelled() {
             let retry = self.links.retry.notified();
-            if let Some(Err(why)) = removed.run_until_cancelled(self.receive_updates()).await {
+            if let Some(Err(error)) = removed.run_until_cancelled(self.receive_updates()).await {
+                let why = error_chain(&*error);
                 tracing::debug!(peer = self.name, why, "can't subscribe to the live state of a peer");
             }
             self.tried.cancel();
@@ -158,7 +160,7 @@ impl<T: Transport> Link<T> {
     }
 
     /// Applies the member's frames until the subscription ends.
-    async fn receive_updates(&self) -> Result<(), String> {
+    async fn receive_updates(&self) -> Result<(), BoxError> {
         let (mut subscription, requests) = self.state.subscribe(self.own_id, self.id);
         let mut frames = self.transport.subscribe(self.id, requests).await?;
         while let Some(frame) = frames.next().await {

@@ -1,11 +1,11 @@
 //! Certificates and private keys in PEM.
 
-use crate::FileContent;
+use crate::{FileContent, FileError, FlagFile};
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,6 +13,39 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Maximum number of certificates in one file.
 const MAX_CERTIFICATES: usize = 1_000;
+
+/// Why a certificate or a private key can't be used. The messages follow the name of the file.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum CertificateError {
+    #[error("invalid PEM: {0}")]
+    Pem(#[from] pem::Error),
+    #[error("no certificate in PEM")]
+    NoCertificate,
+    #[error("more than {MAX_CERTIFICATES} certificates")]
+    TooMany,
+    #[error("invalid certificate")]
+    Malformed,
+    #[error("the certificate has expired")]
+    Expired,
+    #[error("the certificate isn't valid yet")]
+    NotYetValid,
+    #[error("contains a certificate that is not a CA: {0}")]
+    NotCa(#[source] rustls::Error),
+    #[error("can't be used as a CA: {0}")]
+    UnusableCa(#[from] VerifierBuilderError),
+    #[error("doesn't accept this node's own certificate: {0}")]
+    RejectsOwnCertificate(#[source] rustls::Error),
+    /// It has no source, because the parser's error may quote the key.
+    #[error("no private key in PEM")]
+    NoKey,
+    #[error("is not the key of {certificate}")]
+    WrongKey { certificate: FlagFile },
+    #[error("can't be used with {certificate}: {source}")]
+    UnusableKey { certificate: FlagFile, source: rustls::Error },
+    #[error("can't create a certificate: {0}")]
+    Generate(#[from] rcgen::Error),
+}
 
 /// A certificate chain, leaf certificate first, and its private key.
 pub struct Identity {
@@ -35,28 +68,25 @@ impl Identity {
     ///
     /// # Errors
     /// Content that isn't PEM, and a key that doesn't belong to the certificate.
-    pub fn parse(cert: &FileContent, key: &FileContent) -> Result<Self, String> {
-        let cert_error = |reason: String| cert.error(&reason);
-        let chain = certificates(&cert.bytes).map_err(cert_error)?;
-        let periods = chain.iter().map(validity).collect::<Result<Vec<_>, _>>().map_err(cert_error)?;
-        let leaf = periods.first().ok_or_else(|| cert.error("no certificate"))?;
-        let not_after = periods.iter().map(|period| period.end).fold(leaf.end, i64::min);
-        let private_key = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|_| key.error("no private key in PEM"))?;
-        CertifiedKey::from_der(chain.clone(), private_key.clone_key(), &crypto_provider()).map_err(
-            |error| match error {
-                rustls::Error::InconsistentKeys(_) => key.error(&format!("is not the key of {}", cert.file)),
-                other => key.error(&format!("can't be used with {}: {other}", cert.file)),
-            },
-        )?;
-        Ok(Self { chain, key: private_key, not_after, not_before: leaf.start })
+    pub fn parse(cert: &FileContent, key: &FileContent) -> Result<Self, FileError> {
+        let chain = certificates(&cert.bytes).map_err(|error| cert.error(error))?;
+        let period = chain_validity(&chain).map_err(|error| cert.error(error))?;
+        let private_key = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|_| key.error(CertificateError::NoKey))?;
+        let certificate = cert.file.clone();
+        match CertifiedKey::from_der(chain.clone(), private_key.clone_key(), &crypto_provider()) {
+            Ok(_) => Ok(Self { chain, key: private_key, not_before: period.start, not_after: period.end }),
+            Err(rustls::Error::InconsistentKeys(_)) => Err(key.error(CertificateError::WrongKey { certificate })),
+            Err(source) => Err(key.error(CertificateError::UnusableKey { certificate, source })),
+        }
     }
 
-    /// Checks that a server with these roots accepts the identity of a client.
-    pub(crate) fn verify(&self, roots: RootCertStore) -> Result<(), String> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider());
-        let verifier = verifier.build().map_err(|error| error.to_string())?;
-        let (leaf, intermediates) = self.chain.split_first().ok_or("no certificate")?;
-        verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).map_err(|error| error.to_string())?;
+    /// Checks that a server that trusts `roots` accepts this identity from a client.
+    pub(crate) fn verify(&self, roots: RootCertStore) -> Result<(), CertificateError> {
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider()).build()?;
+        let (leaf, intermediates) = self.chain.split_first().ok_or(CertificateError::NoCertificate)?;
+        verifier
+            .verify_client_cert(leaf, intermediates, UnixTime::now())
+            .map_err(CertificateError::RejectsOwnCertificate)?;
         Ok(())
     }
 
@@ -64,8 +94,8 @@ impl Identity {
     ///
     /// # Errors
     /// An invalid host name.
-    pub fn self_signed(host: &str) -> Result<Self, String> {
-        let created = rcgen::generate_simple_self_signed([host.to_owned()]).map_err(|error| error.to_string())?;
+    pub fn self_signed(host: &str) -> Result<Self, CertificateError> {
+        let created = rcgen::generate_simple_self_signed([host.to_owned()])?;
         let certificate = created.cert.der().clone();
         let key = PrivateKeyDer::Pkcs8(created.signing_key.serialize_der().into());
         let period = validity(&certificate)?;
@@ -82,20 +112,19 @@ pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// Content without a certificate, and certificates that can't be trusted as a CA.
-pub fn roots(ca: &[u8]) -> Result<RootCertStore, String> {
+pub fn roots(ca: &[u8]) -> Result<RootCertStore, CertificateError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(ca)? {
-        roots.add(certificate).map_err(|error| format!("contains a certificate that is not a CA: {error}"))?;
+        roots.add(certificate).map_err(CertificateError::NotCa)?;
     }
     Ok(roots)
 }
 
-pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found = CertificateDer::pem_slice_iter(pem).take(MAX_CERTIFICATES + 1).collect::<Result<Vec<_>, _>>();
-    let found = found.map_err(|error| format!("invalid PEM: {error}"))?;
+pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
+    let found = CertificateDer::pem_slice_iter(pem).take(MAX_CERTIFICATES + 1).collect::<Result<Vec<_>, _>>()?;
     match found.len() {
-        0 => Err("no certificate in PEM".into()),
-        n if n > MAX_CERTIFICATES => Err(format!("more than {MAX_CERTIFICATES} certificates")),
+        0 => Err(CertificateError::NoCertificate),
+        count if count > MAX_CERTIFICATES => Err(CertificateError::TooMany),
         _ => Ok(found),
     }
 }
@@ -111,8 +140,18 @@ pub(crate) fn holder_name(certificate: &CertificateDer<'_>) -> Option<String> {
     alternatives.value.general_names.first().map(ToString::to_string)
 }
 
+/// The period from the start of the leaf certificate to the first expiry in the chain, in seconds since the Unix epoch.
+fn chain_validity(chain: &[CertificateDer<'_>]) -> Result<Range<i64>, CertificateError> {
+    let (leaf, intermediates) = chain.split_first().ok_or(CertificateError::NoCertificate)?;
+    let mut period = validity(leaf)?;
+    for intermediate in intermediates {
+        period.end = period.end.min(validity(intermediate)?.end);
+    }
+    Ok(period)
+}
+
 /// The period in which a certificate is valid, in seconds since the Unix epoch.
-fn validity(certificate: &CertificateDer<'_>) -> Result<Range<i64>, String> {
-    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| "invalid certificate".to_owned())?;
+fn validity(certificate: &CertificateDer<'_>) -> Result<Range<i64>, CertificateError> {
+    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::Malformed)?;
     Ok(parsed.validity().not_before.timestamp()..parsed.validity().not_after.timestamp())
 }

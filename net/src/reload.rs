@@ -1,15 +1,27 @@
 //! Values that are built from files (certificates, keys, tokens) and rebuilt when the files change. Invalid content is
 //! logged once, and the previous value stays in use.
 
-use crate::{FileContent, FlagFile};
+use crate::{BoxError, FileContent, FileError, FlagFile, error_chain};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-type Build<T> = Box<dyn Fn(&[FileContent]) -> Result<T, String> + Send + Sync>;
+type Build<T> = Box<dyn Fn(&[FileContent]) -> Result<T, LoadError> + Send + Sync>;
+
+/// Why no value can be built from the files.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum LoadError {
+    /// A file can't be read.
+    #[error(transparent)]
+    Read(Arc<FileError>),
+    /// The content of the files is invalid.
+    #[error("{}", error_chain(.0))]
+    Invalid(#[source] Arc<dyn Error + Send + Sync>),
+}
 
 /// Puts a value in use that [`Reload::prepare`] has built. Blocking.
 pub type Commit = Box<dyn FnOnce() + Send>;
@@ -20,8 +32,8 @@ pub struct Reloadable<T> {
     build: Build<T>,
     current: ArcSwap<T>,
     /// Result of the last read, valid or not. Locked while the files are read or replaced.
-    last_read: Mutex<Result<Vec<FileContent>, String>>,
-    error: Mutex<Option<String>>,
+    last_read: Mutex<Result<Vec<FileContent>, LoadError>>,
+    error: Mutex<Option<LoadError>>,
     reloads: AtomicU64,
     failures: AtomicU64,
 }
@@ -32,16 +44,18 @@ impl<T: Send + Sync> Reloadable<T> {
     ///
     /// # Errors
     /// A file that can't be read or is invalid, by its flag.
-    pub fn open(
+    pub fn open<E: Into<BoxError>>(
         files: Vec<FlagFile>,
-        build: impl Fn(&[FileContent]) -> Result<T, String> + Send + Sync + 'static,
-    ) -> Result<Arc<Self>, String> {
+        build: impl Fn(&[FileContent]) -> Result<T, E> + Send + Sync + 'static,
+    ) -> Result<Arc<Self>, LoadError> {
+        let build: Build<T> =
+            Box::new(move |contents| build(contents).map_err(|error| LoadError::Invalid(Arc::from(error.into()))));
         let contents = read(&files)?;
         let value = build(&contents)?;
         Ok(Arc::new(Self {
             files: ArcSwap::from_pointee(files),
             error: Mutex::new(None),
-            build: Box::new(build),
+            build,
             current: ArcSwap::from_pointee(value),
             last_read: Mutex::new(Ok(contents)),
             reloads: AtomicU64::new(0),
@@ -72,9 +86,9 @@ pub trait Reload: Send + Sync {
     ///
     /// # Errors
     /// A file that can't be read or is invalid, by its flag.
-    fn prepare(self: Arc<Self>, files: Vec<FlagFile>) -> Result<Commit, String>;
+    fn prepare(self: Arc<Self>, files: Vec<FlagFile>) -> Result<Commit, LoadError>;
     /// Returns the reason why the latest content of the files isn't in use.
-    fn error(&self) -> Option<String>;
+    fn error(&self) -> Option<LoadError>;
     /// Returns the flag of the first file, the number of reloads and the number of failed ones.
     fn counts(&self) -> (&'static str, u64, u64);
 }
@@ -83,7 +97,11 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
     fn reload(&self) {
         let mut last_read = self.last_read.lock();
         let contents = read(&self.files());
-        let is_new = *last_read != contents;
+        let is_new = match (&*last_read, &contents) {
+            (Ok(before), Ok(now)) => before != now,
+            (Err(before), Err(now)) => before.to_string() != now.to_string(),
+            _ => true,
+        };
         // Rejected content is tried again, since a certificate becomes valid with time.
         if !is_new && self.error.lock().is_none() {
             return;
@@ -98,7 +116,7 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
             Err(_) if !is_new => {}
             Err(error) => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
-                tracing::error!(error, "changed files are invalid, keeping the previous content");
+                tracing::error!(error = error.to_string(), "changed files are invalid, keeping the previous content");
                 *self.error.lock() = Some(error);
             }
         }
@@ -108,7 +126,7 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         self.files.load_full()
     }
 
-    fn prepare(self: Arc<Self>, files: Vec<FlagFile>) -> Result<Commit, String> {
+    fn prepare(self: Arc<Self>, files: Vec<FlagFile>) -> Result<Commit, LoadError> {
         let contents = read(&files)?;
         let value = (self.build)(&contents)?;
         Ok(Box::new(move || {
@@ -119,7 +137,7 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         }))
     }
 
-    fn error(&self) -> Option<String> {
+    fn error(&self) -> Option<LoadError> {
         self.error.lock().clone()
     }
 
@@ -145,8 +163,8 @@ pub async fn reload_periodically(values: Vec<Arc<dyn Reload>>, interval: Duratio
     }
 }
 
-fn read(files: &[FlagFile]) -> Result<Vec<FileContent>, String> {
-    files.iter().map(FlagFile::read).collect()
+fn read(files: &[FlagFile]) -> Result<Vec<FileContent>, LoadError> {
+    files.iter().map(|file| file.read().map_err(|error| LoadError::Read(Arc::new(error)))).collect()
 }
 
 fn paths(files: &[FlagFile]) -> String {
@@ -157,8 +175,8 @@ fn paths(files: &[FlagFile]) -> String {
 mod tests {
     use super::*;
 
-    fn number(contents: &[FileContent]) -> Result<u32, String> {
-        let content = contents.first().ok_or("no file")?;
+    fn number(contents: &[FileContent]) -> Result<u32, FileError> {
+        let content = &contents[0];
         String::from_utf8_lossy(&content.bytes).trim().parse().map_err(|_| content.error("not a number"))
     }
 
@@ -167,7 +185,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("n");
         let file = FlagFile { flag: "n-file", path: path.clone() };
-        let missing = Reloadable::open(vec![file.clone()], number).err().unwrap();
+        let missing = Reloadable::open(vec![file.clone()], number).err().unwrap().to_string();
         assert!(missing.starts_with(&format!("--n-file {}: ", path.display())), "{missing}");
         std::fs::write(&path, "7").unwrap();
         let value = Reloadable::open(vec![file], number).unwrap();

@@ -7,8 +7,9 @@ use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
+use tokio::task::JoinError;
 
-type Computation<T> = BoxFuture<'static, Result<T, String>>;
+type Computation<T> = BoxFuture<'static, Result<T, Arc<JoinError>>>;
 
 /// Shares the results of one kind of computation.
 #[derive(Clone)]
@@ -37,7 +38,7 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     ///
     /// # Errors
     /// The computation panicked.
-    pub async fn run(&self, compute: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+    pub async fn run(&self, compute: impl FnOnce() -> T + Send + 'static) -> Result<T, Arc<JoinError>> {
         self.join_next(compute).await
     }
 
@@ -48,7 +49,7 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
         }
         let (permit, started) = (self.permit.clone(), self.next.clone());
         let computation = async move {
-            let permit = permit.acquire_owned().await.map_err(|closed| closed.to_string())?;
+            let permit = permit.acquire_owned().await.expect("the semaphore is never closed");
             // Requests from here on need a newer result.
             *started.lock() = None;
             let task = tokio::task::spawn_blocking(move || {
@@ -56,7 +57,7 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
                 drop(permit);
                 result
             });
-            task.await.map_err(|error| error.to_string())
+            task.await.map_err(Arc::new)
         };
         let computation = computation.boxed().shared();
         *next = computation.downgrade();

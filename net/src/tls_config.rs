@@ -1,12 +1,12 @@
 //! TLS configurations for servers and clients.
 
-use crate::FlagFile;
-use crate::pem::{Identity, crypto_provider, roots};
+use crate::pem::{CertificateError, Identity, crypto_provider, roots};
+use crate::{FileError, FlagFile};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
 use std::sync::Arc;
 
@@ -14,6 +14,26 @@ use std::sync::Arc;
 pub const ALPN_GRPC: &[u8] = b"h2";
 /// ALPN protocol of HTTP/1.1.
 pub const ALPN_HTTP: &[u8] = b"http/1.1";
+
+/// Why a TLS configuration can't be created.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A file can't be read or parsed.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// A certificate that the caller has read is invalid.
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+    /// rustls rejects the CA for client certificates.
+    #[error("CA: {0}")]
+    ClientCa(#[from] VerifierBuilderError),
+    /// rustls rejects the certificate or its key.
+    #[error("certificate and key: {0}")]
+    Identity(#[source] rustls::Error),
+    /// The cryptography provider supports none of the default TLS versions.
+    #[error(transparent)]
+    Versions(rustls::Error),
+}
 
 /// Creates the configuration of a server. With `client_roots`, clients must present a certificate.
 ///
@@ -23,19 +43,19 @@ pub fn server_config(
     identity: Identity,
     client_roots: Option<RootCertStore>,
     alpn: &[u8],
-) -> Result<Arc<ServerConfig>, String> {
+) -> Result<Arc<ServerConfig>, TlsError> {
     let builder = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
-        .map_err(|e| e.to_string())?;
+        .map_err(TlsError::Versions)?;
     let builder = match client_roots {
         None => builder.with_no_client_auth(),
         Some(roots) => {
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider());
-            builder.with_client_cert_verifier(verifier.build().map_err(|e| format!("CA: {e}"))?)
+            builder.with_client_cert_verifier(verifier.build()?)
         }
     };
     let config = builder.with_single_cert(identity.chain, identity.key);
-    let mut config = config.map_err(|e| format!("certificate and key: {e}"))?;
+    let mut config = config.map_err(TlsError::Identity)?;
     config.alpn_protocols = vec![alpn.to_vec()];
     // A resumed session would skip the verification of the client's certificate.
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -51,15 +71,13 @@ pub fn client_config(
     roots: RootCertStore,
     identity: Option<Identity>,
     alpn: Option<&[u8]>,
-) -> Result<Arc<ClientConfig>, String> {
+) -> Result<Arc<ClientConfig>, TlsError> {
     let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
-        .map_err(|e| e.to_string())?
+        .map_err(TlsError::Versions)?
         .with_root_certificates(roots);
     let mut config = match identity {
-        Some(identity) => builder
-            .with_client_auth_cert(identity.chain, identity.key)
-            .map_err(|e| format!("certificate and key: {e}"))?,
+        Some(identity) => builder.with_client_auth_cert(identity.chain, identity.key).map_err(TlsError::Identity)?,
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = alpn.map(<[u8]>::to_vec).into_iter().collect();
@@ -74,8 +92,8 @@ pub fn client_config(
 pub fn client_config_from_files(
     ca: &FlagFile,
     identity: Option<(&FlagFile, &FlagFile)>,
-) -> Result<Arc<ClientConfig>, String> {
-    let roots = roots(&ca.read()?.bytes).map_err(|reason| ca.error(&reason))?;
+) -> Result<Arc<ClientConfig>, TlsError> {
+    let roots = roots(&ca.read()?.bytes).map_err(|error| ca.error(error))?;
     let identity = identity.map(|(cert, key)| Identity::parse(&cert.read()?, &key.read()?)).transpose()?;
     client_config(roots, identity, Some(ALPN_GRPC))
 }
@@ -84,11 +102,11 @@ pub fn client_config_from_files(
 ///
 /// # Errors
 /// None in practice: the protocol versions are supported.
-pub fn unverified_client_config(alpn: &[u8]) -> Result<Arc<ClientConfig>, String> {
+pub fn unverified_client_config(alpn: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = crypto_provider();
     let mut config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
-        .map_err(|e| e.to_string())?
+        .map_err(TlsError::Versions)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
         .with_no_client_auth();

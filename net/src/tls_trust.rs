@@ -17,23 +17,19 @@ use std::sync::Arc;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Creates the configuration of a client that trusts these certificates, as CAs and as the certificates of servers.
-///
-/// # Errors
-/// None in practice: the protocol versions are supported.
-pub(crate) fn trusting_client_config(
-    trusted: Vec<CertificateDer<'static>>,
-) -> Result<Arc<ClientConfig>, rustls::Error> {
+pub(crate) fn trusting_client_config(trusted: Vec<CertificateDer<'static>>) -> Arc<ClientConfig> {
     let provider = crypto_provider();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.iter().filter(|certificate| may_issue(certificate)).cloned());
     let store = TrustStore { trusted, roots, algorithms: provider.signature_verification_algorithms };
     let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default TLS versions")
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(store))
         .with_no_client_auth();
     config.resumption = Resumption::disabled();
-    Ok(Arc::new(config))
+    Arc::new(config)
 }
 
 /// Nothing in the trust store vouches for a server's certificate.

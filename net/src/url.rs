@@ -15,17 +15,30 @@ pub struct BaseUrl {
     is_unverified: bool,
 }
 
+/// Why a text is not a valid [`BaseUrl`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum UrlError {
+    #[error("{text:?} is no URL: {source}")]
+    Syntax { text: String, source: url::ParseError },
+    /// The URL has another scheme, credentials, a query or a fragment.
+    #[error("{text:?}: use http://HOST:PORT or https://HOST:PORT")]
+    Unsupported { text: String },
+    #[error("{text:?} has a path: use http://HOST:PORT")]
+    HasPath { text: String },
+}
+
 impl FromStr for BaseUrl {
-    type Err = String;
+    type Err = UrlError;
 
     /// Parses a URL. Without a scheme it is `http`.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, UrlError> {
         let url = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) };
-        let url = url.map_err(|error| format!("{text:?} is no URL: {error}"))?;
+        let url = url.map_err(|source| UrlError::Syntax { text: text.to_owned(), source })?;
         let has_more =
             !url.username().is_empty() || url.password().is_some() || url.query().is_some() || url.fragment().is_some();
         if has_more || !matches!(url.scheme(), "http" | "https") {
-            return Err(format!("{text:?}: use http://HOST:PORT or https://HOST:PORT"));
+            return Err(UrlError::Unsupported { text: text.to_owned() });
         }
         Ok(Self { url, address: None, is_unverified: false })
     }
@@ -66,9 +79,9 @@ impl BaseUrl {
     ///
     /// # Errors
     /// The text is no URL, or has a path.
-    pub fn parse_without_path(text: &str) -> Result<Self, String> {
+    pub fn parse_without_path(text: &str) -> Result<Self, UrlError> {
         let url: Self = text.parse()?;
-        if url.path().is_empty() { Ok(url) } else { Err(format!("{text:?} has a path: use http://HOST:PORT")) }
+        if url.path().is_empty() { Ok(url) } else { Err(UrlError::HasPath { text: text.to_owned() }) }
     }
 
     /// The same URL, served at one address of its host. The host remains the `Host` header and the TLS server name.

@@ -1,7 +1,7 @@
 //! Flags that say which cluster a command connects to, and how; and what to do if it doesn't answer.
 
 use crate::{Client, ClientConfig, Error};
-use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_net::{FileError, FlagFile, TlsError, client_config_from_files};
 use prefixd_proto::call_failure::CallFailure;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,6 +9,20 @@ use tonic::Code;
 
 /// Port of a node on this machine.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:9090";
+
+/// Why no client can be created from the flags.
+#[derive(Debug, thiserror::Error)]
+pub enum FlagError {
+    /// An address is invalid.
+    #[error("--server: {0}")]
+    Server(#[source] Error),
+    /// The CA, the certificate or the key can't be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The token file can't be read, or contains no token.
+    #[error(transparent)]
+    Token(#[from] FileError),
+}
 
 /// The flag that selects the cluster in every command.
 #[derive(Clone, Debug, clap::Args)]
@@ -71,15 +85,15 @@ impl Target {
     ///
     /// # Errors
     /// An invalid address, and files that can't be read or parsed.
-    pub fn client(&self) -> Result<Client, String> {
-        Client::new(self.config()?).map_err(|error| format!("--server: {error}"))
+    pub fn client(&self) -> Result<Client, FlagError> {
+        Client::new(self.config()?).map_err(FlagError::Server)
     }
 
     /// Returns the configuration of a client with these flags.
     ///
     /// # Errors
     /// Files that can't be read or parsed.
-    pub fn config(&self) -> Result<ClientConfig, String> {
+    pub fn config(&self) -> Result<ClientConfig, FlagError> {
         let default = [DEFAULT_ADDRESS.to_owned()];
         let addresses = self.servers.given().unwrap_or(&default);
         let mut config = ClientConfig::new(addresses.iter().map(|address| address.trim()));

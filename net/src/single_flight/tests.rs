@@ -91,6 +91,6 @@ async fn waiting_requests_share_a_computation_that_starts_after_them() {
 async fn a_panic_is_an_error_and_releases_the_permit() {
     let single_flight: SingleFlight<u8> = SingleFlight::default();
     assert!(in_time(single_flight.run(|| panic!("on purpose"))).await.is_err());
-    assert_eq!(in_time(single_flight.with_same_permit().run(|| 7)).await, Ok(7));
-    assert_eq!(in_time(single_flight.run(|| 8)).await, Ok(8));
+    assert_eq!(in_time(single_flight.with_same_permit().run(|| 7)).await.unwrap(), 7);
+    assert_eq!(in_time(single_flight.run(|| 8)).await.unwrap(), 8);
 }

@@ -51,7 +51,7 @@ async fn serve(certificate: &TestCertificate) -> BaseUrl {
 
 async fn request(served: &TestCertificate, trusted: &str) -> Result<(), HttpError> {
     let url = serve(served).await;
-    let client = HttpClient::with_tls(Some(trusting_client_config(parse(trusted)).unwrap()));
+    let client = HttpClient::with_tls(Some(trusting_client_config(parse(trusted))));
     client.get(&url, "/").send(Duration::from_secs(60)).await.map(drop)
 }
 

@@ -100,7 +100,7 @@ impl Addresses {
     /// Checks the address in a new registration. A host name passes, and its addresses are checked before they are
     /// used.
     pub(super) fn register(&self, tenant: &str, text: &str) -> Result<(), String> {
-        let url = BaseUrl::parse_without_path(text)?;
+        let url = BaseUrl::parse_without_path(text).map_err(|error| error.to_string())?;
         let Some(ip) = url.ip() else { return Ok(()) };
         let address = SocketAddr::new(ip.to_canonical(), url.port());
         self.check(tenant, address).map_err(|refusal| format!("{text:?} {refusal}"))?;

@@ -153,7 +153,7 @@ pub(crate) fn check_pool_name(name: &str) -> Result<(), String> {
 
 /// Parses a URL of the operator. The paths of requests are appended to it, and these begin with `/v1`.
 pub(crate) fn listed_url(text: &str) -> Result<BaseUrl, String> {
-    let url: BaseUrl = text.parse()?;
+    let url = text.parse::<BaseUrl>().map_err(|error| error.to_string())?;
     if url.path().ends_with("/v1") { Err(format!("{text:?}: remove /v1 from the end of the path")) } else { Ok(url) }
 }
 

@@ -6,6 +6,7 @@ use crate::live::peers::{Peer, Peers};
 use crate::live::state::LiveState;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, SharedState, Subscription, merge};
 use prefixd_proto::live::Update;
 use prefixd_proto::live::update::Kind;
@@ -56,7 +57,7 @@ struct PeerSubscription {
 }
 
 impl Subscription for PeerSubscription {
-    fn receive(&mut self, frame: Bytes) -> Result<bool, String> {
+    fn receive(&mut self, frame: Bytes) -> Result<bool, BoxError> {
         let Update { tenant, kind } = Update::decode(frame).map_err(|error| format!("sent an {error}"))?;
         match kind {
             Some(Kind::Synced(synced)) => {

@@ -117,7 +117,7 @@ impl Clients {
 
 async fn chat(client: &HttpClient, url: &str, number: usize) -> Result<(), String> {
     let body = json!({"model": "m", "stream": true, "messages": [message("user", &format!("{url} {number}"))]});
-    let url: BaseUrl = url.parse()?;
+    let url = url.parse::<BaseUrl>().map_err(|error| error.to_string())?;
     // Nodes with TLS have a token file too. The others pass the client's key on.
     let key = format!("Bearer {}", if url.is_https() { TOKEN } else { ENGINE_KEY });
     let request = client.post(&url, "/v1/chat/completions", body.to_string()).authorization(Some(&key));

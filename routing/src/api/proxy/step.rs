@@ -53,7 +53,7 @@ pub(super) enum StepError {
 impl StepError {
     /// The error for a response that can't be read.
     pub(super) fn invalid(error: &impl ToString) -> Self {
-        Self::Broken(HttpError::Invalid(error.to_string()))
+        Self::Broken(HttpError::Invalid(error.to_string().into()))
     }
 }
 

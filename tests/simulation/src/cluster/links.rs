@@ -3,6 +3,7 @@
 use crate::simulation;
 use futures::StreamExt;
 use futures::channel::mpsc;
+use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, Links, Transport};
 use prefixd_routing::router::Router;
 use std::collections::BTreeMap;
@@ -29,10 +30,10 @@ impl Transport for Connections {
         Some((self.own as u64, others.map(|id| (id as u64, format!("n{id}"))).collect()))
     }
 
-    async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, String> {
+    async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, BoxError> {
         let Member { router, links, stop } = &self.members[member as usize];
         if stop.is_cancelled() {
-            return Err("has stopped".to_owned());
+            return Err("has stopped".into());
         }
         let updates = links.serve(&**router.live(), delayed(requests));
         Ok(delayed(updates.take_until(stop.clone().cancelled_owned()).boxed()))

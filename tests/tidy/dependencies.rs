@@ -9,14 +9,15 @@ use std::process::Command;
 
 /// Crates of the workspace, and which of them each may use, without the prefix `prefixd-`.
 const WORKSPACE: &[(&str, &[&str])] = &[
-    ("index", &[]),
+    ("fingerprint", &[]),
+    ("index", &["fingerprint"]),
     ("storage", &[]),
     ("net", &[]),
     ("tokenizer", &["net"]),
     ("kinds", &["net"]),
     ("proto", &["index"]),
     ("raft", &["index", "storage", "proto", "net"]),
-    ("client", &["index", "proto", "net"]),
+    ("client", &["fingerprint", "index", "proto", "net"]),
     ("routing", &["kinds", "tokenizer", "index", "proto", "net"]),
     ("sidecar", &["kinds", "client", "index", "storage", "proto", "net"]),
     ("server", &["raft", "tokenizer", "index", "storage", "proto", "net"]),
@@ -61,7 +62,7 @@ const RESTRICTED: [(&[&str], &[&str]); 10] = [
 ];
 
 /// Crates of the workspace that do no network IO and draw no random numbers.
-const SYNCHRONOUS: [&str; 2] = ["index", "storage"];
+const SYNCHRONOUS: [&str; 3] = ["fingerprint", "index", "storage"];
 /// External crates that those may not use.
 const ASYNCHRONOUS: [&str; 7] = ["tokio", "futures", "rand", "tonic", "prost", "axum", "rustls"];
 

@@ -16,8 +16,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Folders with the production code of a crate.
-const CRATES: [&str; 14] = [
+const CRATES: [&str; 15] = [
     "index/src",
+    "index/fingerprint/src",
     "storage/src",
     "net/src",
     "tokenizer/src",

@@ -1,6 +1,6 @@
 //! Chains of block hashes for lookups and reports.
 
-use prefixd_index::fingerprint;
+use prefixd_fingerprint as fingerprint;
 use prefixd_proto::inferencecache as pb;
 use std::num::NonZeroUsize;
 

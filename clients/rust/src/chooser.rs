@@ -1,6 +1,6 @@
 //! Choice of an engine by a lookup and by the gateway's own requests in flight. It does no IO.
 
-use prefixd_index::fingerprint;
+use prefixd_fingerprint as fingerprint;
 use prefixd_proto::inferencecache::LookupRouteResponse;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -4,7 +4,7 @@ mod cached_blocks;
 
 use crate::{Client, ClientResponse, Error};
 use cached_blocks::CachedBlocks;
-use prefixd_index::fingerprint;
+use prefixd_fingerprint as fingerprint;
 use prefixd_proto::engine::ReportRequest;
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::inferencecache as pb;

@@ -1,6 +1,8 @@
 //! Prefix hashes that gateways and producers compute from token ids: an XXH3-64 hash of each full block, chained to the
 //! hash of the previous block (section "Content-fingerprint routing key" of the API contract). Must never change, since
 //! deployed producers report such hashes.
+//!
+//! Only release builds inline the hot functions. A debug build optimizes this crate, but few of its callers.
 
 use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -9,9 +11,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub const SEED: u64 = 1337;
 
 /// Length of a prefix hash on the wire, in bytes.
-pub(crate) const HASH_BYTES: usize = 8;
+pub const HASH_BYTES: usize = 8;
 
 /// Hash of the token ids of one block, as little-endian 32-bit words.
+#[cfg_attr(not(debug_assertions), inline)]
 pub fn content_hash(block: &[u32]) -> u64 {
     const STACK_TOKENS: usize = 64;
     if block.len() <= STACK_TOKENS {
@@ -26,6 +29,7 @@ pub fn content_hash(block: &[u32]) -> u64 {
 }
 
 /// Prefix hash of a block, computed from the previous block's prefix hash and its own content hash.
+#[cfg_attr(not(debug_assertions), inline)]
 pub fn chained(parent: u64, content: u64) -> u64 {
     let mut pair = [0u8; 16];
     let (head, tail) = pair.split_at_mut(8);
@@ -70,6 +74,7 @@ pub fn with_media(content: u64, id: &str, offset: i64) -> u64 {
 pub const HYBRID_MARKER: u64 = u64::from_be_bytes(*b"\0hybrid\0");
 
 /// Hash that a replica of a hybrid model holds if it can resume a prompt after the block with this prefix hash.
+#[cfg_attr(not(debug_assertions), inline)]
 pub fn resume_point(prefix_hash: u64) -> u64 {
     chained(prefix_hash, HYBRID_MARKER)
 }
@@ -90,6 +95,7 @@ pub fn salt_root(salt: &str) -> u64 {
 }
 
 /// Bytes of a prefix hash on the wire.
+#[cfg_attr(not(debug_assertions), inline)]
 pub fn to_bytes(hash: u64) -> [u8; 8] {
     hash.to_be_bytes()
 }

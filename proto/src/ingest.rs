@@ -1,6 +1,7 @@
 //! Conversion of updates and events to deltas of the log. Invalid parts of a message are dropped and counted by
 //! [`DropReason`]; the rest is applied. The index relies on these checks.
 
+use crate::codec::Received;
 use crate::inferencecache as wire;
 use crate::inferencecache::cache_event::Type;
 use bytes::{Buf, Bytes};
@@ -115,6 +116,12 @@ const BLOCK_TOKEN_COUNTS: u32 = 4;
 const MAX_VARINT_BYTES: u64 = 10;
 /// Encoded bytes of a message that one part covers at most.
 const PART_BYTES: usize = 256 << 10;
+
+impl Received for Report {
+    fn decode(message: Bytes) -> Result<Self, DecodeError> {
+        Self::decode(message)
+    }
+}
 
 impl Report {
     /// Decodes everything but the entries.

@@ -15,9 +15,10 @@ const WORKSPACE: &[(&str, &[&str])] = &[
     ("net", &[]),
     ("tokenizer", &["net"]),
     ("kinds", &["net"]),
-    ("proto", &["index"]),
+    ("api", &[]),
+    ("proto", &["api", "index"]),
     ("raft", &["index", "storage", "proto", "net"]),
-    ("client", &["fingerprint", "index", "proto", "net"]),
+    ("client", &["api", "fingerprint", "net"]),
     ("routing", &["kinds", "tokenizer", "index", "proto", "net"]),
     ("sidecar", &["kinds", "client", "index", "storage", "proto", "net"]),
     ("server", &["raft", "tokenizer", "index", "storage", "proto", "net"]),
@@ -127,4 +128,23 @@ fn the_index_service_uses_no_crate_of_the_router_or_the_engines() {
         pending.extend(items(&package["dependencies"]).iter().map(|dependency| text(dependency, "name")));
     }
     assert!(reached.contains("prefixd-raft"), "{reached:?}");
+}
+
+/// Returns the name and version of each crate that a build of `package` compiles, as in `tokio v1.0.0`.
+fn compiled_crates(package: &str) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--offline", "--all-features", "--edges=no-dev", "--prefix=none", "--package", package])
+        .current_dir(root())
+        .output()
+        .expect("cargo runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let without_notes = |line: &str| line.split(" (").next().unwrap_or(line).to_owned();
+    String::from_utf8_lossy(&output.stdout).lines().map(without_notes).collect()
+}
+
+#[test]
+fn the_rust_client_does_not_compile_the_state_machine() {
+    let crates = compiled_crates("prefixd-client");
+    let own: Vec<&str> = crates.iter().filter_map(|line| line.strip_prefix("prefixd-")?.split(' ').next()).collect();
+    assert_eq!(own, ["api", "client", "fingerprint", "net"]);
 }

@@ -16,7 +16,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Folders with the production code of a crate.
-const CRATES: [&str; 15] = [
+const CRATES: [&str; 16] = [
     "index/src",
     "index/fingerprint/src",
     "storage/src",
@@ -24,6 +24,7 @@ const CRATES: [&str; 15] = [
     "tokenizer/src",
     "engines/kinds/src",
     "proto/src",
+    "proto/api/src",
     "raft/src",
     "clients/rust/src",
     "routing/src",

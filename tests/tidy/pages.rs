@@ -152,7 +152,7 @@ fn the_api_reference_has_a_section_for_every_call() {
 #[test]
 fn the_api_reference_has_a_row_for_every_header() {
     let reference = std::fs::read_to_string(root().join("docs/index/contract.md")).expect("a file");
-    let mut sources = vec![root().join("proto/src/lib.rs")];
+    let mut sources = vec![root().join("proto/api/src/lib.rs")];
     for entry in std::fs::read_dir(root().join("server/src/grpc")).expect("a folder can be read") {
         sources.push(entry.expect("a folder can be read").path());
     }

@@ -1,7 +1,7 @@
 //! Runs the calls that `tests/clients` writes to the standard input, one JSON object in each line, and writes the answers.
 
+use prefixd_api::inferencecache as pb;
 use prefixd_client::{BlockOptions, Client, ClientConfig, ClientStream, EngineReporter, HashChain, PromptOptions};
-use prefixd_proto::inferencecache as pb;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

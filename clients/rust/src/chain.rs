@@ -1,7 +1,7 @@
 //! Chains of block hashes for lookups and reports.
 
+use prefixd_api::inferencecache as pb;
 use prefixd_fingerprint as fingerprint;
-use prefixd_proto::inferencecache as pb;
 use std::num::NonZeroUsize;
 
 /// Hashes of a prompt's blocks. Each hash covers its block and all blocks before it.
@@ -59,7 +59,7 @@ impl HashChain {
 #[cfg(test)]
 mod tests {
     use super::HashChain;
-    use prefixd_proto::inferencecache as pb;
+    use prefixd_api::inferencecache as pb;
     use std::num::NonZeroUsize;
 
     const FOUR: NonZeroUsize = NonZeroUsize::MIN.saturating_add(3);

@@ -1,7 +1,7 @@
 //! Choice of an engine by a lookup and by the gateway's own requests in flight. It does no IO.
 
+use prefixd_api::inferencecache::LookupRouteResponse;
 use prefixd_fingerprint as fingerprint;
-use prefixd_proto::inferencecache::LookupRouteResponse;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

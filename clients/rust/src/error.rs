@@ -1,6 +1,6 @@
 //! Errors of the client.
 
-use prefixd_proto::call_failure::{ServerPort, describe_error};
+use prefixd_api::call_failure::{ServerPort, describe_error};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Flags that say which cluster a command connects to, and how; and what to do if it doesn't answer.
 
 use crate::{Client, ClientConfig, Error};
+use prefixd_api::call_failure::CallFailure;
 use prefixd_net::{FileError, FlagFile, TlsError, client_config_from_files};
-use prefixd_proto::call_failure::CallFailure;
 use std::path::PathBuf;
 use std::time::Duration;
 use tonic::Code;

@@ -3,8 +3,8 @@
 
 use crate::health::{Kind, NodeHealth};
 use crate::{ClientConfig, Error, tls_channel};
-use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
-use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
+use prefixd_api::engine::engine_reports_client::EngineReportsClient;
+use prefixd_api::inferencecache::inference_cache_client::InferenceCacheClient;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

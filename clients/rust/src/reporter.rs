@@ -4,17 +4,17 @@ mod cached_blocks;
 
 use crate::{Client, ClientResponse, Error};
 use cached_blocks::CachedBlocks;
+use prefixd_api::MAX_HASH_BYTES;
+use prefixd_api::engine::ReportRequest;
+use prefixd_api::engine::report_response::Result as ReportResult;
+use prefixd_api::inferencecache as pb;
 use prefixd_fingerprint as fingerprint;
-use prefixd_proto::engine::ReportRequest;
-use prefixd_proto::engine::report_response::Result as ReportResult;
-use prefixd_proto::inferencecache as pb;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-const HASH_MAX_BYTES: usize = 128;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -48,7 +48,7 @@ pub struct BlockOptions<'a> {
 #[non_exhaustive]
 pub enum ReporterError {
     /// A hash has this invalid length.
-    #[error("a hash has {0} bytes, but it must have 1 to {HASH_MAX_BYTES}")]
+    #[error("a hash has {0} bytes, but it must have 1 to {MAX_HASH_BYTES}")]
     InvalidHash(usize),
     /// Another producer has registered the replica. The reporter has stopped.
     #[error("another process has registered this replica: give each engine its own replica id")]
@@ -113,7 +113,7 @@ impl EngineReporter {
     pub fn add(&self, hashes: &[impl AsRef<[u8]>], options: BlockOptions<'_>) -> Result<(), ReporterError> {
         for hash in hashes {
             let length = hash.as_ref().len();
-            if !(1..=HASH_MAX_BYTES).contains(&length) {
+            if !(1..=MAX_HASH_BYTES).contains(&length) {
                 return Err(ReporterError::InvalidHash(length));
             }
         }

@@ -1,6 +1,6 @@
 //! Rules for retries.
 
-use prefixd_proto::call_failure::CallFailure;
+use prefixd_api::call_failure::CallFailure;
 use std::time::Duration;
 use tonic::{Code, Status};
 

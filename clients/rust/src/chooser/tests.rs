@@ -1,7 +1,7 @@
 //! Runs the cases that the choosers of all languages share.
 
 use super::{EngineChooser, InFlightRequest};
-use prefixd_proto::inferencecache::{LookupRouteResponse, ReplicaScore};
+use prefixd_api::inferencecache::{LookupRouteResponse, ReplicaScore};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 
 use super::{Client, ClientResponse, Kind};
 use crate::Error;
-use prefixd_proto::engine::{
+use prefixd_api::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
     RegisterResponse, ReportRequest, ReportResponse,
 };

@@ -3,7 +3,7 @@
 use super::{Client, ClientResponse, Kind};
 use crate::nodes::Stub;
 use crate::{Error, retry};
-use prefixd_proto::inferencecache as pb;
+use prefixd_api::inferencecache as pb;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;

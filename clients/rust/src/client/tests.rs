@@ -8,7 +8,7 @@ use prefixd_test_support::{clock, ports};
 
 use super::*;
 use crate::health::NodeHealth;
-use prefixd_proto::inferencecache::inference_cache_server::{InferenceCache, InferenceCacheServer};
+use prefixd_api::inferencecache::inference_cache_server::{InferenceCache, InferenceCacheServer};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::net::TcpListener;

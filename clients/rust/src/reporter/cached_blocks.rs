@@ -2,9 +2,9 @@
 
 use super::BlockOptions;
 use crate::DroppedEntries;
-use prefixd_index::limits::MAX_ID_BYTES;
-use prefixd_proto::engine::{RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest, ReportResponse};
-use prefixd_proto::inferencecache as pb;
+use prefixd_api::MAX_ID_BYTES;
+use prefixd_api::engine::{RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest, ReportResponse};
+use prefixd_api::inferencecache as pb;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -2,7 +2,7 @@
 
 use super::{Behavior, client, look_up, serve};
 use crate::{Client, ClientConfig};
-use prefixd_proto::inferencecache as pb;
+use prefixd_api::inferencecache as pb;
 use prefixd_test_support::certs::TestCa;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

@@ -1,7 +1,6 @@
 //! gRPC codec of all calls. Unlike tonic's own, it decodes byte fields such as hashes without copying them, and
 //! allocates buffers of the size of the message instead of 8 KiB.
 
-use crate::ingest::Report;
 use bytes::{Buf, Bytes};
 use prost::{DecodeError, Message};
 use std::marker::PhantomData;
@@ -36,12 +35,6 @@ pub trait Received: Sized {
 impl<M: Message + Default + 'static> Received for M {
     fn decode(message: Bytes) -> Result<Self, DecodeError> {
         M::decode(message)
-    }
-}
-
-impl Received for Report {
-    fn decode(message: Bytes) -> Result<Self, DecodeError> {
-        Self::decode(message)
     }
 }
 

@@ -140,7 +140,7 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 /// Returns the shortest decimal number that rounds to `value`, without the digits that `f64` would add.
-pub(crate) fn number(value: f32) -> f64 {
+pub fn number(value: f32) -> f64 {
     let exact = f64::from(value);
     value.to_string().parse().ok().filter(|&short: &f64| short as f32 == value).unwrap_or(exact)
 }

@@ -7,13 +7,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use tonic_prost_build::Config;
 
-const FILES: &[&str] = &[
-    "prefixd/subscribe/v1/subscribe.proto",
-    "envoy/service/ext_proc/v3/external_processor.proto",
-    "prefixd/live/v1/live.proto",
-    "prefixd/node/v1/node.proto",
-    "prefixd/admin/v1/admin.proto",
-];
+const FILES: &[&str] = &["prefixd/live/v1/live.proto", "prefixd/node/v1/node.proto", "prefixd/admin/v1/admin.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
@@ -38,6 +32,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         imported.service.clear();
     }
     let mut prost = Config::new();
-    prost.bytes([".prefixd.subscribe.v1", ".envoy", ".prefixd.node.v1"]);
+    prost.bytes([".prefixd.node.v1"]);
     codegen::generate(descriptors, tonic.include_file("packages.rs"), prost, &out)
 }

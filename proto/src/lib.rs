@@ -17,16 +17,12 @@ pub use prefixd_api::{
     ACK_AFTER_COMMIT, ACK_HEADER, DRY_RUN_HEADER, call_failure, codec, engine, inferencecache, json,
 };
 
-/// Calls of Envoy to an external processor, `envoy.service.ext_proc.v3`.
-pub use generated::envoy::service::ext_proc::v3 as ext_proc;
 /// Calls for operators, `prefixd.admin.v1`.
 pub use generated::prefixd::admin::v1 as admin;
 /// Live state that nodes share, `prefixd.live.v1`.
 pub use generated::prefixd::live::v1 as live;
 /// Calls between nodes, `prefixd.node.v1`.
 pub use generated::prefixd::node::v1 as node;
-/// Calls between nodes that subscribe to engines, `prefixd.subscribe.v1`.
-pub use generated::prefixd::subscribe::v1 as subscribe;
 
 #[expect(
     missing_docs,
@@ -45,7 +41,7 @@ pub mod server {
     include!(concat!(env!("OUT_DIR"), "/server/inferencecache.v1alpha1.rs"));
 }
 
-/// Encoded descriptors of all packages, for gRPC reflection.
+/// Encoded descriptors of the index service, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 // Clients check the limits that the index enforces.

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use futures::Stream;
-use prefixd_proto::live::Update;
-use prefixd_proto::live::update::Kind;
+use prefixd_routing_protocols::live::Update;
+use prefixd_routing_protocols::live::update::Kind;
 use prost::Message;
 
 /// The queues of all subscribers. Clones share them.

@@ -111,7 +111,9 @@ async fn a_node_serves_the_restored_backup() {
 /// Returns a line for each protobuf method, field, enum value and reserved number of this version.
 fn schema() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    for file in FileDescriptorSet::decode(prefixd_proto::DESCRIPTORS).unwrap().file {
+    // Concatenated messages decode as their union.
+    let descriptors = [prefixd_proto::DESCRIPTORS, prefixd_routing_protocols::DESCRIPTORS].concat();
+    for file in FileDescriptorSet::decode(descriptors.as_slice()).unwrap().file {
         describe_types(file.package(), &file.message_type, &file.enum_type, &mut lines);
         for service in &file.service {
             for method in &service.method {

@@ -16,7 +16,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Folders with the production code of a crate.
-const CRATES: [&str; 16] = [
+const CRATES: [&str; 17] = [
     "index/src",
     "index/fingerprint/src",
     "storage/src",
@@ -28,6 +28,7 @@ const CRATES: [&str; 16] = [
     "raft/src",
     "clients/rust/src",
     "routing/src",
+    "routing/protocols/src",
     "routing/service/src",
     "engines/sidecar/src",
     "server/src",

@@ -142,8 +142,8 @@ fn replace_file(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use prefixd_proto::live::Update;
-    use prefixd_proto::live::update::Kind;
+    use prefixd_routing_protocols::live::Update;
+    use prefixd_routing_protocols::live::update::Kind;
     use prefixd_test_support::fixtures::releases;
     use prost::Message;
 

@@ -20,7 +20,7 @@ use prefixd_kinds::models::ServedModel;
 use prefixd_kinds::{Kind, LoadReading, Usage};
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::HttpClient;
-use prefixd_proto::live;
+use prefixd_routing_protocols::live;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use crate::engines::tenant::Tenant;
 use crate::metrics::RouterMetrics;
 use crate::outbox::Outbox;
 use prefixd_net::http_client::HttpClient;
-use prefixd_proto::live::update::Kind;
+use prefixd_routing_protocols::live::update::Kind;
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;

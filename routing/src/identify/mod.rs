@@ -25,7 +25,7 @@ use crate::tokenize::tokens::Tokens;
 use crate::tokenize::{PromptTokenizer, Target};
 use blocks::BlockScheme;
 use placements::Placements;
-use prefixd_proto::live::{self, update::Kind};
+use prefixd_routing_protocols::live::{self, update::Kind};
 use recent_prompts::RecentPrompts;
 use std::sync::Arc;
 use std::time::Duration;

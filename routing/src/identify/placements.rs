@@ -4,7 +4,7 @@
 use crate::identify::{Key, read_digest};
 use crate::recent::Recent;
 use crate::request::prompt::Digests;
-use prefixd_proto::live::{self, Placement};
+use prefixd_routing_protocols::live::{self, Placement};
 use std::cmp::Reverse;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_128;

@@ -10,7 +10,7 @@ use crate::outbox::Outbox;
 use crate::recent::Recent;
 use crate::request::prompt::{Content, Conversation, Digest, Digests, MessageShape, Prompt, Role, Sequence};
 use crate::tokenize::tokens::Tokens;
-use prefixd_proto::live::{self, update::Kind};
+use prefixd_routing_protocols::live::{self, update::Kind};
 use std::sync::Arc;
 
 /// Memory of a turn besides its blocks.

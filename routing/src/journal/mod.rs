@@ -51,7 +51,7 @@ use metrics::RequestMetrics;
 use parking_lot::Mutex;
 use prefixd_net::environment;
 use prefixd_proto::finding::Finding;
-use prefixd_proto::live::update::Kind;
+use prefixd_routing_protocols::live::update::Kind;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde::{Deserialize, Serialize};
 use statistics::Statistics;
@@ -444,7 +444,7 @@ fn now_s() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use prefixd_proto::live::{Update, update};
+    use prefixd_routing_protocols::live::{Update, update};
     use prefixd_test_support::fixtures::{live_state_frames, releases};
     use prost::Message;
 

@@ -4,8 +4,8 @@ use crate::live::wire;
 use crate::pick::Progress;
 use crate::request::parse::parse;
 use crate::request::prompt::Api;
-use prefixd_proto::live::Update;
-use prefixd_proto::live::update::Kind;
+use prefixd_routing_protocols::live::Update;
+use prefixd_routing_protocols::live::update::Kind;
 use prefixd_test_support::fixtures::{live_state_frames, releases};
 use prost::Message;
 

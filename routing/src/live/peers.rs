@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use prefixd_proto::live::{Choice, Choose};
+use prefixd_routing_protocols::live::{Choice, Choose};
 use prost::Message;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -135,7 +135,7 @@ impl Peer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use prefixd_proto::live::{Request, RequestId};
+    use prefixd_routing_protocols::live::{Request, RequestId};
 
     fn choose(number: u64) -> Choose {
         let request = Request { id: Some(RequestId { origin: 1, number }), ..Request::default() };

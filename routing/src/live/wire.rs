@@ -1,4 +1,4 @@
-//! Converts between the types of the ledger and the messages of `live.proto`. A `read_` function returns `None` if a
+//! Converts between the types of the ledger and the messages of `router.proto`. A `read_` function returns `None` if a
 //! field is missing. The fields `engine` of these messages identify a replica.
 
 use crate::WaitCause;
@@ -6,8 +6,8 @@ use crate::pick::{
     Assignment, Candidate, Choice, Claim, Estimate, HashedPrefix, History, IdleTime, OpenRequest, Order, Policy,
     PrefixKind, Progress, Pull, Request, RequestId, Reservation, Role, Session, Slots, Wait,
 };
-use prefixd_proto::live as wire;
-use prefixd_proto::live::progress::Kind;
+use prefixd_routing_protocols::live as wire;
+use prefixd_routing_protocols::live::progress::Kind;
 use std::sync::Arc;
 
 pub(super) fn choose(tenant: &str, own: &Request, candidates: &[Candidate]) -> wire::Choose {

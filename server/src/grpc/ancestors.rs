@@ -13,7 +13,7 @@ use prefixd_index::fingerprint;
 use prefixd_proto::admin::MemberStatus;
 use prefixd_proto::engine::{Ancestors, FindAncestorsRequest, FindAncestorsResponse, Orphan};
 use prefixd_proto::engines::MAX_ORPHAN_BLOCKS;
-use prefixd_proto::subscribe::{Call, call::Kind};
+use prefixd_proto::node::IndexCall;
 use prefixd_raft::Node;
 use prost::Message;
 use std::sync::{Arc, OnceLock, Weak};
@@ -46,7 +46,7 @@ impl AncestorSearch {
         let search = Arc::new(Self { node, lookups, extension: OnceLock::new(), thread: Arc::default() });
         let weak = Arc::downgrade(&search);
         search.node.add_responder(move |message| {
-            let Kind::FindAncestors(request) = Call::decode(message).ok()?.kind? else { return None };
+            let request = IndexCall::decode(message).ok()?.find_ancestors?;
             let search = weak.upgrade()?;
             let answer = async move { search.find_locally(request).await.encode_to_vec().into() };
             Some(answer.into_stream().boxed())
@@ -86,7 +86,7 @@ impl AncestorSearch {
 
     /// Returns `None` if the peer is down, and an empty list if it hasn't finished.
     async fn find_on_peer(&self, peer: &MemberStatus, request: &FindAncestorsRequest) -> Option<FindAncestorsResponse> {
-        let call = Call { kind: Some(Kind::FindAncestors(request.clone())) };
+        let call = IndexCall { find_ancestors: Some(request.clone()) };
         let is_running = peer.ready.is_some();
         let limit = if is_running { SEARCH_TIMEOUT } else { PEER_TIMEOUT };
         let mut frames = match timeout(limit, self.node.call(peer.node_id, call.encode_to_vec().into())).await {

@@ -9,14 +9,14 @@ use prefixd_net::tls;
 use prefixd_net::{ALPN_GRPC, unverified_client_config};
 use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::call_failure::CallFailure;
-use prefixd_proto::ext_proc::external_processor_client::ExternalProcessorClient;
-use prefixd_proto::ext_proc::processing_request::Request as Part;
-use prefixd_proto::ext_proc::processing_response::Response as Answer;
-use prefixd_proto::ext_proc::value::Kind;
-use prefixd_proto::ext_proc::{
+use prefixd_routing::Reason;
+use prefixd_routing_protocols::ext_proc::external_processor_client::ExternalProcessorClient;
+use prefixd_routing_protocols::ext_proc::processing_request::Request as Part;
+use prefixd_routing_protocols::ext_proc::processing_response::Response as Answer;
+use prefixd_routing_protocols::ext_proc::value::Kind;
+use prefixd_routing_protocols::ext_proc::{
     BodySendMode, HeaderMap, HeaderMutation, HttpBody, HttpHeaders, ProcessingRequest, ProtocolConfiguration, Struct,
 };
-use prefixd_routing::Reason;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;

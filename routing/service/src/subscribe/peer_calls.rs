@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use prefixd_net::links::Frames;
-use prefixd_proto::subscribe::call::Kind;
-use prefixd_proto::subscribe::{Call, FetchBlocks, FileChunk};
 use prefixd_raft::Node;
 use prefixd_routing::router::Router;
+use prefixd_routing_protocols::subscribe::call::Kind;
+use prefixd_routing_protocols::subscribe::{Call, FetchBlocks, FileChunk};
 use prefixd_sidecar::state_file::{saved_files, store_copy, trim_folder};
 use prost::Message;
 use sha2::{Digest, Sha256};

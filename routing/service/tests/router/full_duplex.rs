@@ -4,10 +4,10 @@ use super::gateway::{body, describe, headers, part, process, start};
 use super::*;
 use prefixd_proto::admin::ReadJournalRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
-use prefixd_proto::ext_proc::external_processor_client::ExternalProcessorClient;
-use prefixd_proto::ext_proc::processing_request::Request as Part;
-use prefixd_proto::ext_proc::processing_response::Response as Answer;
-use prefixd_proto::ext_proc::{
+use prefixd_routing_protocols::ext_proc::external_processor_client::ExternalProcessorClient;
+use prefixd_routing_protocols::ext_proc::processing_request::Request as Part;
+use prefixd_routing_protocols::ext_proc::processing_response::Response as Answer;
+use prefixd_routing_protocols::ext_proc::{
     BodySendMode, HeaderMap, HeaderValue, HttpBody, HttpHeaders, HttpTrailers, ProcessingRequest, ProcessingResponse,
     ProtocolConfiguration, body_mutation,
 };

@@ -8,15 +8,15 @@ use prefixd_proto::admin::StatusRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::engine::engine_reports_client::EngineReportsClient;
 use prefixd_proto::engine::{RegisterRequest, ReportRequest};
-use prefixd_proto::ext_proc::external_processor_client::ExternalProcessorClient;
-use prefixd_proto::ext_proc::processing_request::Request as Part;
-use prefixd_proto::ext_proc::processing_response::Response as Answer;
-use prefixd_proto::ext_proc::{
+use prefixd_proto::inferencecache::RegisteredReplica;
+use prefixd_proto::inferencecache::registered_replica::Role;
+use prefixd_routing_protocols::ext_proc::external_processor_client::ExternalProcessorClient;
+use prefixd_routing_protocols::ext_proc::processing_request::Request as Part;
+use prefixd_routing_protocols::ext_proc::processing_response::Response as Answer;
+use prefixd_routing_protocols::ext_proc::{
     BodySendMode, HeaderMap, HeaderValue, HttpBody, HttpHeaders, HttpTrailers, Metadata, ProcessingRequest,
     ProcessingResponse, ProtocolConfiguration, Struct, Value, body_mutation, value,
 };
-use prefixd_proto::inferencecache::RegisteredReplica;
-use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_test_support::stub_engine::StubEngine;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -2,8 +2,8 @@
 
 use crate::api::ext_proc::messages;
 use bytes::Bytes;
-use prefixd_proto::ext_proc::processing_response::Response;
-use prefixd_proto::ext_proc::{BodyResponse, ProcessingRequest, ProcessingResponse};
+use prefixd_routing_protocols::ext_proc::processing_response::Response;
+use prefixd_routing_protocols::ext_proc::{BodyResponse, ProcessingRequest, ProcessingResponse};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;

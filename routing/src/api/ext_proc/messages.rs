@@ -7,9 +7,9 @@ use crate::router::route::{self, DESTINATION, Route, reason_of};
 use axum::http::request::Parts;
 use axum::http::{self, HeaderName};
 use bytes::Bytes;
-use prefixd_proto::ext_proc::header_value_option::HeaderAppendAction;
-use prefixd_proto::ext_proc::processing_response::Response;
-use prefixd_proto::ext_proc::{
+use prefixd_routing_protocols::ext_proc::header_value_option::HeaderAppendAction;
+use prefixd_routing_protocols::ext_proc::processing_response::Response;
+use prefixd_routing_protocols::ext_proc::{
     BodyMutation, BodyResponse, CommonResponse, HeaderMutation, HeaderValue, HeaderValueOption, HeadersResponse,
     HttpHeaders, HttpStatus, ImmediateResponse, Metadata, ProcessingResponse, StreamedBodyResponse, Struct, Value,
     body_mutation, value,

@@ -8,7 +8,7 @@ use crate::response::Form;
 use crate::router::route::Route;
 use crate::router::ticket::NO_RESPONSE;
 use axum::http::StatusCode;
-use prefixd_proto::ext_proc::{HttpHeaders, Metadata};
+use prefixd_routing_protocols::ext_proc::{HttpHeaders, Metadata};
 use std::sync::Arc;
 
 impl Recorder {

@@ -25,7 +25,7 @@ use key_harm::WatchedKeys;
 use key_samples::KeySamples;
 use measures::{Sample, Sums};
 use parking_lot::Mutex;
-use prefixd_proto::live::update::Kind;
+use prefixd_routing_protocols::live::update::Kind;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

@@ -4,8 +4,8 @@ use super::engine_admin::run;
 use super::site::{LONG_MODEL, Site};
 use crate::gateway::{body, headers, post_json, process_in};
 use crate::overview;
-use prefixd_proto::ext_proc::processing_request::Request as Part;
 use prefixd_proto::inferencecache::LookupPdRouteRequest;
+use prefixd_routing_protocols::ext_proc::processing_request::Request as Part;
 use serde_json::{Value, json};
 
 const PREFILL: &str = "x-prefiller-host-port";

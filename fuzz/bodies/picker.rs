@@ -2,9 +2,9 @@
 //! handshake, and as HTTP/2 frames. Checks that TLS delivers only what the client has encrypted, and that the
 //! rewriting of `:authority` doesn't depend on the sizes of reads.
 
-use prefixd_net::authority::LenientAuthority;
-use prefixd_net::tls::AnyNameConfig;
 use prefixd_net::{ALPN_GRPC, Identity, unverified_client_config};
+use prefixd_routing_protocols::authority::LenientAuthority;
+use prefixd_routing_protocols::tls_any_name::AnyNameConfig;
 use std::sync::LazyLock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, join, sink};
 use tokio_rustls::TlsConnector;

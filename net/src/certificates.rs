@@ -3,7 +3,7 @@
 
 use crate::handshakes::{FailingHandshakes, Handshakes};
 use crate::reload::{LoadError, Reloadable};
-use crate::tls::{AcceptConfig, AnyNameConfig, NodeTls, PortTls};
+use crate::tls::{AcceptConfig, NodeTls, PortTls};
 use crate::{
     ALPN_GRPC, ALPN_HTTP, BoxError, CertificateError, FileContent, FileError, FlagFile, Identity, TlsError,
     client_config, roots, server_config,
@@ -20,12 +20,15 @@ const MAX_NOTICE_SECONDS: i64 = 14 * 24 * 3_600;
 
 /// TLS configurations made from the current files of a port.
 pub struct PortConfigs {
-    loaded_at: Instant,
+    /// The certificate and key of the port.
+    pub identity: Identity,
+    /// The CAs of client certificates; `None` if clients need no certificate.
+    pub client_roots: Option<RootCertStore>,
+    /// When the files were loaded.
+    pub loaded_at: Instant,
     server: Arc<ServerConfig>,
     /// For the proxy and `/v1/route`, whose clients need no certificate; only the gRPC port has one.
     http: Option<Arc<ServerConfig>>,
-    /// For the endpoint picker; only the gRPC port has one.
-    any_name: Option<AnyNameConfig>,
     /// For connections to other nodes; only the node port has one.
     client: Option<Arc<ClientConfig>>,
     /// The period in which the certificate is valid, in seconds since the Unix epoch.
@@ -36,8 +39,8 @@ impl PortConfigs {
     /// Creates the part that all ports have. With `client_roots`, clients must present a certificate.
     fn new(identity: Identity, client_roots: Option<RootCertStore>, alpn: &[u8]) -> Result<Self, TlsError> {
         let validity = identity.not_before..identity.not_after;
-        let server = server_config(identity, client_roots, alpn)?;
-        Ok(Self { loaded_at: Instant::now(), server, http: None, any_name: None, client: None, validity })
+        let server = server_config(identity.clone(), client_roots.clone(), alpn)?;
+        Ok(Self { identity, client_roots, loaded_at: Instant::now(), server, http: None, client: None, validity })
     }
 }
 
@@ -61,9 +64,8 @@ impl PortCertificates {
         Self::open(files, |contents| {
             let (identity, ca) = parse(contents)?;
             let client_roots = ca.map(parse_ca).transpose()?;
-            let any_name = Some(AnyNameConfig::new(identity.clone(), client_roots.clone())?);
             let http = Some(server_config(identity.clone(), None, ALPN_HTTP)?);
-            Ok(PortConfigs { http, any_name, ..PortConfigs::new(identity, client_roots, ALPN_GRPC)? })
+            Ok(PortConfigs { http, ..PortConfigs::new(identity, client_roots, ALPN_GRPC)? })
         })
     }
 
@@ -114,14 +116,6 @@ impl PortCertificates {
         self.port_tls(|configs| AcceptConfig::Standard(Arc::clone(&configs.server)))
     }
 
-    /// Like [`Self::server_tls`], but with the certificates of the gRPC port it also accepts invalid server names.
-    pub fn any_name_tls(&self) -> PortTls {
-        self.port_tls(|configs| match &configs.any_name {
-            Some(config) => AcceptConfig::AnyName(config.clone()),
-            None => AcceptConfig::Standard(Arc::clone(&configs.server)),
-        })
-    }
-
     /// Returns the configuration for accepting HTTP/1.1 connections with the same certificates.
     pub fn http_tls(&self) -> PortTls {
         self.with_protocols(&[ALPN_HTTP])
@@ -141,7 +135,7 @@ impl PortCertificates {
     }
 
     /// Applies `choose` to the current configurations for each connection.
-    fn port_tls(&self, choose: impl Fn(&PortConfigs) -> AcceptConfig + Send + Sync + 'static) -> PortTls {
+    pub fn port_tls(&self, choose: impl Fn(&PortConfigs) -> AcceptConfig + Send + Sync + 'static) -> PortTls {
         let configs = self.configs.clone();
         PortTls { server: Arc::new(move || choose(&configs.current())), handshakes: self.handshakes.clone() }
     }

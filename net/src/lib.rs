@@ -5,7 +5,6 @@
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
 pub mod audit;
-pub mod authority;
 pub mod bounded_json;
 pub mod caller_usage;
 pub mod certificates;
@@ -33,7 +32,6 @@ mod preface;
 pub mod reload;
 pub mod single_flight;
 pub mod tls;
-mod tls_any_name;
 mod tls_config;
 mod tls_trust;
 mod url;
@@ -41,6 +39,7 @@ mod url;
 pub use error_chain::{BoxError, error_chain};
 pub use flag_file::{FileContent, FileError, FlagFile, read_limited};
 pub use pem::{CertificateError, Identity, roots};
+pub use preface::PREFACE_BYTES;
 pub use tls_config::{
     ALPN_GRPC, ALPN_HTTP, TlsError, client_config, client_config_from_files, server_config, unverified_client_config,
 };

@@ -49,8 +49,10 @@ pub enum CertificateError {
 
 /// A certificate chain, leaf certificate first, and its private key.
 pub struct Identity {
-    pub(crate) chain: Vec<CertificateDer<'static>>,
-    pub(crate) key: PrivateKeyDer<'static>,
+    /// The certificates.
+    pub chain: Vec<CertificateDer<'static>>,
+    /// The private key of the leaf certificate.
+    pub key: PrivateKeyDer<'static>,
     /// The earliest expiry time of the chain's certificates, in seconds since the Unix epoch.
     pub not_after: i64,
     /// The time from which the leaf certificate is valid.

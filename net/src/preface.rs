@@ -7,8 +7,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::Sleep;
 
-/// Length of the client's preface (RFC 9113, section 3.4).
-pub(crate) const PREFACE_BYTES: usize = 24;
+/// Length of an HTTP/2 client's preface (RFC 9113, section 3.4).
+pub const PREFACE_BYTES: usize = 24;
 
 /// A preface that hasn't arrived completely.
 pub(crate) struct PendingPreface {

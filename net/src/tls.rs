@@ -11,8 +11,7 @@ use crate::handshakes::Handshakes;
 use crate::listener::{AcceptPeriod, Listener};
 use crate::pem::holder_name;
 use crate::preface::PendingPreface;
-pub use crate::tls_any_name::AnyNameConfig;
-use futures::future::{Fuse, FusedFuture, FutureExt, select_all};
+use futures::future::{BoxFuture, Fuse, FusedFuture, FutureExt, select_all};
 use rustls::pki_types::ServerName;
 use std::fmt;
 use std::future::Future;
@@ -49,9 +48,12 @@ pub type ClientTls = Arc<dyn Fn() -> Arc<rustls::ClientConfig> + Send + Sync>;
 pub enum AcceptConfig {
     /// Rejects a server name that is neither a host name nor an IP address.
     Standard(Arc<rustls::ServerConfig>),
-    /// Ignores the server name.
-    AnyName(AnyNameConfig),
+    /// Leaves the handshake to another TLS implementation.
+    Custom(CustomHandshake),
 }
+
+/// Does the server's side of a TLS handshake, and returns the encrypted connection.
+pub type CustomHandshake = Box<dyn FnOnce(TcpStream) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> + Send>;
 
 /// TLS of a listening port.
 #[derive(Clone)]
@@ -135,7 +137,7 @@ pub fn remote_addr(extensions: &Extensions) -> Option<SocketAddr> {
 pub type Incoming = ReceiverStream<io::Result<Connection>>;
 
 /// A TCP stream, with or without TLS.
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
@@ -309,7 +311,7 @@ async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> 
                 }
                 Box::new(stream)
             }
-            AcceptConfig::AnyName(config) => Box::new(config.accept(tcp).await?),
+            AcceptConfig::Custom(handshake) => handshake(tcp).await?,
         };
         io::Result::Ok(socket)
     };

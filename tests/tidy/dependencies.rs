@@ -153,3 +153,14 @@ fn the_rust_client_does_not_compile_the_state_machine() {
     let own: Vec<&str> = crates.iter().filter_map(|line| line.strip_prefix("prefixd-")?.split(' ').next()).collect();
     assert_eq!(own, ["api", "client", "fingerprint", "net"]);
 }
+
+#[test]
+fn the_server_depends_on_no_prerelease() {
+    let crates = compiled_crates("prefixd-server");
+    assert!(crates.iter().any(|line| line.starts_with("rustls v")), "{crates:?}");
+    for line in &crates {
+        let (_, version) = line.split_once(" v").expect("a name and a version");
+        let without_build_metadata = version.split('+').next().unwrap_or(version);
+        assert!(!without_build_metadata.contains('-'), "the server depends on {line}");
+    }
+}

@@ -1,5 +1,10 @@
 //! The protocols that only the router speaks: with gateways, and with the routers of other nodes.
 
+#![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
+
+pub mod authority;
+pub mod tls_any_name;
+
 use prefixd_proto::codec;
 
 /// Calls of Envoy to an external processor, `envoy.service.ext_proc.v3`.

@@ -5,19 +5,20 @@ use crate::settings::RouterSettings;
 use crate::traced::Traced;
 use futures::{FutureExt, TryStreamExt};
 use prefixd_net::Identity;
-use prefixd_net::authority::LenientAuthority;
 use prefixd_net::certificates::PortCertificates;
 use prefixd_net::http_server::{self, Timeouts};
 use prefixd_net::keys::Right;
 use prefixd_net::port_runtime::PortRuntime;
-use prefixd_net::tls::{self, AcceptConfig, AnyNameConfig, Connection, ConnectionLimiter, Incoming, PortTls};
+use prefixd_net::tls::{self, Connection, ConnectionLimiter, Incoming, PortTls};
 use prefixd_routing::admin::EngineAdmin;
 use prefixd_routing::api::authorize::{Authorize, Credential};
 use prefixd_routing::api::ext_proc::EndpointPicker;
 use prefixd_routing::api::proxy::{Proxy, ProxyConfig};
 use prefixd_routing::api::route;
 use prefixd_routing::router::Router;
+use prefixd_routing_protocols::authority::LenientAuthority;
 use prefixd_routing_protocols::ext_proc::external_processor_server::ExternalProcessorServer;
+use prefixd_routing_protocols::tls_any_name::{self, AnyNameConfig};
 use prefixd_server::config::{Config, memory};
 use prefixd_server::grpc::MAX_OPEN_MESSAGE_BYTES;
 use prefixd_server::health::{Readiness, wait_for_start};
@@ -187,7 +188,7 @@ impl Frontends<'_> {
             .max_encoding_message_size(usize::MAX);
         let tls = match self.certificates() {
             _ if !settings.endpoint_picker_tls => None,
-            Some(certificates) => Some(certificates.any_name_tls()),
+            Some(certificates) => Some(tls_any_name::port_tls(certificates)),
             None => Some(self_signed()?),
         };
         Ok(self.serve_grpc(listener, tls, &health.add_service(picker), servers)?)
@@ -284,5 +285,5 @@ async fn health(mut readiness: watch::Receiver<Readiness>, draining: Cancellatio
 /// TLS with a new certificate that nobody has signed. Gateways don't verify it, but some insist on TLS.
 fn self_signed() -> Result<PortTls, BoxError> {
     let config = AnyNameConfig::new(Identity::self_signed("prefixd")?, None)?;
-    Ok(PortTls { server: Arc::new(move || AcceptConfig::AnyName(config.clone())), handshakes: Arc::default() })
+    Ok(PortTls { server: Arc::new(move || config.clone().into()), handshakes: Arc::default() })
 }

@@ -3,7 +3,10 @@
 //! rustls can do that from version 0.24, which is a prerelease and has no adapter for tokio. Only this file uses that
 //! version, and only for the endpoint picker. Once tokio-rustls supports it, `invalid_sni_policy` replaces this file.
 
-use crate::{ALPN_GRPC, Identity};
+use parking_lot::Mutex;
+use prefixd_net::certificates::PortCertificates;
+use prefixd_net::tls::{AcceptConfig, PortTls, Socket};
+use prefixd_net::{ALPN_GRPC, Identity};
 use rustls_next::server::{InvalidSniPolicy, NoServerSessionStorage, Tls13Tickets, WebPkiClientVerifier};
 use rustls_next::{Connection, ServerConfig, ServerSide, Tcp, VecInput};
 use std::future::poll_fn;
@@ -20,7 +23,22 @@ const MAX_WRITE_BYTES: usize = 64 << 10;
 /// reading them reaches this limit.
 const MAX_UNSENT_BYTES: usize = 4 * MAX_WRITE_BYTES;
 
-/// Configuration of a gRPC server. Apart from the server name, it equals that of [`crate::server_config`].
+/// Returns TLS with the current certificates of a port. The first connection after a reload converts them.
+pub fn port_tls(certificates: &PortCertificates) -> PortTls {
+    let converted = Mutex::new(None);
+    certificates.port_tls(move |current| {
+        let mut converted = converted.lock();
+        converted.take_if(|(loaded_at, _)| *loaded_at != current.loaded_at);
+        let convert = || AnyNameConfig::new(current.identity.clone(), current.client_roots.clone());
+        let (_, config) = converted.get_or_insert_with(|| (current.loaded_at, convert()));
+        match config.clone() {
+            Ok(config) => config.into(),
+            Err(error) => AcceptConfig::Custom(Box::new(|_| Box::pin(async { Err(io::Error::other(error)) }))),
+        }
+    })
+}
+
+/// Configuration of a gRPC server. Apart from the server name, it equals that of [`prefixd_net::server_config`].
 #[derive(Clone)]
 pub struct AnyNameConfig(Arc<ServerConfig>);
 
@@ -68,6 +86,12 @@ impl AnyNameConfig {
             poll_fn(|context| stream.poll_send(context)).await?;
         }
         Ok(stream)
+    }
+}
+
+impl From<AnyNameConfig> for AcceptConfig {
+    fn from(config: AnyNameConfig) -> Self {
+        Self::Custom(Box::new(|tcp| Box::pin(async { Ok(Box::new(config.accept(tcp).await?) as Box<dyn Socket>) })))
     }
 }
 
@@ -175,9 +199,9 @@ impl io::Read for PollingReader<'_, '_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::FlagFile;
-    use crate::certificates::PortCertificates;
-    use crate::tls::{ConnectionLimiter, dial, incoming};
+    use prefixd_net::FlagFile;
+    use prefixd_net::certificates::PortCertificates;
+    use prefixd_net::tls::{ConnectionLimiter, dial, incoming};
     use prefixd_test_support::certs::{TestCa, TestCertificate, TestFiles};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio_stream::StreamExt;
@@ -192,10 +216,10 @@ mod tests {
         let port = PortCertificates::grpc(cert.into(), key.into(), Some(ca_file.path.clone())).unwrap();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap().to_string();
-        let mut accepted = incoming(listener, Some(port.any_name_tls()), ConnectionLimiter::new(8)).unwrap();
+        let mut accepted = incoming(listener, Some(super::port_tls(&port)), ConnectionLimiter::new(8)).unwrap();
         let connect = async |own: Option<TestCertificate>| {
             let own = own.map(|own| files.pair("client", &own)).map(|(cert, key)| (file(cert), file(key)));
-            let config = crate::client_config_from_files(&ca_file, own.as_ref().map(|(cert, key)| (cert, key)));
+            let config = prefixd_net::client_config_from_files(&ca_file, own.as_ref().map(|(cert, key)| (cert, key)));
             dial(&addr, None, config.unwrap()).await.unwrap()
         };
 

@@ -7,9 +7,9 @@
 //! It validates nothing: what is malformed or too large reaches h2 unchanged. So does an authority whose field name
 //! refers to the dynamic table instead of the static one.
 
-use crate::preface::PREFACE_BYTES;
 use bytes::{Bytes, BytesMut};
 use httlib_huffman::DecoderSpeed;
+use prefixd_net::PREFACE_BYTES;
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;

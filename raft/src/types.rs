@@ -175,7 +175,14 @@ pub(crate) fn member_to_wire(member: &Member) -> wire::Member {
     }
 }
 
-pub(crate) fn cluster_id_from_wire(bytes: &[u8]) -> Result<u128, String> {
-    let bytes: [u8; 16] = bytes.try_into().map_err(|_| format!("a cluster id of {} bytes", bytes.len()))?;
+/// A cluster id in a message doesn't have 16 bytes.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("a cluster id of {len} bytes")]
+pub(crate) struct InvalidClusterId {
+    len: usize,
+}
+
+pub(crate) fn cluster_id_from_wire(bytes: &[u8]) -> Result<u128, InvalidClusterId> {
+    let bytes = bytes.try_into().map_err(|_| InvalidClusterId { len: bytes.len() })?;
     Ok(u128::from_be_bytes(bytes))
 }

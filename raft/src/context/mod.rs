@@ -24,6 +24,7 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use prefixd_storage::RejoinHelp;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -80,6 +81,16 @@ pub(crate) struct LeaderContact {
     pub(crate) at: Option<Instant>,
     /// Highest commit index that a leader has sent.
     pub(crate) commit: Option<u64>,
+}
+
+/// A peer has found that this node's data directory is an outdated copy.
+#[derive(Debug, thiserror::Error)]
+#[error("{peer} rejects this node's data directory: {reason}. {}", RejoinHelp(data_dir))]
+pub(crate) struct DiskRejected {
+    peer: String,
+    /// The explanation that the peer sent.
+    reason: String,
+    data_dir: PathBuf,
 }
 
 /// Parts of a [`Context`] that are made before it.
@@ -179,10 +190,10 @@ impl Context {
         });
     }
 
-    /// Records that a peer rejects this node's data directory. Returns the message for the operator.
-    pub(crate) fn reject_disk(&self, peer: &str, reason: &str) -> String {
+    /// Records that a peer rejects this node's data directory.
+    pub(crate) fn reject_disk(&self, peer: &str, reason: &str) -> DiskRejected {
         self.disk_rejected.store(true, Ordering::Relaxed);
-        format!("{peer} rejects this node's data directory: {reason}. {}", RejoinHelp(&self.config.data_dir))
+        DiskRejected { peer: peer.to_owned(), reason: reason.to_owned(), data_dir: self.config.data_dir.clone() }
     }
 
     pub(crate) fn is_disk_rejected(&self) -> bool {

@@ -47,7 +47,7 @@ async fn hand_off_leadership(membership: &MembershipState, own_id: u64, raft: &R
     let Some(successor) = successor.filter(|id| has_full_log(&metrics, *id)) else { return };
     tracing::warn!(successor = format!("{successor:016x}"), "low disk space on the leader: transferring leadership");
     if let Err(why) = membership.transfer_leadership(own_id, raft, successor).await {
-        tracing::warn!(why, "could not transfer leadership");
+        tracing::warn!(%why, "could not transfer leadership");
     }
 }
 

@@ -56,13 +56,13 @@ impl Storage {
 
     /// Fetches the snapshot of one peer. It is on this disk and verified when this returns.
     async fn fetch_from(&self, me: &PeerIdentity, addr: &str, purged: LogPos) -> Result<SnapshotFile, String> {
-        let status = self.context.peer_statuses.ask(addr).await?;
+        let status = self.context.peer_statuses.ask(addr).await.map_err(|error| error.to_string())?;
         if status.cluster_id != me.cluster_id.to_be_bytes()[..] {
             return Err("it does not belong to this cluster".into());
         }
         let _one_at_a_time = self.receive_lock.lock().await;
         let request = wire::FetchSnapshotRequest { header: Some(me.header(status.node_id)), at_least: purged.index };
-        let mut client = self.context.dialer.node_client(addr, Purpose::Bulk)?;
+        let mut client = self.context.dialer.node_client(addr, Purpose::Bulk).map_err(|error| error.to_string())?;
         let failed = |status: Status| describe_error(&status);
         let opened = tokio::time::timeout(CHUNK_TIMEOUT, client.fetch_snapshot(request)).await;
         let mut chunks = opened.map_err(|_| "no answer in time".to_owned())?.map_err(failed)?.into_inner();

@@ -28,7 +28,7 @@ impl Health {
         // Also before Raft runs: all nodes may start at the same time.
         let is_same_cluster = disk.cluster_id.is_some_and(|id| request.cluster_id.as_ref() == id.to_be_bytes());
         let caller = request.disk.as_ref().filter(|_| is_same_cluster).map(DiskState::from_wire);
-        let disk_rejection = caller.and_then(|disk| context.disk_history.check(&disk).err()).unwrap_or_default();
+        let disk_rejection = caller.and_then(|disk| context.disk_history.check(&disk).err());
         let metrics = context.metrics();
         let summary = context.state.published.summary();
         let mut peer_names: Vec<String> = context.config.peers.iter().map(|peer| peer.name.clone()).collect();
@@ -62,7 +62,7 @@ impl Health {
             low_disk_space: context.disk_space.problem().is_some(),
             start_id: context.start_id,
             has_leader: context.reachable_leader().is_some(),
-            disk_rejection,
+            disk_rejection: disk_rejection.map(|error| error.to_string()).unwrap_or_default(),
             disk_records: context.disk_history.to_wire(),
             resident_bytes: resident_bytes().unwrap_or(0),
             max_index_bytes: context.config.meta.max_bytes,

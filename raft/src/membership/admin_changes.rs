@@ -3,10 +3,12 @@
 use crate::consensus::instance::Raft;
 use crate::member::Member;
 use crate::membership::change_rules::{
-    Candidate, Decision, LeaderView, MAX_MEMBER_LAG, ResolvedChange, decide_change, fault_tolerance,
+    Candidate, Change, Decision, LeaderView, MAX_MEMBER_LAG, ResolvedChange, decide_change, fault_tolerance,
 };
-use crate::membership::join_leader::swap;
+use crate::membership::commit::{self, CommitError};
+use crate::membership::leader_transfer::TransferError;
 use crate::membership::peer_calls::peer_answer;
+use crate::membership::peers::AskError;
 use crate::membership::raft_metrics::{heard_ids, is_changing, is_newly_elected};
 use crate::membership::state::MembershipState;
 use crate::types::{MemberNode, RaftTypes, TypeConfig, current_members};
@@ -38,17 +40,31 @@ pub(crate) struct ChangeDone {
     pub(crate) changed: bool,
 }
 
-/// Why this node did not carry out a change.
-#[derive(Debug)]
+/// This node didn't complete a change. Another attempt may succeed, except after [`ChangeError::Rejected`].
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ChangeError {
-    /// Another node leads, or none does: try again.
+    #[error("this node does not lead")]
     NotLeader,
-    /// Another change is in progress: try again.
-    Busy(String),
-    /// The change was started, but may not be complete: try again.
-    Unclear(String),
-    /// Final answer for the operator.
+    #[error("another membership change is in progress")]
+    OtherChangeInProgress,
+    #[error("the leader was only just elected")]
+    NewlyElected,
+    #[error(transparent)]
+    UnknownOutcome(#[from] UnknownOutcome),
+    /// The final answer for the operator.
+    #[error("{}", .0.message())]
     Rejected(Status),
+}
+
+/// A change was started, and may have taken effect although it failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnknownOutcome {
+    #[error(transparent)]
+    Commit(CommitError),
+    #[error(transparent)]
+    Transfer(TransferError),
+    #[error("{requested} did not take over, and {elected} is now the leader")]
+    OtherLeader { requested: String, elected: String },
 }
 
 impl MembershipState {
@@ -58,7 +74,7 @@ impl MembershipState {
         let change = self.resolve_change(request).await;
         let answering = self.answering_members(request).await;
         let Ok(one_at_a_time) = self.change_lock.clone().try_lock_owned() else {
-            return Err(ChangeError::Busy("another membership change is in progress".into()));
+            return Err(ChangeError::OtherChangeInProgress);
         };
         let metrics = raft.metrics().borrow_watched().clone();
         if metrics.state != ServerState::Leader {
@@ -75,27 +91,23 @@ impl MembershipState {
             Decision::Nothing(message) => Ok(ChangeDone { message, changed: false }),
             Decision::Unknown(why) => Err(ChangeError::Rejected(Status::not_found(why))),
             Decision::Refuse(why) => Err(ChangeError::Rejected(Status::failed_precondition(why))),
-            Decision::Busy(why) => Err(ChangeError::Busy(why)),
+            Decision::Busy => Err(ChangeError::OtherChangeInProgress),
             Decision::TransferLeader(to) => {
-                let leader = self.transfer_leadership(me.node_id, &raft, to).await.map_err(ChangeError::Unclear)?;
+                let leader = self.transfer_leadership(me.node_id, &raft, to).await.map_err(UnknownOutcome::Transfer)?;
+                let elected = describe_member(&members, leader);
                 match request {
-                    // The requested successor failed, and an election found another leader.
                     ChangeRequest::TransferLeader(Some(_)) if leader != to => {
-                        let (requested, other) = (describe_member(&members, to), describe_member(&members, leader));
-                        Err(ChangeError::Unclear(format!(
-                            "{requested} did not take over, and {other} is now the leader"
-                        )))
+                        Err(UnknownOutcome::OtherLeader { requested: describe_member(&members, to), elected }.into())
                     }
                     ChangeRequest::TransferLeader(_) => {
-                        let message = format!("{} leads now", describe_member(&members, leader));
-                        Ok(ChangeDone { message, changed: true })
+                        Ok(ChangeDone { message: format!("{elected} leads now"), changed: true })
                     }
-                    // The next leader removes this node.
+                    // The request is to remove this node, which the new leader must do.
                     _ => Err(ChangeError::NotLeader),
                 }
             }
-            _ if is_newly_elected(&metrics) => Err(ChangeError::Busy("the leader was only just elected".into())),
-            change => self.run_change(raft.clone(), members, change, one_at_a_time).await,
+            Decision::Commit(_) if is_newly_elected(&metrics) => Err(ChangeError::NewlyElected),
+            Decision::Commit(change) => self.run_change(raft.clone(), members, change, one_at_a_time).await,
         }
     }
 
@@ -128,10 +140,10 @@ impl MembershipState {
         }
     }
 
-    async fn ask_candidate(&self, addr: &str) -> Result<Candidate, String> {
+    async fn ask_candidate(&self, addr: &str) -> Result<Candidate, AskError> {
         let status = self.context.peer_statuses.ask(addr).await?;
         let feature_max = status.feature_max;
-        let answer = peer_answer(status).map_err(|what| format!("sent {what}"))?;
+        let answer = peer_answer(status)?;
         Ok(Candidate { answer, feature_max })
     }
 
@@ -185,18 +197,18 @@ impl MembershipState {
         &self,
         raft: Raft,
         members: Vec<Member>,
-        change: Decision,
+        change: Change,
         one_at_a_time: OwnedMutexGuard<()>,
     ) -> Result<ChangeDone, ChangeError> {
         let limit = self.context.config.timing.propose_timeout;
         let task = tokio::spawn(async move {
             let _one_at_a_time = one_at_a_time;
             let done = tokio::time::timeout(limit, execute_change(&raft, &members, &change)).await;
-            done.unwrap_or_else(|_| Err("the change was not committed in time".to_owned()))
+            done.unwrap_or(Err(CommitError::TimedOut))
         });
         match task.await {
             Ok(Ok(message)) => Ok(ChangeDone { message, changed: true }),
-            Ok(Err(why)) => Err(ChangeError::Unclear(why)),
+            Ok(Err(error)) => Err(UnknownOutcome::Commit(error).into()),
             Err(error) => Err(ChangeError::Rejected(Status::internal(error.to_string()))),
         }
     }
@@ -206,51 +218,43 @@ impl MembershipState {
 pub(crate) async fn execute_change<C, M>(
     raft: &openraft::Raft<C, M>,
     members: &[Member],
-    change: &Decision,
-) -> Result<String, String>
+    change: &Change,
+) -> Result<String, CommitError>
 where
     C: RaftTypes,
     M: RaftStateMachine<C>,
 {
-    let failed = |error: openraft::error::RaftError<_, _>| error.to_string();
     let voters = members.iter().filter(|member| member.voter).count();
-    Ok(match change {
-        Decision::AddLearner(member) => {
-            let node = MemberNode { name: member.name.clone(), addr: member.addr.clone() };
-            raft.add_learner(member.node_id, node, false).await.map_err(failed)?;
-            let name = &member.name;
-            format!(
-                "{name} (disk {:016x}) is a learner now and becomes a voter when it has caught up. If the disk was a member \
-                 before and was removed, run `prefixd ctl member promote {name}` then",
-                member.node_id
-            )
+    match change {
+        Change::AddLearner(Member { node_id, name, addr, .. }) => {
+            let node = MemberNode { name: name.clone(), addr: addr.clone() };
+            commit::add_learner(raft, *node_id, node).await?;
+            Ok(format!(
+                "{name} (disk {node_id:016x}) is a learner now and becomes a voter when it has caught up. If the disk \
+                 was a member before and was removed, run `prefixd ctl member promote {name}` then"
+            ))
         }
-        Decision::RemoveVoter(id) => {
-            let removed = ChangeMembers::RemoveVoters(BTreeSet::from([*id]));
-            raft.change_membership(removed, false).await.map_err(failed)?;
-            format!(
-                "{} is no longer a member; {}",
-                describe_member(members, *id),
-                fault_tolerance(voters.saturating_sub(1))
-            )
+        Change::RemoveVoter(id) => {
+            commit::change_voters(raft, ChangeMembers::RemoveVoters(BTreeSet::from([*id]))).await?;
+            let tolerance = fault_tolerance(voters.saturating_sub(1));
+            Ok(format!("{} is no longer a member; {tolerance}", describe_member(members, *id)))
         }
-        Decision::RemoveLearner(id) => {
-            raft.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([*id])), true).await.map_err(failed)?;
-            format!("the learner {} is no longer a member", describe_member(members, *id))
+        Change::RemoveLearner(id) => {
+            commit::remove_learners(raft, BTreeSet::from([*id])).await?;
+            Ok(format!("the learner {} is no longer a member", describe_member(members, *id)))
         }
-        Decision::Promote { add, remove } => {
-            swap(raft, *add, remove).await?;
+        Change::Promote { add, remove } => {
+            commit::promote(raft, *add, remove).await?;
             let replaced = members.iter().filter(|member| member.voter && remove.contains(&member.node_id)).count();
-            format!("{} is a voter now; {}", describe_member(members, *add), fault_tolerance(voters + 1 - replaced))
+            let tolerance = fault_tolerance(voters + 1 - replaced);
+            Ok(format!("{} is a voter now; {tolerance}", describe_member(members, *add)))
         }
-        Decision::UpdateAddress(member) => {
-            let node = MemberNode { name: member.name.clone(), addr: member.addr.clone() };
-            let nodes = ChangeMembers::SetNodes(BTreeMap::from([(member.node_id, node)]));
-            raft.change_membership(nodes, true).await.map_err(failed)?;
-            format!("{} has the address {} now", describe_member(members, member.node_id), member.addr)
+        Change::UpdateAddress(Member { node_id, name, addr, .. }) => {
+            let node = MemberNode { name: name.clone(), addr: addr.clone() };
+            commit::update_nodes(raft, BTreeMap::from([(*node_id, node)])).await?;
+            Ok(format!("{} has the address {addr} now", describe_member(members, *node_id)))
         }
-        other => return Err(format!("no change to carry out: {other:?}")),
-    })
+    }
 }
 
 /// Name and id of a member.

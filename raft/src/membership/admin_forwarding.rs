@@ -53,10 +53,12 @@ impl MembershipState {
                     Err(ChangeError::Rejected(status)) => {
                         return attempts.resolve(self, &request, self.explain_lost_quorum(status));
                     }
-                    Err(ChangeError::Busy(why)) => Status::aborted(format!("{why}; run this again")),
-                    Err(ChangeError::Unclear(why)) => {
+                    Err(error @ (ChangeError::OtherChangeInProgress | ChangeError::NewlyElected)) => {
+                        Status::aborted(format!("{error}; run this again"))
+                    }
+                    Err(ChangeError::UnknownOutcome(error)) => {
                         attempts.may_be_done = true;
-                        Status::aborted(format!("{why}; `prefixd ctl member list` shows the result"))
+                        Status::aborted(format!("{error}; `prefixd ctl member list` shows the result"))
                     }
                     // This node has just resigned: the calling node looks for the next leader.
                     Err(ChangeError::NotLeader) if forwarded => return Err(self.not_leader_error()),
@@ -121,7 +123,7 @@ impl MembershipState {
     }
 
     fn admin_client(&self, addr: &str) -> Result<AdminClient<Channel>, Status> {
-        let unavailable = |why: String| Status::unavailable(format!("the leader's address {addr} {why}"));
+        let unavailable = |error| Status::unavailable(format!("the leader's address {addr} {error}"));
         self.context.dialer.channel(addr, Purpose::Requests).map(AdminClient::new).map_err(unavailable)
     }
 

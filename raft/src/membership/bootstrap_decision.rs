@@ -50,7 +50,7 @@ mod oracle;
 mod tests;
 
 use crate::config::{BootstrapMode, Peer};
-use crate::membership::peers::{PeerAnswer, PeerState};
+use crate::membership::peers::{AskError, PeerAnswer, PeerState};
 use crate::membership::promise::Promise;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -91,7 +91,7 @@ pub struct DiskState {
 }
 
 /// Answer of each peer and of each further wanted member, or the reason why there is none, by name.
-pub type Answers = BTreeMap<String, Result<PeerAnswer, String>>;
+pub type Answers = BTreeMap<String, Result<PeerAnswer, AskError>>;
 
 /// Next action of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 use crate::config::Peer;
 use crate::membership::bootstrap_decision::{Action, Answers, DiskState, NodeIdentity, decide};
 use crate::membership::bootstrap_state::{BootstrapState, Disk, DiskFailure};
-use crate::membership::peers::{JoinAnswer, PeerAnswer, PeerState, Peers, PromiseAnswer};
+use crate::membership::peers::{AskError, JoinAnswer, PeerAnswer, PeerState, Peers, PromiseAnswer};
 use crate::membership::promise::Promise;
 use crate::retry::Backoff;
 use futures::future::{Either, join_all, select};
@@ -38,7 +38,7 @@ pub struct Bootstrapped {
 }
 
 /// Reason why a node cannot come to belong to a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     /// An operator has to act.
     #[error("{0}")]
@@ -182,7 +182,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                     .to_owned()
             }
             Ok(JoinAnswer::Busy { reason }) => reason,
-            Err(error) => error,
+            Err(error) => error.to_string(),
         };
         self.set_waiting(&format!("asking to join cluster {cluster_id:032x}: {reason}"));
         Ok(Step::Idle)
@@ -226,10 +226,10 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     }
 
     /// Limits the time of a call.
-    pub(super) async fn in_time<T>(&self, call: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    pub(super) async fn in_time<T>(&self, call: impl Future<Output = Result<T, AskError>>) -> Result<T, AskError> {
         match select(pin!(call), pin!(self.net.sleep(self.call_timeout))).await {
             Either::Left((answer, _)) => answer,
-            Either::Right(_) => Err("no answer in time".into()),
+            Either::Right(_) => Err(AskError::TimedOut),
         }
     }
 
@@ -249,12 +249,12 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
 }
 
 /// Rejects an answer that cannot come from the peer that was asked.
-fn check_answer(peer: &Peer, answer: PeerAnswer) -> Result<PeerAnswer, String> {
+fn check_answer(peer: &Peer, answer: PeerAnswer) -> Result<PeerAnswer, AskError> {
     if answer.name != peer.name {
-        return Err(format!("{} answers as {}", peer.addr, answer.name));
+        return Err(AskError::WrongName { addr: peer.addr.clone(), name: answer.name });
     }
     if answer.node_id == 0 || matches!(answer.state, PeerState::Member { cluster_id: 0, .. }) {
-        return Err("answers without an id".into());
+        return Err(AskError::MissingId);
     }
     Ok(answer)
 }

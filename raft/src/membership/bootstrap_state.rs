@@ -9,19 +9,27 @@ use crate::membership::bootstrap_decision::{DiskState, NodeIdentity};
 use crate::membership::peers::PromiseAnswer;
 use crate::membership::promise::Promise;
 use parking_lot::{Mutex, MutexGuard};
-use std::fmt;
+use std::error::Error;
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Failed read or write of the identity or the promise.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the identity or the promise of this node can't be stored: {0}")]
-pub struct DiskFailure(pub String);
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("the identity or the promise of this node can't be stored: {source}")]
+pub struct DiskFailure {
+    source: Arc<dyn Error + Send + Sync>,
+}
 
 impl DiskFailure {
-    pub fn new(error: impl fmt::Display) -> DiskFailure {
-        DiskFailure(error.to_string())
+    pub(crate) fn new(source: impl Error + Send + Sync + 'static) -> DiskFailure {
+        DiskFailure { source: Arc::new(source) }
     }
 }
+
+/// The cause of every failure after [`BootstrapState::close`].
+#[derive(Debug, thiserror::Error)]
+#[error("the data directory was released")]
+struct Released;
 
 /// Access to the identity file and the promise file. Calls block for up to two fsyncs; a write is durable when it
 /// returns.
@@ -66,7 +74,7 @@ impl<D: Disk> BootstrapState<D> {
 
     /// Refuses all further changes, and returns the disk. Blocks while a change is being made.
     pub fn close(&self) -> &D {
-        self.writing.lock().get_or_insert_with(|| DiskFailure::new("the data directory was released"));
+        self.writing.lock().get_or_insert_with(|| DiskFailure::new(Released));
         &self.disk
     }
 

@@ -4,8 +4,9 @@
 //! with voters of which no quorum answers. Two members have the same name only while a new disk replaces a lost one.
 
 use crate::member::{Member, choose_successor, quorum};
-use crate::membership::peers::{PeerAnswer, PeerState};
-use crate::membership::promise::NAME_BYTES_MAX;
+use crate::membership::change_refusal::Refusal;
+use crate::membership::peers::{AskError, PeerAnswer, PeerState};
+use crate::membership::promise::is_valid_name;
 use std::collections::BTreeMap;
 
 /// Maximum number of members, learners included.
@@ -45,15 +46,15 @@ pub struct Candidate {
 }
 
 /// A request, with the information that the leader needs to decide. Members are given by name or id.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum ResolvedChange {
     /// Add a node as a learner.
     Add {
         name: String,
         /// host:port of its node port.
         addr: String,
-        /// Status of the node at that address, or why there is none: the end of a sentence that starts with "it".
-        found: Result<Candidate, String>,
+        /// The status of the node at `addr`.
+        found: Result<Candidate, AskError>,
     },
     /// Remove a member.
     Remove(String),
@@ -64,8 +65,8 @@ pub enum ResolvedChange {
         member: String,
         /// host:port of its node port.
         addr: String,
-        /// Status of the node at that address, or why there is none.
-        found: Result<Candidate, String>,
+        /// The status of the node at `addr`.
+        found: Result<Candidate, AskError>,
     },
     /// Transfer leadership to a voter, or to the one that has most of the log.
     TransferLeader(Option<String>),
@@ -76,6 +77,21 @@ pub enum ResolvedChange {
 pub enum Decision {
     /// Nothing has to be changed.
     Nothing(String),
+    /// Commit this change.
+    Commit(Change),
+    /// Transfer leadership to this voter. Requests other than a transfer then go to the new leader.
+    TransferLeader(u64),
+    /// There is no such member.
+    Unknown(String),
+    /// Rejected.
+    Refuse(String),
+    /// Not possible now: another change is in progress.
+    Busy,
+}
+
+/// A change of the membership that the rules allow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
     /// Add this disk as a learner.
     AddLearner(Member),
     /// Remove this voter.
@@ -86,280 +102,213 @@ pub enum Decision {
     Promote { add: u64, remove: Vec<u64> },
     /// Set the address of this member.
     UpdateAddress(Member),
-    /// Transfer leadership to this voter. Requests other than a transfer then go to the new leader.
-    TransferLeader(u64),
-    /// There is no such member.
-    Unknown(String),
-    /// Rejected.
-    Refuse(String),
-    /// Not possible now: another change is in progress.
-    Busy(String),
 }
 
-pub fn decide_change(view: &LeaderView<'_>, change: &ResolvedChange) -> Decision {
-    let outcome = match change {
-        ResolvedChange::Add { name, addr, found } => view.add(name, addr, found),
-        ResolvedChange::Remove(member_name) => view.find(member_name).and_then(|member| view.remove(member)),
-        ResolvedChange::Promote(member_name) => view.find(member_name).and_then(|member| view.promote(member)),
-        ResolvedChange::UpdateAddress { member, addr, found } => {
-            view.find(member).and_then(|member| view.update_address(member, addr, found))
-        }
-        ResolvedChange::TransferLeader(None) => view.successor_or_reason().map(Decision::TransferLeader),
-        ResolvedChange::TransferLeader(Some(member_name)) => {
-            view.find(member_name).and_then(|member| view.transfer_leadership(member))
-        }
+/// Decides how the leader responds to a request.
+pub fn decide_change(view: &LeaderView<'_>, request: &ResolvedChange) -> Decision {
+    let decision = match view.decide(request) {
+        Ok(decision) => decision,
+        Err(refusal @ Refusal::UnknownMember { .. }) => Decision::Unknown(refusal.to_string()),
+        Err(refusal) => Decision::Refuse(refusal.to_string()),
     };
-    let decision = outcome.unwrap_or_else(|refuse| refuse);
-    let changes = matches!(
-        decision,
-        Decision::AddLearner(_)
-            | Decision::RemoveVoter(_)
-            | Decision::RemoveLearner(_)
-            | Decision::Promote { .. }
-            | Decision::UpdateAddress(_)
-    );
-    // The present members may be those of an uncommitted change, which can still be undone. Don't confirm them.
-    let claims = match &decision {
-        Decision::Nothing(_) => !matches!(change, ResolvedChange::TransferLeader(_)),
-        Decision::Unknown(_) => matches!(change, ResolvedChange::Remove(_)),
-        _ => false,
+    let needs_stable_membership = match &decision {
+        Decision::Commit(_) => true,
+        // These answers confirm that the request is fulfilled, but an uncommitted change can still be undone.
+        Decision::Nothing(_) => !matches!(request, ResolvedChange::TransferLeader(_)),
+        Decision::Unknown(_) => matches!(request, ResolvedChange::Remove(_)),
+        Decision::TransferLeader(_) | Decision::Refuse(_) | Decision::Busy => false,
     };
-    match view.changing && (changes || claims) {
-        true => Decision::Busy("another membership change is in progress".into()),
-        false => decision,
+    if view.changing && needs_stable_membership {
+        return Decision::Busy;
     }
-}
-
-fn refuse(reason: impl Into<String>) -> Decision {
-    Decision::Refuse(reason.into())
+    decision
 }
 
 impl<'a> LeaderView<'a> {
-    fn find(&self, member_name: &str) -> Result<&'a Member, Decision> {
-        let named: Vec<&Member> = self.members.iter().filter(|member| member.name == member_name).collect();
-        match named[..] {
-            [one] => return Ok(one),
-            [] => {}
-            _ => {
-                let ids: Vec<String> = named.iter().map(|member| format!("{:016x}", member.node_id)).collect();
-                return Err(refuse(format!(
-                    "{member_name} is the name of {} disks ({}), one taking over from another; name one of them by its id",
-                    named.len(),
-                    ids.join(", ")
-                )));
+    fn decide(&self, request: &'a ResolvedChange) -> Result<Decision, Refusal<'a>> {
+        match request {
+            ResolvedChange::Add { name, addr, found } => self.add(name, addr, found),
+            ResolvedChange::Remove(member) => self.remove(self.find(member)?),
+            ResolvedChange::Promote(member) => self.promote(self.find(member)?),
+            ResolvedChange::UpdateAddress { member, addr, found } => {
+                self.update_address(self.find(member)?, addr, found)
             }
+            ResolvedChange::TransferLeader(None) => self.transfer_to_successor(),
+            ResolvedChange::TransferLeader(Some(member)) => self.transfer_to(self.find(member)?),
         }
-        let id = (member_name.len() == 16).then(|| u64::from_str_radix(member_name, 16).ok()).flatten();
-        if let Some(found) = self.members.iter().find(|member| Some(member.node_id) == id) {
-            return Ok(found);
-        }
-        let names: Vec<&str> = self.members.iter().map(|member| member.name.as_str()).collect();
-        Err(Decision::Unknown(format!(
-            "{member_name:?} is not a member of cluster {:032x}, which has {}; `prefixd ctl member list` shows them",
-            self.cluster_id,
-            names.join(", ")
-        )))
     }
 
-    fn add(&self, name: &str, addr: &str, found: &Result<Candidate, String>) -> Result<Decision, Decision> {
-        if name.is_empty() || name.len() > NAME_BYTES_MAX {
-            return Err(refuse(format!("a member needs a name of 1 to {NAME_BYTES_MAX} bytes")));
+    /// Finds a member by its name, or else by its id in 16 hexadecimal digits.
+    fn find(&self, name: &'a str) -> Result<&'a Member, Refusal<'a>> {
+        let named: Vec<&Member> = self.members.iter().filter(|member| member.name == name).collect();
+        if named.len() > 1 {
+            let ids = named.iter().map(|member| member.node_id).collect();
+            return Err(Refusal::AmbiguousName { name, ids });
         }
-        let Candidate { answer, feature_max } = found.as_ref().map_err(|why| {
-            let end = if why.ends_with('?') { "" } else { "." };
-            refuse(format!(
-                "no node answers at {addr}: it {why}{end} Start it with an empty disk, `prefixd serve --node-name={name} \
-                 --bootstrap=never --peers=…` naming itself and the members, then run this again"
-            ))
-        })?;
-        self.identity(name, addr, answer)?;
-        if let Some(member) = self.members.iter().find(|member| member.node_id == answer.node_id) {
-            return match member.name == name {
-                true => Ok(Decision::Nothing(format!("{name} is a {} already", role(member)))),
-                false => Err(refuse(format!(
-                    "the disk {:016x} at {addr} is the member {} already, not {name}",
-                    answer.node_id, member.name
-                ))),
-            };
+        if let [member] = named[..] {
+            return Ok(member);
         }
-        if let Some(namesake) = self.members.iter().find(|member| member.name == name) {
-            return Err(refuse(format!(
-                "{name} is a member already, with the disk {:016x}; member names must be unique. A node that lost \
-                 its disk rejoins automatically when it is started empty; otherwise run `prefixd ctl member remove \
-                 {name}` first",
-                namesake.node_id
-            )));
+        if name.len() == 16
+            && let Ok(id) = u64::from_str_radix(name, 16)
+            && let Some(member) = self.members.iter().find(|member| member.node_id == id)
+        {
+            return Ok(member);
         }
-        if *feature_max < self.feature_level {
-            return Err(refuse(format!(
-                "the cluster is at feature level {}, the release at {addr} reads up to {feature_max}; start a later \
-                 release there",
-                self.feature_level
-            )));
+        let members = self.members.iter().map(|member| member.name.as_str()).collect();
+        Err(Refusal::UnknownMember { name, cluster_id: self.cluster_id, members })
+    }
+
+    fn add(
+        &self,
+        name: &'a str,
+        addr: &'a str,
+        found: &'a Result<Candidate, AskError>,
+    ) -> Result<Decision, Refusal<'a>> {
+        if !is_valid_name(name) {
+            return Err(Refusal::InvalidName);
+        }
+        let found = found.as_ref().map_err(|error| Refusal::NoNodeAtAddress { name, addr, error })?;
+        self.check_identity(name, addr, &found.answer)?;
+        let id = found.answer.node_id;
+        if let Some(member) = self.members.iter().find(|member| member.node_id == id) {
+            if member.name != name {
+                return Err(Refusal::DiskTaken { name, addr, id, owner: &member.name });
+            }
+            let role = if member.voter { "voter" } else { "learner" };
+            return Ok(Decision::Nothing(format!("{name} is a {role} already")));
+        }
+        if let Some(owner) = self.members.iter().find(|member| member.name == name) {
+            return Err(Refusal::NameTaken { name, id: owner.node_id });
+        }
+        if found.feature_max < self.feature_level {
+            return Err(Refusal::OldRelease { addr, level: self.feature_level, feature_max: found.feature_max });
         }
         if self.members.len() >= MEMBERS_MAX {
-            return Err(refuse(format!("a cluster has at most {MEMBERS_MAX} members; remove one first")));
+            return Err(Refusal::TooManyMembers { max: MEMBERS_MAX });
         }
-        let member = Member { node_id: answer.node_id, name: name.to_owned(), addr: addr.to_owned(), voter: false };
-        Ok(Decision::AddLearner(member))
+        let member = Member { node_id: id, name: name.to_owned(), addr: addr.to_owned(), voter: false };
+        Ok(Decision::Commit(Change::AddLearner(member)))
     }
 
     /// Checks that the node at `addr` can become the member `name`.
-    fn identity(&self, name: &str, addr: &str, answer: &PeerAnswer) -> Result<(), Decision> {
+    fn check_identity(&self, name: &'a str, addr: &'a str, answer: &'a PeerAnswer) -> Result<(), Refusal<'a>> {
         if answer.name != name {
-            return Err(refuse(format!("the node at {addr} was started as {}, not as {name}", answer.name)));
+            return Err(Refusal::WrongName { name, addr, actual: &answer.name });
         }
         if answer.node_id == 0 {
-            return Err(refuse(format!("the node at {addr} answers without an id")));
+            return Err(Refusal::MissingId { addr });
         }
         match &answer.state {
-            PeerState::Member { cluster_id, .. } if *cluster_id != self.cluster_id => Err(refuse(format!(
-                "the disk of {name} at {addr} belongs to cluster {cluster_id:032x}, this is {:032x}; stop that node, \
-                 empty its data directory and start it with --bootstrap=never, then run this again",
-                self.cluster_id
-            ))),
-            PeerState::Promised(held) if held.cluster_id() != self.cluster_id => Err(refuse(format!(
-                "the disk of {name} at {addr} has promised to found {held}; stop that node, empty its data directory \
-                 and start it with --bootstrap=never, then run this again"
-            ))),
+            PeerState::Member { cluster_id, .. } if *cluster_id != self.cluster_id => {
+                Err(Refusal::OtherCluster { name, addr, actual: *cluster_id, expected: self.cluster_id })
+            }
+            PeerState::Promised(promise) if promise.cluster_id() != self.cluster_id => {
+                Err(Refusal::OtherPromise { name, addr, promise })
+            }
             _ => Ok(()),
         }
     }
 
-    fn remove(&self, member: &Member) -> Result<Decision, Decision> {
+    fn remove(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         if !member.voter {
-            return Ok(Decision::RemoveLearner(member.node_id));
+            return Ok(Decision::Commit(Change::RemoveLearner(member.node_id)));
         }
-        let left: Vec<&Member> = self.voters().filter(|voter| voter.node_id != member.node_id).collect();
         let name = &member.name;
-        if left.is_empty() {
-            return Err(refuse(format!(
-                "{name} is the last voter and can't be removed; to shut down the cluster, stop its nodes"
-            )));
+        let remaining: Vec<&Member> = self.voters().filter(|voter| voter.node_id != member.node_id).collect();
+        if remaining.is_empty() {
+            return Err(Refusal::LastVoter { name });
         }
-        let silent: Vec<&str> =
-            left.iter().filter(|voter| !self.is_reachable(voter.node_id)).map(|voter| voter.name.as_str()).collect();
-        if left.len() - silent.len() < quorum(left.len()) {
-            // Without one of the silent ones, the others must still have a quorum.
-            let can_remove = left.len() + 1 - silent.len() >= quorum(left.len());
-            return Err(refuse(format!(
-                "without {name} {} voters are left and {} of them must answer, but {} {} not answer: the cluster \
-                 would lose its quorum. Start {} first{}",
-                left.len(),
-                quorum(left.len()),
-                silent.join(" and "),
-                if silent.len() == 1 { "does" } else { "do" },
-                silent.join(" or "),
-                if can_remove { ", or remove it instead" } else { "" }
-            )));
+        let silent = remaining.iter().filter(|voter| !self.is_reachable(voter.node_id));
+        let silent: Vec<&str> = silent.map(|voter| voter.name.as_str()).collect();
+        if remaining.len() - silent.len() < quorum(remaining.len()) {
+            return Err(Refusal::QuorumLoss { name, voters_left: remaining.len(), silent });
         }
-        match member.node_id == self.leader {
-            true => self.successor_or_reason().map(Decision::TransferLeader),
-            false => Ok(Decision::RemoveVoter(member.node_id)),
+        if member.node_id == self.leader {
+            return self.transfer_to_successor();
         }
+        Ok(Decision::Commit(Change::RemoveVoter(member.node_id)))
     }
 
-    fn promote(&self, member: &Member) -> Result<Decision, Decision> {
+    fn promote(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.voter {
             return Ok(Decision::Nothing(format!("{name} is a voter already")));
         }
         self.check_caught_up(member)?;
-        let namesakes: Vec<&Member> =
-            self.members.iter().filter(|m| m.name == *name && m.node_id != member.node_id).collect();
-        if let Some(alive) = namesakes.iter().find(|namesake| self.is_reachable(namesake.node_id)) {
-            return Err(refuse(format!(
-                "the name {name} is held by the disk {id:016x}, which is still active; stop one of the two nodes, or \
-                 run `prefixd ctl member remove {id:016x}`",
-                id = alive.node_id
-            )));
+        let old_disks = self.members.iter().filter(|other| other.name == *name && other.node_id != member.node_id);
+        let old_ids: Vec<u64> = old_disks.map(|old| old.node_id).collect();
+        if let Some(&id) = old_ids.iter().find(|id| self.is_reachable(**id)) {
+            return Err(Refusal::OldDiskActive { name, id });
         }
-        let remove = namesakes.into_iter().map(|namesake| namesake.node_id).collect();
-        Ok(Decision::Promote { add: member.node_id, remove })
+        Ok(Decision::Commit(Change::Promote { add: member.node_id, remove: old_ids }))
     }
 
     fn update_address(
         &self,
-        member: &Member,
-        addr: &str,
-        found: &Result<Candidate, String>,
-    ) -> Result<Decision, Decision> {
-        let (name, id) = (&member.name, member.node_id);
+        member: &'a Member,
+        addr: &'a str,
+        found: &'a Result<Candidate, AskError>,
+    ) -> Result<Decision, Refusal<'a>> {
+        let name = &member.name;
         if member.addr == addr {
             return Ok(Decision::Nothing(format!("{name} has the address {addr} already")));
         }
         if member.addr.is_empty() {
-            return Err(refuse(format!(
-                "the address of {name} comes from --peers: change it there on each node and restart the nodes"
-            )));
+            return Err(Refusal::AddressFromPeerList { name });
         }
-        let found = found.as_ref().map_err(|why| {
-            refuse(format!("{name} does not answer at {addr}: it {why}. Start it there first, then run this again"))
-        })?;
-        if found.answer.node_id != id {
-            let other = found.answer.node_id;
-            return Err(refuse(format!(
-                "the node at {addr} has the disk {other:016x}, but {name} is the disk {id:016x}"
-            )));
+        let found = found.as_ref().map_err(|error| Refusal::NotAtNewAddress { name, addr, error })?;
+        if found.answer.node_id != member.node_id {
+            return Err(Refusal::WrongDisk { name, addr, actual: found.answer.node_id, expected: member.node_id });
         }
-        match &found.answer.state {
-            PeerState::Member { cluster_id, .. } if *cluster_id == self.cluster_id => {
-                Ok(Decision::UpdateAddress(Member { addr: addr.to_owned(), ..member.clone() }))
-            }
-            _ => Err(refuse(format!("the node at {addr} does not belong to this cluster"))),
+        if !matches!(found.answer.state, PeerState::Member { cluster_id, .. } if cluster_id == self.cluster_id) {
+            return Err(Refusal::NotInCluster { addr });
         }
+        let updated = Member { addr: addr.to_owned(), ..member.clone() };
+        Ok(Decision::Commit(Change::UpdateAddress(updated)))
     }
 
-    fn transfer_leadership(&self, member: &Member) -> Result<Decision, Decision> {
+    fn transfer_to(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.node_id == self.leader {
             return Ok(Decision::Nothing(format!("{name} leads already")));
         }
         if !member.voter {
-            return Err(refuse(format!(
-                "{name} is a learner, and only a voter can lead; run `prefixd ctl member promote {name}` first"
-            )));
+            return Err(Refusal::NotVoter { name });
         }
         self.check_caught_up(member)?;
         Ok(Decision::TransferLeader(member.node_id))
     }
 
-    /// The voter that has most of the log, of those that answer; not the leader, nor one of `not`.
-    pub fn successor(&self, not: &[u64]) -> Option<u64> {
-        let able = self.voters().filter(|voter| voter.node_id != self.leader && !not.contains(&voter.node_id));
-        let able = able.filter(|voter| self.check_caught_up(voter).is_ok());
-        choose_successor(able.map(|voter| (voter.node_id, self.matched.get(&voter.node_id))))
+    fn transfer_to_successor(&self) -> Result<Decision, Refusal<'a>> {
+        match self.successor(&[]) {
+            Some(successor) => Ok(Decision::TransferLeader(successor)),
+            None if self.voters().count() == 1 => Err(Refusal::NoOtherVoter),
+            None => Err(Refusal::NoSuccessor),
+        }
     }
 
-    fn successor_or_reason(&self) -> Result<u64, Decision> {
-        self.successor(&[]).ok_or_else(|| {
-            refuse(match self.voters().count() {
-                1 => "the leader is the only voter; run `prefixd ctl member add` to add another voter".to_owned(),
-                _ => "no other voter answers and is sufficiently caught up to lead; `prefixd ctl member list` shows \
-                     each voter's lag"
-                    .to_owned(),
-            })
-        })
+    /// Returns the caught-up voter with the longest log, other than the leader and the `excluded` ids.
+    pub fn successor(&self, excluded: &[u64]) -> Option<u64> {
+        let eligible = self
+            .voters()
+            .filter(|voter| voter.node_id != self.leader && !excluded.contains(&voter.node_id))
+            .filter(|voter| self.check_caught_up(voter).is_ok());
+        choose_successor(eligible.map(|voter| (voter.node_id, self.matched.get(&voter.node_id))))
     }
 
-    /// Rejects a member that does not answer or lacks too much of the log.
-    fn check_caught_up(&self, member: &Member) -> Result<(), Decision> {
+    /// Checks that a member answers, has disk space, and lags by at most `max_lag` log entries.
+    fn check_caught_up(&self, member: &'a Member) -> Result<(), Refusal<'a>> {
         let name = &member.name;
         if !self.is_reachable(member.node_id) {
-            return Err(refuse(format!(
-                "{name} does not answer the leader at present; start it, or check its disk or its address in --peers"
-            )));
+            return Err(Refusal::Unreachable { name });
         }
         if self.low_on_space.contains(&member.node_id) {
-            return Err(refuse(format!("the disk of {name} is low on space; free disk space, and run this again")));
+            return Err(Refusal::LowOnSpace { name });
         }
-        let lag = self.last_log.saturating_sub(self.matched.get(&member.node_id).copied().unwrap_or(0));
+        let matched = self.matched.get(&member.node_id).copied().unwrap_or(0);
+        let lag = self.last_log.saturating_sub(matched);
         if member.node_id != self.leader && lag > self.max_lag {
-            return Err(refuse(format!(
-                "{name} is {lag} log entries behind, at most {} are allowed; it is catching up: watch it with `prefixd \
-                 ctl member list` and run this again",
-                self.max_lag
-            )));
+            return Err(Refusal::Lagging { name, lag, max_lag: self.max_lag });
         }
         Ok(())
     }
@@ -371,10 +320,6 @@ impl<'a> LeaderView<'a> {
     fn is_reachable(&self, id: u64) -> bool {
         id == self.leader || self.heard.contains(&id)
     }
-}
-
-pub fn role(member: &Member) -> &'static str {
-    if member.voter { "voter" } else { "learner" }
 }
 
 /// Describes how many voters can fail.

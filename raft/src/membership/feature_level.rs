@@ -3,42 +3,59 @@
 //! The level only rises, and never above what all members support, learners included: a member that can't read a
 //! command stops. A member that does not answer keeps the level where it is.
 
-/// Name of a member, and the highest level that it supports; `None` if it did not answer.
-pub type Reader = (String, Option<u32>);
+use std::fmt;
 
-/// Returns the level to raise the cluster to, from `current`, if there is one. `own_max` is what the leader supports.
-///
-/// # Errors
-/// Names the members that keep the level below `own_max`.
-pub fn level_to_propose(current: u32, own_max: u32, others: &[Reader]) -> Result<Option<u32>, String> {
-    let lowest = others.iter().map(|(_, max)| max.unwrap_or(0)).chain([own_max]).min().unwrap_or(own_max);
-    if lowest > current {
-        return Ok(Some(lowest));
-    }
-    let holding: Vec<String> = others
-        .iter()
-        .filter_map(|(name, max)| match max {
-            Some(max) if *max <= current && *max < own_max => Some(format!("{name} (reads up to {max})")),
-            None if current < own_max => Some(format!("{name} (does not answer)")),
-            _ => None,
-        })
-        .collect();
-    match holding.is_empty() {
-        true => Ok(None),
-        false => Err(format!(
-            "the cluster stays at feature level {current}, though this release reads up to {own_max}: {}",
-            holding.join(", ")
-        )),
+/// The feature levels that a member supports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberSupport {
+    pub name: String,
+    /// The highest supported level, or `None` if the member didn't answer.
+    pub feature_max: Option<u32>,
+}
+
+impl fmt::Display for MemberSupport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.feature_max {
+            Some(max) => write!(f, "{} (reads up to {max})", self.name),
+            None => write!(f, "{} (does not answer)", self.name),
+        }
     }
 }
 
-/// Error message of a node that does not support the level of its cluster.
-pub fn unsupported_level(level: u32, own_max: u32) -> String {
-    format!(
-        "the cluster is at feature level {level}, this release ({}) reads up to {own_max}; upgrade this node, \
-         because the feature level can't be lowered",
-        env!("CARGO_PKG_VERSION")
-    )
+/// Some members keep the cluster below the level that the leader supports.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster stays at feature level {current}, though this release reads up to {own_max}: {}",
+    members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+)]
+pub struct UpgradeBlocked {
+    current: u32,
+    own_max: u32,
+    members: Vec<MemberSupport>,
+}
+
+/// This node doesn't support the level of its cluster.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster is at feature level {level}, this release ({}) reads up to {own_max}; upgrade this node, because the \
+     feature level can't be lowered",
+    env!("CARGO_PKG_VERSION")
+)]
+pub struct UnsupportedLevel {
+    pub level: u32,
+    pub own_max: u32,
+}
+
+/// Returns the highest level that all members support, if it is above `current`. The leader supports up to `own_max`.
+pub fn level_to_propose(current: u32, own_max: u32, others: &[MemberSupport]) -> Result<Option<u32>, UpgradeBlocked> {
+    let supported = |member: &MemberSupport| member.feature_max.unwrap_or(current);
+    let lowest = others.iter().map(supported).fold(own_max, u32::min);
+    if lowest > current {
+        return Ok(Some(lowest));
+    }
+    let mut blocking = others.to_vec();
+    blocking.retain(|member| supported(member) <= current && supported(member) < own_max);
+    if blocking.is_empty() { Ok(None) } else { Err(UpgradeBlocked { current, own_max, members: blocking }) }
 }
 
 #[cfg(test)]
@@ -66,11 +83,15 @@ mod tests {
             (3, 2, &[Some(2)], Ok(None)),
         ];
         for (current, own, others, expected) in rows {
-            let readers: Vec<Reader> = others.iter().enumerate().map(|(i, max)| (format!("m{i}"), *max)).collect();
+            let readers: Vec<_> = others
+                .iter()
+                .enumerate()
+                .map(|(i, max)| MemberSupport { name: format!("m{i}"), feature_max: *max })
+                .collect();
             let found = level_to_propose(current, own, &readers);
             match (&found, expected) {
                 (Ok(found), Ok(expected)) => assert_eq!(*found, expected, "{current} {own} {others:?}"),
-                (Err(said), Err(part)) => assert!(said.ends_with(part), "{said}"),
+                (Err(said), Err(part)) => assert!(said.to_string().ends_with(part), "{said}"),
                 _ => panic!("{current} {own} {others:?}: {found:?}"),
             }
         }
@@ -82,10 +103,11 @@ mod tests {
             for own in 1..=3 {
                 for code in 0..64 {
                     let max = |i: u32| Some(code / 4u32.pow(i) % 4).filter(|max| *max > 0);
-                    let readers: Vec<Reader> = (0..3).map(|i| (format!("m{i}"), max(i))).collect();
+                    let readers: Vec<_> =
+                        (0..3).map(|i| MemberSupport { name: format!("m{i}"), feature_max: max(i) }).collect();
                     if let Ok(Some(level)) = level_to_propose(current, own, &readers) {
                         assert!(level > current && level <= own);
-                        assert!(readers.iter().all(|(_, max)| max.is_some_and(|max| max >= level)), "{readers:?}");
+                        assert!(readers.iter().all(|member| member.feature_max >= Some(level)), "{readers:?}");
                     }
                 }
             }

@@ -1,6 +1,6 @@
 //! Raises the feature level of the cluster once all members read a higher one.
 
-use crate::membership::feature_level::{Reader, level_to_propose};
+use crate::membership::feature_level::{MemberSupport, UpgradeBlocked, level_to_propose};
 use crate::membership::raft_metrics::is_newly_elected;
 use crate::membership::state::MembershipState;
 use openraft::ServerState;
@@ -19,7 +19,7 @@ impl MembershipState {
     /// `held_back` remembers the last logged reason why the level stays.
     pub(crate) async fn raise_feature_level(
         &self,
-        held_back: &mut Option<String>,
+        held_back: &mut Option<UpgradeBlocked>,
         propose: impl AsyncFnOnce(Command) -> bool,
     ) {
         let meta = self.context.state.published.summary().meta;
@@ -34,11 +34,14 @@ impl MembershipState {
             return;
         }
         let statuses = self.ask_members(&metrics).await;
-        let readers: Vec<Reader> = statuses
+        let others: Vec<_> = statuses
             .into_iter()
-            .map(|(member, status)| (member.name, status.map(|status| status.feature_max)))
+            .map(|(member, status)| MemberSupport {
+                name: member.name,
+                feature_max: status.map(|status| status.feature_max),
+            })
             .collect();
-        match level_to_propose(meta.feature_level, own_max, &readers) {
+        match level_to_propose(meta.feature_level, own_max, &others) {
             Ok(None) => {}
             Ok(Some(level)) => {
                 if self.level_proposed.fetch_max(level, Ordering::Relaxed) < level {
@@ -46,9 +49,9 @@ impl MembershipState {
                 }
                 propose(Command::ClusterMeta(ClusterMeta { feature_level: level, ..meta })).await;
             }
-            Err(why) if held_back.as_ref() != Some(&why) => {
-                tracing::warn!("{why}");
-                *held_back = Some(why);
+            Err(blocked) if held_back.as_ref() != Some(&blocked) => {
+                tracing::warn!("{blocked}");
+                *held_back = Some(blocked);
             }
             Err(_) => {}
         }

@@ -3,7 +3,8 @@
 use crate::membership::bootstrap_decision::DiskState;
 use crate::membership::bootstrap_state::{Disk, DiskFailure};
 use crate::membership::promise::Promise;
-use prefixd_storage::{DataDir, Identity};
+use prefixd_storage::{DataDir, DataDirError, Identity};
+use std::path::PathBuf;
 
 /// The files of a node's identity and promise.
 pub(crate) enum IdentityFiles {
@@ -13,11 +14,19 @@ pub(crate) enum IdentityFiles {
     Unavailable { node_id: u64 },
 }
 
+#[derive(Debug, thiserror::Error)]
+enum MissingFiles {
+    #[error("the data directory is not open")]
+    NoDirectory,
+    #[error("{} is gone", .0.display())]
+    Deleted(PathBuf),
+}
+
 impl IdentityFiles {
     /// Releases the lock of the data directory.
-    pub(crate) fn unlock(&self) -> Result<(), String> {
+    pub(crate) fn unlock(&self) -> Result<(), DataDirError> {
         match self {
-            Self::Locked(dir) => dir.unlock().map_err(|error| error.to_string()),
+            Self::Locked(dir) => dir.unlock(),
             Self::Unavailable { .. } => Ok(()),
         }
     }
@@ -25,14 +34,14 @@ impl IdentityFiles {
     fn dir(&self) -> Result<&DataDir, DiskFailure> {
         match self {
             Self::Locked(dir) => Ok(dir),
-            Self::Unavailable { .. } => Err(DiskFailure::new("the data directory is not open")),
+            Self::Unavailable { .. } => Err(DiskFailure::new(MissingFiles::NoDirectory)),
         }
     }
 
     fn identity(&self) -> Result<Identity, DiskFailure> {
         let path = self.dir()?.identity_path();
         let identity = Identity::read(&path).map_err(DiskFailure::new)?;
-        identity.ok_or_else(|| DiskFailure::new(format!("{} is gone", path.display())))
+        identity.ok_or_else(|| DiskFailure::new(MissingFiles::Deleted(path)))
     }
 }
 

@@ -3,14 +3,15 @@
 //! It must be the same on all founders, but their peer lists may differ, so it has no addresses. The first leader adds those that it
 //! uses itself. Then a node that joins later reaches all members, although its own `--peers` may name only some.
 
+use crate::membership::commit;
 use crate::membership::promise::Promise;
 use crate::membership::raft_metrics::is_changing;
 use crate::membership::state::MembershipState;
 use crate::types::{MemberNode, RaftTypes, current_members};
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::error::{InitializeError, RaftError};
+use openraft::error::{Fatal, InitializeError, RaftError};
 use openraft::storage::RaftStateMachine;
-use openraft::{ChangeMembers, ServerState};
 use std::collections::BTreeMap;
 
 impl MembershipState {
@@ -35,18 +36,30 @@ impl MembershipState {
         if found.is_empty() {
             return;
         }
-        let changed = raft.change_membership(ChangeMembers::SetNodes(found), true);
+        let changed = commit::update_nodes(&raft, found);
         match tokio::time::timeout(config.timing.propose_timeout, changed).await {
-            Ok(Ok(_)) => {}
+            Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "could not add addresses to the membership"),
             Err(_) => tracing::warn!("could not add addresses to the membership in time"),
         }
     }
 }
 
+/// Raft couldn't be initialized.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InitialMembersError<C: RaftTypes> {
+    #[error("Raft did not accept the initial members: {0}")]
+    NotAccepted(#[source] Box<RaftError<C, InitializeError<C>>>),
+    #[error("Raft did not store the initial members: {0}")]
+    NotStored(#[source] Box<Fatal<C>>),
+}
+
 /// Initialises Raft with the members of a promise, unless that has been done. Afterwards the log is on the disk, and the promise is no longer
 /// needed.
-pub(crate) async fn initialize_raft<C, M>(raft: &openraft::Raft<C, M>, promise: &Promise) -> Result<(), String>
+pub(crate) async fn initialize_raft<C, M>(
+    raft: &openraft::Raft<C, M>,
+    promise: &Promise,
+) -> Result<(), InitialMembersError<C>>
 where
     C: RaftTypes,
     M: RaftStateMachine<C>,
@@ -56,9 +69,9 @@ where
     match raft.initialize(members).await {
         // NotAllowed: the log or the vote shows that Raft was initialised before.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-        Err(error) => return Err(format!("Raft did not accept the initial members: {error}")),
+        Err(error) => return Err(InitialMembersError::NotAccepted(Box::new(error))),
     }
     // openraft returns before the log entry is durable. Then it stores its vote, which is written after the entry, and only after that
     // handles the next call.
-    raft.with_raft_state(|_| ()).await.map_err(|e| format!("Raft did not store the initial members: {e}"))
+    raft.with_raft_state(|_| ()).await.map_err(|error| InitialMembersError::NotStored(Box::new(error)))
 }

@@ -2,14 +2,14 @@
 
 use crate::consensus::instance::Raft;
 use crate::membership::change_rules::MAX_MEMBER_LAG;
-use crate::membership::join_rules::{JoinStep, JoinView, next_join_step, stale_learners};
+use crate::membership::commit::{self, CommitError};
+use crate::membership::join_rules::{JoinChange, JoinStep, JoinView, next_join_step, stale_learners};
 use crate::membership::peer_calls::join_answer_to_wire;
 use crate::membership::peers::{JoinAnswer, JoinRequest};
 use crate::membership::raft_metrics::{heard_ids, is_changing, is_newly_elected, matched};
 use crate::membership::state::MembershipState;
 use crate::types::{MemberNode, RaftTypes, cluster_id_from_wire, current_members, wire_members};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, RaftError};
 use openraft::storage::RaftStateMachine;
 use openraft::{ChangeMembers, ServerState};
 use prefixd_proto::node as wire;
@@ -76,25 +76,23 @@ impl MembershipState {
             JoinStep::WaitCatchUp => JoinAnswer::Learner,
             JoinStep::Refuse(reason) => JoinAnswer::Refused { reason },
             JoinStep::Busy(reason) => JoinAnswer::Busy { reason },
-            step @ (JoinStep::AddLearner { .. } | JoinStep::Swap { .. }) => {
-                self.run_join_step(raft, step, request).await
-            }
+            JoinStep::Commit(change) => self.run_join_change(raft, change, request).await,
         }
     }
 
     /// Runs a change in a task of its own, so that it goes on when the joining node stops waiting.
-    async fn run_join_step(&self, raft: Raft, step: JoinStep, request: JoinRequest) -> JoinAnswer {
+    async fn run_join_change(&self, raft: Raft, change: JoinChange, request: JoinRequest) -> JoinAnswer {
         let Ok(one_at_a_time) = self.change_lock.clone().try_lock_owned() else {
             return JoinAnswer::Busy { reason: "another membership change is in progress".into() };
         };
         let limit = self.context.config.timing.propose_timeout;
-        let change = tokio::spawn(async move {
-            let changed = tokio::time::timeout(limit, execute_join_step(raft, step, request, one_at_a_time)).await;
-            changed.unwrap_or_else(|_| Err("the change was not committed in time".into()))
+        let task = tokio::spawn(async move {
+            let changed = tokio::time::timeout(limit, execute_join_change(raft, change, request, one_at_a_time)).await;
+            changed.unwrap_or(Err(CommitError::TimedOut))
         });
-        match change.await {
+        match task.await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(reason)) => JoinAnswer::Busy { reason },
+            Ok(Err(error)) => JoinAnswer::Busy { reason: error.to_string() },
             Err(error) => JoinAnswer::Busy { reason: error.to_string() },
         }
     }
@@ -106,7 +104,7 @@ impl MembershipState {
         let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };
         match tokio::time::timeout(self.context.config.timing.propose_timeout, finish_joint_change(&raft)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(error, "could not finish the joint membership change"),
+            Ok(Err(error)) => tracing::warn!(%error, "could not finish the joint membership change"),
             Err(_) => tracing::warn!("could not finish the joint membership change in time"),
         }
     }
@@ -120,14 +118,14 @@ impl MembershipState {
         let removed = remove_stale_learners(&raft, timing.election_max);
         match tokio::time::timeout(timing.propose_timeout, removed).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(error, "could not remove stale learners"),
+            Ok(Err(error)) => tracing::warn!(%error, "could not remove stale learners"),
             Err(_) => tracing::warn!("could not remove stale learners in time"),
         }
     }
 }
 
 /// Finishes a joint membership change that an earlier leader left incomplete.
-pub(crate) async fn finish_joint_change<C, M>(raft: &openraft::Raft<C, M>) -> Result<(), String>
+pub(crate) async fn finish_joint_change<C, M>(raft: &openraft::Raft<C, M>) -> Result<(), CommitError>
 where
     C: RaftTypes,
     M: RaftStateMachine<C>,
@@ -142,12 +140,15 @@ where
         return Ok(());
     }
     tracing::warn!("finishing a membership change that the previous leader left incomplete");
-    let finished = raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await;
-    finished.map(|_| ()).map_err(change_error)
+    // An empty change moves from the joint membership to its final set of voters.
+    commit::change_voters(raft, ChangeMembers::AddVoterIds(BTreeSet::new())).await
 }
 
 /// Removes learners whose name now belongs to a newer disk.
-pub(crate) async fn remove_stale_learners<C, M>(raft: &openraft::Raft<C, M>, recent: Duration) -> Result<(), String>
+pub(crate) async fn remove_stale_learners<C, M>(
+    raft: &openraft::Raft<C, M>,
+    recent: Duration,
+) -> Result<(), CommitError>
 where
     C: RaftTypes,
     M: RaftStateMachine<C>,
@@ -162,68 +163,43 @@ where
         return Ok(());
     }
     tracing::warn!(removed = ?gone, "removing learners that were replaced by a newer disk");
-    let removed = raft.change_membership(ChangeMembers::RemoveNodes(gone), true).await;
-    removed.map(|_| ()).map_err(change_error)
+    commit::remove_learners(raft, gone).await
 }
 
-/// Makes a learner a voter and removes other disks, in one joint change. Learners among them are removed after it.
-pub(crate) async fn swap<C, M>(raft: &openraft::Raft<C, M>, add: u64, remove: &[u64]) -> Result<(), String>
-where
-    C: RaftTypes,
-    M: RaftStateMachine<C>,
-{
-    let metrics = raft.metrics().borrow_watched().clone();
-    let membership = metrics.membership_config.membership();
-    let mut voters: BTreeSet<u64> = membership.voter_ids().filter(|id| !remove.contains(id)).collect();
-    voters.insert(add);
-    let dead: BTreeSet<u64> = membership.non_write_voter_ids().filter(|id| remove.contains(id)).collect();
-    raft.change_membership(voters, false).await.map_err(change_error)?;
-    if !dead.is_empty() {
-        raft.change_membership(ChangeMembers::RemoveNodes(dead), true).await.map_err(change_error)?;
-    }
-    Ok(())
-}
-
-/// Carries out one step of a join.
-pub(crate) async fn execute_join_step<C, M>(
+/// Commits a change, and returns the answer for the joining node.
+pub(crate) async fn execute_join_change<C, M>(
     raft: openraft::Raft<C, M>,
-    step: JoinStep,
-    ask: JoinRequest,
+    change: JoinChange,
+    joiner: JoinRequest,
     _one_at_a_time: OwnedMutexGuard<()>,
-) -> Result<JoinAnswer, String>
+) -> Result<JoinAnswer, CommitError>
 where
     C: RaftTypes,
     M: RaftStateMachine<C>,
 {
-    match step {
-        JoinStep::AddLearner { replace } => {
+    match change {
+        JoinChange::AddLearner { replace } => {
             if !replace.is_empty() {
-                let gone = ChangeMembers::RemoveNodes(replace.iter().copied().collect());
-                raft.change_membership(gone, true).await.map_err(change_error)?;
+                commit::remove_learners(&raft, BTreeSet::from_iter(replace)).await?;
             }
-            tracing::info!(name = ask.name, node_id = format!("{:016x}", ask.node_id), "a node joins as a learner");
-            let node = MemberNode { name: ask.name, addr: ask.addr };
-            raft.add_learner(ask.node_id, node, false).await.map_err(change_error)?;
+            tracing::info!(
+                name = joiner.name,
+                node_id = format!("{:016x}", joiner.node_id),
+                "a node joins as a learner"
+            );
+            let node = MemberNode { name: joiner.name, addr: joiner.addr };
+            commit::add_learner(&raft, joiner.node_id, node).await?;
             Ok(JoinAnswer::Learner)
         }
-        JoinStep::Swap { remove, add } => {
+        JoinChange::Swap { remove, add } => {
             let added = format!("{add:016x}");
             if remove.is_empty() {
-                tracing::info!(name = ask.name, added, "a learner has caught up and becomes a voter");
+                tracing::info!(name = joiner.name, added, "a learner has caught up and becomes a voter");
             } else {
-                tracing::warn!(name = ask.name, added, removed = ?remove, "a new disk of a member replaces its old disks");
+                tracing::warn!(name = joiner.name, added, removed = ?remove, "a new disk of a member replaces its old disks");
             }
-            swap(&raft, add, &remove).await?;
+            commit::promote(&raft, add, &remove).await?;
             Ok(JoinAnswer::Voter)
         }
-        other => Err(format!("no change to carry out: {other:?}")),
-    }
-}
-
-/// Describes why the membership could not be changed.
-fn change_error<C: RaftTypes>(error: RaftError<C, ClientWriteError<C>>) -> String {
-    match error.forward_to_leader() {
-        Some(_) => "the leader has lost its quorum, or another node leads now".into(),
-        None => error.to_string(),
     }
 }

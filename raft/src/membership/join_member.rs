@@ -4,11 +4,24 @@ use crate::config::Peer;
 use crate::member::Member;
 use crate::membership::bootstrap_loop::{BACKOFF, BootstrapError, Bootstrapper};
 use crate::membership::bootstrap_state::Disk;
-use crate::membership::peers::{JoinAnswer, JoinRequest, Peers};
+use crate::membership::peers::{AskError, JoinAnswer, JoinRequest, Peers};
 use rand::{Rng, RngExt};
 
 /// Redirects to another leader that one attempt follows.
 const REDIRECTS_MAX: usize = 3;
+
+/// A join request that a peer didn't answer.
+#[derive(Debug, thiserror::Error)]
+#[error("{peer} ({source})")]
+struct FailedCall {
+    peer: String,
+    source: AskError,
+}
+
+/// The join request failed at every peer.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+pub(super) struct NoPeerAnswered(Vec<FailedCall>);
 
 /// True if a member that was started must call [`Bootstrapper::become_voter`]: its own Raft knows it as a learner, or
 /// knows no members and did not create the cluster. A node that was removed must not rejoin by itself.
@@ -59,7 +72,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         cluster_id: u128,
         promotion: bool,
         via: Vec<Peer>,
-    ) -> Result<JoinAnswer, String> {
+    ) -> Result<JoinAnswer, NoPeerAnswered> {
         let ask = JoinRequest {
             node_id: self.state.state().node_id,
             name: self.identity.name.clone(),
@@ -80,14 +93,14 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         if has_no_leader || errors.is_empty() {
             return Ok(JoinAnswer::NotLeader { leader: None });
         }
-        Err(errors.join("; "))
+        Err(NoPeerAnswered(errors))
     }
 
-    async fn follow(&self, first: Peer, ask: &JoinRequest) -> Result<JoinAnswer, String> {
+    async fn follow(&self, first: Peer, ask: &JoinRequest) -> Result<JoinAnswer, FailedCall> {
         let mut peer = first;
         for _ in 0..=REDIRECTS_MAX {
             let answer = self.in_time(self.net.join(&peer, ask)).await;
-            match answer.map_err(|error| format!("{} ({error})", peer.name))? {
+            match answer.map_err(|source| FailedCall { peer: peer.name.clone(), source })? {
                 JoinAnswer::NotLeader { leader: Some(leader) } if leader.name != peer.name => {
                     peer = self.peer_of(leader);
                 }

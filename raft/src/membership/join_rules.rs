@@ -35,16 +35,23 @@ pub struct JoinView<'a> {
 pub enum JoinStep {
     /// The node is a voter.
     AlreadyVoter,
-    /// Remove lost disks of the same name that are learners, and add the node as a learner.
-    AddLearner { replace: Vec<u64> },
     /// The node is a learner that is still catching up.
     WaitCatchUp,
-    /// Make the node a voter and remove other disks of its name, in one joint change.
-    Swap { remove: Vec<u64>, add: u64 },
+    /// The membership must be changed.
+    Commit(JoinChange),
     /// The node cannot join. The reason is for its operator.
     Refuse(String),
     /// The node cannot join now.
     Busy(String),
+}
+
+/// A membership change for a joining node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JoinChange {
+    /// Remove lost disks of the same name that are learners, and add the node as a learner.
+    AddLearner { replace: Vec<u64> },
+    /// Make the node a voter and remove other disks of its name, in one joint change.
+    Swap { remove: Vec<u64>, add: u64 },
 }
 
 /// Decides on the next step for `joiner`.
@@ -73,11 +80,11 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
     let others = namesakes.iter().map(|member| member.node_id);
     if mine.is_none() {
         let learners = namesakes.iter().filter(|member| !member.voter);
-        return JoinStep::AddLearner { replace: learners.map(|member| member.node_id).collect() };
+        return JoinStep::Commit(JoinChange::AddLearner { replace: learners.map(|member| member.node_id).collect() });
     }
     match view.matched {
         Some(matched) if view.last_log.saturating_sub(matched) <= view.max_lag => {
-            JoinStep::Swap { remove: others.collect(), add: joiner.node_id }
+            JoinStep::Commit(JoinChange::Swap { remove: others.collect(), add: joiner.node_id })
         }
         _ => JoinStep::WaitCatchUp,
     }

@@ -2,8 +2,11 @@
 
 use crate::consensus::instance::Raft;
 use crate::membership::state::MembershipState;
+use crate::transport::peer_error::PeerError;
+use crate::types::TypeConfig;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::error::Fatal;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -13,6 +16,21 @@ const MAX_SUCCESSORS: usize = 2;
 const CHANGE_WAIT: Duration = Duration::from_secs(1);
 /// Interval of the questions to the successor whether it leads.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Leadership didn't move to another node, as far as this node knows.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TransferError {
+    #[error(transparent)]
+    NotStarted(Box<Fatal<TypeConfig>>),
+    #[error("Raft has ended")]
+    RaftEnded,
+    #[error("this node was elected again")]
+    Reelected,
+    #[error("there was no new leader within {0:?}")]
+    TimedOut(Duration),
+    #[error("there is no new leader, and the successor {0}")]
+    SuccessorFailed(#[source] PeerError),
+}
 
 impl MembershipState {
     /// If this node leads, transfers leadership to the voter that has most of the log, else to the next best.
@@ -29,7 +47,8 @@ impl MembershipState {
             tried.push(successor);
             match self.transfer_leadership(own_id, raft, successor).await {
                 Ok(leader) => return tracing::info!(leader = format!("{leader:016x}"), "transferred leadership"),
-                Err(why) => {
+                Err(error) => {
+                    let why = error.to_string();
                     tracing::warn!(successor = format!("{successor:016x}"), why, "could not transfer leadership");
                 }
             }
@@ -41,10 +60,15 @@ impl MembershipState {
     ///
     /// The successor itself is asked as well, because a node with a stalled disk learns of the new leader only when it has
     /// saved its vote. While the successor answers, its election may take as long as a write: the disks may be slow.
-    pub(crate) async fn transfer_leadership(&self, own_id: u64, raft: &Raft, successor: u64) -> Result<u64, String> {
+    pub(crate) async fn transfer_leadership(
+        &self,
+        own_id: u64,
+        raft: &Raft,
+        successor: u64,
+    ) -> Result<u64, TransferError> {
         let mut watched = raft.metrics();
         let term = watched.borrow_watched().current_term;
-        raft.trigger().transfer_leader(successor).await.map_err(|e| e.to_string())?;
+        raft.trigger().transfer_leader(successor).await.map_err(|error| TransferError::NotStarted(Box::new(error)))?;
         let leader_elected = async {
             loop {
                 let leader = {
@@ -54,7 +78,7 @@ impl MembershipState {
                 if let Some(leader) = leader {
                     return Ok(leader);
                 }
-                watched.changed().await.map_err(|_| "Raft has ended".to_owned())?;
+                watched.changed().await.map_err(|_| TransferError::RaftEnded)?;
             }
         };
         let limit = self.context.config.timing.propose_timeout;
@@ -64,17 +88,13 @@ impl MembershipState {
                 leader = self.leader_after(successor, term) => leader,
             }
         };
-        match tokio::time::timeout(limit, new_leader).await {
-            Ok(Ok(leader)) if leader != own_id => Ok(leader),
-            Ok(Ok(_)) => Err("this node was elected again".into()),
-            Ok(Err(ended)) => Err(ended),
-            Err(_) => Err(format!("there was no new leader within {limit:?}")),
-        }
+        let leader = tokio::time::timeout(limit, new_leader).await.map_err(|_| TransferError::TimedOut(limit))??;
+        if leader == own_id { Err(TransferError::Reelected) } else { Ok(leader) }
     }
 
     /// Waits until the successor knows a leader of a later term than `term`. Returns an error if the successor doesn't answer
     /// after an election timeout.
-    async fn leader_after(&self, successor: u64, term: u64) -> Result<u64, String> {
+    async fn leader_after(&self, successor: u64, term: u64) -> Result<u64, TransferError> {
         let answer_due = Instant::now() + self.context.config.timing.election_max;
         loop {
             tokio::time::sleep(ASK_INTERVAL).await;
@@ -84,7 +104,7 @@ impl MembershipState {
             let status = match self.context.peer_statuses.ask(&addr).await {
                 Ok(status) => status,
                 Err(_) if Instant::now() < answer_due => continue,
-                Err(why) => return Err(format!("there is no new leader, and the successor {why}")),
+                Err(error) => return Err(TransferError::SuccessorFailed(error)),
             };
             if let Some(leader) = status.leader.filter(|_| status.node_id == successor && status.term > term) {
                 return Ok(leader);

@@ -2,9 +2,10 @@
 
 use crate::config::Peer;
 use crate::context::Context;
-use crate::membership::peers::{JoinAnswer, JoinRequest, PeerAnswer, PeerState, Peers, PromiseAnswer};
-use crate::membership::promise::Promise;
-use crate::transport::channels::{Purpose, describe_error};
+use crate::membership::peers::{AskError, JoinAnswer, JoinRequest, PeerAnswer, PeerState, Peers, PromiseAnswer};
+use crate::membership::promise::{InvalidPromise, Promise};
+use crate::transport::channels::Purpose;
+use crate::transport::peer_error::PeerError;
 use crate::types::{cluster_id_from_wire, member_from_wire, member_to_wire};
 use prefixd_proto::node as wire;
 use std::sync::Arc;
@@ -18,14 +19,14 @@ impl Peers for PeerCalls {
         self.0.wanted_members.lock().clone()
     }
 
-    async fn status(&self, peer: &Peer) -> Result<PeerAnswer, String> {
+    async fn status(&self, peer: &Peer) -> Result<PeerAnswer, AskError> {
         peer_answer(self.0.peer_statuses.ask(&peer.addr).await?)
     }
 
-    async fn promise(&self, peer: &Peer, promise: &Promise) -> Result<PromiseAnswer, String> {
+    async fn promise(&self, peer: &Peer, promise: &Promise) -> Result<PromiseAnswer, AskError> {
         let request = wire::PromiseRequest { promise: Some(promise_to_wire(promise)) };
         let mut client = self.0.dialer.node_client(&peer.addr, Purpose::Requests)?;
-        let answer = client.promise(request).await.map_err(|e| describe_error(&e))?.into_inner();
+        let answer = client.promise(request).await.map_err(PeerError::from)?.into_inner();
         Ok(match answer.promised {
             true => PromiseAnswer::Promised,
             false => {
@@ -34,7 +35,7 @@ impl Peers for PeerCalls {
         })
     }
 
-    async fn join(&self, peer: &Peer, request: &JoinRequest) -> Result<JoinAnswer, String> {
+    async fn join(&self, peer: &Peer, request: &JoinRequest) -> Result<JoinAnswer, AskError> {
         // Peers are asked in turn, so a peer that is down must not use up the long time limit of a join.
         self.0.peer_statuses.ask(&peer.addr).await?;
         let member = wire::Member {
@@ -51,7 +52,7 @@ impl Peers for PeerCalls {
             is_additional: request.is_additional,
         };
         let mut client = self.0.dialer.node_client(&peer.addr, Purpose::Requests)?;
-        let answer = client.join(request).await.map_err(|e| describe_error(&e))?.into_inner();
+        let answer = client.join(request).await.map_err(PeerError::from)?.into_inner();
         use wire::join_response::Outcome;
         Ok(match answer.outcome() {
             Outcome::Learner => JoinAnswer::Learner,
@@ -99,12 +100,12 @@ pub(crate) fn promise_to_wire(promise: &Promise) -> wire::BootstrapPromise {
     }
 }
 
-pub(crate) fn promise_from_wire(promise: wire::BootstrapPromise) -> Result<Promise, String> {
+pub(crate) fn promise_from_wire(promise: wire::BootstrapPromise) -> Result<Promise, InvalidPromise> {
     let cluster_id = cluster_id_from_wire(&promise.cluster_id)?;
     Promise::new(cluster_id, promise.members.into_iter().map(|m| (m.name, m.node_id)).collect())
 }
 
-pub(crate) fn peer_answer(status: wire::PeerStatusResponse) -> Result<PeerAnswer, String> {
+pub(crate) fn peer_answer(status: wire::PeerStatusResponse) -> Result<PeerAnswer, AskError> {
     let state = match (status.cluster_id.is_empty(), status.promise) {
         (false, _) => PeerState::Member {
             cluster_id: cluster_id_from_wire(&status.cluster_id)?,

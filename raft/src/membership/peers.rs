@@ -3,7 +3,9 @@
 
 use crate::config::Peer;
 use crate::member::Member;
-use crate::membership::promise::Promise;
+use crate::membership::promise::{InvalidPromise, Promise};
+use crate::transport::peer_error::PeerError;
+use crate::types::InvalidClusterId;
 use std::future::Future;
 use std::time::Duration;
 
@@ -83,17 +85,33 @@ pub enum JoinAnswer {
     Busy { reason: String },
 }
 
-/// Calls to a peer. The error is a text for the log. The caller drops a call that takes too long; it may still reach
-/// the peer later.
+/// A call to a peer has no usable answer.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum AskError {
+    #[error(transparent)]
+    Call(#[from] PeerError),
+    #[error("no answer in time")]
+    TimedOut,
+    #[error("sent {0}")]
+    InvalidClusterId(#[from] InvalidClusterId),
+    #[error("sent {0}")]
+    InvalidPromise(#[from] InvalidPromise),
+    #[error("{addr} answers as {name}")]
+    WrongName { addr: String, name: String },
+    #[error("answers without an id")]
+    MissingId,
+}
+
+/// Calls to a peer. The caller drops a call that takes too long, but the request may still reach the peer later.
 pub trait Peers: Send + Sync {
     /// Asks for the state of the peer.
-    fn status(&self, peer: &Peer) -> impl Future<Output = Result<PeerAnswer, String>> + Send;
+    fn status(&self, peer: &Peer) -> impl Future<Output = Result<PeerAnswer, AskError>> + Send;
 
     /// Asks the peer to store a promise, unless it holds another.
-    fn promise(&self, peer: &Peer, promise: &Promise) -> impl Future<Output = Result<PromiseAnswer, String>> + Send;
+    fn promise(&self, peer: &Peer, promise: &Promise) -> impl Future<Output = Result<PromiseAnswer, AskError>> + Send;
 
     /// Asks to join the cluster of the peer.
-    fn join(&self, peer: &Peer, ask: &JoinRequest) -> impl Future<Output = Result<JoinAnswer, String>> + Send;
+    fn join(&self, peer: &Peer, ask: &JoinRequest) -> impl Future<Output = Result<JoinAnswer, AskError>> + Send;
 
     /// Returns the nodes that should be members now, which may be more than the peer list.
     fn wanted_members(&self) -> Vec<Peer> {
@@ -103,5 +121,14 @@ pub trait Peers: Send + Sync {
     /// Waits. Overridden by the simulation.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send {
         tokio::time::sleep(duration)
+    }
+}
+
+#[cfg(test)]
+impl AskError {
+    /// Returns the error of a failed connection attempt.
+    pub(crate) fn unreachable(cause: impl Into<String>) -> Self {
+        let cause = std::io::Error::other(cause.into());
+        PeerError::Failed(prefixd_proto::call_failure::CallFailure::from_connect_error(&cause)).into()
     }
 }

@@ -2,6 +2,7 @@
 //! exists.
 
 use crate::member::Member;
+use crate::types::InvalidClusterId;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -19,31 +20,53 @@ pub struct Promise {
     members: Vec<(String, u64)>,
 }
 
+/// A rule that a promise violates. Operators know a promise as a *founding list*.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum InvalidPromise {
+    #[error(transparent)]
+    ClusterId(#[from] InvalidClusterId),
+    #[error("a founding list with cluster id 0")]
+    ZeroClusterId,
+    #[error("a founding list of {0} members; 1 to {FOUNDERS_MAX} are allowed")]
+    MemberCount(usize),
+    #[error("a founding list with a name of {0} bytes; 1 to {NAME_BYTES_MAX} are allowed")]
+    NameLength(usize),
+    #[error("a founding list that is not sorted by name: {name:?} before {next:?}")]
+    Unsorted { name: String, next: String },
+    #[error("a founding list with node id 0 for {name}")]
+    ZeroNodeId { name: String },
+    #[error("a founding list with one node id under two names: a data directory was copied")]
+    DuplicateNodeId,
+}
+
+/// Returns true if a member may have this name.
+pub fn is_valid_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+}
+
 impl Promise {
-    /// Checks a promise from a disk or a peer: 1 to [`FOUNDERS_MAX`] members, sorted by name, unique names and ids, no
-    /// id 0.
-    pub fn new(cluster_id: u128, members: Vec<(String, u64)>) -> Result<Promise, String> {
+    /// Validates a promise. `members` has the name and the disk id of each founder, sorted by name.
+    pub fn new(cluster_id: u128, members: Vec<(String, u64)>) -> Result<Promise, InvalidPromise> {
         if cluster_id == 0 {
-            return Err("a founding list with cluster id 0".into());
+            return Err(InvalidPromise::ZeroClusterId);
         }
         if members.is_empty() || members.len() > FOUNDERS_MAX {
-            return Err(format!("a founding list of {} members; 1 to {FOUNDERS_MAX} are allowed", members.len()));
+            return Err(InvalidPromise::MemberCount(members.len()));
         }
-        if let Some((name, _)) = members.iter().find(|(name, _)| name.is_empty() || name.len() > NAME_BYTES_MAX) {
-            return Err(format!(
-                "a founding list with a name of {} bytes; 1 to {NAME_BYTES_MAX} are allowed",
-                name.len()
-            ));
+        if let Some((name, _)) = members.iter().find(|(name, _)| !is_valid_name(name)) {
+            return Err(InvalidPromise::NameLength(name.len()));
         }
-        if let Some(pair) = members.windows(2).find(|pair| pair[0].0 >= pair[1].0) {
-            return Err(format!("a founding list that is not sorted by name: {:?} before {:?}", pair[0].0, pair[1].0));
+        for ((name, _), (next, _)) in members.iter().zip(&members[1..]) {
+            if name >= next {
+                return Err(InvalidPromise::Unsorted { name: name.clone(), next: next.clone() });
+            }
         }
         if let Some((name, _)) = members.iter().find(|(_, id)| *id == 0) {
-            return Err(format!("a founding list with node id 0 for {name}"));
+            return Err(InvalidPromise::ZeroNodeId { name: name.clone() });
         }
         let ids: BTreeSet<u64> = members.iter().map(|(_, id)| *id).collect();
         if ids.len() != members.len() {
-            return Err("a founding list with one node id under two names: a data directory was copied".into());
+            return Err(InvalidPromise::DuplicateNodeId);
         }
         Ok(Promise { cluster_id, members })
     }
@@ -91,7 +114,7 @@ impl fmt::Display for Promise {
 mod tests {
     use super::*;
 
-    fn list(members: &[(&str, u64)]) -> Result<Promise, String> {
+    fn list(members: &[(&str, u64)]) -> Result<Promise, InvalidPromise> {
         Promise::new(7, members.iter().map(|(name, id)| ((*name).to_owned(), *id)).collect())
     }
 
@@ -111,7 +134,7 @@ mod tests {
             (vec![(long.as_str(), 1)], "name of 256 bytes"),
         ];
         for (members, expected) in bad {
-            let error = list(&members).unwrap_err();
+            let error = list(&members).unwrap_err().to_string();
             assert!(error.contains(expected), "{members:?}: {error}");
         }
         assert!(Promise::new(0, vec![("a".into(), 1)]).is_err());

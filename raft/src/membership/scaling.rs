@@ -40,7 +40,7 @@ impl MembershipState {
                 silent_since.remove(&id);
                 match self.apply_change_on_leader(&ChangeRequest::Remove(format!("{id:016x}"))).await {
                     Ok(done) => tracing::info!("following --members: {}", done.message),
-                    Err(error) => tracing::warn!(?error, "could not remove a member that --members doesn't list"),
+                    Err(error) => tracing::warn!(%error, "could not remove a member that --members doesn't list"),
                 }
             }
         }

@@ -45,7 +45,7 @@ impl MembershipState {
     /// Answers a peer that wants to create a cluster with this node.
     pub(crate) async fn answer_promise(&self, request: wire::PromiseRequest) -> Result<wire::PromiseResponse, Status> {
         let promise = request.promise.ok_or_else(|| Status::invalid_argument("the request has no promise"))?;
-        let promise = promise_from_wire(promise).map_err(Status::invalid_argument)?;
+        let promise = promise_from_wire(promise).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (identity, state) = (self.node_identity(), self.bootstrap_state.clone());
         let answer = tokio::task::spawn_blocking(move || state.answer(&identity, &promise)).await;
         Ok(match answer.map_err(|e| Status::internal(e.to_string()))? {

@@ -9,7 +9,7 @@ use crate::disk::{directory_monitor, leader_handoff, log_recovery, space_monitor
 use crate::election;
 use crate::election::task::Voter as _;
 use crate::health::stall_detector;
-use crate::membership::feature_level::unsupported_level;
+use crate::membership::feature_level::UnsupportedLevel;
 use crate::membership::raft_metrics::is_newly_elected;
 use crate::node::silent_engines::SilenceDetector;
 use crate::node::{Inner, index_cap};
@@ -177,7 +177,7 @@ fn exchange_disk_records(context: &Context, addrs: &[String]) {
         }
         context.disk_history.merge(&status.disk_records);
         if !status.disk_rejection.is_empty() {
-            context.fail(context.reject_disk(&status.node_name, &status.disk_rejection));
+            context.fail(context.reject_disk(&status.node_name, &status.disk_rejection).to_string());
         }
     }
 }
@@ -296,7 +296,7 @@ async fn watch_raft(inner: Arc<Inner>) {
             let level = context.state.published.summary().meta.feature_level;
             me.feature_level.store(level, Ordering::Relaxed);
             if level > context.config.feature_max {
-                context.fail(unsupported_level(level, context.config.feature_max));
+                context.fail(UnsupportedLevel { level, own_max: context.config.feature_max }.to_string());
             }
         }
         if warned_at.is_none_or(|at| at.elapsed() >= FULL_INDEX_INTERVAL)

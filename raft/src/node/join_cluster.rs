@@ -4,16 +4,33 @@ use crate::consensus::instance::Raft;
 use crate::context::staleness::UNKNOWN_STALE_MS;
 use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper, CALL_TIMEOUT};
 use crate::membership::files::IdentityFiles;
-use crate::membership::initial_members::initialize_raft;
+use crate::membership::initial_members::{InitialMembersError, initialize_raft};
 use crate::membership::join_member::must_join;
 use crate::membership::peer_calls::PeerCalls;
-use crate::node::{Inner, start_check};
+use crate::node::Inner;
+use crate::node::start_check::{self, StartCheckError};
 use crate::transport::peer_identity::PeerIdentity;
-use crate::types::current_members;
+use crate::types::{TypeConfig, current_members};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
+
+/// A fatal error on the way into the cluster.
+#[derive(Debug, thiserror::Error)]
+enum JoinClusterError {
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    #[error(transparent)]
+    StartCheck(#[from] StartCheckError),
+    #[error("Raft did not start: {0}")]
+    StartRaft(#[source] Box<dyn Error + Send + Sync>),
+    #[error(transparent)]
+    InitialMembers(#[from] InitialMembersError<TypeConfig>),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 /// Runs until the node stops, or was refused by the cluster.
 pub(crate) async fn run(inner: Arc<Inner>) {
@@ -32,8 +49,8 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         return;
     }
     let outcome = context.stopping.run_until_cancelled(run_as_member(&inner, &bootstrapper, &mut rng)).await;
-    if let Some(Err(why)) = outcome {
-        context.fail(why);
+    if let Some(Err(error)) = outcome {
+        context.fail(error.to_string());
     }
 }
 
@@ -41,16 +58,16 @@ async fn run_as_member(
     inner: &Inner,
     bootstrapper: &Bootstrapper<PeerCalls, IdentityFiles>,
     rng: &mut StdRng,
-) -> Result<(), String> {
-    let bootstrapped = bootstrapper.bootstrap(rng).await.map_err(|e| e.to_string())?;
+) -> Result<(), JoinClusterError> {
+    let bootstrapped = bootstrapper.bootstrap(rng).await?;
     start_check::check_data_directory(inner, bootstrapped.cluster_id, bootstrapped.node_id).await?;
-    let raft = start_raft(inner, &bootstrapped).await.map_err(|e| format!("Raft did not start: {e}"))?;
+    let raft = start_raft(inner, &bootstrapped).await.map_err(JoinClusterError::StartRaft)?;
     let is_founder = bootstrapped.initial_members.is_some();
     if let Some(promise) = &bootstrapped.initial_members {
         initialize_raft(&raft, promise).await?;
         let state = inner.membership.bootstrap_state.clone();
         let finished = tokio::task::spawn_blocking(move || state.finish_bootstrap()).await;
-        finished.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+        finished?.map_err(BootstrapError::Disk)?;
     }
     let mut must_ask = bootstrapped.join;
     // Before Raft runs, its metrics have no members, and each voter would look like a node that must join. A failure is
@@ -73,7 +90,7 @@ async fn run_as_member(
                         return Ok(());
                     }
                 }
-                Err(why) => return Err(why.to_string()),
+                Err(error) => return Err(error.into()),
             }
         }
         tokio::time::sleep(inner.context.config.timing.election_max).await;
@@ -85,7 +102,7 @@ fn was_removed_while_stopped(inner: &Inner) -> bool {
     inner.membership.removal_reason().is_some() && inner.context.stale_ms() >= UNKNOWN_STALE_MS
 }
 
-async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, String> {
+async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, Box<dyn Error + Send + Sync>> {
     let (context, storage) = (&inner.context, &inner.storage);
     let me = context.identity.get_or_init(|| {
         Arc::new(PeerIdentity {

@@ -1,7 +1,8 @@
 //! Streams and calls between members for state that isn't in the log. They need no leader, and this crate doesn't read them.
 
 use crate::node::{Inner, Node};
-use crate::transport::channels::{Purpose, describe_error};
+use crate::transport::channels::Purpose;
+use crate::transport::peer_error::PeerError;
 use crate::types::current_members;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -14,6 +15,20 @@ use tonic::{Status, Streaming};
 
 /// Messages in one direction. The stream ends when the connection fails.
 type Frames = BoxStream<'static, Bytes>;
+
+/// A failed call to another member.
+#[derive(Debug, thiserror::Error)]
+pub enum MemberCallError {
+    /// Raft isn't running on this node, so the node knows no members.
+    #[error("{reason}")]
+    NoRaft {
+        /// What this node is waiting for.
+        reason: String,
+    },
+    /// The member is unreachable, or refused the call.
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+}
 
 impl Node {
     /// Sets the function that serves a subscriber: it gets the subscriber's messages, and returns those of this node, or
@@ -48,36 +63,40 @@ impl Node {
     /// Subscribes to the publisher of a member, and sends it `requests`.
     ///
     /// # Errors
-    /// Why the member can't be reached or refuses, as the end of a sentence that begins with it.
-    pub async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, String> {
+    /// Raft isn't running on this node, or the member is unreachable or refuses the call.
+    pub async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, MemberCallError> {
         let (mut client, header) = self.live_client(member, Purpose::Live)?;
         let subscribed = client.subscribe(with_header(Frame { header, message: Bytes::new() }, requests)).await;
-        Ok(messages(subscribed.map_err(|status| describe_error(&status))?.into_inner()))
+        Ok(messages(subscribed.map_err(PeerError::from)?.into_inner()))
     }
 
     /// Sends a message to the responders of a member. The answer may be large.
     ///
     /// # Errors
-    /// Why the member can't be reached or refuses, as the end of a sentence that begins with it.
-    pub async fn call(&self, member: u64, message: Bytes) -> Result<Frames, String> {
+    /// Raft isn't running on this node, or the member is unreachable or refuses the call.
+    pub async fn call(&self, member: u64, message: Bytes) -> Result<Frames, MemberCallError> {
         let (mut client, header) = self.live_client(member, Purpose::Bulk)?;
         let answer = client.call(Frame { header, message }).await;
-        Ok(messages(answer.map_err(|status| describe_error(&status))?.into_inner()))
+        Ok(messages(answer.map_err(PeerError::from)?.into_inner()))
     }
 
     /// Returns the answer of a member's activity source.
     ///
     /// # Errors
-    /// Why the member can't be reached or refuses, as the end of a sentence that begins with it.
-    pub async fn activity_of(&self, member: u64) -> Result<Bytes, String> {
+    /// Raft isn't running on this node, or the member is unreachable or refuses the call.
+    pub async fn activity_of(&self, member: u64) -> Result<Bytes, MemberCallError> {
         let (mut client, header) = self.live_client(member, Purpose::Requests)?;
         let answer = client.activity(Frame { header, message: Bytes::new() }).await;
-        Ok(answer.map_err(|status| describe_error(&status))?.into_inner().message)
+        Ok(answer.map_err(PeerError::from)?.into_inner().message)
     }
 
-    fn live_client(&self, member: u64, purpose: Purpose) -> Result<(NodeClient<Channel>, Option<PeerHeader>), String> {
+    fn live_client(
+        &self,
+        member: u64,
+        purpose: Purpose,
+    ) -> Result<(NodeClient<Channel>, Option<PeerHeader>), MemberCallError> {
         let context = &self.inner.context;
-        let (me, _) = context.raft().ok_or_else(|| context.no_raft_reason())?;
+        let (me, _) = context.raft().ok_or_else(|| MemberCallError::NoRaft { reason: context.no_raft_reason() })?;
         let addr = context.metrics().and_then(|metrics| context.addr_of(&metrics, member)).unwrap_or_default();
         Ok((context.dialer.node_client(&addr, purpose)?, Some(me.header(member))))
     }

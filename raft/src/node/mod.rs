@@ -51,9 +51,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Default time limit of a stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// A running node. Clones share it. It runs until [`Node::stop`], or until the process ends.
 #[derive(Clone)]
 pub struct Node {
@@ -380,28 +377,5 @@ impl Node {
         if let Some((me, raft)) = self.inner.context.raft() {
             self.inner.membership.resign(me.node_id, &raft).await;
         }
-    }
-
-    /// Calls [`Node::stop_within`] with ten seconds.
-    pub async fn stop(&self) {
-        self.stop_within(STOP_TIMEOUT).await;
-    }
-
-    /// Stops the node: transfers leadership, waits for pending writes, stops Raft, and closes the log. Each step but the last,
-    /// which syncs, is abandoned when its share of `timeout` is over.
-    pub async fn stop_within(&self, timeout: Duration) {
-        self.inner.stop(timeout).await;
-    }
-
-    /// Stops the node, and leaves its data directory to another process. Waits for a snapshot that is being written or
-    /// read. The index can still be read afterwards.
-    ///
-    /// # Errors
-    /// The log can't be closed. The directory stays locked then.
-    pub async fn release_data_dir(&self) -> Result<(), String> {
-        if !self.inner.context.stopped.is_cancelled() {
-            self.stop().await;
-        }
-        self.inner.release_data_dir().await
     }
 }

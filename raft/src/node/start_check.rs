@@ -1,5 +1,6 @@
 //! Checks a member's data directory with its peers before it takes part in Raft.
 
+use crate::context::DiskRejected;
 use crate::entry_codec;
 use crate::membership::other_cluster::detect_other_cluster;
 use crate::node::Inner;
@@ -10,6 +11,7 @@ use prefixd_proto::node::PeerStatusResponse;
 use prefixd_storage::{LogStore, RejoinHelp};
 use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,20 +20,30 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Log records read at a time, in bytes.
 const READ_BYTES: usize = 8 << 20;
 
+/// This node must not start Raft with its data directory.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartCheckError {
+    #[error("the log can't be read: {0}")]
+    ReadLog(#[source] io::Error),
+    #[error("another process runs with a copy of this data directory, as {name}. {}", RejoinHelp(data_dir))]
+    CopyInUse { name: String, data_dir: PathBuf },
+    #[error(transparent)]
+    Rejected(#[from] DiskRejected),
+}
+
 /// Returns once this node may start Raft with its data directory. Peers that don't answer have no say, so that a whole cluster can
 /// start again. Waits while most peers form another cluster.
 ///
 /// # Errors
 /// A peer remembers a later state of the data directory, or another process uses a copy of it.
-pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_id: u64) -> Result<(), String> {
+pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_id: u64) -> Result<(), StartCheckError> {
     let context = &inner.context;
-    let addrs = member_addrs(inner).await.map_err(|error| format!("the log can't be read: {error}"))?;
+    let addrs = member_addrs(inner).await.map_err(StartCheckError::ReadLog)?;
     let check_copy = |name: &str, status: &PeerStatusResponse| {
         if status.node_id != node_id || status.start_id == context.start_id {
             return Ok(());
         }
-        let help = RejoinHelp(&context.config.data_dir);
-        Err(format!("another process runs with a copy of this data directory, as {name}. {help}"))
+        Err(StartCheckError::CopyInUse { name: name.to_owned(), data_dir: context.config.data_dir.clone() })
     };
     // Once peers have seen this disk, they reject other copies of it. So first look for a process that already runs with one.
     if let Some(own) = addrs.get(&context.config.node_name)
@@ -46,7 +58,7 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
         while let Some((name, answer)) = answers.next().await {
             let Ok(status) = answer else { continue };
             if !status.disk_rejection.is_empty() {
-                return Err(context.reject_disk(&name, &status.disk_rejection));
+                return Err(context.reject_disk(&name, &status.disk_rejection).into());
             }
             check_copy(&name, &status)?;
         }

@@ -1,10 +1,14 @@
 //! Planned stop of a node: transfers leadership, waits for pending writes, stops Raft and closes the log. The membership stays
 //! as it is.
 
-use crate::node::Inner;
+use crate::node::{Inner, Node};
+use prefixd_storage::{DataDirError, LogError};
 use std::time::Duration;
+use tokio::task::JoinError;
 use tokio::time::{Instant, timeout_at};
 
+/// Default time limit of a stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a stopped node checks whether its snapshots are still in use.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -27,21 +31,57 @@ impl Phases {
     }
 }
 
-impl Inner {
-    /// Closes the files of a stopped node, and unlocks its data directory.
-    pub(crate) async fn release_data_dir(&self) -> Result<(), String> {
-        while !self.storage.snapshots.try_close() {
-            tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
-        }
-        let store = self.storage.log.store().clone();
-        let identity = self.membership.bootstrap_state.clone();
-        let release = move || {
-            store.close().map_err(|error| error.to_string())?;
-            identity.close().unlock()
-        };
-        tokio::task::spawn_blocking(release).await.map_err(|error| error.to_string())?
+/// The data directory couldn't be released, and stays locked.
+#[derive(Debug, thiserror::Error)]
+pub enum ReleaseError {
+    /// The log couldn't be closed.
+    #[error(transparent)]
+    CloseLog(#[from] LogError),
+    /// The lock couldn't be released.
+    #[error(transparent)]
+    Unlock(#[from] DataDirError),
+    /// The task that closes the files panicked or was cancelled.
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
+impl Node {
+    /// Calls [`Node::stop_within`] with ten seconds.
+    pub async fn stop(&self) {
+        self.stop_within(STOP_TIMEOUT).await;
     }
 
+    /// Transfers leadership, waits for pending writes, stops Raft, and closes the log. Each of the first three steps
+    /// is abandoned after its share of `timeout`. Closing the log always waits for the sync.
+    pub async fn stop_within(&self, timeout: Duration) {
+        self.inner.stop(timeout).await;
+    }
+
+    /// Stops the node, and unlocks its data directory for another process. Waits for a snapshot that is being written
+    /// or read. The index can still be read afterwards.
+    ///
+    /// # Errors
+    /// The log can't be closed, or the lock can't be released.
+    pub async fn release_data_dir(&self) -> Result<(), ReleaseError> {
+        let Inner { context, membership, storage, .. } = &*self.inner;
+        if !context.stopped.is_cancelled() {
+            self.stop().await;
+        }
+        while !storage.snapshots.try_close() {
+            tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
+        }
+        let log = storage.log.store();
+        let bootstrap_state = membership.bootstrap_state.clone();
+        let release = move || -> Result<(), ReleaseError> {
+            log.close()?;
+            bootstrap_state.close().unlock()?;
+            Ok(())
+        };
+        tokio::task::spawn_blocking(release).await?
+    }
+}
+
+impl Inner {
     /// Waits for the pending writes, however slow the disks are. Returns false if there is no leader after an election
     /// timeout: the writes would then wait for their whole time limit.
     async fn drain_writes(&self) -> bool {
@@ -56,7 +96,7 @@ impl Inner {
     }
 
     /// Stops the node within about `timeout`.
-    pub(crate) async fn stop(&self, timeout: Duration) {
+    async fn stop(&self, timeout: Duration) {
         let (started, phases) = (Instant::now(), Phases::within(timeout));
         let context = &self.context;
         context.stopping.cancel();

@@ -3,7 +3,7 @@
 use crate::config::Peer;
 use crate::membership::bootstrap_decision::DiskState;
 use crate::membership::bootstrap_state::{self, DiskFailure};
-use crate::membership::peers::{JoinAnswer, JoinRequest, PeerAnswer, Peers, PromiseAnswer};
+use crate::membership::peers::{AskError, JoinAnswer, JoinRequest, PeerAnswer, Peers, PromiseAnswer};
 use crate::membership::promise::Promise;
 use crate::simulation::disk::Disk;
 use crate::simulation::executor;
@@ -28,7 +28,7 @@ impl SimFiles {
         if !dies || executor::random_bool(0.5) {
             change(&mut self.disk.membership.lock().unwrap());
         }
-        if dies { Err(DiskFailure("the process dies at this write".into())) } else { Ok(()) }
+        if dies { Err(DiskFailure::new(std::io::Error::other("the process dies at this write"))) } else { Ok(()) }
     }
 }
 
@@ -78,7 +78,7 @@ impl SimPeers {
         &self,
         peer: &Peer,
         handle: impl FnOnce(Arc<Process>) -> Option<F> + Send + 'static,
-    ) -> Result<T, String>
+    ) -> Result<T, AskError>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
@@ -87,21 +87,23 @@ impl SimPeers {
         let late =
             LateCalls { probability: conditions.late_bootstrap_calls, longest: conditions.latest_bootstrap_call };
         let ends = (self.host, hosts::by_name(&peer.name));
-        call_host(&self.world, ends, late, conditions.bootstrap_call_timeout, handle).await
+        call_host(&self.world, ends, late, conditions.bootstrap_call_timeout, handle)
+            .await
+            .map_err(AskError::unreachable)
     }
 }
 
 impl Peers for SimPeers {
-    async fn status(&self, peer: &Peer) -> Result<PeerAnswer, String> {
+    async fn status(&self, peer: &Peer) -> Result<PeerAnswer, AskError> {
         self.call(peer, |process| Some(ready(process.status()))).await
     }
 
-    async fn promise(&self, peer: &Peer, promise: &Promise) -> Result<PromiseAnswer, String> {
+    async fn promise(&self, peer: &Peer, promise: &Promise) -> Result<PromiseAnswer, AskError> {
         let promise = promise.clone();
         self.call(peer, move |process| Some(ready(process.bootstrap.answer(&process.identity, &promise)))).await
     }
 
-    async fn join(&self, peer: &Peer, ask: &JoinRequest) -> Result<JoinAnswer, String> {
+    async fn join(&self, peer: &Peer, ask: &JoinRequest) -> Result<JoinAnswer, AskError> {
         let ask = ask.clone();
         self.call(peer, move |process| {
             Some(async move {

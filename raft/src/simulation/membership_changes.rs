@@ -4,9 +4,10 @@
 use crate::entry_codec::FEATURE_MAX;
 use crate::membership::admin_changes;
 use crate::membership::change_rules::{Candidate, Decision, LeaderView, ResolvedChange, decide_change};
+use crate::membership::commit::CommitError;
 use crate::membership::join_leader;
-use crate::membership::join_rules::{JoinStep, JoinView, next_join_step};
-use crate::membership::peers::{JoinAnswer, JoinRequest};
+use crate::membership::join_rules::{JoinChange, JoinStep, JoinView, next_join_step};
+use crate::membership::peers::{AskError, JoinAnswer, JoinRequest};
 use crate::membership::raft_metrics::{heard_ids, is_changing, is_newly_elected, matched};
 use crate::simulation::executor;
 use crate::simulation::hosts;
@@ -75,15 +76,15 @@ impl Node {
         match decision {
             Decision::Nothing(_) => Outcome::Done,
             Decision::Unknown(_) => Outcome::UnknownMember,
-            Decision::Refuse(_) | Decision::Busy(_) => Outcome::Failed,
+            Decision::Refuse(_) | Decision::Busy => Outcome::Failed,
             Decision::TransferLeader(to) => {
                 self.world.count("leader transfer before removal", self.id, (to, 0));
                 // Another task reports a Raft that has ended.
                 let _asked = raft.trigger().transfer_leader(to).await;
                 Outcome::Failed
             }
-            _ if is_newly_elected(&metrics) => Outcome::Failed,
-            change => {
+            Decision::Commit(_) if is_newly_elected(&metrics) => Outcome::Failed,
+            Decision::Commit(change) => {
                 match executor::timeout(CHANGE_LIMIT, admin_changes::execute_change(&raft, &members, &change)).await {
                     Some(Ok(_)) => Outcome::Done,
                     _ => Outcome::Failed,
@@ -130,13 +131,16 @@ impl Node {
             },
             &ask,
         );
-        let event = match &step {
+        let change = match step {
             JoinStep::AlreadyVoter => return JoinAnswer::Voter,
             JoinStep::WaitCatchUp => return JoinAnswer::Learner,
-            JoinStep::Refuse(reason) => return JoinAnswer::Refused { reason: reason.clone() },
-            JoinStep::Busy(reason) => return busy(reason),
-            JoinStep::AddLearner { .. } => "learner added",
-            JoinStep::Swap { .. } => "learner becomes a voter",
+            JoinStep::Refuse(reason) => return JoinAnswer::Refused { reason },
+            JoinStep::Busy(reason) => return busy(&reason),
+            JoinStep::Commit(change) => change,
+        };
+        let event = match change {
+            JoinChange::AddLearner { .. } => "learner added",
+            JoinChange::Swap { .. } => "learner becomes a voter",
         };
         let Ok(one_at_a_time) = self.changing.clone().try_lock_owned() else {
             return busy("another change is in progress");
@@ -146,10 +150,11 @@ impl Node {
         let (send, receive) = oneshot::channel();
         executor::spawn_in(self.group, async move {
             let changed =
-                executor::timeout(CHANGE_LIMIT, join_leader::execute_join_step(raft, step, ask, one_at_a_time)).await;
-            let _late = send.send(changed.unwrap_or_else(|| Err("not committed in time".into())));
+                executor::timeout(CHANGE_LIMIT, join_leader::execute_join_change(raft, change, ask, one_at_a_time))
+                    .await;
+            let _late = send.send(changed.unwrap_or(Err(CommitError::TimedOut)));
         });
-        receive.await.unwrap_or_else(|_| Err("the node crashed".into())).unwrap_or_else(|why| busy(&why))
+        receive.await.unwrap_or_else(|_| Ok(busy("the node crashed"))).unwrap_or_else(|error| busy(&error.to_string()))
     }
 }
 
@@ -217,7 +222,7 @@ async fn add_host(world: &Arc<World>, host: u64) {
 async fn add_by_command(world: &Arc<World>, host: u64, id: u64) {
     let name = hosts::name(host);
     let add = || {
-        let answer = world.process(id).map(|process| process.status()).ok_or_else(|| "did not answer".to_owned());
+        let answer = world.process(id).map(|process| process.status()).ok_or(AskError::TimedOut);
         let found = answer.map(|answer| Candidate { answer, feature_max: FEATURE_MAX });
         ResolvedChange::Add { name: name.clone(), addr: "host:1".into(), found }
     };

@@ -7,6 +7,7 @@ use crate::config::Peer;
 use crate::transport::address_book::AddressBook;
 use crate::transport::checked_stream::CheckedStream;
 use crate::transport::limits::{BULK_STALL_TIMEOUT, KEEPALIVE_TIMEOUT, PING_INTERVAL, STALL_TIMEOUT, limit_stalls};
+use crate::transport::peer_error::PeerError;
 use crate::transport::resolver::{Resolver, SlowLookup};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -67,11 +68,13 @@ impl Dialer {
         }
     }
 
-    /// Returns a channel to an address. It connects when it is first used. The error text continues a sentence that
-    /// begins with the address.
-    pub(crate) fn channel(&self, addr: &str, purpose: Purpose) -> Result<Channel, String> {
+    /// Returns a channel that connects on its first use.
+    ///
+    /// # Errors
+    /// The address is empty or invalid.
+    pub(crate) fn channel(&self, addr: &str, purpose: Purpose) -> Result<Channel, PeerError> {
         if addr.is_empty() {
-            return Err("has no known address; name all members in --peers of this node".into());
+            return Err(PeerError::NoAddress);
         }
         let mut channels = self.channels.lock();
         let key = (addr.to_owned(), purpose);
@@ -82,7 +85,7 @@ impl Dialer {
             channels.clear();
         }
         let endpoint = Endpoint::from_shared(format!("http://{addr}"))
-            .map_err(|e| format!("is not a valid address of a node port (host:port): {e}"))?
+            .map_err(|error| PeerError::InvalidAddress(Arc::new(error)))?
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
@@ -126,8 +129,8 @@ impl Dialer {
         self.resolver.slow_lookups(Instant::now())
     }
 
-    /// Returns a client of the node service at an address. The error text is that of [`Dialer::channel`].
-    pub(crate) fn node_client(&self, addr: &str, purpose: Purpose) -> Result<NodeClient<Channel>, String> {
+    /// Returns a client of the node service on a [`Dialer::channel`].
+    pub(crate) fn node_client(&self, addr: &str, purpose: Purpose) -> Result<NodeClient<Channel>, PeerError> {
         let client = NodeClient::new(self.channel(addr, purpose)?);
         Ok(client.max_decoding_message_size(MAX_NODE_MESSAGE_BYTES).max_encoding_message_size(MAX_NODE_MESSAGE_BYTES))
     }

@@ -34,34 +34,37 @@ pub(crate) struct DiskState {
     pub(crate) is_starting: bool,
 }
 
+/// The evidence that a disk is an outdated copy.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OutdatedDisk {
+    #[error("it is an older copy of a disk that was started {starts} times, or another process runs with a copy of it")]
+    MissedStart { starts: u64 },
+    #[error("it is an older copy: the disk has voted in term {known}, but this one only up to term {stored}")]
+    LostVote { known: u64, stored: u64 },
+    #[error(
+        "it is an older copy: the disk has acknowledged the committed log entry {known}, but this one ends at {stored}"
+    )]
+    LostEntries { known: u64, stored: u64 },
+}
+
 impl DiskHistory {
-    /// Records a start, or returns why the disk must not be used.
-    pub(crate) fn check(&self, disk: &DiskState) -> Result<(), String> {
+    /// Checks a disk against its history, and records its current start.
+    pub(crate) fn check(&self, disk: &DiskState) -> Result<(), OutdatedDisk> {
         let mut records = self.0.lock();
         let record = record_of(&mut records, disk.node_id);
-        if disk.incarnation < record.incarnation
-            || (disk.incarnation == record.incarnation && disk.start_id != record.start_id)
-        {
-            return Err(format!(
-                "it is an older copy of a disk that was started {} times, or another process runs with a copy of it",
-                record.incarnation
-            ));
+        let is_second_copy = disk.incarnation == record.incarnation && disk.start_id != record.start_id;
+        if disk.incarnation < record.incarnation || is_second_copy {
+            return Err(OutdatedDisk::MissedStart { starts: record.incarnation });
         }
         if disk.is_starting && disk.vote_term < record.vote_term {
-            return Err(format!(
-                "it is an older copy: the disk has voted in term {}, but this one only up to term {}",
-                record.vote_term, disk.vote_term
-            ));
+            return Err(OutdatedDisk::LostVote { known: record.vote_term, stored: disk.vote_term });
         }
         if disk.is_starting && disk.last < record.committed {
             let index = |pos: Option<LogPos>| pos.map_or(0, |pos| pos.index);
-            return Err(format!(
-                "it is an older copy: the disk has acknowledged the committed log entry {}, but this one ends at {}",
-                index(record.committed),
-                index(disk.last)
-            ));
+            return Err(OutdatedDisk::LostEntries { known: index(record.committed), stored: index(disk.last) });
         }
-        (record.incarnation, record.start_id) = (disk.incarnation, disk.start_id);
+        record.incarnation = disk.incarnation;
+        record.start_id = disk.start_id;
         Ok(())
     }
 
@@ -217,7 +220,7 @@ mod tests {
         ];
         for (disk, expected) in cases {
             let history = history();
-            let error = history.check(&disk).unwrap_err();
+            let error = history.check(&disk).unwrap_err().to_string();
             assert!(error.contains(expected), "{disk:?}: {error}");
             // The true disk is still accepted.
             history.check(&next).unwrap();

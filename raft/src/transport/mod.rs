@@ -5,6 +5,7 @@ pub(crate) mod channels;
 mod checked_stream;
 pub(crate) mod disk_history;
 pub(crate) mod limits;
+pub(crate) mod peer_error;
 pub(crate) mod peer_identity;
 pub(crate) mod peer_statuses;
 pub(crate) mod resolver;

@@ -4,8 +4,9 @@
 //! must not act on an old answer calls [`PeerStatuses::ask`] or [`PeerStatuses::ask_all`] instead. A poll waits long for
 //! its answer. The time limit of the other requests is short, but grows with the time that the peer's last answer took.
 
-use crate::transport::channels::{Dialer, Purpose, describe_error};
+use crate::transport::channels::{Dialer, Purpose};
 use crate::transport::disk_history::DiskState;
+use crate::transport::peer_error::PeerError;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -24,8 +25,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Age up to which a remembered status counts as recent.
 const RECENT: Duration = Duration::from_secs(2);
 
-/// Answer of a peer, or why there is none as the end of a sentence that begins with the peer.
-pub(crate) type PeerStatusResult = Result<wire::PeerStatusResponse, String>;
+/// The result of a status request.
+pub(crate) type PeerStatusResult = Result<wire::PeerStatusResponse, PeerError>;
 
 /// The latest status of each peer, by address.
 pub(crate) struct PeerStatuses {
@@ -88,8 +89,8 @@ impl PeerStatuses {
         } else {
             self.refusing.lock().remove(addr);
         }
-        let response = response.map_err(|_| format!("did not answer within {limit:.1?}"))?;
-        let status = response.map_err(|error| describe_error(&error))?.into_inner();
+        let response = response.map_err(|_| PeerError::TimedOut(limit))?;
+        let status = response?.into_inner();
         let sample = PeerSample { status: Arc::new(status.clone()), asked_at, at: Instant::now() };
         self.latest.lock().insert(addr.to_owned(), sample);
         Ok(status)

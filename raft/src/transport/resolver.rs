@@ -60,7 +60,7 @@ struct Host {
 struct FinishedLookup {
     ended: Instant,
     duration: Duration,
-    error: Option<String>,
+    error: Option<Arc<io::Error>>,
 }
 
 /// A name whose lookup takes more than a second.
@@ -72,7 +72,7 @@ pub(crate) struct SlowLookup {
     pub(crate) duration: Duration,
     pub(crate) is_pending: bool,
     /// Why the lookup has failed, if it has.
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<Arc<io::Error>>,
 }
 
 impl Host {
@@ -211,10 +211,13 @@ impl Resolver {
         tokio::task::spawn_blocking(move || {
             let result = lookup(&target);
             let mut host = host.lock();
-            let error = result.as_ref().err().map(ToString::to_string);
-            if let Ok(addresses) = result {
-                host.resolved = addresses;
-            }
+            let error = match result {
+                Ok(addresses) => {
+                    host.resolved = addresses;
+                    None
+                }
+                Err(error) => Some(Arc::new(error)),
+            };
             host.pending_since = None;
             host.last_lookup = Some(FinishedLookup { ended: Instant::now(), duration: started.elapsed(), error });
         });

@@ -27,7 +27,7 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
         },
         None => match Promise::new(fresh_cluster_id, mine.into()) {
             Ok(promise) => Action::CreateSingle(promise),
-            Err(reason) => Action::Stop { reason },
+            Err(error) => Action::Stop { reason: error.to_string() },
         },
     }
 }
@@ -120,7 +120,7 @@ fn propose_anew(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     let current = seen.identity.peer_names.iter().filter_map(|name| Some((name.clone(), seen.current_id(name)?)));
     let drawn = match Promise::new(fresh_cluster_id, current.collect()) {
         Ok(drawn) => drawn,
-        Err(reason) => return Action::Stop { reason },
+        Err(error) => return Action::Stop { reason: error.to_string() },
     };
     let mut promise = drawn;
     for answer in seen.answered() {

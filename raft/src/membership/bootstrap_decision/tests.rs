@@ -51,9 +51,9 @@ fn state(word: &str, id: u64, name: &str, disk: &DiskState) -> PeerState {
     }
 }
 
-fn answer(word: &str, name: &str, disk: &DiskState) -> Result<PeerAnswer, String> {
+fn answer(word: &str, name: &str, disk: &DiskState) -> Result<PeerAnswer, AskError> {
     if word == "-" {
-        return Err("no route".into());
+        return Err(AskError::unreachable("no route"));
     }
     let node_id = if word == "twin" { disk.node_id } else { id_of(name, word) };
     let peer_names = strings(if word == "other" { &["b", "c", "d"] } else { &NAMES });

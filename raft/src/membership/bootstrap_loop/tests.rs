@@ -16,7 +16,7 @@ impl Disk for Empty1 {
         Ok(DiskState { node_id: 1, cluster_id: None, promise: None })
     }
     fn make_promise(&self, _promise: &Promise) -> Result<(), DiskFailure> {
-        Err(DiskFailure("EIO".into()))
+        Err(DiskFailure::new(std::io::Error::other("EIO")))
     }
     fn clear_promise(&self) -> Result<(), DiskFailure> {
         Ok(())
@@ -30,16 +30,16 @@ impl Disk for Empty1 {
 struct Answering(BTreeMap<&'static str, PeerAnswer>);
 
 impl Peers for Answering {
-    async fn status(&self, peer: &Peer) -> Result<PeerAnswer, String> {
+    async fn status(&self, peer: &Peer) -> Result<PeerAnswer, AskError> {
         match self.0.get(peer.name.as_str()) {
             Some(answer) => Ok(answer.clone()),
             None => std::future::pending().await,
         }
     }
-    async fn promise(&self, _peer: &Peer, _promise: &Promise) -> Result<PromiseAnswer, String> {
+    async fn promise(&self, _peer: &Peer, _promise: &Promise) -> Result<PromiseAnswer, AskError> {
         Ok(PromiseAnswer::Promised)
     }
-    async fn join(&self, _peer: &Peer, ask: &JoinRequest) -> Result<JoinAnswer, String> {
+    async fn join(&self, _peer: &Peer, ask: &JoinRequest) -> Result<JoinAnswer, AskError> {
         Ok(JoinAnswer::Refused { reason: format!("no place for {}", ask.name) })
     }
     async fn sleep(&self, _duration: Duration) {}
@@ -84,23 +84,23 @@ fn stops_when_an_operator_must_act() {
     assert_eq!(*two.waiting.borrow(), reason);
 
     let refused = bootstrapper(Some(answer("b", 2, member(7, Some(2)))), None);
-    assert_eq!(fails(&refused), BootstrapError::Refused("no place for a".into()));
+    assert!(matches!(fails(&refused), BootstrapError::Refused(reason) if reason == "no place for a"));
 
     let broken = bootstrapper(Some(answer("b", 2, PeerState::Empty)), Some(answer("c", 3, PeerState::Empty)));
-    assert_eq!(fails(&broken), BootstrapError::Disk(DiskFailure("EIO".into())));
-    assert_eq!(fails(&broken), BootstrapError::Disk(DiskFailure("EIO".into())));
+    assert!(matches!(fails(&broken), BootstrapError::Disk(failure) if failure.to_string().ends_with("EIO")));
+    assert!(matches!(fails(&broken), BootstrapError::Disk(failure) if failure.to_string().ends_with("EIO")));
 }
 
 #[test]
 fn ignores_implausible_answers() {
     let misled = bootstrapper(Some(answer("c", 3, PeerState::Empty)), Some(answer("c", 0, PeerState::Empty)));
     let answers = block_on(misled.ask_all());
-    assert_eq!(answers["b"], Err("b:1 answers as c".into()));
-    assert_eq!(answers["c"], Err("answers without an id".into()));
+    assert_eq!(answers["b"].as_ref().unwrap_err().to_string(), "b:1 answers as c");
+    assert_eq!(answers["c"].as_ref().unwrap_err().to_string(), "answers without an id");
     let nameless = bootstrapper(Some(answer("b", 2, member(0, None))), None);
     let answers = block_on(nameless.ask_all());
-    assert_eq!(answers["b"], Err("answers without an id".into()));
-    assert_eq!(answers["c"], Err("no answer in time".into()));
+    assert_eq!(answers["b"].as_ref().unwrap_err().to_string(), "answers without an id");
+    assert_eq!(answers["c"].as_ref().unwrap_err().to_string(), "no answer in time");
 }
 
 #[test]

@@ -28,7 +28,7 @@ struct FakeDisk {
 
 impl FakeDisk {
     fn write(&self) -> Result<(), DiskFailure> {
-        if self.fails.load(Ordering::SeqCst) { Err(DiskFailure("EIO".into())) } else { Ok(()) }
+        if self.fails.load(Ordering::SeqCst) { Err(DiskFailure::new(std::io::Error::other("EIO"))) } else { Ok(()) }
     }
 }
 

@@ -106,9 +106,10 @@ fn adds_members() {
     let unreachable = ResolvedChange::Add {
         name: "d".into(),
         addr: "host:9091".into(),
-        found: Err("can't be reached: no route".into()),
+        found: Err(AskError::unreachable("no route")),
     };
-    let other_port = ResolvedChange::Add { name: "d".into(), addr: "host:9090".into(), found: Err("is it?".into()) };
+    let other_port =
+        ResolvedChange::Add { name: "d".into(), addr: "host:9090".into(), found: Err(AskError::unreachable("is it?")) };
     let promised = PeerState::Promised(crate::membership::promise::Promise::new(9, vec![("d".into(), 4)]).unwrap());
     let many: Vec<String> = (1..=MEMBERS_MAX).map(|i| format!("{}{i}", char::from(b'a' + i as u8))).collect();
     let many = many.join(" ");
@@ -131,7 +132,7 @@ fn adds_members() {
         ("a1 b2", add("d", "d", 0, PeerState::Empty, 2), "answers without an id"),
         ("a1 b2", add("", "", 4, PeerState::Empty, 2), "needs a name"),
         ("a1 b2", unreachable, "no node answers at host:9091: it can't be reached: no route. Start it"),
-        ("a1 b2", other_port, "no node answers at host:9090: it is it? Start it"),
+        ("a1 b2", other_port, "no node answers at host:9090: it can't be reached: is it? Start it"),
         (many.as_str(), add("z", "z", 99, PeerState::Empty, 2), "at most 15 members"),
     ];
     for (text, change, expected) in rows {
@@ -168,7 +169,7 @@ fn updates_addresses() {
     let unreachable = ResolvedChange::UpdateAddress {
         member: "b".into(),
         addr: "b:2".into(),
-        found: Err("can't be reached: no route".into()),
+        found: Err(AskError::unreachable("no route")),
     };
     let rows = [
         (
@@ -187,7 +188,7 @@ fn updates_addresses() {
         assert!(decision.contains(expected), "{change:?}: {decision}");
     }
     let during_a_change = decide_change(&LeaderView { changing: true, ..view }, &update("b", "b:2", 2, of(CLUSTER)));
-    assert!(matches!(during_a_change, Decision::Busy(_)), "{during_a_change:?}");
+    assert!(matches!(during_a_change, Decision::Busy), "{during_a_change:?}");
 }
 
 #[test]
@@ -209,15 +210,15 @@ fn allows_one_change_at_a_time() {
     for change in
         [ResolvedChange::Remove("c".into()), ResolvedChange::Promote("d".into()), add("e", "e", 5, PeerState::Empty, 1)]
     {
-        assert!(matches!(decide_change(&view, &change), Decision::Busy(_)), "{change:?}");
+        assert!(matches!(decide_change(&view, &change), Decision::Busy), "{change:?}");
     }
     // A voter of an uncommitted change is not confirmed.
-    assert!(matches!(decide_change(&view, &ResolvedChange::Promote("c".into())), Decision::Busy(_)));
+    assert!(matches!(decide_change(&view, &ResolvedChange::Promote("c".into())), Decision::Busy));
     // Leadership can be transferred meanwhile, and rejections are final.
     assert_eq!(decide_change(&view, &ResolvedChange::TransferLeader(None)), Decision::TransferLeader(3));
     assert!(matches!(decide_change(&view, &ResolvedChange::Promote("z".into())), Decision::Unknown(_)));
     // The removal may not be committed yet, so the member is not reported as unknown.
-    assert!(matches!(decide_change(&view, &ResolvedChange::Remove("z".into())), Decision::Busy(_)));
+    assert!(matches!(decide_change(&view, &ResolvedChange::Remove("z".into())), Decision::Busy));
     let settled = LeaderView { changing: false, ..view };
     assert!(matches!(decide_change(&settled, &ResolvedChange::Remove("z".into())), Decision::Unknown(_)));
 }
@@ -267,17 +268,17 @@ fn check(text: &str, heard: &[u64], behind: &[u64], about: u64, change: &Resolve
         !voters.is_empty() && answering * 2 > voters.len()
     };
     let ok = match (&decision, change) {
-        (Decision::RemoveVoter(id), ResolvedChange::Remove(_)) => {
+        (Decision::Commit(Change::RemoveVoter(id)), ResolvedChange::Remove(_)) => {
             *id == about && is_voter(about) && about != 1 && quorum_after(about, 0)
         }
-        (Decision::RemoveLearner(id), ResolvedChange::Remove(_)) => *id == about && !is_voter(about),
+        (Decision::Commit(Change::RemoveLearner(id)), ResolvedChange::Remove(_)) => *id == about && !is_voter(about),
         (Decision::TransferLeader(id), ResolvedChange::Remove(_)) => {
             about == 1 && is_voter(*id) && *id != 1 && able(*id)
         }
         (Decision::TransferLeader(id), ResolvedChange::TransferLeader(_)) => {
             (*id == about || about == 0) && is_voter(*id) && *id != 1 && able(*id)
         }
-        (Decision::Promote { add, remove }, ResolvedChange::Promote(_)) => {
+        (Decision::Commit(Change::Promote { add, remove }), ResolvedChange::Promote(_)) => {
             *add == about && remove.is_empty() && !is_voter(about) && able(about)
         }
         (Decision::Nothing(said), ResolvedChange::Promote(_)) => is_voter(about) && !said.is_empty(),

@@ -113,7 +113,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
         nodes[0].inner.membership.raise_feature_level(&mut held, propose).await;
         assert!(began.elapsed() < PATIENCE);
     }
-    assert!(held.unwrap().ends_with("n2 (reads up to 1)"));
+    assert!(held.unwrap().to_string().ends_with("n2 (reads up to 1)"));
     assert_eq!(nodes.iter().map(level).collect::<Vec<_>>(), [1, 1, 1]);
     assert_eq!(report_load(&nodes, 4).await, [Some(4); 3], "nodes of different releases accept writes");
 

@@ -23,13 +23,13 @@ impl Disk for Member5 {
         Ok(DiskState { node_id: 5, cluster_id: Some(7), promise: None })
     }
     fn make_promise(&self, _promise: &Promise) -> Result<(), DiskFailure> {
-        Err(DiskFailure("not asked for".into()))
+        Err(DiskFailure::new(std::io::Error::other("not asked for")))
     }
     fn clear_promise(&self) -> Result<(), DiskFailure> {
-        Err(DiskFailure("not asked for".into()))
+        Err(DiskFailure::new(std::io::Error::other("not asked for")))
     }
     fn adopt(&self, _cluster_id: u128) -> Result<(), DiskFailure> {
-        Err(DiskFailure("not asked for".into()))
+        Err(DiskFailure::new(std::io::Error::other("not asked for")))
     }
 }
 
@@ -37,18 +37,18 @@ impl Disk for Member5 {
 /// never ends.
 #[derive(Default)]
 struct Script {
-    answers: Mutex<BTreeMap<String, VecDeque<Result<JoinAnswer, String>>>>,
+    answers: Mutex<BTreeMap<String, VecDeque<Result<JoinAnswer, AskError>>>>,
     requested: Mutex<Vec<String>>,
 }
 
 impl Peers for Script {
-    async fn status(&self, _peer: &Peer) -> Result<PeerAnswer, String> {
-        Err("not asked for".into())
+    async fn status(&self, _peer: &Peer) -> Result<PeerAnswer, AskError> {
+        Err(AskError::unreachable("not asked for"))
     }
-    async fn promise(&self, _peer: &Peer, _promise: &Promise) -> Result<PromiseAnswer, String> {
-        Err("not asked for".into())
+    async fn promise(&self, _peer: &Peer, _promise: &Promise) -> Result<PromiseAnswer, AskError> {
+        Err(AskError::unreachable("not asked for"))
     }
-    fn join(&self, peer: &Peer, ask: &JoinRequest) -> impl Future<Output = Result<JoinAnswer, String>> + Send {
+    fn join(&self, peer: &Peer, ask: &JoinRequest) -> impl Future<Output = Result<JoinAnswer, AskError>> + Send {
         assert_eq!((ask.node_id, ask.name.as_str(), ask.cluster_id), (5, "c", 7));
         self.requested.lock().unwrap().push(peer.addr.clone());
         let answer = self.answers.lock().unwrap().get_mut(&peer.addr).and_then(VecDeque::pop_front);
@@ -63,7 +63,7 @@ impl Peers for Script {
     async fn sleep(&self, _duration: Duration) {}
 }
 
-fn bootstrapper(script: &[(&str, Vec<Result<JoinAnswer, String>>)]) -> Bootstrapper<Script, Member5> {
+fn bootstrapper(script: &[(&str, Vec<Result<JoinAnswer, AskError>>)]) -> Bootstrapper<Script, Member5> {
     let names = ["a", "b", "c"];
     let answers = script.iter().map(|(addr, answers)| ((*addr).to_owned(), answers.clone().into())).collect();
     Bootstrapper {
@@ -81,15 +81,16 @@ fn bootstrapper(script: &[(&str, Vec<Result<JoinAnswer, String>>)]) -> Bootstrap
     }
 }
 
-fn leader(name: &str, addr: &str) -> Result<JoinAnswer, String> {
+fn leader(name: &str, addr: &str) -> Result<JoinAnswer, AskError> {
     let leader = Member { node_id: 1, name: name.into(), addr: addr.into(), voter: true };
     Ok(JoinAnswer::NotLeader { leader: Some(leader) })
 }
 
-fn run(bootstrapper: &Bootstrapper<Script, Member5>) -> (Result<(), BootstrapError>, String) {
+/// Returns the addresses that were asked until the node was a voter.
+fn run(bootstrapper: &Bootstrapper<Script, Member5>) -> Result<String, BootstrapError> {
     let outcome = block_on(bootstrapper.become_voter(7, &mut StdRng::seed_from_u64(0)));
     let requested = bootstrapper.net.requested.lock().unwrap().join(" ");
-    (outcome, requested)
+    outcome.map(|()| requested)
 }
 
 #[test]
@@ -98,9 +99,11 @@ fn retries_until_promoted() {
     let busy = || Ok(Busy { reason: "no quorum".into() });
     let nobody = || Ok(JoinAnswer::NotLeader { leader: None });
     // The first peer is the leader.
-    let bootstrapper =
-        bootstrapper(&[("a:1", vec![Ok(Learner), busy(), Err("reset".into()), Ok(Voter)]), ("b:1", vec![nobody()])]);
-    assert_eq!(run(&bootstrapper), (Ok(()), "a:1 a:1 a:1 b:1 a:1".into()));
+    let bootstrapper = bootstrapper(&[
+        ("a:1", vec![Ok(Learner), busy(), Err(AskError::unreachable("reset")), Ok(Voter)]),
+        ("b:1", vec![nobody()]),
+    ]);
+    assert_eq!(run(&bootstrapper).unwrap(), "a:1 a:1 a:1 b:1 a:1");
     assert_eq!(*bootstrapper.waiting.borrow(), "");
 }
 
@@ -108,25 +111,24 @@ fn retries_until_promoted() {
 fn follows_leader_redirects() {
     // Members in the peer list are called at its address, others at the announced one.
     let listed = bootstrapper(&[("a:1", vec![leader("b", "elsewhere:1")]), ("b:1", vec![Ok(JoinAnswer::Voter)])]);
-    assert_eq!(run(&listed), (Ok(()), "a:1 b:1".into()));
+    assert_eq!(run(&listed).unwrap(), "a:1 b:1");
     let unlisted = bootstrapper(&[("a:1", vec![leader("z", "z:1")]), ("z:1", vec![Ok(JoinAnswer::Voter)])]);
-    assert_eq!(run(&unlisted), (Ok(()), "a:1 z:1".into()));
+    assert_eq!(run(&unlisted).unwrap(), "a:1 z:1");
     // Two peers that name each other: the redirects end, and the next peer is asked.
     let circle = bootstrapper(&[
         ("a:1", vec![leader("b", ""), leader("b", "")]),
         ("b:1", vec![leader("a", ""), leader("a", ""), Ok(JoinAnswer::Voter)]),
     ]);
-    assert_eq!(run(&circle), (Ok(()), "a:1 b:1 a:1 b:1 b:1".into()));
+    assert_eq!(run(&circle).unwrap(), "a:1 b:1 a:1 b:1 b:1");
     // A peer that names itself but does not lead, and one that does not answer.
     let odd = bootstrapper(&[("a:1", vec![leader("a", ""), Ok(JoinAnswer::Voter)])]);
-    assert_eq!(run(&odd), (Ok(()), "a:1 b:1 a:1".into()));
+    assert_eq!(run(&odd).unwrap(), "a:1 b:1 a:1");
 }
 
 #[test]
 fn stops_when_rejected() {
     let refused = bootstrapper(&[("a:1", vec![Ok(JoinAnswer::Refused { reason: "no such name".into() })])]);
-    let (outcome, _) = run(&refused);
-    assert_eq!(outcome, Err(BootstrapError::Refused("no such name".into())));
+    assert!(matches!(run(&refused), Err(BootstrapError::Refused(reason)) if reason == "no such name"));
     assert_eq!(*refused.waiting.borrow(), "no such name");
 }
 

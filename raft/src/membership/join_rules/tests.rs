@@ -1,7 +1,8 @@
 //! Tests of the rules for joining.
 
 use super::*;
-use crate::membership::join_rules::JoinStep::{AddLearner, AlreadyVoter, Busy, Refuse, Swap, WaitCatchUp};
+use crate::membership::join_rules::JoinChange::{AddLearner, Swap};
+use crate::membership::join_rules::JoinStep::{AlreadyVoter, Busy, Commit, Refuse, WaitCatchUp};
 
 const CLUSTER: u128 = 7;
 
@@ -46,8 +47,8 @@ fn run(case: &Case) -> JoinStep {
 
 #[test]
 fn plans_the_steps_of_a_join() {
-    let add = |replace: &[u64]| AddLearner { replace: replace.into() };
-    let swap = |remove: &[u64], add| Swap { remove: remove.into(), add };
+    let add = |replace: &[u64]| Commit(AddLearner { replace: replace.into() });
+    let swap = |remove: &[u64], add| Commit(Swap { remove: remove.into(), add });
     let cases = [
         // A disk was lost: its successor is added as a learner, catches up, and becomes a voter in its place.
         ("a1 b2 c3", "c9", &[1, 2][..], None, add(&[])),

@@ -94,7 +94,7 @@ async fn slow_lookups_are_reported_until_dns_recovers() {
     wait_for_lookup(&resolver, &target).await;
     let ended = Instant::now();
     let set_duration = |duration| {
-        let error = Some("timed out".to_owned());
+        let error = Some(Arc::new(io::Error::other("timed out")));
         resolver.host(&target).lock().last_lookup = Some(FinishedLookup { ended, duration, error });
     };
     set_duration(Duration::from_secs(5));

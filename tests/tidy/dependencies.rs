@@ -27,13 +27,15 @@ const WORKSPACE: &[(&str, &[&str])] = &[
         "routing-service",
         &["server", "routing", "routing-protocols", "sidecar", "kinds", "raft", "index", "storage", "proto", "net"],
     ),
-    ("simulator", &["client", "routing", "index", "proto", "net"]),
+    ("simulator", &["index", "net"]),
+    ("replay", &["simulator", "routing", "client", "proto"]),
     (
         "prefixd",
         &[
             "kinds",
             "server",
             "simulator",
+            "replay",
             "sidecar",
             "routing",
             "routing-protocols",

@@ -16,7 +16,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Folders with the production code of a crate.
-const CRATES: [&str; 17] = [
+const CRATES: &[&str] = &[
     "index/src",
     "index/fingerprint/src",
     "storage/src",
@@ -29,6 +29,7 @@ const CRATES: [&str; 17] = [
     "clients/rust/src",
     "routing/src",
     "routing/protocols/src",
+    "routing/replay/src",
     "routing/service/src",
     "engines/sidecar/src",
     "server/src",

@@ -4,9 +4,9 @@
 use super::{Args, EngineModel};
 use crate::{print, table};
 use clap::ValueEnum;
+use prefixd_replay::trace::Trace;
+use prefixd_replay::{Check, Recording};
 use prefixd_simulator::model::{LLAMA_8B, LLAMA_70B, Profile, RACE};
-use prefixd_simulator::replay::trace::Trace;
-use prefixd_simulator::replay::{Check, Recording};
 use serde_json::{Value, json};
 
 /// The simulated engines, and how far results with them can be trusted.

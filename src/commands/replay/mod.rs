@@ -11,9 +11,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_client::Client;
 use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
 use prefixd_proto::inferencecache as pb;
+use prefixd_replay::{Cluster, Lookups, Options, PolicyResult, Recording, Results, Scope, trace};
 use prefixd_server::startup::telemetry::start_logging;
 use prefixd_simulator::model::LLAMA_70B;
-use prefixd_simulator::replay::{self, Cluster, Lookups, Options, PolicyResult, Recording, Results, Scope, trace};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -178,7 +178,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         progress.set_message(format!("{policy} at load {load}"));
         progress.inc(1);
     };
-    let results = tokio::task::block_in_place(|| replay::run(&options, &trace, cluster.as_ref(), on_start));
+    let results = tokio::task::block_in_place(|| prefixd_replay::run(&options, &trace, cluster.as_ref(), on_start));
     progress.finish_and_clear();
     let results = results.map_err(|error| anyhow!("{error}"))?;
     if let Results { copies, wanted_copies: wanted, engines, .. } = results
@@ -215,12 +215,12 @@ async fn select_cluster(args: &Args) -> Result<Option<Cluster>> {
 
 /// Reads a trace in any format. Only a recorded trace describes its engines.
 fn read_trace(args: &Args) -> Result<(trace::Trace, Option<Recording>), trace::Error> {
-    if args.fleet.is_some() || replay::is_recording(&args.trace) {
-        let (trace, recording) = replay::read_recording(&args.trace, args.fleet.as_deref(), args.limit)?;
+    if args.fleet.is_some() || prefixd_replay::is_recording(&args.trace) {
+        let (trace, recording) = prefixd_replay::read_recording(&args.trace, args.fleet.as_deref(), args.limit)?;
         return Ok((trace, Some(recording)));
     }
-    if replay::is_agent_trace(&args.trace) {
-        return Ok((replay::read_conversations(&args.trace, args.conversations.into(), args.limit)?, None));
+    if prefixd_replay::is_agent_trace(&args.trace) {
+        return Ok((prefixd_replay::read_conversations(&args.trace, args.conversations.into(), args.limit)?, None));
     }
     Ok((trace::read(&args.trace, args.block_tokens, args.limit)?, None))
 }
@@ -232,7 +232,7 @@ fn compare_fleets(options: &Options, trace: &[trace::Request], sizes: &[u16], ba
         progress.set_message(format!("{engines} engines"));
         progress.inc(1);
     };
-    let fleets = tokio::task::block_in_place(|| replay::fleets(options, trace, &sizes, on_start));
+    let fleets = tokio::task::block_in_place(|| prefixd_replay::fleets(options, trace, &sizes, on_start));
     progress.finish_and_clear();
     if as_json {
         return basis.print_json(serde_json::json!({"seed": options.seed, "fleets": fleets}));

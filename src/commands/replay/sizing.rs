@@ -3,8 +3,8 @@
 use super::basis::Basis;
 use crate::table;
 use indicatif::ProgressBar;
+use prefixd_replay::{Fleet, Options, Recording, Sizing, Targets, trace};
 use prefixd_server::config::parse;
-use prefixd_simulator::replay::{self, Fleet, Options, Recording, Sizing, Targets, trace};
 use std::time::Duration;
 
 /// Share of the intended rate below which the result gets a warning.
@@ -76,7 +76,7 @@ pub(super) fn run(
 fn search(options: &Options, trace: &[trace::Request], targets: Targets, has_roles: bool) -> Sizing {
     let progress = ProgressBar::new_spinner();
     let on_start = |fleet: Fleet| progress.set_message(format!("simulating {fleet}"));
-    let sizing = tokio::task::block_in_place(|| replay::size(options, trace, targets, has_roles, on_start));
+    let sizing = tokio::task::block_in_place(|| prefixd_replay::size(options, trace, targets, has_roles, on_start));
     progress.finish_and_clear();
     sizing
 }

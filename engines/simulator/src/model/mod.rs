@@ -6,6 +6,5 @@ mod profile;
 mod scheduler;
 
 pub use kv_cache::{CacheChange, StoredBlocks};
-pub(crate) use profile::Step;
-pub use profile::{LLAMA_8B, LLAMA_70B, Profile, RACE};
+pub use profile::{LLAMA_8B, LLAMA_70B, Profile, RACE, Step};
 pub use scheduler::{Scheduler, Sequence, Source, StepResult, Totals, Transfer};

@@ -186,7 +186,7 @@ impl Profile {
     }
 
     /// Returns the duration of a step in microseconds.
-    pub(crate) fn step_us(&self, step: &Step) -> u64 {
+    pub fn step_us(&self, step: &Step) -> u64 {
         let dense = self.weights.max(step.tokens as f64 * self.token);
         let attention = step.prompt_context * self.attention + step.answer_context as f64 * self.kv_read;
         ((self.overhead + dense + attention) as u64).max(1)

@@ -13,8 +13,8 @@ mod timeline;
 pub use check::{Check, CheckedTime};
 pub use fit::Fit;
 
-use crate::replay::policies::{self, NamedPolicy, PREFIXD};
-use crate::replay::trace::{self, Chains, Error, MAX_BRANCHES, MAX_OUTPUT_TOKENS, Request, Trace, Turn};
+use crate::policies::{self, NamedPolicy, PREFIXD};
+use crate::trace::{self, Chains, Error, MAX_BRANCHES, MAX_OUTPUT_TOKENS, Request, Trace, Turn};
 use prefixd_routing::journal::TraceLine;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -260,7 +260,7 @@ fn add_answer_blocks(lines: &[TraceLine], requests: &mut [Request], block_tokens
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replay::workload;
+    use crate::workload;
 
     fn line(input_length: u32, cached_length: u32, prefixes: &[(u64, u32)]) -> TraceLine {
         TraceLine { input_length, cached_length, output_length: 200, prefixes: prefixes.into(), ..TraceLine::default() }
@@ -287,7 +287,7 @@ mod tests {
         assert!(is_recording(file.path()));
         let (trace, recording) = read_recording(file.path(), None, None).unwrap();
         assert!(recording.assumptions.iter().any(|one| one.contains("1 invalid lines")), "{recording:?}");
-        let fit = recording.fit(&trace.requests, crate::model::LLAMA_70B, 1);
+        let fit = recording.fit(&trace.requests, prefixd_simulator::model::LLAMA_70B, 1);
         assert_eq!(fit.profile.token, 3.0);
         assert!(fit.assumptions.iter().any(|one| one.contains("no times")), "{fit:?}");
     }

@@ -1,13 +1,13 @@
 //! Replays a recording with its own rate, policy and number of engines, and compares the result with what was recorded.
 
 use super::Recording;
-use crate::model::{Profile, Step};
-use crate::replay::Options;
-use crate::replay::results::{quantile_s, warm_up_requests};
-use crate::replay::simulation::{Outcome, Setup, simulate};
-use crate::replay::sizing::{Sizing, Targets};
-use crate::replay::trace::Request;
+use crate::Options;
+use crate::results::{quantile_s, warm_up_requests};
+use crate::simulation::{Outcome, Setup, simulate};
+use crate::sizing::{Sizing, Targets};
+use crate::trace::Request;
 use prefixd_routing::journal::TraceLine;
+use prefixd_simulator::model::{Profile, Step};
 use serde::Serialize;
 
 /// Largest difference between a simulated and a recorded time, as a share of the recorded time.

@@ -1,8 +1,8 @@
 //! Finds the highest rate that a fleet keeps up with, if prefixd chooses the engines.
 
-use crate::replay::policies::PREFIXD;
-use crate::replay::results::PolicyResult;
-use crate::replay::simulation::{Setup, simulate};
+use crate::policies::PREFIXD;
+use crate::results::PolicyResult;
+use crate::simulation::{Setup, simulate};
 
 /// Longest mean time to the first token, as a share of the simulated time. If requests come 2% faster than they are served, the queue
 /// grows so much that the mean is above it.
@@ -36,8 +36,8 @@ pub fn highest_rate(setup: Setup<'_>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{LLAMA_8B, Profile};
-    use crate::replay::workload::Request;
+    use crate::workload::Request;
+    use prefixd_simulator::model::{LLAMA_8B, Profile};
 
     #[test]
     fn finds_the_rate_at_which_engines_are_always_busy() {

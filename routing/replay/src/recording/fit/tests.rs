@@ -1,8 +1,8 @@
 use super::*;
-use crate::model::LLAMA_70B;
-use crate::replay::recording::requests;
-use crate::replay::{Options, Targets, size};
+use crate::recording::requests;
+use crate::{Options, Targets, size};
 use prefixd_routing::pick::Policy;
+use prefixd_simulator::model::LLAMA_70B;
 
 /// An engine on a CPU, with one slot that it doesn't report.
 fn slow_engine() -> Profile {

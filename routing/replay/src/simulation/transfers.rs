@@ -1,7 +1,7 @@
 //! Timing of KV transfers: from an engine's host tier, from a peer's, and from a prefill engine.
 
 use super::{Event, Outcome, Simulation};
-use crate::model::{Source, Transfer};
+use prefixd_simulator::model::{Source, Transfer};
 
 /// Times until which an engine's network is busy. Each direction carries one transfer after the other.
 #[derive(Debug, Default, Clone, Copy)]

@@ -2,14 +2,14 @@
 
 mod transfers;
 
-use crate::model::{CacheChange, Profile, Scheduler, Sequence, Source, Transfer};
-use crate::replay::event_queue::EventQueue;
-use crate::replay::knowledge::{Knowledge, REPORT_INTERVAL_US, Report};
-use crate::replay::nodes::Nodes;
-use crate::replay::picker::{Picker, Route, View};
-use crate::replay::policies::NamedPolicy;
-use crate::replay::workload::Request;
+use crate::event_queue::EventQueue;
+use crate::knowledge::{Knowledge, REPORT_INTERVAL_US, Report};
+use crate::nodes::Nodes;
+use crate::picker::{Picker, Route, View};
+use crate::policies::NamedPolicy;
+use crate::workload::Request;
 use prefixd_routing::pick::{LoadReport, Progress};
+use prefixd_simulator::model::{CacheChange, Profile, Scheduler, Sequence, Source, Transfer};
 use rand::{SeedableRng, rngs::StdRng};
 use std::ops::Range;
 use transfers::Link;

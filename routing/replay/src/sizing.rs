@@ -1,8 +1,8 @@
 //! Searches for the smallest fleets that meet latency targets: of engines that do both phases, and of prefill and decode
 //! engines. The search assumes that another engine never hurts, which holds up to the noise of a simulation.
 
-use crate::replay::results::{PolicyResult, measured, quantile_s};
-use crate::replay::simulation::{Outcome, Setup};
+use crate::results::{PolicyResult, measured, quantile_s};
+use crate::simulation::{Outcome, Setup};
 use serde::Serialize;
 use std::collections::BTreeMap;
 

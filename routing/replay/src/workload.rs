@@ -1,6 +1,6 @@
 //! Requests of a simulation: those of the trace, several times for large fleets.
 
-use crate::replay::trace::{self, MAX_BRANCHES, Turn};
+use crate::trace::{self, MAX_BRANCHES, Turn};
 use prefixd_routing::pick::SessionHashes;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::HashMap;

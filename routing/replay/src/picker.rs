@@ -1,13 +1,13 @@
 //! prefixd's choice and its queue, made by the same code as in its nodes. As the proxy does, it sees all responses.
 
-use crate::model::Profile;
-use crate::replay::knowledge::Knowledge;
-use crate::replay::policies::NamedPolicy;
-use crate::replay::workload;
+use crate::knowledge::Knowledge;
+use crate::policies::NamedPolicy;
+use crate::workload;
 use prefixd_routing::pick::{
     self, Candidate, Claim, HOST_LOAD_SHARE, HashedPrefix, Ledger, Order, PrefixKind, Progress, Pull, Reading, Request,
     RequestId, Role, Slots, WorkCounters, capacity_tokens,
 };
+use prefixd_simulator::model::Profile;
 use std::sync::Arc;
 
 /// Tokens between two hashed prefixes of an outline.

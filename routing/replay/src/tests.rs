@@ -1,5 +1,5 @@
 use super::*;
-use crate::model::LLAMA_70B;
+use prefixd_simulator::model::LLAMA_70B;
 
 const PROFILE: Profile = Profile { block_tokens: 512, ..LLAMA_70B };
 

@@ -3,9 +3,9 @@
 
 use super::speed::{Sample, Speed};
 use super::{MAX_ASSUMED_SHARE, Recording, median_of_field};
-use crate::model::Profile;
-use crate::replay::trace::Request;
+use crate::trace::Request;
 use prefixd_routing::journal::TraceLine;
+use prefixd_simulator::model::Profile;
 
 /// Fewest requests to which a speed can be fitted.
 const MIN_FITTED_REQUESTS: usize = 20;

@@ -1,8 +1,8 @@
 //! What the picker knows of the engines: an index of their caches, which lags behind, and a report of each engine
 //! every second.
 
-use crate::model::{CacheChange, Totals};
 use prefixd_routing::pick::LoadReport;
+use prefixd_simulator::model::{CacheChange, Totals};
 use rand::{RngExt, rngs::StdRng};
 use std::collections::HashSet;
 
@@ -95,7 +95,7 @@ fn leading_blocks(tier: &[HashSet<u64>], prompt: &[u64]) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::StoredBlocks;
+    use prefixd_simulator::model::StoredBlocks;
     use rand::SeedableRng;
 
     #[test]

@@ -1,7 +1,7 @@
 use super::*;
-use crate::model::LLAMA_8B;
-use crate::replay::policies;
-use crate::replay::workload::THINK_US;
+use crate::policies;
+use crate::workload::THINK_US;
+use prefixd_simulator::model::LLAMA_8B;
 
 const PROFILE: Profile = Profile { block_tokens: 512, ..LLAMA_8B };
 

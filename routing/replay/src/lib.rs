@@ -1,12 +1,14 @@
 //! Simulates how long the requests of a trace wait for their first token, for several ways to choose the engine.
 //!
-//! - [`workload`] makes requests of the trace, and the engines of [`crate::model`] serve them.
+//! - [`workload`] makes requests of the trace, and the engines of [`prefixd_simulator::model`] serve them.
 //! - The [`picker`] chooses engines with one of the [`policies`], from its [`knowledge`] of the engines.
 //! - [`nodes`] asks a running cluster instead of a simulated index, and [`sidecar`] reports to it.
 //! - [`simulation`] runs all that with the virtual clock of an [`event_queue`], [`full_load`] finds the rate to compare at, and
 //!   [`results`] computes the figures.
 //! - [`sizing`] searches for the smallest fleets that meet latency targets.
 //! - [`recording`] reads the traces of nodes, fits engines to them, and checks the simulation against them.
+
+#![cfg_attr(test, expect(clippy::unwrap_used, reason = "a test may panic"))]
 
 mod agent_trace;
 mod event_queue;
@@ -23,11 +25,11 @@ mod sizing;
 pub mod trace;
 mod workload;
 
-use crate::model::Profile;
 pub use agent_trace::{is_agent_trace, read_conversations};
 use nodes::Nodes;
 pub use nodes::{Cluster, Lookups};
 use policies::PREFIXD;
+use prefixd_simulator::model::Profile;
 pub use recording::{Check, CheckedTime, Fit, Recording, is_recording, read_recording};
 pub use results::{FleetResult, LoadResult, PolicyResult, Results};
 pub use sidecar::Scope;

@@ -1,7 +1,7 @@
 //! Reads the traces of kv-cache-tester: one JSON file for each conversation of an agent, with ids that are local to it. The
 //! files don't say which conversations ran at the same time, so a given number of them is played at once.
 
-use crate::replay::trace::{Chains, Error, MAX_OUTPUT_TOKENS, MOONCAKE_BLOCK_TOKENS, Request, Trace, Turn};
+use crate::trace::{Chains, Error, MAX_OUTPUT_TOKENS, MOONCAKE_BLOCK_TOKENS, Request, Trace, Turn};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64_with_seed;

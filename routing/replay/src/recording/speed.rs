@@ -3,9 +3,9 @@
 
 use super::simplex::minimize;
 use super::timeline::{Job, Times, predict};
-use crate::model::{LLAMA_8B, Profile};
-use crate::replay::trace::MAX_OUTPUT_TOKENS;
+use crate::trace::MAX_OUTPUT_TOKENS;
 use prefixd_routing::journal::TraceLine;
+use prefixd_simulator::model::{LLAMA_8B, Profile};
 use std::collections::BTreeMap;
 
 /// Requests from which a sample gets no further engine, and the fewest that it takes of a busy engine.

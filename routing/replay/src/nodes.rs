@@ -1,9 +1,9 @@
 //! Index of a running cluster, in place of the simulated one. It gets all changes of the engines' caches, in simulated time: a lookup
 //! waits until the cluster has acknowledged the changes that the index has by then.
 
-use crate::model::CacheChange;
-use crate::replay::sidecar::{self, Scope, Sidecars};
+use crate::sidecar::{self, Scope, Sidecars};
 use prefixd_client::Client;
+use prefixd_simulator::model::CacheChange;
 use serde::Serialize;
 use std::collections::HashSet;
 use tokio::runtime::Handle;
@@ -127,10 +127,10 @@ mod fake_index;
 mod tests {
     use super::fake_index::{Fault, Index, serve};
     use super::*;
-    use crate::model::StoredBlocks;
-    use crate::replay::policies::PREFIXD;
-    use crate::replay::simulation::tests::{conversations, setup};
-    use crate::replay::simulation::{Outcome, simulate_with_nodes};
+    use crate::policies::PREFIXD;
+    use crate::simulation::tests::{conversations, setup};
+    use crate::simulation::{Outcome, simulate_with_nodes};
+    use prefixd_simulator::model::StoredBlocks;
 
     async fn start(fault: Fault) -> (Index, Cluster) {
         let (index, client) = serve(fault).await;

@@ -1,8 +1,8 @@
 //! Predicts the times of the requests that one recorded engine served. The steps are those of
-//! [`crate::model::Scheduler`], but the cache hits are given, and equal steps are computed at once. The work therefore
+//! [`prefixd_simulator::model::Scheduler`], but the cache hits are given, and equal steps are computed at once. The work therefore
 //! depends on the number of requests and not on their tokens, and a fit can afford thousands of predictions.
 
-use crate::model::{Profile, Step};
+use prefixd_simulator::model::{Profile, Step};
 
 /// A recorded request, as its engine saw it.
 #[derive(Debug, Clone, Copy)]
@@ -136,7 +136,7 @@ fn mean_step_us(profile: &Profile, first: Step, chunk_tokens: u64, steps: u64) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::LLAMA_8B;
+    use prefixd_simulator::model::LLAMA_8B;
 
     #[test]
     fn the_chunks_of_a_prompt_are_computed_at_once_and_take_as_long_as_single_steps() {

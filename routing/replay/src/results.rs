@@ -1,8 +1,8 @@
 //! Results of the simulation.
 
-use crate::replay::nodes::Lookups;
-use crate::replay::simulation::{Outcome, Setup};
-use crate::replay::workload::Request;
+use crate::nodes::Lookups;
+use crate::simulation::{Outcome, Setup};
+use crate::workload::Request;
 use serde::Serialize;
 
 /// Share of the requests that only fill the caches.

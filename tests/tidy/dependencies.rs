@@ -118,6 +118,27 @@ fn crates_use_only_what_they_may() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
+/// Also checks the dependencies of tests, and those that are reached through other crates.
+#[test]
+fn the_engines_use_no_crate_of_the_router() {
+    let metadata = cargo_metadata();
+    let packages = items(&metadata["packages"]);
+    let is_in = |package: &Value, folder| Path::new(text(package, "manifest_path")).starts_with(root().join(folder));
+    let mut pending: Vec<&Value> = packages.iter().filter(|package| is_in(package, "engines")).collect();
+    let mut reached = BTreeSet::new();
+    while let Some(package) = pending.pop() {
+        let name = text(package, "name");
+        assert!(!is_in(package, "routing"), "a crate in engines/ depends on {name}");
+        if !reached.insert(name) {
+            continue;
+        }
+        for dependency in items(&package["dependencies"]) {
+            pending.extend(packages.iter().find(|other| other["name"] == dependency["name"]));
+        }
+    }
+    assert!(reached.contains("prefixd-client"), "{reached:?}");
+}
+
 /// Follows the dependencies of the server, including those of its tests and of their helpers.
 #[test]
 fn the_index_service_uses_no_crate_of_the_router_or_the_engines() {

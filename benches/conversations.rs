@@ -3,7 +3,6 @@
 //!
 //! The messages are pieces of this repository's source code, of 4 KB each.
 
-#[expect(dead_code, reason = "other benchmarks use the rest")]
 mod node_process;
 
 use node_process::{BenchError, NodeProcess};

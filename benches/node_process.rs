@@ -1,28 +1,15 @@
 //! A node for benchmarks: `prefixd serve` as its own process.
 
-use prefixd_proto::inferencecache::inference_cache_client::InferenceCacheClient;
-use prefixd_server::startup::allocator_env::{VARIABLES, unset_variables};
+use prefixd_server::startup::allocator_env::unset_variables;
 use serde_json::Value;
 use std::error::Error;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use tonic::transport::{Channel, Endpoint};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub type BenchError = Box<dyn Error + Send + Sync>;
-
-/// Returns the environment variables of the allocator that nodes get.
-pub fn environment() -> String {
-    let value = |name: &str, value: &str| std::env::var(name).unwrap_or_else(|_| value.to_owned());
-    let given = VARIABLES.map(|(name, default)| format!("{name}={}", value(name, default)));
-    let other = |(name, value): (String, String)| {
-        let is_known = VARIABLES.iter().any(|(known, _)| *known == name);
-        (name.starts_with("MIMALLOC_") && !is_known).then(|| format!("{name}={value}"))
-    };
-    given.into_iter().chain(std::env::vars().filter_map(other)).collect::<Vec<_>>().join(" ")
-}
 
 /// A node that is stopped on drop.
 pub struct NodeProcess {
@@ -77,11 +64,6 @@ impl NodeProcess {
 
     pub fn url(&self, port: &str, path: &str) -> Result<String, BenchError> {
         Ok(format!("http://{}{path}", self.addr(port)?))
-    }
-
-    pub async fn client(&self) -> Result<InferenceCacheClient<Channel>, BenchError> {
-        let channel = Endpoint::from_shared(self.url("grpc", "")?)?.tcp_nodelay(true).connect().await?;
-        Ok(InferenceCacheClient::new(channel))
     }
 
     /// Returns a memory figure of the process in bytes: VmRSS or VmHWM.

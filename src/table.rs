@@ -30,6 +30,21 @@ pub fn known(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
+/// Formats a line that has its name in a column of fixed width.
+pub fn line(name: &str, text: &str) -> String {
+    format!("{name:<13}{}\n", escape(text))
+}
+
+/// Formats `part` as a percentage of `whole`, or as a dash if `whole` is 0.
+pub fn share(part: u64, whole: u64) -> String {
+    known((whole > 0).then(|| percent(part as f32 / whole as f32)))
+}
+
+/// Formats a number from 0 to 1 as a percentage.
+pub fn percent(fraction: f32) -> String {
+    format!("{:.0}%", fraction * 100.0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::{escape, render};

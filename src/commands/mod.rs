@@ -1,4 +1,5 @@
 //! The command line of prefixd: one file or folder for each subcommand. Each has its own `Args` and a `run` function.
+//! The commands and checks of the router are in [`router`].
 
 pub mod backup;
 pub mod bench;
@@ -11,9 +12,9 @@ pub mod help;
 pub mod lookup;
 mod ports;
 pub mod recover;
-pub mod replay;
 pub mod report;
 pub mod restore;
+pub mod router;
 pub mod serve;
 pub mod sidecar;
 pub mod simulated_engine;
@@ -21,6 +22,7 @@ pub mod top;
 
 use clap::{Parser, Subcommand};
 use prefixd_server::startup::allocator_env::unset_variables;
+use router::replay;
 use std::io;
 use std::process::ExitCode;
 use std::time::Duration;

@@ -19,25 +19,25 @@ const ATTEMPTS: u32 = 2;
 /// Ports of a node as `host:port`. A port is `None` if it is off, is only open to programs on the node's own machine,
 /// or can't be located behind a port mapping.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Ports {
+pub(crate) struct Ports {
     /// The gRPC address at which the node has answered.
-    pub(super) server: String,
+    pub(crate) server: String,
     /// Id of the node's cluster in hexadecimal; empty if it belongs to no cluster yet.
-    pub(super) cluster: String,
+    pub(crate) cluster: String,
     /// True if the node listens at another port than the one in `server`, as behind a port-forward.
-    pub(super) is_mapped: bool,
+    pub(crate) is_mapped: bool,
     /// True if the node has a port of the router, whether or not this machine can reach it.
-    pub(super) has_frontend: bool,
-    pub(super) http: Option<String>,
-    pub(super) internal: Option<String>,
-    pub(super) node: Option<String>,
-    pub(super) picker: Option<String>,
-    pub(super) route: Option<String>,
-    pub(super) proxy: Option<String>,
+    pub(crate) has_frontend: bool,
+    pub(crate) http: Option<String>,
+    pub(crate) internal: Option<String>,
+    pub(crate) node: Option<String>,
+    pub(crate) picker: Option<String>,
+    pub(crate) route: Option<String>,
+    pub(crate) proxy: Option<String>,
 }
 
 /// Asks the nodes in `--server` for their other ports.
-pub(super) struct Discovery {
+pub(crate) struct Discovery {
     /// The ways to connect to the gRPC ports, in the order in which they are tried. All have the same addresses.
     configs: Vec<ClientConfig>,
 }
@@ -52,7 +52,7 @@ impl Discovery {
     }
 
     /// For a command whose flags describe the gRPC port. Returns `None` if the user has named no cluster.
-    pub(super) fn with_target(target: &Target) -> Result<Option<Self>> {
+    pub(crate) fn with_target(target: &Target) -> Result<Option<Self>> {
         if !target.is_given() {
             return Ok(None);
         }
@@ -62,7 +62,7 @@ impl Discovery {
     /// For a command whose flags describe another port. The TLS files of the gRPC port come from the environment. If
     /// there are none, `other_tls` is tried after a plain connection, because a node's ports often share a CA. Returns
     /// `None` if the user has named no cluster.
-    pub(super) fn with_servers(
+    pub(crate) fn with_servers(
         servers: &Servers,
         other_tls: Option<Arc<rustls::ClientConfig>>,
     ) -> Result<Option<Self>> {
@@ -79,7 +79,7 @@ impl Discovery {
 
     /// Returns the address of a port, and all ports, of the first node that answers. `name` is the port's name in
     /// errors, and `flag` the flag that gives its address directly.
-    pub(super) async fn find(
+    pub(crate) async fn find(
         &self,
         name: &str,
         flag: &str,
@@ -139,7 +139,7 @@ impl Discovery {
 
 /// Creates a client that calls only one node, and gives up soon. Its few attempts might all go to addresses of a name
 /// at which the node doesn't listen, so the name is not expanded.
-pub(super) fn single_client(config: &ClientConfig, server: &str) -> Result<Client, Error> {
+pub(crate) fn single_client(config: &ClientConfig, server: &str) -> Result<Client, Error> {
     Client::new(ClientConfig {
         endpoints: vec![server.to_owned()],
         expands_names: false,
@@ -150,7 +150,7 @@ pub(super) fn single_client(config: &ClientConfig, server: &str) -> Result<Clien
 
 impl Ports {
     /// Reads the headers of a node's answer to GetCacheState. A refusal of the token has them too.
-    pub(super) fn of_answer(
+    pub(crate) fn of_answer(
         server: &str,
         answer: &Result<ClientResponse<GetCacheStateResponse>, Error>,
     ) -> Option<Self> {

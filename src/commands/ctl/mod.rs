@@ -2,8 +2,6 @@
 //! opens a data directory.
 
 mod backup;
-mod compare;
-mod engine;
 mod entries;
 pub(crate) mod format;
 mod input_file;
@@ -12,28 +10,25 @@ pub(crate) mod node_port;
 mod policy;
 mod recover;
 mod replicas;
-mod request;
 mod restore;
 mod template;
 
 use crate::commands::ports::Discovery;
+use crate::commands::router::ctl::engine::EngineArgs;
+use crate::commands::router::ctl::{compare, request, tip};
 use crate::error::usage;
 use crate::{print, table};
 use anyhow::{Result, anyhow};
 use backup::Backup;
 use clap::Subcommand;
-use engine::EngineArgs;
 use member::MemberCommand;
 use node_port::{NodePort, NodeTls};
 use policy::PolicyCommand;
 use prefixd_client::flags::Servers;
 use prefixd_proto::admin::admin_client::AdminClient;
-use prefixd_proto::admin::{
-    DigestRequest, ListMembersRequest, ReadJournalRequest, StatusRequest, StatusResponse, SweepRequest,
-};
+use prefixd_proto::admin::{DigestRequest, ListMembersRequest, StatusRequest, StatusResponse, SweepRequest};
 use prefixd_proto::call_failure::CallFailure;
 use prefixd_proto::finding::Severity;
-use prefixd_routing::journal::{Cause, Summary};
 use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::config::parse;
 use std::process::ExitCode;
@@ -226,16 +221,7 @@ async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<bool> {
         Command::Entries(command) => command.run(node, args.timeout(), args.json).await,
         Command::Compare(command) => command.run(node, args.timeout(), args.json).await,
         Command::Engine(command) => command.run(node, args.timeout(), args.json).await,
-        Command::Request { id } => {
-            let asked = ReadJournalRequest { request_id: Some(id.clone()) };
-            let document = node.read_journal(asked).await?.into_inner().document;
-            if args.json {
-                print::line(&print::pretty_json(&serde_json::from_str::<serde_json::Value>(&document)?));
-            } else {
-                print::text(&request::text(&serde_json::from_str(&document)?));
-            }
-            Ok(true)
-        }
+        Command::Request { id } => request::run(node, id, args.json).await,
         Command::Sweep => {
             let request = with_timeout(args.timeout(), SweepRequest {});
             let swept = node.sweep(request).await?.into_inner();
@@ -277,19 +263,6 @@ fn describe_error(args: &Args, port: &NodePort, status: &Status) -> String {
         CallFailure::Deadline => format!("{error} (--timeout {})", args.timeout),
         _ => error,
     }
-}
-
-/// Advice on the largest avoidable cause of computed tokens, if it is large.
-async fn tip(node: &mut AdminClient<Channel>, status: &StatusResponse) -> Option<String> {
-    let response = node.read_journal(ReadJournalRequest::default()).await.ok()?;
-    let summary: Summary = serde_json::from_str(&response.get_ref().document).ok()?;
-    let advice = summary.advice.filter(|advice| advice.is_notable)?;
-    let mut tip = format!("{}: {}.", advice.finding, advice.remedy);
-    let has_unknown_cause = summary.causes.iter().any(|row| row.cause == Cause::Unknown);
-    if has_unknown_cause && status.engines.as_ref().is_some_and(|engines| engines.events_off > 0) {
-        tip += " To enable KV cache events, see docs/router/connect-engines.md.";
-    }
-    Some(tip)
 }
 
 fn is_healthy(status: &StatusResponse) -> bool {

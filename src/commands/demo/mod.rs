@@ -1,12 +1,11 @@
 //! `prefixd demo`: shows what prefixd does, with nothing but the binary. Three nodes run as child processes (`site`),
-//! first as the index alone (`index`), and then as routers in front of simulated engines (`router`).
+//! first as the index alone (`index`), and then as routers in front of simulated engines (`router::demo`).
 
-mod conversations;
 mod index;
-mod router;
-mod site;
+pub(super) mod site;
 
 use crate::commands::dev::Environment;
+use crate::commands::router;
 use crate::commands::sidecar::stop_signal;
 use anyhow::Result;
 use site::Site;
@@ -55,5 +54,5 @@ pub(super) async fn run(args: Args, environment: Environment) -> Result<ExitCode
 
 async fn show(site: &mut Site, once: bool) -> Result<()> {
     index::show(site).await?;
-    router::show(site, once).await
+    router::demo::show(site, once).await
 }

@@ -18,10 +18,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tempfile::TempDir;
 
-pub(super) const NODES: u16 = 3;
+pub(crate) const NODES: u16 = 3;
 /// Engines behind the nodes. As many more get their requests round-robin.
-pub(super) const ENGINES: u16 = 4;
-pub(super) const MODEL: &str = "simulated";
+pub(crate) const ENGINES: u16 = 4;
+pub(crate) const MODEL: &str = "simulated";
 /// The first port is that of `prefixd dev`, or the next multiple of [`PORTS`] after it from which all are free.
 const BASE_PORT: u16 = 19_000;
 const PORTS: u16 = 50;
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_LINES: usize = 5;
 
 /// All that the demo runs.
-pub(super) struct Site {
+pub(crate) struct Site {
     /// Each node with its process, if it runs.
     nodes: Vec<(Node, Option<Child>)>,
     /// True if the nodes run the router.
@@ -49,10 +49,10 @@ pub(super) struct Site {
 
 /// Tokens in the metrics of nodes.
 #[derive(Default)]
-pub(super) struct Counted {
-    pub(super) prompt_tokens: f64,
+pub(crate) struct Counted {
+    pub(crate) prompt_tokens: f64,
     /// Estimate of those that round-robin would have found cached.
-    pub(super) round_robin_tokens: f64,
+    pub(crate) round_robin_tokens: f64,
 }
 
 impl Counted {
@@ -70,7 +70,7 @@ impl Counted {
 
 impl Site {
     /// Starts the engines, and plans nodes that run the index alone.
-    pub(super) async fn new(environment: Environment) -> Result<Self> {
+    pub(crate) async fn new(environment: Environment) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("prefixd-demo-").tempdir();
         let folder = folder.map_err(|error| anyhow!("can't create a folder for the data: {error}"))?;
         let loopback = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
@@ -97,7 +97,7 @@ impl Site {
     }
 
     /// Kills the nodes, and plans a new cluster on the same ports that routes requests to the engines.
-    pub(super) async fn replace_with_routers(&mut self) -> Result<()> {
+    pub(crate) async fn replace_with_routers(&mut self) -> Result<()> {
         self.kill_all().await;
         let engines: Vec<String> = self.routed_engines.iter().map(ToString::to_string).collect();
         let flags = [format!("--engines={}", engines.join(","))];
@@ -111,7 +111,7 @@ impl Site {
 
     /// Starts all nodes, and waits until they are ready and routers know all engines. It must run on the main thread,
     /// see [`crate::commands::dev::exit_with_parent`].
-    pub(super) async fn start_nodes(&mut self) -> Result<()> {
+    pub(crate) async fn start_nodes(&mut self) -> Result<()> {
         for (node, child) in &mut self.nodes {
             let log = File::options().create(true).append(true).open(node.data_dir.with_extension("log"))?;
             *child =
@@ -131,7 +131,7 @@ impl Site {
     }
 
     /// Kills the leader, and returns its name.
-    pub(super) async fn kill_leader(&mut self) -> Result<String> {
+    pub(crate) async fn kill_leader(&mut self) -> Result<String> {
         let is_leader = |role: &Sample<'_>| {
             role.name == "prefixd_raft_role" && role.has_label("role", "leader") && role.value > 0.0
         };
@@ -151,27 +151,27 @@ impl Site {
         tokio::time::timeout(TIMEOUT, kill).await.context("the nodes have no leader")
     }
 
-    pub(super) async fn kill_all(&mut self) {
+    pub(crate) async fn kill_all(&mut self) {
         join_all(self.nodes.iter_mut().filter_map(|(_, child)| child.take()).map(Child::kill)).await;
     }
 
     /// All nodes, including those that were killed.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().map(|(node, _)| node)
     }
 
     /// True if the node was started, and not killed since.
-    pub(super) fn is_running(&self, node: &Node) -> bool {
+    pub(crate) fn is_running(&self, node: &Node) -> bool {
         self.nodes.iter().any(|(other, child)| other.name == node.name && child.is_some())
     }
 
     /// The proxies of the nodes that run.
-    pub(super) fn proxies(&self) -> Vec<BaseUrl> {
+    pub(crate) fn proxies(&self) -> Vec<BaseUrl> {
         self.nodes.iter().filter(|(_, child)| child.is_some()).map(|(node, _)| node.proxy().into()).collect()
     }
 
     /// The sums of the nodes that run. Nodes count a request shortly after its end, so it waits for `prompt_tokens`.
-    pub(super) async fn counted(&self, prompt_tokens: f64) -> Result<Counted> {
+    pub(crate) async fn counted(&self, prompt_tokens: f64) -> Result<Counted> {
         let read = async {
             loop {
                 let mut counted = Counted::default();
@@ -188,21 +188,21 @@ impl Site {
     }
 
     /// The engines that no node knows.
-    pub(super) fn plain_engines(&self) -> &[BaseUrl] {
+    pub(crate) fn plain_engines(&self) -> &[BaseUrl] {
         &self.plain_engines
     }
 
-    pub(super) fn first_node(&self) -> &Node {
+    pub(crate) fn first_node(&self) -> &Node {
         &self.nodes[0].0
     }
 
     /// Folder with the data and the logs of the nodes.
-    pub(super) fn folder(&self) -> &Path {
+    pub(crate) fn folder(&self) -> &Path {
         self.folder.path()
     }
 
     /// The end of each node's log, for an error message.
-    pub(super) fn last_log_lines(&self) -> String {
+    pub(crate) fn last_log_lines(&self) -> String {
         let mut text = String::new();
         for (node, _) in &self.nodes {
             let log = std::fs::read_to_string(node.data_dir.with_extension("log")).unwrap_or_default();

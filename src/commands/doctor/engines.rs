@@ -27,7 +27,7 @@ const SHARED_ENGINES_HINT: &str = "On the proxy, a tenant without engines shares
     those engines, set --tenant to the --default-tenant of the nodes. ";
 
 /// Asks each engine what it is, and whether it sends events.
-pub(super) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem> {
+pub(crate) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem> {
     let mut warning = None;
     let mut names = Vec::new();
     let urls = engine_urls(setup).await?;
@@ -144,7 +144,7 @@ async fn ignore_private_sockets(
 
 /// Inspects the members of all pools that [`check_engines`] has left out: those of other models, and those that
 /// aren't registered. Returns one result for each.
-pub(super) async fn check_other_engines(setup: &Setup) -> Vec<Result<Outcome, Problem>> {
+pub(crate) async fn check_other_engines(setup: &Setup) -> Vec<Result<Outcome, Problem>> {
     if !setup.args.engine.is_empty() {
         return Vec::new();
     }
@@ -222,7 +222,7 @@ fn current(mut replicas: Vec<RegisteredReplica>) -> Vec<RegisteredReplica> {
 }
 
 /// Checks that a sidecar reports each engine, under the names that lookups use.
-pub(super) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem> {
+pub(crate) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem> {
     if setup.engines.is_empty() {
         return Ok(Outcome::Skipped(NOT_REGISTERED.to_owned()));
     }

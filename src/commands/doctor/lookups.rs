@@ -20,7 +20,7 @@ const MIN_PROMPT_TOKENS: usize = 64;
 const PREFIX_MATCH: &str = "PREFIX_MATCH";
 
 /// Looks up a prompt that an engine has cached, according to its events.
-pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
+pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     match setup.engines.iter().max_by_key(|engine| engine.prompt.len()) {
         Some(engine) if engine.prompt.len() >= MIN_PROMPT_TOKENS => {
             setup.find(engine, &engine.prompt).await.map(Outcome::Ok)

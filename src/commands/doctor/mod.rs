@@ -5,23 +5,21 @@
 //! Each check returns what it found, or a problem with its cure. What later checks need is kept in [`setup::Setup`].
 
 mod engine_settings;
-mod engines;
-mod features;
+pub(super) mod engines;
 mod findings;
-mod gateway;
-mod hit_rate;
-mod lookups;
-mod node_metrics;
+pub(super) mod hit_rate;
+pub(super) mod lookups;
+pub(super) mod node_metrics;
 mod nodes;
 mod producers;
 mod replicated;
-mod report;
-mod request;
-mod setup;
+pub(super) mod report;
+pub(super) mod request;
+pub(super) mod setup;
 mod sidecar;
-mod tokenizer;
-mod waits;
+pub(super) mod tokenizer;
 
+use crate::commands::router;
 use crate::error::usage;
 use anyhow::Result;
 use report::{Failed, Outcome, Problem, Report};
@@ -93,7 +91,11 @@ async fn check(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
         );
         return report.add("lookups", Ok(Outcome::Warning(problem)));
     }
-    if setup.has_router() { check_router(setup, report).await } else { check_without_router(setup, report).await }
+    if setup.has_router() {
+        router::doctor::check(setup, report).await
+    } else {
+        check_without_router(setup, report).await
+    }
 }
 
 /// An index doesn't need to know any engine, so the checks that don't apply are left out.
@@ -107,23 +109,4 @@ async fn check_without_router(setup: &mut Setup, report: &mut Report) -> Result<
     }
     let model = setup.args.model.as_deref().unwrap_or_default();
     report.add_unless_skipped("hit rate", Ok(hit_rate::check_lookups(&setup.pages, model, &setup.domains)))
-}
-
-async fn check_router(setup: &mut Setup, report: &mut Report) -> Result<(), Failed> {
-    report.add("engines", engines::check_engines(setup).await)?;
-    for result in engines::check_other_engines(setup).await {
-        report.add("engines", result)?;
-    }
-    report.add("features", Ok(features::check(&setup.inspected).await))?;
-    report.add("sidecars", engines::check_sidecars(setup).await)?;
-    report.add("tokenizer", tokenizer::check(setup).await)?;
-    report.add("lookups", lookups::check(setup).await)?;
-    report.add("picker", gateway::check_picker(setup).await)?;
-    report.add("route", gateway::check_route(setup).await)?;
-    report.add("proxy", Ok(gateway::check_proxy(setup).await))?;
-    report.add("request", request::check(setup).await)?;
-    let recent = setup.recent_requests().await;
-    report.add("waits", Ok(waits::check(recent.as_ref())))?;
-    report.add("hit rate", Ok(hit_rate::check(&setup.pages, &setup.model, recent.as_ref())))?;
-    Ok(())
 }

@@ -8,15 +8,15 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Metrics page of a node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct MetricsPage {
+pub(crate) struct MetricsPage {
     /// host:port of the page.
-    pub(super) address: String,
-    pub(super) text: String,
+    pub(crate) address: String,
+    pub(crate) text: String,
 }
 
 impl MetricsPage {
     /// Reads the page at an HTTP port (`--http-addr`).
-    pub(super) async fn read(address: &str) -> Result<Self, String> {
+    pub(crate) async fn read(address: &str) -> Result<Self, String> {
         let response = HttpClient::default().get(&address.parse()?, "/metrics").send(TIMEOUT).await;
         let HttpResponse { status, body } = response.map_err(|error| error.to_string())?;
         match status.is_success() {
@@ -26,12 +26,12 @@ impl MetricsPage {
     }
 
     /// Series of a metric.
-    pub(super) fn series(&self, name: &str) -> impl Iterator<Item = Sample<'_>> {
+    pub(crate) fn series(&self, name: &str) -> impl Iterator<Item = Sample<'_>> {
         samples(&self.text).filter(move |sample| sample.name == name)
     }
 
     /// Sum of the series of a metric that have this value of a label.
-    pub(super) fn sum(&self, name: &str, label: (&str, &str)) -> f64 {
+    pub(crate) fn sum(&self, name: &str, label: (&str, &str)) -> f64 {
         self.series(name).filter(|sample| sample.has_label(label.0, label.1)).map(|sample| sample.value).sum()
     }
 }

@@ -8,20 +8,20 @@ use std::process::ExitCode;
 
 /// Something that is wrong, and what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Problem {
-    pub(super) what: String,
-    pub(super) cure: String,
+pub(crate) struct Problem {
+    pub(crate) what: String,
+    pub(crate) cure: String,
 }
 
 impl Problem {
-    pub(super) fn new(what: impl Into<String>, cure: impl Into<String>) -> Self {
+    pub(crate) fn new(what: impl Into<String>, cure: impl Into<String>) -> Self {
         Self { what: what.into(), cure: cure.into() }
     }
 }
 
 /// Result of a check that found nothing that prevents hits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Ok(String),
     /// Hits are possible, but fewer or later than they could be.
     Warning(Problem),
@@ -31,10 +31,10 @@ pub(super) enum Outcome {
 
 /// A check has failed, so that the later ones are left out.
 #[derive(Debug)]
-pub(super) struct Failed;
+pub(crate) struct Failed;
 
 /// Prints the results of the checks, as text when they are known, or as JSON at the end.
-pub(super) struct Report {
+pub(crate) struct Report {
     prints_json: bool,
     checks: Vec<serde_json::Value>,
     /// Name of the first check that has failed.
@@ -42,12 +42,12 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn new(prints_json: bool) -> Self {
+    pub(crate) fn new(prints_json: bool) -> Self {
         Self { prints_json, checks: Vec::new(), first_failed: None }
     }
 
     /// Adds the result of a check.
-    pub(super) fn add(&mut self, name: &str, result: Result<Outcome, Problem>) -> Result<(), Failed> {
+    pub(crate) fn add(&mut self, name: &str, result: Result<Outcome, Problem>) -> Result<(), Failed> {
         let (word, text, cure) = match &result {
             Ok(Outcome::Ok(text)) => ("ok", text, None),
             Ok(Outcome::Warning(problem)) => ("warning", &problem.what, Some(&problem.cure)),
@@ -75,7 +75,7 @@ impl Report {
     }
 
     /// Like [`Self::add`], for a check that is only worth mentioning if it was possible.
-    pub(super) fn add_unless_skipped(&mut self, name: &str, result: Result<Outcome, Problem>) -> Result<(), Failed> {
+    pub(crate) fn add_unless_skipped(&mut self, name: &str, result: Result<Outcome, Problem>) -> Result<(), Failed> {
         if matches!(result, Ok(Outcome::Skipped(_))) {
             return Ok(());
         }
@@ -83,7 +83,7 @@ impl Report {
     }
 
     /// Prints what is left, and returns the exit code.
-    pub(super) fn finish(self, result: Result<(), Failed>, status: Option<&StatusSummary>) -> ExitCode {
+    pub(crate) fn finish(self, result: Result<(), Failed>, status: Option<&StatusSummary>) -> ExitCode {
         // The status describes the nodes, which can work although a check has failed.
         let explains_failure = status.is_some_and(|status| status.severity() > Some(Severity::Degraded));
         let verdict = match &self.first_failed {

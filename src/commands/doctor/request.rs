@@ -12,7 +12,7 @@ const WORDS: usize = 400;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a chat to the first engine, looks it up if the engine has events, and sends it again.
-pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
+pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     if !setup.args.send_request {
         return Ok(Outcome::Skipped("test requests are only sent with --send-request".to_owned()));
     }
@@ -49,7 +49,7 @@ async fn repeat(setup: &Setup, engine: &Engine, messages: &Value, found: String)
 
 impl Setup {
     /// Token ids that an engine gives a chat.
-    pub(super) async fn tokenize(&self, engine: &Engine, messages: &Value) -> Result<Vec<u32>, String> {
+    pub(crate) async fn tokenize(&self, engine: &Engine, messages: &Value) -> Result<Vec<u32>, String> {
         let request = json!({"model": self.engine_model(engine), "messages": messages});
         let tokenizer = engine.found.kind.profile().tokenizer;
         let path = tokenizer.ok_or("prefixd doesn't use this kind of engine for tokenization")?.path();

@@ -9,12 +9,11 @@ use prefixd_client::flags::Target;
 use prefixd_client::{Client, ClientConfig};
 use prefixd_kinds::description::Description;
 use prefixd_net::BaseUrl;
+use prefixd_proto::admin::MemberStatus;
 use prefixd_proto::admin::admin_client::AdminClient;
-use prefixd_proto::admin::{MemberStatus, ReadJournalRequest};
 use prefixd_proto::inferencecache::{
     GetCacheStateRequest, GetCacheStateResponse, LookupRouteRequest, RegisteredReplica,
 };
-use prefixd_routing::journal::Summary;
 use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::config::parse;
 use prefixd_sidecar::engine_http::EngineApi;
@@ -32,103 +31,103 @@ const DEFAULT_SCHEME: &str = "vllm";
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(crate) target: Target,
     /// Tenant of the gateway's lookups [default: the tenants in the index]
     #[arg(long, value_name = "ID", env = "PREFIXD_TENANT")]
-    pub(super) tenant: Option<String>,
+    pub(crate) tenant: Option<String>,
     /// Model of the gateway's lookups [default: the models in the index]
     #[arg(long, value_name = "ID", env = "PREFIXD_MODEL")]
-    pub(super) model: Option<String>,
+    pub(crate) model: Option<String>,
     /// Hash scheme of the gateway's lookups [default: the schemes in the index]
     #[arg(long, value_name = "NAME", env = "PREFIXD_HASH_SCHEME")]
-    pub(super) hash_scheme: Option<String>,
+    pub(crate) hash_scheme: Option<String>,
     /// Tokens per block, if the gateway computes the hashes itself
     #[arg(long, value_name = "N")]
-    pub(super) block_tokens: Option<NonZeroU16>,
+    pub(crate) block_tokens: Option<NonZeroU16>,
     /// URL of an engine's HTTP API; repeat the flag for several engines [default: all engines known to the nodes]
     #[arg(long, value_name = "URL", env = "PREFIXD_ENGINE", value_delimiter = ',')]
-    pub(super) engine: Vec<String>,
+    pub(crate) engine: Vec<String>,
     /// File with the API key of the engines
     #[arg(long, value_name = "FILE", env = "PREFIXD_ENGINE_KEY_FILE")]
-    pub(super) engine_key_file: Option<PathBuf>,
+    pub(crate) engine_key_file: Option<PathBuf>,
     /// Address of the endpoint picker (--endpoint-picker-addr) [default: discovered from the first node]
     #[arg(long, value_name = "HOST:PORT", requires = "server", value_parser = parse::argument(parse::host_port))]
-    pub(super) picker: Option<String>,
+    pub(crate) picker: Option<String>,
     /// URL of the port for POST /v1/route (--route-addr) [default: discovered from the first node]
     #[arg(long, value_name = "URL", requires = "server")]
-    pub(super) route: Option<BaseUrl>,
+    pub(crate) route: Option<BaseUrl>,
     /// Send a short chat request to an engine twice, and check that the prompt is cached
     #[arg(long)]
-    pub(super) send_request: bool,
+    pub(crate) send_request: bool,
     /// Addresses of the nodes' HTTP ports (--http-addr) [default: discovered from each node]
     #[arg(long, value_name = "HOST:PORT", requires = "server", value_delimiter = ',', value_parser = parse::argument(parse::host_port))]
-    pub(super) http: Vec<String>,
+    pub(crate) http: Vec<String>,
     /// Address of a node port (--node-addr) [default: discovered from the first node]
     #[arg(long, value_name = "HOST:PORT", requires = "server", value_parser = parse::argument(parse::host_port))]
-    pub(super) admin: Option<String>,
+    pub(crate) admin: Option<String>,
     #[command(flatten)]
-    pub(super) admin_tls: AdminTls,
+    pub(crate) admin_tls: AdminTls,
     /// Print JSON
     #[arg(long)]
-    pub(super) json: bool,
+    pub(crate) json: bool,
 }
 
 /// A tenant and a model for which producers report.
-pub(super) struct Domain {
-    pub(super) tenant: String,
-    pub(super) model: String,
-    pub(super) prefixes: u64,
-    pub(super) registered: Vec<RegisteredReplica>,
+pub(crate) struct Domain {
+    pub(crate) tenant: String,
+    pub(crate) model: String,
+    pub(crate) prefixes: u64,
+    pub(crate) registered: Vec<RegisteredReplica>,
     /// Hit rate of each replica with stats, from 0 to 1.
-    pub(super) hit_rates: Vec<f32>,
+    pub(crate) hit_rates: Vec<f32>,
     /// Empty if there are no entries, or no node port answers.
-    pub(super) schemes: Vec<String>,
+    pub(crate) schemes: Vec<String>,
 }
 
 /// Flags of the command, and results of the checks so far.
-pub(super) struct Setup {
-    pub(super) args: Args,
-    pub(super) config: ClientConfig,
+pub(crate) struct Setup {
+    pub(crate) args: Args,
+    pub(crate) config: ClientConfig,
     /// API key of the engines.
-    pub(super) engine_key: Option<String>,
+    pub(crate) engine_key: Option<String>,
     /// Nodes that answer, by their address.
-    pub(super) nodes: Vec<(String, Client)>,
+    pub(crate) nodes: Vec<(String, Client)>,
     /// The other ports of each of them.
-    pub(super) ports: Vec<Ports>,
+    pub(crate) ports: Vec<Ports>,
     /// Node port of one of them.
-    pub(super) admin: Option<AdminClient<Channel>>,
+    pub(crate) admin: Option<AdminClient<Channel>>,
     /// Name of that node, its cluster id in hexadecimal, and the members of its cluster.
-    pub(super) admin_name: String,
-    pub(super) cluster: String,
-    pub(super) members: Vec<MemberStatus>,
+    pub(crate) admin_name: String,
+    pub(crate) cluster: String,
+    pub(crate) members: Vec<MemberStatus>,
     /// True if that node runs the router.
-    pub(super) admin_has_router: bool,
+    pub(crate) admin_has_router: bool,
     /// The status summary of that node, with all its findings.
-    pub(super) verdict: Option<StatusSummary>,
+    pub(crate) verdict: Option<StatusSummary>,
     /// The findings that the check of the quorum hasn't reported.
     pub(super) findings: Vec<NodeProblem>,
-    pub(super) pages: Vec<MetricsPage>,
+    pub(crate) pages: Vec<MetricsPage>,
     /// The tenants and models that the flags select, and that have producers.
-    pub(super) domains: Vec<Domain>,
+    pub(crate) domains: Vec<Domain>,
     /// The tenant and the model whose engines are inspected.
-    pub(super) tenant: String,
-    pub(super) model: String,
+    pub(crate) tenant: String,
+    pub(crate) model: String,
     /// All engines that have answered, and those of them that should have events.
-    pub(super) inspected: Vec<(EngineApi, Description)>,
-    pub(super) engines: Vec<Engine>,
+    pub(crate) inspected: Vec<(EngineApi, Description)>,
+    pub(crate) engines: Vec<Engine>,
     /// All registered engines of the tenant and model.
-    pub(super) registered: Vec<RegisteredReplica>,
+    pub(crate) registered: Vec<RegisteredReplica>,
 }
 
 /// Engine that answers.
-pub(super) struct Engine {
-    pub(super) api: EngineApi,
+pub(crate) struct Engine {
+    pub(crate) api: EngineApi,
     /// Kind, version, models and events, as the engine reports them.
-    pub(super) found: Description,
+    pub(crate) found: Description,
     /// Its registrations, one for each data-parallel rank.
-    pub(super) replicas: Vec<RegisteredReplica>,
+    pub(crate) replicas: Vec<RegisteredReplica>,
     /// Tokens of a prompt that it has cached; empty if none is known.
-    pub(super) prompt: Vec<u32>,
+    pub(crate) prompt: Vec<u32>,
 }
 
 impl Setup {
@@ -136,7 +135,7 @@ impl Setup {
     ///
     /// # Errors
     /// An invalid flag, and which one it is.
-    pub(super) fn new(args: Args) -> Result<Self, String> {
+    pub(crate) fn new(args: Args) -> Result<Self, String> {
         let config = ClientConfig { is_dry_run: true, ..args.target.config()? };
         // Reports invalid addresses.
         Client::new(config.clone()).map_err(|error| format!("--server: {error}"))?;
@@ -173,7 +172,7 @@ impl Setup {
     }
 
     /// Addresses of the tenant's engines in the pools of the nodes, whether or not they are registered.
-    pub(super) fn pool_engines(&self) -> BTreeSet<String> {
+    pub(crate) fn pool_engines(&self) -> BTreeSet<String> {
         let samples = self.pages.iter().flat_map(|page| page.series("prefixd_engine_condition"));
         let of_tenant = samples.filter(|sample| sample.has_label("tenant", &self.tenant));
         of_tenant.filter_map(|sample| Some(sample.label("endpoint")?.to_string())).collect()
@@ -181,7 +180,7 @@ impl Setup {
 
     /// The URL of one of [`Setup::pool_engines`], whose address lacks the scheme, the host name and the path. Any other
     /// text is returned unchanged.
-    pub(super) fn engine_url(&self, endpoint: &str) -> String {
+    pub(crate) fn engine_url(&self, endpoint: &str) -> String {
         for sample in self.pages.iter().flat_map(|page| page.series("prefixd_engine_url")) {
             if sample.has_label("tenant", &self.tenant)
                 && sample.has_label("endpoint", endpoint)
@@ -200,7 +199,7 @@ impl Setup {
     }
 
     /// True if a node runs the router, or the flags name one of its ports.
-    pub(super) fn has_router(&self) -> bool {
+    pub(crate) fn has_router(&self) -> bool {
         self.admin_has_router
             || self.ports.iter().any(|ports| ports.has_frontend)
             || !self.pool_tenants().is_empty()
@@ -209,7 +208,7 @@ impl Setup {
     }
 
     /// False if the nodes refuse the token for this tenant.
-    pub(super) async fn may_look_up(&self, tenant: &str) -> bool {
+    pub(crate) async fn may_look_up(&self, tenant: &str) -> bool {
         let Some(client) = self.client() else { return false };
         let request = GetCacheStateRequest { tenant_id: tenant.to_owned(), model_id: String::new() };
         let Err(error) = client.cache_state(request).await else { return true };
@@ -218,7 +217,7 @@ impl Setup {
 
     /// Without `--tenant`, selects a tenant that has engines, preferably the default one. Returns false if the token
     /// allows no such tenant, and not the default tenant either.
-    pub(super) async fn select_tenant(&mut self) -> bool {
+    pub(crate) async fn select_tenant(&mut self) -> bool {
         if self.args.tenant.is_some() {
             return true;
         }
@@ -238,33 +237,27 @@ impl Setup {
     }
 
     /// True if [`Setup::select_tenant`] has selected another tenant than the default one.
-    pub(super) fn is_tenant_guessed(&self) -> bool {
+    pub(crate) fn is_tenant_guessed(&self) -> bool {
         self.args.tenant.is_none() && self.tenant != DEFAULT_TENANT
     }
 
     /// The hash scheme that all engines must report; `None` if a gateway may use any.
-    pub(super) fn required_scheme(&self) -> Option<&str> {
+    pub(crate) fn required_scheme(&self) -> Option<&str> {
         self.args.hash_scheme.as_deref().or(self.has_router().then_some(DEFAULT_SCHEME))
     }
 
     /// True if a node has a proxy port.
-    pub(super) fn has_proxy(&self) -> bool {
+    pub(crate) fn has_proxy(&self) -> bool {
         self.ports.iter().any(|ports| ports.proxy.is_some())
     }
 
-    /// The recent requests to the proxies of all nodes, if a node port answers.
-    pub(super) async fn recent_requests(&self) -> Option<Summary> {
-        let response = self.admin.clone()?.read_journal(ReadJournalRequest::default()).await.ok()?;
-        serde_json::from_str(&response.get_ref().document).ok()
-    }
-
     /// Client of a node that answers.
-    pub(super) fn client(&self) -> Option<&Client> {
+    pub(crate) fn client(&self) -> Option<&Client> {
         self.nodes.first().map(|(_, client)| client)
     }
 
     /// Lookup with the gateway's names and no prompt.
-    pub(super) fn lookup_request(&self) -> LookupRouteRequest {
+    pub(crate) fn lookup_request(&self) -> LookupRouteRequest {
         LookupRouteRequest {
             tenant_id: self.tenant.clone(),
             model_id: self.model.clone(),
@@ -274,7 +267,7 @@ impl Setup {
     }
 
     /// Asks the cluster for the tenant's engines of a model.
-    pub(super) async fn cache_state(&self, model: &str) -> Result<GetCacheStateResponse, Problem> {
+    pub(crate) async fn cache_state(&self, model: &str) -> Result<GetCacheStateResponse, Problem> {
         let request = GetCacheStateRequest { tenant_id: self.tenant.clone(), model_id: model.to_owned() };
         let Some(client) = self.client() else { return Ok(GetCacheStateResponse::default()) };
         let response = client.cache_state(request).await;

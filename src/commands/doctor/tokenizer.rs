@@ -9,7 +9,7 @@ use serde_json::json;
 pub const TOKENIZER_TEXT: &str = "What's 12 + 30? \"Forty-two\", écrit en lettres.";
 
 /// Compares the tokenizer and chat template of a node with those of an engine.
-pub(super) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
+pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     let (Some(client), Some(engine)) = (setup.client(), setup.engines.first()) else {
         return Ok(Outcome::Skipped("no engine with events is known".to_owned()));
     };

@@ -1,8 +1,8 @@
 //! Texts of the overview: rows of the tables, and the output without a terminal.
 
 use crate::commands::ctl::format;
-use crate::table::{self, known};
-use prefixd_routing::journal::format_us;
+use crate::commands::router;
+use crate::table::{self, known, line, percent, share};
 use prefixd_routing_service::overview::RouterOverview;
 use prefixd_server::advice::lookup::duration;
 use prefixd_server::metrics::traffic::LastHour;
@@ -10,8 +10,8 @@ use prefixd_server::overview::{EngineRow, NodeUsage};
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Most keys, causes of waits, requests and events that are shown.
-const MAX_ROWS: usize = 3;
+/// Maximum number of events that are shown.
+const MAX_EVENTS: usize = 3;
 
 /// Rows of the nodes, with a header.
 pub(super) fn nodes(overview: &RouterOverview) -> Vec<[String; 9]> {
@@ -98,68 +98,21 @@ pub(super) fn has_problem(engine: &EngineRow) -> bool {
 
 /// Lines on the requests to the proxies, or without any on the index and its lookups.
 pub(super) fn traffic(overview: &RouterOverview) -> String {
-    let requests = &overview.requests;
-    let totals = requests.totals;
-    if totals.requests == 0 {
-        return format!("{}{}\n{}", index(overview), lookups(overview), waiting(overview));
+    if overview.requests.totals.requests == 0 {
+        return format!("{}{}\n{}", index(overview), lookups(overview), router::top::waiting(overview));
     }
-    let of_prompts = |tokens| share(tokens, totals.prompt_tokens);
-    let median = known(requests.wait_p50_us.map(format_us));
-    let predicted = if totals.unconfirmed_tokens > 0 { " (unconfirmed)" } else { "" };
-    let cached = format!("{}{predicted} of {} prompt tokens", of_prompts(totals.cached_tokens), totals.prompt_tokens);
-    let causes: Vec<String> =
-        requests.causes.iter().map(|row| format!("{} {}", of_prompts(row.tokens), row.cause.description())).collect();
-    let mut keys = Vec::new();
-    for row in requests.keys.iter().take(MAX_ROWS) {
-        let name = if row.name.is_empty() { "no key" } else { &*row.name };
-        keys.push(format!("{} {name}", of_prompts(row.totals.prompt_tokens)));
-    }
-    [
-        line("requests", &format!("{} in the last 5 minutes, {} failed", totals.requests, totals.errors)),
-        waiting(overview),
-        line("first token", &format!("median {median}, p95 {}", known(requests.wait_p95_us.map(format_us)))),
-        line("cached", &format!("{cached}; with round-robin an estimated {}", of_prompts(totals.round_robin_tokens))),
-        line("computed", &causes.join(", ")),
-        line("keys", &keys.join(", ")),
-    ]
-    .concat()
-}
-
-/// A line with the numbers of the requests that wait on all nodes; empty if none has waited recently.
-fn waiting(overview: &RouterOverview) -> String {
-    let rows = &overview.requests.waits;
-    if rows.is_empty() {
-        return String::new();
-    }
-    let count = |is_in_prefixd: bool| -> u64 {
-        rows.iter().filter(|row| row.cause.is_in_prefixd() == is_in_prefixd).map(|row| row.waiting_requests).sum()
-    };
-    line("waiting now", &format!("{} in prefixd, about {} at the engines", count(true), count(false)))
+    router::top::traffic(overview)
 }
 
 /// Lines on the causes of waits, the advice, the slowest requests and the latest events.
 pub(super) fn details(overview: &RouterOverview) -> String {
-    let mut text = String::new();
-    for row in overview.requests.waits.iter().take(MAX_ROWS) {
-        text += &line("waits", &row.description());
-    }
-    if let Some(advice) = &overview.requests.advice {
-        text += &line("advice", &format!("{}: {}", advice.finding, advice.remedy));
-    }
-    for request in overview.slowest.iter().take(MAX_ROWS) {
-        let wait = format_us(request.record.wait_us());
-        text += &line("slowest", &format!("{wait}  {}  {}", request.record.id, request.explanation));
-    }
+    let mut text = router::top::details(overview);
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    for event in overview.index.events.iter().take(MAX_ROWS) {
+    for event in overview.index.events.iter().take(MAX_EVENTS) {
         let age = duration(now_s.saturating_sub(event.time_s).max(1) * 1_000_000);
         text += &line("event", &format!("{age} ago: {}", event.text));
     }
     text
-}
-
-fn line(name: &str, text: &str) -> String {
-    format!("{name:<13}{}\n", table::escape(text))
 }
 
 /// Lines on the size and the current traffic of the index.
@@ -230,12 +183,4 @@ pub(super) fn text(overview: &RouterOverview) -> String {
         }
     }
     text + "\n" + &table::render(&nodes(overview))
-}
-
-fn share(part: u64, whole: u64) -> String {
-    known((whole > 0).then(|| percent(part as f32 / whole as f32)))
-}
-
-fn percent(fraction: f32) -> String {
-    format!("{:.0}%", fraction * 100.0)
 }

@@ -1,7 +1,7 @@
 //! Checks of the ports for gateways: the endpoint picker, POST /v1/route and the proxy.
 
-use super::report::{Outcome, Problem};
-use super::setup::Setup;
+use crate::commands::doctor::report::{Outcome, Problem};
+use crate::commands::doctor::setup::Setup;
 use crate::commands::ports::Ports;
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::{HttpClient, HttpResponse, StatusCode};

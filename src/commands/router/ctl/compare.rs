@@ -20,7 +20,7 @@ const DEFAULT_PERIODS: u32 = 20;
 
 /// Flags of `prefixd ctl compare`.
 #[derive(Debug, clap::Args)]
-pub(super) struct Compare {
+pub(crate) struct Compare {
     /// Start a comparison with this policy: round-robin, least-requests or sticky
     #[arg(long, value_name = "POLICY", value_parser = parse::argument(str::parse::<Policy>))]
     with: Option<Policy>,
@@ -43,12 +43,12 @@ fn time(text: &str) -> Result<Duration, String> {
 }
 
 impl Compare {
-    pub(super) fn changes_state(&self) -> bool {
+    pub(crate) fn changes_state(&self) -> bool {
         self.with.is_some() || self.stop
     }
 
     /// Prints the report, after waiting for a comparison that it has started. Returns false if clients were harmed.
-    pub(super) async fn run(&self, mut node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
+    pub(crate) async fn run(&self, mut node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
         let command = match self.with {
             Some(baseline) => ComparisonCommand::Start {
                 baseline,

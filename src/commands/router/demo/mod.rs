@@ -1,10 +1,12 @@
 //! The second part of the demo: the router. The same conversations go through the proxies of the nodes to simulated
 //! engines, and round-robin to as many other engines.
 
-use crate::commands::demo::conversations::{CONVERSATIONS, Conversations, Tally};
+mod conversations;
+
 use crate::commands::demo::site::{ENGINES, MODEL, NODES, Site};
 use crate::print;
 use anyhow::{Result, bail};
+use conversations::{CONVERSATIONS, Conversations, Tally};
 use std::time::Instant;
 
 /// Turns of each conversation before the first failure, and after each.
@@ -13,7 +15,7 @@ const LATER_TURNS: usize = 2;
 
 /// Plays the conversations while nodes are killed, and prints what the clients saw. Unless `once` is set, the
 /// conversations then continue without end.
-pub(super) async fn show(site: &mut Site, once: bool) -> Result<()> {
+pub(crate) async fn show(site: &mut Site, once: bool) -> Result<()> {
     print::line(&format!(
         "\n2. THE ROUTER\n\n\
          Starting {NODES} new nodes in front of {ENGINES} simulated engines. \

@@ -19,7 +19,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Flags of `prefixd ctl engine`.
 #[derive(Debug, clap::Args)]
-pub(super) struct EngineArgs {
+pub(crate) struct EngineArgs {
     /// Tenant of the engines [default: the node's --default-tenant]
     #[arg(long, value_name = "NAME", global = true)]
     tenant: Option<String>,
@@ -158,12 +158,12 @@ impl EngineCommand {
 
 impl EngineArgs {
     /// False if the command only reads.
-    pub(super) fn changes_state(&self) -> bool {
+    pub(crate) fn changes_state(&self) -> bool {
         !matches!(self.command, EngineCommand::List)
     }
 
     /// Runs the command and prints its result. Returns false if an engine has failed it.
-    pub(super) async fn run(&self, node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
+    pub(crate) async fn run(&self, node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
         let (operation, arguments) = self.command.operation();
         let waits = matches!(self.command, EngineCommand::Drain { wait: true, .. });
         let mut outcome = if waits {

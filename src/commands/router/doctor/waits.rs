@@ -1,6 +1,6 @@
 //! Says how many requests wait, for how long, and why.
 
-use super::report::{Outcome, Problem};
+use crate::commands::doctor::report::{Outcome, Problem};
 use prefixd_routing::journal::{Summary, WaitRow};
 use prefixd_server::advice::summary::sentence;
 

@@ -1,7 +1,7 @@
 //! Names the features that are off because an engine lacks a path. Like the nodes, the check asks the engine, and
 //! ignores its version.
 
-use super::report::Outcome;
+use crate::commands::doctor::report::Outcome;
 use prefixd_kinds::Api;
 use prefixd_kinds::description::Description;
 use prefixd_kinds::tokenizer::Tokenizer;

@@ -150,7 +150,7 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 }
 
 /// Runs the subcommand.
-pub(super) async fn run(args: Args) -> Result<ExitCode> {
+pub(crate) async fn run(args: Args) -> Result<ExitCode> {
     start_logging("text", "warn").map_err(usage)?;
     let (trace, recording) = read_trace(&args).map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
     let mut basis = tokio::task::block_in_place(|| Basis::new(&args, &trace, recording.as_ref()));

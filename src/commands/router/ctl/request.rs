@@ -1,11 +1,28 @@
 //! `prefixd ctl request`: one request as text.
 
+use crate::print;
 use crate::table::{self, known};
+use anyhow::Result;
+use prefixd_proto::admin::ReadJournalRequest;
+use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_routing::journal::{RequestRecord, format_us};
 use prefixd_routing_service::overview::ExplainedRequest;
+use tonic::transport::Channel;
+
+/// Reads the record of a request and prints it.
+pub(crate) async fn run(mut node: AdminClient<Channel>, id: &str, is_json: bool) -> Result<bool> {
+    let asked = ReadJournalRequest { request_id: Some(id.to_owned()) };
+    let document = node.read_journal(asked).await?.into_inner().document;
+    if is_json {
+        print::line(&print::pretty_json(&serde_json::from_str::<serde_json::Value>(&document)?));
+    } else {
+        print::text(&text(&serde_json::from_str(&document)?));
+    }
+    Ok(true)
+}
 
 /// The explanation, the fields, the timeline and the candidates.
-pub(super) fn text(request: &ExplainedRequest) -> String {
+fn text(request: &ExplainedRequest) -> String {
     let record = &request.record;
     let mut parts = vec![table::escape(&request.explanation) + "\n", fields(record), timeline(record)];
     if !record.candidates.is_empty() {

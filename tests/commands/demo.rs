@@ -28,6 +28,10 @@ async fn reports_and_hits_survive_the_kills_and_the_addresses_work() {
     while !output.contains("  logs ") {
         output += &(lines.next_line().await.unwrap().unwrap_or_else(|| panic!("the demo has ended:\n{output}")) + "\n");
     }
+    // The length of the last line depends on TMPDIR.
+    for line in output.lines().filter(|line| !line.starts_with("  logs ")) {
+        assert!(line.chars().count() <= 80, "wider than a terminal: {line}");
+    }
     let (index_part, router_part) = output.split_once("2. THE ROUTER").unwrap();
     assert_every_node_finds_every_report(index_part);
 

@@ -35,8 +35,9 @@ pub(super) async fn show(site: &mut Site) -> Result<()> {
     let mut clients = Clients { producer: client(site.nodes())?, gateway: client(site.nodes())?, acknowledged: 1 };
 
     print::line(
-        "\nThe producer now reports one new prompt after another, while a gateway looks up earlier prompts.\n\
-         After each step, every node is asked for every prompt that was acknowledged.\n",
+        "\nThe producer now reports one new prompt after another, while a gateway looks up\n\
+         earlier prompts. The leader, and then all nodes, are killed with SIGKILL. After\n\
+         each step, every node is asked for every prompt that was acknowledged.\n",
     );
     print_header(site);
     let step = clients.measure(async { anyhow::Ok("all nodes run".to_owned()) }).await?;
@@ -44,7 +45,7 @@ pub(super) async fn show(site: &mut Site) -> Result<()> {
 
     let kill_leader = async {
         let leader = site.kill_leader().await?;
-        anyhow::Ok(format!("during kill -9 of the leader, {leader}"))
+        anyhow::Ok(format!("leader {leader} killed"))
     };
     let step = clients.measure(kill_leader).await?;
     check_and_print(site, &step, clients.acknowledged).await?;
@@ -53,10 +54,10 @@ pub(super) async fn show(site: &mut Site) -> Result<()> {
     let killed_at = Instant::now();
     site.start_nodes().await?;
     let downtime = killed_at.elapsed().as_secs_f64();
-    let step = clients.measure(async { anyhow::Ok("after kill -9 of all nodes".to_owned()) }).await?;
+    let step = clients.measure(async { anyhow::Ok("all restarted".to_owned()) }).await?;
     check_and_print(site, &step, clients.acknowledged).await?;
     print::line(&format!(
-        "\nThe clients paused for {downtime:.1} s, until all nodes had restarted from their disks. \
+        "\nThe clients paused for {downtime:.1} s, until all nodes had restarted from their disks.\n\
          No acknowledged report was lost."
     ));
     Ok(())
@@ -227,17 +228,17 @@ impl Calls {
     }
 
     fn cells(&self) -> String {
-        let slowest = format!("{:.1} ms", self.slowest.as_secs_f64() * 1000.0);
-        format!("{:>6}{:>8}{slowest:>11}", self.sent, self.errors.len())
+        let slowest = format!("{} ms", self.slowest.as_micros().div_ceil(1_000));
+        format!("{:>5}{:>7}{slowest:>8}", self.sent, self.errors.len())
     }
 }
 
 fn print_header(site: &Site) {
-    print::line(&format!("{:34}{:>25}{:>25}{:>27}", "", "reports", "lookups", "prompts found"));
-    let calls = format!("{:>6}{:>8}{:>11}", "sent", "failed", "slowest");
-    let mut header = format!("{:34}{calls}{calls}", "");
+    print::line(&format!("{:16} {:-^19} {:-^19} {:-^23}", "", " reports ", " lookups ", " prompts found "));
+    let calls = format!("{:>5}{:>7}{:>8}", "sent", "failed", "slowest");
+    let mut header = format!("{:16}{calls}{calls}", "");
     for node in site.nodes() {
-        header += &format!("{:>9}", node.name);
+        header += &format!("{:>8}", node.name);
     }
     print::line(&header);
 }
@@ -246,7 +247,7 @@ fn print_header(site: &Site) {
 /// failed, or a node lacks a prompt.
 async fn check_and_print(site: &Site, step: &Step, acknowledged: u32) -> Result<()> {
     let counts = join_all(site.nodes().map(|node| count_prompts(site, node, acknowledged))).await;
-    let mut row = format!("{:34}{}{}", step.name, step.reports.cells(), step.lookups.cells());
+    let mut row = format!("{:16}{}{}", step.name, step.reports.cells(), step.lookups.cells());
     let mut is_complete = true;
     for count in counts {
         let cell = match count? {
@@ -256,7 +257,7 @@ async fn check_and_print(site: &Site, step: &Step, acknowledged: u32) -> Result<
             }
             None => "killed".to_owned(),
         };
-        row += &format!("{cell:>9}");
+        row += &format!("{cell:>8}");
     }
     print::line(&row);
     if let Some(error) = step.reports.errors.iter().chain(&step.lookups.errors).next() {

@@ -19,29 +19,29 @@ pub(crate) async fn show(site: &mut Site, once: bool) -> Result<()> {
     print::line(&format!(
         "\n2. THE ROUTER\n\n\
          Starting {NODES} new nodes in front of {ENGINES} simulated engines. \
-         {CONVERSATIONS} conversations go through their proxies,\n\
-         and the same ones round-robin to {ENGINES} other engines. \
-         The estimate is what the nodes expect of round-robin.\n"
+         {CONVERSATIONS} conversations go\n\
+         through their proxies, and the same ones round-robin to {ENGINES} other engines. The\n\
+         estimate is what the nodes expect of round-robin. TTFT is time to first token.\n"
     ));
     site.replace_with_routers().await?;
     site.start_nodes().await?;
     let mut both = [Conversations::new(), Conversations::new()];
-    print::line(&format!("{:50}{:>32}{:>26}", "", "cached prompt tokens", "mean time to first token"));
-    print::line(&row(["", "requests", "failed", "prefixd", "round-robin", "estimate", "prefixd", "round-robin"]));
+    print::line(&format!("{:16} {:-^12}  {:-^28}  {:-^19}", "", " requests ", " cached prompt tokens ", " mean TTFT "));
+    print::line(&row(["", "sent", "failed", "prefixd", "round-robin", "estimate", "prefixd", "round-robin"]));
     measure("all nodes run", FIRST_TURNS, site, &mut both).await?;
 
     let leader = site.kill_leader().await?;
-    measure(&format!("after kill -9 of the leader, {leader}"), LATER_TURNS, site, &mut both).await?;
+    measure(&format!("leader {leader} killed"), LATER_TURNS, site, &mut both).await?;
 
     site.kill_all().await;
     let killed_at = Instant::now();
     site.start_nodes().await?;
     let downtime = killed_at.elapsed().as_secs_f64();
-    let after = measure("after kill -9 of all nodes", LATER_TURNS, site, &mut both).await?;
+    let after = measure("all restarted", LATER_TURNS, site, &mut both).await?;
     print::line(&format!(
-        "\nThe conversations paused for {downtime:.1} s, until the nodes had read the index from their disks. \
-         {} of the next {}\n\
-         requests went to an engine that the index knew to have their prefix.",
+        "\nThe conversations paused for {downtime:.1} s, until the nodes had read the index from\n\
+         their disks. {} of the next {} requests went to an engine that the index knew\n\
+         to have their prefix.",
         after.by_index, after.requests
     ));
     if once {
@@ -49,13 +49,15 @@ pub(crate) async fn show(site: &mut Site, once: bool) -> Result<()> {
     }
     let node = site.first_node();
     print::line(&format!(
-        "\nThe conversations go on until Ctrl-C, which stops the nodes and deletes their data.\n  \
-           page     http://{}/\n  \
-           proxy    http://{proxy}/v1\n  \
-           request  curl -i http://{proxy}/v1/chat/completions -H 'content-type: application/json' \\\n             \
-           -d '{{\"model\": \"{MODEL}\", \"messages\": [{{\"role\": \"user\", \"content\": \"Hello\"}}]}}'\n  \
-           checks   prefixd doctor --server {}\n  \
-           logs     {}",
+        r#"
+The conversations continue. Ctrl-C stops the nodes and deletes their data.
+  page     http://{}/
+  proxy    http://{proxy}/v1
+  request  curl -i http://{proxy}/v1/chat/completions \
+             -H 'content-type: application/json' -d '{{"model": "{MODEL}",
+             "messages": [{{"role": "user", "content": "Hello"}}]}}'
+  checks   prefixd doctor --server {}
+  logs     {}"#,
         node.internal,
         node.grpc,
         site.folder().display(),
@@ -94,5 +96,5 @@ async fn measure(step: &str, turns: usize, site: &Site, [routed, plain]: &mut [C
 }
 
 fn row([step, requests, failed, cached, plain_cached, estimate, wait, plain_wait]: [&str; 8]) -> String {
-    format!("{step:34}{requests:>8}{failed:>8}{cached:>9}{plain_cached:>13}{estimate:>10}{wait:>13}{plain_wait:>13}")
+    format!("{step:16}{requests:>6}{failed:>7}{cached:>9}{plain_cached:>12}{estimate:>9}{wait:>9}{plain_wait:>12}")
 }

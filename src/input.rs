@@ -1,7 +1,9 @@
-//! Parses hashes and token ids from flags and standard input.
+//! Input that several commands accept: token ids, JSON on standard input, and the API key of the engines.
 
+use anyhow::{Context, Result, bail, ensure};
 use std::io::{IsTerminal, Read};
 use std::num::NonZeroU16;
+use std::path::Path;
 
 /// Maximum size of standard input.
 const STDIN_BYTES_MAX: u64 = 64 << 20;
@@ -16,14 +18,17 @@ pub fn block_tokens(text: &str) -> Result<NonZeroU16, String> {
 pub struct Tokens(pub Vec<u32>);
 
 impl std::str::FromStr for Tokens {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self> {
         let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
-        let tokens: Vec<u32> = words
-            .map(|word| word.parse().map_err(|_| format!("{word:?} is not a token id (a number below 2^32)")))
-            .collect::<Result<_, _>>()?;
-        if tokens.is_empty() { Err("no token ids".into()) } else { Ok(Self(tokens)) }
+        let mut tokens = Vec::new();
+        for word in words {
+            let Ok(token) = word.parse() else { bail!("{word:?} is not a token id (a number below 2^32)") };
+            tokens.push(token);
+        }
+        ensure!(!tokens.is_empty(), "no token ids");
+        Ok(Self(tokens))
     }
 }
 
@@ -40,39 +45,41 @@ pub enum Stdin {
 ///
 /// # Errors
 /// Text that is neither JSON nor token ids. Also if standard input is a terminal, since the command would seem to hang.
-pub fn read_stdin() -> Result<Stdin, String> {
+pub fn read_stdin() -> Result<Stdin> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
-        return Err(
-            "nothing to send: use --blocks, --prefix-hash or --tokens, or pipe in token ids or JSON (see --help)"
-                .into(),
-        );
+        bail!("nothing to send: use --blocks, --prefix-hash or --tokens, or pipe in token ids or JSON (see --help)");
     }
     let mut bytes = Vec::new();
-    stdin
-        .lock()
-        .take(STDIN_BYTES_MAX + 1)
-        .read_to_end(&mut bytes)
-        .map_err(|error| format!("can't read standard input: {error}"))?;
+    stdin.lock().take(STDIN_BYTES_MAX + 1).read_to_end(&mut bytes).context("can't read standard input")?;
     if bytes.len() as u64 > STDIN_BYTES_MAX {
-        return Err(format!("standard input is larger than {STDIN_BYTES_MAX} bytes"));
+        bail!("standard input is larger than {STDIN_BYTES_MAX} bytes");
     }
-    parse_stdin(String::from_utf8(bytes).map_err(|_| "standard input is not UTF-8 text".to_owned())?)
+    parse_stdin(String::from_utf8(bytes).context("standard input is not UTF-8 text")?)
 }
 
-fn parse_stdin(text: String) -> Result<Stdin, String> {
+fn parse_stdin(text: String) -> Result<Stdin> {
     if text.trim_start().starts_with(['{', '[']) {
         return Ok(Stdin::Json(text));
     }
-    text.parse().map(Stdin::Tokens).map_err(|error| format!("standard input: {error}"))
+    text.parse().map(Stdin::Tokens).context("standard input")
+}
+
+/// Reads the API key in `--engine-key-file`, without surrounding white space.
+///
+/// # Errors
+/// The file can't be read as text.
+pub fn read_engine_key(file: &Path) -> Result<String> {
+    let key = std::fs::read_to_string(file).with_context(|| format!("--engine-key-file {}", file.display()))?;
+    Ok(key.trim().to_owned())
 }
 
 /// Parses a command line of flags, as `prefixd` does.
 #[cfg(test)]
-pub fn parse_flags<A: clap::Args>(line: &str) -> Result<A, String> {
+pub fn parse_flags<A: clap::Args>(line: &str) -> Result<A> {
     let words = std::iter::once("command").chain(line.split_whitespace());
     let parsed = A::augment_args(clap::Command::new("command")).try_get_matches_from(words);
-    parsed.and_then(|flags| A::from_arg_matches(&flags)).map_err(|error| error.to_string())
+    Ok(A::from_arg_matches(&parsed?)?)
 }
 
 #[cfg(test)]
@@ -83,7 +90,7 @@ mod tests {
     fn parses_token_ids() {
         assert_eq!("1,2 ,\n3".parse::<Tokens>().unwrap(), Tokens(vec![1, 2, 3]));
         for (text, part) in [("", "no token"), ("1,x", "\"x\""), ("4294967296", "2^32"), ("-1", "\"-1\"")] {
-            assert!(text.parse::<Tokens>().unwrap_err().contains(part), "{text}");
+            assert!(text.parse::<Tokens>().unwrap_err().to_string().contains(part), "{text}");
         }
     }
 
@@ -91,7 +98,7 @@ mod tests {
     fn standard_input_is_json_or_token_ids() {
         assert!(matches!(parse_stdin(" {\"a\":1}".into()), Ok(Stdin::Json(_))));
         assert!(matches!(parse_stdin("[{}]".into()), Ok(Stdin::Json(_))));
-        assert_eq!(parse_stdin("1 2".into()), Ok(Stdin::Tokens(Tokens(vec![1, 2]))));
-        assert!(parse_stdin("hello".into()).unwrap_err().contains("standard input"));
+        assert_eq!(parse_stdin("1 2".into()).unwrap(), Stdin::Tokens(Tokens(vec![1, 2])));
+        assert!(parse_stdin("hello".into()).unwrap_err().to_string().contains("standard input"));
     }
 }

@@ -1,8 +1,9 @@
 //! `prefixd backup`: verifies and describes backup files. Works offline and changes nothing.
 
 use crate::{print, table};
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Subcommand;
+use prefixd_net::error_chain;
 use prefixd_raft::backup::{Contents, verify};
 use prefixd_server::http::internal::time::rfc3339;
 use serde_json::json;
@@ -37,10 +38,14 @@ enum Action {
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let (Action::Verify { file } | Action::Inspect { file }) = &args.action;
     let path = file.clone();
-    let contents = match tokio::task::spawn_blocking(move || verify(&path)).await {
-        Ok(Ok(contents)) => contents,
-        Ok(Err(error)) => return fail(&args, file, &error.to_string()),
-        Err(error) => return fail(&args, file, &error.to_string()),
+    let contents = match tokio::task::spawn_blocking(move || verify(&path)).await? {
+        Ok(contents) => contents,
+        Err(error) if args.json => {
+            let verdict = json!({"file": file.display().to_string(), "good": false, "reason": error_chain(&error)});
+            print::line(&print::pretty_json(&verdict));
+            return Ok(ExitCode::FAILURE);
+        }
+        Err(error) => return Err(error.into()),
     };
     print::line(&match &args.action {
         _ if args.json => to_json(file, &contents),
@@ -48,14 +53,6 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         Action::Inspect { .. } => describe(file, &contents),
     });
     Ok(ExitCode::SUCCESS)
-}
-
-fn fail(args: &Args, file: &Path, reason: &str) -> Result<ExitCode> {
-    if !args.json {
-        bail!("{reason}");
-    }
-    print::line(&print::pretty_json(&json!({"file": file.display().to_string(), "good": false, "reason": reason})));
-    Ok(ExitCode::FAILURE)
 }
 
 /// Describes a backup in one line.

@@ -1,7 +1,7 @@
 //! `prefixd generate`: writes shell completions and man pages, for packages.
 
 use crate::commands::Cli;
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result};
 use clap::{CommandFactory, Subcommand};
 use clap_complete::Shell;
 use std::io;
@@ -36,7 +36,7 @@ pub(super) fn run(generate: &Generate) -> Result<ExitCode> {
             _ = io::Write::write_all(&mut io::stdout(), &script);
         }
         Generate::Man { folder } => {
-            clap_mangen::generate_to(prefixd, folder).map_err(|error| anyhow!("{}: {error}", folder.display()))?;
+            clap_mangen::generate_to(prefixd, folder).with_context(|| folder.display().to_string())?;
         }
     }
     Ok(ExitCode::SUCCESS)

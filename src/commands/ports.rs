@@ -6,6 +6,7 @@ use clap::{Args, Command, FromArgMatches};
 use prefixd_client::flags::{Servers, Target};
 use prefixd_client::{Client, ClientConfig, ClientResponse, Error};
 use prefixd_net::BaseUrl;
+use prefixd_net::error_chain;
 use prefixd_proto::call_failure::{ServerPort, describe_error};
 use prefixd_proto::inferencecache::{GetCacheStateRequest, GetCacheStateResponse};
 use prefixd_server::grpc::{ADDRESSES_HEADER, CLUSTER_HEADER};
@@ -91,7 +92,7 @@ impl Discovery {
                 Ok(ports) => ports,
                 Err(error) if error.is::<UsageError>() => return Err(error),
                 Err(error) => {
-                    problems.push(error.to_string());
+                    problems.push(error_chain(&*error));
                     continue;
                 }
             };
@@ -114,13 +115,13 @@ impl Discovery {
 
     /// Asks one node. The error is that of the last way to connect that fits the address.
     async fn ask(&self, server: &str) -> Result<Ports> {
-        let mut invalid = String::new();
+        let mut invalid_address = None;
         let mut failure = None;
         for config in &self.configs {
             let client = match single_client(config, server) {
                 Ok(client) => client,
                 Err(error) => {
-                    invalid = format!("--server: {error}");
+                    invalid_address = Some(usage(anyhow!(error).context("--server")));
                     continue;
                 }
             };
@@ -133,7 +134,7 @@ impl Discovery {
                 None => anyhow!("{server} doesn't name its other ports, so it isn't a node of prefixd"),
             });
         }
-        Err(failure.unwrap_or_else(|| usage(invalid)))
+        Err(failure.or(invalid_address).expect("a discovery has at least one configuration"))
     }
 }
 

@@ -3,18 +3,18 @@
 
 use crate::error::usage;
 use crate::print;
-use anyhow::{Error, Result};
+use anyhow::{Result, anyhow, bail};
 use clap::Parser;
 use prefixd_net::tls::ClientTls;
 use prefixd_net::{FlagFile, client_config_from_files};
-use prefixd_raft::RecoveryAssessment;
 use prefixd_raft::recover::{DiskSummary, Survey};
-use prefixd_raft::{Peer, StartError};
+use prefixd_raft::{Peer, RecoveryAssessment};
 use prefixd_server::config::parse;
 use serde_json::json;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
+use tokio::task::spawn_blocking;
 
 /// The description in `--help`.
 pub const LONG_ABOUT: &str = "\
@@ -72,39 +72,37 @@ pub struct Args {
 }
 
 impl Args {
-    fn peers(&self) -> Result<Vec<Peer>, String> {
+    fn peers(&self) -> Result<Vec<Peer>> {
         let items: Vec<&str> = self.peers.iter().map(|item| item.trim()).filter(|item| !item.is_empty()).collect();
-        parse::peers(&items.join(",")).map_err(|expected| format!("--peers: expected {expected}"))
+        parse::peers(&items.join(",")).map_err(|expected| anyhow!("--peers: expected {expected}"))
     }
 
     /// Returns the TLS configuration for connections to other members; `None` without the flags.
-    fn tls(&self) -> Result<Option<ClientTls>, String> {
+    fn tls(&self) -> Result<Option<ClientTls>> {
         let files = (&self.node_tls_cert_file, &self.node_tls_key_file, &self.node_tls_ca_file);
         let (Some(cert), Some(key), Some(ca)) = files else { return Ok(None) };
         let file = |flag, path: &PathBuf| FlagFile { flag, path: path.clone() };
         let (cert, key) = (file("node-tls-cert-file", cert), file("node-tls-key-file", key));
-        let config = client_config_from_files(&file("node-tls-ca-file", ca), Some((&cert, &key)))?;
+        let config =
+            client_config_from_files(&file("node-tls-ca-file", ca), Some((&cert, &key))).map_err(anyhow::Error::msg)?;
         Ok(Some(Arc::new(move || config.clone())))
     }
 }
 
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
-    let (peers, tls) = (args.peers().map_err(usage)?, args.tls().map_err(usage)?);
-    recover(&args, &peers, tls).await.map_err(Error::msg)?;
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn recover(args: &Args, peers: &[Peer], tls: Option<ClientTls>) -> Result<(), String> {
+    let peers = args.peers().map_err(usage)?;
+    let tls = args.tls().map_err(usage)?;
     let data_dir = args.data_dir.clone();
-    let survey = blocking(move || Survey::open(&data_dir)).await?;
+    let survey = spawn_blocking(move || Survey::open(&data_dir)).await??;
     let holdings = survey.holdings();
     if !args.json {
         print::line(&describe(&holdings));
     }
-    let (assessment, confirmed) = match survey.assess(&survey.ask(peers, &args.lost, tls).await?) {
-        RecoveryAssessment::Refuse(reason) => return Err(reason),
-        RecoveryAssessment::Healthy(reason) if !args.beside_a_living_cluster => return Err(reason),
+    let answers = survey.ask(&peers, &args.lost, tls).await.map_err(anyhow::Error::msg)?;
+    let (assessment, confirmed) = match survey.assess(&answers) {
+        RecoveryAssessment::Refuse(reason) => bail!(reason),
+        RecoveryAssessment::Healthy(reason) if !args.beside_a_living_cluster => bail!(reason),
         RecoveryAssessment::Healthy(reason) => (reason, true),
         RecoveryAssessment::Lost(reason) => (reason, args.yes),
     };
@@ -112,10 +110,10 @@ async fn recover(args: &Args, peers: &[Peer], tls: Option<ClientTls>) -> Result<
         print::line(&format!("{assessment}."));
     }
     if !confirmed {
-        return Err("nothing was changed; run this again with --yes to recover this disk".into());
+        bail!("nothing was changed; run this again with --yes to recover this disk");
     }
     let cluster_id = rand::random_range(1..=u128::MAX);
-    let recovered = blocking(move || survey.recover(cluster_id)).await?;
+    let recovered = spawn_blocking(move || survey.recover(cluster_id)).await??;
     if args.json {
         print::line(&print::pretty_json(&json!({
             "node_name": holdings.node_name, "node_id": format!("{:016x}", holdings.node_id),
@@ -123,7 +121,7 @@ async fn recover(args: &Args, peers: &[Peer], tls: Option<ClientTls>) -> Result<
             "old_cluster_id": holdings.cluster_id.map(|id| format!("{id:032x}")),
             "cluster_id": format!("{:032x}", recovered.cluster_id), "digest": format!("{:032x}", recovered.digest),
         })));
-        return Ok(());
+        return Ok(ExitCode::SUCCESS);
     }
     let (name, dir) = (&holdings.node_name, args.data_dir.display());
     print::line(&format!(
@@ -133,14 +131,7 @@ async fn recover(args: &Args, peers: &[Peer], tls: Option<ClientTls>) -> Result<
          \x20     It joins by itself if --peers of {name} names it; otherwise run: prefixd ctl member add NAME HOST:PORT",
         recovered.cluster_id, recovered.entries, recovered.digest
     ));
-    Ok(())
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
-) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?;
-    done.map_err(|error| error.to_string())
+    Ok(ExitCode::SUCCESS)
 }
 
 fn describe(holdings: &DiskSummary) -> String {
@@ -178,9 +169,9 @@ mod tests {
     fn parses_peers() {
         let peers = parse("--peers=n0=a:1,,n1=b:2").unwrap().peers().unwrap();
         assert_eq!(peers[1], Peer { name: "n1".into(), addr: "b:2".into() });
-        assert_eq!(parse("").unwrap().peers(), Ok(Vec::new()));
+        assert_eq!(parse("").unwrap().peers().unwrap(), []);
         for invalid in ["n0", "=a:1", "n0=a"] {
-            let error = parse(&format!("--peers={invalid}")).unwrap().peers().unwrap_err();
+            let error = prefixd_net::error_chain(&*parse(&format!("--peers={invalid}")).unwrap().peers().unwrap_err());
             assert!(error.starts_with("--peers: expected members as name=host:port"), "{invalid}: {error}");
         }
     }
@@ -191,7 +182,7 @@ mod tests {
             assert!(parse(flags).is_err(), "{flags}");
         }
         let args = parse("--node-tls-cert-file=c --node-tls-key-file=k --node-tls-ca-file=/nowhere/ca").unwrap();
-        assert!(args.tls().err().unwrap().contains("/nowhere/ca"));
+        assert!(args.tls().err().unwrap().to_string().contains("/nowhere/ca"));
         assert!(parse("").unwrap().tls().unwrap().is_none());
     }
 

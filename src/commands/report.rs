@@ -4,7 +4,7 @@ use crate::error::usage;
 use crate::input::{self, Stdin, Tokens};
 use crate::print;
 use crate::scope::Scope;
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use prefixd_client::flags::{Target, with_next_step};
 use prefixd_client::{Client, HashChain};
 use prefixd_proto::call_failure::CallFailure;
@@ -188,20 +188,16 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 }
 
 /// Checks all parts of the messages: nodes drop and count invalid ones, and acknowledge the rest.
-fn check(reports: &[Report]) -> Result<(), String> {
+fn check(reports: &[Report]) -> Result<()> {
     for (i, report) in reports.iter().enumerate() {
         let mut drops = DropCounts::default();
         match report {
-            Report::Update(update) => drops = ingest::count_drops(update).map_err(|error| error.to_string())?,
+            Report::Update(update) => drops = ingest::count_drops(update)?,
             Report::Event(event) => drop(ingest::event(event.clone(), &mut drops)),
         }
         let reasons: Vec<String> = drops.iter().map(|(reason, n)| format!("{n} × {}", reason.as_str())).collect();
         if !reasons.is_empty() {
-            return Err(format!(
-                "message {} has invalid parts, which nodes drop: {}; nothing was sent",
-                i + 1,
-                reasons.join(", ")
-            ));
+            bail!("message {} has invalid parts, which nodes drop: {}; nothing was sent", i + 1, reasons.join(", "));
         }
     }
     Ok(())
@@ -261,7 +257,7 @@ async fn flush(
     Ok(())
 }
 
-fn build_reports(args: &Args) -> Result<Vec<Report>, String> {
+fn build_reports(args: &Args) -> Result<Vec<Report>> {
     let mut reports = if args.clear {
         vec![event(pb::cache_event::Type::AllCleared)]
     } else if args.touch {
@@ -276,13 +272,13 @@ fn build_reports(args: &Args) -> Result<Vec<Report>, String> {
 }
 
 /// Creates the messages about cached or evicted prefixes, without their scope.
-fn build_prefix_reports(args: &Args) -> Result<Vec<Report>, String> {
+fn build_prefix_reports(args: &Args) -> Result<Vec<Report>> {
     let stats = args.stats.clone().into_wire();
     let entry = match entry_from_flags(args) {
         Some(entry) => entry?,
         None if stats.is_some() => return Ok(vec![update(Vec::new(), stats)]),
         None => match input::read_stdin()? {
-            Stdin::Json(text) => return json::reports(&text),
+            Stdin::Json(text) => return Ok(json::reports(&text).map_err(anyhow::Error::msg)?),
             Stdin::Tokens(tokens) => hash_tokens(args, &tokens)?,
         },
     };
@@ -302,7 +298,7 @@ fn build_prefix_reports(args: &Args) -> Result<Vec<Report>, String> {
 }
 
 /// Returns the entry that the flags describe, if they do.
-fn entry_from_flags(args: &Args) -> Option<Result<pb::PrefixEntry, String>> {
+fn entry_from_flags(args: &Args) -> Option<Result<pb::PrefixEntry>> {
     if !args.blocks.is_empty() {
         let hashes = args.blocks.iter().map(|hash| hash.0.clone()).collect();
         return Some(Ok(HashChain::from_hashes(hashes, i32::from(args.block_tokens.get())).into_entry()));
@@ -314,10 +310,10 @@ fn entry_from_flags(args: &Args) -> Option<Result<pb::PrefixEntry, String>> {
     args.tokens.as_ref().map(|tokens| hash_tokens(args, tokens))
 }
 
-fn hash_tokens(args: &Args, tokens: &Tokens) -> Result<pb::PrefixEntry, String> {
+fn hash_tokens(args: &Args, tokens: &Tokens) -> Result<pb::PrefixEntry> {
     let chain = HashChain::from_tokens(&tokens.0, args.block_tokens.into());
     if chain.is_empty() {
-        return Err(format!("{} tokens are less than one block of {}", tokens.0.len(), args.block_tokens));
+        bail!("{} tokens are less than one block of {}", tokens.0.len(), args.block_tokens);
     }
     Ok(chain.into_entry())
 }
@@ -331,7 +327,7 @@ fn event(r#type: pb::cache_event::Type) -> Report {
 }
 
 /// Sets the replica, tenant, model, scheme, adapter and time from the flags where the message has none.
-fn fill_scope(args: &Args, report: &mut Report) -> Result<(), String> {
+fn fill_scope(args: &Args, report: &mut Report) -> Result<()> {
     let is_update = matches!(report, Report::Update(_));
     let (replica, tenant, model, adapter, timestamp_us) = match report {
         Report::Update(update) => {
@@ -356,14 +352,14 @@ fn fill_scope(args: &Args, report: &mut Report) -> Result<(), String> {
     args.scope.fill_model(model);
     args.scope.fill_adapter(adapter);
     if is_update && (tenant.is_empty() || model.is_empty()) {
-        return Err("an update needs a tenant and a model; nodes ignore it otherwise".into());
+        bail!("an update needs a tenant and a model; nodes ignore it otherwise");
     }
     if *timestamp_us == 0 {
         *timestamp_us = args.timestamp_us;
     }
     if replica.is_empty() {
         let named = args.replica.as_deref().filter(|replica| !replica.is_empty());
-        named.ok_or("--replica is missing")?.clone_into(replica);
+        named.context("--replica is missing")?.clone_into(replica);
     }
     Ok(())
 }
@@ -372,7 +368,7 @@ fn fill_scope(args: &Args, report: &mut Report) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Vec<Report>, String> {
+    fn parse(line: &str) -> Result<Vec<Report>> {
         build_reports(&input::parse_flags(line)?)
     }
 
@@ -417,7 +413,7 @@ mod tests {
         check(&[Report::Update(valid())]).unwrap();
         let mut invalid = valid();
         invalid.prefixes[0].block_token_counts[1] = -1;
-        let error = check(&[Report::Update(valid()), Report::Update(invalid)]).unwrap_err();
+        let error = prefixd_net::error_chain(&*check(&[Report::Update(valid()), Report::Update(invalid)]).unwrap_err());
         assert!(error.starts_with("message 2 has invalid parts") && error.contains("1 × negative_tokens"), "{error}");
     }
 
@@ -469,7 +465,7 @@ mod tests {
             ("--replica r --blocks 0a --tier T9", "T9"),
             ("--replica r --tokens 1", "less than one block"),
         ] {
-            let error = parse(line).unwrap_err();
+            let error = prefixd_net::error_chain(&*parse(line).unwrap_err());
             assert!(error.contains(word), "{line}: {error}");
         }
     }

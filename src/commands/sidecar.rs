@@ -2,7 +2,8 @@
 
 use crate::commands::doctor;
 use crate::error::usage;
-use anyhow::{Result, anyhow};
+use crate::input::read_engine_key;
+use anyhow::{Context, Result, bail};
 use prefixd_client::flags::Target;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_server::config::memory::node_bytes;
@@ -102,11 +103,8 @@ impl Args {
     ///
     /// # Errors
     /// An invalid URL or key file, or a flag that isn't given for each engine.
-    pub fn engines(&self) -> Result<Vec<EngineSettings>, String> {
-        let key = self.engine_key_file.as_ref().map(|file| {
-            std::fs::read_to_string(file).map_err(|error| format!("--engine-key-file {}: {error}", file.display()))
-        });
-        let key = key.transpose()?;
+    pub fn engines(&self) -> Result<Vec<EngineSettings>> {
+        let key = self.engine_key_file.as_deref().map(read_engine_key).transpose()?;
         for (flag, values) in [
             ("--replica-id", &self.replica_id),
             ("--address", &self.address),
@@ -114,21 +112,25 @@ impl Args {
             ("--replay", &self.replay),
         ] {
             if !values.is_empty() && values.len() != self.engine.len() {
-                return Err(format!(
+                bail!(
                     "{flag} has {} values for {} engines: pass one value per engine",
                     values.len(),
                     self.engine.len()
-                ));
+                );
             }
         }
         // Saving the blocks takes a copy of them.
         let budget = Arc::new(Budget::new(node_bytes() / 2));
-        let engine = |(index, url): (usize, &String)| {
-            let api = EngineApi::new(url.trim(), key.as_deref().map(str::trim))
-                .map_err(|error| format!("--engine: {error}"))?;
+        let mut engines: Vec<EngineSettings> = Vec::new();
+        for (index, url) in self.engine.iter().enumerate() {
+            let api = EngineApi::new(url.trim(), key.as_deref()).map_err(anyhow::Error::msg).context("--engine")?;
             let value = |values: &[String]| values.get(index).map(|value| value.trim().to_owned());
-            Ok(EngineSettings {
-                replica_id: value(&self.replica_id).unwrap_or_else(|| default_replica_id(&api.url)),
+            let replica_id = value(&self.replica_id).unwrap_or_else(|| default_replica_id(&api.url));
+            if engines.iter().any(|other| other.replica_id == replica_id) {
+                bail!("two engines have the replica id {replica_id:?}: give each its own --replica-id");
+            }
+            engines.push(EngineSettings {
+                replica_id,
                 address: value(&self.address).unwrap_or_else(|| api.to_string()),
                 tenant: self.tenant.clone(),
                 model: self.model.clone(),
@@ -139,16 +141,7 @@ impl Args {
                 state_dir: Some(self.state_dir.clone().unwrap_or_else(default_state_dir)),
                 budget: Arc::clone(&budget),
                 ..EngineSettings::new(api)
-            })
-        };
-        let engines: Vec<EngineSettings> = self.engine.iter().enumerate().map(engine).collect::<Result<_, String>>()?;
-        for (index, engine) in engines.iter().enumerate() {
-            if engines[..index].iter().any(|other| other.replica_id == engine.replica_id) {
-                return Err(format!(
-                    "two engines have the replica id {:?}: give each its own --replica-id",
-                    engine.replica_id
-                ));
-            }
+            });
         }
         Ok(engines)
     }
@@ -162,13 +155,14 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     if args.check {
         return Ok(doctor::check_sidecar(&engines, &cluster.client()).await);
     }
-    let bind = |address| TcpListener::bind(address).map_err(|error| usage(format!("--http {address}: {error}")));
-    prefixd_sidecar::run(engines, cluster, args.http.map(bind).transpose()?, Box::pin(stop_signal()?)).await;
+    let bind = |address| TcpListener::bind(address).with_context(|| format!("--http {address}"));
+    let http = args.http.map(bind).transpose().map_err(usage)?;
+    prefixd_sidecar::run(engines, cluster, http, Box::pin(stop_signal()?)).await;
     Ok(ExitCode::SUCCESS)
 }
 /// Returns a future that ends at SIGTERM or SIGINT.
 pub(super) fn stop_signal() -> Result<impl Future<Output = ()>> {
-    let listen = |kind| signal(kind).map_err(|error| anyhow!("can't wait for signals: {error}"));
+    let listen = |kind| signal(kind).context("can't wait for signals");
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     Ok(async move {
         tokio::select! {
@@ -183,7 +177,7 @@ mod tests {
     use super::*;
     use crate::input::parse_flags;
 
-    fn engines(flags: &str) -> Result<Vec<EngineSettings>, String> {
+    fn engines(flags: &str) -> Result<Vec<EngineSettings>> {
         parse_flags::<Args>(flags)?.engines()
     }
 
@@ -203,7 +197,7 @@ mod tests {
             ("--engine ftp://a:1", "use http://HOST:PORT"),
             ("--engine http://a:1 --role some", "use both, prefill or decode"),
         ] {
-            let error = engines(flags).unwrap_err();
+            let error = prefixd_net::error_chain(&*engines(flags).unwrap_err());
             assert!(error.contains(expected), "{flags}: {error}");
         }
     }

@@ -3,7 +3,7 @@
 use crate::commands::sidecar::stop_signal;
 use crate::error::usage;
 use crate::print;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use prefixd_client::flags::Target;
 use prefixd_server::startup::telemetry::start_logging;
 use prefixd_sidecar::engine_http::EngineApi;
@@ -64,7 +64,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let servers = target.config().map_err(usage)?.endpoints.join(",");
     let (cluster, stopped) = (RemoteCluster::new(target).map_err(usage)?, stop_signal()?);
     let config = Config { addr, model, profile: Profile::from_rates(cache_tokens, prefill_rate, decode_rate) };
-    let server = tokio::spawn(engine::bind(&config).await.map_err(|error| usage(format!("{addr}: {error}")))?);
+    let server = tokio::spawn(engine::bind(&config).await.context(addr).map_err(usage)?);
     if no_sidecar {
         print::line(&format!("model {:?} at http://{addr}", config.model));
         stopped.await;

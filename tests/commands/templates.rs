@@ -10,7 +10,7 @@ async fn ctl(server: &Server, arguments: &[&str]) -> Result<bool, String> {
     let node = server.bound.node.to_string();
     let line = [&["prefixd", "ctl", "--admin", &node, "template"], arguments].concat();
     let Command::Ctl(args) = Cli::try_parse_from(line).unwrap().command else { panic!("not ctl") };
-    prefixd::commands::ctl::execute(&args).await.map_err(|error| error.to_string())
+    prefixd::commands::ctl::execute(&args).await.map_err(|error| prefixd_net::error_chain(&*error))
 }
 
 async fn render(server: &Server, tenant: &str, variables: &[(&str, &str)]) -> wire::RenderTemplateResponse {

@@ -1,5 +1,6 @@
 //! Generates the messages of a benchmark. Each chain is computed from its number, so that none needs to be stored.
 
+use anyhow::{Context, Result};
 use futures::{StreamExt, TryStreamExt};
 use prefixd_client::Client;
 use prefixd_proto::inferencecache as pb;
@@ -121,7 +122,7 @@ impl Content {
     ///
     /// # Errors
     /// A cluster that accepts no events.
-    pub async fn clear(&self, client: &Client) -> Result<(), String> {
+    pub async fn clear(&self, client: &Client) -> Result<()> {
         let cleared = futures::stream::iter(0..self.replicas)
             .map(|replica| {
                 client.publish(pb::CacheEvent {
@@ -135,6 +136,6 @@ impl Content {
             .buffer_unordered(CONCURRENT_CLEARS)
             .try_for_each(|_| std::future::ready(Ok(())))
             .await;
-        cleared.map_err(|error| format!("could not clear tenant {}: {error}", self.tenant))
+        cleared.with_context(|| format!("could not clear tenant {}", self.tenant))
     }
 }

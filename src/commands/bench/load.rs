@@ -71,7 +71,7 @@ impl Load {
         while let Some(connection) = connections.join_next().await {
             match connection {
                 Ok(of_connection) => stats.add(of_connection),
-                Err(panicked) => stats.record_error(panicked.to_string()),
+                Err(panicked) => stats.record_error(panicked.into()),
             }
         }
         let max_delay_us = match scheduler {
@@ -115,7 +115,7 @@ where
     let (mut calls, mut stats) = (JoinSet::new(), CallStats::default());
     let mut record = |done: Result<(Instant, Duration, Result<u64, Error>), tokio::task::JoinError>| match done {
         Ok((scheduled, latency, result)) => stats.record(window.measure_from <= scheduled, latency, result),
-        Err(panicked) => stats.record_error(panicked.to_string()),
+        Err(panicked) => stats.record_error(panicked.into()),
     };
     while let Some(scheduled) = queue.recv().await {
         // The semaphore is never closed.

@@ -7,7 +7,7 @@ mod results;
 
 use crate::error::usage;
 use crate::print;
-use anyhow::{Error, Result};
+use anyhow::{Context, Result, anyhow};
 use clap::{Subcommand, value_parser};
 use content::Content;
 use futures::{StreamExt, TryStreamExt};
@@ -195,7 +195,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         }
     };
     let client = common.target.client().map_err(usage)?;
-    let results = run_workload(&common, client, &calls).await.map_err(Error::msg)?;
+    let results = run_workload(&common, client, &calls).await?;
     match common.json {
         true => print::line(&results.json().to_string()),
         false => print::text(&results.table()),
@@ -204,11 +204,11 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 }
 
 /// Fills the index, runs the measurement, and removes the data, also after an interrupt.
-async fn run_workload(common: &Common, client: Client, calls: &Calls) -> Result<Results, String> {
+async fn run_workload(common: &Common, client: Client, calls: &Calls) -> Result<Results> {
     let content = Arc::new(Content::new(common.blocks, common.hash_bytes, common.replicas));
     let request = pb::GetCacheStateRequest { model_id: content.model(), tenant_id: content.tenant() };
     let response = client.cache_state(request).await;
-    response.map_err(|error| with_next_step_for_own_tenants(&error))?;
+    response.map_err(|error| anyhow!(with_next_step_for_own_tenants(&error)))?;
     let load = async {
         if let Some(lookups) = &calls.lookups {
             fill(&client, &content, lookups.chains).await?;
@@ -217,14 +217,14 @@ async fn run_workload(common: &Common, client: Client, calls: &Calls) -> Result<
     };
     let outcome = tokio::select! {
         outcome = load => outcome,
-        Ok(()) = tokio::signal::ctrl_c() => Err("interrupted; the reported data was removed".into()),
+        Ok(()) = tokio::signal::ctrl_c() => Err(anyhow!("interrupted; the reported data was removed")),
     };
     content.clear(&client).await?;
     outcome
 }
 
 /// Reports the first `chains` chains, with several streams at a time.
-async fn fill(client: &Client, content: &Content, chains: u64) -> Result<(), String> {
+async fn fill(client: &Client, content: &Content, chains: u64) -> Result<()> {
     const STREAMS: usize = 4;
     let chains_per_stream = (content::FILL_BLOCKS / content.blocks()).max(1);
     let streams = (0..chains.div_ceil(chains_per_stream)).map(|stream| {
@@ -232,13 +232,10 @@ async fn fill(client: &Client, content: &Content, chains: u64) -> Result<(), Str
         client.report((first..chains.min(first + chains_per_stream)).map(|chain| content.update(chain)).collect())
     });
     let filling = futures::stream::iter(streams).buffer_unordered(STREAMS);
-    filling
-        .try_for_each(|_| std::future::ready(Ok(())))
-        .await
-        .map_err(|error| format!("could not fill the index: {error}"))
+    filling.try_for_each(|_| std::future::ready(Ok(()))).await.context("could not fill the index")
 }
 
-async fn measure(common: &Common, calls: &Calls, content: &Arc<Content>) -> Result<Results, String> {
+async fn measure(common: &Common, calls: &Calls, content: &Arc<Content>) -> Result<Results> {
     let Calls { lookups, reports, events } = calls;
     let schedule = |rate: f64, in_flight| Schedule {
         rate,
@@ -247,7 +244,9 @@ async fn measure(common: &Common, calls: &Calls, content: &Arc<Content>) -> Resu
         duration: Duration::from_secs(common.seconds),
         seed: common.seed,
     };
-    let clients = |count: u16| (0..count).map(|_| common.target.client()).collect::<Result<Vec<_>, _>>();
+    let clients = |count: u16| {
+        (0..count).map(|_| common.target.client()).collect::<Result<Vec<_>, _>>().map_err(anyhow::Error::msg)
+    };
     let run_lookups = async {
         let Some(lookups) = lookups else { return Ok(None) };
         let in_flight = lookups.in_flight.unwrap_or(if lookups.rate > 0.0 { 256 } else { 1 });
@@ -257,7 +256,7 @@ async fn measure(common: &Common, calls: &Calls, content: &Arc<Content>) -> Resu
             let request = content.lookup(content::mix(number) % chains);
             async move { Ok(u64::from(!client.lookup(request).await?.message.replica_scores.is_empty())) }
         });
-        Ok::<_, String>(Some(results.await))
+        anyhow::Ok(Some(results.await))
     };
     let run_reports = async {
         let Some(reports) = reports else { return Ok(None) };
@@ -285,7 +284,7 @@ async fn measure(common: &Common, calls: &Calls, content: &Arc<Content>) -> Resu
         });
         Ok(Some(results.await))
     };
-    type Outcome = Result<Option<CallResults>, String>;
+    type Outcome = Result<Option<CallResults>>;
     let (lookups, reports, events): (Outcome, Outcome, Outcome) = tokio::join!(run_lookups, run_reports, run_events);
     Ok(Results { lookups: lookups?, reports: reports?, events: events?, blocks: content.blocks() })
 }

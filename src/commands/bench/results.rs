@@ -4,6 +4,7 @@ use crate::commands::bench::Schedule;
 use crate::table;
 use hdrhistogram::Histogram;
 use prefixd_client::Error;
+use prefixd_net::error_chain;
 use serde_json::{Value, json};
 use std::fmt::Write;
 use std::time::Duration;
@@ -17,7 +18,7 @@ pub struct CallStats {
     /// Sum of the calls' return values.
     done: u64,
     failed: u64,
-    first_error: Option<String>,
+    first_error: Option<anyhow::Error>,
 }
 
 impl Default for CallStats {
@@ -39,12 +40,12 @@ impl CallStats {
                 let _ = self.latency_us.record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
             }
             Ok(_) => {}
-            Err(error) => self.record_error(error.to_string()),
+            Err(error) => self.record_error(error.into()),
         }
     }
 
     /// Counts a failed call.
-    pub fn record_error(&mut self, error: String) {
+    pub fn record_error(&mut self, error: anyhow::Error) {
         self.failed += 1;
         self.first_error.get_or_insert(error);
     }
@@ -160,7 +161,7 @@ impl Results {
                 let _ = writeln!(text, "{name} calls started up to {delay_us} us late; this is part of the latencies");
             }
             if let Some(error) = &results.stats.first_error {
-                let _ = writeln!(text, "a {name} failed: {error}");
+                let _ = writeln!(text, "a {name} failed: {}", error_chain(&**error));
             }
         }
         text

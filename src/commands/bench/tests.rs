@@ -106,7 +106,7 @@ async fn clear_stops_at_the_first_error() {
     config.write_deadline = Duration::from_millis(200);
     let client = Client::new(config).unwrap();
     let began = tokio::time::Instant::now();
-    let error = Content::new(2, 8, 4_096).clear(&client).await.unwrap_err();
+    let error = prefixd_net::error_chain(&*Content::new(2, 8, 4_096).clear(&client).await.unwrap_err());
     assert!(error.contains("could not clear tenant ") && error.contains("gave up after "), "{error}");
     assert!(began.elapsed() < Duration::from_secs(20), "one call after the other takes 51 s: {:?}", began.elapsed());
 }

@@ -5,7 +5,7 @@ use crate::commands::backup::{summary, to_json};
 use crate::commands::ctl::Args;
 use crate::error::usage;
 use crate::print;
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{BackupPart, BackupRequest};
@@ -42,11 +42,9 @@ impl Backup {
             let advice = "standard output is a terminal: redirect it, and don't pass -t to kubectl exec";
             return if io::stdout().is_terminal() { Err(usage(advice)) } else { Ok(()) };
         }
-        let exists = self.file.try_exists().map_err(|error| anyhow!("{}: {error}", self.file.display()))?;
-        match self.force || !exists {
-            true => Ok(()),
-            false => Err(anyhow!("{} exists; use another name, or --force to replace it", self.file.display())),
-        }
+        let exists = self.file.try_exists().with_context(|| self.file.display().to_string())?;
+        ensure!(self.force || !exists, "{} exists; use another name, or --force to replace it", self.file.display());
+        Ok(())
     }
 }
 
@@ -58,7 +56,7 @@ pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>
     let mut name = backup.file.clone().into_os_string();
     name.push(".partial");
     let partial = PathBuf::from(name);
-    let file = open_partial(&partial)?;
+    let file = open_partial(&partial).with_context(|| partial.display().to_string())?;
     let saved = match receive(args, node, &file, &partial).await {
         Ok(()) => verify_and_rename(backup, partial.clone(), file).await,
         Err(error) => Err(error),
@@ -77,11 +75,9 @@ pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>
 
 /// Opens and locks the partial file. Only its owner may read it: it contains the ids and hashes of all tenants.
 fn open_partial(partial: &Path) -> Result<File> {
-    let failed = |error: &dyn std::fmt::Display| anyhow!("{}: {error}", partial.display());
-    let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(partial);
-    let file = file.map_err(|error| failed(&error))?;
-    file.try_lock().map_err(|_| failed(&"in use by another backup"))?;
-    file.set_len(0).map_err(|error| failed(&error))?;
+    let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(partial)?;
+    file.try_lock().map_err(|_| anyhow!("in use by another backup"))?;
+    file.set_len(0)?;
     Ok(file)
 }
 
@@ -122,7 +118,7 @@ impl<W: Write> Read for Download<W> {
 async fn receive(args: &Args, node: AdminClient<Channel>, file: &File, partial: &Path) -> Result<()> {
     let mut download = Download::start(args, node, file.try_clone()?).await?;
     let received = tokio::task::spawn_blocking(move || io::copy(&mut download, &mut io::sink())).await?;
-    received.map(drop).map_err(|error| anyhow!("{}: {error}", partial.display()))
+    received.map(drop).with_context(|| partial.display().to_string())
 }
 
 /// Writes the backup to standard output, and its summary to standard error.
@@ -135,16 +131,16 @@ async fn write_to_stdout(args: &Args, node: AdminClient<Channel>) -> Result<bool
 }
 
 async fn verify_and_rename(backup: &Backup, partial: PathBuf, file: File) -> Result<Contents> {
-    file.sync_all().map_err(|error| anyhow!("{}: {error}", partial.display()))?;
+    file.sync_all().with_context(|| partial.display().to_string())?;
     let path = partial.clone();
     let contents = tokio::task::spawn_blocking(move || backup::verify(&path)).await?;
-    let contents = contents.map_err(|error| anyhow!("the received backup is invalid: {error}"))?;
+    let contents = contents.context("the received backup is invalid")?;
     backup.check_file()?;
     let renamed = std::fs::rename(&partial, &backup.file).and_then(|()| {
         let dir = backup.file.parent().filter(|dir| !dir.as_os_str().is_empty());
         sync_dir(dir.unwrap_or(Path::new(".")))
     });
-    renamed.map_err(|error| anyhow!("{}: {error}", backup.file.display()))?;
+    renamed.with_context(|| backup.file.display().to_string())?;
     Ok(contents)
 }
 
@@ -159,7 +155,7 @@ mod tests {
         let backup = |force| Backup { file: dir.path().join("b.pfbk"), force };
         backup(false).check_file().unwrap();
         std::fs::write(dir.path().join("b.pfbk"), b"older").unwrap();
-        let error = backup(false).check_file().unwrap_err().to_string();
+        let error = prefixd_net::error_chain(&*backup(false).check_file().unwrap_err());
         assert!(error.contains("b.pfbk exists") && error.contains("--force"), "{error}");
         backup(true).check_file().unwrap();
     }
@@ -169,7 +165,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let partial = dir.path().join("b.pfbk.partial");
         let first = open_partial(&partial).unwrap();
-        let error = open_partial(&partial).unwrap_err().to_string();
+        let error = prefixd_net::error_chain(&*open_partial(&partial).unwrap_err());
         assert!(error.contains("in use by another backup"), "{error}");
         let metadata = first.metadata().unwrap();
         assert_eq!((metadata.permissions().mode() & 0o777, metadata.len()), (0o600, 0));

@@ -1,6 +1,6 @@
 //! Files that commands of `prefixd ctl` send to a node.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result};
 use prefixd_net::read_limited;
 use std::path::Path;
 
@@ -13,5 +13,5 @@ pub(super) fn read(file: &Path, max_bytes: usize) -> Result<Vec<u8>> {
         Some("-") => read_limited(std::io::stdin(), max_bytes),
         _ => std::fs::File::open(file).and_then(|file| read_limited(file, max_bytes)),
     };
-    content.map_err(|error| anyhow!("{}: {error}", file.display()))
+    content.with_context(|| file.display().to_string())
 }

@@ -2,7 +2,7 @@
 
 use crate::commands::ports::Discovery;
 use crate::error::usage;
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use prefixd_net::tls::{self, ClientTls};
 use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_proto::admin::StatusRequest;
@@ -198,19 +198,20 @@ impl NodePort {
 
 impl NodeTls {
     /// Returns the TLS configuration; `None` without the flags.
-    pub(crate) fn config(&self) -> Result<Option<Arc<rustls::ClientConfig>>, String> {
+    pub(crate) fn config(&self) -> Result<Option<Arc<rustls::ClientConfig>>> {
         let flags = self.flags;
         let cert = FlagFile::optional(flags.cert, self.tls_cert.as_ref());
         let identity = match (cert, FlagFile::optional(flags.key, self.tls_key.as_ref())) {
             (Some(cert), Some(key)) => Some((cert, key)),
             (None, None) => None,
-            _ => return Err(format!("--{} and --{} must be used together", flags.cert, flags.key)),
+            _ => bail!("--{} and --{} must be used together", flags.cert, flags.key),
         };
-        match FlagFile::optional(flags.ca, self.tls_ca.as_ref()) {
-            Some(ca) => client_config_from_files(&ca, identity.as_ref().map(|(cert, key)| (cert, key))).map(Some),
-            None if identity.is_some() || self.tls_server_name.is_some() => Err(format!("TLS needs --{}", flags.ca)),
-            None => Ok(None),
-        }
+        let Some(ca) = FlagFile::optional(flags.ca, self.tls_ca.as_ref()) else {
+            ensure!(identity.is_none() && self.tls_server_name.is_none(), "TLS needs --{}", flags.ca);
+            return Ok(None);
+        };
+        let identity = identity.as_ref().map(|(cert, key)| (cert, key));
+        Ok(Some(client_config_from_files(&ca, identity).map_err(anyhow::Error::msg)?))
     }
 }
 

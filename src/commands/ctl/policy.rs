@@ -3,9 +3,10 @@
 
 use crate::commands::ctl::{input_file, with_timeout};
 use crate::print::{self, pretty_json};
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Context, Result};
 use clap::Subcommand;
 use prefixd_index::policy::PolicySet;
+use prefixd_net::error_chain;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{GetPolicyRequest, GetPolicyResponse, SetPolicyRequest};
 use prefixd_proto::policy;
@@ -44,7 +45,7 @@ struct ValidFile {
 impl ValidFile {
     fn read(file: &Path) -> Result<Self> {
         let content = input_file::read(file, policy::MAX_BYTES)?;
-        let set = policy_file::parse(file, &content).map_err(Error::msg)?;
+        let set = policy_file::parse(file, &content).map_err(anyhow::Error::msg)?;
         Ok(Self { content, set })
     }
 
@@ -65,7 +66,7 @@ pub(super) fn validate(file: &Path, as_json: bool) -> Result<bool> {
             Ok(ValidFile { set, .. }) => {
                 json!({"valid": true, "policies": set.policies.len(), "quotas": set.quotas.len()})
             }
-            Err(reason) => json!({"valid": false, "reason": reason.to_string()}),
+            Err(error) => json!({"valid": false, "reason": error_chain(&**error)}),
         };
         print::line(&pretty_json(&value));
         return Ok(read.is_ok());
@@ -88,8 +89,7 @@ pub(super) async fn get(node: AdminClient<Channel>, as_json: bool) -> Result<boo
 
 /// Formats the policy set as JSON, optionally with its origin.
 fn to_json(response: &GetPolicyResponse, with_origin: bool) -> Result<String> {
-    let document: Value =
-        serde_json::from_str(&response.document).map_err(|error| anyhow!("the node sent invalid JSON: {error}"))?;
+    let document: Value = serde_json::from_str(&response.document).context("the node sent invalid JSON")?;
     Ok(pretty_json(&match with_origin {
         true => json!({"source": response.source, "applied_index": response.applied_index, "document": document}),
         false => document,
@@ -126,13 +126,13 @@ mod tests {
         assert_eq!(ValidFile::read(&path).unwrap().into_document(), json);
         let (_dir, path) = file("p.yaml", "version: 4\npolicies: [{namespace: t}]");
         let sent = ValidFile::read(&path).unwrap().into_document();
-        assert_eq!(policy::decode(sent.as_bytes()), policy::decode(json.as_bytes()));
+        assert_eq!(policy::decode(sent.as_bytes()).unwrap(), policy::decode(json.as_bytes()).unwrap());
     }
 
     #[test]
     fn errors_name_the_file() {
         let (_dir, path) = file("p.json", r#"{"version":7,"policys":[]}"#);
-        let error = validate(&path, false).unwrap_err().to_string();
+        let error = error_chain(&*validate(&path, false).unwrap_err());
         assert!(error.contains("p.json: unknown field `policys`"), "{error}");
         assert!(!validate(&path, true).unwrap());
         assert!(validate(Path::new("/nonexistent/p.json"), false).is_err());
@@ -144,7 +144,7 @@ mod tests {
     fn output_of_get_is_valid_input_of_set() {
         let set = policy::decode(br#"{"version":7,"policies":[{"namespace":"t"}]}"#).unwrap();
         let response = GetPolicyResponse { document: policy::encode(&set), source: "push".into(), applied_index: 9 };
-        assert_eq!(policy::decode(to_json(&response, false).unwrap().as_bytes()), Ok(set));
+        assert_eq!(policy::decode(to_json(&response, false).unwrap().as_bytes()).unwrap(), set);
         let value: Value = serde_json::from_str(&to_json(&response, true).unwrap()).unwrap();
         assert_eq!((&value["source"], &value["applied_index"]), (&json!("push"), &json!(9)));
         assert_eq!(value["document"]["policies"][0]["namespace"], json!("t"));

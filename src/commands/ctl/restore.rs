@@ -4,7 +4,7 @@ use crate::commands::ctl::Args;
 use crate::commands::restore::describe_worth;
 use crate::error::usage;
 use crate::print;
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::restore_plan::Counts;
@@ -47,7 +47,7 @@ impl Restore {
         let responses = node.restore(ReceiverStream::new(upload)).await?.into_inner();
         let progress = tokio::select! {
             biased;
-            Ok(Err(error)) = was_read => bail!("{}: {error}", self.file.display()),
+            Ok(Err(error)) = was_read => return Err(error).context(self.file.display().to_string()),
             progress = follow(args, responses) => progress?,
         };
         let plan = progress.plan.unwrap_or_default();
@@ -60,7 +60,7 @@ impl Restore {
 
     fn open(&self) -> Result<Box<dyn Read + Send>> {
         if self.file.as_os_str() != "-" {
-            return Ok(Box::new(File::open(&self.file).map_err(|error| anyhow!("{}: {error}", self.file.display()))?));
+            return Ok(Box::new(File::open(&self.file).with_context(|| self.file.display().to_string())?));
         }
         if io::stdin().is_terminal() {
             return Err(usage("standard input is a terminal: redirect it, and pass -i but not -t to kubectl exec"));

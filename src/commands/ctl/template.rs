@@ -3,7 +3,7 @@
 use crate::commands::ctl::{input_file, with_timeout};
 use crate::print::{self, pretty_json};
 use crate::table;
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result};
 use clap::Subcommand;
 use prefixd_index::limits::MAX_TEMPLATE_BYTES;
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -81,8 +81,8 @@ pub(super) async fn run(
 /// Reads a valid template.
 fn read(file: &Path) -> Result<String> {
     let text = String::from_utf8(input_file::read(file, MAX_TEMPLATE_BYTES)?);
-    let text = text.map_err(|_| anyhow!("{}: not UTF-8", file.display()))?;
-    check_prompt_template(&text).map_err(|error| anyhow!("{}: {error}", file.display()))?;
+    let text = text.with_context(|| format!("{}: not UTF-8", file.display()))?;
+    check_prompt_template(&text).map_err(anyhow::Error::msg).with_context(|| file.display().to_string())?;
     Ok(text)
 }
 
@@ -116,7 +116,7 @@ mod tests {
         let path = dir.path().join("greeting.jinja");
         let error_of = |content: &[u8]| {
             std::fs::write(&path, content).unwrap();
-            read(&path).err().map(|error| error.to_string()).unwrap_or_default()
+            read(&path).err().map(|error| prefixd_net::error_chain(&*error)).unwrap_or_default()
         };
         assert_eq!(error_of(b"Hello {{ name }}"), "");
         for (content, reason) in [(&b"{{ name"[..], "unexpected end"), (b"\xff", "UTF-8"), (&[b' '; 65_537], "larger")]

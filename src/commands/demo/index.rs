@@ -7,6 +7,7 @@ use crate::print;
 use anyhow::{Result, bail, ensure};
 use futures::future::join_all;
 use prefixd_client::{Client, ClientConfig, HashChain};
+use prefixd_net::error_chain;
 use prefixd_proto::inferencecache as pb;
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
@@ -261,7 +262,7 @@ async fn check_and_print(site: &Site, step: &Step, acknowledged: u32) -> Result<
     }
     print::line(&row);
     if let Some(error) = step.reports.errors.iter().chain(&step.lookups.errors).next() {
-        bail!("a call failed: {error}\n{}", site.last_log_lines());
+        bail!("a call failed: {}\n{}", error_chain(&**error), site.last_log_lines());
     }
     ensure!(is_complete, "a node lacks an acknowledged report\n{}", site.last_log_lines());
     Ok(())

@@ -72,7 +72,7 @@ impl Site {
     /// Starts the engines, and plans nodes that run the index alone.
     pub(crate) async fn new(environment: Environment) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("prefixd-demo-").tempdir();
-        let folder = folder.map_err(|error| anyhow!("can't create a folder for the data: {error}"))?;
+        let folder = folder.context("can't create a folder for the data")?;
         let loopback = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
         let mut bases = (0..PORT_RANGES).map(|range| BASE_PORT + range * PORTS);
         let base = bases.find(|base| !(*base..base + PORTS).any(|port| is_in_use(&loopback(port))));
@@ -80,7 +80,7 @@ impl Site {
         let mut engines: Vec<BaseUrl> = Vec::new();
         for addr in (0..2 * ENGINES).map(|number| loopback(base + NODES * PORT_STEP + number)) {
             let config = Config { addr, model: MODEL.into(), profile: Profile::from_rates(100_000, 5_000, 200) };
-            tokio::spawn(engine::bind(&config).await.map_err(|error| anyhow!("{addr}: {error}"))?);
+            tokio::spawn(engine::bind(&config).await.context(addr)?);
             engines.push(addr.into());
         }
         let plain_engines = engines.split_off(ENGINES.into());
@@ -216,7 +216,7 @@ impl Site {
 /// Plans the nodes of a cluster, with their data and logs in a new folder.
 fn plan_nodes(base_port: u16, folder: &Path, flags: &[String]) -> Result<Vec<(Node, Option<Child>)>> {
     std::fs::create_dir(folder).with_context(|| format!("can't create {}", folder.display()))?;
-    let nodes = plan::nodes(NODES, base_port, folder, flags).map_err(anyhow::Error::msg)?;
+    let nodes = plan::nodes(NODES, base_port, folder, flags)?;
     Ok(nodes.into_iter().map(|node| (node, None)).collect())
 }
 

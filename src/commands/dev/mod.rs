@@ -8,7 +8,7 @@ pub(super) mod ready;
 
 use crate::error::usage;
 use crate::print;
-use anyhow::Result;
+use anyhow::{Context, Result, anyhow, bail};
 use child::{Child, ExitReason, StopSignal};
 use plan::{Engine, Node};
 use std::net::{SocketAddr, TcpStream};
@@ -80,8 +80,7 @@ pub type Environment = Vec<(&'static str, &'static str)>;
 /// Runs the subcommand until a signal stops it. Exit code: 0 if all nodes then stopped gracefully, 1 if not or if they
 /// ended before, 2 if the cluster can't start.
 pub(super) async fn run(args: Args, environment: Environment) -> Result<ExitCode> {
-    let executable =
-        std::env::current_exe().map_err(|error| usage(format!("can't find the executable to run: {error}")))?;
+    let executable = std::env::current_exe().context("can't find the executable to run").map_err(usage)?;
     run_cluster(&executable, args, &environment, signals()).await
 }
 
@@ -155,7 +154,7 @@ async fn run_cluster(
             }
             Err(error) => {
                 stop_signals.kill();
-                return Err(usage(format!("can't run {}: {error}", executable.display())));
+                return Err(usage(anyhow!(error).context(format!("can't run {}", executable.display()))));
             }
         }
     }
@@ -177,25 +176,21 @@ impl StopSignals {
 }
 
 /// Plans the nodes and engines, checks that their ports are free, and creates the data directory.
-fn prepare(args: &Args) -> Result<(Vec<Node>, Vec<Engine>), String> {
+fn prepare(args: &Args) -> Result<(Vec<Node>, Vec<Engine>)> {
     let mut nodes = plan::nodes(args.nodes, args.base_port, &args.data_dir, &args.serve_flags)?;
     let engines = plan::engines(args.engines, &mut nodes)?;
     if let Some(engine) = engines.iter().find(|engine| is_in_use(&engine.http)) {
-        return Err(format!(
-            "{} (for {}) is in use by another process; use another --base-port",
-            engine.http, engine.name
-        ));
+        bail!("{} (for {}) is in use by another process; use another --base-port", engine.http, engine.name);
     }
     // Another process on a node's HTTP port could be mistaken for a ready node.
     if let Some((node, addr)) = nodes.iter().find_map(|node| Some((node, port_in_use(node)?))) {
-        return Err(format!("{addr} (for {}) is in use by another process; use another --base-port", node.name));
+        bail!("{addr} (for {}) is in use by another process; use another --base-port", node.name);
     }
     if let Some(more) = (args.nodes..=MAX_NODES).rev().find(|i| args.data_dir.join(format!("n{i}")).exists()) {
         let (dir, found) = (args.data_dir.display(), more + 1);
-        return Err(format!("{dir} has the data of {found} nodes; use --nodes {found}, or another --data-dir"));
+        bail!("{dir} has the data of {found} nodes; use --nodes {found}, or another --data-dir");
     }
-    std::fs::create_dir_all(&args.data_dir)
-        .map_err(|error| format!("can't create {}: {error}", args.data_dir.display()))?;
+    std::fs::create_dir_all(&args.data_dir).with_context(|| format!("can't create {}", args.data_dir.display()))?;
     Ok((nodes, engines))
 }
 

@@ -1,6 +1,7 @@
 //! Decides the name, ports, data directory and flags of each node of a local cluster.
 
 use crate::table;
+use anyhow::{Context, Result, bail};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -54,7 +55,7 @@ pub struct Engine {
 ///
 /// # Errors
 /// Ports that are too high.
-pub fn engines(count: u16, nodes: &mut [Node]) -> Result<Vec<Engine>, String> {
+pub fn engines(count: u16, nodes: &mut [Node]) -> Result<Vec<Engine>> {
     let servers: Vec<String> = nodes.iter().map(|node| node.grpc.to_string()).collect();
     let last = nodes.last().map_or(0, |node| node.grpc.port());
     if count > 0 {
@@ -67,7 +68,7 @@ pub fn engines(count: u16, nodes: &mut [Node]) -> Result<Vec<Engine>, String> {
     }
     let engine = |number: u16| {
         let port = (number + 1).checked_mul(PORT_STEP).and_then(|offset| last.checked_add(offset));
-        let port = port.ok_or("the ports of the engines are out of range; use another --base-port")?;
+        let port = port.context("the ports of the engines are out of range; use another --base-port")?;
         let http = SocketAddr::from(([127, 0, 0, 1], port));
         let arguments =
             ["simulated-engine".to_owned(), format!("--addr={http}"), format!("--server={}", servers.join(","))].into();
@@ -80,12 +81,12 @@ pub fn engines(count: u16, nodes: &mut [Node]) -> Result<Vec<Engine>, String> {
 ///
 /// # Errors
 /// A base port that is too high, and a data directory whose name is not UTF-8.
-pub fn nodes(count: u16, base_port: u16, data_dir: &Path, serve_flags: &[String]) -> Result<Vec<Node>, String> {
+pub fn nodes(count: u16, base_port: u16, data_dir: &Path, serve_flags: &[String]) -> Result<Vec<Node>> {
     let highest = u32::from(base_port) + u32::from(count.saturating_sub(1) * PORT_STEP) + 3;
     if base_port == 0 || highest > u32::from(u16::MAX) {
-        return Err(format!("ports {base_port} to {highest} are out of range; use another --base-port"));
+        bail!("ports {base_port} to {highest} are out of range; use another --base-port");
     }
-    let data_dir = data_dir.to_str().ok_or("the data directory's name is not UTF-8")?;
+    let data_dir = data_dir.to_str().context("the data directory's name is not UTF-8")?;
     let loopback = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
     let mut nodes: Vec<Node> = (0..count)
         .map(|i| {

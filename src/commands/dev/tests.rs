@@ -163,7 +163,7 @@ fn rejects_data_of_more_nodes() {
         stop_timeout_secs: 1,
         serve_flags: Vec::new(),
     };
-    let error = prepare(&args(1)).unwrap_err();
+    let error = prefixd_net::error_chain(&*prepare(&args(1)).unwrap_err());
     assert!(error.contains("has the data of 3 nodes; use --nodes 3"), "{error}");
     assert!(prepare(&args(3)).is_ok());
 }

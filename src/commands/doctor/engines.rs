@@ -118,7 +118,8 @@ pub(crate) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
 
 async fn inspect_at(url: String, key: Option<String>) -> Result<(String, EngineApi, Inspection), Problem> {
     let api = EngineApi::new(&url, key.as_deref());
-    let api = api.map_err(|error| Problem::new(error, "Correct --engine, or the --address of the sidecar."))?;
+    let api =
+        api.map_err(|error| Problem::new(error.to_string(), "Correct --engine, or the --address of the sidecar."))?;
     let inspection = inspect(&EngineSettings::new(api.clone())).await?;
     Ok((url, api, inspection))
 }

@@ -1,5 +1,7 @@
 //! Metrics pages of nodes.
 
+use anyhow::{Result, ensure};
+use prefixd_net::BaseUrl;
 use prefixd_net::http_client::{HttpClient, HttpResponse};
 use prefixd_net::metrics_text::{Sample, samples};
 use std::time::Duration;
@@ -16,13 +18,11 @@ pub(crate) struct MetricsPage {
 
 impl MetricsPage {
     /// Reads the page at an HTTP port (`--http-addr`).
-    pub(crate) async fn read(address: &str) -> Result<Self, String> {
-        let response = HttpClient::default().get(&address.parse()?, "/metrics").send(TIMEOUT).await;
-        let HttpResponse { status, body } = response.map_err(|error| error.to_string())?;
-        match status.is_success() {
-            true => Ok(Self { address: address.to_owned(), text: String::from_utf8_lossy(&body).into_owned() }),
-            false => Err(format!("HTTP status {status}")),
-        }
+    pub(crate) async fn read(address: &str) -> Result<Self> {
+        let url = address.parse::<BaseUrl>().map_err(anyhow::Error::msg)?;
+        let HttpResponse { status, body } = HttpClient::default().get(&url, "/metrics").send(TIMEOUT).await?;
+        ensure!(status.is_success(), "HTTP status {status}");
+        Ok(Self { address: address.to_owned(), text: String::from_utf8_lossy(&body).into_owned() })
     }
 
     /// Series of a metric.

@@ -9,7 +9,7 @@ use crate::commands::ports::{Ports, single_client};
 use crate::error::UsageError;
 use prefixd_client::Error;
 use prefixd_net::tls;
-use prefixd_net::{ALPN_GRPC, unverified_client_config};
+use prefixd_net::{ALPN_GRPC, error_chain, unverified_client_config};
 use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
 use prefixd_proto::finding::Severity;
@@ -162,9 +162,9 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
     let mut admin = match port.connect(ADMIN_TIMEOUT).await {
         Ok(admin) => admin,
         Err(error) if error.is::<UsageError>() => {
-            return Err(Problem::new(error.to_string(), "Correct the flags for the node port."));
+            return Err(Problem::new(error_chain(&*error), "Correct the flags for the node port."));
         }
-        Err(error) => return quorum_by_metrics(&setup.pages, &error.to_string()),
+        Err(error) => return quorum_by_metrics(&setup.pages, &error_chain(&*error)),
     };
     let answer = async {
         let status = admin.status(StatusRequest {}).await?.into_inner();

@@ -2,6 +2,8 @@
 
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
+use anyhow::{Context, Result, ensure};
+use prefixd_net::error_chain;
 use prefixd_net::http_client::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -28,7 +30,7 @@ pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     };
     let tokens = match setup.tokenize(engine, &messages).await {
         Ok(tokens) => tokens,
-        Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {error}", engine.api))),
+        Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {}", engine.api, error_chain(&*error)))),
     };
     setup.chat(engine, &messages).await?;
     let found = setup.find(engine, &tokens).await?;
@@ -49,30 +51,28 @@ async fn repeat(setup: &Setup, engine: &Engine, messages: &Value, found: String)
 
 impl Setup {
     /// Token ids that an engine gives a chat.
-    pub(crate) async fn tokenize(&self, engine: &Engine, messages: &Value) -> Result<Vec<u32>, String> {
+    pub(crate) async fn tokenize(&self, engine: &Engine, messages: &Value) -> Result<Vec<u32>> {
         let request = json!({"model": self.engine_model(engine), "messages": messages});
         let tokenizer = engine.found.kind.profile().tokenizer;
-        let path = tokenizer.ok_or("prefixd doesn't use this kind of engine for tokenization")?.path();
+        let path = tokenizer.context("prefixd doesn't use this kind of engine for tokenization")?.path();
         let (status, answer) = post(engine, path, &request).await?;
         let tokens = answer["tokens"].as_array().into_iter().flatten();
         let tokens: Vec<u32> = tokens.filter_map(|token| u32::try_from(token.as_u64()?).ok()).collect();
-        if tokens.is_empty() { Err(format!("{path} answers {status}")) } else { Ok(tokens) }
+        ensure!(!tokens.is_empty(), "{path} answers {status}");
+        Ok(tokens)
     }
 
     /// Sends a chat and returns the number of prompt tokens that were cached, if the engine tells it.
     async fn chat(&self, engine: &Engine, messages: &Value) -> Result<Option<u64>, Problem> {
         let request = json!({"model": self.engine_model(engine), "messages": messages, "max_tokens": 1});
-        let answer = post(engine, "/v1/chat/completions", &request).await;
-        let problem =
-            |error: String| Problem::new(format!("{} refuses a chat: {error}", engine.api), "Check the engine's log.");
-        match answer.map_err(problem)? {
-            (status, answer) if status.is_success() => {
-                Ok(answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64())
+        let reason = match post(engine, "/v1/chat/completions", &request).await {
+            Ok((status, answer)) if status.is_success() => {
+                return Ok(answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64());
             }
-            (status, answer) => {
-                Err(problem(format!("HTTP status {status} {}", answer["message"].as_str().unwrap_or_default())))
-            }
-        }
+            Ok((status, answer)) => format!("HTTP status {status} {}", answer["message"].as_str().unwrap_or_default()),
+            Err(error) => error_chain(&*error),
+        };
+        Err(Problem::new(format!("{} refuses a chat: {reason}", engine.api), "Check the engine's log."))
     }
 
     /// Name of the model for the engine itself, which may differ from the one that gateways use.
@@ -83,7 +83,7 @@ impl Setup {
 }
 
 /// Sends JSON to an engine. Returns the status and the JSON of the response, which is null if it has none.
-async fn post(engine: &Engine, path: &str, request: &Value) -> Result<(StatusCode, Value), String> {
-    let response = engine.api.post(path, request.to_string(), TIMEOUT).await.map_err(|error| error.to_string())?;
+async fn post(engine: &Engine, path: &str, request: &Value) -> Result<(StatusCode, Value)> {
+    let response = engine.api.post(path, request.to_string(), TIMEOUT).await?;
     Ok((response.status, serde_json::from_slice(&response.body).unwrap_or_default()))
 }

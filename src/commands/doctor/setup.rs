@@ -5,6 +5,8 @@ use super::node_metrics::MetricsPage;
 use super::report::Problem;
 use crate::commands::ctl::node_port::AdminTls;
 use crate::commands::ports::Ports;
+use crate::input::read_engine_key;
+use anyhow::{Context, Result};
 use prefixd_client::flags::Target;
 use prefixd_client::{Client, ClientConfig};
 use prefixd_kinds::description::Description;
@@ -135,21 +137,15 @@ impl Setup {
     ///
     /// # Errors
     /// An invalid flag, and which one it is.
-    pub(crate) fn new(args: Args) -> Result<Self, String> {
-        let config = ClientConfig { is_dry_run: true, ..args.target.config()? };
+    pub(crate) fn new(args: Args) -> Result<Self> {
+        let config = ClientConfig { is_dry_run: true, ..args.target.config().map_err(anyhow::Error::msg)? };
         // Reports invalid addresses.
-        Client::new(config.clone()).map_err(|error| format!("--server: {error}"))?;
-        args.engine
-            .iter()
-            .try_for_each(|url| EngineApi::new(url, None).map(drop))
-            .map_err(|error| format!("--engine: {error}"))?;
-        let read_key = |file: &PathBuf| {
-            let key = std::fs::read_to_string(file);
-            key.map_err(|error| format!("--engine-key-file {}: {error}", file.display()))
-        };
-        let engine_key = args.engine_key_file.as_ref().map(read_key).transpose()?;
+        Client::new(config.clone()).context("--server")?;
+        for url in &args.engine {
+            EngineApi::new(url, None).map_err(anyhow::Error::msg).context("--engine")?;
+        }
         Ok(Self {
-            engine_key: engine_key.map(|key| key.trim().to_owned()),
+            engine_key: args.engine_key_file.as_deref().map(read_engine_key).transpose()?,
             tenant: args.tenant.clone().unwrap_or_else(|| DEFAULT_TENANT.to_owned()),
             args,
             config,

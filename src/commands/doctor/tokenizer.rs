@@ -2,6 +2,7 @@
 
 use super::report::{Outcome, Problem};
 use super::setup::Setup;
+use prefixd_net::error_chain;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use serde_json::json;
 
@@ -23,7 +24,7 @@ pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     }
     let theirs = match setup.tokenize(engine, &json!([{"role": "user", "content": TOKENIZER_TEXT}])).await {
         Ok(theirs) => theirs,
-        Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {error}", engine.api))),
+        Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {}", engine.api, error_chain(&*error)))),
     };
     if ours == theirs {
         return Ok(Outcome::Ok(format!("the nodes and {} produce the same token ids", engine.api)));

@@ -8,7 +8,7 @@ use crate::commands::ctl::node_port::{AdminTls, NodePort};
 use crate::commands::ports::Discovery;
 use crate::error::usage;
 use crate::print;
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use prefixd_proto::admin::{ExplainRouteRequest, ExplainRouteResponse};
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_server::advice;
@@ -68,7 +68,7 @@ pub async fn explain(args: &Args) -> Result<String> {
             return Err(usage("only the gRPC port tokenizes a text: pass its address with --server"));
         }
         let token_ids = args.lookup.token_ids(request.clone()).await;
-        request.token_ids = token_ids.map_err(|error| anyhow!("can't tokenize the text: {error}"))?;
+        request.token_ids = token_ids.context("can't tokenize the text")?;
     }
     let port = NodePort::select(admin, discovery, args.explain.tls.files()).await?;
     let response = ask(&port, request.clone()).await?;

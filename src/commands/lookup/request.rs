@@ -5,7 +5,7 @@ use crate::error::usage;
 use crate::input::{self, Stdin, Tokens};
 use crate::scope::Scope;
 use crate::{print, table};
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use prefixd_client::flags::{Target, with_next_step};
 use prefixd_client::{ClientResponse, HashChain};
 use prefixd_proto::inferencecache as pb;
@@ -91,7 +91,7 @@ impl Args {
     ///
     /// # Errors
     /// Flags or standard input that make no valid request.
-    pub fn request(&self) -> Result<pb::LookupRouteRequest, String> {
+    pub fn request(&self) -> Result<pb::LookupRouteRequest> {
         let mut request = pb::LookupRouteRequest::default();
         if !self.blocks.is_empty() {
             let hashes = self.blocks.iter().map(|hash| hash.0.clone()).collect();
@@ -104,14 +104,14 @@ impl Args {
         } else if let Some(tokens) = &self.hash_tokens {
             let chain = HashChain::from_tokens(&tokens.0, self.block_tokens.into());
             if chain.is_empty() {
-                return Err(format!("{} tokens are less than one block of {}", tokens.0.len(), self.block_tokens));
+                bail!("{} tokens are less than one block of {}", tokens.0.len(), self.block_tokens);
             }
             chain.set_input(&mut request);
         } else if let Some(text) = &self.text {
             request.prompt_text.clone_from(text);
         } else {
             match input::read_stdin()? {
-                Stdin::Json(text) => request = json::lookup_request(&text)?,
+                Stdin::Json(text) => request = json::lookup_request(&text).map_err(anyhow::Error::msg)?,
                 Stdin::Tokens(tokens) => request.token_ids = tokens.0,
             }
         }
@@ -129,9 +129,9 @@ impl Args {
     ///
     /// # Errors
     /// No node answers, or the flags for the connection are wrong.
-    pub async fn token_ids(&self, request: pb::LookupRouteRequest) -> Result<Vec<u32>, String> {
-        let answer = self.target.client()?.lookup(request).await;
-        answer.map(|answer| answer.message.token_ids).map_err(|error| with_next_step(&error))
+    pub async fn token_ids(&self, request: pb::LookupRouteRequest) -> Result<Vec<u32>> {
+        let answer = self.target.client().map_err(anyhow::Error::msg)?.lookup(request).await;
+        answer.map(|answer| answer.message.token_ids).map_err(|error| anyhow!(with_next_step(&error)))
     }
 
     /// True if the output must be JSON.
@@ -192,7 +192,7 @@ fn to_text(answer: &ClientResponse<pb::LookupRouteResponse>) -> String {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<pb::LookupRouteRequest, String> {
+    fn parse(line: &str) -> Result<pb::LookupRouteRequest> {
         input::parse_flags::<Args>(line)?.request()
     }
 
@@ -221,7 +221,7 @@ mod tests {
             ("--blocks 0a --block-tokens 0", "expected a whole number from 1 to 65535"),
             ("--prefix-tokens 3 --tokens 1", "cannot be used with"),
         ] {
-            let error = parse(line).unwrap_err();
+            let error = prefixd_net::error_chain(&*parse(line).unwrap_err());
             assert!(error.contains(word), "{line}: {error}");
         }
     }

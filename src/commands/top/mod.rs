@@ -6,10 +6,10 @@ mod screen;
 use crate::commands::ports::Discovery;
 use crate::error::usage;
 use crate::print;
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Context, Result, bail};
 use prefixd_client::flags::Servers;
 use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse, StatusCode};
-use prefixd_net::{FlagFile, client_config_from_files};
+use prefixd_net::{BaseUrl, FlagFile, client_config_from_files};
 use prefixd_routing_service::overview::RouterOverview;
 use prefixd_server::config::parse;
 use std::io::{self, IsTerminal};
@@ -59,11 +59,11 @@ pub struct Args {
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let source = Source::new(&args).await?;
     // The first answer comes before the screen is cleared, so that an error stays readable.
-    let overview = source.overview().await.map_err(Error::msg)?;
+    let overview = source.overview().await?;
     if args.once || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         print::text(&rows::text(&overview));
     } else {
-        screen::run(source, overview).await.map_err(|error| anyhow!("the terminal failed: {error}"))?;
+        screen::run(source, overview).await.context("the terminal failed")?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -78,17 +78,12 @@ struct Source {
 
 impl Source {
     async fn new(args: &Args) -> Result<Self> {
-        let token = FlagFile::optional("token-file", args.token_file.as_ref()).map(|file| {
-            let content = file.read()?;
-            let text = str::from_utf8(&content.bytes).map_err(|_| file.error("is not UTF-8 text"))?;
-            let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-            lines.next().map(str::to_owned).ok_or_else(|| file.error("contains no token"))
-        });
         let tls = FlagFile::optional("tls-ca", args.tls_ca.as_ref())
             .map(|ca| client_config_from_files(&ca, None))
             .transpose()
             .map_err(usage)?;
-        let token = token.transpose().map_err(usage)?;
+        let token_file = FlagFile::optional("token-file", args.token_file.as_ref());
+        let token = token_file.as_ref().map(read_first_token).transpose().map_err(usage)?;
         let addresses = match (&args.internal, Discovery::with_servers(&args.servers, tls.clone())?) {
             (Some(address), _) => vec![address.clone()],
             (None, Some(discovery)) => {
@@ -107,40 +102,47 @@ impl Source {
     }
 
     /// Asks the first address at which something listens.
-    async fn overview(&self) -> Result<RouterOverview, String> {
-        let mut refused = Vec::new();
+    async fn overview(&self) -> Result<RouterOverview> {
         for address in &self.addresses {
-            match self.overview_of(address).await {
-                Err(None) => refused.push(address.as_str()),
-                Err(Some(error)) => return Err(format!("{address}: {error}")),
-                Ok(overview) => return Ok(overview),
+            if let Some(overview) = self.overview_at(address).await.with_context(|| address.clone())? {
+                return Ok(overview);
             }
         }
-        Err(format!(
+        bail!(
             "nothing listens at {}\nIs a node running there? Select a node with --server or PREFIXD_SERVER. Behind a \
              port mapping, pass the address of its internal HTTP port with --internal.",
-            refused.join(" or ")
-        ))
+            self.addresses.join(" or ")
+        )
     }
 
-    /// Asks one address. The error is `None` if nothing listens there.
-    async fn overview_of(&self, address: &str) -> Result<RouterOverview, Option<String>> {
-        let url = format!("{}://{address}", if self.is_https { "https" } else { "http" }).parse().map_err(Some)?;
+    /// Asks one address. Returns `None` if nothing listens there.
+    async fn overview_at(&self, address: &str) -> Result<Option<RouterOverview>> {
+        let scheme = if self.is_https { "https" } else { "http" };
+        let url = format!("{scheme}://{address}").parse::<BaseUrl>().map_err(anyhow::Error::msg)?;
         let request = self.client.get(&url, "/overview").authorization(self.authorization.as_deref());
-        let HttpResponse { status, body } = request.send(TIMEOUT).await.map_err(|error| match error {
-            HttpError::Refused => None,
-            HttpError::Invalid(_) if !self.is_https => Some(format!("{error}\nA port with TLS needs --tls-ca.")),
-            error => Some(error.to_string()),
-        })?;
-        let reason = String::from_utf8_lossy(&body).trim().to_owned();
-        Err(Some(match status {
-            StatusCode::OK => match serde_json::from_slice(&body) {
-                Ok(overview) => return Ok(overview),
-                Err(error) => format!("can't parse the overview; the node may run a different version: {error}"),
-            },
-            StatusCode::UNAUTHORIZED => format!("{reason}\nPass a controller token of the node with --token-file."),
-            StatusCode::NOT_FOUND => "this is not the internal HTTP port of a node, or its release is older".to_owned(),
-            status => format!("{reason} ({status})"),
-        }))
+        let HttpResponse { status, body } = match request.send(TIMEOUT).await {
+            Ok(response) => response,
+            Err(HttpError::Refused) => return Ok(None),
+            Err(error @ HttpError::Invalid(_)) if !self.is_https => bail!("{error}\nA port with TLS needs --tls-ca."),
+            Err(error) => return Err(error.into()),
+        };
+        let reason = String::from_utf8_lossy(body.trim_ascii());
+        match status {
+            StatusCode::OK => serde_json::from_slice(&body)
+                .map(Some)
+                .context("can't parse the overview; the node may run a different version"),
+            StatusCode::UNAUTHORIZED => bail!("{reason}\nPass a controller token of the node with --token-file."),
+            StatusCode::NOT_FOUND => bail!("this is not the internal HTTP port of a node"),
+            status => bail!("{reason} ({status})"),
+        }
     }
+}
+
+/// Returns the first line of a token file that is neither empty nor a comment.
+fn read_first_token(file: &FlagFile) -> Result<String> {
+    let content = file.read().map_err(anyhow::Error::msg)?;
+    let text =
+        str::from_utf8(&content.bytes).map_err(|_| file.error("is not UTF-8 text")).map_err(anyhow::Error::msg)?;
+    let token = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+    Ok(token.ok_or_else(|| file.error("contains no token")).map_err(anyhow::Error::msg)?.to_owned())
 }

@@ -1,6 +1,7 @@
 //! Full-screen view of the overview.
 
 use crate::commands::top::{Source, rows};
+use prefixd_net::error_chain;
 use prefixd_proto::finding::Severity;
 use prefixd_routing_service::overview::RouterOverview;
 use ratatui::Frame;
@@ -21,7 +22,7 @@ const COLUMN_SPACING: u16 = 2;
 const MAX_FURTHER_FINDINGS: usize = 3;
 
 enum Update {
-    Overview(Result<Box<RouterOverview>, String>),
+    Overview(anyhow::Result<Box<RouterOverview>>),
     Terminal(io::Result<Event>),
 }
 
@@ -29,7 +30,7 @@ enum Update {
 struct Screen {
     overview: RouterOverview,
     /// Why the overview is old.
-    error: Option<String>,
+    error: Option<anyhow::Error>,
     /// First engine that is shown.
     first: usize,
 }
@@ -128,7 +129,7 @@ impl Screen {
         let verdict = &self.overview.index.verdict;
         if let Some(error) = &self.error {
             let mut text = Text::from("✕ No answer; the figures below are stale").red().bold();
-            text.extend(error.lines().map(Line::from));
+            text.extend(error_chain(&**error).lines().map(|line| Line::from(line.to_owned())));
             return text;
         }
         let title = match self.overview.index.findings.first().map(|finding| finding.severity) {

@@ -1,6 +1,7 @@
 //! Multi-turn conversations, as a client sends them. The cached tokens are those that the engines give in `usage`.
 
 use crate::commands::demo::site::MODEL;
+use anyhow::{Context, Result};
 use axum::body::Body;
 use axum::http::Request;
 use axum::http::header::CONTENT_TYPE;
@@ -55,7 +56,7 @@ pub(super) struct Tally {
     pub(super) requests: u32,
     /// Requests for which the proxy gave the reason `cached_prefix`.
     pub(super) by_index: u32,
-    pub(super) errors: Vec<String>,
+    pub(super) errors: Vec<anyhow::Error>,
     pub(super) prompt_tokens: f64,
     cached_tokens: f64,
     wait: Duration,
@@ -71,7 +72,7 @@ impl Tally {
         self.wait / (self.requests - self.errors.len() as u32).max(1)
     }
 
-    fn add(&mut self, outcome: Result<Answer, String>) {
+    fn add(&mut self, outcome: Result<Answer>) {
         self.requests += 1;
         match outcome {
             Ok(Answer { usage, wait, is_by_index, .. }) => {
@@ -114,8 +115,7 @@ impl Conversations {
                 messages.push(message("user", words(rng, QUESTION_WORDS)));
                 let server = &servers[sent.fetch_add(1, Ordering::Relaxed) % servers.len()];
                 let outcome = tokio::time::timeout(TIMEOUT, ask(client, server, messages)).await;
-                let outcome =
-                    outcome.unwrap_or_else(|late| Err(late.into())).map_err(|error| format!("{server}: {error}"));
+                let outcome = outcome.unwrap_or_else(|late| Err(late.into())).with_context(|| server.to_string());
                 messages.push(message("assistant", outcome.as_ref().map_or("", |answer| &answer.text).to_owned()));
                 outcomes.push(outcome);
             }
@@ -128,7 +128,7 @@ impl Conversations {
 }
 
 /// Sends a chat, and reads the streamed answer.
-async fn ask(client: &StreamingClient, server: &BaseUrl, messages: &[Value]) -> anyhow::Result<Answer> {
+async fn ask(client: &StreamingClient, server: &BaseUrl, messages: &[Value]) -> Result<Answer> {
     let body = json!({"model": MODEL, "messages": messages, "max_tokens": ANSWER_WORDS, "stream": true});
     let request = Request::post("/v1/chat/completions").header(CONTENT_TYPE, "application/json");
     let (request, started) = (request.body(Body::from(body.to_string()))?, Instant::now());

@@ -7,6 +7,7 @@ use crate::commands::demo::site::{ENGINES, MODEL, NODES, Site};
 use crate::print;
 use anyhow::{Result, bail};
 use conversations::{CONVERSATIONS, Conversations, Tally};
+use prefixd_net::error_chain;
 use std::time::Instant;
 
 /// Turns of each conversation before the first failure, and after each.
@@ -90,7 +91,7 @@ async fn measure(step: &str, turns: usize, site: &Site, [routed, plain]: &mut [C
         &wait(&without),
     ]));
     if let Some(error) = with.errors.iter().chain(&without.errors).next() {
-        bail!("a request failed: {error}\n{}", site.last_log_lines());
+        bail!("a request failed: {}\n{}", error_chain(&**error), site.last_log_lines());
     }
     Ok(with)
 }

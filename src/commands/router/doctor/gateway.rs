@@ -3,10 +3,11 @@
 use crate::commands::doctor::report::{Outcome, Problem};
 use crate::commands::doctor::setup::Setup;
 use crate::commands::ports::Ports;
+use anyhow::{Result, bail};
 use prefixd_net::BaseUrl;
 use prefixd_net::http_client::{HttpClient, HttpResponse, StatusCode};
 use prefixd_net::tls;
-use prefixd_net::{ALPN_GRPC, unverified_client_config};
+use prefixd_net::{ALPN_GRPC, error_chain, unverified_client_config};
 use prefixd_proto::DRY_RUN_HEADER;
 use prefixd_proto::call_failure::CallFailure;
 use prefixd_routing::Reason;
@@ -107,12 +108,12 @@ async fn ask_picker(setup: &Setup, address: &str) -> Result<Outcome, Problem> {
             "Start the nodes with --endpoint-picker-addr, and pass that address to this command and to the gateway.",
         )
     };
-    let (channel, has_tls) = connect(address).await.map_err(unreachable)?;
+    let (channel, has_tls) = connect(address).await.map_err(|error| unreachable(error_chain(&*error)))?;
     let transport = if has_tls { "with TLS" } else { "without TLS" };
     let answer = tokio::time::timeout(TIMEOUT, pick(channel, &setup.openai_request())).await;
     match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
-        Ok(Ok(endpoint)) => setup.chosen(&format!("the picker {transport}"), &endpoint, "its choice"),
-        Ok(Err(reason)) => setup.not_chosen("the picker", &reason),
+        Ok(Choice::Endpoint(endpoint)) => setup.chosen(&format!("the picker {transport}"), &endpoint, "its choice"),
+        Ok(Choice::Refused { reason }) => setup.not_chosen("the picker", &reason),
         Err(status) => Err(match status.code() {
             Code::Unauthenticated | Code::PermissionDenied => token_problem("the picker"),
             Code::Unimplemented => Problem::new(
@@ -125,25 +126,31 @@ async fn ask_picker(setup: &Setup, address: &str) -> Result<Outcome, Problem> {
 }
 
 /// Connects with TLS without verification, as gateways do, or else without TLS.
-async fn connect(address: &str) -> Result<(Channel, bool), String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
+async fn connect(address: &str) -> Result<(Channel, bool)> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let endpoint = endpoint.connect_timeout(TIMEOUT);
-    let config = unverified_client_config(ALPN_GRPC)?;
+    let config = unverified_client_config(ALPN_GRPC).map_err(anyhow::Error::msg)?;
     let connector = tls::connector(address.to_owned(), None, Arc::new(move || config.clone()));
     match endpoint.connect_with_connector(connector).await {
         Ok(channel) => Ok((channel, true)),
         Err(_) => match endpoint.connect().await {
             Ok(channel) => Ok((channel, false)),
             Err(error) => match CallFailure::from_connect_error(&error) {
-                CallFailure::Unreachable(why) => Err(why),
-                other => Err(format!("{other:?}")),
+                CallFailure::Unreachable(why) => bail!(why),
+                other => bail!("{other:?}"),
             },
         },
     }
 }
 
-/// Returns the engine's address, or the reason why there is none.
-async fn pick(channel: Channel, request: &Value) -> Result<Result<String, String>, Status> {
+/// The answer of the endpoint picker.
+enum Choice {
+    Endpoint(String),
+    Refused { reason: String },
+}
+
+/// Asks the picker for the engine of a request, as a dry run.
+async fn pick(channel: Channel, request: &Value) -> Result<Choice, Status> {
     let part = |request: Part| ProcessingRequest { request: Some(request), ..ProcessingRequest::default() };
     let headers = HttpHeaders { headers: Some(HeaderMap::default()), end_of_stream: false };
     let mode = ProtocolConfiguration {
@@ -162,17 +169,20 @@ async fn pick(channel: Channel, request: &Value) -> Result<Result<String, String
     };
     let answer = answers.message().await?.unwrap_or_default();
     let reason = answer.dynamic_metadata.as_ref().and_then(reason_in);
-    match answer.response {
+    let reason = match answer.response {
         Some(Answer::RequestHeaders(answer)) => {
             let mutation = answer.response.as_ref().and_then(|common| common.header_mutation.as_ref());
-            Ok(header(mutation, DESTINATION)
-                .ok_or_else(|| reason.unwrap_or_else(|| "the response contains no reason".to_owned())))
+            if let Some(endpoint) = header(mutation, DESTINATION) {
+                return Ok(Choice::Endpoint(endpoint));
+            }
+            reason.unwrap_or_else(|| "the response contains no reason".to_owned())
         }
         Some(Answer::ImmediateResponse(refusal)) => {
-            Ok(Err(header(refusal.headers.as_ref(), "x-prefixd-refused").unwrap_or_default()))
+            header(refusal.headers.as_ref(), "x-prefixd-refused").unwrap_or_default()
         }
-        _ => Ok(Err("an unexpected answer".to_owned())),
-    }
+        _ => "an unexpected answer".to_owned(),
+    };
+    Ok(Choice::Refused { reason })
 }
 
 /// Reason for the picker's answer, from its metadata.

@@ -5,7 +5,7 @@ mod sizing;
 
 use crate::error::usage;
 use crate::table;
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use basis::Basis;
 use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_client::Client;
@@ -152,7 +152,7 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 /// Runs the subcommand.
 pub(crate) async fn run(args: Args) -> Result<ExitCode> {
     start_logging("text", "warn").map_err(usage)?;
-    let (trace, recording) = read_trace(&args).map_err(|error| usage(format!("{}: {error}", args.trace.display())))?;
+    let (trace, recording) = read_trace(&args).with_context(|| args.trace.display().to_string()).map_err(usage)?;
     let mut basis = tokio::task::block_in_place(|| Basis::new(&args, &trace, recording.as_ref()));
     let trace = trace.requests;
     let cluster = select_cluster(&args).await?;
@@ -180,7 +180,7 @@ pub(crate) async fn run(args: Args) -> Result<ExitCode> {
     };
     let results = tokio::task::block_in_place(|| prefixd_replay::run(&options, &trace, cluster.as_ref(), on_start));
     progress.finish_and_clear();
-    let results = results.map_err(|error| anyhow!("{error}"))?;
+    let results = results?;
     if let Results { copies, wanted_copies: wanted, engines, .. } = results
         && copies < wanted
     {
@@ -344,12 +344,14 @@ mod tests {
     fn sizes_loads_and_rates_must_be_positive_numbers() {
         assert!(parse_flags::<Args>("--trace t --engine-model 8b --load 0.5,1 --rate 3").is_ok());
         for flags in ["--copies 0", "--cache-tokens 0", "--block-tokens 0"] {
-            let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
+            let error = prefixd_net::error_chain(&*parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err());
             assert!(error.contains("0 is not in 1..="), "{flags}: {error}");
         }
-        assert!(parse_flags::<Args>("--trace t --step-tokens 0").unwrap_err().contains("0 is not in 512..="));
+        assert!(
+            parse_flags::<Args>("--trace t --step-tokens 0").unwrap_err().to_string().contains("0 is not in 512..=")
+        );
         for flags in ["--load 0", "--speed 0", "--rate nan", "--load 0.5,x"] {
-            let error = parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err();
+            let error = prefixd_net::error_chain(&*parse_flags::<Args>(&format!("--trace t {flags}")).unwrap_err());
             assert!(error.contains("expected a number from 0.01"), "{flags}: {error}");
         }
     }

@@ -124,7 +124,7 @@ pub async fn run(command: Command) -> ExitCode {
     let environment = || unset_variables(|name| std::env::var_os(name).is_some()).collect();
     let (name, result) = match command {
         Command::Serve(args) => ("serve", serve::run(*args).await),
-        Command::Ctl(args) => ("ctl", ctl::run(args).await),
+        Command::Ctl(args) => ("ctl", ctl::run(&args).await),
         Command::Top(args) => ("top", top::run(args).await),
         Command::Recover(args) => ("recover", recover::run(args).await),
         Command::Backup(args) => ("backup", backup::run(args).await),

@@ -59,7 +59,7 @@ async fn ctl_reports_a_node_without_a_cluster_before_the_timeout() {
         else {
             panic!("not ctl")
         };
-        let error = prefixd::commands::ctl::execute(&args).await.unwrap_err().to_string();
+        let error = prefixd::commands::ctl::run(&args).await.unwrap_err().to_string();
         assert!(error.contains("belongs to no cluster yet") && !error.contains("--timeout"), "{command:?}: {error}");
     }
     server.stop().await;

@@ -4,13 +4,14 @@ use super::*;
 use clap::Parser;
 use prefixd::commands::{Cli, Command};
 use sha2::{Digest, Sha256};
+use std::process::ExitCode;
 
 /// Runs `prefixd ctl template`.
-async fn ctl(server: &Server, arguments: &[&str]) -> Result<bool, String> {
+async fn ctl(server: &Server, arguments: &[&str]) -> Result<ExitCode, String> {
     let node = server.bound.node.to_string();
     let line = [&["prefixd", "ctl", "--admin", &node, "template"], arguments].concat();
     let Command::Ctl(args) = Cli::try_parse_from(line).unwrap().command else { panic!("not ctl") };
-    prefixd::commands::ctl::execute(&args).await.map_err(|error| prefixd_net::error_chain(&*error))
+    prefixd::commands::ctl::run(&args).await.map_err(|error| prefixd_net::error_chain(&*error))
 }
 
 async fn render(server: &Server, tenant: &str, variables: &[(&str, &str)]) -> wire::RenderTemplateResponse {
@@ -30,7 +31,7 @@ async fn renders_the_templates_that_ctl_sets() {
     let file = file.to_str().unwrap();
     let set = ["set", "greeting", "--tenant", "t", file];
     std::fs::write(file, "Be kind.\nGreet {{ name }}.").unwrap();
-    assert_eq!(ctl(&server, &set).await, Ok(true));
+    assert_eq!(ctl(&server, &set).await, Ok(ExitCode::SUCCESS));
 
     let first = render(&server, "t", &[("name", "Ann")]).await;
     assert_eq!((first.reason_code.as_str(), &*first.rendered_prompt), ("OK", &b"Be kind.\nGreet Ann."[..]));
@@ -41,10 +42,10 @@ async fn renders_the_templates_that_ctl_sets() {
     assert!(missing.error.contains("undefined"), "{}", missing.error);
     assert_eq!(render(&server, "other", &[]).await.reason_code, "TEMPLATE_NOT_FOUND");
 
-    assert_eq!(ctl(&server, &set).await, Ok(true));
+    assert_eq!(ctl(&server, &set).await, Ok(ExitCode::SUCCESS));
     assert_eq!(render(&server, "t", &[("name", "Ann")]).await, first, "the same text keeps its revision");
     std::fs::write(file, "Greet {{ name }}.").unwrap();
-    assert_eq!(ctl(&server, &set).await, Ok(true));
+    assert_eq!(ctl(&server, &set).await, Ok(ExitCode::SUCCESS));
     let second = render(&server, "t", &[("name", "Ann")]).await;
     let revision = |response: &wire::RenderTemplateResponse| response.template_revision.parse::<u64>().unwrap();
     assert!(revision(&second) > revision(&first));
@@ -52,9 +53,9 @@ async fn renders_the_templates_that_ctl_sets() {
     std::fs::write(file, "{{ name").unwrap();
     assert!(ctl(&server, &set).await.unwrap_err().contains("greeting.jinja"));
     assert!(ctl(&server, &["set", "greeting", "--tenant", "", "/dev/null"]).await.unwrap_err().contains("tenant"));
-    assert_eq!(ctl(&server, &["list"]).await, Ok(true));
+    assert_eq!(ctl(&server, &["list"]).await, Ok(ExitCode::SUCCESS));
     for _ in 0..2 {
-        assert_eq!(ctl(&server, &["remove", "greeting", "--tenant", "t"]).await, Ok(true));
+        assert_eq!(ctl(&server, &["remove", "greeting", "--tenant", "t"]).await, Ok(ExitCode::SUCCESS));
         assert_eq!(render(&server, "t", &[]).await.reason_code, "TEMPLATE_NOT_FOUND");
     }
     let calls = "prefixd_render_template_calls_total{reason_code=\"OK\"}";

@@ -10,7 +10,7 @@ async fn ctl_error(addr: SocketAddr, command: &[&str]) -> String {
     let admin = addr.to_string();
     let cli = Cli::try_parse_from([&["prefixd", "ctl", "--admin", &admin], command].concat()).unwrap();
     let Command::Ctl(args) = cli.command else { panic!("not ctl") };
-    prefixd::commands::ctl::execute(&args).await.unwrap_err().to_string()
+    prefixd::commands::ctl::run(&args).await.unwrap_err().to_string()
 }
 
 /// Error message of a client for this address.

@@ -16,6 +16,7 @@ use std::fs::File;
 use std::io::{self, BufRead, Cursor, IsTerminal, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tonic::Streaming;
@@ -49,7 +50,7 @@ impl Backup {
 }
 
 /// Saves the backup and prints a summary.
-pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>) -> Result<bool> {
+pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>) -> Result<ExitCode> {
     if backup.is_stdout() {
         return write_to_stdout(args, node).await;
     }
@@ -64,7 +65,7 @@ pub(super) async fn run(args: &Args, backup: &Backup, node: AdminClient<Channel>
     match saved {
         Ok(contents) => {
             print::line(&if args.json { to_json(&backup.file, &contents) } else { summary(&backup.file, &contents) });
-            Ok(true)
+            Ok(ExitCode::SUCCESS)
         }
         Err(error) => {
             let _ = std::fs::remove_file(&partial);
@@ -122,12 +123,12 @@ async fn receive(args: &Args, node: AdminClient<Channel>, file: &File, partial: 
 }
 
 /// Writes the backup to standard output, and its summary to standard error.
-async fn write_to_stdout(args: &Args, node: AdminClient<Channel>) -> Result<bool> {
+async fn write_to_stdout(args: &Args, node: AdminClient<Channel>) -> Result<ExitCode> {
     let name = Path::new("standard output");
     let download = Download::start(args, node, io::stdout()).await?;
     let contents = tokio::task::spawn_blocking(move || backup::verify_stream(download, name)).await??;
     writeln!(io::stderr(), "{}", if args.json { to_json(name, &contents) } else { summary(name, &contents) })?;
-    Ok(true)
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn verify_and_rename(backup: &Backup, partial: PathBuf, file: File) -> Result<Contents> {

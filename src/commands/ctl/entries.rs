@@ -1,5 +1,6 @@
 //! `prefixd ctl entries`: lists the entries of the index.
 
+use crate::commands::ctl::Args;
 use crate::{print, table};
 use anyhow::{Result, anyhow};
 use prefixd_proto::admin::admin_client::AdminClient;
@@ -7,7 +8,7 @@ use prefixd_proto::admin::{Entry, ListEntriesRequest};
 use prefixd_proto::json::{hex, tier_name};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::process::ExitCode;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -38,18 +39,18 @@ struct EntryList {
 
 impl Entries {
     /// Reads the entries and prints them.
-    pub(super) async fn run(&self, node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
-        let read = tokio::time::timeout(timeout, self.read(node)).await;
+    pub(super) async fn run(&self, args: &Args, node: AdminClient<Channel>) -> Result<ExitCode> {
+        let read = tokio::time::timeout(args.timeout(), self.read(node)).await;
         let mut list =
-            read.map_err(|_| anyhow!("the listing took more than {} seconds (--timeout)", timeout.as_secs()))??;
+            read.map_err(|_| anyhow!("the listing took more than {} seconds (--timeout)", args.timeout))??;
         // The sort is stable, so the blocks of a chain stay together.
         list.entries.sort_by(|a, b| (&a.tenant, &a.model, &a.replica).cmp(&(&b.tenant, &b.model, &b.replica)));
-        if is_json {
+        if args.json {
             print::line(&to_json(&list));
         } else {
             print::text(&to_text(&list));
         }
-        Ok(true)
+        Ok(ExitCode::SUCCESS)
     }
 
     /// Reads distinct entries up to the limit.

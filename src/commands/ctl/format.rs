@@ -1,9 +1,8 @@
-//! Formats responses of the admin service as text and as JSON. Ids are strings in JSON, because many programs read
+//! Formats the status of a node as text and as JSON. Ids are strings in JSON, because many programs read
 //! numbers as doubles, which have only 53 bits of precision.
 
-use crate::print::pretty_json;
-use crate::table::escape;
-use prefixd_proto::admin::{DigestResponse, MemberStatus, PoolPolicy, StatusResponse, SweepResponse};
+use crate::table::{escape, known};
+use prefixd_proto::admin::{MemberStatus, PoolPolicy, StatusResponse};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::json::hex;
 use prefixd_raft::UNKNOWN_STALE_MS;
@@ -12,29 +11,32 @@ use prefixd_server::http::overview::member_role;
 use serde_json::{Value, json};
 use std::fmt::Write;
 
-/// Formats the status of a node as text. `current`: the members with their own answers, to mark those that don't answer.
-pub(super) fn status(s: &StatusResponse, current: &[MemberStatus], findings: &[Finding]) -> String {
+/// Formats the status of a node as text.
+///
+/// `polled` is the result of `ListMembers`, which asks every member. It marks the members that have a problem.
+pub(super) fn status(status: &StatusResponse, polled: &[MemberStatus], findings: &[Finding]) -> String {
     let mut out = String::new();
     let mut line = |name: &str, text: String| {
         let _ = writeln!(out, "{name:<10}{}", escape(&text));
     };
-    let starts = if s.incarnation == 1 { "started once".into() } else { format!("started {} times", s.incarnation) };
-    line("node", format!("{} (id {}, {starts}, release {})", s.node_name, id(s.node_id), s.release));
-    let cluster = if s.cluster_id.is_empty() { "none yet".into() } else { hex(&s.cluster_id) };
-    line("cluster", format!("{cluster}, feature level {}", s.feature_level));
-    line("role", format!("{}, term {}", s.role, s.term));
-    line("leader", s.leader.map_or_else(|| "unknown".into(), |id| name_and_id(&s.members, id)));
-    line("ready", readiness(s));
-    if let Some(stale_ms) = s.stale_ms {
+    let starts =
+        if status.incarnation == 1 { "started once".into() } else { format!("started {} times", status.incarnation) };
+    line("node", format!("{} (id {}, {starts}, release {})", status.node_name, id(status.node_id), status.release));
+    let cluster = if status.cluster_id.is_empty() { "none yet".into() } else { hex(&status.cluster_id) };
+    line("cluster", format!("{cluster}, feature level {}", status.feature_level));
+    line("role", format!("{}, term {}", status.role, status.term));
+    line("leader", status.leader.map_or_else(|| "unknown".into(), |id| name_and_id(&status.members, id)));
+    line("ready", readiness(status));
+    if let Some(stale_ms) = status.stale_ms {
         line("staleness", staleness(stale_ms));
     }
-    let (last, committed, applied) = (s.last_log_index, s.committed_index, s.applied_index);
-    line("log", format!("last {last}, committed {committed}, applied {applied}; {} on disk", bytes(s.log_bytes)));
-    line("snapshot", snapshot(s));
-    line("index", format!("{} entries, {} prefixes, {}", s.entries, s.prefixes, bytes(s.index_bytes)));
-    line("digest", format!("{} at index {applied}", hex(&s.digest)));
-    line("clock", clock(s));
-    for PoolPolicy { pool, policy, is_compared } in policies(s) {
+    let (last, committed, applied) = (status.last_log_index, status.committed_index, status.applied_index);
+    line("log", format!("last {last}, committed {committed}, applied {applied}; {} on disk", bytes(status.log_bytes)));
+    line("snapshot", snapshot(status));
+    line("index", format!("{} entries, {} prefixes, {}", status.entries, status.prefixes, bytes(status.index_bytes)));
+    line("digest", format!("{} at index {applied}", hex(&status.digest)));
+    line("clock", clock(status));
+    for PoolPolicy { pool, policy, is_compared } in policies(status) {
         let occasion = if *is_compared { ", in the current period of a comparison" } else { "" };
         line("routing", format!("{policy} in the pool {pool}{occasion}"));
     }
@@ -42,25 +44,25 @@ pub(super) fn status(s: &StatusResponse, current: &[MemberStatus], findings: &[F
         line("finding", format!("{} ({}): {finding}", finding.code.name, finding.severity.as_str()));
     }
     out.push_str("members\n");
-    members(&mut out, s, current);
+    write_members(&mut out, status, polled);
     out.truncate(out.trim_end().len());
     out
 }
 
-fn policies(s: &StatusResponse) -> &[PoolPolicy] {
-    s.engines.as_ref().map(|engines| engines.policies.as_slice()).unwrap_or_default()
+fn policies(status: &StatusResponse) -> &[PoolPolicy] {
+    status.engines.as_ref().map(|engines| engines.policies.as_slice()).unwrap_or_default()
 }
 
-fn clock(s: &StatusResponse) -> String {
-    if s.cluster_time_us == 0 {
+fn clock(status: &StatusResponse) -> String {
+    if status.cluster_time_us == 0 {
         return "cluster time is unknown".into();
     }
-    let offset_ms = (i128::from(s.wall_us) - i128::from(s.cluster_time_us)) / 1_000;
+    let offset_ms = (i128::from(status.wall_us) - i128::from(status.cluster_time_us)) / 1_000;
     format!("offset {offset_ms:+} ms from cluster time")
 }
 
-fn readiness(s: &StatusResponse) -> String {
-    match (s.ready, s.unready_reason.as_str()) {
+fn readiness(status: &StatusResponse) -> String {
+    match (status.ready, status.unready_reason.as_str()) {
         (true, "") => "yes".into(),
         (true, warning) => format!("yes, but {warning}"),
         (false, reason) => format!("no: {reason}"),
@@ -74,24 +76,28 @@ fn staleness(stale_ms: u64) -> String {
     format!("{stale_ms} ms")
 }
 
-fn snapshot(s: &StatusResponse) -> String {
-    match s.snapshot_index {
+fn snapshot(status: &StatusResponse) -> String {
+    match status.snapshot_index {
         0 => "none".into(),
-        index => format!("at index {index}, {} on disk; log purged up to {}", bytes(s.snapshot_bytes), s.purged_index),
+        index => format!(
+            "at index {index}, {} on disk; log purged up to {}",
+            bytes(status.snapshot_bytes),
+            status.purged_index
+        ),
     }
 }
 
-fn members(out: &mut String, s: &StatusResponse, current: &[MemberStatus]) {
-    let name_width = s.members.iter().map(|m| m.name.len()).max().unwrap_or(0).max(4);
-    let addr_width = s.members.iter().map(|m| m.node_addr.len()).max().unwrap_or(0).max(7);
+fn write_members(out: &mut String, status: &StatusResponse, polled: &[MemberStatus]) {
+    let name_width = status.members.iter().map(|member| member.name.len()).max().unwrap_or(0).max("name".len());
+    let addr_width = status.members.iter().map(|member| member.node_addr.len()).max().unwrap_or(0).max("address".len());
     let _ = writeln!(out, "  {:name_width$}  {:addr_width$}  {:>16}  {:8}  lag", "name", "address", "id", "role");
-    for m in &s.members {
-        let (role, lag) = (member_role(m, s.leader), m.lag.map_or_else(|| "-".into(), |lag| lag.to_string()));
-        let (name, addr, id) = (&m.name, &m.node_addr, id(m.node_id));
-        let mark = match current.iter().find(|member| member.node_id == m.node_id) {
-            Some(now) if !now.wrong_disk.is_empty() => format!("  {}", now.wrong_disk),
-            Some(now) if now.ready.is_none() => "  no response".into(),
-            Some(now) if now.low_disk_space => "  low on disk space".into(),
+    for member in &status.members {
+        let (role, lag) = (member_role(member, status.leader), known(member.lag));
+        let (name, addr, id) = (&member.name, &member.node_addr, id(member.node_id));
+        let mark = match polled.iter().find(|polled| polled.node_id == member.node_id) {
+            Some(polled) if !polled.wrong_disk.is_empty() => format!("  {}", polled.wrong_disk),
+            Some(polled) if polled.ready.is_none() => "  no response".into(),
+            Some(polled) if polled.low_disk_space => "  low on disk space".into(),
             _ => String::new(),
         };
         let _ = writeln!(out, "  {name:name_width$}  {addr:addr_width$}  {id}  {role:8}  {lag}{mark}");
@@ -99,58 +105,72 @@ fn members(out: &mut String, s: &StatusResponse, current: &[MemberStatus]) {
 }
 
 /// Formats the status of a node as JSON.
-pub(super) fn status_json(s: &StatusResponse, verdict: &StatusSummary) -> String {
-    let policy = |of: &PoolPolicy| json!({"pool": of.pool, "policy": of.policy, "is_compared": of.is_compared});
-    let routing: Vec<Value> = policies(s).iter().map(policy).collect();
-    pretty_json(&json!({
-        "verdict": verdict.to_string(), "findings": verdict.findings(), "routing": routing,
-        "node_name": s.node_name, "node_id": id(s.node_id), "incarnation": s.incarnation, "start_id": id(s.start_id),
-        "release": s.release,
-        "cluster_id": hex(&s.cluster_id), "feature_level": s.feature_level,
-        "role": s.role, "term": s.term, "leader": s.leader.map(id),
-        "ready": s.ready, "unready_reason": s.unready_reason, "stale_ms": s.stale_ms,
-        "last_log_index": s.last_log_index, "committed_index": s.committed_index, "applied_index": s.applied_index,
-        "snapshot_index": s.snapshot_index, "purged_index": s.purged_index,
-        "entries": s.entries, "prefixes": s.prefixes, "index_bytes": s.index_bytes,
-        "log_bytes": s.log_bytes, "snapshot_bytes": s.snapshot_bytes, "digest": hex(&s.digest),
-        "cluster_time_us": s.cluster_time_us, "wall_us": s.wall_us, "members": members_json(&s.members),
-    }))
+pub(super) fn status_json(status: &StatusResponse, verdict: &StatusSummary) -> Value {
+    let policy = |pool: &PoolPolicy| json!({"pool": pool.pool, "policy": pool.policy, "is_compared": pool.is_compared});
+    let routing: Vec<Value> = policies(status).iter().map(policy).collect();
+    json!({
+        "verdict": verdict.to_string(),
+        "findings": verdict.findings(),
+        "routing": routing,
+        "node_name": status.node_name,
+        "node_id": id(status.node_id),
+        "incarnation": status.incarnation,
+        "start_id": id(status.start_id),
+        "release": status.release,
+        "cluster_id": hex(&status.cluster_id),
+        "feature_level": status.feature_level,
+        "role": status.role,
+        "term": status.term,
+        "leader": status.leader.map(id),
+        "ready": status.ready,
+        "unready_reason": status.unready_reason,
+        "stale_ms": status.stale_ms,
+        "last_log_index": status.last_log_index,
+        "committed_index": status.committed_index,
+        "applied_index": status.applied_index,
+        "snapshot_index": status.snapshot_index,
+        "purged_index": status.purged_index,
+        "entries": status.entries,
+        "prefixes": status.prefixes,
+        "index_bytes": status.index_bytes,
+        "log_bytes": status.log_bytes,
+        "snapshot_bytes": status.snapshot_bytes,
+        "digest": hex(&status.digest),
+        "cluster_time_us": status.cluster_time_us,
+        "wall_us": status.wall_us,
+        "members": members_json(&status.members),
+    })
 }
 
 /// Formats members as JSON; unknown values are null.
 pub(super) fn members_json(members: &[MemberStatus]) -> Vec<Value> {
-    let member = |m: &MemberStatus| {
-        let release = Some(&m.release).filter(|release| !release.is_empty());
+    let to_json = |member: &MemberStatus| {
+        let release = Some(&member.release).filter(|release| !release.is_empty());
         json!({
-            "node_id": id(m.node_id), "name": m.name, "node_addr": m.node_addr, "voter": m.voter, "lag": m.lag,
-            "heard_ms": m.heard_ms, "release": release, "feature_max": m.feature_max, "ready": m.ready,
-            "resident_bytes": m.resident_bytes, "low_disk_space": m.low_disk_space,
-            "stale_ms": m.stale_ms, "write_time_us": m.write_time_us, "write_pending_us": m.write_pending_us,
-            "cannot_call": m.cannot_call, "unreachable": m.unreachable,
-            "wrong_disk": Some(&m.wrong_disk).filter(|what| !what.is_empty()),
+            "node_id": id(member.node_id),
+            "name": member.name,
+            "node_addr": member.node_addr,
+            "voter": member.voter,
+            "lag": member.lag,
+            "heard_ms": member.heard_ms,
+            "release": release,
+            "feature_max": member.feature_max,
+            "ready": member.ready,
+            "resident_bytes": member.resident_bytes,
+            "low_disk_space": member.low_disk_space,
+            "stale_ms": member.stale_ms,
+            "write_time_us": member.write_time_us,
+            "write_pending_us": member.write_pending_us,
+            "cannot_call": member.cannot_call,
+            "unreachable": member.unreachable,
+            "wrong_disk": Some(&member.wrong_disk).filter(|what| !what.is_empty()),
         })
     };
-    members.iter().map(member).collect()
-}
-
-/// Formats a digest.
-pub(super) fn digest(d: &DigestResponse, as_json: bool) -> String {
-    if as_json {
-        return pretty_json(&json!({"index": d.index, "digest": hex(&d.digest)}));
-    }
-    format!("{} at index {}", hex(&d.digest), d.index)
-}
-
-/// Formats the result of a sweep.
-pub(super) fn sweep(s: &SweepResponse, as_json: bool) -> String {
-    if as_json {
-        return pretty_json(&json!({"entries_removed": s.entries_removed, "sweeps": s.sweeps}));
-    }
-    format!("removed {} expired entries (steps: {})", s.entries_removed, s.sweeps)
+    members.iter().map(to_json).collect()
 }
 
 fn name_and_id(members: &[MemberStatus], node_id: u64) -> String {
-    let name = members.iter().find(|m| m.node_id == node_id).map_or("", |m| m.name.as_str());
+    let name = members.iter().find(|member| member.node_id == node_id).map_or("", |member| member.name.as_str());
     format!("{name} (id {})", id(node_id)).trim_start().to_owned()
 }
 
@@ -159,9 +179,10 @@ pub(super) fn id(node_id: u64) -> String {
     format!("{node_id:016x}")
 }
 
-pub(crate) fn bytes(n: u64) -> String {
+/// Formats a size in the largest binary unit that it reaches, as in "1.5 MiB".
+pub(crate) fn bytes(size: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
-    let mut value = n as f64;
+    let mut value = size as f64;
     let mut shown = None;
     for unit in UNITS {
         if value < 1_024.0 {
@@ -170,7 +191,7 @@ pub(crate) fn bytes(n: u64) -> String {
         value /= 1_024.0;
         shown = Some(unit);
     }
-    shown.map_or_else(|| format!("{n} bytes"), |unit| format!("{value:.1} {unit}"))
+    shown.map_or_else(|| format!("{size} bytes"), |unit| format!("{value:.1} {unit}"))
 }
 
 #[cfg(test)]
@@ -240,7 +261,7 @@ mod tests {
     fn json_has_ids_as_strings() {
         let mut status = sample();
         status.members[1].node_id = u64::MAX;
-        let value: Value = serde_json::from_str(&status_json(&status, &StatusSummary::loading())).unwrap();
+        let value = status_json(&status, &StatusSummary::loading());
         assert_eq!(value["findings"][0]["code"], "node_starting");
         assert_eq!(value["cluster_id"].as_str().map(str::len), Some(32));
         assert_eq!((&value["node_id"], &value["leader"]), (&json!("0000000000000007"), &json!("0000000000000007")));

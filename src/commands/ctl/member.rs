@@ -1,8 +1,7 @@
 //! `prefixd ctl member` and `prefixd ctl transfer-leader`. Any node can be asked: it forwards changes to the leader, which
 //! checks them.
 
-use crate::commands::ctl::{format, with_timeout};
-use crate::print::{self, pretty_json};
+use crate::commands::ctl::{Args, format};
 use crate::table::{self, known};
 use anyhow::Result;
 use clap::Subcommand;
@@ -15,8 +14,8 @@ use prefixd_proto::json::hex;
 use prefixd_server::advice::summary::StatusSummary;
 use prefixd_server::config::parse;
 use prefixd_server::http::overview::member_role;
-use serde_json::json;
-use std::time::Duration;
+use serde_json::{Value, json};
+use std::process::ExitCode;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -70,48 +69,38 @@ pub(super) enum MemberCommand {
 }
 
 /// Runs a subcommand of `prefixd ctl member` and prints the response.
-pub(super) async fn run(
-    mut node: AdminClient<Channel>,
-    command: &MemberCommand,
-    timeout: Duration,
-    as_json: bool,
-) -> Result<bool> {
+pub(super) async fn run(args: &Args, command: &MemberCommand, mut node: AdminClient<Channel>) -> Result<ExitCode> {
     match command {
         MemberCommand::List => {
             let list = node.list_members(ListMembersRequest { forwarded: false }).await?.into_inner();
-            print::line(&if as_json { list_json(&list, None) } else { list_text(&list) });
-            Ok(true)
+            args.print(&list_text(&list), &list_json(&list, None));
+            Ok(ExitCode::SUCCESS)
         }
         MemberCommand::Add { name, node_addr } => {
             let request = AddMemberRequest { name: name.clone(), node_addr: node_addr.clone(), forwarded: false };
-            print_change(node.add_member(with_timeout(timeout, request)).await, as_json)
+            print_change(args, node.add_member(args.request(request)).await)
         }
         MemberCommand::Remove { member, if_exists } => {
             let request = RemoveMemberRequest { member: member.clone(), forwarded: false };
-            let response = node.remove_member(with_timeout(timeout, request)).await;
-            print_change(if *if_exists { accept_not_found(response) } else { response }, as_json)
+            let response = node.remove_member(args.request(request)).await;
+            print_change(args, if *if_exists { accept_not_found(response) } else { response })
         }
         MemberCommand::Promote { member } => {
             let request = PromoteMemberRequest { member: member.clone(), forwarded: false };
-            print_change(node.promote_member(with_timeout(timeout, request)).await, as_json)
+            print_change(args, node.promote_member(args.request(request)).await)
         }
         MemberCommand::Update { member, node_addr } => {
             let request =
                 UpdateMemberRequest { member: member.clone(), node_addr: node_addr.clone(), forwarded: false };
-            print_change(node.update_member(with_timeout(timeout, request)).await, as_json)
+            print_change(args, node.update_member(args.request(request)).await)
         }
     }
 }
 
 /// Transfers leadership and prints the response.
-pub(super) async fn transfer_leader(
-    mut node: AdminClient<Channel>,
-    to: Option<&str>,
-    timeout: Duration,
-    as_json: bool,
-) -> Result<bool> {
+pub(super) async fn transfer_leader(args: &Args, to: Option<&str>, mut node: AdminClient<Channel>) -> Result<ExitCode> {
     let request = TransferLeaderRequest { to: to.unwrap_or_default().to_owned(), forwarded: false };
-    print_change(node.transfer_leader(with_timeout(timeout, request)).await, as_json)
+    print_change(args, node.transfer_leader(args.request(request)).await)
 }
 
 /// Turns the error "no such member" into a success that changed nothing.
@@ -125,27 +114,27 @@ fn accept_not_found(response: Result<Response<ChangeResponse>, Status>) -> Resul
     }
 }
 
-fn print_change(response: Result<Response<ChangeResponse>, Status>, as_json: bool) -> Result<bool> {
+fn print_change(args: &Args, response: Result<Response<ChangeResponse>, Status>) -> Result<ExitCode> {
     let response = response?.into_inner();
-    print::line(&if as_json { change_json(&response) } else { response.message });
-    Ok(true)
+    args.print(&response.message, &change_json(&response));
+    Ok(ExitCode::SUCCESS)
 }
 
-fn change_json(response: &ChangeResponse) -> String {
-    pretty_json(&json!({
+fn change_json(response: &ChangeResponse) -> Value {
+    json!({
         "changed": response.changed, "message": response.message, "leader": response.leader.map(format::id),
         "members": format::members_json(&response.members),
-    }))
+    })
 }
 
 /// Formats the members as JSON, with the status summary of `ctl status`.
-pub(super) fn list_json(list: &ListMembersResponse, verdict: Option<&StatusSummary>) -> String {
-    pretty_json(&json!({
+pub(super) fn list_json(list: &ListMembersResponse, verdict: Option<&StatusSummary>) -> Value {
+    json!({
         "verdict": verdict.map(StatusSummary::to_string), "findings": verdict.map(StatusSummary::findings),
         "cluster_id": hex(&list.cluster_id), "feature_level": list.feature_level, "term": list.term,
         "leader": list.leader.map(format::id), "seen_by": list.seen_by, "from_leader": list.from_leader,
         "members": format::members_json(&list.members),
-    }))
+    })
 }
 
 /// Formats the members as a table.
@@ -164,35 +153,34 @@ pub(super) fn list_text(list: &ListMembersResponse) -> String {
     text
 }
 
-fn row(list: &ListMembersResponse, m: &MemberStatus) -> [String; 9] {
+fn row(list: &ListMembersResponse, member: &MemberStatus) -> [String; 9] {
     let unknown = || "-".to_owned();
-    let last_contact = match m.heard_ms {
+    let last_contact = match member.heard_ms {
         None if list.from_leader => "never".to_owned(),
         None => unknown(),
         Some(ms) if ms < 10_000 => format!("{ms} ms ago"),
         Some(ms) => format!("{} s ago", ms / 1_000),
     };
     [
-        m.name.clone(),
-        format::id(m.node_id),
-        m.node_addr.clone(),
-        member_role(m, list.leader).to_owned(),
-        known(m.lag),
+        member.name.clone(),
+        format::id(member.node_id),
+        member.node_addr.clone(),
+        member_role(member, list.leader).to_owned(),
+        known(member.lag),
         last_contact,
-        match m.ready {
+        match member.ready {
             Some(true) => "yes".into(),
             Some(false) => "no".into(),
             None => "no response".into(),
         },
-        known(m.feature_max),
-        if m.release.is_empty() { unknown() } else { m.release.clone() },
+        known(member.feature_max),
+        if member.release.is_empty() { unknown() } else { member.release.clone() },
     ]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::Value;
 
     fn sample() -> ListMembersResponse {
         let member = |name: &str, node_id, voter, heard_ms| MemberStatus {
@@ -237,13 +225,13 @@ mod tests {
 
     #[test]
     fn json_has_ids_as_strings_and_null_for_unknown_values() {
-        let value: Value = serde_json::from_str(&list_json(&sample(), None)).unwrap();
+        let value = list_json(&sample(), None);
         assert_eq!((&value["leader"], &value["from_leader"]), (&json!("0000000000000007"), &json!(true)));
         assert_eq!(value["members"][2]["node_id"], "0000000000000009");
         assert_eq!(value["members"][2]["heard_ms"], 12_345);
         assert!(value["members"][1]["ready"].is_null() && value["members"][1]["feature_max"].is_null());
         let change = ChangeResponse { message: "done".into(), changed: true, ..Default::default() };
-        let value: Value = serde_json::from_str(&change_json(&change)).unwrap();
+        let value = change_json(&change);
         assert_eq!((&value["changed"], &value["message"]), (&json!(true), &json!("done")));
     }
 

@@ -11,13 +11,14 @@ mod policy;
 mod recover;
 mod replicas;
 mod restore;
+mod status;
 mod template;
 
 use crate::commands::ports::Discovery;
 use crate::commands::router::ctl::engine::EngineArgs;
-use crate::commands::router::ctl::{compare, request, tip};
+use crate::commands::router::ctl::{compare, request};
 use crate::error::usage;
-use crate::{print, table};
+use crate::print;
 use anyhow::{Result, anyhow};
 use backup::Backup;
 use clap::Subcommand;
@@ -26,11 +27,11 @@ use node_port::{NodePort, NodeTls};
 use policy::PolicyCommand;
 use prefixd_client::flags::Servers;
 use prefixd_proto::admin::admin_client::AdminClient;
-use prefixd_proto::admin::{DigestRequest, ListMembersRequest, StatusRequest, StatusResponse, SweepRequest};
+use prefixd_proto::admin::{DigestRequest, SweepRequest, SweepResponse};
 use prefixd_proto::call_failure::CallFailure;
-use prefixd_proto::finding::Severity;
-use prefixd_server::advice::summary::StatusSummary;
+use prefixd_proto::json::hex;
 use prefixd_server::config::parse;
+use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;
 use template::TemplateCommand;
@@ -69,11 +70,7 @@ enum Command {
     ///
     /// The first line summarizes the status and recommends an action. The exit code is 0 only if the node is ready,
     /// the cluster accepts writes, and requests don't fail.
-    Status {
-        /// Show all nodes of the cluster in one table
-        #[arg(long)]
-        cluster: bool,
-    },
+    Status(status::ShowStatus),
     /// Show the digest of the node's state
     ///
     /// All nodes have the same digest at the same log index.
@@ -145,7 +142,7 @@ impl Command {
     /// True if the command may have taken effect even though no response arrived.
     fn changes_state(&self) -> bool {
         match self {
-            Self::Status { .. }
+            Self::Status(_)
             | Self::Digest { .. }
             | Self::Replicas { .. }
             | Self::Entries(_)
@@ -163,16 +160,11 @@ impl Command {
     }
 }
 
-/// Runs the subcommand. Exit code: 0 for success and a healthy node, 1 for a failure, 2 for invalid arguments.
-pub(super) async fn run(args: Args) -> Result<ExitCode> {
-    Ok(if execute(&args).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-/// Sends the request and prints the response. Returns false if it shows a problem.
+/// Sends the request and prints the response. The exit code is 1 if the response shows a problem.
 ///
 /// # Errors
 /// Invalid flags, no response, or an error response.
-pub async fn execute(args: &Args) -> Result<bool> {
+pub async fn run(args: &Args) -> Result<ExitCode> {
     if let Command::Policy(PolicyCommand::Validate { file }) = &args.command {
         return policy::validate(file, args.json);
     }
@@ -188,54 +180,40 @@ pub async fn execute(args: &Args) -> Result<bool> {
     })
 }
 
-/// Like [`execute`], but the error of a failed call is its [`Status`].
-async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<bool> {
+/// Runs the subcommand on a connected node. A failed call returns its [`Status`], which [`run`] describes.
+async fn send(args: &Args, mut node: AdminClient<Channel>) -> Result<ExitCode> {
     match &args.command {
-        Command::Status { cluster } => {
-            let status = node.status(StatusRequest {}).await?.into_inner();
-            let list = node.list_members(ListMembersRequest::default()).await?.into_inner();
-            let verdict = StatusSummary::of(&status, &list);
-            print::line(&match (cluster, args.json) {
-                (true, true) => member::list_json(&list, Some(&verdict)),
-                (true, false) => format!("{verdict}\n{}", member::list_text(&list)),
-                (false, true) => format::status_json(&status, &verdict),
-                (false, false) => format!("{verdict}\n{}", format::status(&status, &list.members, verdict.findings())),
-            });
-            if !args.json
-                && let Some(tip) = tip(&mut node, &status).await
-            {
-                print::line(&format!("\nTip: {}", table::escape(&tip)));
-            }
-            Ok(is_healthy(&status) && verdict.severity().is_none_or(|severity| severity < Severity::WritesDown))
-        }
+        Command::Status(command) => command.run(args, node).await,
         Command::Digest { at } => {
             let digest = node.digest(DigestRequest { index: *at }).await?.into_inner();
-            print::line(&format::digest(&digest, args.json));
-            Ok(true)
+            let hash = hex(&digest.digest);
+            args.print(&format!("{hash} at index {}", digest.index), &json!({"index": digest.index, "digest": hash}));
+            Ok(ExitCode::SUCCESS)
         }
         Command::Replicas { tenant, model } => {
             let lists = replicas::read(node, tenant.as_deref(), model.as_deref()).await?;
-            print::line(&if args.json { replicas::json(&lists) } else { replicas::text(&lists) });
-            Ok(true)
+            args.print(&replicas::text(&lists), &replicas::json(&lists));
+            Ok(ExitCode::SUCCESS)
         }
-        Command::Entries(command) => command.run(node, args.timeout(), args.json).await,
+        Command::Entries(command) => command.run(args, node).await,
         Command::Compare(command) => command.run(node, args.timeout(), args.json).await,
         Command::Engine(command) => command.run(node, args.timeout(), args.json).await,
         Command::Request { id } => request::run(node, id, args.json).await,
         Command::Sweep => {
-            let request = with_timeout(args.timeout(), SweepRequest {});
-            let swept = node.sweep(request).await?.into_inner();
-            print::line(&format::sweep(&swept, args.json));
-            Ok(true)
+            let request = args.request(SweepRequest {});
+            let SweepResponse { entries_removed, sweeps } = node.sweep(request).await?.into_inner();
+            let text = format!("removed {entries_removed} expired entries (steps: {sweeps})");
+            args.print(&text, &json!({"entries_removed": entries_removed, "sweeps": sweeps}));
+            Ok(ExitCode::SUCCESS)
         }
-        Command::Member(command) => member::run(node, command, args.timeout(), args.json).await,
-        Command::TransferLeader { to } => member::transfer_leader(node, to.as_deref(), args.timeout(), args.json).await,
+        Command::Member(command) => member::run(args, command, node).await,
+        Command::TransferLeader { to } => member::transfer_leader(args, to.as_deref(), node).await,
         Command::Backup(backup) => backup::run(args, backup, node).await,
         Command::Restore(command) => command.run(args, node).await,
         Command::Recover(command) => command.run(args, node).await,
-        Command::Template(command) => template::run(node, command, args.timeout(), args.json).await,
-        Command::Policy(PolicyCommand::Get) => policy::get(node, args.json).await,
-        Command::Policy(PolicyCommand::Set { file }) => policy::set(node, file, args.timeout(), args.json).await,
+        Command::Template(command) => template::run(args, command, node).await,
+        Command::Policy(PolicyCommand::Get) => policy::get(args, node).await,
+        Command::Policy(PolicyCommand::Set { file }) => policy::set(args, file, node).await,
         Command::Policy(PolicyCommand::Validate { file }) => policy::validate(file, args.json),
     }
 }
@@ -244,13 +222,22 @@ impl Args {
     fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
-}
 
-/// Creates a request that tells the node its deadline.
-fn with_timeout<T>(timeout: Duration, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.set_timeout(timeout);
-    request
+    /// Creates a request that tells the node its deadline.
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(self.timeout());
+        request
+    }
+
+    /// Prints a result in the form that `--json` selects.
+    fn print(&self, text: &str, json: &Value) {
+        if self.json {
+            print::line(&print::pretty_json(json));
+        } else {
+            print::line(text);
+        }
+    }
 }
 
 /// Describes a failed call, with advice where a flag may be missing.
@@ -263,8 +250,4 @@ fn describe_error(args: &Args, port: &NodePort, status: &Status) -> String {
         CallFailure::Deadline => format!("{error} (--timeout {})", args.timeout),
         _ => error,
     }
-}
-
-fn is_healthy(status: &StatusResponse) -> bool {
-    status.ready && status.leader.is_some()
 }

@@ -1,7 +1,7 @@
 //! `prefixd ctl policy`: shows, replaces and validates the policy set. Files are parsed like a node's --policy-file; the
 //! node validates what it receives again.
 
-use crate::commands::ctl::{input_file, with_timeout};
+use crate::commands::ctl::{Args, input_file};
 use crate::print::{self, pretty_json};
 use anyhow::{Context, Result};
 use clap::Subcommand;
@@ -13,7 +13,7 @@ use prefixd_proto::policy;
 use prefixd_server::config::policy_file;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::process::ExitCode;
 use tonic::transport::Channel;
 
 /// Maximum size of a received document.
@@ -59,7 +59,7 @@ impl ValidFile {
 }
 
 /// Validates a file and prints the result.
-pub(super) fn validate(file: &Path, as_json: bool) -> Result<bool> {
+pub(super) fn validate(file: &Path, as_json: bool) -> Result<ExitCode> {
     let read = ValidFile::read(file);
     if as_json {
         let value = match &read {
@@ -69,43 +69,37 @@ pub(super) fn validate(file: &Path, as_json: bool) -> Result<bool> {
             Err(error) => json!({"valid": false, "reason": error_chain(&**error)}),
         };
         print::line(&pretty_json(&value));
-        return Ok(read.is_ok());
+        return Ok(if read.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
     let ValidFile { set, .. } = read?;
     print::line(&format!("{}: valid, {} policies, {} quotas", file.display(), set.policies.len(), set.quotas.len()));
-    Ok(true)
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Prints the current policy set; as text, with its origin on standard error.
-pub(super) async fn get(node: AdminClient<Channel>, as_json: bool) -> Result<bool> {
+pub(super) async fn get(args: &Args, node: AdminClient<Channel>) -> Result<ExitCode> {
     let response = node.max_decoding_message_size(MAX_RESPONSE_BYTES).get_policy(GetPolicyRequest {}).await?;
     let response = response.into_inner();
-    print::line(&to_json(&response, as_json)?);
-    if !as_json {
+    let json = to_json(&response)?;
+    args.print(&pretty_json(&json["document"]), &json);
+    if !args.json {
         eprintln!("source: {} (log index {})", response.source, response.applied_index);
     }
-    Ok(true)
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Formats the policy set as JSON, optionally with its origin.
-fn to_json(response: &GetPolicyResponse, with_origin: bool) -> Result<String> {
+/// Formats the policy set and its origin as JSON.
+fn to_json(response: &GetPolicyResponse) -> Result<Value> {
     let document: Value = serde_json::from_str(&response.document).context("the node sent invalid JSON")?;
-    Ok(pretty_json(&match with_origin {
-        true => json!({"source": response.source, "applied_index": response.applied_index, "document": document}),
-        false => document,
-    }))
+    Ok(json!({"source": response.source, "applied_index": response.applied_index, "document": document}))
 }
 
 /// Replaces the policy set.
-pub(super) async fn set(mut node: AdminClient<Channel>, file: &Path, timeout: Duration, as_json: bool) -> Result<bool> {
+pub(super) async fn set(args: &Args, file: &Path, mut node: AdminClient<Channel>) -> Result<ExitCode> {
     let document = ValidFile::read(file)?.into_document();
-    let index = node.set_policy(with_timeout(timeout, SetPolicyRequest { document })).await?.into_inner().index;
-    print::line(&if as_json {
-        pretty_json(&json!({"index": index}))
-    } else {
-        format!("policy set committed at log index {index}")
-    });
-    Ok(true)
+    let index = node.set_policy(args.request(SetPolicyRequest { document })).await?.into_inner().index;
+    args.print(&format!("policy set committed at log index {index}"), &json!({"index": index}));
+    Ok(ExitCode::SUCCESS)
 }
 
 #[cfg(test)]
@@ -134,18 +128,18 @@ mod tests {
         let (_dir, path) = file("p.json", r#"{"version":7,"policys":[]}"#);
         let error = error_chain(&*validate(&path, false).unwrap_err());
         assert!(error.contains("p.json: unknown field `policys`"), "{error}");
-        assert!(!validate(&path, true).unwrap());
+        assert_eq!(validate(&path, true).unwrap(), ExitCode::FAILURE);
         assert!(validate(Path::new("/nonexistent/p.json"), false).is_err());
         let (_dir, path) = file("p.json", r#"{"version":7}"#);
-        assert!(validate(&path, false).unwrap());
+        assert_eq!(validate(&path, false).unwrap(), ExitCode::SUCCESS);
     }
 
     #[test]
     fn output_of_get_is_valid_input_of_set() {
         let set = policy::decode(br#"{"version":7,"policies":[{"namespace":"t"}]}"#).unwrap();
         let response = GetPolicyResponse { document: policy::encode(&set), source: "push".into(), applied_index: 9 };
-        assert_eq!(policy::decode(to_json(&response, false).unwrap().as_bytes()).unwrap(), set);
-        let value: Value = serde_json::from_str(&to_json(&response, true).unwrap()).unwrap();
+        let value = to_json(&response).unwrap();
+        assert_eq!(policy::decode(pretty_json(&value["document"]).as_bytes()).unwrap(), set);
         assert_eq!((&value["source"], &value["applied_index"]), (&json!("push"), &json!(9)));
         assert_eq!(value["document"]["policies"][0]["namespace"], json!("t"));
     }

@@ -8,6 +8,7 @@ use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{RecoverRequest, StatusRequest, StatusResponse};
 use prefixd_proto::json::hex;
 use serde_json::json;
+use std::process::ExitCode;
 use std::time::Duration;
 use tonic::transport::Channel;
 
@@ -26,7 +27,7 @@ pub(super) struct Recover {
 
 impl Recover {
     /// Runs the command and prints its result.
-    pub(super) async fn run(&self, args: &Args, mut node: AdminClient<Channel>) -> Result<bool> {
+    pub(super) async fn run(&self, args: &Args, mut node: AdminClient<Channel>) -> Result<ExitCode> {
         let old = node.status(StatusRequest {}).await?.into_inner();
         let response =
             node.recover(RecoverRequest { lost: self.lost.clone(), confirmed: self.yes }).await?.into_inner();
@@ -57,7 +58,7 @@ impl Recover {
                 "old_cluster_id": hex(&old.cluster_id), "cluster_id": hex(&new.cluster_id), "entries": new.entries,
                 "voters": voters(&new), "missing": missing,
             })));
-            return Ok(true);
+            return Ok(ExitCode::SUCCESS);
         }
         let names = voters(&new).join(", ");
         print::line(&format!(
@@ -68,7 +69,7 @@ impl Recover {
         if !missing.is_empty() {
             print::line(&format!("not joined yet: {}; they must run with empty data directories", missing.join(", ")));
         }
-        Ok(true)
+        Ok(ExitCode::SUCCESS)
     }
 }
 

@@ -1,6 +1,5 @@
 //! `prefixd ctl replicas`: lists the engines by tenant and model.
 
-use crate::print::pretty_json;
 use crate::table::{escape, known};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{ListReplicasRequest, ListReplicasResponse, Replica, TenantModel};
@@ -14,6 +13,20 @@ use tonic::transport::Channel;
 
 /// Time for which an engine that has left is in the table, in microseconds.
 const LEAVING_SHOWN_US: i64 = 60_000_000;
+
+const HEADER: [&str; 11] = [
+    "replica",
+    "state",
+    "engine",
+    "block",
+    "report",
+    "hit rate",
+    "pressure",
+    "running",
+    "waiting",
+    "kv usage",
+    "kv capacity",
+];
 
 /// The replicas of each tenant and model.
 type Lists = Vec<(TenantModel, ListReplicasResponse)>;
@@ -40,15 +53,41 @@ pub(super) async fn read(
 }
 
 /// A replica with what is known of it: its registration, its stats, or both.
-type Row<'a> = (Option<&'a RegisteredReplica>, Option<&'a Replica>);
+#[derive(Default)]
+struct Row<'a> {
+    registered: Option<&'a RegisteredReplica>,
+    stats: Option<&'a Replica>,
+}
 
+impl Row<'_> {
+    /// Returns a cell for each column of [`HEADER`]. `now_us` is the cluster time.
+    fn cells(&self, name: &str, now_us: i64) -> [String; HEADER.len()] {
+        let Self { registered, stats } = *self;
+        let report_age_s = registered.map(|replica| (now_us - replica.last_report_us).max(0) / 1_000_000);
+        [
+            escape(name),
+            known(registered.map(state)),
+            known(registered.map(|replica| escape(&format!("{} {}", replica.engine, replica.engine_version)))),
+            known(registered.map(|replica| replica.block_tokens)),
+            known(report_age_s.map(|seconds| format!("{seconds}s"))),
+            fraction(stats.map(|stats| stats.hit_rate)),
+            fraction(stats.map(|stats| stats.pressure)),
+            known(stats.and_then(|stats| stats.running_requests)),
+            known(stats.and_then(|stats| stats.waiting_requests)),
+            fraction(stats.and_then(|stats| stats.kv_usage)),
+            known(stats.and_then(|stats| stats.kv_capacity_tokens)),
+        ]
+    }
+}
+
+/// Joins the registrations and the stats by replica id.
 fn rows(list: &ListReplicasResponse) -> BTreeMap<&str, Row<'_>> {
     let mut rows: BTreeMap<&str, Row<'_>> = BTreeMap::new();
     for replica in &list.registered {
-        rows.entry(&replica.replica_id).or_default().0 = Some(replica);
+        rows.entry(&replica.replica_id).or_default().registered = Some(replica);
     }
     for replica in &list.replicas {
-        rows.entry(&replica.name).or_default().1 = Some(replica);
+        rows.entry(&replica.name).or_default().stats = Some(replica);
     }
     rows
 }
@@ -71,60 +110,31 @@ fn table(list: &ListReplicasResponse) -> String {
     let has_left = |replica: &RegisteredReplica| {
         replica.state() == State::Leaving && list.time_us - replica.last_report_us > LEAVING_SHOWN_US
     };
-    let left = rows.extract_if(.., |_, (registered, _)| registered.is_some_and(has_left)).count();
+    let left = rows.extract_if(.., |_, row| row.registered.is_some_and(has_left)).count();
     let names = rows.keys().copied().chain(list.without_events.iter().map(|replica| &*replica.name));
-    let width = names.map(str::len).max().unwrap_or(0).max(7);
-    let mut out = format!(
-        "{:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
-        "replica",
-        "state",
-        "engine",
-        "block",
-        "report",
-        "hit rate",
-        "pressure",
-        "running",
-        "waiting",
-        "kv usage",
-        "kv capacity"
-    );
-    for (name, (registered, stats)) in &rows {
-        let name = escape(name);
-        let engine = registered.map(|replica| escape(&format!("{} {}", replica.engine, replica.engine_version)));
-        let report =
-            registered.map(|replica| format!("{}s", (list.time_us - replica.last_report_us).max(0) / 1_000_000));
-        let _ = write!(
-            out,
-            "\n{name:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
-            known(registered.map(state)),
-            known(engine),
-            known(registered.map(|replica| replica.block_tokens)),
-            known(report),
-            fraction(stats.map(|stats| stats.hit_rate)),
-            fraction(stats.map(|stats| stats.pressure)),
-            known(stats.and_then(|stats| stats.running_requests)),
-            known(stats.and_then(|stats| stats.waiting_requests)),
-            fraction(stats.and_then(|stats| stats.kv_usage)),
-            known(stats.and_then(|stats| stats.kv_capacity_tokens)),
-        );
+    let width = names.map(str::len).max().unwrap_or(0).max("replica".len());
+    let mut out = format_row(&HEADER.map(str::to_owned), width);
+    for (name, row) in &rows {
+        out += &format_row(&row.cells(name, list.time_us), width);
     }
     for replica in &list.without_events {
-        let _ = write!(
-            out,
-            "\n{:width$}  {:7}  {:16}  {:>5}  {:>6}  {:>8}  {:>8}  {:>7}  {:>7}  {:>8}  {:>11}",
+        let state = if matches!(&*replica.condition, "healthy" | "unknown") { "active" } else { "down" };
+        let cells = [
             escape(&replica.name),
-            if matches!(&*replica.condition, "healthy" | "unknown") { "active" } else { "down" },
-            "no events",
-            "-",
-            "-",
+            state.into(),
+            "no events".into(),
+            "-".into(),
+            "-".into(),
             fraction(replica.hit_rate),
-            "-",
+            "-".into(),
             known(replica.running_requests),
             known(replica.waiting_requests),
             fraction(replica.kv_usage),
             known(replica.kv_capacity_tokens),
-        );
+        ];
+        out += &format_row(&cells, width);
     }
+    out.truncate(out.trim_end().len());
     if left > 0 {
         let _ = write!(out, "\nand {left} that left more than a minute ago");
     }
@@ -132,6 +142,16 @@ fn table(list: &ListReplicasResponse) -> String {
         let _ = write!(out, "\nCONFLICT: {}: {}", escape(&replica.replica_id), escape(&replica.conflict));
     }
     out
+}
+
+fn format_row(cells: &[String; HEADER.len()], name_width: usize) -> String {
+    let [name, state, engine, numbers @ ..] = cells;
+    let [_, _, _, titles @ ..] = HEADER;
+    let mut line = format!("{name:name_width$}  {state:7}  {engine:16}");
+    for (number, title) in numbers.iter().zip(titles) {
+        line += &format!("  {number:>width$}", width = title.len());
+    }
+    line + "\n"
 }
 
 fn fraction(value: Option<f32>) -> String {
@@ -148,25 +168,26 @@ fn state(replica: &RegisteredReplica) -> &'static str {
 }
 
 /// Formats the lists as JSON; unknown values are null.
-pub(super) fn json(lists: &Lists) -> String {
-    let all = lists.iter().flat_map(|(of, list)| rows(list).into_iter().map(move |row| (of, row)));
-    let replicas = all.map(|(of, (name, (registered, stats)))| {
-        json!({
-            "tenant": of.tenant, "model": of.model,
-            "name": name, "registration": registered.map(registration),
-            "cache_memory_bytes": stats.map(|stats| stats.cache_memory_bytes),
-            "hit_rate": stats.map(|stats| stats.hit_rate), "pressure": stats.map(|stats| stats.pressure),
-            "running_requests": stats.and_then(|stats| stats.running_requests),
-            "waiting_requests": stats.and_then(|stats| stats.waiting_requests),
-            "kv_usage": stats.and_then(|stats| stats.kv_usage),
-            "kv_capacity_tokens": stats.and_then(|stats| stats.kv_capacity_tokens),
-        })
-    });
-    let mut replicas: Vec<Value> = replicas.collect();
-    for (of, list) in lists {
+pub(super) fn json(lists: &Lists) -> Value {
+    let mut replicas = Vec::new();
+    for (names, list) in lists {
+        for (name, Row { registered, stats }) in rows(list) {
+            replicas.push(json!({
+                "tenant": names.tenant, "model": names.model,
+                "name": name, "registration": registered.map(registration),
+                "cache_memory_bytes": stats.map(|stats| stats.cache_memory_bytes),
+                "hit_rate": stats.map(|stats| stats.hit_rate), "pressure": stats.map(|stats| stats.pressure),
+                "running_requests": stats.and_then(|stats| stats.running_requests),
+                "waiting_requests": stats.and_then(|stats| stats.waiting_requests),
+                "kv_usage": stats.and_then(|stats| stats.kv_usage),
+                "kv_capacity_tokens": stats.and_then(|stats| stats.kv_capacity_tokens),
+            }));
+        }
+    }
+    for (names, list) in lists {
         for replica in &list.without_events {
             replicas.push(json!({
-                "tenant": of.tenant, "model": of.model, "name": replica.name, "registration": null,
+                "tenant": names.tenant, "model": names.model, "name": replica.name, "registration": null,
                 "condition": replica.condition, "cache_memory_bytes": null, "hit_rate": replica.hit_rate, "pressure": null,
                 "running_requests": replica.running_requests, "waiting_requests": replica.waiting_requests,
                 "kv_usage": replica.kv_usage, "kv_capacity_tokens": replica.kv_capacity_tokens,
@@ -174,7 +195,7 @@ pub(super) fn json(lists: &Lists) -> String {
         }
     }
     let prefixes: u64 = lists.iter().map(|(_, list)| list.prefixes).sum();
-    pretty_json(&json!({"replicas": replicas, "prefixes": prefixes}))
+    json!({"replicas": replicas, "prefixes": prefixes})
 }
 
 fn registration(replica: &RegisteredReplica) -> Value {
@@ -223,7 +244,7 @@ mod tests {
         assert_eq!(words(1), ["engine-1", "-", "-", "-", "-", "0.50", "0.00", "7", "-", "-", "-"]);
         assert_eq!(words(2), ["engine-2", "silent", "vllm", "0.32.0", "16", "42s", "-", "-", "-", "-", "-", "-"]);
         assert_eq!(shown.lines().nth(3), Some("CONFLICT: engine-2: wrong block size"));
-        let shown: Value = serde_json::from_str(&json(&vec![(TenantModel::default(), list)])).unwrap();
+        let shown = json(&vec![(TenantModel::default(), list)]);
         assert_eq!(shown["replicas"][0]["running_requests"], 7);
         assert!(shown["replicas"][0]["kv_usage"].is_null() && shown["prefixes"] == 3);
         assert_eq!(shown["replicas"][1]["registration"]["state"], "silent");

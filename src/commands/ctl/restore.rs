@@ -3,18 +3,18 @@
 use crate::commands::ctl::Args;
 use crate::commands::restore::describe_worth;
 use crate::error::usage;
-use crate::print;
 use anyhow::{Context, Result, anyhow, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::restore_plan::Counts;
 use prefixd_proto::admin::{RestorePlan, RestoreProgress, RestoreRequest};
 use prefixd_raft::backup::Worth;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::error::Error;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::path::PathBuf;
+use std::process::ExitCode;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -37,25 +37,25 @@ pub(super) struct Restore {
 
 impl Restore {
     /// Runs the command and prints its result.
-    pub(super) async fn run(&self, args: &Args, mut node: AdminClient<Channel>) -> Result<bool> {
+    pub(super) async fn run(&self, args: &Args, mut node: AdminClient<Channel>) -> Result<ExitCode> {
         let input = self.open()?;
         let (parts, upload) = mpsc::channel(PARTS_AHEAD);
         let (read_result, was_read) = oneshot::channel();
         let is_confirmed = self.yes;
-        // The runtime would wait for one of its own threads, and standard input may never end.
+        // Not `spawn_blocking`: the runtime waits for its threads at shutdown, and standard input may never end.
         std::thread::spawn(move || read_result.send(send_parts(input, is_confirmed, &parts)));
         let responses = node.restore(ReceiverStream::new(upload)).await?.into_inner();
         let progress = tokio::select! {
             biased;
             Ok(Err(error)) = was_read => return Err(error).context(self.file.display().to_string()),
-            progress = follow(args, responses) => progress?,
+            progress = show_progress(args, responses) => progress?,
         };
         let plan = progress.plan.unwrap_or_default();
-        print::line(&if args.json { to_json(&plan, &progress) } else { to_text(&plan, &progress) });
+        args.print(&to_text(&plan, &progress), &to_json(&plan, &progress));
         if !progress.finished {
             bail!("nothing was changed; run this again with --yes to restore the backup");
         }
-        Ok(true)
+        Ok(ExitCode::SUCCESS)
     }
 
     fn open(&self) -> Result<Box<dyn Read + Send>> {
@@ -69,6 +69,8 @@ impl Restore {
     }
 }
 
+/// Sends the input in parts, followed by an empty part. Only that last part carries the confirmation, so an incomplete
+/// upload restores nothing. Blocking.
 fn send_parts(mut input: impl Read, is_confirmed: bool, parts: &mpsc::Sender<RestoreRequest>) -> io::Result<()> {
     loop {
         let mut data = Vec::new();
@@ -81,7 +83,7 @@ fn send_parts(mut input: impl Read, is_confirmed: bool, parts: &mpsc::Sender<Res
 }
 
 /// Shows the progress on a terminal, and returns the last message.
-async fn follow(args: &Args, mut responses: Streaming<RestoreProgress>) -> Result<RestoreProgress> {
+async fn show_progress(args: &Args, mut responses: Streaming<RestoreProgress>) -> Result<RestoreProgress> {
     let bar =
         ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} sending and verifying {bytes}")?);
     let restoring = ProgressStyle::with_template("{bar} {human_pos} of {human_len} entries")?;
@@ -133,15 +135,15 @@ fn to_text(plan: &RestorePlan, progress: &RestoreProgress) -> String {
     lines.join("\n")
 }
 
-fn to_json(plan: &RestorePlan, progress: &RestoreProgress) -> String {
+fn to_json(plan: &RestorePlan, progress: &RestoreProgress) -> Value {
     let describe = |counts: Option<Counts>| {
         let Counts { entries, policies, quotas, templates } = counts.unwrap_or_default();
         json!({"entries": entries, "policies": policies, "quotas": quotas, "templates": templates})
     };
-    print::pretty_json(&json!({
+    json!({
         "backup": describe(plan.backup), "replaces": describe(plan.current),
         "age_us": plan.age_us, "expired_entries": plan.expired_entries,
         "kept_engines": plan.kept_engines, "keeps_policies": plan.keeps_policies,
         "finished": progress.finished, "restored_entries": progress.restored_entries,
-    }))
+    })
 }

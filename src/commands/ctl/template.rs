@@ -1,7 +1,6 @@
 //! `prefixd ctl template`: sets, lists and removes the prompt templates that RenderTemplate renders.
 
-use crate::commands::ctl::{input_file, with_timeout};
-use crate::print::{self, pretty_json};
+use crate::commands::ctl::{Args, input_file};
 use crate::table;
 use anyhow::{Context, Result};
 use clap::Subcommand;
@@ -9,9 +8,9 @@ use prefixd_index::limits::MAX_TEMPLATE_BYTES;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::{ChangeTemplateRequest, ListTemplatesRequest, Template};
 use prefixd_tokenizer::check_prompt_template;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::process::ExitCode;
 use tonic::transport::Channel;
 
 /// Maximum size of a received list.
@@ -47,12 +46,7 @@ pub(super) enum TemplateCommand {
 }
 
 /// Runs a subcommand.
-pub(super) async fn run(
-    mut node: AdminClient<Channel>,
-    command: &TemplateCommand,
-    timeout: Duration,
-    as_json: bool,
-) -> Result<bool> {
+pub(super) async fn run(args: &Args, command: &TemplateCommand, mut node: AdminClient<Channel>) -> Result<ExitCode> {
     let (name, tenant, text) = match command {
         TemplateCommand::Set { name, tenant, file } => (name, tenant, Some(read(file)?)),
         TemplateCommand::Remove { name, tenant } => (name, tenant, None),
@@ -60,22 +54,21 @@ pub(super) async fn run(
             let request = ListTemplatesRequest { tenant: tenant.clone().unwrap_or_default() };
             let list = node.max_decoding_message_size(MAX_RESPONSE_BYTES).list_templates(request).await?;
             let templates = list.into_inner().templates;
-            print::line(&if as_json { list_json(&templates) } else { list_table(&templates) });
-            return Ok(true);
+            args.print(&list_table(&templates), &list_json(&templates));
+            return Ok(ExitCode::SUCCESS);
         }
     };
     let request = ChangeTemplateRequest { tenant: tenant.clone(), name: name.clone(), text };
-    let response = node.change_template(with_timeout(timeout, request)).await?.into_inner();
-    print::line(&match (as_json, response.revision, response.changed) {
-        (true, revision, changed) => pretty_json(&json!({"revision": revision, "changed": changed})),
-        (false, 0, true) => format!("removed template {name} of tenant {tenant}"),
-        (false, 0, false) => format!("tenant {tenant} has no template {name}"),
-        (false, revision, true) => format!("set template {name} of tenant {tenant}, revision {revision}"),
-        (false, revision, false) => {
-            format!("template {name} of tenant {tenant} already has this text, revision {revision}")
-        }
-    });
-    Ok(true)
+    let response = node.change_template(args.request(request)).await?.into_inner();
+    let revision = response.revision;
+    let outcome = match command {
+        TemplateCommand::Remove { .. } if response.changed => format!("removed template {name} of tenant {tenant}"),
+        TemplateCommand::Remove { .. } => format!("tenant {tenant} has no template {name}"),
+        _ if response.changed => format!("set template {name} of tenant {tenant}, revision {revision}"),
+        _ => format!("template {name} of tenant {tenant} already has this text, revision {revision}"),
+    };
+    args.print(&outcome, &json!({"revision": revision, "changed": response.changed}));
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Reads a valid template.
@@ -98,12 +91,12 @@ fn list_table(templates: &[Template]) -> String {
     table::render(&rows).trim_end().to_owned()
 }
 
-fn list_json(templates: &[Template]) -> String {
+fn list_json(templates: &[Template]) -> Value {
     let templates = templates.iter().map(|template| {
         let Template { tenant, name, text, revision } = template;
         json!({"tenant": tenant, "name": name, "revision": revision, "text": text})
     });
-    pretty_json(&templates.collect())
+    templates.collect()
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use prefixd_routing::router::ComparisonCommand;
 use prefixd_server::config::parse;
 use prefixd_server::http::internal::time::rfc3339;
 use serde_json::json;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -47,8 +48,13 @@ impl Compare {
         self.with.is_some() || self.stop
     }
 
-    /// Prints the report, after waiting for a comparison that it has started. Returns false if clients were harmed.
-    pub(crate) async fn run(&self, mut node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
+    /// Prints the report, after waiting for a comparison that it has started. Exits with 1 if clients were harmed.
+    pub(crate) async fn run(
+        &self,
+        mut node: AdminClient<Channel>,
+        timeout: Duration,
+        is_json: bool,
+    ) -> Result<ExitCode> {
         let command = match self.with {
             Some(baseline) => ComparisonCommand::Start {
                 baseline,
@@ -70,7 +76,7 @@ impl Compare {
         }
         print::line(&if is_json { as_json(&report) } else { text(&report) });
         waited?;
-        Ok(report.harm.is_none())
+        Ok(if report.harm.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 

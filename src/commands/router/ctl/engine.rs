@@ -10,6 +10,7 @@ use prefixd_routing::admin::POLL_INTERVAL;
 use prefixd_routing::admin::messages::{Arguments, CommandResult, EngineDescription, Outcome, State};
 use prefixd_server::config::parse;
 use serde_json::{Value, json};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -162,8 +163,8 @@ impl EngineArgs {
         !matches!(self.command, EngineCommand::List)
     }
 
-    /// Runs the command and prints its result. Returns false if an engine has failed it.
-    pub(crate) async fn run(&self, node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<bool> {
+    /// Runs the command and prints its result. The exit code is 1 if an engine has failed it.
+    pub(crate) async fn run(&self, node: AdminClient<Channel>, timeout: Duration, is_json: bool) -> Result<ExitCode> {
         let (operation, arguments) = self.command.operation();
         let waits = matches!(self.command, EngineCommand::Drain { wait: true, .. });
         let mut outcome = if waits {
@@ -185,7 +186,7 @@ impl EngineArgs {
             }
             _ => print::text(&text(&outcome)),
         }
-        Ok(outcome.is_success())
+        Ok(if outcome.is_success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
     async fn call(

@@ -7,10 +7,11 @@ use prefixd_proto::admin::ReadJournalRequest;
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_routing::journal::{RequestRecord, format_us};
 use prefixd_routing_service::overview::ExplainedRequest;
+use std::process::ExitCode;
 use tonic::transport::Channel;
 
 /// Reads the record of a request and prints it.
-pub(crate) async fn run(mut node: AdminClient<Channel>, id: &str, is_json: bool) -> Result<bool> {
+pub(crate) async fn run(mut node: AdminClient<Channel>, id: &str, is_json: bool) -> Result<ExitCode> {
     let asked = ReadJournalRequest { request_id: Some(id.to_owned()) };
     let document = node.read_journal(asked).await?.into_inner().document;
     if is_json {
@@ -18,7 +19,7 @@ pub(crate) async fn run(mut node: AdminClient<Channel>, id: &str, is_json: bool)
     } else {
         print::text(&text(&serde_json::from_str(&document)?));
     }
-    Ok(true)
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The explanation, the fields, the timeline and the candidates.

@@ -23,8 +23,8 @@ const ATTEMPTS: u32 = 2;
 pub(crate) struct Ports {
     /// The gRPC address at which the node has answered.
     pub(crate) server: String,
-    /// Id of the node's cluster in hexadecimal; empty if it belongs to no cluster yet.
-    pub(crate) cluster: String,
+    /// Id of the node's cluster in hexadecimal; `None` if it belongs to no cluster yet.
+    pub(crate) cluster: Option<String>,
     /// True if the node listens at another port than the one in `server`, as behind a port-forward.
     pub(crate) is_mapped: bool,
     /// True if the node has a port of the router, whether or not this machine can reach it.
@@ -44,7 +44,7 @@ pub(crate) struct Discovery {
 }
 
 impl Discovery {
-    /// Removes the token. A refusal names the ports too, and a connection without TLS may be tried on a port with TLS.
+    /// Removes the token, which an attempt without TLS would expose. A node names its ports even if it rejects the call.
     fn new(mut configs: Vec<ClientConfig>) -> Self {
         for config in &mut configs {
             config.authorization = None;
@@ -113,7 +113,8 @@ impl Discovery {
         )
     }
 
-    /// Asks one node. The error is that of the last way to connect that fits the address.
+    /// Asks one node, with each configuration in turn. If all fail, a failed call is reported rather than an address
+    /// that is invalid for a configuration.
     async fn ask(&self, server: &str) -> Result<Ports> {
         let mut invalid_address = None;
         let mut failure = None;
@@ -159,17 +160,18 @@ impl Ports {
             Ok(response) => &response.headers,
             Err(error) => error.status()?.metadata(),
         };
-        let cluster = headers.get(CLUSTER_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let cluster = headers.get(CLUSTER_HEADER).and_then(|value| value.to_str().ok()).filter(|id| !id.is_empty());
         let ports = Self::new(server, headers.get(ADDRESSES_HEADER)?.to_str().ok()?)?;
         Some(ports.with_cluster(cluster))
     }
 
-    /// Sets the cluster id. Behind a mapping, only this id tells the node port from that of another cluster.
-    fn with_cluster(mut self, cluster: &str) -> Self {
-        if self.is_mapped && cluster.is_empty() {
+    /// Sets the cluster id. Behind a port mapping, the node port may lead to another cluster, so it is dropped unless
+    /// there is an id to verify.
+    fn with_cluster(mut self, cluster: Option<&str>) -> Self {
+        if self.is_mapped && cluster.is_none() {
             self.node = None;
         }
-        Self { cluster: cluster.to_owned(), ..self }
+        Self { cluster: cluster.map(str::to_owned), ..self }
     }
 
     /// `server` is the address at which the node has answered, and `header` its [`BoundAddrs`] in JSON.
@@ -177,7 +179,7 @@ impl Ports {
         let url: BaseUrl = server.parse().ok()?;
         let bound: BoundAddrs = serde_json::from_str(header).ok()?;
         let address = |at: SocketAddr| match at.ip() {
-            // The name that was given is the one in the certificates.
+            // Keep the user's host name, because the certificates are issued for it.
             ip if ip.is_unspecified() || ip == bound.grpc.ip() => Some(format!("{}:{}", url.host(), at.port())),
             ip if ip.is_loopback() && !url.is_loopback() => None,
             _ => Some(at.to_string()),
@@ -227,9 +229,10 @@ mod tests {
     #[test]
     fn a_mapped_node_port_needs_a_cluster_id() {
         let header = r#"{"grpc": "0.0.0.0:1", "http": "0.0.0.0:2", "internal": "0.0.0.0:3", "node": "0.0.0.0:4"}"#;
-        let node_port = |server: &str, cluster: &str| Ports::new(server, header).unwrap().with_cluster(cluster).node;
-        assert_eq!(node_port("localhost:1", "").as_deref(), Some("localhost:4"));
-        assert_eq!(node_port("localhost:7", "0a").as_deref(), Some("localhost:4"));
-        assert_eq!(node_port("localhost:7", ""), None);
+        let node_port =
+            |server: &str, cluster: Option<&str>| Ports::new(server, header).unwrap().with_cluster(cluster).node;
+        assert_eq!(node_port("localhost:1", None).as_deref(), Some("localhost:4"));
+        assert_eq!(node_port("localhost:7", Some("0a")).as_deref(), Some("localhost:4"));
+        assert_eq!(node_port("localhost:7", None), None);
     }
 }

@@ -31,8 +31,8 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 pub(crate) struct NodePort {
     /// `host:port`.
     pub(crate) address: String,
-    /// Id of the cluster that must answer, in hexadecimal; empty for any cluster.
-    pub(crate) cluster: String,
+    /// Id of the cluster that must answer, in hexadecimal; `None` accepts any cluster.
+    pub(crate) cluster: Option<String>,
     /// The gRPC address at which a node has named this port; `None` if the port wasn't discovered.
     pub(crate) named_by: Option<String>,
     pub(crate) tls: NodeTls,
@@ -104,7 +104,7 @@ impl Default for TlsFlags {
 impl NodePort {
     /// Returns the node port at an address, whatever its cluster.
     pub(crate) fn at(address: &str, tls: NodeTls) -> Self {
-        Self { address: address.to_owned(), cluster: String::new(), named_by: None, tls }
+        Self { address: address.to_owned(), cluster: None, named_by: None, tls }
     }
 
     /// Returns the node port in `--admin`, or else that of a node in `--server`. The default address is used only if
@@ -127,11 +127,9 @@ impl NodePort {
     /// Connects to the port, and checks that the expected cluster answers. Calls end after `timeout`.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<AdminClient<Channel>> {
         let mut node = self.open(timeout).await?;
-        if self.cluster.is_empty() {
-            return Ok(node);
-        }
+        let Some(expected_cluster) = &self.cluster else { return Ok(node) };
         let status = node.status(StatusRequest {}).await.map_err(|status| anyhow!(self.describe_error(&status)))?;
-        if hex(&status.get_ref().cluster_id) != self.cluster {
+        if hex(&status.get_ref().cluster_id) != *expected_cluster {
             bail!("{} doesn't belong to the cluster in --server{}", self.address, self.next_step());
         }
         Ok(node)

@@ -1,8 +1,10 @@
 //! Finds the wrong settings of one engine, for `prefixd doctor` and for `prefixd sidecar --check`.
 
 use super::report::Problem;
+use anyhow::{Context, anyhow};
 use prefixd_kinds::description::{Description, EVENTS_PORT, Sockets};
 use prefixd_net::http_client::HttpClient;
+use prefixd_net::{BaseUrl, error_chain};
 use prefixd_routing::engines::probe::Probe;
 use prefixd_sidecar::cached_prompt::cached_prompt;
 use prefixd_sidecar::discovery::discover;
@@ -20,7 +22,13 @@ pub(super) struct Inspection {
     pub(super) found: Description,
     /// Tokens of a prompt that it has cached; empty if none is known.
     pub(super) prompt: Vec<u32>,
-    pub(super) faults: Vec<(Effect, Problem)>,
+    pub(super) faults: Vec<Fault>,
+}
+
+/// A wrong setting of an engine.
+pub(super) struct Fault {
+    pub(super) effect: Effect,
+    pub(super) problem: Problem,
 }
 
 /// Effect of a wrong setting.
@@ -48,8 +56,9 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
     })?;
     let sockets = settings.sockets(&found);
     let mut faults = Vec::new();
-    let mut add =
-        |effect, what: &str, cure: String| faults.push((effect, Problem::new(format!("{api}: {what}"), cure)));
+    let mut add = |effect, what: &str, cure: String| {
+        faults.push(Fault { effect, problem: Problem::new(format!("{api}: {what}"), cure) })
+    };
     let probe = Probe { client: &HttpClient::default(), url: &api.url, authorization: None };
     if let Some(problem) = probe.health(found.kind).await.problem() {
         add(
@@ -80,38 +89,39 @@ pub(super) async fn inspect(settings: &EngineSettings) -> Result<Inspection, Pro
     }
     let mut prompt = Vec::new();
     for (rank, sockets) in &sockets {
-        match check_sockets(&found, sockets, *rank, api.url.is_loopback()).await {
+        if let Err(error) = probe_events(&sockets.events).await {
+            let reason = why_unreachable(&found, &api.url, *rank).await;
+            let what = format!("no KV cache events at {} (rank {rank}): {error}; {reason}", sockets.events);
+            add(Effect::EventsUnreachable, &what, events_cure.clone());
+            continue;
+        }
+        match replay_prompt(sockets).await {
             Ok(cached) if prompt.is_empty() => prompt = cached,
             Ok(_) => {}
-            Err((effect, what)) => add(effect, &what, events_cure.clone()),
+            Err(error) => {
+                let what = format!("{}, so a restarted sidecar doesn't know what is cached", error_chain(&*error));
+                add(Effect::FewerHits, &what, events_cure.clone());
+            }
         }
     }
     Ok(Inspection { found, prompt, faults })
 }
 
-/// Connects to the sockets of a rank. Returns the tokens of a prompt that it has cached, if there is one.
-async fn check_sockets(
-    engine: &Description,
-    sockets: &Sockets,
-    rank: u32,
-    is_local: bool,
-) -> Result<Vec<u32>, (Effect, String)> {
-    if let Err(error) = probe_events(&sockets.events).await {
-        let reason = if let Some(reason) = engine.unreachable_reason() {
-            reason
-        } else if is_local && connects_out(rank).await {
-            "the engine connects to this port instead of listening on it: its endpoint must have a * for the host"
-        } else {
-            "events are disabled, or the engine uses a different port"
-        };
-        let what = format!("no KV cache events at {} (rank {rank}): {error}; {reason}", sockets.events);
-        return Err((Effect::EventsUnreachable, what));
+/// Returns the most probable reason why the event socket of a data-parallel rank doesn't answer.
+async fn why_unreachable<'a>(engine: &'a Description, url: &BaseUrl, rank: u32) -> &'a str {
+    if let Some(reason) = engine.unreachable_reason() {
+        reason
+    } else if url.is_loopback() && connects_out(rank).await {
+        "the engine connects to this port instead of listening on it: its endpoint must have a * for the host"
+    } else {
+        "events are disabled, or the engine uses a different port"
     }
-    let no_replay = |at: String| {
-        (Effect::FewerHits, format!("no replay socket{at}, so a restarted sidecar doesn't know what is cached"))
-    };
-    let replay = sockets.replay.as_ref().ok_or_else(|| no_replay(String::new()))?;
-    cached_prompt(replay).await.map_err(|error| no_replay(format!(" at {replay} ({error})")))
+}
+
+/// Reads the tokens of a cached prompt from the replay socket. They are empty if the events contain no prompt.
+async fn replay_prompt(sockets: &Sockets) -> anyhow::Result<Vec<u32>> {
+    let address = sockets.replay.as_ref().context("no replay socket")?;
+    cached_prompt(address).await.map_err(|error| anyhow!("no replay socket at {address} ({error})"))
 }
 
 /// Listens on the events port for a moment. Returns true if an engine connects: ZeroMQ begins with the byte 255.

@@ -1,6 +1,6 @@
 //! Checks of the engines: their events, their registration by a sidecar, and the names and block sizes in it.
 
-use super::engine_settings::{Effect, Inspection, inspect};
+use super::engine_settings::{Effect, Fault, Inspection, inspect};
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
 use futures::StreamExt;
@@ -46,7 +46,7 @@ pub(crate) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
     // The index itself never connects to an engine, and a producer may learn of its cache in any way.
     let is_optional = !setup.has_router() && setup.args.engine.is_empty();
     let key = setup.engine_key.clone();
-    let listed_urls: BTreeSet<String> =
+    let pool_urls: BTreeSet<String> =
         urls.iter().filter(|url| in_pools.contains(*url)).map(|url| setup.engine_url(url)).collect();
     let urls: Vec<String> = urls.iter().map(|url| setup.engine_url(url)).collect();
     let mut inspections =
@@ -64,56 +64,73 @@ pub(crate) async fn check_engines(setup: &mut Setup) -> Result<Outcome, Problem>
             setup.model = found.models.first().cloned().unwrap_or_default();
         }
         ignore_private_sockets(setup, &api, &found, &mut faults).await;
-        let is_listed = listed_urls.contains(&url);
+        let is_in_pool = pool_urls.contains(&url);
         let lacks_events =
-            faults.iter().any(|(effect, _)| matches!(effect, Effect::NoEvents | Effect::EventsUnreachable));
-        if is_optional && let Some((_, problem)) = faults.iter().find(|(effect, _)| *effect == Effect::NoHits) {
-            warning.get_or_insert_with(|| problem.clone());
+            faults.iter().any(|fault| matches!(fault.effect, Effect::NoEvents | Effect::EventsUnreachable));
+        if is_optional && let Some(fault) = faults.iter().find(|fault| fault.effect == Effect::NoHits) {
+            warning.get_or_insert_with(|| fault.problem.clone());
             continue;
         }
         if is_optional && lacks_events {
             faults.clear();
         }
-        for (effect, problem) in faults {
-            match effect {
-                Effect::NoEvents if found.kind.profile().events_flag.is_none() => {}
-                Effect::NoEvents | Effect::EventsUnreachable if is_listed => {
-                    let what = format!("{}. Its cache can only be estimated", problem.what);
-                    warning = Some(Problem::new(what, problem.cure));
-                }
-                Effect::NoHits | Effect::NoEvents => return Err(problem),
-                // The sidecar may use another address, or may be the only one that is let through.
-                Effect::EventsUnreachable => {
-                    if setup.cache_state(&setup.model).await?.summary.is_none_or(|summary| summary.total_prefixes == 0)
-                    {
-                        return Err(problem);
-                    }
-                }
-                Effect::FewerHits => match &mut warning {
-                    Some(first) if !first.cure.contains(&problem.cure) => {
-                        first.cure += &format!(" Also, {}. {}", problem.what, problem.cure);
-                    }
-                    Some(_) => {}
-                    None => warning = Some(problem),
-                },
+        ignore_unsupported_events(&found, &mut faults);
+        for fault in faults {
+            if is_in_pool && matches!(fault.effect, Effect::NoEvents | Effect::EventsUnreachable) {
+                let what = format!("{}. Its cache can only be estimated", fault.problem.what);
+                warning = Some(Problem::new(what, fault.problem.cure));
+            } else {
+                judge_fault(setup, fault, &mut warning).await?;
             }
         }
         names.push(format!("{api} ({})", [found.kind.name(), &found.version].join(" ").trim_end()));
         setup.inspected.push((api.clone(), found.clone()));
-        let needs_no_events = is_optional || is_listed || found.kind.profile().events_flag.is_none();
+        let needs_no_events = is_optional || is_in_pool || found.kind.profile().events_flag.is_none();
         if !(needs_no_events && lacks_events) {
             setup.engines.push(Engine { api, found, replicas: Vec::new(), prompt });
         }
     }
-    let routing = if names.len() == setup.engines.len() {
+    Ok(warning.map_or(Outcome::Ok(describe_engines(setup, &names)), Outcome::Warning))
+}
+
+/// Lists the engines that have answered, and says whether all of them send events.
+fn describe_engines(setup: &Setup, names: &[String]) -> String {
+    let events = if names.len() == setup.engines.len() {
         " and send events"
     } else if !setup.has_router() {
         ""
     } else {
         "; the caches of engines without events are estimated"
     };
-    let text = format!("{} answer{routing}", names.join(", "));
-    Ok(warning.map_or(Outcome::Ok(text), Outcome::Warning))
+    format!("{} answer{events}", names.join(", "))
+}
+
+/// Fails if a fault prevents hits. A fault that only reduces them is merged into `warning`.
+async fn judge_fault(setup: &Setup, fault: Fault, warning: &mut Option<Problem>) -> Result<(), Problem> {
+    let Fault { effect, problem } = fault;
+    match effect {
+        Effect::NoHits | Effect::NoEvents => return Err(problem),
+        // The sidecar may use another address, or a firewall may admit only the sidecar.
+        Effect::EventsUnreachable => {
+            let state = setup.cache_state(&setup.model).await?;
+            if state.summary.is_none_or(|summary| summary.total_prefixes == 0) {
+                return Err(problem);
+            }
+        }
+        Effect::FewerHits => match warning {
+            Some(first) if first.cure.contains(&problem.cure) => {}
+            Some(first) => first.cure += &format!(" Also, {}. {}", problem.what, problem.cure),
+            None => *warning = Some(problem),
+        },
+    }
+    Ok(())
+}
+
+/// Removes the fault about missing events if this kind of engine can't send any.
+fn ignore_unsupported_events(found: &Description, faults: &mut Vec<Fault>) {
+    if found.kind.profile().events_flag.is_none() {
+        faults.retain(|fault| fault.effect != Effect::NoEvents);
+    }
 }
 
 async fn inspect_at(url: String, key: Option<String>) -> Result<(String, EngineApi, Inspection), Problem> {
@@ -126,20 +143,15 @@ async fn inspect_at(url: String, key: Option<String>) -> Result<(String, EngineA
 
 /// Removes the faults about unreachable sockets if a subscriber does receive the engine's events. On IPv6, for example,
 /// only a sidecar can reach the sockets of SGLang.
-async fn ignore_private_sockets(
-    setup: &Setup,
-    api: &EngineApi,
-    found: &Description,
-    faults: &mut Vec<(Effect, Problem)>,
-) {
-    if faults.iter().all(|(effect, _)| *effect != Effect::EventsUnreachable) {
+async fn ignore_private_sockets(setup: &Setup, api: &EngineApi, found: &Description, faults: &mut Vec<Fault>) {
+    if faults.iter().all(|fault| fault.effect != Effect::EventsUnreachable) {
         return;
     }
     let Some(model) = found.models.first() else { return };
     let Ok(state) = setup.cache_state(model).await else { return };
-    let is_reported = |replica: &RegisteredReplica| replica.state() == State::Active && is_of(replica, &api.url);
+    let is_reported = |replica: &RegisteredReplica| replica.state() == State::Active && belongs_to(replica, &api.url);
     if state.registered_replicas.iter().any(is_reported) {
-        faults.retain(|(effect, _)| *effect != Effect::EventsUnreachable);
+        faults.retain(|fault| fault.effect != Effect::EventsUnreachable);
     }
 }
 
@@ -161,10 +173,12 @@ async fn check_other_engine(setup: &Setup, api: EngineApi) -> Result<Outcome, Pr
         Err(problem) => return Ok(Outcome::Warning(problem)),
     };
     ignore_private_sockets(setup, &api, &found, &mut faults).await;
-    faults.retain(|(effect, _)| !matches!(effect, Effect::NoEvents) || found.kind.profile().events_flag.is_some());
-    match faults.into_iter().min_by_key(|(effect, _)| !matches!(effect, Effect::NoHits)) {
-        Some((Effect::NoHits, problem)) => Err(problem),
-        Some((_, problem)) => Ok(Outcome::Warning(problem)),
+    ignore_unsupported_events(&found, &mut faults);
+    if let Some(fault) = faults.iter().find(|fault| fault.effect == Effect::NoHits) {
+        return Err(fault.problem.clone());
+    }
+    match faults.into_iter().next() {
+        Some(fault) => Ok(Outcome::Warning(fault.problem)),
         None => Ok(Outcome::Ok(format!("{api} ({}) answers", found.kind.name()))),
     }
 }
@@ -209,12 +223,12 @@ async fn engine_urls(setup: &mut Setup) -> Result<Vec<String>, Problem> {
         }
         return Err(problem);
     }
-    let addresses = current(state.registered_replicas).into_iter().map(|replica| replica.address);
+    let addresses = prefer_active(state.registered_replicas).into_iter().map(|replica| replica.address);
     Ok(addresses.filter(|address| !address.is_empty()).collect::<BTreeSet<_>>().into_iter().collect())
 }
 
 /// Leaves out engines that have stopped, unless all have. They stay registered for a while.
-fn current(mut replicas: Vec<RegisteredReplica>) -> Vec<RegisteredReplica> {
+fn prefer_active(mut replicas: Vec<RegisteredReplica>) -> Vec<RegisteredReplica> {
     let is_active = |replica: &RegisteredReplica| replica.state() == State::Active;
     if replicas.iter().any(is_active) {
         replicas.retain(is_active);
@@ -230,8 +244,8 @@ pub(crate) async fn check_sidecars(setup: &mut Setup) -> Result<Outcome, Problem
     let state = setup.cache_state(&setup.model).await?;
     let mut registered = Vec::new();
     for engine in &setup.engines {
-        let replicas = state.registered_replicas.iter().filter(|replica| is_of(replica, &engine.api.url));
-        let replicas = current(replicas.cloned().collect());
+        let replicas = state.registered_replicas.iter().filter(|replica| belongs_to(replica, &engine.api.url));
+        let replicas = prefer_active(replicas.cloned().collect());
         if replicas.is_empty() {
             return Err(unregistered_problem(setup, &engine.api.url).await);
         }
@@ -305,7 +319,7 @@ async fn unregistered_problem(setup: &Setup, url: &BaseUrl) -> Problem {
         let Some(mut admin) = setup.admin.clone() else { break };
         let request = ListReplicasRequest { tenant: tenant.clone(), model: model.clone() };
         let Ok(list) = admin.list_replicas(request).await else { break };
-        if list.into_inner().registered.iter().any(|replica| is_of(replica, url)) {
+        if list.into_inner().registered.iter().any(|replica| belongs_to(replica, url)) {
             return Problem::new(
                 format!(
                     "{url} is registered for the tenant {tenant:?} and the model {model:?}, but lookups ask for {:?} and {:?}",
@@ -345,7 +359,7 @@ fn not_registered(setup: &Setup, what: &str, url: &str, known: &[TenantModel]) -
 }
 
 /// True if a registration is that of the engine at a URL.
-fn is_of(replica: &RegisteredReplica, engine: &BaseUrl) -> bool {
+fn belongs_to(replica: &RegisteredReplica, engine: &BaseUrl) -> bool {
     let Ok(address) = replica.address.parse::<BaseUrl>() else { return false };
     // An engine has another address for programs on its own machine.
     let is_same_host = address.host() == engine.host() || address.is_loopback() || engine.is_loopback();

@@ -7,7 +7,7 @@ use prefixd_index::Gate;
 use prefixd_net::metrics_text::Sample;
 use std::collections::BTreeMap;
 
-/// Share of requests or tokens from which on a loss is worth a warning.
+/// Share of requests or tokens above which a loss causes a warning.
 const NOTABLE_SHARE: f64 = 0.1;
 
 /// Prompt tokens below which no share is judged.
@@ -16,7 +16,7 @@ const FEW_TOKENS: f64 = 1_000.0;
 /// Judges the lookups on a cluster without a router, where it is no fault that there have been few. An empty `model`
 /// stands for all.
 pub(super) fn check_lookups(pages: &[MetricsPage], model: &str, domains: &[Domain]) -> Outcome {
-    let asked: f64 = pages.iter().map(|page| page.sum("prefixd_lookup_prompt_tokens_total", ("kind", "asked"))).sum();
+    let asked: f64 = pages.iter().map(|page| page.sum("prefixd_lookup_prompt_tokens_total", "kind", "asked")).sum();
     if asked >= FEW_TOKENS {
         return check_metrics(pages, model, reported_hit_rate(domains));
     }
@@ -33,7 +33,7 @@ fn reported_hit_rate(domains: &[Domain]) -> Option<f64> {
 /// Judges what gateways asked the nodes since their start. `engines_rate` is the engines' own hit rate.
 pub(crate) fn check_metrics(pages: &[MetricsPage], model: &str, engines_rate: Option<f64>) -> Outcome {
     // The sum of no numbers is -0.
-    let sum = |name: &str, kind: &str| pages.iter().map(|page| page.sum(name, ("kind", kind))).sum::<f64>() + 0.0;
+    let sum = |name: &str, kind: &str| pages.iter().map(|page| page.sum(name, "kind", kind)).sum::<f64>() + 0.0;
     let route = |kind| sum("prefixd_route_prompt_tokens_total", kind);
     let lookup = |kind| sum("prefixd_lookup_prompt_tokens_total", kind);
     if pages.is_empty() {
@@ -71,7 +71,8 @@ pub(crate) fn check_metrics(pages: &[MetricsPage], model: &str, engines_rate: Op
     }
 }
 
-/// Gate that refuses more lookups than all others, if it is a matter of settings.
+/// Describes the gate that has refused the most lookups, if its share is notable. A gate is a condition that a lookup
+/// must meet to get a hint. An empty `model` selects all models.
 pub(crate) fn refusals(pages: &[MetricsPage], model: &str) -> Option<Problem> {
     let mut gates: BTreeMap<_, f64> = BTreeMap::new();
     let mut calls = 0.0;

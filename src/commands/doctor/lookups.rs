@@ -1,4 +1,5 @@
-//! Looks up a prompt that an engine has cached, and explains why there is no hint.
+//! Looks up a prompt that an engine has cached, and explains why there is no hint. An explanation names a *gate*:
+//! the first condition for a hint that the lookup has failed.
 
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
@@ -13,7 +14,7 @@ use prefixd_server::advice::lookup::advice;
 use std::time::{Duration, Instant};
 
 /// Time in which the index must know what an engine has cached.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// With the default policy, the lookup API returns no hint for a shorter prompt.
 const MIN_PROMPT_TOKENS: usize = 64;
@@ -23,7 +24,7 @@ const PREFIX_MATCH: &str = "PREFIX_MATCH";
 pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     match setup.engines.iter().max_by_key(|engine| engine.prompt.len()) {
         Some(engine) if engine.prompt.len() >= MIN_PROMPT_TOKENS => {
-            setup.find(engine, &engine.prompt).await.map(Outcome::Ok)
+            setup.wait_for_match(engine, &engine.prompt).await.map(Outcome::Ok)
         }
         Some(engine) if !engine.prompt.is_empty() => Ok(Outcome::Skipped(format!(
             "no cached prompt has {MIN_PROMPT_TOKENS} tokens: send a longer request, or add --send-request"
@@ -36,8 +37,8 @@ pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
 }
 
 impl Setup {
-    /// Looks up a prompt that an engine has cached, until the index knows it. Returns what was found.
-    pub(super) async fn find(&self, engine: &Engine, tokens: &[u32]) -> Result<String, Problem> {
+    /// Looks up a prompt that an engine has cached, until the index knows it. Describes the match.
+    pub(super) async fn wait_for_match(&self, engine: &Engine, tokens: &[u32]) -> Result<String, Problem> {
         let mut request = self.lookup_request();
         if let Some(replica) = engine.replicas.first() {
             request.hash_scheme.clone_from(&replica.hash_scheme);
@@ -55,24 +56,25 @@ impl Setup {
                 None => self.look_up(&request).await?,
             };
             if reason == PREFIX_MATCH {
-                return Ok(found(engine, tokens, &scores));
+                return Ok(describe_match(engine, tokens, &scores));
             }
-            let replicas = explained.iter().flat_map(|explained| &explained.replicas);
-            let is_known = replicas.into_iter().any(|found| found.end == "complete");
+            let mut replicas = explained.iter().flat_map(|explained| &explained.replicas);
+            let is_known = replicas.any(|replica| replica.end == "complete");
             if is_equal_match(explained.as_ref()) {
                 return Ok(format!(
                     "all engines have cached the same prefix of a prompt of {} tokens, so none is preferred",
                     tokens.len()
                 ));
             }
-            let may_change = explained.as_ref().is_none_or(|explained| may_pass(&explained.gate));
-            if is_known || !may_change || began.elapsed() > PATIENCE {
-                return Err(self.no_hint(&request, &reason, explained).await);
+            let may_change = explained.as_ref().is_none_or(|explained| is_transient(&explained.gate));
+            if is_known || !may_change || began.elapsed() > REPORT_TIMEOUT {
+                return Err(self.diagnose_miss(&request, &reason, explained).await);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Returns the reason code and the scores of a lookup over gRPC.
     async fn look_up(&self, request: &LookupRouteRequest) -> Result<(String, Vec<ReplicaScore>), Problem> {
         let Some(client) = self.client() else { return Ok((String::new(), Vec::new())) };
         match client.lookup(request.clone()).await {
@@ -87,7 +89,7 @@ impl Setup {
         Some(self.admin.clone()?.explain_route(request).await.ok()?.into_inner())
     }
 
-    async fn no_hint(
+    async fn diagnose_miss(
         &self,
         request: &LookupRouteRequest,
         reason: &str,
@@ -101,7 +103,7 @@ impl Setup {
         let tenant = &request.tenant_id;
         let summary = self.cache_state(&self.model).await.ok().and_then(|state| state.summary);
         let prefixes = summary.map_or(0, |summary| u64::try_from(summary.total_prefixes).unwrap_or(0));
-        if may_pass(&explained.gate)
+        if is_transient(&explained.gate)
             && let Some(quota) = self.quota().await
             && prefixes + u64::from(explained.blocks.max(1)) > quota
         {
@@ -112,12 +114,12 @@ impl Setup {
                 "Raise maxIndexEntries of the tenant with `prefixd ctl policy set`.",
             );
         }
-        if may_pass(&explained.gate)
+        if is_transient(&explained.gate)
             && let Some(finding) = self.full_index().await
         {
             return Problem::new(format!("{what}, and {finding}"), "See docs/size-a-cluster.md for the required size.");
         }
-        if may_pass(&explained.gate) && prefixes == 0 {
+        if is_transient(&explained.gate) && prefixes == 0 {
             return Problem::new(
                 format!("{what}, because its sidecar has reported no prefixes"),
                 "Check the sidecar's --events and --replay. With --http, its metrics count dropped blocks by reason: \
@@ -140,7 +142,7 @@ impl Setup {
     }
 }
 
-fn found(engine: &Engine, tokens: &[u32], scores: &[ReplicaScore]) -> String {
+fn describe_match(engine: &Engine, tokens: &[u32], scores: &[ReplicaScore]) -> String {
     let is_engine = |id: &str| engine.replicas.iter().any(|replica| replica.replica_id == id);
     let score = scores.iter().find(|score| is_engine(&score.replica_id)).or(scores.first());
     let (replica, matched) = score.map_or(("no engine", 0), |score| (score.replica_id.as_str(), score.matched_tokens));
@@ -155,7 +157,7 @@ pub(super) fn is_equal_match(explained: Option<&ExplainRouteResponse>) -> bool {
 }
 
 /// True if a gate can refuse a lookup because the index doesn't know yet what an engine has just cached.
-fn may_pass(gate: &str) -> bool {
+fn is_transient(gate: &str) -> bool {
     let gates = [
         Gate::EmptyIndex,
         Gate::UnknownTenant,
@@ -165,5 +167,5 @@ fn may_pass(gate: &str) -> bool {
         Gate::MinimumMatchedTokens,
         Gate::Timeout,
     ];
-    gates.iter().any(|passing| passing.as_str() == gate)
+    gates.iter().any(|transient| transient.as_str() == gate)
 }

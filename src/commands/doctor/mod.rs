@@ -55,7 +55,7 @@ Examples:
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let mut setup = Setup::new(args).map_err(usage)?;
-    let mut report = Report::new(setup.args.json);
+    let mut report = if setup.args.json { Report::json() } else { Report::text() };
     let mut result = check(&mut setup, &mut report).await;
     // These fail the command, but come last so that the checks can still find their cause.
     for finding in setup.findings.iter().filter(|finding| finding.is_failing) {

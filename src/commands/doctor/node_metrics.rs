@@ -31,7 +31,7 @@ impl MetricsPage {
     }
 
     /// Sum of the series of a metric that have this value of a label.
-    pub(crate) fn sum(&self, name: &str, label: (&str, &str)) -> f64 {
-        self.series(name).filter(|sample| sample.has_label(label.0, label.1)).map(|sample| sample.value).sum()
+    pub(crate) fn sum(&self, name: &str, label: &str, value: &str) -> f64 {
+        self.series(name).filter(|sample| sample.has_label(label, value)).map(|sample| sample.value).sum()
     }
 }

@@ -10,7 +10,7 @@ use crate::error::UsageError;
 use prefixd_client::Error;
 use prefixd_net::tls;
 use prefixd_net::{ALPN_GRPC, error_chain, unverified_client_config};
-use prefixd_proto::admin::{ListMembersRequest, StatusRequest};
+use prefixd_proto::admin::{ListMembersRequest, ListMembersResponse, StatusRequest, StatusResponse};
 use prefixd_proto::call_failure::{CallFailure, ServerPort};
 use prefixd_proto::finding::Severity;
 use prefixd_proto::inferencecache::GetCacheStateRequest;
@@ -45,18 +45,15 @@ pub(super) async fn check_access(setup: &mut Setup) -> Result<Outcome, Problem> 
         }
     }
     check_one_cluster(&setup.ports)?;
-    match (setup.nodes.is_empty(), problems.into_iter().next()) {
-        (true, Some(problem)) => Err(problem),
-        (false, Some(problem)) => Ok(Outcome::Warning(problem)),
-        (_, None) => {
-            let names: Vec<&str> = setup.nodes.iter().map(|(address, _)| address.as_str()).collect();
-            let purpose = match &setup.args.tenant {
-                Some(tenant) => format!(" for the tenant {tenant:?}"),
-                None => String::new(),
-            };
-            Ok(Outcome::Ok(format!("{} can be used{purpose}", names.join(", "))))
-        }
+    if let Some(problem) = problems.into_iter().next() {
+        return if setup.nodes.is_empty() { Err(problem) } else { Ok(Outcome::Warning(problem)) };
     }
+    let addresses: Vec<&str> = setup.nodes.iter().map(|(address, _)| address.as_str()).collect();
+    let mut text = format!("{} can be used", addresses.join(", "));
+    if let Some(tenant) = &setup.args.tenant {
+        text += &format!(" for the tenant {tenant:?}");
+    }
+    Ok(Outcome::Ok(text))
 }
 
 /// True if the token is valid, but not for the tenant that this command has guessed.
@@ -66,7 +63,7 @@ fn is_for_another_tenant(setup: &Setup, error: &Error) -> bool {
 
 /// Fails if the addresses in `--server` lead to different clusters.
 fn check_one_cluster(nodes: &[Ports]) -> Result<(), Problem> {
-    let mut assigned = nodes.iter().filter(|node| !node.cluster.is_empty());
+    let mut assigned = nodes.iter().filter(|node| node.cluster.is_some());
     let Some(first) = assigned.next() else { return Ok(()) };
     match assigned.find(|node| node.cluster != first.cluster) {
         Some(other) => Err(Problem::new(
@@ -174,27 +171,36 @@ pub(super) async fn check_quorum(setup: &mut Setup) -> Result<Outcome, Problem> 
         Ok(answer) => answer,
         Err(status) => return quorum_by_metrics(&setup.pages, &port.describe_error(&status)),
     };
-    setup.cluster = hex(&status.cluster_id);
-    if let Some(node) = setup.ports.iter().find(|node| !node.cluster.is_empty() && node.cluster != setup.cluster) {
+    setup.cluster = (!status.cluster_id.is_empty()).then(|| hex(&status.cluster_id));
+    if let Some(node) = setup.ports.iter().find(|node| node.cluster.is_some() && node.cluster != setup.cluster) {
         return Err(Problem::new(
             format!("the node port {address} belongs to another cluster than {}", node.server),
             "Pass the node port of a node in --server with --admin, and its HTTP port with --http.",
         ));
     }
     setup.admin = Some(admin);
-    setup.admin_name.clone_from(&status.node_name);
+    quorum_by_status(setup, &status, &list)
+}
+
+/// Judges by the answers of a node port, and keeps them for the later checks.
+fn quorum_by_status(
+    setup: &mut Setup,
+    status: &StatusResponse,
+    list: &ListMembersResponse,
+) -> Result<Outcome, Problem> {
+    setup.admin_name = Some(status.node_name.clone());
     setup.members.clone_from(&list.members);
     // Only the router has its own way to connect an engine.
     setup.admin_has_router = status.engines.as_ref().is_some_and(|engines| !engines.how_to_connect.is_empty());
-    let verdict = StatusSummary::of(&status, &list);
-    let of_cluster = StatusSummary::of_cluster(&status, &list);
+    let verdict = StatusSummary::of(status, list);
+    let of_cluster = StatusSummary::of_cluster(status, list);
     let reported = of_cluster.findings().first();
     let further = verdict.findings().iter().filter(|finding| Some(*finding) != reported);
     setup.findings = further.map(findings::from_status).collect();
     setup.verdict = Some(verdict);
     let details = "`prefixd ctl status --cluster` shows all nodes.";
     match of_cluster.severity() {
-        None => Ok(Outcome::Ok(describe_quorum(&list))),
+        None => Ok(Outcome::Ok(describe_quorum(list))),
         Some(Severity::Degraded) => Ok(Outcome::Warning(Problem::new(of_cluster.to_string(), details))),
         Some(_) => {
             let cure = format!("Without a quorum the nodes accept no reports, so the index is not updated. {details}");

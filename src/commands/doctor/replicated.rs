@@ -28,8 +28,10 @@ const CANDIDATES: usize = 16;
 /// Timeout of the calls to a member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time in which all nodes must agree. An entry may be new, or may be evicted during the check.
-const PATIENCE: Duration = Duration::from_secs(3);
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+// Reason codes of a lookup.
 const PREFIX_MATCH: &str = "PREFIX_MATCH";
 const TIMEOUT: &str = "TIMEOUT";
 
@@ -71,7 +73,7 @@ pub(super) async fn check(setup: &Setup) -> Vec<Result<Outcome, Problem>> {
 /// Connects to the node port of each member.
 async fn connect_members(setup: &Setup) -> Vec<(String, Option<AdminClient<Channel>>)> {
     let connections = setup.members.iter().map(|member| async move {
-        if member.name == setup.admin_name {
+        if setup.admin_name.as_ref() == Some(&member.name) {
             return (member.name.clone(), setup.admin.clone());
         }
         let port = NodePort::at(&member.node_addr, setup.args.admin_tls.files());
@@ -101,8 +103,9 @@ async fn check_domain(
     let began = Instant::now();
     loop {
         let expected = setup.explain(&request).await;
-        let is_match = expected.as_ref().is_some_and(|expected| expected.reason_code == PREFIX_MATCH);
-        let answers = join_all(ports.iter().map(|(name, port)| wrong_answer(name, port, &request, is_match))).await;
+        let expects_match = expected.as_ref().is_some_and(|expected| expected.reason_code == PREFIX_MATCH);
+        let answers =
+            join_all(ports.iter().map(|(name, port)| wrong_answer(name, port, &request, expects_match))).await;
         let wrong: Vec<String> = answers.into_iter().flatten().collect();
         if wrong.is_empty() {
             let nodes = describe_ports(&ports);
@@ -111,7 +114,7 @@ async fn check_domain(
                 None => Outcome::Ok(format!("answered {nodes}; {}", why_not_sampled(setup, domain))),
             });
         }
-        if began.elapsed() > PATIENCE {
+        if began.elapsed() > AGREEMENT_TIMEOUT {
             let problem = Problem::new(
                 format!("a lookup for the tenant {:?} went wrong: {}", request.tenant_id, wrong.join("; ")),
                 "`prefixd ctl status --cluster` shows whether a node is behind. TIMEOUT means that the node is \
@@ -126,7 +129,7 @@ async fn check_domain(
 }
 
 /// Sends a lookup to a port. Describes the answer if it is an error, or differs from the expected match or miss.
-async fn wrong_answer(name: &str, port: &Port, request: &LookupRouteRequest, is_match: bool) -> Option<String> {
+async fn wrong_answer(name: &str, port: &Port, request: &LookupRouteRequest, expects_match: bool) -> Option<String> {
     let reason = match port {
         Port::Grpc(client) => match client.lookup(request.clone()).await {
             Ok(response) => response.message.reason_code,
@@ -140,7 +143,7 @@ async fn wrong_answer(name: &str, port: &Port, request: &LookupRouteRequest, is_
             }
         }
     };
-    if reason == TIMEOUT || (reason == PREFIX_MATCH) != is_match {
+    if reason == TIMEOUT || (reason == PREFIX_MATCH) != expects_match {
         return Some(format!("{name} returns {reason}"));
     }
     None

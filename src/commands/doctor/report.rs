@@ -1,4 +1,4 @@
-//! Results of the checks, and their output.
+//! Results of the checks of `prefixd doctor`, and their output.
 
 use crate::{print, table};
 use prefixd_proto::finding::Severity;
@@ -42,8 +42,12 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn new(prints_json: bool) -> Self {
-        Self { prints_json, checks: Vec::new(), first_failed: None }
+    pub(crate) fn text() -> Self {
+        Self { prints_json: false, checks: Vec::new(), first_failed: None }
+    }
+
+    pub(crate) fn json() -> Self {
+        Self { prints_json: true, ..Self::text() }
     }
 
     /// Adds the result of a check.
@@ -70,8 +74,9 @@ impl Report {
         }
         if result.is_err() {
             self.first_failed.get_or_insert_with(|| name.to_owned());
+            return Err(Failed);
         }
-        result.map(drop).map_err(|_| Failed)
+        Ok(())
     }
 
     /// Like [`Self::add`], for a check that is only worth mentioning if it was possible.
@@ -82,7 +87,7 @@ impl Report {
         self.add(name, result)
     }
 
-    /// Prints what is left, and returns the exit code.
+    /// Prints the verdict, or the whole report as JSON, and returns the exit code.
     pub(crate) fn finish(self, result: Result<(), Failed>, status: Option<&StatusSummary>) -> ExitCode {
         // The status describes the nodes, which can work although a check has failed.
         let explains_failure = status.is_some_and(|status| status.severity() > Some(Severity::Degraded));

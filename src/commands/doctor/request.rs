@@ -1,4 +1,5 @@
-//! Proof with a real request: an engine gets a new chat twice, and the nodes must then recommend it for this chat.
+//! The check of `--send-request`: sends a new chat to an engine twice. The nodes must recommend the engine after the
+//! first request, and the engine must reuse its cache for the second.
 
 use super::report::{Outcome, Problem};
 use super::setup::{Engine, Setup};
@@ -33,7 +34,7 @@ pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
         Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {}", engine.api, error_chain(&*error)))),
     };
     setup.chat(engine, &messages).await?;
-    let found = setup.find(engine, &tokens).await?;
+    let found = setup.wait_for_match(engine, &tokens).await?;
     repeat(setup, engine, &messages, found).await
 }
 

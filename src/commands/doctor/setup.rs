@@ -1,4 +1,4 @@
-//! Flags of the command, and what the checks have found out so far.
+//! Flags of `prefixd doctor`, and what its checks have found out so far.
 
 use super::findings::NodeProblem;
 use super::node_metrics::MetricsPage;
@@ -92,30 +92,34 @@ pub(crate) struct Setup {
     pub(crate) config: ClientConfig,
     /// API key of the engines.
     pub(crate) engine_key: Option<String>,
-    /// Nodes that answer, by their address.
+    /// The address and a client of each node in `--server` that answers.
     pub(crate) nodes: Vec<(String, Client)>,
-    /// The other ports of each of them.
+    /// The ports that these nodes have named.
     pub(crate) ports: Vec<Ports>,
-    /// Node port of one of them.
+    /// Client of the *admin node*, the node whose node port the checks use; `None` if no node port answers.
     pub(crate) admin: Option<AdminClient<Channel>>,
-    /// Name of that node, its cluster id in hexadecimal, and the members of its cluster.
-    pub(crate) admin_name: String,
-    pub(crate) cluster: String,
+    /// Name of the admin node.
+    pub(crate) admin_name: Option<String>,
+    /// Id of the admin node's cluster, in hexadecimal.
+    pub(crate) cluster: Option<String>,
+    /// Members of the admin node's cluster.
     pub(crate) members: Vec<MemberStatus>,
-    /// True if that node runs the router.
+    /// True if the admin node runs the router.
     pub(crate) admin_has_router: bool,
-    /// The status summary of that node, with all its findings.
+    /// Status summary of the admin node, with all its findings.
     pub(crate) verdict: Option<StatusSummary>,
     /// The findings that the check of the quorum hasn't reported.
     pub(super) findings: Vec<NodeProblem>,
+    /// Metrics of the nodes whose HTTP ports answer.
     pub(crate) pages: Vec<MetricsPage>,
     /// The tenants and models that the flags select, and that have producers.
     pub(crate) domains: Vec<Domain>,
     /// The tenant and the model whose engines are inspected.
     pub(crate) tenant: String,
     pub(crate) model: String,
-    /// All engines that have answered, and those of them that should have events.
+    /// All engines that have answered.
     pub(crate) inspected: Vec<(EngineApi, Description)>,
+    /// The inspected engines that are expected to send KV cache events.
     pub(crate) engines: Vec<Engine>,
     /// All registered engines of the tenant and model.
     pub(crate) registered: Vec<RegisteredReplica>,
@@ -152,8 +156,8 @@ impl Setup {
             nodes: Vec::new(),
             ports: Vec::new(),
             admin: None,
-            admin_name: String::new(),
-            cluster: String::new(),
+            admin_name: None,
+            cluster: None,
             members: Vec::new(),
             admin_has_router: false,
             domains: Vec::new(),

@@ -16,7 +16,7 @@ type Check = (&'static str, Result<Outcome, Problem>);
 
 /// Checks all engines and the cluster. The exit code is 0 if nothing is missing.
 pub async fn run(engines: &[EngineSettings], client: &Client) -> ExitCode {
-    let (mut report, mut result) = (Report::new(false), Ok(()));
+    let (mut report, mut result) = (Report::text(), Ok(()));
     for settings in engines {
         for (name, outcome) in check_engine(settings, client).await {
             result = report.add(name, outcome).and(result);
@@ -44,7 +44,7 @@ async fn check_engine(settings: &EngineSettings, client: &Client) -> Vec<Check> 
         let sockets: Vec<&str> = ranks.values().map(|sockets| sockets.events.as_str()).collect();
         checks.push(("events", Ok(Outcome::Ok(format!("at {}, with replay", sockets.join(", "))))));
     }
-    checks.extend(faults.into_iter().map(|(_, problem)| ("engine", Err(problem))));
+    checks.extend(faults.into_iter().map(|fault| ("engine", Err(fault.problem))));
     if settings.address.parse::<BaseUrl>().is_ok_and(|url| url.is_loopback()) {
         let what =
             format!("gateways receive the address {}, which is only reachable from this machine", settings.address);

@@ -15,27 +15,27 @@ pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
         return Ok(Outcome::Skipped("no engine with events is known".to_owned()));
     };
     let request = LookupRouteRequest { prompt_text: TOKENIZER_TEXT.to_owned(), ..setup.lookup_request() };
-    let ours = client.lookup(request).await.map(|response| response.message.token_ids).unwrap_or_default();
-    if ours.is_empty() {
+    let node_ids = client.lookup(request).await.map(|response| response.message.token_ids).unwrap_or_default();
+    if node_ids.is_empty() {
         return Ok(Outcome::Skipped(format!(
             "the nodes have no tokenizer for {:?}: LookupRoute needs token_ids or block hashes",
             setup.model
         )));
     }
-    let theirs = match setup.tokenize(engine, &json!([{"role": "user", "content": TOKENIZER_TEXT}])).await {
-        Ok(theirs) => theirs,
+    let engine_ids = match setup.tokenize(engine, &json!([{"role": "user", "content": TOKENIZER_TEXT}])).await {
+        Ok(engine_ids) => engine_ids,
         Err(error) => return Ok(Outcome::Skipped(format!("{} can't tokenize: {}", engine.api, error_chain(&*error)))),
     };
-    if ours == theirs {
+    if node_ids == engine_ids {
         return Ok(Outcome::Ok(format!("the nodes and {} produce the same token ids", engine.api)));
     }
-    let at = ours.iter().zip(&theirs).take_while(|(ours, theirs)| ours == theirs).count();
+    let at = node_ids.iter().zip(&engine_ids).take_while(|(a, b)| a == b).count();
     let problem = Problem::new(
         format!(
             "the nodes and {} produce different token ids starting at token {at}: {} and {} for a short chat",
             engine.api,
-            ours.len(),
-            theirs.len()
+            node_ids.len(),
+            engine_ids.len()
         ),
         format!(
             "Put the engine's tokenizer files and chat template into {:?} below --tokenizer-models-dir of the nodes, and restart them.",
@@ -43,7 +43,8 @@ pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
         ),
     );
     // The picker and /v1/route notice the difference and ask the engine.
-    match setup.args.picker.is_some() || setup.args.route.is_some() {
+    let uses_router = setup.args.picker.is_some() || setup.args.route.is_some();
+    match uses_router {
         true => Ok(Outcome::Warning(problem)),
         false => Err(problem),
     }

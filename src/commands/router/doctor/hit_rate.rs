@@ -50,7 +50,7 @@ pub(super) fn check(pages: &[MetricsPage], model: &str, recent: Option<&Summary>
 fn engines_hit_rate(pages: &[MetricsPage]) -> Option<f64> {
     // Every node reads all engines.
     let tokens = |kind| {
-        pages.iter().map(|page| page.sum("prefixd_engine_prompt_tokens_total", ("kind", kind))).fold(0.0, f64::max)
+        pages.iter().map(|page| page.sum("prefixd_engine_prompt_tokens_total", "kind", kind)).fold(0.0, f64::max)
     };
     let queried = tokens("queried");
     (queried > 0.0).then(|| tokens("found") / queried)

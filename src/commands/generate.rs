@@ -32,7 +32,7 @@ pub(super) fn run(generate: &Generate) -> Result<ExitCode> {
         Generate::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut prefixd, "prefixd", &mut script);
-            // A reader that has gone away wants no more.
+            // A closed pipe, as with `| head`, is not an error.
             _ = io::Write::write_all(&mut io::stdout(), &script);
         }
         Generate::Man { folder } => {

@@ -215,6 +215,7 @@ fn may_lack_quorum(error: &prefixd_client::Error) -> bool {
     is_waiting(status) || earlier.as_ref().is_some_and(|(_, status)| is_waiting(status))
 }
 
+/// The messages that were acknowledged so far.
 #[derive(Default)]
 struct Sent {
     updates: usize,
@@ -328,38 +329,30 @@ fn event(r#type: pb::cache_event::Type) -> Report {
 
 /// Sets the replica, tenant, model, scheme, adapter and time from the flags where the message has none.
 fn fill_scope(args: &Args, report: &mut Report) -> Result<()> {
-    let is_update = matches!(report, Report::Update(_));
-    let (replica, tenant, model, adapter, timestamp_us) = match report {
+    let scope = &args.scope;
+    let (replica_id, timestamp_us) = match report {
         Report::Update(update) => {
-            args.scope.fill_scheme(&mut update.hash_scheme);
-            (
-                &mut update.replica_id,
-                &mut update.tenant_id,
-                &mut update.model_id,
-                &mut update.adapter_id,
-                &mut update.timestamp_us,
-            )
+            scope.fill_tenant(&mut update.tenant_id);
+            scope.fill_model(&mut update.model_id);
+            scope.fill_scheme(&mut update.hash_scheme);
+            scope.fill_adapter(&mut update.adapter_id);
+            if update.tenant_id.is_empty() || update.model_id.is_empty() {
+                bail!("an update needs a tenant and a model; nodes ignore it otherwise");
+            }
+            (&mut update.replica_id, &mut update.timestamp_us)
         }
-        Report::Event(event) => (
-            &mut event.replica_id,
-            &mut event.tenant_id,
-            &mut event.model_id,
-            &mut event.adapter_id,
-            &mut event.timestamp_us,
-        ),
+        Report::Event(event) => {
+            scope.fill_tenant(&mut event.tenant_id);
+            scope.fill_model(&mut event.model_id);
+            scope.fill_adapter(&mut event.adapter_id);
+            (&mut event.replica_id, &mut event.timestamp_us)
+        }
     };
-    args.scope.fill_tenant(tenant);
-    args.scope.fill_model(model);
-    args.scope.fill_adapter(adapter);
-    if is_update && (tenant.is_empty() || model.is_empty()) {
-        bail!("an update needs a tenant and a model; nodes ignore it otherwise");
-    }
     if *timestamp_us == 0 {
         *timestamp_us = args.timestamp_us;
     }
-    if replica.is_empty() {
-        let named = args.replica.as_deref().filter(|replica| !replica.is_empty());
-        named.context("--replica is missing")?.clone_into(replica);
+    if replica_id.is_empty() {
+        *replica_id = args.replica.clone().filter(|id| !id.is_empty()).context("--replica is missing")?;
     }
     Ok(())
 }

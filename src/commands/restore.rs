@@ -47,7 +47,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Describes the age of a backup with so many entries.
+/// Describes the age of a backup, and how many of its `entries` have expired since.
 pub(super) fn describe_worth(worth: Worth, entries: u64) -> String {
     format!("{}; {} of its {entries} entries have expired", duration(worth.age_us), worth.expired_entries)
 }

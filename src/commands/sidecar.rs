@@ -119,7 +119,7 @@ impl Args {
                 );
             }
         }
-        // Saving the blocks takes a copy of them.
+        // The blocks may use only half of the memory, because saving them makes a copy.
         let budget = Arc::new(Budget::new(node_bytes() / 2));
         let mut engines: Vec<EngineSettings> = Vec::new();
         for (index, url) in self.engine.iter().enumerate() {
@@ -160,6 +160,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     prefixd_sidecar::run(engines, cluster, http, Box::pin(stop_signal()?)).await;
     Ok(ExitCode::SUCCESS)
 }
+
 /// Returns a future that ends at SIGTERM or SIGINT.
 pub(super) fn stop_signal() -> Result<impl Future<Output = ()>> {
     let listen = |kind| signal(kind).context("can't wait for signals");

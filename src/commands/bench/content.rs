@@ -1,4 +1,5 @@
-//! Generates the messages of a benchmark. Each chain is computed from its number, so that none needs to be stored.
+//! Generates the messages of a benchmark. A *chain* is the block hashes of one prompt, and a *family* is a group of
+//! chains that share their first half. Each chain is computed from its number, so that none needs to be stored.
 
 use anyhow::{Context, Result};
 use futures::{StreamExt, TryStreamExt};
@@ -22,6 +23,9 @@ pub struct Content {
     /// Makes the hashes of two benchmarks differ.
     salt: u64,
 }
+
+/// The increment of SplitMix64.
+pub const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Hashes a number (the finalizer of SplitMix64).
 pub fn mix(number: u64) -> u64 {
@@ -56,7 +60,7 @@ impl Content {
     fn hash(&self, chain: u64, block: u64) -> bytes::Bytes {
         // Even numbers are families, odd ones are chains. The first half of the blocks belongs to the family.
         let owner = if block < self.blocks / 2 { chain / CHAINS_PER_FAMILY * 2 } else { chain * 2 + 1 };
-        let mut word = mix(self.salt ^ mix(owner.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ block));
+        let mut word = mix(self.salt ^ mix(owner.wrapping_mul(GOLDEN_GAMMA) ^ block));
         let mut hash = Vec::with_capacity(self.hash_bytes.next_multiple_of(8));
         while hash.len() < self.hash_bytes {
             hash.extend_from_slice(&word.to_be_bytes());

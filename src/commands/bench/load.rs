@@ -6,7 +6,7 @@
 //! - Without a rate (closed loop), each connection starts a call when another one has ended.
 
 use crate::commands::bench::Schedule;
-use crate::commands::bench::content::mix;
+use crate::commands::bench::content::{GOLDEN_GAMMA, mix};
 use crate::commands::bench::results::{CallResults, CallStats};
 use prefixd_client::{Client, Error};
 use std::future::Future;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
 /// Maximum number of scheduled calls that wait for a connection; above it, the scheduling thread waits.
@@ -55,7 +55,7 @@ impl Load {
         for client in self.clients {
             let (call, numbers) = (call.clone(), numbers.clone());
             let call = move || call(client.clone(), numbers.fetch_add(1, Ordering::Relaxed));
-            if schedule.rate > 0.0 {
+            if schedule.rate.is_some() {
                 let (sender, receiver) = mpsc::channel(MAX_WAITING);
                 queues.push(sender);
                 connections.spawn(run_open_loop(call, schedule.in_flight, window, receiver));
@@ -65,8 +65,8 @@ impl Load {
                 }
             }
         }
-        let scheduler = (!queues.is_empty())
-            .then(|| tokio::task::spawn_blocking(move || schedule_calls(schedule, window, &queues)));
+        let scheduler =
+            schedule.rate.map(|rate| spawn_blocking(move || schedule_calls(rate, schedule.seed, window, &queues)));
         let mut stats = CallStats::default();
         while let Some(connection) = connections.join_next().await {
             match connection {
@@ -84,12 +84,13 @@ impl Load {
 
 /// Schedules calls at exponentially distributed intervals, like those of independent callers. Returns the maximum delay
 /// of this thread in microseconds; latencies below it are not reliable.
-fn schedule_calls(schedule: Schedule, window: Window, queues: &[mpsc::Sender<Instant>]) -> u64 {
-    let (mut next, mut random, mut max_delay) = (window.start, schedule.seed, Duration::ZERO);
+fn schedule_calls(rate: f64, seed: u64, window: Window, queues: &[mpsc::Sender<Instant>]) -> u64 {
+    let (mut next, mut random, mut max_delay) = (window.start, seed, Duration::ZERO);
     for queue in queues.iter().cycle() {
-        random = random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        random = random.wrapping_add(GOLDEN_GAMMA);
+        // The upper 53 bits fill the mantissa of a number from 0 to 1.
         let uniform = (mix(random) >> 11) as f64 / (1u64 << 53) as f64;
-        next += Duration::from_secs_f64(-(1.0 - uniform).ln() / schedule.rate);
+        next += Duration::from_secs_f64(-(1.0 - uniform).ln() / rate);
         if next >= window.end {
             break;
         }
@@ -102,6 +103,13 @@ fn schedule_calls(schedule: Schedule, window: Window, queues: &[mpsc::Sender<Ins
     u64::try_from(max_delay.as_micros()).unwrap_or(u64::MAX)
 }
 
+struct FinishedCall {
+    scheduled: Instant,
+    latency: Duration,
+    result: Result<u64, Error>,
+}
+
+/// Starts a call for each scheduled time in `queue`, with at most `in_flight` calls at once.
 async fn run_open_loop<F>(
     call: impl Fn() -> F,
     in_flight: u16,
@@ -113,8 +121,10 @@ where
 {
     let slots = Arc::new(Semaphore::new(usize::from(in_flight)));
     let (mut calls, mut stats) = (JoinSet::new(), CallStats::default());
-    let mut record = |done: Result<(Instant, Duration, Result<u64, Error>), tokio::task::JoinError>| match done {
-        Ok((scheduled, latency, result)) => stats.record(window.measure_from <= scheduled, latency, result),
+    let mut record = |done: Result<FinishedCall, JoinError>| match done {
+        Ok(FinishedCall { scheduled, latency, result }) => {
+            stats.record(window.measure_from <= scheduled, latency, result)
+        }
         Err(panicked) => stats.record_error(panicked.into()),
     };
     while let Some(scheduled) = queue.recv().await {
@@ -125,7 +135,7 @@ where
             let result = call.await;
             let latency = scheduled.elapsed();
             drop(slot);
-            (scheduled, latency, result)
+            FinishedCall { scheduled, latency, result }
         });
         while let Some(done) = calls.try_join_next() {
             record(done);

@@ -48,6 +48,8 @@ Examples:
 
 /// Maximum streams in flight per connection with --block-rate.
 const MAX_STREAMS: u16 = 64;
+/// Default of --in-flight with --rate.
+const DEFAULT_MAX_LOOKUPS: u16 = 256;
 
 /// Flags of `prefixd bench`.
 #[derive(Debug, clap::Args)]
@@ -159,8 +161,8 @@ struct EventLoad {
 /// Rate and duration of the load.
 #[derive(Copy, Clone, Debug)]
 pub struct Schedule {
-    /// Calls per second on all connections together; 0 for a closed loop.
-    pub rate: f64,
+    /// Calls per second on all connections together; `None` for a closed loop.
+    pub rate: Option<f64>,
     /// Calls in flight per connection.
     pub in_flight: u16,
     /// Time before the measurement.
@@ -235,58 +237,63 @@ async fn fill(client: &Client, content: &Content, chains: u64) -> Result<()> {
     filling.try_for_each(|_| std::future::ready(Ok(()))).await.context("could not fill the index")
 }
 
+/// Runs all kinds of calls at the same time.
 async fn measure(common: &Common, calls: &Calls, content: &Arc<Content>) -> Result<Results> {
-    let Calls { lookups, reports, events } = calls;
-    let schedule = |rate: f64, in_flight| Schedule {
-        rate,
-        in_flight,
-        warmup: Duration::from_secs(common.warmup),
-        duration: Duration::from_secs(common.seconds),
-        seed: common.seed,
-    };
-    let clients = |count: u16| {
-        (0..count).map(|_| common.target.client()).collect::<Result<Vec<_>, _>>().map_err(anyhow::Error::msg)
-    };
-    let run_lookups = async {
-        let Some(lookups) = lookups else { return Ok(None) };
-        let in_flight = lookups.in_flight.unwrap_or(if lookups.rate > 0.0 { 256 } else { 1 });
-        let load = Load { clients: clients(lookups.connections)?, schedule: schedule(lookups.rate, in_flight) };
-        let (content, chains) = (content.clone(), lookups.chains);
-        let results = load.run(move |client: Client, number: u64| {
-            let request = content.lookup(content::mix(number) % chains);
-            async move { Ok(u64::from(!client.lookup(request).await?.message.replica_scores.is_empty())) }
-        });
-        anyhow::Ok(Some(results.await))
-    };
-    let run_reports = async {
-        let Some(reports) = reports else { return Ok(None) };
-        let blocks = content.blocks() * reports.updates;
-        let in_flight = if reports.block_rate > 0.0 { MAX_STREAMS } else { 1 };
-        let schedule = schedule(reports.block_rate / blocks as f64, in_flight);
-        let load = Load { clients: clients(reports.streams)?, schedule };
-        let (content, updates) = (content.clone(), reports.updates);
-        // Starts after the chains for lookups, so that every reported chain is new.
-        let next = Arc::new(AtomicU64::new(lookups.as_ref().map_or(0, |lookups| lookups.chains)));
-        let results = load.run(move |client: Client, _| {
-            let first = next.fetch_add(updates, Ordering::Relaxed);
-            let stream = (first..first + updates).map(|chain| content.update(chain)).collect();
-            async move { client.report(stream).await.map(|_| blocks) }
-        });
-        Ok(Some(results.await))
-    };
-    let run_events = async {
-        let Some(events) = events else { return Ok(None) };
-        let load = Load { clients: clients(events.connections)?, schedule: schedule(0.0, events.in_flight) };
-        let content = content.clone();
-        let results = load.run(move |client: Client, number: u64| {
-            let event = content.eviction(content::mix(number));
-            async move { client.publish(event).await.map(|_| 1) }
-        });
-        Ok(Some(results.await))
-    };
-    type Outcome = Result<Option<CallResults>>;
-    let (lookups, reports, events): (Outcome, Outcome, Outcome) = tokio::join!(run_lookups, run_reports, run_events);
+    let (lookups, reports, events) = tokio::join!(
+        measure_lookups(common, calls, content.clone()),
+        measure_reports(common, calls, content.clone()),
+        measure_events(common, calls, content.clone()),
+    );
     Ok(Results { lookups: lookups?, reports: reports?, events: events?, blocks: content.blocks() })
+}
+
+async fn measure_lookups(common: &Common, calls: &Calls, content: Arc<Content>) -> Result<Option<CallResults>> {
+    let Some(Lookups { chains, connections, rate, in_flight }) = calls.lookups else { return Ok(None) };
+    let rate = (rate > 0.0).then_some(rate);
+    let in_flight = in_flight.unwrap_or(if rate.is_some() { DEFAULT_MAX_LOOKUPS } else { 1 });
+    let look_up = move |client: Client, number: u64| {
+        let request = content.lookup(content::mix(number) % chains);
+        async move {
+            let is_match = !client.lookup(request).await?.message.replica_scores.is_empty();
+            Ok(u64::from(is_match))
+        }
+    };
+    Ok(Some(common.load(connections, rate, in_flight)?.run(look_up).await))
+}
+
+async fn measure_reports(common: &Common, calls: &Calls, content: Arc<Content>) -> Result<Option<CallResults>> {
+    let Some(Reports { streams, updates, block_rate }) = calls.reports else { return Ok(None) };
+    let blocks = content.blocks() * updates;
+    let rate = (block_rate > 0.0).then_some(block_rate / blocks as f64);
+    let in_flight = if rate.is_some() { MAX_STREAMS } else { 1 };
+    // Starts after the chains for lookups, so that every reported chain is new.
+    let next_chain = Arc::new(AtomicU64::new(calls.lookups.as_ref().map_or(0, |lookups| lookups.chains)));
+    let report = move |client: Client, _| {
+        let first = next_chain.fetch_add(updates, Ordering::Relaxed);
+        let stream = (first..first + updates).map(|chain| content.update(chain)).collect();
+        async move { client.report(stream).await.map(|_| blocks) }
+    };
+    Ok(Some(common.load(streams, rate, in_flight)?.run(report).await))
+}
+
+async fn measure_events(common: &Common, calls: &Calls, content: Arc<Content>) -> Result<Option<CallResults>> {
+    let Some(EventLoad { connections, in_flight }) = calls.events else { return Ok(None) };
+    let evict = move |client: Client, number: u64| {
+        let event = content.eviction(content::mix(number));
+        async move { client.publish(event).await.map(|_| 1) }
+    };
+    Ok(Some(common.load(connections, None, in_flight)?.run(evict).await))
+}
+
+impl Common {
+    /// Creates the clients and the schedule for one kind of call.
+    fn load(&self, connections: u16, rate: Option<f64>, in_flight: u16) -> Result<Load> {
+        let clients =
+            (0..connections).map(|_| self.target.client()).collect::<Result<_, _>>().map_err(anyhow::Error::msg)?;
+        let warmup = Duration::from_secs(self.warmup);
+        let duration = Duration::from_secs(self.seconds);
+        Ok(Load { clients, schedule: Schedule { rate, in_flight, warmup, duration, seed: self.seed } })
+    }
 }
 
 #[cfg(test)]

@@ -87,7 +87,7 @@ impl CallResults {
             "calls": calls,
             "calls_per_s": self.per_second(calls),
             "failed": self.stats.failed,
-            "asked_per_s": (self.schedule.rate > 0.0).then_some(self.schedule.rate),
+            "asked_per_s": self.schedule.rate,
             "in_flight_per_connection": self.schedule.in_flight,
             "seconds": self.schedule.duration.as_secs_f64(),
             "latency_us": latency_us,
@@ -140,8 +140,7 @@ impl Results {
         let mut rows = vec![header.map(str::to_owned)];
         for (name, results) in self.kinds() {
             let [p50, p99, p999, max] = results.quantiles_us().map(|(_, us)| us.to_string());
-            let rate = results.schedule.rate;
-            let target = if rate > 0.0 { format!("{rate:.0}") } else { "max".into() };
+            let target = results.schedule.rate.map_or_else(|| "max".into(), |rate| format!("{rate:.0}"));
             let calls = format!("{:.0}", results.per_second(results.stats.latency_us.len()));
             rows.push([name.into(), target, calls, p50, p99, p999, max, results.stats.failed.to_string()]);
         }

@@ -33,14 +33,14 @@ fn clients(count: usize) -> Vec<Client> {
     (0..count).map(|_| Client::new(ClientConfig::new(["127.0.0.1:1"])).unwrap()).collect()
 }
 
-fn schedule(rate: f64, in_flight: u16) -> Schedule {
+fn schedule(rate: Option<f64>, in_flight: u16) -> Schedule {
     Schedule { rate, in_flight, warmup: Duration::ZERO, duration: Duration::from_millis(400), seed: 7 }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn latency_includes_the_wait_for_a_stalled_call() {
     let stalled = Arc::new(AtomicBool::new(false));
-    let load = Load { clients: clients(1), schedule: schedule(1_000.0, 1) };
+    let load = Load { clients: clients(1), schedule: schedule(Some(1_000.0), 1) };
     // The first call takes the whole time, the others none.
     let results = load
         .run(move |_, _| {
@@ -65,7 +65,7 @@ async fn latency_includes_the_wait_for_a_stalled_call() {
 async fn closed_loop_keeps_the_given_number_of_calls_in_flight() {
     let slots = Arc::new(tokio::sync::Semaphore::new(6));
     let load =
-        Load { clients: clients(2), schedule: Schedule { duration: Duration::from_secs(1), ..schedule(0.0, 3) } };
+        Load { clients: clients(2), schedule: Schedule { duration: Duration::from_secs(1), ..schedule(None, 3) } };
     let results = load
         .run(move |_, _| {
             let slot = slots.clone().try_acquire_owned().expect("never more than 2 times 3");
@@ -87,7 +87,7 @@ async fn closed_loop_keeps_the_given_number_of_calls_in_flight() {
 async fn counts_failed_calls_and_shows_the_first_error() {
     let mut config = ClientConfig::new(["127.0.0.1:1"]);
     config.read_deadline = Duration::from_millis(50);
-    let load = Load { clients: vec![Client::new(config).unwrap()], schedule: schedule(50.0, 4) };
+    let load = Load { clients: vec![Client::new(config).unwrap()], schedule: schedule(Some(50.0), 4) };
     let content = Arc::new(Content::new(2, 8, 1));
     let results = load
         .run(move |client, _| {

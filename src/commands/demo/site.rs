@@ -13,8 +13,7 @@ use prefixd_simulator::engine::{self, Config};
 use prefixd_simulator::model::Profile;
 use std::fs::File;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -22,6 +21,9 @@ pub(crate) const NODES: u16 = 3;
 /// Engines behind the nodes. As many more get their requests round-robin.
 pub(crate) const ENGINES: u16 = 4;
 pub(crate) const MODEL: &str = "simulated";
+const CACHE_TOKENS: u64 = 100_000;
+const PREFILL_TOKENS_PER_S: u32 = 5_000;
+const DECODE_TOKENS_PER_S: u32 = 200;
 /// The first port is that of `prefixd dev`, or the next multiple of [`PORTS`] after it from which all are free.
 const BASE_PORT: u16 = 19_000;
 const PORTS: u16 = 50;
@@ -49,13 +51,13 @@ pub(crate) struct Site {
 
 /// Tokens in the metrics of nodes.
 #[derive(Default)]
-pub(crate) struct Counted {
+pub(crate) struct TokenCounts {
     pub(crate) prompt_tokens: f64,
     /// Estimate of those that round-robin would have found cached.
     pub(crate) round_robin_tokens: f64,
 }
 
-impl Counted {
+impl TokenCounts {
     fn add(&mut self, page: &str) {
         for sample in samples(page) {
             if sample.name == "prefixd_key_tokens_total" && sample.has_label("gen_ai_token_type", "input") {
@@ -79,7 +81,11 @@ impl Site {
         let base = base.context("there are no free ports")?;
         let mut engines: Vec<BaseUrl> = Vec::new();
         for addr in (0..2 * ENGINES).map(|number| loopback(base + NODES * PORT_STEP + number)) {
-            let config = Config { addr, model: MODEL.into(), profile: Profile::from_rates(100_000, 5_000, 200) };
+            let config = Config {
+                addr,
+                model: MODEL.into(),
+                profile: Profile::from_rates(CACHE_TOKENS, PREFILL_TOKENS_PER_S, DECODE_TOKENS_PER_S),
+            };
             tokio::spawn(engine::bind(&config).await.context(addr)?);
             engines.push(addr.into());
         }
@@ -114,14 +120,13 @@ impl Site {
     pub(crate) async fn start_nodes(&mut self) -> Result<()> {
         for (node, child) in &mut self.nodes {
             let log = File::options().create(true).append(true).open(node.data_dir.with_extension("log"))?;
-            *child =
-                Some(Child::start(&self.executable, (&node.name, &node.arguments), &self.environment, Some(&log))?);
+            *child = Some(Child::start(&self.executable, &node.name, &node.arguments, &self.environment, Some(&log))?);
         }
         let is_routing = self.is_routing;
         let started = join_all(self.nodes.iter().map(async |(node, _)| {
             ready::wait(node.http).await;
             while is_routing
-                && count(node, |sample| sample.name == "prefixd_replica_hit_rate_ratio").await < ENGINES.into()
+                && count_samples(node, |sample| sample.name == "prefixd_replica_hit_rate_ratio").await < ENGINES.into()
             {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -138,7 +143,7 @@ impl Site {
         let kill = async {
             loop {
                 for (node, child) in &mut self.nodes {
-                    if count(node, is_leader).await > 0
+                    if count_samples(node, is_leader).await > 0
                         && let Some(child) = child.take()
                     {
                         child.kill().await;
@@ -170,11 +175,12 @@ impl Site {
         self.nodes.iter().filter(|(_, child)| child.is_some()).map(|(node, _)| node.proxy().into()).collect()
     }
 
-    /// The sums of the nodes that run. Nodes count a request shortly after its end, so it waits for `prompt_tokens`.
-    pub(crate) async fn counted(&self, prompt_tokens: f64) -> Result<Counted> {
+    /// Sums the token counters of the running nodes. Nodes count a request shortly after its end, so this waits until
+    /// the sum has reached `prompt_tokens`.
+    pub(crate) async fn token_counts(&self, prompt_tokens: f64) -> Result<TokenCounts> {
         let read = async {
             loop {
-                let mut counted = Counted::default();
+                let mut counted = TokenCounts::default();
                 for (node, _) in self.nodes.iter().filter(|(_, child)| child.is_some()) {
                     counted.add(&metrics_page(node).await);
                 }
@@ -221,7 +227,7 @@ fn plan_nodes(base_port: u16, folder: &Path, flags: &[String]) -> Result<Vec<(No
 }
 
 /// Number of such samples on a node's metrics page; 0 if it doesn't answer.
-async fn count(node: &Node, is_wanted: impl Fn(&Sample<'_>) -> bool) -> usize {
+async fn count_samples(node: &Node, is_wanted: impl Fn(&Sample<'_>) -> bool) -> usize {
     samples(&metrics_page(node).await).filter(is_wanted).count()
 }
 

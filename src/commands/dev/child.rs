@@ -68,7 +68,8 @@ impl Child {
     /// Its output goes to `log`, or else is printed.
     pub fn start(
         executable: &Path,
-        (name, arguments): (&str, &[String]),
+        name: &str,
+        arguments: &[String],
         environment: &Environment,
         log: Option<&File>,
     ) -> io::Result<Self> {

@@ -104,14 +104,20 @@ pub fn exit_with_parent() {
     let _ = parent;
 }
 
-/// Events of the processes.
+/// An event of a process, which is identified by its position in the list of processes.
 enum Event {
     Ready { process: usize },
     Exited { process: usize, reason: ExitReason },
 }
 
-/// Name, HTTP address and arguments of a node or an engine.
-type Process<'p> = (&'p str, SocketAddr, &'p [String]);
+/// A node or an engine to run.
+struct Process {
+    name: String,
+    /// Address of /readyz.
+    http: SocketAddr,
+    arguments: Vec<String>,
+    is_engine: bool,
+}
 
 /// Returns a channel of the signals that stop the cluster.
 fn signals() -> mpsc::Receiver<&'static str> {
@@ -141,16 +147,22 @@ async fn run_cluster(
     print::text(&plan::table(&nodes));
     let timeout = Duration::from_secs(args.stop_timeout_secs);
     let stop_signals = StopSignals { nodes: StopSignal::new(timeout), engines: StopSignal::new(timeout) };
-    let nodes_first = nodes.iter().map(|node| (&*node.name, node.http, &*node.arguments));
-    let processes: Vec<Process<'_>> =
-        nodes_first.chain(engines.iter().map(|engine| (&*engine.name, engine.http, &*engine.arguments))).collect();
+    let hint = plan::hint(&nodes, &engines);
+    let mut processes = Vec::new();
+    for Node { name, http, arguments, .. } in nodes {
+        processes.push(Process { name, http, arguments, is_engine: false });
+    }
+    for Engine { name, http, arguments } in engines {
+        processes.push(Process { name, http, arguments, is_engine: true });
+    }
+    // Each process sends at most two events.
     let (sender, events) = mpsc::channel(processes.len() * 2);
-    for (index, (name, http, arguments)) in processes.iter().enumerate() {
+    for (index, process) in processes.iter().enumerate() {
         // Must run on the main thread, see `exit_with_parent`.
-        match Child::start(executable, (name, arguments), environment, None) {
+        match Child::start(executable, &process.name, &process.arguments, environment, None) {
             Ok(child) => {
-                let stop_signal = if index < nodes.len() { &stop_signals.nodes } else { &stop_signals.engines };
-                watch(index, *http, child, stop_signal, &sender);
+                let stop_signal = if process.is_engine { &stop_signals.engines } else { &stop_signals.nodes };
+                watch(index, process.http, child, stop_signal, &sender);
             }
             Err(error) => {
                 stop_signals.kill();
@@ -159,7 +171,7 @@ async fn run_cluster(
         }
     }
     drop(sender);
-    Ok(supervise(&processes, (nodes.len(), &plan::hint(&nodes, &engines)), events, signals, &stop_signals).await)
+    Ok(supervise(&processes, &hint, events, signals, &stop_signals).await)
 }
 
 /// Signals that stop the processes. Engines stop first, so that they can tell the nodes.
@@ -186,8 +198,8 @@ fn prepare(args: &Args) -> Result<(Vec<Node>, Vec<Engine>)> {
     if let Some((node, addr)) = nodes.iter().find_map(|node| Some((node, port_in_use(node)?))) {
         bail!("{addr} (for {}) is in use by another process; use another --base-port", node.name);
     }
-    if let Some(more) = (args.nodes..=MAX_NODES).rev().find(|i| args.data_dir.join(format!("n{i}")).exists()) {
-        let (dir, found) = (args.data_dir.display(), more + 1);
+    if let Some(highest) = (args.nodes..=MAX_NODES).rev().find(|i| args.data_dir.join(format!("n{i}")).exists()) {
+        let (dir, found) = (args.data_dir.display(), highest + 1);
         bail!("{dir} has the data of {found} nodes; use --nodes {found}, or another --data-dir");
     }
     std::fs::create_dir_all(&args.data_dir).with_context(|| format!("can't create {}", args.data_dir.display()))?;
@@ -222,17 +234,17 @@ fn watch(index: usize, http: SocketAddr, child: Child, stop_signal: &StopSignal,
     });
 }
 
-/// Prints events and handles signals until all processes have ended. Prints `hint` when all are ready. The first `nodes` processes are nodes.
+/// Prints events and handles signals until all processes have ended. Prints `hint` when all are ready.
 async fn supervise(
-    processes: &[Process<'_>],
-    (nodes, hint): (usize, &str),
+    processes: &[Process],
+    hint: &str,
     mut events: mpsc::Receiver<Event>,
     mut signals: mpsc::Receiver<&'static str>,
     stop_signals: &StopSignals,
 ) -> ExitCode {
     let started = Instant::now();
     let (mut ready, mut running, mut is_stopping, mut all_graceful) = (0, processes.len(), false, true);
-    let mut running_engines = processes.len() - nodes;
+    let mut running_engines = processes.iter().filter(|process| process.is_engine).count();
     while running > 0 {
         if is_stopping && running_engines == 0 {
             stop_signals.nodes.stop();
@@ -242,23 +254,21 @@ async fn supervise(
                 Event::Ready { process } => {
                     ready += 1;
                     let elapsed_s = started.elapsed().as_secs_f64();
-                    print::line(&format!("{} is ready after {elapsed_s:.1} s", processes[process].0));
+                    print::line(&format!("{} is ready after {elapsed_s:.1} s", processes[process].name));
                     if ready == processes.len() {
                         print::line(hint);
                     }
                 }
                 Event::Exited { process, reason } => {
+                    let Process { name, arguments, is_engine, .. } = &processes[process];
                     running -= 1;
-                    running_engines -= usize::from(process >= nodes);
+                    running_engines -= usize::from(*is_engine);
                     all_graceful &= is_stopping && reason.is_success();
-                    let (name, _, arguments) = processes[process];
-                    print::line(&match is_stopping {
-                        true => format!("{name} {reason}"),
-                        false => {
-                            let again = arguments.join(" ");
-                            format!("{name} {reason}; {running} still running. Start it again with: prefixd {again}")
-                        }
-                    });
+                    let mut line = format!("{name} {reason}");
+                    if !is_stopping {
+                        line += &format!("; {running} still running. Start it again with: prefixd {}", arguments.join(" "));
+                    }
+                    print::line(&line);
                 }
             },
             Some(signal) = signals.recv() => {

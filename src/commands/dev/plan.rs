@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 
 /// Distance between the ports of two nodes.
 pub const PORT_STEP: u16 = 10;
-/// Distance of the port for POST /v1/route from the first port of a node.
-const ROUTE_PORT: u16 = 4;
-/// Distance of the port of the endpoint picker.
-const PICKER_PORT: u16 = 5;
-/// Distance of the port of the proxy.
-const PROXY_PORT: u16 = 6;
+
+// Offsets of a node's other ports from its gRPC port.
+const HTTP_OFFSET: u16 = 1;
+const INTERNAL_OFFSET: u16 = 2;
+const NODE_OFFSET: u16 = 3;
+const ROUTE_OFFSET: u16 = 4;
+const PICKER_OFFSET: u16 = 5;
+const PROXY_OFFSET: u16 = 6;
 
 /// A planned node.
 #[derive(Debug, Clone)]
@@ -36,7 +38,7 @@ pub struct Node {
 impl Node {
     /// Address for the node's proxy.
     pub fn proxy(&self) -> SocketAddr {
-        SocketAddr::new(self.grpc.ip(), self.grpc.port().saturating_add(PROXY_PORT))
+        SocketAddr::new(self.grpc.ip(), self.grpc.port().saturating_add(PROXY_OFFSET))
     }
 }
 
@@ -61,8 +63,8 @@ pub fn engines(count: u16, nodes: &mut [Node]) -> Result<Vec<Engine>> {
     if count > 0 {
         for node in nodes {
             let port = node.grpc.port();
-            node.arguments.insert(1, format!("--route-addr=127.0.0.1:{}", port + ROUTE_PORT));
-            node.arguments.insert(2, format!("--endpoint-picker-addr=127.0.0.1:{}", port + PICKER_PORT));
+            node.arguments.insert(1, format!("--route-addr=127.0.0.1:{}", port + ROUTE_OFFSET));
+            node.arguments.insert(2, format!("--endpoint-picker-addr=127.0.0.1:{}", port + PICKER_OFFSET));
             node.arguments.insert(3, format!("--proxy-addr={}", node.proxy()));
         }
     }
@@ -82,7 +84,7 @@ pub fn engines(count: u16, nodes: &mut [Node]) -> Result<Vec<Engine>> {
 /// # Errors
 /// A base port that is too high, and a data directory whose name is not UTF-8.
 pub fn nodes(count: u16, base_port: u16, data_dir: &Path, serve_flags: &[String]) -> Result<Vec<Node>> {
-    let highest = u32::from(base_port) + u32::from(count.saturating_sub(1) * PORT_STEP) + 3;
+    let highest = u32::from(base_port) + u32::from(count.saturating_sub(1) * PORT_STEP) + u32::from(NODE_OFFSET);
     if base_port == 0 || highest > u32::from(u16::MAX) {
         bail!("ports {base_port} to {highest} are out of range; use another --base-port");
     }
@@ -94,9 +96,9 @@ pub fn nodes(count: u16, base_port: u16, data_dir: &Path, serve_flags: &[String]
             Node {
                 name: format!("n{i}"),
                 grpc: loopback(port),
-                http: loopback(port + 1),
-                internal: loopback(port + 2),
-                node: loopback(port + 3),
+                http: loopback(port + HTTP_OFFSET),
+                internal: loopback(port + INTERNAL_OFFSET),
+                node: loopback(port + NODE_OFFSET),
                 data_dir: Path::new(data_dir).join(format!("n{i}")),
                 arguments: Vec::new(),
             }
@@ -141,7 +143,7 @@ pub fn table(nodes: &[Node]) -> String {
     table::render(&rows)
 }
 
-/// Returns the flags to use with a ready cluster.
+/// Returns the message that tells the user how to reach the cluster once it is ready.
 pub fn hint(nodes: &[Node], engines: &[Engine]) -> String {
     let servers: Vec<String> = nodes.iter().map(|node| node.grpc.to_string()).collect();
     let overview = nodes.first().map(|node| node.internal.to_string()).unwrap_or_default();
@@ -150,8 +152,10 @@ pub fn hint(nodes: &[Node], engines: &[Engine]) -> String {
         nodes.len(),
         servers.join(",")
     );
-    if let (Some(first), [_, ..]) = (nodes.first(), engines) {
-        let route = SocketAddr::new(first.grpc.ip(), first.grpc.port() + ROUTE_PORT);
+    if !engines.is_empty()
+        && let Some(first) = nodes.first()
+    {
+        let route = SocketAddr::new(first.grpc.ip(), first.grpc.port() + ROUTE_OFFSET);
         hint += &format!(
             "\n  for gateways:   curl http://{route}/v1/route -d '{{\"model\": \"simulated\", \"prompt\": \"Once upon a time\"}}'\n  \
              proxy:          http://{}/v1",

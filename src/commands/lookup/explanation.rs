@@ -49,19 +49,19 @@ fn replicas(response: &ExplainRouteResponse) -> String {
         "refused by",
     ];
     let mut rows = vec![header.map(str::to_owned)];
-    rows.extend(response.replicas.iter().map(|found| {
-        let gate = if found.gate.is_empty() { "-" } else { &found.gate };
+    rows.extend(response.replicas.iter().map(|replica| {
+        let gate = if replica.gate.is_empty() { "-" } else { &replica.gate };
         [
-            found.replica_id.clone(),
-            format!("{} of {}", found.matched_blocks, response.blocks),
-            found.matched_tokens.to_string(),
-            next_block(found),
-            if found.tier == 0 { "-".into() } else { format!("T{}", found.tier) },
-            format!("{:.3}", found.freshness),
-            format!("{:.3}", found.pressure_factor),
-            format!("{:.3}", found.slo_factor),
-            format!("{:.3}", found.distinguishing_power),
-            format!("{:.3}", found.score),
+            replica.replica_id.clone(),
+            format!("{} of {}", replica.matched_blocks, response.blocks),
+            replica.matched_tokens.to_string(),
+            next_block(replica),
+            if replica.tier == 0 { "-".into() } else { format!("T{}", replica.tier) },
+            format!("{:.3}", replica.freshness),
+            format!("{:.3}", replica.pressure_factor),
+            format!("{:.3}", replica.slo_factor),
+            format!("{:.3}", replica.distinguishing_power),
+            format!("{:.3}", replica.score),
             gate.to_owned(),
         ]
     }));
@@ -69,11 +69,11 @@ fn replicas(response: &ExplainRouteResponse) -> String {
 }
 
 /// Says why a replica doesn't hold more blocks.
-fn next_block(found: &ExplainedReplica) -> String {
-    let hash: String = found.next_hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    match found.end.as_str() {
+fn next_block(replica: &ExplainedReplica) -> String {
+    let hash: String = replica.next_hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    match replica.end.as_str() {
         "complete" => "-".into(),
-        "expired" => format!("{hash} expired {} ago", duration(found.expired_us)),
+        "expired" => format!("{hash} expired {} ago", duration(replica.expired_us)),
         end => format!("{hash} {end}"),
     }
 }

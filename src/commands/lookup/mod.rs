@@ -19,7 +19,7 @@ use tonic::Request;
 
 pub use request::{EXAMPLES, LONG_ABOUT};
 
-/// Timeout of --explain. It is no measure for lookups, which are much faster.
+/// Timeout of the call for --explain.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Flags of `prefixd lookup`.
@@ -72,7 +72,7 @@ pub async fn explain(args: &Args) -> Result<String> {
     }
     let port = NodePort::select(admin, discovery, args.explain.tls.files()).await?;
     let response = ask(&port, request.clone()).await?;
-    Ok(match args.lookup.prints_json() {
+    Ok(match args.lookup.json {
         true => print::pretty_json(&advice::lookup::to_json(&request, &response)),
         false => explanation::text(&request, &response),
     })

@@ -83,7 +83,7 @@ pub struct Args {
     require_match: bool,
     /// Print JSON
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
 }
 
 impl Args {
@@ -132,11 +132,6 @@ impl Args {
     pub async fn token_ids(&self, request: pb::LookupRouteRequest) -> Result<Vec<u32>> {
         let answer = self.target.client().map_err(anyhow::Error::msg)?.lookup(request).await;
         answer.map(|answer| answer.message.token_ids).map_err(|error| anyhow!(with_next_step(&error)))
-    }
-
-    /// True if the output must be JSON.
-    pub fn prints_json(&self) -> bool {
-        self.json
     }
 }
 

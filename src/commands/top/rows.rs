@@ -96,7 +96,7 @@ pub(super) fn has_problem(engine: &EngineRow) -> bool {
         || engine.problem.is_some()
 }
 
-/// Lines on the requests to the proxies, or without any on the index and its lookups.
+/// Lines on the index and its lookups. If the proxies have served requests, the lines describe these instead.
 pub(super) fn traffic(overview: &RouterOverview) -> String {
     if overview.requests.totals.requests == 0 {
         return format!("{}{}\n{}", index(overview), lookups(overview), router::top::waiting(overview));

@@ -11,6 +11,7 @@ use ratatui::style::{Color, Style, Stylize};
 use ratatui::text::{Line, Text};
 use ratatui::widgets::{Cell, Paragraph, Row, Sparkline, Table, Wrap};
 use std::io;
+use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -18,6 +19,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Lines by which page up and page down scroll.
 const PAGE: usize = 20;
 const COLUMN_SPACING: u16 = 2;
+/// Longer names are cut, to leave space for the other columns.
+const MAX_COLUMN_WIDTH: u16 = 40;
 /// Maximum number of findings below the status summary, so that the engines stay visible.
 const MAX_FURTHER_FINDINGS: usize = 3;
 
@@ -29,7 +32,7 @@ enum Update {
 /// State of the screen.
 struct Screen {
     overview: RouterOverview,
-    /// Why the overview is old.
+    /// Why the last refresh has failed.
     error: Option<anyhow::Error>,
     /// First engine that is shown.
     first: usize,
@@ -58,10 +61,16 @@ pub(super) async fn run(source: Source, overview: RouterOverview) -> io::Result<
             break Err(error);
         }
         match updates.recv().await {
-            Some(Update::Overview(Ok(overview))) => (screen.overview, screen.error) = (*overview, None),
+            Some(Update::Overview(Ok(overview))) => {
+                screen.overview = *overview;
+                screen.error = None;
+            }
             Some(Update::Overview(Err(error))) => screen.error = Some(error),
-            Some(Update::Terminal(Ok(event))) if screen.is_ended_by(&event) => break Ok(()),
-            Some(Update::Terminal(Ok(_))) => {}
+            Some(Update::Terminal(Ok(event))) => {
+                if screen.handle(&event).is_break() {
+                    break Ok(());
+                }
+            }
             Some(Update::Terminal(Err(error))) => break Err(error),
             None => break Ok(()),
         }
@@ -72,16 +81,16 @@ pub(super) async fn run(source: Source, overview: RouterOverview) -> io::Result<
 }
 
 impl Screen {
-    /// Scrolls, or returns true if the user wants to end.
-    fn is_ended_by(&mut self, event: &Event) -> bool {
-        let Event::Key(key) = event else { return false };
+    /// Scrolls the engines, or breaks if the user wants to quit.
+    fn handle(&mut self, event: &Event) -> ControlFlow<()> {
+        let Event::Key(key) = event else { return ControlFlow::Continue(()) };
         if key.kind == KeyEventKind::Release {
-            return false;
+            return ControlFlow::Continue(());
         }
         let last = self.overview.index.engines.len().saturating_sub(1);
         self.first = match key.code {
-            KeyCode::Char('q') | KeyCode::Esc => return true,
-            KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return true,
+            KeyCode::Char('q') | KeyCode::Esc => return ControlFlow::Break(()),
+            KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return ControlFlow::Break(()),
             KeyCode::Down => self.first + 1,
             KeyCode::PageDown => self.first + PAGE,
             KeyCode::Up => self.first.saturating_sub(1),
@@ -91,7 +100,7 @@ impl Screen {
             _ => self.first,
         }
         .min(last);
-        false
+        ControlFlow::Continue(())
     }
 
     fn draw(&self, frame: &mut Frame<'_>) {
@@ -185,8 +194,7 @@ fn table<const COLUMNS: usize>(rows: &[[String; COLUMNS]], first: usize, mut spa
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let mut widths = Vec::new();
     for column in 0..COLUMNS {
-        // Long names leave space for the other columns.
-        let needed = u16::try_from(width(column)).unwrap_or(u16::MAX).min(40);
+        let needed = u16::try_from(width(column)).unwrap_or(u16::MAX).min(MAX_COLUMN_WIDTH);
         if needed > space && column > 0 {
             break;
         }
@@ -286,10 +294,10 @@ mod tests {
     fn q_ends_and_arrows_scroll() {
         let mut screen = Screen { overview: sample(), error: None, first: 0 };
         let press = |code| Event::Key(event::KeyEvent::new(code, KeyModifiers::NONE));
-        assert!(!screen.is_ended_by(&press(KeyCode::PageDown)));
+        assert!(screen.handle(&press(KeyCode::PageDown)).is_continue());
         assert_eq!(screen.first, 2);
-        assert!(!screen.is_ended_by(&press(KeyCode::Up)));
+        assert!(screen.handle(&press(KeyCode::Up)).is_continue());
         assert_eq!(screen.first, 1);
-        assert!(screen.is_ended_by(&press(KeyCode::Char('q'))));
+        assert!(screen.handle(&press(KeyCode::Char('q'))).is_break());
     }
 }

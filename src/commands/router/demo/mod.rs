@@ -72,9 +72,9 @@ The conversations continue. Ctrl-C stops the nodes and deletes their data.
 /// Plays some turns with and without prefixd at the same time, and prints their row. Returns the figures of prefixd.
 async fn measure(step: &str, turns: usize, site: &Site, [routed, plain]: &mut [Conversations; 2]) -> Result<Tally> {
     let proxies = site.proxies();
-    let before = site.counted(0.0).await?;
+    let before = site.token_counts(0.0).await?;
     let (with, without) = tokio::join!(routed.play(turns, &proxies), plain.play(turns, site.plain_engines()));
-    let after = site.counted(before.prompt_tokens + with.prompt_tokens).await?;
+    let after = site.token_counts(before.prompt_tokens + with.prompt_tokens).await?;
     let estimated_share = (after.round_robin_tokens - before.round_robin_tokens) / with.prompt_tokens.max(1.0);
     let estimate = format!("{:.0}%", 100.0 * estimated_share);
     let cached = |tally: &Tally| format!("{:.0}%", 100.0 * tally.cached_share());

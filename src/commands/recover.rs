@@ -82,7 +82,8 @@ impl Args {
         let files = (&self.node_tls_cert_file, &self.node_tls_key_file, &self.node_tls_ca_file);
         let (Some(cert), Some(key), Some(ca)) = files else { return Ok(None) };
         let file = |flag, path: &PathBuf| FlagFile { flag, path: path.clone() };
-        let (cert, key) = (file("node-tls-cert-file", cert), file("node-tls-key-file", key));
+        let cert = file("node-tls-cert-file", cert);
+        let key = file("node-tls-key-file", key);
         let config =
             client_config_from_files(&file("node-tls-ca-file", ca), Some((&cert, &key))).map_err(anyhow::Error::msg)?;
         Ok(Some(Arc::new(move || config.clone())))
@@ -123,7 +124,8 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         })));
         return Ok(ExitCode::SUCCESS);
     }
-    let (name, dir) = (&holdings.node_name, args.data_dir.display());
+    let name = &holdings.node_name;
+    let dir = args.data_dir.display();
     print::line(&format!(
         "\nrecovered: cluster {:032x} with one member, {name}; {} entries, digest {:032x}\n\
          next: start this node: prefixd serve --node-name={name} --data-dir={dir} --bootstrap=never --peers=…\n\

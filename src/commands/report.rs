@@ -180,9 +180,10 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         }
     }
     let Err(error) = outcome else { return Ok(ExitCode::SUCCESS) };
-    let hint = match may_lack_quorum(&error) {
-        true => "\nA report waits for a quorum of the nodes; `prefixd ctl member list` shows which ones respond.",
-        false => "",
+    let hint = if may_lack_quorum(&error) {
+        "\nA report waits for a quorum of the nodes; `prefixd ctl member list` shows which ones respond."
+    } else {
+        ""
     };
     bail!("{}\n{} of {total} messages were acknowledged{hint}", with_next_step(&error), sent.updates + sent.events)
 }
@@ -305,7 +306,8 @@ fn entry_from_flags(args: &Args) -> Option<Result<pb::PrefixEntry>> {
         return Some(Ok(HashChain::from_hashes(hashes, i32::from(args.block_tokens.get())).into_entry()));
     }
     if let Some(hash) = &args.prefix_hash {
-        let (prefix_hash, token_count) = (hash.0.clone().into(), args.prefix_tokens.unwrap_or(0));
+        let prefix_hash = hash.0.clone().into();
+        let token_count = args.prefix_tokens.unwrap_or(0);
         return Some(Ok(pb::PrefixEntry { prefix_hash, token_count, ..Default::default() }));
     }
     args.tokens.as_ref().map(|tokens| hash_tokens(args, tokens))

@@ -41,7 +41,9 @@ pub struct Args {
 
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
-    let (file, dir, name) = (args.file.clone(), args.data_dir.clone(), args.node_name.clone());
+    let file = args.file.clone();
+    let dir = args.data_dir.clone();
+    let name = args.node_name.clone();
     let restored = tokio::task::spawn_blocking(move || restore(&file, &dir, &name, Ids::random())).await??;
     print::line(&if args.json { to_json(&restored) } else { to_text(&args.data_dir, &restored) });
     Ok(ExitCode::SUCCESS)

@@ -151,7 +151,8 @@ impl Args {
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     catch_hangups("ignoring SIGHUP: a sidecar has no settings file")?;
     start_logging(&args.log_format, &args.log_level).map_err(usage)?;
-    let (engines, cluster) = (args.engines().map_err(usage)?, RemoteCluster::new(args.target).map_err(usage)?);
+    let engines = args.engines().map_err(usage)?;
+    let cluster = RemoteCluster::new(args.target).map_err(usage)?;
     if args.check {
         return Ok(doctor::check_sidecar(&engines, &cluster.client()).await);
     }
@@ -164,7 +165,8 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 /// Returns a future that ends at SIGTERM or SIGINT.
 pub(super) fn stop_signal() -> Result<impl Future<Output = ()>> {
     let listen = |kind| signal(kind).context("can't wait for signals");
-    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
     Ok(async move {
         tokio::select! {
             _ = terminate.recv() => {}

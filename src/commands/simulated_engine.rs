@@ -62,7 +62,8 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let settings =
         EngineSettings { tenant, ..EngineSettings::new(EngineApi::new(&addr.to_string(), None).map_err(usage)?) };
     let servers = target.config().map_err(usage)?.endpoints.join(",");
-    let (cluster, stopped) = (RemoteCluster::new(target).map_err(usage)?, stop_signal()?);
+    let cluster = RemoteCluster::new(target).map_err(usage)?;
+    let stopped = stop_signal()?;
     let config = Config { addr, model, profile: Profile::from_rates(cache_tokens, prefill_rate, decode_rate) };
     let server = tokio::spawn(engine::bind(&config).await.context(addr).map_err(usage)?);
     if no_sidecar {

@@ -53,7 +53,8 @@ impl Load {
         let mut connections = JoinSet::new();
         let mut queues = Vec::new();
         for client in self.clients {
-            let (call, numbers) = (call.clone(), numbers.clone());
+            let call = call.clone();
+            let numbers = numbers.clone();
             let call = move || call(client.clone(), numbers.fetch_add(1, Ordering::Relaxed));
             if schedule.rate.is_some() {
                 let (sender, receiver) = mpsc::channel(MAX_WAITING);
@@ -85,7 +86,9 @@ impl Load {
 /// Schedules calls at exponentially distributed intervals, like those of independent callers. Returns the maximum delay
 /// of this thread in microseconds; latencies below it are not reliable.
 fn schedule_calls(rate: f64, seed: u64, window: Window, queues: &[mpsc::Sender<Instant>]) -> u64 {
-    let (mut next, mut random, mut max_delay) = (window.start, seed, Duration::ZERO);
+    let mut next = window.start;
+    let mut random = seed;
+    let mut max_delay = Duration::ZERO;
     for queue in queues.iter().cycle() {
         random = random.wrapping_add(GOLDEN_GAMMA);
         // The upper 53 bits fill the mantissa of a number from 0 to 1.
@@ -120,7 +123,8 @@ where
     F: Future<Output = Result<u64, Error>> + Send + 'static,
 {
     let slots = Arc::new(Semaphore::new(usize::from(in_flight)));
-    let (mut calls, mut stats) = (JoinSet::new(), CallStats::default());
+    let mut calls = JoinSet::new();
+    let mut stats = CallStats::default();
     let mut record = |done: Result<FinishedCall, JoinError>| match done {
         Ok(FinishedCall { scheduled, latency, result }) => {
             stats.record(window.measure_from <= scheduled, latency, result)

@@ -198,9 +198,10 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     };
     let client = common.target.client().map_err(usage)?;
     let results = run_workload(&common, client, &calls).await?;
-    match common.json {
-        true => print::line(&results.json().to_string()),
-        false => print::text(&results.table()),
+    if common.json {
+        print::line(&results.json().to_string());
+    } else {
+        print::text(&results.table());
     }
     Ok(if results.has_no_failures() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

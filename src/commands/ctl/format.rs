@@ -30,7 +30,9 @@ pub(super) fn status(status: &StatusResponse, polled: &[MemberStatus], findings:
     if let Some(stale_ms) = status.stale_ms {
         line("staleness", staleness(stale_ms));
     }
-    let (last, committed, applied) = (status.last_log_index, status.committed_index, status.applied_index);
+    let last = status.last_log_index;
+    let committed = status.committed_index;
+    let applied = status.applied_index;
     line("log", format!("last {last}, committed {committed}, applied {applied}; {} on disk", bytes(status.log_bytes)));
     line("snapshot", snapshot(status));
     line("index", format!("{} entries, {} prefixes, {}", status.entries, status.prefixes, bytes(status.index_bytes)));
@@ -92,8 +94,11 @@ fn write_members(out: &mut String, status: &StatusResponse, polled: &[MemberStat
     let addr_width = status.members.iter().map(|member| member.node_addr.len()).max().unwrap_or(0).max("address".len());
     let _ = writeln!(out, "  {:name_width$}  {:addr_width$}  {:>16}  {:8}  lag", "name", "address", "id", "role");
     for member in &status.members {
-        let (role, lag) = (member_role(member, status.leader), known(member.lag));
-        let (name, addr, id) = (&member.name, &member.node_addr, id(member.node_id));
+        let role = member_role(member, status.leader);
+        let lag = known(member.lag);
+        let name = &member.name;
+        let addr = &member.node_addr;
+        let id = id(member.node_id);
         let mark = match polled.iter().find(|polled| polled.node_id == member.node_id) {
             Some(polled) if !polled.wrong_disk.is_empty() => format!("  {}", polled.wrong_disk),
             Some(polled) if polled.ready.is_none() => "  no response".into(),

@@ -86,7 +86,8 @@ impl Child {
             .kill_on_drop(true)
             .spawn()?;
         let pid = process.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-        let (stdout, stderr) = (process.stdout.take(), process.stderr.take());
+        let stdout = process.stdout.take();
+        let stderr = process.stderr.take();
         let name = name.to_owned();
         let output = tokio::spawn(async move {
             tokio::join!(print_output(&name, stdout), print_output(&name, stderr));

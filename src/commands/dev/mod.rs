@@ -199,7 +199,8 @@ fn prepare(args: &Args) -> Result<(Vec<Node>, Vec<Engine>)> {
         bail!("{addr} (for {}) is in use by another process; use another --base-port", node.name);
     }
     if let Some(highest) = (args.nodes..=MAX_NODES).rev().find(|i| args.data_dir.join(format!("n{i}")).exists()) {
-        let (dir, found) = (args.data_dir.display(), highest + 1);
+        let dir = args.data_dir.display();
+        let found = highest + 1;
         bail!("{dir} has the data of {found} nodes; use --nodes {found}, or another --data-dir");
     }
     std::fs::create_dir_all(&args.data_dir).with_context(|| format!("can't create {}", args.data_dir.display()))?;
@@ -219,7 +220,8 @@ fn port_in_use(node: &Node) -> Option<SocketAddr> {
 
 /// Starts tasks that report when a process becomes ready and when it ends.
 fn watch(index: usize, http: SocketAddr, child: Child, stop_signal: &StopSignal, sender: &mpsc::Sender<Event>) {
-    let (on_ready, on_exit) = (sender.clone(), sender.clone());
+    let on_ready = sender.clone();
+    let on_exit = sender.clone();
     let ready = ready::wait(http);
     let polling = tokio::spawn(async move {
         ready.await;
@@ -243,7 +245,10 @@ async fn supervise(
     stop_signals: &StopSignals,
 ) -> ExitCode {
     let started = Instant::now();
-    let (mut ready, mut running, mut is_stopping, mut all_graceful) = (0, processes.len(), false, true);
+    let mut ready = 0;
+    let mut running = processes.len();
+    let mut is_stopping = false;
+    let mut all_graceful = true;
     let mut running_engines = processes.iter().filter(|process| process.is_engine).count();
     while running > 0 {
         if is_stopping && running_engines == 0 {

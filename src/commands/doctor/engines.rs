@@ -334,27 +334,29 @@ async fn unregistered_problem(setup: &Setup, url: &BaseUrl) -> Problem {
 }
 
 fn not_registered(setup: &Setup, what: &str, url: &str, known: &[TenantModel]) -> Problem {
-    let (tenant, model) = (&setup.tenant, &setup.model);
+    let tenant = &setup.tenant;
+    let model = &setup.model;
     let of_model = if model.is_empty() { String::new() } else { format!(" and the model {model:?}") };
     let run = format!("prefixd sidecar --engine {url} --server {} --tenant {tenant}", setup.config.endpoints.join(","));
     let what = format!("no sidecar has registered {what} for the tenant {tenant:?}{of_model}");
     let others = known.iter().map(|known| format!("{:?} with {:?}", known.tenant, known.model));
     let others = others.take(SHOWN_NAMES).collect::<Vec<_>>().join(", ");
-    match others.is_empty() {
-        true => Problem::new(
+    if others.is_empty() {
+        Problem::new(
             what,
             format!(
                 "If the engine is in --engines, the node's log explains why the subscription failed. Otherwise run \
                  this command on the engine's host, first with --check: {run}"
             ),
-        ),
-        false => Problem::new(
+        )
+    } else {
+        Problem::new(
             format!("{what}. Tenants and models that have engines: {others}"),
             format!(
                 "Configure the gateway to use these names, or start the sidecars with --tenant and --model. For \
                  another engine: {run}"
             ),
-        ),
+        )
     }
 }
 

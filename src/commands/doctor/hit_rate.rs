@@ -39,10 +39,12 @@ pub(crate) fn check_metrics(pages: &[MetricsPage], model: &str, engines_rate: Op
     if pages.is_empty() {
         return Outcome::Skipped("no node's HTTP port is reachable; pass the addresses with --http".to_owned());
     }
-    let (routed, looked_up) = (route("asked"), lookup("asked"));
-    let (asked, found, best) = match routed >= looked_up {
-        true => (routed, route("cached"), route("best_cached")),
-        false => (looked_up, lookup("matched"), lookup("matched")),
+    let routed = route("asked");
+    let looked_up = lookup("asked");
+    let (asked, found, best) = if routed >= looked_up {
+        (routed, route("cached"), route("best_cached"))
+    } else {
+        (looked_up, lookup("matched"), lookup("matched"))
     };
     if asked < FEW_TOKENS {
         return Outcome::Warning(Problem::new(

@@ -16,7 +16,8 @@ type Check = (&'static str, Result<Outcome, Problem>);
 
 /// Checks all engines and the cluster. The exit code is 0 if nothing is missing.
 pub async fn run(engines: &[EngineSettings], client: &Client) -> ExitCode {
-    let (mut report, mut result) = (Report::text(), Ok(()));
+    let mut report = Report::text();
+    let mut result = Ok(());
     for settings in engines {
         for (name, outcome) in check_engine(settings, client).await {
             result = report.add(name, outcome).and(result);
@@ -32,12 +33,16 @@ async fn check_engine(settings: &EngineSettings, client: &Client) -> Vec<Check> 
     };
     let ranks = settings.sockets(&found);
     let Identity { tenant_id, model_id, .. } = settings.identity(&found, 0, ranks.len());
-    let (api, kind, version, adapters) = (&settings.api, found.kind.name(), &found.version, &found.adapters);
-    let engine = match model_id.is_empty() {
-        true => Err(Problem::new(format!("{api}: the engine lists no model"), "Name it with --model.")),
-        false => Ok(Outcome::Ok(format!(
+    let api = &settings.api;
+    let kind = found.kind.name();
+    let version = &found.version;
+    let adapters = &found.adapters;
+    let engine = if model_id.is_empty() {
+        Err(Problem::new(format!("{api}: the engine lists no model"), "Name it with --model."))
+    } else {
+        Ok(Outcome::Ok(format!(
             "{api} ({kind} {version}) has the model {model_id:?} and the adapters {adapters:?} for the tenant {tenant_id:?}"
-        ))),
+        )))
     };
     let mut checks = vec![("engine", engine)];
     if faults.is_empty() {

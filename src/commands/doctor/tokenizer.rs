@@ -44,8 +44,5 @@ pub(crate) async fn check(setup: &Setup) -> Result<Outcome, Problem> {
     );
     // The picker and /v1/route notice the difference and ask the engine.
     let uses_router = setup.args.picker.is_some() || setup.args.route.is_some();
-    match uses_router {
-        true => Ok(Outcome::Warning(problem)),
-        false => Err(problem),
-    }
+    if uses_router { Ok(Outcome::Warning(problem)) } else { Err(problem) }
 }

@@ -72,9 +72,10 @@ pub async fn explain(args: &Args) -> Result<String> {
     }
     let port = NodePort::select(admin, discovery, args.explain.tls.files()).await?;
     let response = ask(&port, request.clone()).await?;
-    Ok(match args.lookup.json {
-        true => print::pretty_json(&advice::lookup::to_json(&request, &response)),
-        false => explanation::text(&request, &response),
+    Ok(if args.lookup.json {
+        print::pretty_json(&advice::lookup::to_json(&request, &response))
+    } else {
+        explanation::text(&request, &response)
     })
 }
 

@@ -137,11 +137,13 @@ impl Args {
 
 /// Runs the subcommand.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
-    let (request, client) = (args.request().map_err(usage)?, args.target.client().map_err(usage)?);
+    let request = args.request().map_err(usage)?;
+    let client = args.target.client().map_err(usage)?;
     let answer = client.lookup(request).await.map_err(|error| anyhow!(with_next_step(&error)))?;
-    match args.json {
-        true => print::line(&serde_json::to_string(&LookupOutput::new(&answer))?),
-        false => print::text(&to_text(&answer)),
+    if args.json {
+        print::line(&serde_json::to_string(&LookupOutput::new(&answer))?);
+    } else {
+        print::text(&to_text(&answer));
     }
     if args.require_match && answer.message.reason_code != "PREFIX_MATCH" {
         return Ok(ExitCode::FAILURE);

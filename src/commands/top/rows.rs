@@ -138,7 +138,8 @@ fn index(overview: &RouterOverview) -> String {
 fn lookups(overview: &RouterOverview) -> String {
     let LastHour { asked, matched, engines_queried, engines_found, lookups, without_hint, .. } =
         &overview.index.traffic;
-    let (asked, matched) = (asked.iter().sum::<u64>(), matched.iter().sum::<u64>());
+    let asked = asked.iter().sum::<u64>();
+    let matched = matched.iter().sum::<u64>();
     if asked == 0 {
         return "No prompt tokens were looked up in the last hour".to_owned();
     }

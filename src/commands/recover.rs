@@ -84,8 +84,7 @@ impl Args {
         let file = |flag, path: &PathBuf| FlagFile { flag, path: path.clone() };
         let cert = file("node-tls-cert-file", cert);
         let key = file("node-tls-key-file", key);
-        let config =
-            client_config_from_files(&file("node-tls-ca-file", ca), Some((&cert, &key))).map_err(anyhow::Error::msg)?;
+        let config = client_config_from_files(&file("node-tls-ca-file", ca), Some((&cert, &key)))?;
         Ok(Some(Arc::new(move || config.clone())))
     }
 }
@@ -100,7 +99,7 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     if !args.json {
         print::line(&describe(&holdings));
     }
-    let answers = survey.ask(&peers, &args.lost, tls).await.map_err(anyhow::Error::msg)?;
+    let answers = survey.ask(&peers, &args.lost, tls).await?;
     let (assessment, confirmed) = match survey.assess(&answers) {
         RecoveryAssessment::Refuse(reason) => bail!(reason),
         RecoveryAssessment::Healthy(reason) if !args.beside_a_living_cluster => bail!(reason),

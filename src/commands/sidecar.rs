@@ -123,7 +123,7 @@ impl Args {
         let budget = Arc::new(Budget::new(node_bytes() / 2));
         let mut engines: Vec<EngineSettings> = Vec::new();
         for (index, url) in self.engine.iter().enumerate() {
-            let api = EngineApi::new(url.trim(), key.as_deref()).map_err(anyhow::Error::msg).context("--engine")?;
+            let api = EngineApi::new(url.trim(), key.as_deref()).context("--engine")?;
             let value = |values: &[String]| values.get(index).map(|value| value.trim().to_owned());
             let replica_id = value(&self.replica_id).unwrap_or_else(|| default_replica_id(&api.url));
             if engines.iter().any(|other| other.replica_id == replica_id) {

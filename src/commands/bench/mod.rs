@@ -289,8 +289,7 @@ async fn measure_events(common: &Common, calls: &Calls, content: Arc<Content>) -
 impl Common {
     /// Creates the clients and the schedule for one kind of call.
     fn load(&self, connections: u16, rate: Option<f64>, in_flight: u16) -> Result<Load> {
-        let clients =
-            (0..connections).map(|_| self.target.client()).collect::<Result<_, _>>().map_err(anyhow::Error::msg)?;
+        let clients = (0..connections).map(|_| self.target.client()).collect::<Result<_, _>>()?;
         let warmup = Duration::from_secs(self.warmup);
         let duration = Duration::from_secs(self.seconds);
         Ok(Load { clients, schedule: Schedule { rate, in_flight, warmup, duration, seed: self.seed } })

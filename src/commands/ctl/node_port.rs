@@ -209,7 +209,7 @@ impl NodeTls {
             return Ok(None);
         };
         let identity = identity.as_ref().map(|(cert, key)| (cert, key));
-        Ok(Some(client_config_from_files(&ca, identity).map_err(anyhow::Error::msg)?))
+        Ok(Some(client_config_from_files(&ca, identity)?))
     }
 }
 

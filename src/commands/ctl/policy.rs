@@ -45,7 +45,7 @@ struct ValidFile {
 impl ValidFile {
     fn read(file: &Path) -> Result<Self> {
         let content = input_file::read(file, policy::MAX_BYTES)?;
-        let set = policy_file::parse(file, &content).map_err(anyhow::Error::msg)?;
+        let set = policy_file::parse(file, &content)?;
         Ok(Self { content, set })
     }
 

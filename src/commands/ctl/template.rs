@@ -75,7 +75,7 @@ pub(super) async fn run(args: &Args, command: &TemplateCommand, mut node: AdminC
 fn read(file: &Path) -> Result<String> {
     let text = String::from_utf8(input_file::read(file, MAX_TEMPLATE_BYTES)?);
     let text = text.with_context(|| format!("{}: not UTF-8", file.display()))?;
-    check_prompt_template(&text).map_err(anyhow::Error::msg).with_context(|| file.display().to_string())?;
+    check_prompt_template(&text).with_context(|| file.display().to_string())?;
     Ok(text)
 }
 

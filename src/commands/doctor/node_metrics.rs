@@ -19,7 +19,7 @@ pub(crate) struct MetricsPage {
 impl MetricsPage {
     /// Reads the page at an HTTP port (`--http-addr`).
     pub(crate) async fn read(address: &str) -> Result<Self> {
-        let url = address.parse::<BaseUrl>().map_err(anyhow::Error::msg)?;
+        let url = address.parse::<BaseUrl>()?;
         let HttpResponse { status, body } = HttpClient::default().get(&url, "/metrics").send(TIMEOUT).await?;
         ensure!(status.is_success(), "HTTP status {status}");
         Ok(Self { address: address.to_owned(), text: String::from_utf8_lossy(&body).into_owned() })

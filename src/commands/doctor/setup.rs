@@ -142,11 +142,11 @@ impl Setup {
     /// # Errors
     /// An invalid flag, and which one it is.
     pub(crate) fn new(args: Args) -> Result<Self> {
-        let config = ClientConfig { is_dry_run: true, ..args.target.config().map_err(anyhow::Error::msg)? };
+        let config = ClientConfig { is_dry_run: true, ..args.target.config()? };
         // Reports invalid addresses.
         Client::new(config.clone()).context("--server")?;
         for url in &args.engine {
-            EngineApi::new(url, None).map_err(anyhow::Error::msg).context("--engine")?;
+            EngineApi::new(url, None).context("--engine")?;
         }
         Ok(Self {
             engine_key: args.engine_key_file.as_deref().map(read_engine_key).transpose()?,

@@ -111,7 +111,7 @@ impl Args {
             request.prompt_text.clone_from(text);
         } else {
             match input::read_stdin()? {
-                Stdin::Json(text) => request = json::lookup_request(&text).map_err(anyhow::Error::msg)?,
+                Stdin::Json(text) => request = json::lookup_request(&text)?,
                 Stdin::Tokens(tokens) => request.token_ids = tokens.0,
             }
         }
@@ -130,7 +130,7 @@ impl Args {
     /// # Errors
     /// No node answers, or the flags for the connection are wrong.
     pub async fn token_ids(&self, request: pb::LookupRouteRequest) -> Result<Vec<u32>> {
-        let answer = self.target.client().map_err(anyhow::Error::msg)?.lookup(request).await;
+        let answer = self.target.client()?.lookup(request).await;
         answer.map(|answer| answer.message.token_ids).map_err(|error| anyhow!(with_next_step(&error)))
     }
 }

@@ -118,7 +118,7 @@ impl Source {
     /// Asks one address. Returns `None` if nothing listens there.
     async fn overview_at(&self, address: &str) -> Result<Option<RouterOverview>> {
         let scheme = if self.is_https { "https" } else { "http" };
-        let url = format!("{scheme}://{address}").parse::<BaseUrl>().map_err(anyhow::Error::msg)?;
+        let url = format!("{scheme}://{address}").parse::<BaseUrl>()?;
         let request = self.client.get(&url, "/overview").authorization(self.authorization.as_deref());
         let HttpResponse { status, body } = match request.send(TIMEOUT).await {
             Ok(response) => response,
@@ -140,9 +140,8 @@ impl Source {
 
 /// Returns the first line of a token file that is neither empty nor a comment.
 fn read_first_token(file: &FlagFile) -> Result<String> {
-    let content = file.read().map_err(anyhow::Error::msg)?;
-    let text =
-        str::from_utf8(&content.bytes).map_err(|_| file.error("is not UTF-8 text")).map_err(anyhow::Error::msg)?;
+    let content = file.read()?;
+    let text = str::from_utf8(&content.bytes).map_err(|_| file.error("is not UTF-8 text"))?;
     let token = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
-    Ok(token.ok_or_else(|| file.error("contains no token")).map_err(anyhow::Error::msg)?.to_owned())
+    Ok(token.ok_or_else(|| file.error("contains no token"))?.to_owned())
 }

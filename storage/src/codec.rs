@@ -4,8 +4,10 @@
 //! it.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use bincode::Options;
+use bytes::Buf;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,15 +15,19 @@ use xxhash_rust::xxh3::xxh3_64;
 /// First four bytes of a stored unit, which name its kind.
 pub type Magic = [u8; 4];
 
+/// Bytes of a [`Magic`].
+pub(crate) const MAGIC_BYTES: usize = size_of::<Magic>();
+/// Bytes of an xxh3_64 checksum.
+pub(crate) const CHECKSUM_BYTES: usize = size_of::<u64>();
 /// Bytes of an envelope before its body.
 pub const HEADER_BYTES: usize = 10;
 /// Bytes of an envelope around its body: header and checksum.
-pub const OVERHEAD_BYTES: usize = HEADER_BYTES + 8;
+pub const OVERHEAD_BYTES: usize = HEADER_BYTES + CHECKSUM_BYTES;
 /// Largest body of [`encode`] and [`decode`].
 pub const SMALL_BODY_LIMIT_BYTES: usize = 16 << 20;
 
 /// Error of reading or writing an envelope.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum CodecError {
     /// The bytes are another kind of unit, or none.
     #[error("wrong magic: found \"{}\", expected \"{}\"", found.escape_ascii(), expected.escape_ascii())]
@@ -50,13 +56,8 @@ pub enum CodecError {
         expected: usize,
     },
     /// The checksum is wrong.
-    #[error("checksum mismatch: computed {computed:016x}, stored {stored:016x}")]
-    Checksum {
-        /// Checksum of the bytes that were read.
-        computed: u64,
-        /// Checksum that is stored.
-        stored: u64,
-    },
+    #[error(transparent)]
+    Checksum(#[from] ChecksumMismatch),
     /// The body is too large.
     #[error("body of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
@@ -67,7 +68,39 @@ pub enum CodecError {
     },
     /// The checksum is right, but the body can't be decoded.
     #[error("malformed body: {0}")]
-    Malformed(String),
+    Malformed(#[source] Arc<bincode::ErrorKind>),
+    /// The body is not the only valid encoding of its value.
+    #[error("malformed body: not the canonical encoding")]
+    NotCanonical,
+    /// The body has a table of names, and a reference beyond its end.
+    #[error("malformed body: it refers to a name that isn't there")]
+    UnknownName,
+}
+
+/// The checksum of the bytes that were read differs from the stored checksum.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("checksum mismatch: computed {computed:016x}, stored {stored:016x}")]
+pub struct ChecksumMismatch {
+    computed: u64,
+    stored: u64,
+}
+
+/// Compares a computed checksum with the stored one.
+pub(crate) fn verify_checksum(computed: u64, stored: u64) -> Result<(), ChecksumMismatch> {
+    if computed == stored { Ok(()) } else { Err(ChecksumMismatch { computed, stored }) }
+}
+
+/// Overwrites the last [`CHECKSUM_BYTES`] of `bytes` with the checksum of the bytes before them.
+pub(crate) fn write_trailing_checksum(bytes: &mut [u8]) {
+    let (content, checksum) = bytes.split_at_mut(bytes.len() - CHECKSUM_BYTES);
+    checksum.copy_from_slice(&xxh3_64(content).to_le_bytes());
+}
+
+/// Verifies the checksum at the end of `bytes`, and returns the bytes before it. The caller has checked the length.
+pub(crate) fn verify_trailing_checksum(bytes: &[u8]) -> Result<&[u8], ChecksumMismatch> {
+    let (content, mut checksum) = bytes.split_at(bytes.len() - CHECKSUM_BYTES);
+    verify_checksum(xxh3_64(content), checksum.get_u64_le())?;
+    Ok(content)
 }
 
 /// Encodes `value` in an envelope with a body of at most `limit` bytes.
@@ -84,14 +117,14 @@ pub fn encode_within<T: Serialize + ?Sized>(
     let too_large = |bytes| CodecError::TooLarge { bytes, limit };
     let bytes = options(limit).serialized_size(value).map_err(|error| match *error {
         bincode::ErrorKind::SizeLimit => too_large(limit.saturating_add(1)),
-        other => CodecError::Malformed(other.to_string()),
+        _ => CodecError::Malformed(error.into()),
     })?;
     let body_bytes = u32::try_from(bytes).map_err(|_| too_large(usize::MAX))?;
     let mut out = Vec::with_capacity(OVERHEAD_BYTES + body_bytes as usize);
     out.extend_from_slice(&magic);
     out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&body_bytes.to_le_bytes());
-    options(limit).serialize_into(&mut out, value).map_err(|error| CodecError::Malformed(error.to_string()))?;
+    options(limit).serialize_into(&mut out, value).map_err(|error| CodecError::Malformed(error.into()))?;
     let checksum = xxh3_64(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
     Ok(out)
@@ -117,7 +150,7 @@ pub fn envelope_bytes(header: &[u8; HEADER_BYTES]) -> usize {
 /// The bytes are too short, or have a wrong magic, version or checksum.
 pub(crate) fn open_envelope(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<&[u8], CodecError> {
     let torn = |expected| CodecError::Torn { found: bytes.len(), expected };
-    let found = *bytes.first_chunk::<4>().ok_or_else(|| torn(OVERHEAD_BYTES))?;
+    let found = *bytes.first_chunk::<MAGIC_BYTES>().ok_or_else(|| torn(OVERHEAD_BYTES))?;
     if found != magic {
         return Err(CodecError::WrongMagic { found, expected: magic });
     }
@@ -132,12 +165,7 @@ pub(crate) fn open_envelope(magic: Magic, versions: RangeInclusive<u16>, bytes: 
     if bytes.len() != expected {
         return Err(torn(expected));
     }
-    let (content, checksum) = bytes.split_last_chunk::<8>().ok_or_else(|| torn(expected))?;
-    let stored = u64::from_le_bytes(*checksum);
-    let computed = xxh3_64(content);
-    if computed != stored {
-        return Err(CodecError::Checksum { computed, stored });
-    }
+    let content = verify_trailing_checksum(bytes)?;
     Ok(&content[HEADER_BYTES..])
 }
 
@@ -155,7 +183,7 @@ pub fn decode_within<T: DeserializeOwned>(
     if body.len() > limit {
         return Err(CodecError::TooLarge { bytes: body.len(), limit });
     }
-    options(limit).deserialize(body).map_err(|error| CodecError::Malformed(error.to_string()))
+    options(limit).deserialize(body).map_err(|error| CodecError::Malformed(error.into()))
 }
 
 /// Calls [`decode_within`] with a limit of [`SMALL_BODY_LIMIT_BYTES`].

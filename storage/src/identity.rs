@@ -85,13 +85,17 @@ pub enum IdentityError {
         /// Defect of the content.
         source: CodecError,
     },
-    /// A node id is 0, or names are not sorted and unique.
-    #[error("{}: invalid: {reason}", path.display())]
-    Invalid {
+    /// The node id of an identity is 0.
+    #[error("{}: invalid: node id 0", path.display())]
+    ZeroNodeId {
         /// Path of the file.
         path: PathBuf,
-        /// Rule that is violated.
-        reason: &'static str,
+    },
+    /// The members of a promise are invalid.
+    #[error("{}: invalid: members must be sorted by name, unique, at least one, and none with node id 0", path.display())]
+    InvalidMembers {
+        /// Path of the file.
+        path: PathBuf,
     },
     /// The node has made another promise before.
     #[error(
@@ -146,7 +150,7 @@ impl Identity {
 
     fn check(&self, path: &Path) -> Result<(), IdentityError> {
         if self.node_id == 0 {
-            return Err(IdentityError::Invalid { path: path.into(), reason: "node id 0" });
+            return Err(IdentityError::ZeroNodeId { path: path.into() });
         }
         Ok(())
     }
@@ -166,10 +170,10 @@ impl Promise {
     /// # Errors
     /// There is another promise, or the file can't be written or synced.
     pub fn make(&self, path: &Path) -> Result<(), IdentityError> {
-        let sorted = self.members.windows(2).all(|pair| pair[0].0 < pair[1].0);
-        if !sorted || self.members.is_empty() || self.members.iter().any(|(_, id)| *id == 0) {
-            let reason = "members must be sorted by name, unique, at least one, and none with node id 0";
-            return Err(IdentityError::Invalid { path: path.into(), reason });
+        let is_sorted_and_unique = self.members.is_sorted_by(|(name, _), (next_name, _)| name < next_name);
+        let has_zero_id = self.members.iter().any(|(_, node_id)| *node_id == 0);
+        if self.members.is_empty() || !is_sorted_and_unique || has_zero_id {
+            return Err(IdentityError::InvalidMembers { path: path.into() });
         }
         match Promise::read(path)? {
             Some(held) if held == *self => Ok(()),
@@ -243,7 +247,7 @@ mod tests {
         identity().write(&path).unwrap();
         assert_eq!(Identity::read(&path).unwrap(), Some(identity()));
         let nobody = Identity { node_id: 0, ..identity() };
-        assert!(matches!(nobody.write(&path), Err(IdentityError::Invalid { .. })));
+        assert!(matches!(nobody.write(&path), Err(IdentityError::ZeroNodeId { .. })));
     }
 
     #[test]
@@ -289,6 +293,6 @@ mod tests {
         Promise::clear(&path).unwrap();
         promise(6).make(&path).unwrap();
         let unsorted = Promise { cluster_id: 1, members: vec![("b".into(), 2), ("a".into(), 1)] };
-        assert!(matches!(unsorted.make(&path), Err(IdentityError::Invalid { .. })));
+        assert!(matches!(unsorted.make(&path), Err(IdentityError::InvalidMembers { .. })));
     }
 }

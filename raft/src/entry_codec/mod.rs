@@ -81,7 +81,7 @@ pub(crate) fn decode_forward(bytes: &[u8]) -> Result<Command, CodecError> {
 }
 
 fn from_stored(command: StoredCommand<'_>) -> Result<Command, CodecError> {
-    command.into_command().ok_or_else(|| CodecError::Malformed("it refers to a name that isn't there".into()))
+    command.into_command().ok_or(CodecError::UnknownName)
 }
 
 /// Encodes a membership for the manifest of a snapshot, with the position of its log entry.

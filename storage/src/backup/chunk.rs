@@ -1,10 +1,14 @@
-//! Fixed layouts of a backup file: the head of a chunk and the end of the file. All numbers are little-endian.
+//! Fixed layouts of a backup file: the head of a chunk and the end of the file. Both consist of a magic, little-endian
+//! numbers and a checksum.
+
+use bytes::{Buf, BufMut};
+use xxhash_rust::xxh3::Xxh3;
 
 use crate::backup::BackupEnd;
-use crate::codec::Magic;
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use crate::backup::error::Damage;
+use crate::codec::{MAGIC_BYTES, Magic, verify_trailing_checksum, write_trailing_checksum};
 
-/// Bytes of records with their lengths at which a chunk is complete.
+/// A chunk is complete once its records and their lengths take this many bytes.
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
 /// Largest chunk before compression: the last record may exceed [`CHUNK_BYTES`].
 pub(super) const MAX_RAW_BYTES: usize = CHUNK_BYTES + super::MAX_RECORD_BYTES + LENGTH_BYTES;
@@ -13,28 +17,12 @@ pub(super) const MAX_STORED_BYTES: usize = MAX_RAW_BYTES + MAX_RAW_BYTES / 64 + 
 /// Size of the length before each record.
 pub(super) const LENGTH_BYTES: usize = 4;
 
-const CHUNK_MAGIC: Magic = *b"PFBC";
-const END_MAGIC: Magic = *b"PFBE";
-pub(super) const MAGIC_BYTES: usize = 4;
+pub(super) const CHUNK_MAGIC: Magic = *b"PFBC";
+pub(super) const END_MAGIC: Magic = *b"PFBE";
+/// Size of an encoded [`ChunkHead`].
 pub(super) const HEAD_BYTES: usize = 32;
+/// Size of an encoded [`BackupEnd`].
 pub(super) const END_BYTES: usize = 60;
-pub(super) const CHECKSUM_BYTES: usize = 8;
-
-/// Next part of a file.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum NextPart {
-    Chunk,
-    End,
-}
-
-/// Returns the part that begins with these four bytes.
-pub(super) fn next_part(magic: Magic) -> Option<NextPart> {
-    match magic {
-        CHUNK_MAGIC => Some(NextPart::Chunk),
-        END_MAGIC => Some(NextPart::End),
-        _ => None,
-    }
-}
 
 /// Head of a chunk.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -52,27 +40,30 @@ pub(super) struct ChunkHead {
 impl ChunkHead {
     pub fn encode(&self) -> [u8; HEAD_BYTES] {
         let mut out = [0; HEAD_BYTES];
-        out[..4].copy_from_slice(&CHUNK_MAGIC);
-        out[4..12].copy_from_slice(&self.number.to_le_bytes());
-        out[12..16].copy_from_slice(&self.records.to_le_bytes());
-        out[16..20].copy_from_slice(&self.raw_bytes.to_le_bytes());
-        out[20..24].copy_from_slice(&self.stored_bytes.to_le_bytes());
-        let checksum = xxh3_64(&out[..24]);
-        out[24..].copy_from_slice(&checksum.to_le_bytes());
+        let mut fields = out.as_mut_slice();
+        fields.put_slice(&CHUNK_MAGIC);
+        fields.put_u64_le(self.number);
+        fields.put_u32_le(self.records);
+        fields.put_u32_le(self.raw_bytes);
+        fields.put_u32_le(self.stored_bytes);
+        write_trailing_checksum(&mut out);
         out
     }
 
-    /// Decodes a head, or returns a description of its defect.
-    pub fn decode(bytes: &[u8; HEAD_BYTES]) -> Result<ChunkHead, String> {
-        check(bytes, 24).map_err(|what| format!("the head of a chunk: {what}"))?;
+    /// Decodes a head whose magic the caller has checked.
+    pub fn decode(bytes: &[u8; HEAD_BYTES]) -> Result<ChunkHead, Damage> {
+        let mut fields = verify_trailing_checksum(bytes).map_err(Damage::HeadChecksum)?;
+        fields.advance(MAGIC_BYTES);
         let head = ChunkHead {
-            number: u64_at(bytes, 4),
-            records: u32_at(bytes, 12),
-            raw_bytes: u32_at(bytes, 16),
-            stored_bytes: u32_at(bytes, 20),
+            number: fields.get_u64_le(),
+            records: fields.get_u32_le(),
+            raw_bytes: fields.get_u32_le(),
+            stored_bytes: fields.get_u32_le(),
         };
-        let fits = head.raw_bytes as usize <= MAX_RAW_BYTES && head.stored_bytes as usize <= MAX_STORED_BYTES;
-        if fits { Ok(head) } else { Err(format!("chunk {} is larger than a chunk may be", head.number)) }
+        if head.raw_bytes as usize > MAX_RAW_BYTES || head.stored_bytes as usize > MAX_STORED_BYTES {
+            return Err(Damage::ChunkTooLarge { chunk: head.number });
+        }
+        Ok(head)
     }
 }
 
@@ -87,42 +78,27 @@ pub(super) fn chunk_checksum(head: &[u8; HEAD_BYTES], stored: &[u8]) -> u64 {
 impl BackupEnd {
     pub(super) fn encode(&self) -> [u8; END_BYTES] {
         let mut out = [0; END_BYTES];
-        out[..4].copy_from_slice(&END_MAGIC);
-        out[4..12].copy_from_slice(&self.chunks.to_le_bytes());
-        out[12..20].copy_from_slice(&self.records.to_le_bytes());
-        out[20..28].copy_from_slice(&self.raw_bytes.to_le_bytes());
-        out[28..36].copy_from_slice(&self.file_bytes.to_le_bytes());
-        out[36..52].copy_from_slice(&self.checksum.to_le_bytes());
-        let checksum = xxh3_64(&out[..52]);
-        out[52..].copy_from_slice(&checksum.to_le_bytes());
+        let mut fields = out.as_mut_slice();
+        fields.put_slice(&END_MAGIC);
+        fields.put_u64_le(self.chunks);
+        fields.put_u64_le(self.records);
+        fields.put_u64_le(self.raw_bytes);
+        fields.put_u64_le(self.file_bytes);
+        fields.put_u128_le(self.checksum);
+        write_trailing_checksum(&mut out);
         out
     }
 
-    pub(super) fn decode(bytes: &[u8; END_BYTES]) -> Result<BackupEnd, String> {
-        check(bytes, 52).map_err(|what| format!("the end: {what}"))?;
+    /// Decodes an end whose magic the caller has checked.
+    pub(super) fn decode(bytes: &[u8; END_BYTES]) -> Result<BackupEnd, Damage> {
+        let mut fields = verify_trailing_checksum(bytes).map_err(Damage::EndChecksum)?;
+        fields.advance(MAGIC_BYTES);
         Ok(BackupEnd {
-            chunks: u64_at(bytes, 4),
-            records: u64_at(bytes, 12),
-            raw_bytes: u64_at(bytes, 20),
-            file_bytes: u64_at(bytes, 28),
-            checksum: u128::from(u64_at(bytes, 36)) | (u128::from(u64_at(bytes, 44)) << 64),
+            chunks: fields.get_u64_le(),
+            records: fields.get_u64_le(),
+            raw_bytes: fields.get_u64_le(),
+            file_bytes: fields.get_u64_le(),
+            checksum: fields.get_u128_le(),
         })
     }
-}
-
-/// Compares the checksum at offset `at` with that of the bytes before it.
-fn check(bytes: &[u8], at: usize) -> Result<(), String> {
-    let (computed, stored) = (xxh3_64(&bytes[..at]), u64_at(bytes, at));
-    if computed == stored {
-        return Ok(());
-    }
-    Err(format!("checksum mismatch: computed {computed:016x}, stored {stored:016x}"))
-}
-
-pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    bytes.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |chunk| u32::from_le_bytes(*chunk))
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    bytes.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |chunk| u64::from_le_bytes(*chunk))
 }

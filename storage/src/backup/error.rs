@@ -3,7 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::codec::Magic;
+use crate::backup::BackupEnd;
+use crate::codec::{ChecksumMismatch, CodecError, Magic};
 
 /// Error of writing or reading a backup file.
 #[derive(Debug, thiserror::Error)]
@@ -49,14 +50,14 @@ pub enum BackupError {
         bytes: u64,
     },
     /// The content differs from what was written.
-    #[error("{}: damaged at byte {at}: {what}; use another backup", path.display())]
+    #[error("{}: damaged at byte {at}: {source}; use another backup", path.display())]
     Damaged {
         /// Path of the file.
         path: PathBuf,
         /// Offset of the damaged part.
         at: u64,
-        /// Description of the damage.
-        what: String,
+        /// Damage that was found.
+        source: Damage,
     },
     /// A record is too large.
     #[error("the record has {bytes} bytes, the limit is {limit}")]
@@ -74,7 +75,40 @@ impl BackupError {
         move |source| BackupError::Io { path, source }
     }
 
-    pub(super) fn damaged(path: &Path, at: u64, what: impl Into<String>) -> BackupError {
-        BackupError::Damaged { path: path.to_owned(), at, what: what.into() }
+    pub(super) fn damaged(path: &Path, at: u64, source: Damage) -> BackupError {
+        BackupError::Damaged { path: path.to_owned(), at, source }
     }
+}
+
+/// Damage of a backup file.
+#[derive(Debug, thiserror::Error)]
+pub enum Damage {
+    #[error("header: {0}")]
+    Header(#[source] CodecError),
+    #[error("the header has a length of {bytes} bytes")]
+    HeaderTooLarge { bytes: usize },
+    #[error("this is neither a chunk nor the end")]
+    UnknownMagic,
+    #[error("the head of a chunk: {0}")]
+    HeadChecksum(#[source] ChecksumMismatch),
+    #[error("chunk {chunk} is larger than a chunk may be")]
+    ChunkTooLarge { chunk: u64 },
+    #[error("chunk {chunk}: expected chunk {expected}")]
+    ChunkOutOfOrder { chunk: u64, expected: u64 },
+    #[error("chunk {chunk}: {source}")]
+    ChunkChecksum { chunk: u64, source: ChecksumMismatch },
+    #[error("chunk {chunk}: can't be decompressed: {source}")]
+    Decompression { chunk: u64, source: io::Error },
+    #[error("chunk {chunk}: {found} bytes, expected {expected}")]
+    ChunkLength { chunk: u64, found: usize, expected: usize },
+    #[error("a record exceeds the end of chunk {chunk}")]
+    RecordBeyondChunk { chunk: u64 },
+    #[error("chunk {chunk} has more bytes than its records")]
+    BytesAfterRecords { chunk: u64 },
+    #[error("the end: {0}")]
+    EndChecksum(#[source] ChecksumMismatch),
+    #[error("the end has {stored:?}, but the file has {computed:?}")]
+    WrongTotals { stored: Box<BackupEnd>, computed: Box<BackupEnd> },
+    #[error("there are bytes after the end of the backup")]
+    BytesAfterEnd,
 }

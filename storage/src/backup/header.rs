@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use crate::backup::error::BackupError;
+use crate::backup::error::{BackupError, Damage};
 use crate::codec::{self, CodecError, HEADER_BYTES, Magic, OVERHEAD_BYTES};
 use crate::log::LogPos;
 
@@ -55,24 +55,25 @@ impl BackupHeader {
 
     /// Reads the header at the beginning of a file. Returns its bytes too, for the checksum of the file.
     pub(super) fn read(input: &mut impl Read, path: &Path) -> Result<(BackupHeader, Vec<u8>), BackupError> {
-        let mut bytes = vec![0; HEADER_BYTES];
-        fill(input, &mut bytes, path, 0)?;
+        let mut envelope_header = [0; HEADER_BYTES];
+        fill(input, &mut envelope_header, path, 0)?;
         let unusable = |source| match source {
             CodecError::WrongMagic { found, .. } => BackupError::NotABackup { path: path.to_owned(), found },
             CodecError::UnsupportedVersion { found, oldest, newest } => {
                 BackupError::LaterRelease { path: path.to_owned(), found, oldest, newest }
             }
-            other => BackupError::damaged(path, 0, format!("header: {other}")),
+            other => BackupError::damaged(path, 0, Damage::Header(other)),
         };
         // Checks magic and version. The other bytes are not read yet, so `Torn` is expected.
-        match codec::open_envelope(MAGIC, READABLE, &bytes) {
+        match codec::open_envelope(MAGIC, READABLE, &envelope_header) {
             Err(CodecError::Torn { .. }) | Ok(_) => {}
             Err(error) => return Err(unusable(error)),
         }
-        let body_bytes = bytes.last_chunk::<4>().map_or(0, |length| u32::from_le_bytes(*length)) as usize;
+        let body_bytes = codec::envelope_bytes(&envelope_header) - OVERHEAD_BYTES;
         if body_bytes > BODY_LIMIT_BYTES {
-            return Err(BackupError::damaged(path, 0, format!("the header has a length of {body_bytes} bytes")));
+            return Err(BackupError::damaged(path, 0, Damage::HeaderTooLarge { bytes: body_bytes }));
         }
+        let mut bytes = envelope_header.to_vec();
         bytes.resize(body_bytes + OVERHEAD_BYTES, 0);
         fill(input, &mut bytes[HEADER_BYTES..], path, HEADER_BYTES as u64)?;
         let header = codec::decode_within(MAGIC, READABLE, &bytes, BODY_LIMIT_BYTES).map_err(unusable)?;

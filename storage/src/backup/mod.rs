@@ -1,5 +1,5 @@
-//! Backup files: a header, compressed chunks of records, and an end with counts and checksum. docs/back-up-and-restore.md describes
-//! the format.
+//! Backup files: a header, compressed chunks of records, and an end with counts and checksum.
+//! `docs/back-up-and-restore.md` describes the format.
 //!
 //! Reader and writer hold one chunk in memory. The reader uses no length before it has checked its checksum, and
 //! refuses a file that is incomplete, changed, or of a later release. Records are sequences of bytes to this module.
@@ -22,7 +22,7 @@ pub use writer::BackupWriter;
 pub const MAX_RECORD_BYTES: usize = 1 << 20;
 
 /// End of a backup file: counts and checksum of everything before it.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupEnd {
     /// Number of chunks.
     pub chunks: u64,

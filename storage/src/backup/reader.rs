@@ -4,16 +4,17 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use crate::backup::chunk::{
-    self, CHECKSUM_BYTES, ChunkHead, END_BYTES, HEAD_BYTES, LENGTH_BYTES, MAGIC_BYTES, NextPart, chunk_checksum,
-};
-use crate::backup::error::BackupError;
-use crate::backup::header::fill;
-use crate::backup::{BackupEnd, BackupHeader};
+use bytes::Buf;
 use xxhash_rust::xxh3::Xxh3;
 use zstd::bulk::Decompressor;
 
-const READ_BYTES: usize = 256 << 10;
+use crate::backup::chunk::{CHUNK_MAGIC, ChunkHead, END_BYTES, END_MAGIC, HEAD_BYTES, LENGTH_BYTES, chunk_checksum};
+use crate::backup::error::{BackupError, Damage};
+use crate::backup::header::fill;
+use crate::backup::{BackupEnd, BackupHeader};
+use crate::codec::{CHECKSUM_BYTES, MAGIC_BYTES, Magic, verify_checksum};
+
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// A backup file that is being read. Records are returned after the checksum of their chunk was checked. The file is
 /// complete only after [`BackupReader::next_record`] has returned `None`.
@@ -23,11 +24,12 @@ pub struct BackupReader<R> {
     header: BackupHeader,
     whole: Xxh3,
     decompressor: Decompressor<'static>,
-    /// Records of the current chunk, and the offset of the next one.
+    /// Decompressed records of the current chunk, each after its length.
     raw: Vec<u8>,
-    next: usize,
+    /// Offset of the next record in `raw`.
+    raw_offset: usize,
     /// Number of records of the current chunk that were not returned yet.
-    remaining: u32,
+    records_left: u32,
     /// Counts of everything that was read so far.
     sums: BackupEnd,
     end: Option<BackupEnd>,
@@ -40,7 +42,7 @@ impl BackupReader<BufReader<File>> {
     /// The file can't be read, or its header is invalid.
     pub fn open(path: &Path) -> Result<Self, BackupError> {
         let file = File::open(path).map_err(BackupError::io(path))?;
-        Self::new(BufReader::with_capacity(READ_BYTES, file), path)
+        Self::new(BufReader::with_capacity(READ_BUFFER_BYTES, file), path)
     }
 }
 
@@ -53,11 +55,21 @@ impl<R: Read> BackupReader<R> {
         let (header, bytes) = BackupHeader::read(&mut input, path)?;
         let mut whole = Xxh3::new();
         whole.update(&bytes);
-        let file_bytes = bytes.len() as u64;
         let decompressor = Decompressor::new().map_err(BackupError::io(path))?;
-        let sums = BackupEnd { chunks: 0, records: 0, raw_bytes: 0, file_bytes, checksum: 0 };
+        let sums = BackupEnd { file_bytes: bytes.len() as u64, ..BackupEnd::default() };
         let path = path.to_owned();
-        Ok(Self { input, path, header, whole, decompressor, raw: Vec::new(), next: 0, remaining: 0, sums, end: None })
+        Ok(Self {
+            input,
+            path,
+            header,
+            whole,
+            decompressor,
+            raw: Vec::new(),
+            raw_offset: 0,
+            records_left: 0,
+            sums,
+            end: None,
+        })
     }
 
     /// Returns the header.
@@ -70,110 +82,126 @@ impl<R: Read> BackupReader<R> {
         self.end
     }
 
-    /// Returns the next record; `None` at the end, if that matches everything that was read.
+    /// Returns the next record; `None` once the end of the file has been read and verified.
     ///
     /// # Errors
     /// The input can't be read, is damaged, or ends early.
     pub fn next_record(&mut self) -> Result<Option<&[u8]>, BackupError> {
-        while self.remaining == 0 {
-            if self.end.is_some() || !self.next_chunk()? {
+        while self.records_left == 0 {
+            if self.end.is_some() {
                 return Ok(None);
             }
+            self.read_chunk_or_end()?;
         }
-        let begin = self.next + LENGTH_BYTES;
-        let length = chunk::u32_at(&self.raw, self.next) as usize;
-        let (at, number) = (self.sums.file_bytes, self.sums.chunks);
-        let Some(record) = self.raw.get(begin..begin.saturating_add(length)) else {
-            return Err(BackupError::damaged(&self.path, at, format!("a record exceeds the end of chunk {number}")));
+        let at = self.sums.file_bytes;
+        let chunk = self.sums.chunks;
+        let Some(record) = first_record(&self.raw[self.raw_offset..]) else {
+            return Err(self.damaged(at, Damage::RecordBeyondChunk { chunk }));
         };
-        self.next = begin + length;
-        self.remaining -= 1;
-        if self.remaining == 0 && self.next != self.raw.len() {
-            return Err(BackupError::damaged(
-                &self.path,
-                at,
-                format!("chunk {number} has more bytes than its records"),
-            ));
+        self.raw_offset += LENGTH_BYTES + record.len();
+        self.records_left -= 1;
+        if self.records_left == 0 && self.raw_offset != self.raw.len() {
+            return Err(self.damaged(at, Damage::BytesAfterRecords { chunk }));
         }
         Ok(Some(record))
     }
 
-    /// Reads the next chunk, or the end, and returns true for a chunk.
-    fn next_chunk(&mut self) -> Result<bool, BackupError> {
+    fn read_chunk_or_end(&mut self) -> Result<(), BackupError> {
         let at = self.sums.file_bytes;
         let mut magic = [0; MAGIC_BYTES];
         self.fill(&mut magic, at)?;
-        match chunk::next_part(magic) {
-            Some(NextPart::Chunk) => self.read_chunk(at, magic).map(|()| true),
-            Some(NextPart::End) => self.read_end(at, magic).map(|()| false),
-            None => Err(BackupError::damaged(&self.path, at, "this is neither a chunk nor the end")),
+        match magic {
+            CHUNK_MAGIC => self.read_chunk(at),
+            END_MAGIC => self.read_end(at),
+            _ => Err(self.damaged(at, Damage::UnknownMagic)),
         }
     }
 
-    fn read_chunk(&mut self, at: u64, magic: [u8; MAGIC_BYTES]) -> Result<(), BackupError> {
-        let path = self.path.clone();
-        let damaged = |what: String| BackupError::damaged(&path, at, what);
-        let mut head_bytes = [0; HEAD_BYTES];
-        head_bytes[..MAGIC_BYTES].copy_from_slice(&magic);
-        self.fill(&mut head_bytes[MAGIC_BYTES..], at + MAGIC_BYTES as u64)?;
-        let head = ChunkHead::decode(&head_bytes).map_err(damaged)?;
-        let damaged = |what: String| BackupError::damaged(&path, at, format!("chunk {}: {what}", head.number));
-        if head.number != self.sums.chunks {
-            return Err(damaged(format!("expected chunk {}", self.sums.chunks)));
+    /// Reads the chunk at file offset `at`, whose magic was just read.
+    fn read_chunk(&mut self, at: u64) -> Result<(), BackupError> {
+        let head_bytes = self.read_after_magic(CHUNK_MAGIC, at)?;
+        let head = ChunkHead::decode(&head_bytes).map_err(|damage| self.damaged(at, damage))?;
+        let chunk = head.number;
+        if chunk != self.sums.chunks {
+            return Err(self.damaged(at, Damage::ChunkOutOfOrder { chunk, expected: self.sums.chunks }));
         }
+
         let mut stored = vec![0; head.stored_bytes as usize + CHECKSUM_BYTES];
         self.fill(&mut stored, at + HEAD_BYTES as u64)?;
         self.whole.update(&head_bytes);
         self.whole.update(&stored);
         self.sums.file_bytes += (HEAD_BYTES + stored.len()) as u64;
-        let (body, checksum) = stored.split_last_chunk::<CHECKSUM_BYTES>().unwrap_or((&[], &[0; CHECKSUM_BYTES]));
-        let (computed, expected) = (chunk_checksum(&head_bytes, body), u64::from_le_bytes(*checksum));
-        if computed != expected {
-            return Err(damaged(format!("checksum mismatch: computed {computed:016x}, stored {expected:016x}")));
-        }
-        let unpacked = self.decompressor.decompress(body, head.raw_bytes as usize);
-        self.raw = unpacked.map_err(|error| damaged(format!("can't be decompressed: {error}")))?;
-        if self.raw.len() != head.raw_bytes as usize || (head.records == 0) != self.raw.is_empty() {
-            return Err(damaged(format!("{} bytes, expected {}", self.raw.len(), head.raw_bytes)));
-        }
-        (self.next, self.remaining) = (0, head.records);
+        let (compressed, mut checksum) = stored.split_at(head.stored_bytes as usize);
+        verify_checksum(chunk_checksum(&head_bytes, compressed), checksum.get_u64_le())
+            .map_err(|source| self.damaged(at, Damage::ChunkChecksum { chunk, source }))?;
+
+        self.raw = self.decompress(head, compressed).map_err(|damage| self.damaged(at, damage))?;
+        self.raw_offset = 0;
+        self.records_left = head.records;
         self.sums.chunks += 1;
         self.sums.records += u64::from(head.records);
         self.sums.raw_bytes += self.raw.len() as u64;
         Ok(())
     }
 
-    fn read_end(&mut self, at: u64, magic: [u8; MAGIC_BYTES]) -> Result<(), BackupError> {
-        let mut bytes = [0; END_BYTES];
-        bytes[..MAGIC_BYTES].copy_from_slice(&magic);
-        self.fill(&mut bytes[MAGIC_BYTES..], at + MAGIC_BYTES as u64)?;
-        let end = BackupEnd::decode(&bytes).map_err(|what| BackupError::damaged(&self.path, at, what))?;
+    fn decompress(&mut self, head: ChunkHead, compressed: &[u8]) -> Result<Vec<u8>, Damage> {
+        let chunk = head.number;
+        let expected = head.raw_bytes as usize;
+        let raw = self
+            .decompressor
+            .decompress(compressed, expected)
+            .map_err(|source| Damage::Decompression { chunk, source })?;
+        let must_be_empty = head.records == 0;
+        if raw.len() != expected || raw.is_empty() != must_be_empty {
+            return Err(Damage::ChunkLength { chunk, found: raw.len(), expected });
+        }
+        Ok(raw)
+    }
+
+    /// Reads the end at file offset `at`, whose magic was just read, and compares it with everything before it.
+    fn read_end(&mut self, at: u64) -> Result<(), BackupError> {
+        let bytes = self.read_after_magic(END_MAGIC, at)?;
+        let end = BackupEnd::decode(&bytes).map_err(|damage| self.damaged(at, damage))?;
         self.sums.file_bytes += END_BYTES as u64;
         self.sums.checksum = self.whole.digest128();
         if end != self.sums {
-            let what = format!("the end has {end:?}, but the file has {:?}", self.sums);
-            return Err(BackupError::damaged(&self.path, at, what));
+            let damage = Damage::WrongTotals { stored: Box::new(end), computed: Box::new(self.sums) };
+            return Err(self.damaged(at, damage));
         }
         if self.has_more()? {
-            let what = "there are bytes after the end of the backup";
-            return Err(BackupError::damaged(&self.path, self.sums.file_bytes, what));
+            return Err(self.damaged(self.sums.file_bytes, Damage::BytesAfterEnd));
         }
         self.end = Some(end);
         Ok(())
     }
 
+    /// Returns the `N` bytes at file offset `at`, of which the leading `magic` was just read.
+    fn read_after_magic<const N: usize>(&mut self, magic: Magic, at: u64) -> Result<[u8; N], BackupError> {
+        let mut bytes = [0; N];
+        bytes[..MAGIC_BYTES].copy_from_slice(&magic);
+        self.fill(&mut bytes[MAGIC_BYTES..], at + MAGIC_BYTES as u64)?;
+        Ok(bytes)
+    }
+
     fn has_more(&mut self) -> Result<bool, BackupError> {
-        let mut one = [0];
-        loop {
-            match self.input.read(&mut one) {
-                Ok(read) => return Ok(read > 0),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(BackupError::io(&self.path)(error)),
-            }
+        match self.input.read_exact(&mut [0]) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+            Err(source) => Err(BackupError::Io { path: self.path.clone(), source }),
         }
+    }
+
+    fn damaged(&self, at: u64, damage: Damage) -> BackupError {
+        BackupError::damaged(&self.path, at, damage)
     }
 
     fn fill(&mut self, buffer: &mut [u8], at: u64) -> Result<(), BackupError> {
         fill(&mut self.input, buffer, &self.path, at)
     }
+}
+
+/// Returns the length-prefixed record at the start of `raw`; `None` if `raw` ends within it.
+fn first_record(raw: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = raw.split_first_chunk::<LENGTH_BYTES>()?;
+    rest.get(..u32::from_le_bytes(*length) as usize)
 }

@@ -147,7 +147,7 @@ fn refuses_an_inconsistent_chunk_with_valid_checksums() {
         odd[at + place..at + place + 4].copy_from_slice(&value.to_le_bytes());
         let checksum = xxh3_64(&odd[at..at + 24]);
         odd[at + 24..at + 32].copy_from_slice(&checksum.to_le_bytes());
-        let stored = chunk::u32_at(&odd, at + 20) as usize;
+        let stored = u32::from_le_bytes(*odd[at + 20..].first_chunk().unwrap()) as usize;
         if let Some(body_end) = odd.len().checked_sub(chunk::END_BYTES + 8)
             && stored < odd.len()
         {

@@ -21,9 +21,9 @@
 use std::io;
 use std::sync::Arc;
 
-use xxhash_rust::xxh3::xxh3_64;
+use bytes::{Buf, BufMut};
 
-use crate::codec::{CodecError, Magic};
+use crate::codec::{CodecError, Magic, verify_trailing_checksum, write_trailing_checksum};
 use crate::log::device::Device;
 use crate::log::error::LogDefect;
 use crate::log::state_row::{STATE_ROW_BYTES, StateRow};
@@ -36,13 +36,19 @@ const MAGIC: Magic = *b"PFMK";
 const VERSION: u16 = 1;
 const SLOT_BYTES: usize = 512;
 const SLOT_OFFSETS: [usize; 2] = [0, 4096];
-const ROW_AT: usize = 16;
-const CHECKSUM_AT: usize = SLOT_BYTES - 8;
+/// Zero bytes after the version.
+const PADDING_BYTES: usize = 2;
 
 /// An open commit witness.
 pub(super) struct CommitWitness {
     device: Arc<Device>,
-    /// Counter of the current slot, whose number is the parity of the counter.
+    current: Slot,
+}
+
+/// Content of a slot.
+#[derive(Debug, PartialEq, Eq)]
+struct Slot {
+    /// Rises by one with each write. Even counters are in the first slot, and odd counters in the second.
     counter: u64,
     row: StateRow,
 }
@@ -56,7 +62,7 @@ impl CommitWitness {
         }
         device.write_all_at(&bytes, 0)?;
         device.sync()?;
-        Ok(CommitWitness { device, counter: 1, row })
+        Ok(CommitWitness { device, current: Slot { counter: 1, row } })
     }
 
     /// Reads the file. The outer error is an I/O error, the inner one a defect of the content.
@@ -67,21 +73,20 @@ impl CommitWitness {
         }
         let mut bytes = vec![0; WITNESS_FILE_BYTES];
         device.read_exact_at(&mut bytes, 0)?;
-        Ok(newest_slot(&bytes).map(|(counter, row)| CommitWitness { device, counter, row }))
+        Ok(newest_slot(&bytes).map(|current| CommitWitness { device, current }))
     }
 
     /// Returns the current state row.
     pub fn row(&self) -> &StateRow {
-        &self.row
+        &self.current.row
     }
 
     /// Writes the state row of a synced commit; durable after [`CommitWitness::sync`].
     pub fn write(&mut self, row: StateRow) -> io::Result<()> {
-        let counter = self.counter + 1;
+        let counter = self.current.counter + 1;
         let offset = SLOT_OFFSETS[(counter % 2) as usize];
         self.device.write_all_at(&encode_slot(counter, &row), offset as u64)?;
-        self.counter = counter;
-        self.row = row;
+        self.current = Slot { counter, row };
         Ok(())
     }
 
@@ -100,15 +105,15 @@ pub(crate) fn is_unused(bytes: &[u8]) -> bool {
     if bytes.len() < WITNESS_FILE_BYTES || bytes.iter().all(|byte| *byte == 0) {
         return true;
     }
-    newest_slot(bytes).is_ok_and(|(_, row)| row.seq == 0)
+    newest_slot(bytes).is_ok_and(|slot| slot.row.seq == 0)
 }
 
-fn newest_slot(bytes: &[u8]) -> Result<(u64, StateRow), LogDefect> {
+fn newest_slot(bytes: &[u8]) -> Result<Slot, LogDefect> {
     let slot = |offset: usize| decode_slot(bytes.get(offset..offset + SLOT_BYTES).unwrap_or_default());
     match (slot(SLOT_OFFSETS[0]), slot(SLOT_OFFSETS[1])) {
         (Err(later @ CodecError::UnsupportedVersion { .. }), _)
         | (_, Err(later @ CodecError::UnsupportedVersion { .. })) => Err(LogDefect::UnsupportedVersion(later)),
-        (Ok(first), Ok(second)) => Ok(if first.0 > second.0 { first } else { second }),
+        (Ok(first), Ok(second)) => Ok(if first.counter > second.counter { first } else { second }),
         (Ok(only), Err(_)) | (Err(_), Ok(only)) => Ok(only),
         (Err(first), Err(second)) => Err(LogDefect::NoValidWitness { first, second }),
     }
@@ -116,32 +121,35 @@ fn newest_slot(bytes: &[u8]) -> Result<(u64, StateRow), LogDefect> {
 
 fn encode_slot(counter: u64, row: &StateRow) -> [u8; SLOT_BYTES] {
     let mut slot = [0; SLOT_BYTES];
-    slot[..4].copy_from_slice(&MAGIC);
-    slot[4..6].copy_from_slice(&VERSION.to_le_bytes());
-    slot[8..16].copy_from_slice(&counter.to_le_bytes());
-    slot[ROW_AT..ROW_AT + STATE_ROW_BYTES].copy_from_slice(&row.encode());
-    let checksum = xxh3_64(&slot[..CHECKSUM_AT]);
-    slot[CHECKSUM_AT..].copy_from_slice(&checksum.to_le_bytes());
+    let mut fields = slot.as_mut_slice();
+    fields.put_slice(&MAGIC);
+    fields.put_u16_le(VERSION);
+    fields.put_bytes(0, PADDING_BYTES);
+    fields.put_u64_le(counter);
+    fields.put_slice(&row.encode());
+    write_trailing_checksum(&mut slot);
     slot
 }
 
-fn decode_slot(bytes: &[u8]) -> Result<(u64, StateRow), CodecError> {
-    let slot: &[u8; SLOT_BYTES] =
-        bytes.try_into().map_err(|_| CodecError::Torn { found: bytes.len(), expected: SLOT_BYTES })?;
-    let word = |at: usize| slot[at..].first_chunk().map_or(0, |chunk| u64::from_le_bytes(*chunk));
-    let found = [slot[0], slot[1], slot[2], slot[3]];
+fn decode_slot(bytes: &[u8]) -> Result<Slot, CodecError> {
+    if bytes.len() != SLOT_BYTES {
+        return Err(CodecError::Torn { found: bytes.len(), expected: SLOT_BYTES });
+    }
+    let mut fields = bytes;
+    let mut found = Magic::default();
+    fields.copy_to_slice(&mut found);
     if found != MAGIC {
         return Err(CodecError::WrongMagic { found, expected: MAGIC });
     }
-    let (computed, stored) = (xxh3_64(&slot[..CHECKSUM_AT]), word(CHECKSUM_AT));
-    if computed != stored {
-        return Err(CodecError::Checksum { computed, stored });
-    }
-    let version = u16::from_le_bytes([slot[4], slot[5]]);
+    verify_trailing_checksum(bytes)?;
+    let version = fields.get_u16_le();
     if version != VERSION {
         return Err(CodecError::UnsupportedVersion { found: version, oldest: VERSION, newest: VERSION });
     }
-    Ok((word(8), StateRow::decode(&slot[ROW_AT..ROW_AT + STATE_ROW_BYTES])?))
+    fields.advance(PADDING_BYTES);
+    let counter = fields.get_u64_le();
+    let row = StateRow::decode(&fields[..STATE_ROW_BYTES])?;
+    Ok(Slot { counter, row })
 }
 
 #[cfg(test)]
@@ -161,15 +169,15 @@ mod tests {
 
     #[test]
     fn the_slot_with_the_higher_counter_is_current() {
-        assert_eq!(newest_slot(&file(4, 3)).unwrap(), (4, row(4)));
-        assert_eq!(newest_slot(&file(4, 5)).unwrap(), (5, row(5)));
+        assert_eq!(newest_slot(&file(4, 3)).unwrap(), Slot { counter: 4, row: row(4) });
+        assert_eq!(newest_slot(&file(4, 5)).unwrap(), Slot { counter: 5, row: row(5) });
     }
 
     #[test]
     fn a_damaged_slot_is_ignored_if_the_other_is_valid() {
         let mut bytes = file(4, 5);
         bytes[4096 + 100] ^= 1;
-        assert_eq!(newest_slot(&bytes).unwrap(), (4, row(4)));
+        assert_eq!(newest_slot(&bytes).unwrap(), Slot { counter: 4, row: row(4) });
         bytes[3] ^= 1;
         assert!(matches!(newest_slot(&bytes), Err(LogDefect::NoValidWitness { .. })));
     }
@@ -178,8 +186,7 @@ mod tests {
     fn a_slot_of_a_later_version_is_refused_even_if_the_other_is_readable() {
         let mut bytes = file(4, 5);
         bytes[4] = 2;
-        let checksum = xxh3_64(&bytes[..CHECKSUM_AT]);
-        bytes[CHECKSUM_AT..SLOT_BYTES].copy_from_slice(&checksum.to_le_bytes());
+        write_trailing_checksum(&mut bytes[..SLOT_BYTES]);
         let defect = newest_slot(&bytes).unwrap_err();
         assert_eq!(defect.to_string(), "format version 2 is not readable by this release, which reads 1 to 1");
     }

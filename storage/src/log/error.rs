@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::codec::CodecError;
+use crate::codec::{ChecksumMismatch, CodecError};
 use crate::failure::StorageFailure;
 use crate::log::LogPos;
 use crate::rejected_dir::RejoinHelp;
@@ -64,8 +64,8 @@ pub enum OpenError {
     },
 }
 
-/// Reason for which a log is refused at open.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+/// Defect of a stored log. A defect that is found at open makes the node refuse the log.
+#[derive(Debug, thiserror::Error)]
 pub enum LogDefect {
     /// The commit witness or the store is missing.
     #[error("the file is missing")]
@@ -108,8 +108,8 @@ pub enum LogDefect {
     },
     /// redb reported an error.
     #[error("redb refused it: {0}")]
-    DatabaseError(String),
-    /// redb panicked.
+    Database(#[source] Box<redb::Error>),
+    /// redb panicked with this message.
     #[error("redb panicked over it: {0}")]
     DatabasePanic(String),
     /// The state row is missing.
@@ -117,7 +117,7 @@ pub enum LogDefect {
     NoStateRow,
     /// The state row is damaged.
     #[error("bad state row: {0}")]
-    BadStateRow(CodecError),
+    BadStateRow(#[source] CodecError),
     /// The store is older than the commit witness, so changes that were reported durable are lost.
     #[error("the log is older than its commit witness: sequence {found}, but {witnessed} was durable")]
     BehindWitness {
@@ -139,6 +139,12 @@ pub enum LogDefect {
         index: u64,
         /// Damage that was found.
         reason: RecordFault,
+    },
+    /// A read didn't find a record that the log should have.
+    #[error("no record at index {index}")]
+    MissingRecord {
+        /// Index of the record.
+        index: u64,
     },
     /// The first record has the wrong index.
     #[error("the first record has index {found:?}, expected {expected:?}")]
@@ -166,6 +172,12 @@ pub enum LogDefect {
     },
 }
 
+impl<E: Into<redb::Error>> From<E> for LogDefect {
+    fn from(error: E) -> LogDefect {
+        LogDefect::Database(Box::new(error.into()))
+    }
+}
+
 /// Damage of a stored record.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordFault {
@@ -178,13 +190,8 @@ pub enum RecordFault {
         expected: usize,
     },
     /// The checksum is wrong.
-    #[error("checksum mismatch: computed {computed:016x}, stored {stored:016x}")]
-    Checksum {
-        /// Checksum of the stored bytes.
-        computed: u64,
-        /// Checksum in the header.
-        stored: u64,
-    },
+    #[error(transparent)]
+    Checksum(#[from] ChecksumMismatch),
     /// A part belongs to no record, or is not the next one of its record.
     #[error("unexpected part of a record")]
     StrayPart,

@@ -54,7 +54,7 @@ pub(super) fn create(dir: &Path, options: &LogOptions) -> Result<(), OpenError> 
         let database = open_database(&store, options)?;
         write_batch(&database, &[], &mut row.clone())?;
         database.close()?;
-        Ok(Ok(()))
+        Ok(())
     })?;
     sync()
 }
@@ -80,8 +80,8 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<OpenedLog, OpenEr
     }
     let (database, row) = guarded(dir, &store, || {
         let database = open_database(&store, options)?;
-        let verified = verify(&database, &witness, options)?;
-        Ok(verified.map(|row| (database, row)))
+        let row = verify(&database, &witness, options)?;
+        Ok((database, row))
     })?;
     let mut opened = OpenedLog { database, store, witness, row };
     opened.confirm(dir)?;
@@ -94,7 +94,7 @@ impl OpenedLog {
         let mut row = self.row.next();
         guarded(dir, &self.store, || {
             write_batch(&self.database, &[], &mut row)?;
-            Ok(Ok(()))
+            Ok(())
         })?;
         self.witness
             .write(row)
@@ -113,11 +113,7 @@ fn open_database(store: &Arc<Device>, options: &LogOptions) -> Result<Database, 
 
 /// Runs redb on files that may be damaged. Errors and panics of redb become a refusal of the log, unless an I/O error
 /// is behind them: that is a failure, after which opening may succeed later.
-fn guarded<T>(
-    dir: &Path,
-    store: &Device,
-    work: impl FnOnce() -> Result<Result<T, LogDefect>, redb::Error>,
-) -> Result<T, OpenError> {
+fn guarded<T>(dir: &Path, store: &Device, work: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, OpenError> {
     let outcome = catch_unwind(AssertUnwindSafe(work));
     if let Some(failure) = store.first_failure()
         && failure.kind != FailureKind::Corrupt
@@ -125,37 +121,28 @@ fn guarded<T>(
         return Err(OpenError::Failed(failure.clone()));
     }
     let defect = match outcome {
-        Ok(Ok(Ok(value))) => return Ok(value),
-        Ok(Ok(Err(defect))) => defect,
-        Ok(Err(error)) => LogDefect::DatabaseError(error.to_string()),
+        Ok(Ok(value)) => return Ok(value),
+        Ok(Err(defect)) => defect,
         Err(payload) => LogDefect::DatabasePanic(panic_text(payload.as_ref())),
     };
     Err(refused(dir, STORE_FILE_NAME, defect))
 }
 
-fn verify(
-    database: &Database,
-    witness: &CommitWitness,
-    options: &LogOptions,
-) -> Result<Result<StateRow, LogDefect>, redb::Error> {
+fn verify(database: &Database, witness: &CommitWitness, options: &LogOptions) -> Result<StateRow, LogDefect> {
     let transaction = database.begin_read()?;
     let stored = match transaction.open_table(STATE) {
         Ok(table) => table.get(STATE_KEY)?.map(|row| StateRow::decode(row.value())),
         Err(redb::TableError::TableDoesNotExist(_)) => None,
         Err(error) => return Err(error.into()),
     };
-    let row = match stored {
-        None => return Ok(Err(LogDefect::NoStateRow)),
-        Some(Err(later @ CodecError::UnsupportedVersion { .. })) => {
-            return Ok(Err(LogDefect::UnsupportedVersion(later)));
-        }
-        Some(Err(error)) => return Ok(Err(LogDefect::BadStateRow(error))),
-        Some(Ok(row)) => row,
-    };
-    if let Err(defect) = check_uuid(&row, options).and_then(|()| check_against_witness(&row, witness.row())) {
-        return Ok(Err(defect));
-    }
-    Ok(check_records(&transaction, &row)?.map(|()| row))
+    let row = stored.ok_or(LogDefect::NoStateRow)?.map_err(|error| match error {
+        CodecError::UnsupportedVersion { .. } => LogDefect::UnsupportedVersion(error),
+        _ => LogDefect::BadStateRow(error),
+    })?;
+    check_uuid(&row, options)?;
+    check_against_witness(&row, witness.row())?;
+    check_records(&transaction, &row)?;
+    Ok(row)
 }
 
 fn check_uuid(row: &StateRow, options: &LogOptions) -> Result<(), LogDefect> {
@@ -176,19 +163,15 @@ fn check_against_witness(row: &StateRow, witnessed: &StateRow) -> Result<(), Log
 }
 
 /// Reads all records, and checks each of them and that together they are those of the state row.
-fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<Result<(), LogDefect>, redb::Error> {
+fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<(), LogDefect> {
     let (mut first, mut last) = (None, None::<LogPos>);
     let mut reader = RecordReader::new(transaction, 0, u64::MAX)?;
     let mut body = Vec::new();
-    while let Some(found) = reader.next(&mut body)? {
-        let pos = match found {
-            Err((index, reason)) => return Ok(Err(LogDefect::BadRecord { index, reason })),
-            Ok(pos) => pos,
-        };
+    while let Some(pos) = reader.next(&mut body)? {
         if let Some(before) = last
             && before.index.checked_add(1) != Some(pos.index)
         {
-            return Ok(Err(LogDefect::Gap { after: before.index, found: pos.index }));
+            return Err(LogDefect::Gap { after: before.index, found: pos.index });
         }
         first.get_or_insert(pos.index);
         last = Some(pos);
@@ -196,13 +179,13 @@ fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<Result
     let after_purge = row.purged.and_then(|purged| purged.index.checked_add(1));
     let expected = if row.first.is_some() { after_purge.or(row.first) } else { None };
     if first != row.first || first != expected {
-        return Ok(Err(LogDefect::WrongFirst { found: first, expected }));
+        return Err(LogDefect::WrongFirst { found: first, expected });
     }
     let found = last.or(row.purged);
     if found != row.last {
-        return Ok(Err(LogDefect::WrongLast { found, expected: row.last }));
+        return Err(LogDefect::WrongLast { found, expected: row.last });
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 fn refused(dir: &Path, name: &str, defect: LogDefect) -> OpenError {

@@ -1,13 +1,12 @@
 //! Reads of records: splits a range between memory and store, and reads from the store.
 
-use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
 use redb::{Database, ReadableDatabase};
 
 use crate::log::LogRecord;
-use crate::log::error::RecordFault;
+use crate::log::error::LogDefect;
 use crate::log::queue::QueueState;
 use crate::log::schema::RecordReader;
 
@@ -50,45 +49,23 @@ pub(super) fn take_bytes(records: impl Iterator<Item = LogRecord>, max_bytes: us
     taken
 }
 
-/// Error of a read from the store.
-pub(super) enum ReadError {
-    Database(Box<redb::Error>),
-    BadRecord { index: u64, fault: RecordFault },
-    Missing { index: u64 },
-}
-
-impl fmt::Display for ReadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ReadError::Database(error) => error.fmt(f),
-            ReadError::BadRecord { index, fault } => write!(f, "bad record at index {index}: {fault}"),
-            ReadError::Missing { index } => write!(f, "no record at index {index}"),
-        }
-    }
-}
-
-impl<E: Into<redb::Error>> From<E> for ReadError {
-    fn from(error: E) -> ReadError {
-        ReadError::Database(Box::new(error.into()))
-    }
-}
-
 /// Reads the records of `range`, all of which must exist, until their bodies reach `max_bytes`.
 pub(super) fn read_store(
     database: &Database,
     range: Range<u64>,
     max_bytes: usize,
-) -> Result<Vec<LogRecord>, ReadError> {
+) -> Result<Vec<LogRecord>, LogDefect> {
     let mut expected = range.clone();
     let mut records = Vec::new();
     let Some(last) = range.end.checked_sub(1) else { return Ok(records) };
     let mut reader = RecordReader::new(&database.begin_read()?, range.start, last)?;
-    let (mut body, mut bytes) = (Vec::new(), 0);
-    while let Some(found) = reader.next(&mut body)? {
-        let pos = found.map_err(|(index, fault)| ReadError::BadRecord { index, fault })?;
-        match expected.next() {
-            Some(wanted) if wanted != pos.index => return Err(ReadError::Missing { index: wanted }),
-            _ => {}
+    let mut body = Vec::new();
+    let mut bytes = 0;
+    while let Some(pos) = reader.next(&mut body)? {
+        if let Some(index) = expected.next()
+            && index != pos.index
+        {
+            return Err(LogDefect::MissingRecord { index });
         }
         bytes += body.len();
         records.push(LogRecord { pos, body: Arc::from(body.as_slice()) });
@@ -97,7 +74,7 @@ pub(super) fn read_store(
         }
     }
     match expected.next() {
-        Some(index) => Err(ReadError::Missing { index }),
+        Some(index) => Err(LogDefect::MissingRecord { index }),
         None => Ok(records),
     }
 }

@@ -17,11 +17,11 @@ use redb::Database;
 use crate::failure::{FailureKind, StorageFailure};
 use crate::log::commit_witness::WITNESS_FILE_BYTES;
 use crate::log::device::Device;
-use crate::log::error::{LogError, OpenError};
+use crate::log::error::{LogDefect, LogError, OpenError};
 use crate::log::open;
 use crate::log::options::LogOptions;
 use crate::log::queue::{Change, QueueState, WriteQueue};
-use crate::log::read::{self, ReadError};
+use crate::log::read;
 use crate::log::writer::Writer;
 use crate::log::{LogPos, LogRecord, LogState, LogStats, LogStore, MAX_RECORD_BYTES, OnDurable, Vote};
 
@@ -129,9 +129,9 @@ impl RedbLog {
         }
     }
 
-    fn read_failure(&self, error: ReadError) -> StorageFailure {
+    fn read_failure(&self, error: LogDefect) -> StorageFailure {
         match error {
-            ReadError::Database(error) => self.store.failure_or("a read", &error),
+            LogDefect::Database(error) => self.store.failure_or("a read", &error),
             damaged => {
                 let operation = format!("a read of {}", self.store.path().display());
                 StorageFailure::new(FailureKind::Corrupt, operation, damaged)
@@ -148,7 +148,7 @@ impl RedbLog {
         let database = database.as_ref().ok_or(PlanError::Call(state.failure().unwrap_or(LogError::Closed)))?;
         let read = || {
             read::read_store(database, index..index.saturating_add(1), 0)
-                .and_then(|records| records.first().map(|record| record.pos).ok_or(ReadError::Missing { index }))
+                .and_then(|records| records.first().map(|record| record.pos).ok_or(LogDefect::MissingRecord { index }))
                 .map_err(|error| self.read_failure(error))
         };
         guarded_read(read).map_err(PlanError::Store)

@@ -13,10 +13,12 @@
 
 use std::iter;
 
+use bytes::Buf;
 use redb::{ReadTransaction, StorageError, Table, TableDefinition, TableError};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::log::error::RecordFault;
+use crate::codec::verify_checksum;
+use crate::log::error::{LogDefect, RecordFault};
 use crate::log::{LogPos, LogRecord};
 
 /// Name of the redb database in a data directory.
@@ -101,15 +103,19 @@ impl<'t> RecordTables<'t> {
     }
 }
 
-/// Position of a record that was read, or the index and kind of its damage.
-pub(super) type RecordResult = Result<LogPos, (u64, RecordFault)>;
-
 /// Reads a range of records with their parts. A part without a record is reported as damage.
 pub(super) struct RecordReader {
     records: redb::Range<'static, u64, &'static [u8]>,
     parts: redb::Range<'static, PartKey, &'static [u8]>,
     /// Next part, already taken from `parts`.
-    next_part: Option<(PartKey, redb::AccessGuard<'static, &'static [u8]>)>,
+    next_part: Option<Part>,
+}
+
+/// A row of [`PARTS`].
+struct Part {
+    index: u64,
+    number: u32,
+    bytes: redb::AccessGuard<'static, &'static [u8]>,
 }
 
 impl RecordReader {
@@ -120,63 +126,67 @@ impl RecordReader {
         Ok(RecordReader { records, parts, next_part: None })
     }
 
-    /// Reads the next record, and its body into `body`.
-    pub fn next(&mut self, body: &mut Vec<u8>) -> Result<Option<RecordResult>, StorageError> {
+    /// Reads the body of the next record into `body`, and returns its position; `None` at the end of the range.
+    pub fn next(&mut self, body: &mut Vec<u8>) -> Result<Option<LogPos>, LogDefect> {
         body.clear();
         let Some(entry) = self.records.next() else {
-            self.peek()?;
-            return Ok(self.next_part.take().map(|((index, _), _)| Err((index, RecordFault::StrayPart))));
+            self.load_next_part()?;
+            return match self.next_part.take() {
+                Some(part) => Err(LogDefect::BadRecord { index: part.index, reason: RecordFault::StrayPart }),
+                None => Ok(None),
+            };
         };
         let (key, value) = entry?;
         let index = key.value();
         let stored = value.value();
         let Some((header, first)) = stored.split_first_chunk::<RECORD_HEADER_BYTES>() else {
-            return Ok(Some(Err((index, RecordFault::Torn { found: stored.len(), expected: RECORD_HEADER_BYTES }))));
+            let reason = RecordFault::Torn { found: stored.len(), expected: RECORD_HEADER_BYTES };
+            return Err(LogDefect::BadRecord { index, reason });
         };
         body.extend_from_slice(first);
-        if let Err(fault) = self.append_parts(index, body)? {
-            return Ok(Some(Err(fault)));
-        }
-        Ok(Some(check(index, header, body).map_err(|fault| (index, fault))))
+        self.append_parts(index, body)?;
+        let pos = verify_body(index, header, body).map_err(|reason| LogDefect::BadRecord { index, reason })?;
+        Ok(Some(pos))
     }
 
     /// Appends the parts of a record to `body`.
-    fn append_parts(&mut self, index: u64, body: &mut Vec<u8>) -> Result<Result<(), (u64, RecordFault)>, StorageError> {
+    fn append_parts(&mut self, index: u64, body: &mut Vec<u8>) -> Result<(), LogDefect> {
         for number in 1.. {
-            self.peek()?;
-            let Some((key, part)) = self.next_part.take_if(|(key, _)| key.0 <= index) else { break };
-            if key != (index, number) || part.value().is_empty() {
-                return Ok(Err((key.0, RecordFault::StrayPart)));
+            self.load_next_part()?;
+            let Some(part) = self.next_part.take_if(|part| part.index <= index) else { break };
+            if part.index != index || part.number != number || part.bytes.value().is_empty() {
+                return Err(LogDefect::BadRecord { index: part.index, reason: RecordFault::StrayPart });
             }
-            body.extend_from_slice(part.value());
+            body.extend_from_slice(part.bytes.value());
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
-    fn peek(&mut self) -> Result<(), StorageError> {
+    fn load_next_part(&mut self) -> Result<(), StorageError> {
         if self.next_part.is_none()
             && let Some(entry) = self.parts.next()
         {
-            let (key, part) = entry?;
-            self.next_part = Some((key.value(), part));
+            let (key, bytes) = entry?;
+            let (index, number) = key.value();
+            self.next_part = Some(Part { index, number, bytes });
         }
         Ok(())
     }
 }
 
-/// Checks the body of a record against its header.
-fn check(index: u64, header: &[u8; RECORD_HEADER_BYTES], body: &[u8]) -> Result<LogPos, RecordFault> {
-    let word = |at: usize| header[at..].first_chunk().map_or(0, |chunk| u64::from_le_bytes(*chunk));
-    let body_bytes = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
+/// Checks the body of a record against its header, and returns the position of the record.
+fn verify_body(index: u64, header: &[u8; RECORD_HEADER_BYTES], body: &[u8]) -> Result<LogPos, RecordFault> {
+    let mut fields = header.as_slice();
+    let pos = LogPos { term: fields.get_u64_le(), index };
+    let body_bytes = fields.get_u32_le();
+    let stored_checksum = fields.get_u64_le();
     if body.len() != body_bytes as usize {
-        let torn = |bytes| RECORD_HEADER_BYTES + bytes;
-        return Err(RecordFault::Torn { found: torn(body.len()), expected: torn(body_bytes as usize) });
+        return Err(RecordFault::Torn {
+            found: RECORD_HEADER_BYTES + body.len(),
+            expected: RECORD_HEADER_BYTES + body_bytes as usize,
+        });
     }
-    let pos = LogPos { term: word(0), index };
-    let (computed, stored) = (checksum(pos, body_bytes, body), word(12));
-    if computed != stored {
-        return Err(RecordFault::Checksum { computed, stored });
-    }
+    verify_checksum(checksum(pos, body_bytes, body), stored_checksum)?;
     Ok(pos)
 }
 

@@ -12,9 +12,9 @@
 //! | 24 | seq u64 | | 104 | xxh3_64 of bytes 0..104 |
 //! | 32 | vote: term, voted for | | | |
 
-use xxhash_rust::xxh3::xxh3_64;
+use bytes::{Buf, BufMut};
 
-use crate::codec::{CodecError, Magic};
+use crate::codec::{CodecError, MAGIC_BYTES, Magic, verify_trailing_checksum, write_trailing_checksum};
 use crate::log::{LogPos, LogState, Vote};
 
 pub(super) const STATE_ROW_BYTES: usize = 112;
@@ -28,7 +28,6 @@ const HAS_LAST: u16 = 8;
 const HAS_PURGED: u16 = 16;
 const HAS_COMMITTED: u16 = 32;
 const HAS_FIRST: u16 = 64;
-const ALL_FLAGS: u16 = 127;
 
 /// Everything in the store except the records.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -60,89 +59,91 @@ impl StateRow {
     }
 
     pub fn encode(&self) -> [u8; STATE_ROW_BYTES] {
-        let mut flags = 0;
-        let mut flag = |set: bool, bit: u16| flags |= if set { bit } else { 0 };
-        flag(self.vote.is_some(), HAS_VOTE);
-        flag(self.vote.is_some_and(|vote| vote.voted_for.is_some()), HAS_VOTED_FOR);
-        flag(self.vote.is_some_and(|vote| vote.committed), VOTE_COMMITTED);
-        flag(self.last.is_some(), HAS_LAST);
-        flag(self.purged.is_some(), HAS_PURGED);
-        flag(self.committed.is_some(), HAS_COMMITTED);
-        flag(self.first.is_some(), HAS_FIRST);
-        let zero = LogPos { term: 0, index: 0 };
-        let words = [
-            self.seq,
-            self.vote.map_or(0, |vote| vote.term),
-            self.vote.and_then(|vote| vote.voted_for).unwrap_or(0),
-            self.last.unwrap_or(zero).term,
-            self.last.unwrap_or(zero).index,
-            self.purged.unwrap_or(zero).term,
-            self.purged.unwrap_or(zero).index,
-            self.committed.unwrap_or(zero).term,
-            self.committed.unwrap_or(zero).index,
-            self.first.unwrap_or(0),
-        ];
         let mut out = [0; STATE_ROW_BYTES];
-        out[0..4].copy_from_slice(&MAGIC);
-        out[4..6].copy_from_slice(&VERSION.to_le_bytes());
-        out[6..8].copy_from_slice(&flags.to_le_bytes());
-        out[8..24].copy_from_slice(&self.store_uuid.to_le_bytes());
-        for (place, word) in out[24..104].chunks_exact_mut(8).zip(words) {
-            place.copy_from_slice(&word.to_le_bytes());
+        let mut fields = out.as_mut_slice();
+        fields.put_slice(&MAGIC);
+        fields.put_u16_le(VERSION);
+        fields.put_u16_le(self.flags());
+        fields.put_u128_le(self.store_uuid);
+        fields.put_u64_le(self.seq);
+        fields.put_u64_le(self.vote.map_or(0, |vote| vote.term));
+        fields.put_u64_le(self.vote.and_then(|vote| vote.voted_for).unwrap_or(0));
+        for pos in [self.last, self.purged, self.committed] {
+            fields.put_u64_le(pos.map_or(0, |pos| pos.term));
+            fields.put_u64_le(pos.map_or(0, |pos| pos.index));
         }
-        let checksum = xxh3_64(&out[..104]);
-        out[104..].copy_from_slice(&checksum.to_le_bytes());
+        fields.put_u64_le(self.first.unwrap_or(0));
+        write_trailing_checksum(&mut out);
         out
     }
 
+    fn flags(&self) -> u16 {
+        let flag_if = |flag, condition| if condition { flag } else { 0 };
+        flag_if(HAS_VOTE, self.vote.is_some())
+            | flag_if(HAS_VOTED_FOR, self.vote.is_some_and(|vote| vote.voted_for.is_some()))
+            | flag_if(VOTE_COMMITTED, self.vote.is_some_and(|vote| vote.committed))
+            | flag_if(HAS_LAST, self.last.is_some())
+            | flag_if(HAS_PURGED, self.purged.is_some())
+            | flag_if(HAS_COMMITTED, self.committed.is_some())
+            | flag_if(HAS_FIRST, self.first.is_some())
+    }
+
     pub fn decode(bytes: &[u8]) -> Result<StateRow, CodecError> {
-        let torn = CodecError::Torn { found: bytes.len(), expected: STATE_ROW_BYTES };
-        let found = *bytes.first_chunk::<4>().ok_or(torn.clone())?;
+        let torn = || CodecError::Torn { found: bytes.len(), expected: STATE_ROW_BYTES };
+        let (&found, mut fields) = bytes.split_first_chunk::<MAGIC_BYTES>().ok_or_else(torn)?;
         if found != MAGIC {
             return Err(CodecError::WrongMagic { found, expected: MAGIC });
         }
-        let version = bytes.get(4..6).map(u16_at).ok_or(torn.clone())?;
+        // The version comes before length and checksum, because a later version may have another layout.
+        let version = fields.try_get_u16_le().map_err(|_| torn())?;
         if version != VERSION {
             return Err(CodecError::UnsupportedVersion { found: version, oldest: VERSION, newest: VERSION });
         }
-        let bytes: &[u8; STATE_ROW_BYTES] = bytes.try_into().map_err(|_| torn)?;
-        let (computed, stored) = (xxh3_64(&bytes[..104]), u64_at(&bytes[104..]));
-        if computed != stored {
-            return Err(CodecError::Checksum { computed, stored });
+        if bytes.len() != STATE_ROW_BYTES {
+            return Err(torn());
         }
-        let row = StateRow::from_fields(bytes);
-        // Only one encoding of a state is valid, so that comparing rows is the same as comparing bytes.
-        if u16_at(&bytes[6..8]) & !ALL_FLAGS != 0 || row.encode() != *bytes {
-            return Err(CodecError::Malformed("not the canonical encoding".into()));
+        verify_trailing_checksum(bytes)?;
+        let row = StateRow::from_fields(fields);
+        // Only one encoding of a state is valid, so that comparing rows is the same as comparing bytes. This also
+        // refuses unknown flags.
+        if row.encode() != bytes {
+            return Err(CodecError::NotCanonical);
         }
         Ok(row)
     }
 
-    fn from_fields(bytes: &[u8; STATE_ROW_BYTES]) -> StateRow {
-        let flags = u16_at(&bytes[6..8]);
-        let has = |bit| flags & bit != 0;
-        let word = |at: usize| u64_at(&bytes[at..]);
-        let pos = |at| LogPos { term: word(at), index: word(at + 8) };
-        let vote =
-            Vote { term: word(32), voted_for: has(HAS_VOTED_FOR).then(|| word(40)), committed: has(VOTE_COMMITTED) };
+    /// Decodes the fields after the version.
+    fn from_fields(mut fields: &[u8]) -> StateRow {
+        let flags = fields.get_u16_le();
+        let store_uuid = fields.get_u128_le();
+        let seq = fields.get_u64_le();
+        let vote_term = fields.get_u64_le();
+        let voted_for = fields.get_u64_le();
+        let last = get_pos(&mut fields);
+        let purged = get_pos(&mut fields);
+        let committed = get_pos(&mut fields);
+        let first = fields.get_u64_le();
+
+        let has = |flag| flags & flag != 0;
+        let vote = Vote {
+            term: vote_term,
+            voted_for: has(HAS_VOTED_FOR).then_some(voted_for),
+            committed: has(VOTE_COMMITTED),
+        };
         StateRow {
-            store_uuid: u128::from(word(8)) | (u128::from(word(16)) << 64),
-            seq: word(24),
+            store_uuid,
+            seq,
             vote: has(HAS_VOTE).then_some(vote),
-            last: has(HAS_LAST).then(|| pos(48)),
-            purged: has(HAS_PURGED).then(|| pos(64)),
-            committed: has(HAS_COMMITTED).then(|| pos(80)),
-            first: has(HAS_FIRST).then(|| word(96)),
+            last: has(HAS_LAST).then_some(last),
+            purged: has(HAS_PURGED).then_some(purged),
+            committed: has(HAS_COMMITTED).then_some(committed),
+            first: has(HAS_FIRST).then_some(first),
         }
     }
 }
 
-fn u16_at(bytes: &[u8]) -> u16 {
-    bytes.first_chunk().map_or(0, |chunk| u16::from_le_bytes(*chunk))
-}
-
-fn u64_at(bytes: &[u8]) -> u64 {
-    bytes.first_chunk().map_or(0, |chunk| u64::from_le_bytes(*chunk))
+fn get_pos(fields: &mut &[u8]) -> LogPos {
+    LogPos { term: fields.get_u64_le(), index: fields.get_u64_le() }
 }
 
 #[cfg(test)]
@@ -200,6 +201,6 @@ mod tests {
         let mut bytes = StateRow::initial(1).encode();
         bytes[4] = 3;
         let error = StateRow::decode(&bytes).unwrap_err();
-        assert_eq!(error, CodecError::UnsupportedVersion { found: 3, oldest: 1, newest: 1 });
+        assert!(matches!(error, CodecError::UnsupportedVersion { found: 3, oldest: 1, newest: 1 }), "{error}");
     }
 }

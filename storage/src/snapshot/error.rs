@@ -3,7 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::codec::CodecError;
+use crate::codec::{ChecksumMismatch, CodecError};
+use crate::failure::{FailureKind, kind_of};
 
 /// Error of writing or reading a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -17,16 +18,14 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// sled failed or panicked.
-    #[error("{}: sled failed to {operation}: {detail}", path.display())]
+    #[error("{}: sled failed to {operation}: {source}", path.display())]
     Database {
         /// Directory of the database.
         path: PathBuf,
         /// Operation that failed.
         operation: &'static str,
         /// Error or panic of sled.
-        detail: String,
-        /// True if the disk was full.
-        disk_full: bool,
+        source: SledError,
     },
     /// The manifest is damaged or of a later release.
     #[error("{}: {source}", path.display())]
@@ -37,12 +36,12 @@ pub enum SnapshotError {
         source: CodecError,
     },
     /// The records or files differ from what was written.
-    #[error("{}: {what}", path.display())]
+    #[error("{}: {source}", path.display())]
     Damaged {
         /// File or directory with the damage.
         path: PathBuf,
-        /// Description of the damage.
-        what: String,
+        /// Damage that was found.
+        source: Damage,
     },
     /// A record is too large.
     #[error("the record has {bytes} bytes, the limit is {limit}")]
@@ -70,7 +69,7 @@ impl SnapshotError {
                 matches!(source.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
                     || source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
             }
-            SnapshotError::Database { disk_full, .. } => !disk_full,
+            SnapshotError::Database { source, .. } => !source.is_disk_full(),
             _ => true,
         }
     }
@@ -80,9 +79,68 @@ impl SnapshotError {
         move |source| SnapshotError::Io { path, source }
     }
 
-    pub(super) fn damaged(path: &Path, what: impl Into<String>) -> SnapshotError {
-        SnapshotError::Damaged { path: path.to_owned(), what: what.into() }
+    pub(super) fn damaged(path: &Path, source: Damage) -> SnapshotError {
+        SnapshotError::Damaged { path: path.to_owned(), source }
     }
+}
+
+/// Failure of a call to sled.
+#[derive(Debug, thiserror::Error)]
+pub enum SledError {
+    #[error(transparent)]
+    Failed(sled::Error),
+    #[error("a panic: {message}")]
+    Panicked { message: String },
+}
+
+impl SledError {
+    pub(super) fn is_disk_full(&self) -> bool {
+        match self {
+            SledError::Failed(sled::Error::Io(error)) => kind_of(error) == FailureKind::DiskFull,
+            SledError::Failed(_) => false,
+            // If sled panics over an I/O error, only the text of the error is left.
+            SledError::Panicked { message } => message.contains("StorageFull") || message.contains("No space left"),
+        }
+    }
+
+    /// Returns true if another handle holds the lock of the database. sled has no error kind for this case.
+    pub(super) fn is_locked(&self) -> bool {
+        self.to_string().contains("could not acquire lock")
+    }
+}
+
+/// Damage of a snapshot's files or records.
+#[derive(Debug, thiserror::Error)]
+pub enum Damage {
+    #[error("the file is missing")]
+    MissingFile,
+    #[error("the file has {found} bytes, expected {expected}")]
+    FileLength { found: u64, expected: u64 },
+    #[error("checksum mismatch: computed {computed:032x}, stored {stored:032x}")]
+    FileChecksum { computed: u128, stored: u128 },
+    #[error("the database has blob files, which sled doesn't sync")]
+    BlobFiles,
+    #[error("the database changes each time it is opened")]
+    UnstableFiles,
+    #[error("chunk {number} is missing or is not a chunk")]
+    MissingChunk { number: u64 },
+    #[error("record {number} has a length of {bytes} bytes")]
+    RecordLength { number: u64, bytes: usize },
+    #[error("record {number}: {source}")]
+    RecordChecksum { number: u64, source: ChecksumMismatch },
+    #[error(
+        "{} records in {} bytes with checksum {:032x}, expected {} in {} with {:032x}",
+        found.records, found.bytes, found.checksum, expected.records, expected.bytes, expected.checksum
+    )]
+    WrongTotals { found: Box<StreamTotals>, expected: Box<StreamTotals> },
+}
+
+/// Number, size and checksum of all records of a snapshot.
+#[derive(Debug, PartialEq, Eq)]
+pub struct StreamTotals {
+    pub records: u64,
+    pub bytes: u64,
+    pub checksum: u128,
 }
 
 /// A damaged generation that was renamed, so that it is not used.

@@ -5,7 +5,11 @@
 //! value of key n (u64, big-endian). Chunks must not be larger: sled writes up to 17 values as one item, and items
 //! above 128 KiB to files that it never syncs.
 
+use bytes::Buf;
 use xxhash_rust::xxh3::Xxh3;
+
+use crate::codec::verify_checksum;
+use crate::snapshot::error::Damage;
 
 /// Largest record in bytes.
 pub const MAX_RECORD_BYTES: usize = 1 << 20;
@@ -76,20 +80,19 @@ impl FrameReader {
     }
 
     /// Returns the next record; `None` if it needs another chunk.
-    pub fn next_record(&mut self) -> Result<Option<Vec<u8>>, String> {
+    pub fn next_record(&mut self) -> Result<Option<Vec<u8>>, Damage> {
         let rest = &self.buffer[self.at..];
         let Some((header, rest)) = rest.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-        let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
+        let mut fields = header.as_slice();
+        let length = fields.get_u32_le() as usize;
+        let stored_checksum = fields.get_u64_le();
+        let number = self.records;
         if length > MAX_RECORD_BYTES {
-            return Err(format!("record {} has a length of {length} bytes", self.records));
+            return Err(Damage::RecordLength { number, bytes: length });
         }
         let Some(record) = rest.get(..length) else { return Ok(None) };
-        let stored = header[4..].first_chunk().map_or(0, |chunk| u64::from_le_bytes(*chunk));
-        let computed = checksum(self.records, record);
-        if computed != stored {
-            let number = self.records;
-            return Err(format!("record {number}: checksum mismatch: computed {computed:016x}, stored {stored:016x}"));
-        }
+        verify_checksum(checksum(number, record), stored_checksum)
+            .map_err(|source| Damage::RecordChecksum { number, source })?;
         let record = record.to_vec();
         self.records += 1;
         self.at += HEADER_BYTES + length;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use crate::atomic_file::{parent, sync_dir};
 use crate::log::LogPos;
-use crate::snapshot::error::SnapshotError;
+use crate::snapshot::error::{Damage, SnapshotError, StreamTotals};
 use crate::snapshot::frames::FrameReader;
 use crate::snapshot::manifest::{SLED_DIR_NAME, SnapshotManifest, StoredManifest};
 use crate::snapshot::sled_db::{ChunkReader, SledDb};
@@ -126,7 +126,7 @@ impl SnapshotRecords {
 
     fn advance(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
         loop {
-            let damaged = |what| SnapshotError::damaged(&self.generation.path, what);
+            let damaged = |damage| SnapshotError::damaged(&self.generation.path, damage);
             if let Some(record) = self.frames.next_record().map_err(damaged)? {
                 return Ok(Some(record));
             }
@@ -139,16 +139,18 @@ impl SnapshotRecords {
 
     fn check_end(&self) -> Result<(), SnapshotError> {
         let stored = &self.generation.stored;
-        let found = (self.frames.records, self.frames.bytes, self.frames.checksum());
-        let expected = (stored.manifest.records, stored.stream_bytes, stored.stream_checksum);
+        let found =
+            StreamTotals { records: self.frames.records, bytes: self.frames.bytes, checksum: self.frames.checksum() };
+        let expected = StreamTotals {
+            records: stored.manifest.records,
+            bytes: stored.stream_bytes,
+            checksum: stored.stream_checksum,
+        };
         if found == expected && self.frames.rest_bytes() == 0 {
             return Ok(());
         }
-        let what = format!(
-            "{} records in {} bytes with checksum {:032x}, expected {} in {} with {:032x}",
-            found.0, found.1, found.2, expected.0, expected.1, expected.2
-        );
-        Err(SnapshotError::damaged(&self.generation.path, what))
+        let damage = Damage::WrongTotals { found: Box::new(found), expected: Box::new(expected) };
+        Err(SnapshotError::damaged(&self.generation.path, damage))
     }
 }
 

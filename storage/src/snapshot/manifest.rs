@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::atomic_file::{sync_and_drop_cache, write_atomically};
 use crate::codec::{self, Magic};
 use crate::log::LogPos;
-use crate::snapshot::error::SnapshotError;
+use crate::snapshot::error::{Damage, SnapshotError};
 
 pub(super) const MANIFEST_FILE_NAME: &str = "manifest";
 /// Directory of the database in that of a generation.
@@ -109,20 +109,21 @@ impl StoredManifest {
             }
         }
         for file in &self.files {
-            let path = dir.join(&file.name);
-            match found.iter().find(|found| found.name == file.name) {
-                None => return Err(SnapshotError::damaged(&path, "the file is missing")),
-                Some(found) if found.bytes != file.bytes => {
-                    let what = format!("the file has {} bytes, expected {}", found.bytes, file.bytes);
-                    return Err(SnapshotError::damaged(&path, what));
-                }
-                Some(found) if found.checksum != file.checksum => {
-                    let (computed, stored) = (found.checksum, file.checksum);
-                    let what = format!("checksum mismatch: computed {computed:032x}, stored {stored:032x}");
-                    return Err(SnapshotError::damaged(&path, what));
-                }
-                Some(_) => {}
-            }
+            file.verify(&found).map_err(|damage| SnapshotError::damaged(&dir.join(&file.name), damage))?;
+        }
+        Ok(())
+    }
+}
+
+impl StoredFile {
+    /// Checks that this file of a manifest is among the files on disk, and unchanged.
+    fn verify(&self, on_disk: &[StoredFile]) -> Result<(), Damage> {
+        let found = on_disk.iter().find(|file| file.name == self.name).ok_or(Damage::MissingFile)?;
+        if found.bytes != self.bytes {
+            return Err(Damage::FileLength { found: found.bytes, expected: self.bytes });
+        }
+        if found.checksum != self.checksum {
+            return Err(Damage::FileChecksum { computed: found.checksum, stored: self.checksum });
         }
         Ok(())
     }

@@ -10,7 +10,7 @@
 //! | `writer` | writing a generation |
 //! | `generation` | a finished generation and its records |
 //! | `manifest`, `frames` | formats on disk |
-//! | `sled_db` | the only code that uses sled |
+//! | `sled_db` | the only code that calls sled |
 
 mod error;
 mod frames;

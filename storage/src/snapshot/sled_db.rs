@@ -1,4 +1,4 @@
-//! Access to a sled 0.34 database. The rest of the crate doesn't use sled.
+//! Access to a sled 0.34 database. The rest of the crate doesn't call sled.
 //!
 //! This module works around these properties of sled:
 //!
@@ -12,7 +12,6 @@
 //! - Its threads may hold the file lock longer than the last handle: closing waits until the lock is free.
 
 use parking_lot::Mutex;
-use std::any::Any;
 use std::collections::VecDeque;
 use std::fs::OpenOptions;
 use std::io;
@@ -25,8 +24,8 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::failure::{FailureKind, kind_of, panic_text};
-use crate::snapshot::error::SnapshotError;
+use crate::failure::panic_text;
+use crate::snapshot::error::{Damage, SledError, SnapshotError};
 use crate::snapshot::frames::CHUNK_BYTES;
 
 const CACHE_BYTES: u64 = 8 << 20;
@@ -149,9 +148,7 @@ impl OpenSled {
         loop {
             match guarded(path, "open", || config.open()) {
                 Ok(db) => return Ok(OpenSled { db, cached_bytes: 0, cache_limit_bytes }),
-                Err(SnapshotError::Database { detail, .. })
-                    if detail.contains("could not acquire lock") && Instant::now() < deadline =>
-                {
+                Err(SnapshotError::Database { source, .. }) if source.is_locked() && Instant::now() < deadline => {
                     thread::sleep(LOCK_POLL);
                 }
                 Err(error) => return Err(error),
@@ -227,8 +224,7 @@ impl ChunkReader {
         }
         let Some((key, value)) = self.ahead.pop_front() else { return Ok(None) };
         if *key != self.next.to_be_bytes() || value.len() > CHUNK_BYTES {
-            let what = format!("chunk {} is missing or is not a chunk", self.next);
-            return Err(SnapshotError::damaged(&self.db.path, what));
+            return Err(SnapshotError::damaged(&self.db.path, Damage::MissingChunk { number: self.next }));
         }
         self.next += 1;
         Ok(Some(value))
@@ -254,24 +250,12 @@ fn guarded<T>(
     operation: &'static str,
     work: impl FnOnce() -> Result<T, sled::Error>,
 ) -> Result<T, SnapshotError> {
-    let describe = |payload: Box<dyn Any + Send>| format!("a panic: {}", panic_text(payload.as_ref()));
-    match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(Ok(value)) => Ok(value),
-        Ok(Err(error)) => {
-            let disk_full = matches!(&error, sled::Error::Io(io) if kind_of(io) == FailureKind::DiskFull);
-            Err(database_error(path, operation, error.to_string(), disk_full))
-        }
-        Err(payload) => {
-            let detail = describe(payload);
-            // Of an I/O error that made sled panic only the text is left.
-            let disk_full = detail.contains("StorageFull") || detail.contains("No space left");
-            Err(database_error(path, operation, detail, disk_full))
-        }
-    }
-}
-
-fn database_error(path: &Path, operation: &'static str, detail: String, disk_full: bool) -> SnapshotError {
-    SnapshotError::Database { path: path.to_owned(), operation, detail, disk_full }
+    let source = match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(Ok(value)) => return Ok(value),
+        Ok(Err(error)) => SledError::Failed(error),
+        Err(payload) => SledError::Panicked { message: panic_text(payload.as_ref()) },
+    };
+    Err(SnapshotError::Database { path: path.to_owned(), operation, source })
 }
 
 fn wait_until_unlocked(path: &Path) -> Result<(), SnapshotError> {
@@ -297,6 +281,6 @@ fn check_no_blobs(path: &Path) -> Result<(), SnapshotError> {
     };
     match blob_count {
         0 => Ok(()),
-        _ => Err(SnapshotError::damaged(&blobs, "the database has blob files, which sled doesn't sync")),
+        _ => Err(SnapshotError::damaged(&blobs, Damage::BlobFiles)),
     }
 }

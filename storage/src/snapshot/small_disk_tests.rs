@@ -12,7 +12,7 @@ use crate::snapshot::tests::{manifest, read, records, take};
 fn is_disk_full(error: &SnapshotError) -> bool {
     match error {
         SnapshotError::Io { source, .. } => kind_of(source) == FailureKind::DiskFull,
-        SnapshotError::Database { disk_full, .. } => *disk_full,
+        SnapshotError::Database { source, .. } => source.is_disk_full(),
         _ => false,
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::snapshot::error::SnapshotError;
+use crate::snapshot::error::{Damage, SnapshotError};
 use crate::snapshot::frames::{FrameWriter, MAX_RECORD_BYTES};
 use crate::snapshot::generation::{Generation, SnapshotRecords};
 use crate::snapshot::manifest::{
@@ -133,5 +133,5 @@ fn reopen_until_unchanged(sled_dir: &Path) -> Result<Vec<StoredFile>, SnapshotEr
         }
         before = after;
     }
-    Err(SnapshotError::damaged(sled_dir, "the database changes each time it is opened"))
+    Err(SnapshotError::damaged(sled_dir, Damage::UnstableFiles))
 }

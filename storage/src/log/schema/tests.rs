@@ -32,10 +32,14 @@ fn filled(records: &[LogRecord]) -> Database {
 fn all(database: &Database) -> Result<Vec<LogRecord>, (u64, RecordFault)> {
     let mut reader = RecordReader::new(&database.begin_read().unwrap(), 0, u64::MAX).unwrap();
     let (mut records, mut body) = (Vec::new(), Vec::new());
-    while let Some(found) = reader.next(&mut body).unwrap() {
-        records.push(LogRecord { pos: found?, body: Arc::from(body.as_slice()) });
+    loop {
+        match reader.next(&mut body) {
+            Ok(Some(pos)) => records.push(LogRecord { pos, body: Arc::from(body.as_slice()) }),
+            Ok(None) => return Ok(records),
+            Err(LogDefect::BadRecord { index, reason }) => return Err((index, reason)),
+            Err(defect) => panic!("{defect}"),
+        }
     }
-    Ok(records)
 }
 
 /// Returns the keys of all parts.
@@ -92,7 +96,7 @@ fn reads_records_of_all_sizes() {
     let mut reader = RecordReader::new(&database.begin_read().unwrap(), 11, 12).unwrap();
     let mut body = Vec::new();
     for record in &records[6..8] {
-        assert_eq!(reader.next(&mut body).unwrap(), Some(Ok(record.pos)));
+        assert_eq!(reader.next(&mut body).unwrap(), Some(record.pos));
         assert_eq!(body, record.body[..]);
     }
     assert_eq!(reader.next(&mut body).unwrap(), None);

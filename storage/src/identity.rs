@@ -78,7 +78,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// The content of the file is damaged, or of a later release.
-    #[error("{}: {source}. {}", path.display(), next_step(path, source))]
+    #[error("{}: {source}. {}", path.display(), remedy(path, source))]
     Unreadable {
         /// Path of the file.
         path: PathBuf,
@@ -100,7 +100,7 @@ pub enum IdentityError {
     /// The node has made another promise before.
     #[error(
         "{}: this node has promised to create cluster {:032x} with {}; it can't promise cluster {:032x} with {}",
-        path.display(), held.cluster_id, names(held), asked.cluster_id, names(asked)
+        path.display(), held.cluster_id, format_members(held), asked.cluster_id, format_members(asked)
     )]
     ConflictingPromise {
         /// Path of the file.
@@ -112,7 +112,7 @@ pub enum IdentityError {
     },
 }
 
-fn next_step(path: &Path, error: &CodecError) -> String {
+fn remedy(path: &Path, error: &CodecError) -> String {
     match error {
         CodecError::UnsupportedVersion { .. } => {
             "Start this node with the release that wrote the file, or a later one".into()
@@ -121,7 +121,7 @@ fn next_step(path: &Path, error: &CodecError) -> String {
     }
 }
 
-fn names(promise: &Promise) -> String {
+fn format_members(promise: &Promise) -> String {
     let members: Vec<_> = promise.members.iter().map(|(name, id)| format!("{name}={id:016x}")).collect();
     members.join(",")
 }

@@ -22,7 +22,7 @@ pub struct BackupReader<R> {
     input: R,
     path: PathBuf,
     header: BackupHeader,
-    whole: Xxh3,
+    file_hasher: Xxh3,
     decompressor: Decompressor<'static>,
     /// Decompressed records of the current chunk, each after its length.
     raw: Vec<u8>,
@@ -31,7 +31,7 @@ pub struct BackupReader<R> {
     /// Number of records of the current chunk that were not returned yet.
     records_left: u32,
     /// Counts of everything that was read so far.
-    sums: BackupEnd,
+    totals: BackupEnd,
     end: Option<BackupEnd>,
 }
 
@@ -53,21 +53,21 @@ impl<R: Read> BackupReader<R> {
     /// The input can't be read, or its header is invalid.
     pub fn new(mut input: R, path: &Path) -> Result<Self, BackupError> {
         let (header, bytes) = BackupHeader::read(&mut input, path)?;
-        let mut whole = Xxh3::new();
-        whole.update(&bytes);
+        let mut file_hasher = Xxh3::new();
+        file_hasher.update(&bytes);
         let decompressor = Decompressor::new().map_err(BackupError::io(path))?;
-        let sums = BackupEnd { file_bytes: bytes.len() as u64, ..BackupEnd::default() };
+        let totals = BackupEnd { file_bytes: bytes.len() as u64, ..BackupEnd::default() };
         let path = path.to_owned();
         Ok(Self {
             input,
             path,
             header,
-            whole,
+            file_hasher,
             decompressor,
             raw: Vec::new(),
             raw_offset: 0,
             records_left: 0,
-            sums,
+            totals,
             end: None,
         })
     }
@@ -93,8 +93,8 @@ impl<R: Read> BackupReader<R> {
             }
             self.read_chunk_or_end()?;
         }
-        let at = self.sums.file_bytes;
-        let chunk = self.sums.chunks;
+        let at = self.totals.file_bytes;
+        let chunk = self.totals.chunks;
         let Some(record) = first_record(&self.raw[self.raw_offset..]) else {
             return Err(self.damaged(at, Damage::RecordBeyondChunk { chunk }));
         };
@@ -107,7 +107,7 @@ impl<R: Read> BackupReader<R> {
     }
 
     fn read_chunk_or_end(&mut self) -> Result<(), BackupError> {
-        let at = self.sums.file_bytes;
+        let at = self.totals.file_bytes;
         let mut magic = [0; MAGIC_BYTES];
         self.fill(&mut magic, at)?;
         match magic {
@@ -122,15 +122,15 @@ impl<R: Read> BackupReader<R> {
         let head_bytes = self.read_after_magic(CHUNK_MAGIC, at)?;
         let head = ChunkHead::decode(&head_bytes).map_err(|damage| self.damaged(at, damage))?;
         let chunk = head.number;
-        if chunk != self.sums.chunks {
-            return Err(self.damaged(at, Damage::ChunkOutOfOrder { chunk, expected: self.sums.chunks }));
+        if chunk != self.totals.chunks {
+            return Err(self.damaged(at, Damage::ChunkOutOfOrder { chunk, expected: self.totals.chunks }));
         }
 
         let mut stored = vec![0; head.stored_bytes as usize + CHECKSUM_BYTES];
         self.fill(&mut stored, at + HEAD_BYTES as u64)?;
-        self.whole.update(&head_bytes);
-        self.whole.update(&stored);
-        self.sums.file_bytes += (HEAD_BYTES + stored.len()) as u64;
+        self.file_hasher.update(&head_bytes);
+        self.file_hasher.update(&stored);
+        self.totals.file_bytes += (HEAD_BYTES + stored.len()) as u64;
         let (compressed, mut checksum) = stored.split_at(head.stored_bytes as usize);
         verify_checksum(chunk_checksum(&head_bytes, compressed), checksum.get_u64_le())
             .map_err(|source| self.damaged(at, Damage::ChunkChecksum { chunk, source }))?;
@@ -138,9 +138,9 @@ impl<R: Read> BackupReader<R> {
         self.raw = self.decompress(head, compressed).map_err(|damage| self.damaged(at, damage))?;
         self.raw_offset = 0;
         self.records_left = head.records;
-        self.sums.chunks += 1;
-        self.sums.records += u64::from(head.records);
-        self.sums.raw_bytes += self.raw.len() as u64;
+        self.totals.chunks += 1;
+        self.totals.records += u64::from(head.records);
+        self.totals.raw_bytes += self.raw.len() as u64;
         Ok(())
     }
 
@@ -162,14 +162,14 @@ impl<R: Read> BackupReader<R> {
     fn read_end(&mut self, at: u64) -> Result<(), BackupError> {
         let bytes = self.read_after_magic(END_MAGIC, at)?;
         let end = BackupEnd::decode(&bytes).map_err(|damage| self.damaged(at, damage))?;
-        self.sums.file_bytes += END_BYTES as u64;
-        self.sums.checksum = self.whole.digest128();
-        if end != self.sums {
-            let damage = Damage::WrongTotals { stored: Box::new(end), computed: Box::new(self.sums) };
+        self.totals.file_bytes += END_BYTES as u64;
+        self.totals.checksum = self.file_hasher.digest128();
+        if end != self.totals {
+            let damage = Damage::WrongTotals { stored: Box::new(end), computed: Box::new(self.totals) };
             return Err(self.damaged(at, damage));
         }
         if self.has_more()? {
-            return Err(self.damaged(self.sums.file_bytes, Damage::BytesAfterEnd));
+            return Err(self.damaged(self.totals.file_bytes, Damage::BytesAfterEnd));
         }
         self.end = Some(end);
         Ok(())

@@ -10,18 +10,18 @@ use xxhash_rust::xxh3::Xxh3;
 use zstd::bulk::Compressor;
 
 /// zstd level. Higher ones are slower and don't help, because most of a backup are hashes.
-const LEVEL: i32 = 3;
+const ZSTD_LEVEL: i32 = 3;
 
 /// A backup that is being written. It is incomplete until [`BackupWriter::finish`].
 pub struct BackupWriter<W> {
     out: W,
     path: PathBuf,
-    whole: Xxh3,
+    file_hasher: Xxh3,
     compressor: Compressor<'static>,
     /// Records of the current chunk, each after its length.
     raw: Vec<u8>,
     raw_records: u32,
-    sums: BackupEnd,
+    totals: BackupEnd,
 }
 
 impl<W: Write> BackupWriter<W> {
@@ -30,10 +30,10 @@ impl<W: Write> BackupWriter<W> {
     /// # Errors
     /// The output can't be written.
     pub fn begin(out: W, path: &Path, header: &BackupHeader) -> Result<Self, BackupError> {
-        let sums = BackupEnd { chunks: 0, records: 0, raw_bytes: 0, file_bytes: 0, checksum: 0 };
-        let compressor = Compressor::new(LEVEL).map_err(BackupError::io(path))?;
-        let (raw, whole) = (Vec::with_capacity(CHUNK_BYTES), Xxh3::new());
-        let mut writer = Self { out, path: path.to_owned(), whole, compressor, raw, raw_records: 0, sums };
+        let totals = BackupEnd { chunks: 0, records: 0, raw_bytes: 0, file_bytes: 0, checksum: 0 };
+        let compressor = Compressor::new(ZSTD_LEVEL).map_err(BackupError::io(path))?;
+        let (raw, file_hasher) = (Vec::with_capacity(CHUNK_BYTES), Xxh3::new());
+        let mut writer = Self { out, path: path.to_owned(), file_hasher, compressor, raw, raw_records: 0, totals };
         let header = header.encode().map_err(|error| BackupError::io(path)(io::Error::other(error)))?;
         writer.write(&header)?;
         Ok(writer)
@@ -61,11 +61,11 @@ impl<W: Write> BackupWriter<W> {
         if self.raw_records > 0 {
             self.write_chunk()?;
         }
-        self.sums.checksum = self.whole.digest128();
-        self.sums.file_bytes += super::chunk::END_BYTES as u64;
-        let end = self.sums.encode();
+        self.totals.checksum = self.file_hasher.digest128();
+        self.totals.file_bytes += super::chunk::END_BYTES as u64;
+        let end = self.totals.encode();
         self.out.write_all(&end).and_then(|()| self.out.flush()).map_err(BackupError::io(&self.path))?;
-        Ok((self.out, self.sums))
+        Ok((self.out, self.totals))
     }
 
     fn write_chunk(&mut self) -> Result<(), BackupError> {
@@ -74,7 +74,7 @@ impl<W: Write> BackupWriter<W> {
             return Err(BackupError::TooLarge { bytes: stored.len(), limit: MAX_STORED_BYTES });
         }
         let head = ChunkHead {
-            number: self.sums.chunks,
+            number: self.totals.chunks,
             records: self.raw_records,
             raw_bytes: self.raw.len() as u32,
             stored_bytes: stored.len() as u32,
@@ -83,9 +83,9 @@ impl<W: Write> BackupWriter<W> {
         self.write(&head)?;
         self.write(&stored)?;
         self.write(&chunk_checksum(&head, &stored).to_le_bytes())?;
-        self.sums.chunks += 1;
-        self.sums.records += u64::from(self.raw_records);
-        self.sums.raw_bytes += self.raw.len() as u64;
+        self.totals.chunks += 1;
+        self.totals.records += u64::from(self.raw_records);
+        self.totals.raw_bytes += self.raw.len() as u64;
         self.raw.clear();
         self.raw_records = 0;
         Ok(())
@@ -93,8 +93,8 @@ impl<W: Write> BackupWriter<W> {
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         self.out.write_all(bytes).map_err(BackupError::io(&self.path))?;
-        self.whole.update(bytes);
-        self.sums.file_bytes += bytes.len() as u64;
+        self.file_hasher.update(bytes);
+        self.totals.file_bytes += bytes.len() as u64;
         Ok(())
     }
 }

@@ -72,22 +72,25 @@ impl Device {
 
     pub fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
         let result = self.file.read_exact_at(out, offset);
-        self.remember(|| format!("a read of {} bytes at {offset} of {}", out.len(), self.path.display()), result)
+        self.record_failure(|| format!("a read of {} bytes at {offset} of {}", out.len(), self.path.display()), result)
     }
 
     pub fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        let hooked = self.hook.as_ref().map_or(Ok(()), |hook| hook.write(self.kind, offset, data));
-        let result = hooked.and_then(|()| self.file.write_all_at(data, offset));
-        self.remember(|| format!("a write of {} bytes at {offset} of {}", data.len(), self.path.display()), result)
+        let injected = self.hook.as_ref().map_or(Ok(()), |hook| hook.write(self.kind, offset, data));
+        let result = injected.and_then(|()| self.file.write_all_at(data, offset));
+        self.record_failure(
+            || format!("a write of {} bytes at {offset} of {}", data.len(), self.path.display()),
+            result,
+        )
     }
 
     pub fn set_len(&self, len_bytes: u64) -> io::Result<()> {
-        let hooked = self.hook.as_ref().map_or(Ok(()), |hook| hook.set_len(self.kind, len_bytes));
-        let result = hooked.and_then(|()| self.file.set_len(len_bytes));
+        let injected = self.hook.as_ref().map_or(Ok(()), |hook| hook.set_len(self.kind, len_bytes));
+        let result = injected.and_then(|()| self.file.set_len(len_bytes));
         if result.is_ok() {
             self.known_len_bytes.store(len_bytes, Ordering::Relaxed);
         }
-        self.remember(|| format!("setting the length of {} to {len_bytes}", self.path.display()), result)
+        self.record_failure(|| format!("setting the length of {} to {len_bytes}", self.path.display()), result)
     }
 
     /// Calls fdatasync. After an error the caller must stop using the file: the next fdatasync may succeed although the
@@ -98,8 +101,8 @@ impl Device {
 
     fn timed_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let began = Instant::now();
-        let hooked = self.hook.as_ref().map_or(Ok(()), |hook| hook.sync(self.kind));
-        let result = hooked.and_then(|()| sync());
+        let injected = self.hook.as_ref().map_or(Ok(()), |hook| hook.sync(self.kind));
+        let result = injected.and_then(|()| sync());
         if result.is_ok() {
             if let Some(observer) = &self.observer {
                 observer(self.kind, began.elapsed());
@@ -108,10 +111,10 @@ impl Device {
                 hook.synced(self.kind);
             }
         }
-        self.remember(|| format!("a sync of {}", self.path.display()), result)
+        self.record_failure(|| format!("a sync of {}", self.path.display()), result)
     }
 
-    fn remember<T>(&self, operation: impl Fn() -> String, result: io::Result<T>) -> io::Result<T> {
+    fn record_failure<T>(&self, operation: impl Fn() -> String, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result {
             let _ = self.first_failure.set(StorageFailure::io(operation(), error));
         }

@@ -24,7 +24,7 @@ use crate::log::state_row::StateRow;
 use crate::log::writer::write_batch;
 
 /// Length of redb's file header, below which no file of redb is.
-const SHORTEST_STORE_BYTES: u64 = 4096;
+const MIN_STORE_BYTES: u64 = 4096;
 
 /// A verified log.
 pub(super) struct OpenedLog {
@@ -50,7 +50,7 @@ pub(super) fn create(dir: &Path, options: &LogOptions) -> Result<(), OpenError> 
         .map_err(|error| failed(format!("filling {WITNESS_FILE_NAME}"), &error))?;
     sync()?;
     let store = create(STORE_FILE_NAME, LogFile::Store)?;
-    guarded(dir, &store, || {
+    run_redb(dir, &store, || {
         let database = open_database(&store, options)?;
         write_batch(&database, &[], &mut row.clone())?;
         database.close()?;
@@ -75,10 +75,10 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<OpenedLog, OpenEr
         .map_err(|defect| refused(dir, WITNESS_FILE_NAME, defect))?;
     check_uuid(witness.row(), options).map_err(|defect| refused(dir, WITNESS_FILE_NAME, defect))?;
     let found = store.len_bytes().map_err(|error| failed("reading the store's length", &error))?;
-    if found < SHORTEST_STORE_BYTES {
+    if found < MIN_STORE_BYTES {
         return Err(refused(dir, STORE_FILE_NAME, LogDefect::StoreTooShort { found }));
     }
-    let (database, row) = guarded(dir, &store, || {
+    let (database, row) = run_redb(dir, &store, || {
         let database = open_database(&store, options)?;
         let row = verify(&database, &witness, options)?;
         Ok((database, row))
@@ -92,7 +92,7 @@ impl OpenedLog {
     /// Commits the unchanged state under the next sequence, and syncs the witness, so that both agree from here on.
     fn confirm(&mut self, dir: &Path) -> Result<(), OpenError> {
         let mut row = self.row.next();
-        guarded(dir, &self.store, || {
+        run_redb(dir, &self.store, || {
             write_batch(&self.database, &[], &mut row)?;
             Ok(())
         })?;
@@ -113,7 +113,7 @@ fn open_database(store: &Arc<Device>, options: &LogOptions) -> Result<Database, 
 
 /// Runs redb on files that may be damaged. Errors and panics of redb become a refusal of the log, unless an I/O error
 /// is behind them: that is a failure, after which opening may succeed later.
-fn guarded<T>(dir: &Path, store: &Device, work: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, OpenError> {
+fn run_redb<T>(dir: &Path, store: &Device, work: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, OpenError> {
     let outcome = catch_unwind(AssertUnwindSafe(work));
     if let Some(failure) = store.first_failure()
         && failure.kind != FailureKind::Corrupt

@@ -85,7 +85,10 @@ impl RedbLog {
 
     /// Queues the change that `plan` makes for the current state, and waits until it is durable. `plan` returns `None`
     /// if there is nothing to do.
-    fn change(&self, plan: impl FnOnce(&mut QueueState) -> Result<Option<Change>, PlanError>) -> Result<(), LogError> {
+    fn change_and_wait(
+        &self,
+        plan: impl FnOnce(&mut QueueState) -> Result<Option<Change>, PlanError>,
+    ) -> Result<(), LogError> {
         let (sender, receiver) = sync_channel(1);
         let mut state = self.queue.lock();
         state.check_open()?;
@@ -120,7 +123,7 @@ impl RedbLog {
         match database.as_ref() {
             Some(database) => {
                 let read = || read::read_store(database, range, max_bytes).map_err(|error| self.read_failure(error));
-                Ok(guarded_read(read))
+                Ok(catch_read_panic(read))
             }
             None => {
                 drop(database);
@@ -151,7 +154,7 @@ impl RedbLog {
                 .and_then(|records| records.first().map(|record| record.pos).ok_or(LogDefect::MissingRecord { index }))
                 .map_err(|error| self.read_failure(error))
         };
-        guarded_read(read).map_err(PlanError::Store)
+        catch_read_panic(read).map_err(PlanError::Store)
     }
 
     fn plan_truncation(&self, state: &mut QueueState, index: Option<u64>) -> Result<Option<Change>, PlanError> {
@@ -249,7 +252,7 @@ impl LogStore for RedbLog {
     }
 
     fn save_vote(&self, vote: Vote) -> Result<(), LogError> {
-        self.change(|_| Ok(Some(Change::Vote(vote))))
+        self.change_and_wait(|_| Ok(Some(Change::Vote(vote))))
     }
 
     fn save_committed(&self, pos: Option<LogPos>) {
@@ -257,11 +260,11 @@ impl LogStore for RedbLog {
     }
 
     fn truncate_after(&self, index: Option<u64>) -> Result<(), LogError> {
-        self.change(|state| self.plan_truncation(state, index))
+        self.change_and_wait(|state| self.plan_truncation(state, index))
     }
 
     fn purge(&self, upto: LogPos) -> Result<(), LogError> {
-        self.change(|state| plan_purge(state, upto))
+        self.change_and_wait(|state| plan_purge(state, upto))
     }
 
     fn unconfirmed_records(&self) -> Vec<LogRecord> {
@@ -270,18 +273,18 @@ impl LogStore for RedbLog {
 
     fn close(&self) -> Result<(), LogError> {
         let (sender, receiver) = sync_channel(1);
-        let is_first = {
+        let was_open = {
             let mut state = self.queue.lock();
-            let is_first = !state.closing && state.failure().is_none();
-            if is_first {
+            let was_open = !state.closing && state.failure().is_none();
+            if was_open {
                 state.closing = true;
                 let done = Box::new(move |result| drop(sender.send(result)));
                 state.enqueue(Change::Close, done);
             }
-            is_first
+            was_open
         };
         self.queue.wake_writer();
-        if is_first && !self.is_writer_thread() {
+        if was_open && !self.is_writer_thread() {
             let result = receiver.recv().unwrap_or_else(|_| Err(self.closed_error()));
             self.join_writer();
             return result;
@@ -310,7 +313,7 @@ impl Drop for RedbLog {
 }
 
 /// Turns a panic of redb into a failure. Files that were damaged after opening can cause one.
-fn guarded_read<T>(read: impl FnOnce() -> Result<T, StorageFailure>) -> Result<T, StorageFailure> {
+fn catch_read_panic<T>(read: impl FnOnce() -> Result<T, StorageFailure>) -> Result<T, StorageFailure> {
     catch_unwind(AssertUnwindSafe(read))
         .unwrap_or_else(|payload| Err(StorageFailure::panicked("a read", payload.as_ref())))
 }

@@ -38,18 +38,19 @@ pub(super) type PartKey = (u64, u32);
 const RECORD_HEADER_BYTES: usize = 20;
 /// Upper limit of what redb itself needs in the pages of a value.
 const PAGE_OVERHEAD_BYTES: usize = 32;
-/// Bytes that may stay unused behind the last piece, or one `SLACK_SHARE`th of the value if that is more.
+/// Bytes that may stay unused behind the last piece, or one `SLACK_DIVISOR`th of the value if that is more.
 const SLACK_BYTES: usize = 2048;
-const SLACK_SHARE: usize = 16;
+const SLACK_DIVISOR: usize = 16;
 
 /// Returns the lengths of the pieces in which a value is stored, six at most. All but the last fill their pages; the
 /// last leaves few bytes unused, or is small enough to share a page.
 fn piece_lengths(value_bytes: usize) -> impl Iterator<Item = usize> {
-    let slack_bytes = PAGE_OVERHEAD_BYTES + SLACK_BYTES.max(value_bytes / SLACK_SHARE);
+    let slack_bytes = PAGE_OVERHEAD_BYTES + SLACK_BYTES.max(value_bytes / SLACK_DIVISOR);
     let mut left = value_bytes;
     iter::from_fn(move || {
-        let run_bytes = (left + PAGE_OVERHEAD_BYTES).next_power_of_two();
-        let piece = if run_bytes - left <= slack_bytes { left } else { run_bytes / 2 - PAGE_OVERHEAD_BYTES };
+        let allocated_bytes = (left + PAGE_OVERHEAD_BYTES).next_power_of_two();
+        let piece =
+            if allocated_bytes - left <= slack_bytes { left } else { allocated_bytes / 2 - PAGE_OVERHEAD_BYTES };
         left -= piece;
         (piece > 0).then_some(piece)
     })

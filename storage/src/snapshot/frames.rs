@@ -34,13 +34,13 @@ impl FrameWriter {
         self.buffer.extend_from_slice(&checksum(self.records, record).to_le_bytes());
         self.buffer.extend_from_slice(record);
         self.records += 1;
-        let whole = self.buffer.len() / CHUNK_BYTES * CHUNK_BYTES;
-        for chunk in self.buffer[..whole].chunks_exact(CHUNK_BYTES) {
+        let full_bytes = self.buffer.len() / CHUNK_BYTES * CHUNK_BYTES;
+        for chunk in self.buffer[..full_bytes].chunks_exact(CHUNK_BYTES) {
             self.hasher.update(chunk);
             self.bytes += CHUNK_BYTES as u64;
             emit(chunk)?;
         }
-        self.buffer.drain(..whole);
+        self.buffer.drain(..full_bytes);
         Ok(())
     }
 
@@ -61,7 +61,7 @@ impl FrameWriter {
 pub(super) struct FrameReader {
     buffer: Vec<u8>,
     /// Start of the next frame in `buffer`.
-    at: usize,
+    offset: usize,
     hasher: Xxh3,
     pub records: u64,
     pub bytes: u64,
@@ -70,9 +70,9 @@ pub(super) struct FrameReader {
 impl FrameReader {
     /// Adds the next chunk.
     pub fn feed(&mut self, chunk: &[u8]) {
-        if self.at > 0 {
-            self.buffer.drain(..self.at);
-            self.at = 0;
+        if self.offset > 0 {
+            self.buffer.drain(..self.offset);
+            self.offset = 0;
         }
         self.buffer.extend_from_slice(chunk);
         self.hasher.update(chunk);
@@ -81,7 +81,7 @@ impl FrameReader {
 
     /// Returns the next record; `None` if it needs another chunk.
     pub fn next_record(&mut self) -> Result<Option<Vec<u8>>, Damage> {
-        let rest = &self.buffer[self.at..];
+        let rest = &self.buffer[self.offset..];
         let Some((header, rest)) = rest.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let mut fields = header.as_slice();
         let length = fields.get_u32_le() as usize;
@@ -95,13 +95,13 @@ impl FrameReader {
             .map_err(|source| Damage::RecordChecksum { number, source })?;
         let record = record.to_vec();
         self.records += 1;
-        self.at += HEADER_BYTES + length;
+        self.offset += HEADER_BYTES + length;
         Ok(Some(record))
     }
 
     /// Returns the number of bytes behind the last record.
     pub fn rest_bytes(&self) -> usize {
-        self.buffer.len() - self.at
+        self.buffer.len() - self.offset
     }
 
     /// Returns the checksum of all chunks.

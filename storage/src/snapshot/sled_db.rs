@@ -32,7 +32,7 @@ const CACHE_BYTES: u64 = 8 << 20;
 /// Bytes after which the database is opened again, or this share of its file if that is more. The time to open it grows
 /// with the file; the share limits the number of openings while a whole file is read.
 const REOPEN_AFTER_BYTES: u64 = 4 << 20;
-const REOPEN_AFTER_SHARE: u64 = 64;
+const MAX_REOPENINGS_PER_SCAN: u64 = 64;
 /// A written chunk is in memory twice: in the cache, and in a buffer until it is on disk.
 const COPIES_WRITTEN: u64 = 2;
 /// Number of chunks in one read.
@@ -73,9 +73,9 @@ impl SledDb {
     fn put(&self, number: u64, chunk: &[u8]) -> Result<(), SnapshotError> {
         assert!(chunk.len() <= CHUNK_BYTES, "a chunk of {} bytes would become a blob file", chunk.len());
         let mut opened = self.opened.lock();
-        let opened = self.with_cache_limit(&mut opened)?;
+        let opened = self.reopen_if_cache_is_full(&mut opened)?;
         opened.cached_bytes += chunk.len() as u64 * COPIES_WRITTEN;
-        guarded(&self.path, "write", || {
+        run_sled(&self.path, "write", || {
             opened.db.insert(number.to_be_bytes(), chunk)?;
             free_garbage();
             Ok(())
@@ -90,9 +90,9 @@ impl SledDb {
     /// Appends the next chunks, beginning with number `next`, to `out`.
     fn read_ahead(&self, next: u64, out: &mut VecDeque<KeyValue>) -> Result<(), SnapshotError> {
         let mut opened = self.opened.lock();
-        let opened = self.with_cache_limit(&mut opened)?;
+        let opened = self.reopen_if_cache_is_full(&mut opened)?;
         let after = next.checked_sub(1).map_or(Bound::Unbounded, |last| Bound::Excluded(last.to_be_bytes()));
-        guarded(&self.path, "read", || {
+        run_sled(&self.path, "read", || {
             for pair in opened.db.range((after, Bound::Unbounded)).take(CHUNKS_AHEAD) {
                 let (key, value) = pair?;
                 opened.cached_bytes += value.len() as u64;
@@ -111,7 +111,7 @@ impl SledDb {
     }
 
     /// Returns the open database, after opening it again if its cache is full.
-    fn with_cache_limit<'a>(&self, slot: &'a mut Option<OpenSled>) -> Result<&'a mut OpenSled, SnapshotError> {
+    fn reopen_if_cache_is_full<'a>(&self, slot: &'a mut Option<OpenSled>) -> Result<&'a mut OpenSled, SnapshotError> {
         if let Some(full) = slot.take_if(|opened| opened.cached_bytes >= opened.cache_limit_bytes) {
             full.close(&self.path)?;
             *slot = Some(OpenSled::open(&self.path)?);
@@ -141,12 +141,12 @@ impl OpenSled {
     }
 
     fn open_or_create(path: &Path, file_bytes: u64) -> Result<OpenSled, SnapshotError> {
-        let cache_limit_bytes = REOPEN_AFTER_BYTES.max(file_bytes / REOPEN_AFTER_SHARE);
+        let cache_limit_bytes = REOPEN_AFTER_BYTES.max(file_bytes / MAX_REOPENINGS_PER_SCAN);
         let config =
             sled::Config::new().path(path).cache_capacity(CACHE_BYTES).mode(sled::Mode::LowSpace).flush_every_ms(None);
         let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
-            match guarded(path, "open", || config.open()) {
+            match run_sled(path, "open", || config.open()) {
                 Ok(db) => return Ok(OpenSled { db, cached_bytes: 0, cache_limit_bytes }),
                 Err(SnapshotError::Database { source, .. }) if source.is_locked() && Instant::now() < deadline => {
                     thread::sleep(LOCK_POLL);
@@ -158,8 +158,8 @@ impl OpenSled {
 
     /// Flushes and closes the database, and waits until sled has released its files.
     fn close(self, path: &Path) -> Result<(), SnapshotError> {
-        guarded(path, "flush", || self.db.flush().map(drop))?;
-        guarded(path, "close", || {
+        run_sled(path, "flush", || self.db.flush().map(drop))?;
+        run_sled(path, "close", || {
             drop(self.db);
             free_garbage();
             Ok(())
@@ -245,7 +245,7 @@ fn free_garbage() {
 }
 
 /// Runs a call of sled, and turns its panics into errors.
-fn guarded<T>(
+fn run_sled<T>(
     path: &Path,
     operation: &'static str,
     work: impl FnOnce() -> Result<T, sled::Error>,

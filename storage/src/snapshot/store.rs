@@ -60,13 +60,13 @@ impl SnapshotStore {
         fs::create_dir_all(dir).map_err(SnapshotError::io(dir))?;
         let mut ranked = Vec::new();
         let mut set_aside = Vec::new();
-        for (number, path) in numbered(dir, TEMPORARY_PREFIX)? {
+        for (number, path) in list_numbered(dir, TEMPORARY_PREFIX)? {
             tracing::info!(number, "deleting an unfinished snapshot");
             fs::remove_dir_all(&path).map_err(SnapshotError::io(&path))?;
         }
-        let bad_number = numbered(dir, BAD_PREFIX)?.last().map_or(0, |(number, _)| *number);
+        let bad_number = list_numbered(dir, BAD_PREFIX)?.last().map_or(0, |(number, _)| *number);
         let mut last_number = bad_number;
-        for (number, path) in numbered(dir, GENERATION_PREFIX)? {
+        for (number, path) in list_numbered(dir, GENERATION_PREFIX)? {
             last_number = last_number.max(number);
             match StoredManifest::read(&path) {
                 Ok(stored) => ranked.push(Arc::new(Generation::new(number, path, stored))),
@@ -102,7 +102,7 @@ impl SnapshotStore {
 
     /// Returns the error for a manifest that a later release wrote, which [`SnapshotStore::open`] would set aside.
     pub fn find_later_format(dir: &Path) -> Option<SnapshotError> {
-        let generations = numbered(dir, GENERATION_PREFIX).ok()?;
+        let generations = list_numbered(dir, GENERATION_PREFIX).ok()?;
         let mut errors = generations.into_iter().filter_map(|(_, path)| StoredManifest::read(&path).err());
         errors.find(|error| {
             matches!(error, SnapshotError::Manifest { source: CodecError::UnsupportedVersion { .. }, .. })
@@ -228,7 +228,7 @@ impl Drop for TemporaryDir {
 fn rename_to_bad(dir: &Path, number: u64, path: &Path, reason: String) -> Result<SetAside, SnapshotError> {
     let bad_path = dir.join(format!("{BAD_PREFIX}{number:020}"));
     fs::rename(path, &bad_path).map_err(SnapshotError::io(path))?;
-    let bad = numbered(dir, BAD_PREFIX)?;
+    let bad = list_numbered(dir, BAD_PREFIX)?;
     for (_, oldest) in &bad[..bad.len().saturating_sub(KEPT_BAD)] {
         fs::remove_dir_all(oldest).map_err(SnapshotError::io(oldest))?;
     }
@@ -237,7 +237,7 @@ fn rename_to_bad(dir: &Path, number: u64, path: &Path, reason: String) -> Result
 }
 
 /// Returns the entries of `dir` whose name is `prefix` and a number, by number.
-fn numbered(dir: &Path, prefix: &str) -> Result<Vec<(u64, PathBuf)>, SnapshotError> {
+fn list_numbered(dir: &Path, prefix: &str) -> Result<Vec<(u64, PathBuf)>, SnapshotError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).map_err(SnapshotError::io(dir))? {
         let entry = entry.map_err(SnapshotError::io(dir))?;

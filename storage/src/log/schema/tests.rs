@@ -72,7 +72,7 @@ proptest! {
         prop_assert!(lengths.len() <= 6 && lengths.iter().all(|length| *length > 0), "{:?}", lengths);
         let pages = |length: &usize| (length + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
         let held: usize = lengths.iter().map(pages).sum();
-        let slack = PAGE_BYTES.max(bytes / SLACK_SHARE) + (lengths.len() + 1) * PAGE_OVERHEAD_BYTES;
+        let slack = PAGE_BYTES.max(bytes / SLACK_DIVISOR) + (lengths.len() + 1) * PAGE_OVERHEAD_BYTES;
         prop_assert!(held <= bytes + slack, "{bytes} in {lengths:?}: {held}");
     }
 }

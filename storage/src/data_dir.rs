@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock, statvfs};
 
 use crate::atomic_file::{parent, remove_durably, sync_dir};
-use crate::failure::{FailureKind, StorageFailure};
+use crate::failure::{FailureKind, kind_of};
 use crate::identity::{Identity, IdentityError, Promise};
 use crate::log::{LogOptions, OpenError, RedbLog, STORE_FILE_NAME, WITNESS_FILE_NAME, is_unused_witness};
 use crate::rejected_dir::RejoinHelp;
@@ -142,7 +142,7 @@ impl DataDirError {
     pub fn is_disk_full(&self) -> bool {
         match self {
             DataDirError::Io { source, .. } | DataDirError::Identity(IdentityError::Io { source, .. }) => {
-                StorageFailure::io("", source).kind == FailureKind::DiskFull
+                kind_of(source) == FailureKind::DiskFull
             }
             DataDirError::Log(OpenError::Failed(failure)) => failure.kind == FailureKind::DiskFull,
             _ => false,

@@ -1,5 +1,5 @@
-//! Identity of a node, the bootstrap promise that it may make before it belongs to a cluster, and what it knows of its peers' disks. All
-//! are small files.
+//! The small files that tie a node to its cluster: its [`Identity`], the [`Promise`] that it may make during bootstrap,
+//! and [`PeerDisks`], the latest known state of its peers' disks. Each file is replaced atomically.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,8 +32,8 @@ pub struct Identity {
     pub node_name: String,
 }
 
-/// Promise of a node to create a certain cluster and no other. It prevents that nodes which see each other only partly
-/// create two clusters.
+/// Promise of a node to create a certain cluster and no other. It keeps partly connected nodes from creating two
+/// clusters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promise {
     /// Id of the future cluster.
@@ -42,7 +42,7 @@ pub struct Promise {
     pub members: Vec<(String, u64)>,
 }
 
-/// Record of the disks of a cluster, by which a node recognizes older copies of them.
+/// Record of the disks of a cluster, by which a node detects that a peer runs on an old copy of its disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerDisks {
     /// Cluster of the disks.
@@ -112,6 +112,7 @@ pub enum IdentityError {
     },
 }
 
+/// Returns what an operator can do about an unreadable file.
 fn remedy(path: &Path, error: &CodecError) -> String {
     match error {
         CodecError::UnsupportedVersion { .. } => {

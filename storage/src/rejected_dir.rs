@@ -1,5 +1,5 @@
-//! Data directories that a node must not use any more: moves them aside, or tells an operator how. Every error that is
-//! final for a disk ends with these instructions.
+//! Data directories that a node must not use any more. [`move_aside`] renames such a directory, and [`RejoinHelp`] tells
+//! an operator how to do so. Every error that refuses a directory ends with these instructions.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -33,7 +33,9 @@ impl fmt::Display for RejoinHelp<'_> {
         let dir = dir.trim_end_matches('/');
         write!(f, "{HELP_START}, so this node must rejoin as a new member: stop it, ")?;
         if path.exists() {
-            let (from, to) = (shell_quote(dir), shell_quote(&unused_name(dir)).into_owned());
+            let target = unused_name(dir);
+            let from = shell_quote(dir);
+            let to = shell_quote(&target);
             write!(f, "run `mv {from} {to}` (or empty the volume that is mounted there), ")?;
         }
         f.write_str(
@@ -58,11 +60,15 @@ pub fn move_aside(data_dir: &Path) -> io::Result<PathBuf> {
     Ok(target)
 }
 
-/// Name for a directory that is moved aside, which doesn't exist yet.
+/// Returns the first of `DIR.refused`, `DIR.refused-2` and so on that doesn't exist.
 fn unused_name(dir: &str) -> String {
-    let first = format!("{dir}{REFUSED_SUFFIX}");
-    let others = (2..).map(|number| format!("{first}-{number}"));
-    std::iter::once(first.clone()).chain(others).find(|name| !Path::new(name).exists()).unwrap_or(first)
+    let mut name = format!("{dir}{REFUSED_SUFFIX}");
+    let mut number = 1;
+    while Path::new(&name).exists() {
+        number += 1;
+        name = format!("{dir}{REFUSED_SUFFIX}-{number}");
+    }
+    name
 }
 
 /// Quotes a word for a POSIX shell if it needs it.

@@ -3,13 +3,13 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::backup::chunk::{CHUNK_BYTES, ChunkHead, MAX_STORED_BYTES, chunk_checksum};
+use crate::backup::chunk::{CHUNK_BYTES, ChunkHead, END_BYTES, MAX_STORED_BYTES, chunk_checksum};
 use crate::backup::error::BackupError;
 use crate::backup::{BackupEnd, BackupHeader, MAX_RECORD_BYTES};
 use xxhash_rust::xxh3::Xxh3;
 use zstd::bulk::Compressor;
 
-/// zstd level. Higher ones are slower and don't help, because most of a backup are hashes.
+/// Higher levels are slower and don't help, because a backup consists mostly of hashes.
 const ZSTD_LEVEL: i32 = 3;
 
 /// A backup that is being written. It is incomplete until [`BackupWriter::finish`].
@@ -20,7 +20,9 @@ pub struct BackupWriter<W> {
     compressor: Compressor<'static>,
     /// Records of the current chunk, each after its length.
     raw: Vec<u8>,
+    /// Number of records in `raw`.
     raw_records: u32,
+    /// Counts of everything that was written so far.
     totals: BackupEnd,
 }
 
@@ -30,10 +32,15 @@ impl<W: Write> BackupWriter<W> {
     /// # Errors
     /// The output can't be written.
     pub fn begin(out: W, path: &Path, header: &BackupHeader) -> Result<Self, BackupError> {
-        let totals = BackupEnd { chunks: 0, records: 0, raw_bytes: 0, file_bytes: 0, checksum: 0 };
-        let compressor = Compressor::new(ZSTD_LEVEL).map_err(BackupError::io(path))?;
-        let (raw, file_hasher) = (Vec::with_capacity(CHUNK_BYTES), Xxh3::new());
-        let mut writer = Self { out, path: path.to_owned(), file_hasher, compressor, raw, raw_records: 0, totals };
+        let mut writer = Self {
+            out,
+            path: path.to_owned(),
+            file_hasher: Xxh3::new(),
+            compressor: Compressor::new(ZSTD_LEVEL).map_err(BackupError::io(path))?,
+            raw: Vec::with_capacity(CHUNK_BYTES),
+            raw_records: 0,
+            totals: BackupEnd::default(),
+        };
         let header = header.encode().map_err(|error| BackupError::io(path)(io::Error::other(error)))?;
         writer.write(&header)?;
         Ok(writer)
@@ -53,7 +60,7 @@ impl<W: Write> BackupWriter<W> {
         if self.raw.len() >= CHUNK_BYTES { self.write_chunk() } else { Ok(()) }
     }
 
-    /// Writes the end, flushes the output and returns it.
+    /// Writes the end of the file and flushes the output. Returns the output and the end.
     ///
     /// # Errors
     /// The output can't be written.
@@ -62,7 +69,7 @@ impl<W: Write> BackupWriter<W> {
             self.write_chunk()?;
         }
         self.totals.checksum = self.file_hasher.digest128();
-        self.totals.file_bytes += super::chunk::END_BYTES as u64;
+        self.totals.file_bytes += END_BYTES as u64;
         let end = self.totals.encode();
         self.out.write_all(&end).and_then(|()| self.out.flush()).map_err(BackupError::io(&self.path))?;
         Ok((self.out, self.totals))

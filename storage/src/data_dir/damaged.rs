@@ -26,7 +26,8 @@ const NODE_FILE_NAMES: [&str; 6] = [
 /// The directory is in use, files were moved aside too often, or a file can't be moved.
 pub fn move_damaged_files(data_dir: &Path) -> Result<PathBuf, DataDirError> {
     let _lock = take_lock(data_dir)?;
-    let Some(target) = DAMAGED_DIR_NAMES.iter().map(|name| data_dir.join(name)).find(|path| !path.exists()) else {
+    let mut candidates = DAMAGED_DIR_NAMES.iter().map(|name| data_dir.join(name));
+    let Some(target) = candidates.find(|path| !path.exists()) else {
         let problem = "damaged files were moved aside too often, so the directories damaged-* must be removed first";
         return Err(DataDirError::WrongState { path: data_dir.to_owned(), problem });
     };

@@ -32,24 +32,16 @@ impl DataDir {
     /// # Errors
     /// The directory has data, is locked, or can't be written.
     pub fn open_for_restore(path: &Path) -> Result<DataDir, DataDirError> {
-        let marker = path.join(MARKER_FILE_NAME);
-        let check = || match marker.try_exists().map_err(DataDirError::io(&marker))? {
-            true => Ok(()),
-            false => match first_entry(path).map_err(DataDirError::io(path))? {
-                Some(found) => Err(DataDirError::NotEmpty { path: path.to_owned(), found }),
-                None => Ok(()),
-            },
-        };
         if path.is_file() {
             let problem = "this is a file; --data-dir must be an empty or new directory";
             return Err(DataDirError::WrongState { path: path.to_owned(), problem });
         }
         fs::create_dir_all(path).map_err(DataDirError::io(path))?;
-        // Before the lock, so that no lock file is created in a foreign directory, and again when nobody else can
-        // change it.
-        check()?;
+        // The first check avoids creating a lock file in a foreign directory. The second one can't race.
+        check_restorable(path)?;
         let lock = take_lock(path)?;
-        check()?;
+        check_restorable(path)?;
+        let marker = path.join(MARKER_FILE_NAME);
         File::create(&marker).and_then(|file| file.sync_all()).map_err(DataDirError::io(&marker))?;
         sync_dir(path).and_then(|()| sync_dir(parent(path))).map_err(DataDirError::io(path))?;
         let dir = DataDir { path: path.to_owned(), presence: Presence::default(), lock };
@@ -75,16 +67,16 @@ impl DataDir {
     /// # Errors
     /// A file can't be removed.
     pub fn abort_restore(self) -> Result<(), DataDirError> {
-        let emptied = self.remove_all_but_marker().and_then(|()| sync_dir(&self.path));
-        emptied.map_err(|source| DataDirError::Io { path: self.path.clone(), source })?;
+        self.remove_all_but_marker().map_err(DataDirError::io(&self.path))?;
+        sync_dir(&self.path).map_err(DataDirError::io(&self.path))?;
         self.remove_marker()?;
         let lock = self.path.join(LOCK_FILE_NAME);
-        remove_durably(&lock).map_err(|source| DataDirError::Io { path: lock, source })
+        remove_durably(&lock).map_err(DataDirError::io(&lock))
     }
 
     fn remove_marker(&self) -> Result<(), DataDirError> {
         let marker = self.path.join(MARKER_FILE_NAME);
-        remove_durably(&marker).map_err(|source| DataDirError::Io { path: marker, source })
+        remove_durably(&marker).map_err(DataDirError::io(&marker))
     }
 
     /// Removes everything except the marker and the lock.
@@ -108,7 +100,14 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-fn first_entry(dir: &Path) -> io::Result<Option<String>> {
-    let first = entries(dir)?.into_iter().next();
-    Ok(first.map(|path| path.file_name().unwrap_or_default().to_string_lossy().into_owned()))
+/// Refuses a directory that has content, unless an interrupted restore has left it.
+fn check_restorable(dir: &Path) -> Result<(), DataDirError> {
+    let marker = dir.join(MARKER_FILE_NAME);
+    if marker.try_exists().map_err(DataDirError::io(&marker))? {
+        return Ok(());
+    }
+    let entries = entries(dir).map_err(DataDirError::io(dir))?;
+    let Some(first) = entries.first() else { return Ok(()) };
+    let found = first.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    Err(DataDirError::NotEmpty { path: dir.to_owned(), found })
 }

@@ -14,29 +14,46 @@ const FIXED_NAMES: [&str; 4] = [LOCK_FILE_NAME, WITNESS_FILE_NAME, STORE_FILE_NA
 /// Files of a data directory as they were when the watch began.
 #[derive(Clone, Debug)]
 pub struct DataDirWatch {
-    /// Device and inode of each path.
-    fixed: Vec<(PathBuf, Option<(u64, u64)>)>,
+    fixed: Vec<WatchedFile>,
+    /// The identity only has to exist, because each write replaces its inode.
     identity: PathBuf,
+}
+
+#[derive(Clone, Debug)]
+struct WatchedFile {
+    path: PathBuf,
+    /// `None` if the file was already missing when the watch began.
+    id: Option<FileId>,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
 }
 
 impl DataDirWatch {
     /// Remembers the files of a data directory that is in use. Blocks on the file system.
     pub fn new(data_dir: &Path) -> Self {
-        let fixed = FIXED_NAMES.iter().map(|name| data_dir.join(name));
-        let fixed = fixed.map(|path| (path.clone(), inode(&path))).collect();
+        let paths = FIXED_NAMES.iter().map(|name| data_dir.join(name));
+        let fixed = paths.map(|path| WatchedFile { id: file_id(&path), path }).collect();
         Self { fixed, identity: data_dir.join(IDENTITY_FILE_NAME) }
     }
 
     /// Returns the path of a file that was deleted or replaced. Blocks on the file system.
     pub fn find_missing(&self) -> Option<&PathBuf> {
-        let is_changed = |before: &Option<(u64, u64)>, path| before.is_none() || inode(path) != *before;
-        let changed = self.fixed.iter().find(|(path, before)| is_changed(before, path)).map(|(path, _)| path);
-        changed.or_else(|| inode(&self.identity).is_none().then_some(&self.identity))
+        for file in &self.fixed {
+            if file.id.is_none() || file_id(&file.path) != file.id {
+                return Some(&file.path);
+            }
+        }
+        if self.identity.exists() { None } else { Some(&self.identity) }
     }
 }
 
-fn inode(path: &Path) -> Option<(u64, u64)> {
-    fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
+fn file_id(path: &Path) -> Option<FileId> {
+    let metadata = fs::metadata(path).ok()?;
+    Some(FileId { device: metadata.dev(), inode: metadata.ino() })
 }
 
 #[cfg(test)]

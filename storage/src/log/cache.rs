@@ -10,12 +10,19 @@ use crate::log::{LogPos, LogRecord};
 /// not by its index: after a truncation the same index is written again.
 #[derive(Default)]
 pub(super) struct RecordCache {
-    /// Records with the number of the operation that appended them.
-    records: VecDeque<(LogRecord, u64)>,
+    records: VecDeque<CachedRecord>,
+    /// Size of all record bodies.
     bytes: usize,
+    /// Size above which durable records are dropped.
     limit_bytes: usize,
     /// Last operation that is durable.
     durable_op: u64,
+}
+
+struct CachedRecord {
+    record: LogRecord,
+    /// Number of the operation that appended the record. The write queue numbers all changes in order.
+    op: u64,
 }
 
 impl RecordCache {
@@ -25,12 +32,12 @@ impl RecordCache {
 
     /// Returns the index of the first record in memory.
     pub fn first_index(&self) -> Option<u64> {
-        self.records.front().map(|(record, _)| record.pos.index)
+        self.records.front().map(|cached| cached.record.pos.index)
     }
 
     pub fn get(&self, index: u64) -> Option<&LogRecord> {
         let at = index.checked_sub(self.first_index()?)?;
-        self.records.get(usize::try_from(at).ok()?).map(|(record, _)| record)
+        self.records.get(usize::try_from(at).ok()?).map(|cached| &cached.record)
     }
 
     pub fn pos(&self, index: u64) -> Option<LogPos> {
@@ -40,42 +47,41 @@ impl RecordCache {
     /// Adds a record that operation `op` appends.
     pub fn push(&mut self, record: LogRecord, op: u64) {
         self.bytes += record.body.len();
-        self.records.push_back((record, op));
+        self.records.push_back(CachedRecord { record, op });
     }
 
     /// Drops the records after `index`; `None` drops all.
     pub fn truncate_after(&mut self, index: Option<u64>) {
-        while self.records.back().is_some_and(|(record, _)| index.is_none_or(|index| record.pos.index > index)) {
-            if let Some((record, _)) = self.records.pop_back() {
-                self.bytes -= record.body.len();
-            }
+        let is_truncated = |cached: &mut CachedRecord| index.is_none_or(|index| cached.record.pos.index > index);
+        while let Some(cached) = self.records.pop_back_if(is_truncated) {
+            self.bytes -= cached.record.body.len();
         }
     }
 
     /// Drops the records up to and including `index`.
     pub fn purge(&mut self, index: u64) {
-        while self.records.front().is_some_and(|(record, _)| record.pos.index <= index) {
+        while self.records.front().is_some_and(|cached| cached.record.pos.index <= index) {
             self.pop_front();
         }
     }
 
     /// Returns the records that are not known to be durable, in order.
     pub fn unconfirmed_records(&self) -> Vec<LogRecord> {
-        let unconfirmed = self.records.iter().filter(|(_, op)| *op > self.durable_op);
-        unconfirmed.map(|(record, _)| record.clone()).collect()
+        let unconfirmed = self.records.iter().filter(|cached| cached.op > self.durable_op);
+        unconfirmed.map(|cached| cached.record.clone()).collect()
     }
 
     /// Notes that operations up to `op` are durable, and drops durable records above the size limit.
     pub fn mark_durable(&mut self, op: u64) {
         self.durable_op = op;
-        while self.bytes > self.limit_bytes && self.records.front().is_some_and(|(_, op)| *op <= self.durable_op) {
+        while self.bytes > self.limit_bytes && self.records.front().is_some_and(|cached| cached.op <= self.durable_op) {
             self.pop_front();
         }
     }
 
     fn pop_front(&mut self) {
-        if let Some((record, _)) = self.records.pop_front() {
-            self.bytes -= record.body.len();
+        if let Some(cached) = self.records.pop_front() {
+            self.bytes -= cached.record.body.len();
         }
     }
 }

@@ -76,7 +76,7 @@ impl Device {
     }
 
     pub fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        let injected = self.hook.as_ref().map_or(Ok(()), |hook| hook.write(self.kind, offset, data));
+        let injected = self.inject_fault(|hook| hook.write(self.kind, offset, data));
         let result = injected.and_then(|()| self.file.write_all_at(data, offset));
         self.record_failure(
             || format!("a write of {} bytes at {offset} of {}", data.len(), self.path.display()),
@@ -85,7 +85,7 @@ impl Device {
     }
 
     pub fn set_len(&self, len_bytes: u64) -> io::Result<()> {
-        let injected = self.hook.as_ref().map_or(Ok(()), |hook| hook.set_len(self.kind, len_bytes));
+        let injected = self.inject_fault(|hook| hook.set_len(self.kind, len_bytes));
         let result = injected.and_then(|()| self.file.set_len(len_bytes));
         if result.is_ok() {
             self.known_len_bytes.store(len_bytes, Ordering::Relaxed);
@@ -101,7 +101,7 @@ impl Device {
 
     fn timed_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let began = Instant::now();
-        let injected = self.hook.as_ref().map_or(Ok(()), |hook| hook.sync(self.kind));
+        let injected = self.inject_fault(|hook| hook.sync(self.kind));
         let result = injected.and_then(|()| sync());
         if result.is_ok() {
             if let Some(observer) = &self.observer {
@@ -114,6 +114,14 @@ impl Device {
         self.record_failure(|| format!("a sync of {}", self.path.display()), result)
     }
 
+    fn inject_fault(&self, call: impl FnOnce(&dyn FaultHook) -> io::Result<()>) -> io::Result<()> {
+        match &self.hook {
+            Some(hook) => call(hook.as_ref()),
+            None => Ok(()),
+        }
+    }
+
+    /// Passes `result` through, and keeps its error if it is the first one. `operation` describes the call.
     fn record_failure<T>(&self, operation: impl Fn() -> String, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result {
             let _ = self.first_failure.set(StorageFailure::io(operation(), error));
@@ -121,7 +129,7 @@ impl Device {
         result
     }
 
-    /// Returns the first failure of this file, or else one with the given error, which redb reported.
+    /// Returns the first failure of this file. Without an I/O failure, `error` is reported as corruption.
     pub fn failure_or(&self, operation: &str, error: &dyn fmt::Display) -> StorageFailure {
         match self.first_failure.get() {
             Some(first) => first.clone(),

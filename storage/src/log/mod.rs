@@ -66,7 +66,7 @@ pub struct Vote {
     pub term: u64,
     /// Node id that this node voted for.
     pub voted_for: Option<u64>,
-    /// True when a quorum granted the vote.
+    /// True if a quorum granted the vote.
     pub committed: bool,
 }
 
@@ -92,7 +92,7 @@ pub struct LogState {
     pub committed: Option<LogPos>,
 }
 
-/// Figures about a log for monitoring.
+/// Statistics of a log for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
     /// Bytes of the log's files.
@@ -130,15 +130,15 @@ pub trait LogStore: Send + Sync + 'static {
     /// Appends records that follow the last one without a gap. An empty log that was never purged may begin at any
     /// index.
     ///
-    /// Returns before the records are durable, when they can be read already. Blocks only while more bytes are pending
+    /// The records are readable on return, but not yet durable. Blocks only while more bytes are pending
     /// than the store allows. On `Err` nothing was appended, and `done` is dropped without being called.
     ///
     /// # Errors
     /// The records leave a gap or are too large, or the store has failed or is closed.
     fn append(&self, records: Vec<LogRecord>, done: OnDurable) -> Result<(), LogError>;
 
-    /// Returns the records of `range` that exist, in order and without a gap. Stops after the record with which the
-    /// bodies reach `max_bytes`, so it returns at least one record if there is any.
+    /// Returns the records of `range` that exist, in order and without a gap. Stops once the
+    /// bodies reach `max_bytes`, but returns at least one record if there is any.
     ///
     /// # Errors
     /// A record is damaged or can't be read, or the store has failed or is closed.
@@ -155,9 +155,8 @@ pub trait LogStore: Send + Sync + 'static {
     /// The write fails, or the store has failed or is closed.
     fn save_vote(&self, vote: Vote) -> Result<(), LogError>;
 
-    /// Notes the committed position, without writing. It becomes durable with the next change after which the log
-    /// contains that position, or at `close`, and may be lost in a crash. A position that is found at open is in the
-    /// log.
+    /// Records the committed position in memory. It becomes durable with a later change or at `close`, and may be lost
+    /// in a crash. It is only stored once the log contains it, so the position found at open is always in the log.
     fn save_committed(&self, pos: Option<LogPos>);
 
     /// Removes all records after `index`; `None` removes all records. Blocks until that is durable. Does nothing if
@@ -188,6 +187,6 @@ pub trait LogStore: Send + Sync + 'static {
     /// The last write fails, or the store has failed before.
     fn close(&self) -> Result<(), LogError>;
 
-    /// Returns figures for monitoring.
+    /// Returns statistics for monitoring.
     fn stats(&self) -> LogStats;
 }

@@ -23,7 +23,7 @@ use crate::log::schema::{RecordReader, STATE, STATE_KEY, STORE_FILE_NAME};
 use crate::log::state_row::StateRow;
 use crate::log::writer::write_batch;
 
-/// Length of redb's file header, below which no file of redb is.
+/// Length of redb's file header. A shorter store is damaged.
 const MIN_STORE_BYTES: u64 = 4096;
 
 /// A verified log.
@@ -112,7 +112,7 @@ fn open_database(store: &Arc<Device>, options: &LogOptions) -> Result<Database, 
 }
 
 /// Runs redb on files that may be damaged. Errors and panics of redb become a refusal of the log, unless an I/O error
-/// is behind them: that is a failure, after which opening may succeed later.
+/// caused them. An I/O error is reported as a failure, because opening may succeed later.
 fn run_redb<T>(dir: &Path, store: &Device, work: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, OpenError> {
     let outcome = catch_unwind(AssertUnwindSafe(work));
     if let Some(failure) = store.first_failure()
@@ -128,6 +128,7 @@ fn run_redb<T>(dir: &Path, store: &Device, work: impl FnOnce() -> Result<T, LogD
     Err(refused(dir, STORE_FILE_NAME, defect))
 }
 
+/// Verifies the state row and all records, and returns the row.
 fn verify(database: &Database, witness: &CommitWitness, options: &LogOptions) -> Result<StateRow, LogDefect> {
     let transaction = database.begin_read()?;
     let stored = match transaction.open_table(STATE) {
@@ -162,9 +163,10 @@ fn check_against_witness(row: &StateRow, witnessed: &StateRow) -> Result<(), Log
     Ok(())
 }
 
-/// Reads all records, and checks each of them and that together they are those of the state row.
+/// Checks that all records are intact and contiguous, and that the first and the last one match the state row.
 fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<(), LogDefect> {
-    let (mut first, mut last) = (None, None::<LogPos>);
+    let mut first = None;
+    let mut last: Option<LogPos> = None;
     let mut reader = RecordReader::new(transaction, 0, u64::MAX)?;
     let mut body = Vec::new();
     while let Some(pos) = reader.next(&mut body)? {
@@ -176,6 +178,7 @@ fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<(), Lo
         first.get_or_insert(pos.index);
         last = Some(pos);
     }
+    // If the log has records and was purged, its first record must follow the purge position.
     let after_purge = row.purged.and_then(|purged| purged.index.checked_add(1));
     let expected = if row.first.is_some() { after_purge.or(row.first) } else { None };
     if first != row.first || first != expected {

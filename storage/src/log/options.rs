@@ -23,8 +23,8 @@ pub enum LogFile {
     Store,
 }
 
-/// Fault injection for tests: called before each change to a log's file. The log treats a returned error as the
-/// system's.
+/// Fault injection for tests: called before each change to a log's file. The log treats a returned error like an
+/// error of the operating system.
 pub trait FaultHook: Send + Sync {
     /// Called before bytes are written.
     ///
@@ -33,6 +33,7 @@ pub trait FaultHook: Send + Sync {
     fn write(&self, _file: LogFile, _offset: u64, _data: &[u8]) -> io::Result<()> {
         Ok(())
     }
+
     /// Called before the length of a file is changed.
     ///
     /// # Errors
@@ -40,6 +41,7 @@ pub trait FaultHook: Send + Sync {
     fn set_len(&self, _file: LogFile, _len_bytes: u64) -> io::Result<()> {
         Ok(())
     }
+
     /// Called before a file is synced.
     ///
     /// # Errors
@@ -47,6 +49,7 @@ pub trait FaultHook: Send + Sync {
     fn sync(&self, _file: LogFile) -> io::Result<()> {
         Ok(())
     }
+
     /// Called after a file was synced.
     fn synced(&self, _file: LogFile) {}
 }

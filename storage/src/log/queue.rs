@@ -46,8 +46,9 @@ impl Change {
     }
 }
 
-/// A change that waits for the writer, with its operation number.
+/// A change that waits for the writer.
 pub(super) struct QueuedChange {
+    /// Operation number, which rises by one with each change.
     pub op: u64,
     pub change: Change,
     pub done: OnDurable,
@@ -56,7 +57,7 @@ pub(super) struct QueuedChange {
 /// The writer's next task.
 pub(super) enum WriterTask {
     /// Commit these changes, with this committed position in the state row.
-    Commit(Vec<QueuedChange>, Option<LogPos>),
+    Commit { batch: Vec<QueuedChange>, committed: Option<LogPos> },
     /// Sync the commit witness, because that is due and nothing is queued.
     SyncWitness,
     /// Stop, because the store has failed.
@@ -71,6 +72,7 @@ pub(super) struct QueueState {
     pub cache: RecordCache,
     queue: VecDeque<QueuedChange>,
     next_op: u64,
+    /// Size of the record bodies that are not durable yet.
     pub pending_bytes: usize,
     /// Rises with each truncation and purge, so that a reader notices when records were removed during its read.
     pub epoch: u64,
@@ -109,7 +111,6 @@ impl WriteQueue {
         WriteQueue { state: Mutex::new(state), work: Condvar::new(), written: Condvar::new(), on_fatal }
     }
 
-    /// Locks the state, also after a thread has panicked with the lock.
     pub fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock()
     }
@@ -142,7 +143,8 @@ impl WriteQueue {
             }
             if !state.queue.is_empty() {
                 state.writing_since = Some(Instant::now());
-                return WriterTask::Commit(state.take_batch(max_bytes, max_records), state.log.committed);
+                let batch = state.take_batch(max_bytes, max_records);
+                return WriterTask::Commit { batch, committed: state.log.committed };
             }
             match witness_sync_due {
                 None => self.work.wait(&mut state),
@@ -154,7 +156,7 @@ impl WriteQueue {
                     }
                     self.work.wait_for(&mut state, due - now);
                 }
-            };
+            }
         }
     }
 
@@ -180,12 +182,12 @@ impl WriteQueue {
     /// database closed by `release` get the failure as the reason.
     pub fn fail_and_release(&self, failure: StorageFailure, release: impl FnOnce()) -> Arc<StorageFailure> {
         let mut state = self.lock();
-        let first = state.failure.clone();
+        let had_failed = state.failure.is_some();
         let failure = state.failure.get_or_insert_with(|| Arc::new(failure)).clone();
         state.writing_since = None;
         drop(state);
         release();
-        if first.is_some() {
+        if had_failed {
             return failure;
         }
         let waiting = std::mem::take(&mut self.lock().queue);
@@ -234,7 +236,9 @@ impl QueueState {
 
     /// Takes changes from the queue up to the limits, at least one.
     fn take_batch(&mut self, max_bytes: usize, max_records: usize) -> Vec<QueuedChange> {
-        let (mut bytes, mut records, mut count) = (0, 0, 0);
+        let mut bytes = 0;
+        let mut records = 0;
+        let mut count = 0;
         for queued in &self.queue {
             bytes += queued.change.body_bytes();
             records += queued.change.record_count();

@@ -16,8 +16,8 @@ pub(super) struct ReadPlan {
     pub stored: Range<u64>,
     /// Records from memory.
     pub in_memory: Vec<LogRecord>,
-    /// [`QueueState::epoch`] at that moment. If it has changed after the read, the stored records may be of another
-    /// log.
+    /// [`QueueState::epoch`] at that moment. If it has changed after the read, the stored records may have
+    /// been removed or replaced.
     pub epoch: u64,
 }
 
@@ -31,7 +31,8 @@ pub(super) fn plan(state: &QueueState, range: &Range<u64>, max_bytes: usize) -> 
         return nothing;
     }
     let memory_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
-    let in_memory = take_bytes((memory_from..end).map_while(|index| state.cache.get(index).cloned()), max_bytes);
+    let cached = (memory_from..end).map_while(|index| state.cache.get(index).cloned());
+    let in_memory = take_bytes(cached, max_bytes);
     ReadPlan { stored: start..memory_from, in_memory, ..nothing }
 }
 

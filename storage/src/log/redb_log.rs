@@ -28,14 +28,15 @@ use crate::log::{LogPos, LogRecord, LogState, LogStats, LogStore, MAX_RECORD_BYT
 /// Durable log on redb, with a commit witness that shows when redb has opened an older state.
 pub struct RedbLog {
     queue: Arc<WriteQueue>,
+    /// `None` after the log was closed or has failed.
     database: Arc<RwLock<Option<Database>>>,
     store: Arc<Device>,
     pending_max_bytes: usize,
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// Error of a change that was not queued.
-enum PlanError {
+/// Error of reading the log or of preparing a change.
+enum AccessError {
     /// The call is wrong, or the store is closed; returned to the caller.
     Call(LogError),
     /// Reading the store failed, which makes the store fail.
@@ -43,7 +44,7 @@ enum PlanError {
 }
 
 impl RedbLog {
-    /// Creates the files of an empty log in `dir`, which must not exist. The caller writes the identity after that.
+    /// Creates the files of an empty log in `dir`. The caller writes the identity afterwards.
     ///
     /// # Errors
     /// The files exist, or can't be written.
@@ -87,7 +88,7 @@ impl RedbLog {
     /// if there is nothing to do.
     fn change_and_wait(
         &self,
-        plan: impl FnOnce(&mut QueueState) -> Result<Option<Change>, PlanError>,
+        plan: impl FnOnce(&mut QueueState) -> Result<Option<Change>, AccessError>,
     ) -> Result<(), LogError> {
         let (sender, receiver) = sync_channel(1);
         let mut state = self.queue.lock();
@@ -98,8 +99,8 @@ impl RedbLog {
                 let done = Box::new(move |result| drop(sender.send(result)));
                 state.enqueue(change, done);
             }
-            Err(PlanError::Call(error)) => return Err(error),
-            Err(PlanError::Store(failure)) => {
+            Err(AccessError::Call(error)) => return Err(error),
+            Err(AccessError::Store(failure)) => {
                 drop(state);
                 return Err(LogError::Failed(self.queue.fail(failure)));
             }
@@ -109,27 +110,31 @@ impl RedbLog {
         receiver.recv().unwrap_or_else(|_| Err(self.closed_error()))
     }
 
-    /// Returns the error for a database that is closed: the store's failure, if that is why.
+    /// Returns the error for a database that is closed: the store's failure if it has failed.
     fn closed_error(&self) -> LogError {
         self.queue.lock().failure().unwrap_or(LogError::Closed)
     }
 
-    fn read_store(
-        &self,
-        range: Range<u64>,
-        max_bytes: usize,
-    ) -> Result<Result<Vec<LogRecord>, StorageFailure>, LogError> {
-        let database = self.database.read();
-        match database.as_ref() {
-            Some(database) => {
-                let read = || read::read_store(database, range, max_bytes).map_err(|error| self.read_failure(error));
-                Ok(catch_read_panic(read))
-            }
-            None => {
-                drop(database);
-                Err(self.closed_error())
-            }
-        }
+    /// Reads records from redb. A store failure is only returned; the caller decides whether it fails the log.
+    fn read_store(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, AccessError> {
+        let guard = self.database.read();
+        let Some(database) = guard.as_ref() else {
+            // The queue must not be locked while the database is.
+            drop(guard);
+            return Err(AccessError::Call(self.closed_error()));
+        };
+        self.run_read(|| read::read_store(database, range, max_bytes))
+    }
+
+    /// Turns the errors and panics of a read into store failures. redb can panic over files that were damaged after
+    /// opening.
+    fn run_read<T>(&self, read: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, AccessError> {
+        let failure = match catch_unwind(AssertUnwindSafe(read)) {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(defect)) => self.read_failure(defect),
+            Err(payload) => StorageFailure::panicked("a read", payload.as_ref()),
+        };
+        Err(AccessError::Store(failure))
     }
 
     fn read_failure(&self, error: LogDefect) -> StorageFailure {
@@ -143,32 +148,39 @@ impl RedbLog {
     }
 
     /// Returns the position of a record that exists.
-    fn pos_of(&self, state: &QueueState, index: u64) -> Result<LogPos, PlanError> {
+    fn pos_of(&self, state: &QueueState, index: u64) -> Result<LogPos, AccessError> {
         if let Some(pos) = state.cache.pos(index) {
             return Ok(pos);
         }
         let database = self.database.read();
-        let database = database.as_ref().ok_or(PlanError::Call(state.failure().unwrap_or(LogError::Closed)))?;
-        let read = || {
-            read::read_store(database, index..index.saturating_add(1), 0)
-                .and_then(|records| records.first().map(|record| record.pos).ok_or(LogDefect::MissingRecord { index }))
-                .map_err(|error| self.read_failure(error))
+        let Some(database) = database.as_ref() else {
+            return Err(AccessError::Call(state.failure().unwrap_or(LogError::Closed)));
         };
-        catch_read_panic(read).map_err(PlanError::Store)
+        self.run_read(|| {
+            let records = read::read_store(database, index..index.saturating_add(1), 0)?;
+            records.first().map(|record| record.pos).ok_or(LogDefect::MissingRecord { index })
+        })
     }
 
-    fn plan_truncation(&self, state: &mut QueueState, index: Option<u64>) -> Result<Option<Change>, PlanError> {
+    /// Truncates the log in memory, and returns the change for the writer; `None` if no record is removed.
+    fn plan_truncation(&self, state: &mut QueueState, index: Option<u64>) -> Result<Option<Change>, AccessError> {
         let (Some(first), Some(last)) = (state.first, state.log.last) else { return Ok(None) };
         let keep = index.filter(|index| *index >= first);
-        let (new_first, new_last) = match keep {
+        match keep {
             Some(keep) if keep >= last.index => return Ok(None),
-            Some(keep) => (Some(first), Some(self.pos_of(state, keep)?)),
-            None => (None, state.log.purged),
-        };
+            Some(keep) => state.log.last = Some(self.pos_of(state, keep)?),
+            None => {
+                state.first = None;
+                state.log.last = state.log.purged;
+            }
+        }
         state.cache.truncate_after(keep);
-        (state.first, state.log.last) = (new_first, new_last);
         state.epoch += 1;
-        Ok(Some(Change::Truncate { keep, first: new_first, last: new_last }))
+        Ok(Some(Change::Truncate { keep, first: state.first, last: state.log.last }))
+    }
+
+    fn epoch(&self) -> u64 {
+        self.queue.lock().epoch
     }
 
     fn is_writer_thread(&self) -> bool {
@@ -204,7 +216,8 @@ impl LogStore for RedbLog {
             None => records.first().map(|record| record.pos.index),
         };
         for record in &records {
-            let (got, bytes) = (record.pos.index, record.body.len());
+            let got = record.pos.index;
+            let bytes = record.body.len();
             if wanted != Some(got) {
                 return Err(LogError::NotContiguous { wanted: wanted.unwrap_or(u64::MAX), got });
             }
@@ -234,13 +247,13 @@ impl LogStore for RedbLog {
             if plan.stored.is_empty() {
                 return Ok(plan.in_memory);
             }
-            let stored = self.read_store(plan.stored, max_bytes)?;
-            // The loop ends, as another round needs another truncation or purge during the read.
-            if self.queue.lock().epoch != plan.epoch {
-                continue;
+            match self.read_store(plan.stored, max_bytes) {
+                Err(AccessError::Call(error)) => return Err(error),
+                // A truncation or purge ran during the read, so neither the records nor a failure can be trusted.
+                _ if self.epoch() != plan.epoch => continue,
+                Err(AccessError::Store(failure)) => return Err(LogError::Failed(self.queue.fail(failure))),
+                Ok(stored) => return Ok(read::take_bytes(stored.into_iter().chain(plan.in_memory), max_bytes)),
             }
-            let stored = stored.map_err(|failure| LogError::Failed(self.queue.fail(failure)))?;
-            return Ok(read::take_bytes(stored.into_iter().chain(plan.in_memory), max_bytes));
         }
     }
 
@@ -312,13 +325,8 @@ impl Drop for RedbLog {
     }
 }
 
-/// Turns a panic of redb into a failure. Files that were damaged after opening can cause one.
-fn catch_read_panic<T>(read: impl FnOnce() -> Result<T, StorageFailure>) -> Result<T, StorageFailure> {
-    catch_unwind(AssertUnwindSafe(read))
-        .unwrap_or_else(|payload| Err(StorageFailure::panicked("a read", payload.as_ref())))
-}
-
-fn plan_purge(state: &mut QueueState, upto: LogPos) -> Result<Option<Change>, PlanError> {
+/// Purges the log in memory, and returns the change for the writer; `None` if the log is purged that far already.
+fn plan_purge(state: &mut QueueState, upto: LogPos) -> Result<Option<Change>, AccessError> {
     if state.log.purged.is_some_and(|purged| upto.index <= purged.index) {
         return Ok(None);
     }
@@ -326,12 +334,17 @@ fn plan_purge(state: &mut QueueState, upto: LogPos) -> Result<Option<Change>, Pl
         && first > upto.index.saturating_add(1)
     {
         // Otherwise the first record would not follow the purge position.
-        return Err(PlanError::Call(LogError::NotContiguous { wanted: first - 1, got: upto.index }));
+        return Err(AccessError::Call(LogError::NotContiguous { wanted: first - 1, got: upto.index }));
     }
     let keeps_records = state.first.is_some() && state.log.last.is_some_and(|last| last.index > upto.index);
-    let (first, last) = if keeps_records { (Some(upto.index + 1), state.log.last) } else { (None, Some(upto)) };
+    if keeps_records {
+        state.first = Some(upto.index + 1);
+    } else {
+        state.first = None;
+        state.log.last = Some(upto);
+    }
+    state.log.purged = Some(upto);
     state.cache.purge(upto.index);
-    (state.first, state.log.last, state.log.purged) = (first, last, Some(upto));
     state.epoch += 1;
-    Ok(Some(Change::Purge { upto, first, last }))
+    Ok(Some(Change::Purge { upto, first: state.first, last: state.log.last }))
 }

@@ -33,17 +33,21 @@ pub(super) const STATE: TableDefinition<u64, &[u8]> = TableDefinition::new("stat
 /// The only key of [`STATE`].
 pub(super) const STATE_KEY: u64 = 0;
 
+/// Index of the record and number of the part.
 pub(super) type PartKey = (u64, u32);
 
 const RECORD_HEADER_BYTES: usize = 20;
 /// Upper limit of what redb itself needs in the pages of a value.
 const PAGE_OVERHEAD_BYTES: usize = 32;
-/// Bytes that may stay unused behind the last piece, or one `SLACK_DIVISOR`th of the value if that is more.
+/// Bytes that may stay unused after the last piece of any value.
 const SLACK_BYTES: usize = 2048;
+/// A large value may leave its size divided by this number unused.
 const SLACK_DIVISOR: usize = 16;
 
 /// Returns the lengths of the pieces in which a value is stored, six at most. All but the last fill their pages; the
 /// last leaves few bytes unused, or is small enough to share a page.
+///
+/// The first piece goes into [`RECORDS`], and the others into [`PARTS`].
 fn piece_lengths(value_bytes: usize) -> impl Iterator<Item = usize> {
     let slack_bytes = PAGE_OVERHEAD_BYTES + SLACK_BYTES.max(value_bytes / SLACK_DIVISOR);
     let mut left = value_bytes;
@@ -65,7 +69,8 @@ pub(super) struct RecordTables<'t> {
 
 impl<'t> RecordTables<'t> {
     pub fn open(transaction: &'t redb::WriteTransaction) -> Result<RecordTables<'t>, TableError> {
-        let (records, parts) = (transaction.open_table(RECORDS)?, transaction.open_table(PARTS)?);
+        let records = transaction.open_table(RECORDS)?;
+        let parts = transaction.open_table(PARTS)?;
         Ok(RecordTables { records, parts, scratch: Vec::new() })
     }
 

@@ -10,6 +10,7 @@ const MAX_IDLE: Duration = Duration::from_secs(10);
 pub(super) struct WriteTimes {
     latest: Duration,
     previous: Duration,
+    /// End of the latest write.
     ended: Option<Instant>,
 }
 
@@ -20,7 +21,8 @@ impl WriteTimes {
         self.ended = Some(ended);
     }
 
-    /// See [`super::LogStats::write_time`]. The log has been idle from its last write until `idle_until`.
+    /// Returns the shorter of the two durations, so that one stall doesn't make a disk look slow. Returns zero if the
+    /// latest write ended [`MAX_IDLE`] or more before `idle_until`.
     pub fn usual(&self, idle_until: Instant) -> Duration {
         let is_recent = self.ended.is_some_and(|ended| idle_until.saturating_duration_since(ended) < MAX_IDLE);
         if is_recent { self.latest.min(self.previous) } else { Duration::ZERO }

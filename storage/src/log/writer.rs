@@ -5,6 +5,7 @@
 //! is never retried.
 
 use parking_lot::RwLock;
+use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,15 +23,18 @@ use crate::log::{LogError, LogPos};
 /// Longest time before a written commit witness is synced, not counting a commit that is running then.
 const WITNESS_SYNC_DELAY: Duration = Duration::from_millis(50);
 
+/// State of the writer thread.
 pub(super) struct Writer {
     pub queue: Arc<WriteQueue>,
     /// `None` after the log was closed or has failed.
     pub database: Arc<RwLock<Option<Database>>>,
     pub store: Arc<Device>,
     pub witness: CommitWitness,
+    /// State row of the latest commit.
     pub row: StateRow,
     pub group_max_bytes: usize,
     pub group_max_records: usize,
+    /// Deadline for syncing the witness; `None` if it has no unsynced write.
     pub witness_sync_due: Option<Instant>,
 }
 
@@ -56,8 +60,8 @@ impl Writer {
                     return Ok(());
                 }
                 WriterTask::SyncWitness => self.sync_witness()?,
-                WriterTask::Commit(batch, committed) => {
-                    if self.write_and_report(batch, committed)? {
+                WriterTask::Commit { batch, committed } => {
+                    if self.write_and_report(batch, committed)?.is_break() {
                         return Ok(());
                     }
                 }
@@ -65,34 +69,33 @@ impl Writer {
         }
     }
 
-    /// Makes a batch durable and calls its callbacks. Returns true when the log is closed or has failed.
+    /// Makes a batch durable and calls its callbacks. Breaks if the log is closed or has failed.
     fn write_and_report(
         &mut self,
         batch: Vec<QueuedChange>,
         committed: Option<LogPos>,
-    ) -> Result<bool, StorageFailure> {
-        let closes = batch.iter().any(|queued| matches!(queued.change, Change::Close));
-        let result = catch_unwind(AssertUnwindSafe(|| self.make_durable(&batch, committed, closes)))
+    ) -> Result<ControlFlow<()>, StorageFailure> {
+        let result = catch_unwind(AssertUnwindSafe(|| self.make_durable(&batch, committed)))
             .unwrap_or_else(|payload| Err(StorageFailure::panicked("a commit", payload.as_ref())));
         if let Err(failure) = result {
             let failure = self.queue.fail_and_release(failure, || release_database(&self.database));
-            batch.into_iter().for_each(|queued| (queued.done)(Err(LogError::Failed(failure.clone()))));
-            return Ok(true);
+            for queued in batch {
+                (queued.done)(Err(LogError::Failed(failure.clone())));
+            }
+            return Ok(ControlFlow::Break(()));
         }
+        let flow = if closes_log(&batch) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
         self.queue.mark_durable(&batch, &self.row);
-        batch.into_iter().for_each(|queued| (queued.done)(Ok(())));
+        for queued in batch {
+            (queued.done)(Ok(()));
+        }
         if self.witness_sync_due.is_some_and(|due| Instant::now() >= due) {
             self.sync_witness()?;
         }
-        Ok(closes)
+        Ok(flow)
     }
 
-    fn make_durable(
-        &mut self,
-        batch: &[QueuedChange],
-        committed: Option<LogPos>,
-        closes: bool,
-    ) -> Result<(), StorageFailure> {
+    fn make_durable(&mut self, batch: &[QueuedChange], committed: Option<LogPos>) -> Result<(), StorageFailure> {
         let changes_something = batch.iter().any(|queued| !matches!(queued.change, Change::Close));
         if changes_something || committed != self.row.committed {
             self.commit(batch, committed)?;
@@ -102,7 +105,9 @@ impl Writer {
         if batch.iter().any(|queued| !matches!(queued.change, Change::Append(_))) {
             self.sync_witness()?;
         }
-        if closes && let Some(database) = take_database(&self.database) {
+        if closes_log(batch)
+            && let Some(database) = take_database(&self.database)
+        {
             database.close().map_err(|error| self.store.failure_or("closing", &error))?;
             self.check_store()?;
         }
@@ -136,6 +141,10 @@ impl Writer {
         self.witness_sync_due = None;
         Ok(())
     }
+}
+
+fn closes_log(batch: &[QueuedChange]) -> bool {
+    batch.iter().any(|queued| matches!(queued.change, Change::Close))
 }
 
 /// Returns the committed position to store with a batch. A quorum may have committed records that are not written here
@@ -180,18 +189,22 @@ fn apply(records: &mut RecordTables<'_>, change: &Change, row: &mut StateRow) ->
         Change::Vote(vote) => row.vote = Some(*vote),
         Change::Truncate { keep, first, last } => {
             records.truncate_after(*keep)?;
-            (row.first, row.last) = (*first, *last);
+            row.first = *first;
+            row.last = *last;
         }
         Change::Purge { upto, first, last } => {
             records.purge(upto.index)?;
-            (row.first, row.last, row.purged) = (*first, *last, Some(*upto));
+            row.first = *first;
+            row.last = *last;
+            row.purged = Some(*upto);
         }
         Change::Close => {}
     }
     Ok(())
 }
 
-/// Closes the database of a failed store, because after a full disk the node opens the files again as soon as it knows.
+/// Closes the database of a failed store. This must precede the report of the failure, because a node with a full disk
+/// reopens the files right away.
 fn release_database(database: &RwLock<Option<Database>>) {
     let _ = catch_unwind(AssertUnwindSafe(|| drop(take_database(database))));
 }

@@ -1,7 +1,9 @@
 //! Layout of records in the database of a snapshot.
 //!
-//! A frame is a record behind its length (u32) and the xxh3_64 (u64) of its number (u64), length and content,
-//! little-endian. The frames of all records form one stream, which is split into chunks of 4096 bytes. Chunk n is the
+//! A *frame* is a length (u32), a checksum (u64) and a record. The checksum is the xxh3_64 of the record's number (u64),
+//! length and content. These numbers are little-endian.
+//!
+//! The frames of all records form one *stream*, which is split into *chunks* of 4096 bytes. Chunk n is the
 //! value of key n (u64, big-endian). Chunks must not be larger: sled writes up to 17 values as one item, and items
 //! above 128 KiB to files that it never syncs.
 
@@ -15,6 +17,7 @@ use crate::snapshot::error::Damage;
 pub const MAX_RECORD_BYTES: usize = 1 << 20;
 /// Size of all chunks except the last.
 pub(super) const CHUNK_BYTES: usize = 4096;
+/// Size of the length and the checksum of a frame.
 const HEADER_BYTES: usize = 12;
 
 /// Converts records to chunks.
@@ -99,7 +102,7 @@ impl FrameReader {
         Ok(Some(record))
     }
 
-    /// Returns the number of bytes behind the last record.
+    /// Returns the number of buffered bytes after the last record that was returned.
     pub fn rest_bytes(&self) -> usize {
         self.buffer.len() - self.offset
     }

@@ -28,6 +28,11 @@ impl Generation {
         Generation { number, path, stored, db: Mutex::new(Weak::new()), delete_on_drop: AtomicBool::new(false) }
     }
 
+    /// Wraps a snapshot that is not in the store yet, in order to read it. The store numbers generations from 1.
+    pub(super) fn unpublished(path: PathBuf, stored: StoredManifest) -> Generation {
+        Generation::new(0, path, stored)
+    }
+
     /// Returns the manifest.
     pub fn manifest(&self) -> &SnapshotManifest {
         &self.stored.manifest
@@ -54,19 +59,19 @@ impl Generation {
     /// # Errors
     /// The database can't be opened.
     pub fn records(self: &Arc<Self>) -> Result<SnapshotRecords, SnapshotError> {
-        let db = {
-            let mut open = self.db.lock();
-            match open.upgrade() {
-                Some(db) => db,
-                None => {
-                    let db = Arc::new(SledDb::open(&self.path.join(SLED_DIR_NAME))?);
-                    *open = Arc::downgrade(&db);
-                    db
-                }
-            }
-        };
-        let frames = FrameReader::default();
-        Ok(SnapshotRecords { chunks: db.chunks(), frames, ended: false, generation: self.clone() })
+        let chunks = self.open_db()?.chunks();
+        Ok(SnapshotRecords { chunks, frames: FrameReader::default(), ended: false, generation: self.clone() })
+    }
+
+    /// Returns the database that other readers have open, or opens it.
+    fn open_db(&self) -> Result<Arc<SledDb>, SnapshotError> {
+        let mut shared = self.db.lock();
+        if let Some(db) = shared.upgrade() {
+            return Ok(db);
+        }
+        let db = Arc::new(SledDb::open(&self.path.join(SLED_DIR_NAME))?);
+        *shared = Arc::downgrade(&db);
+        Ok(db)
     }
 
     /// Returns the sort key: the log position first, then the number. A snapshot that was begun earlier may be finished
@@ -75,6 +80,7 @@ impl Generation {
         (self.stored.manifest.last, self.number)
     }
 
+    /// Returns true if the database is open, or a reader is opening it. Never blocks.
     pub(super) fn has_readers(&self) -> bool {
         self.db.try_lock().is_none_or(|db| db.strong_count() > 0)
     }

@@ -16,7 +16,7 @@ use crate::log::LogPos;
 use crate::snapshot::error::{Damage, SnapshotError};
 
 pub(super) const MANIFEST_FILE_NAME: &str = "manifest";
-/// Directory of the database in that of a generation.
+/// Subdirectory of a generation that holds the database.
 pub(super) const SLED_DIR_NAME: &str = "sled";
 const MAGIC: Magic = *b"PFSM";
 const VERSION: u16 = 1;
@@ -40,7 +40,7 @@ pub struct SnapshotManifest {
     pub taken_at_us: u64,
 }
 
-/// Encodes a number after an empty byte string, which is part of the format and unused.
+/// Version 1 of the format has an unused byte string before `records`. It is written empty, and skipped when read.
 mod after_unused_bytes {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -131,19 +131,16 @@ impl StoredFile {
 
 /// Returns the checksums of all files in `dir` and below, sorted by name.
 pub(super) fn checksum_files(dir: &Path) -> Result<Vec<StoredFile>, SnapshotError> {
-    let (files, _) = walk(dir)?;
     let mut buffer = vec![0; READ_BYTES];
-    files
-        .into_iter()
-        .map(|path| {
-            let (bytes, checksum) = checksum_file(&path, &mut buffer).map_err(SnapshotError::io(&path))?;
-            let name = path.strip_prefix(dir).unwrap_or(&path).to_string_lossy().into_owned();
-            Ok(StoredFile { name, bytes, checksum })
-        })
-        .collect()
+    let mut files = Vec::new();
+    for path in walk(dir)?.files {
+        let name = path.strip_prefix(dir).unwrap_or(&path).to_string_lossy().into_owned();
+        files.push(checksum_file(&path, name, &mut buffer).map_err(SnapshotError::io(&path))?);
+    }
+    Ok(files)
 }
 
-fn checksum_file(path: &Path, buffer: &mut [u8]) -> io::Result<(u64, u128)> {
+fn checksum_file(path: &Path, name: String, buffer: &mut [u8]) -> io::Result<StoredFile> {
     let mut file = File::open(path)?;
     sync_and_drop_cache(&file)?;
     let mut hasher = Xxh3::new();
@@ -151,7 +148,7 @@ fn checksum_file(path: &Path, buffer: &mut [u8]) -> io::Result<(u64, u128)> {
     loop {
         let read = file.read(buffer)?;
         if read == 0 {
-            return Ok((bytes, hasher.digest128()));
+            return Ok(StoredFile { name, bytes, checksum: hasher.digest128() });
         }
         hasher.update(&buffer[..read]);
         bytes += read as u64;
@@ -160,16 +157,24 @@ fn checksum_file(path: &Path, buffer: &mut [u8]) -> io::Result<(u64, u128)> {
 
 /// Syncs `dir` and all files and directories below.
 pub(super) fn sync_tree(dir: &Path) -> Result<(), SnapshotError> {
-    let (files, dirs) = walk(dir)?;
+    let Tree { files, dirs } = walk(dir)?;
     for path in files.iter().chain(dirs.iter().rev()) {
         File::open(path).and_then(|file| file.sync_all()).map_err(SnapshotError::io(path))?;
     }
     Ok(())
 }
 
-/// Returns the sorted files below `dir`, and the directories with parents first.
-fn walk(dir: &Path) -> Result<(Vec<PathBuf>, Vec<PathBuf>), SnapshotError> {
-    let (mut files, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
+/// A directory and everything below it.
+struct Tree {
+    /// Sorted by path.
+    files: Vec<PathBuf>,
+    /// Parents come before their children.
+    dirs: Vec<PathBuf>,
+}
+
+fn walk(dir: &Path) -> Result<Tree, SnapshotError> {
+    let mut files = Vec::new();
+    let mut dirs = vec![dir.to_owned()];
     let mut at = 0;
     while let Some(dir) = dirs.get(at).cloned() {
         for entry in fs::read_dir(&dir).map_err(SnapshotError::io(&dir))? {
@@ -184,5 +189,5 @@ fn walk(dir: &Path) -> Result<(Vec<PathBuf>, Vec<PathBuf>), SnapshotError> {
         at += 1;
     }
     files.sort();
-    Ok((files, dirs))
+    Ok(Tree { files, dirs })
 }

@@ -29,9 +29,9 @@ use crate::snapshot::error::{Damage, SledError, SnapshotError};
 use crate::snapshot::frames::CHUNK_BYTES;
 
 const CACHE_BYTES: u64 = 8 << 20;
-/// Bytes after which the database is opened again, or this share of its file if that is more. The time to open it grows
-/// with the file; the share limits the number of openings while a whole file is read.
+/// Minimum number of cached bytes at which the database is reopened.
 const REOPEN_AFTER_BYTES: u64 = 4 << 20;
+/// A large database is reopened at most this often while it is read, because the time to open it grows with its size.
 const MAX_REOPENINGS_PER_SCAN: u64 = 64;
 /// A written chunk is in memory twice: in the cache, and in a buffer until it is on disk.
 const COPIES_WRITTEN: u64 = 2;
@@ -59,7 +59,7 @@ struct OpenSled {
     db: sled::Db,
     /// Bytes that were read or written since it was opened.
     cached_bytes: u64,
-    /// Number of these bytes at which it is opened again.
+    /// Value of `cached_bytes` at which the database is reopened.
     cache_limit_bytes: u64,
 }
 
@@ -91,6 +91,7 @@ impl SledDb {
     fn read_ahead(&self, next: u64, out: &mut VecDeque<KeyValue>) -> Result<(), SnapshotError> {
         let mut opened = self.opened.lock();
         let opened = self.reopen_if_cache_is_full(&mut opened)?;
+        // The first read has no lower bound, so that it also finds keys that don't belong in the database.
         let after = next.checked_sub(1).map_or(Bound::Unbounded, |last| Bound::Excluded(last.to_be_bytes()));
         run_sled(&self.path, "read", || {
             for pair in opened.db.range((after, Bound::Unbounded)).take(CHUNKS_AHEAD) {
@@ -173,6 +174,7 @@ pub(super) struct ChunkWriter {
     db: SledDb,
     /// Chunks whose keys still have empty values.
     waiting: VecDeque<Vec<u8>>,
+    /// Number of chunks whose values are stored.
     written: u64,
 }
 
@@ -212,7 +214,9 @@ type KeyValue = (sled::IVec, sled::IVec);
 /// Reads the chunks of a database in order, and checks that none is missing.
 pub(super) struct ChunkReader {
     db: Arc<SledDb>,
+    /// Chunks that were read ahead.
     ahead: VecDeque<KeyValue>,
+    /// Number of the next chunk to return.
     next: u64,
 }
 

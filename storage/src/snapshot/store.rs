@@ -39,9 +39,10 @@ pub(super) struct StoreInner {
 
 #[derive(Default)]
 struct Writers {
+    /// Set once the store is closing.
     are_refused: bool,
-    /// Each unfinished generation has a clone.
-    count: Arc<()>,
+    /// Each unfinished generation holds a clone, so the reference count shows whether any exists.
+    token: Arc<()>,
 }
 
 struct Generations {
@@ -64,8 +65,7 @@ impl SnapshotStore {
             tracing::info!(number, "deleting an unfinished snapshot");
             fs::remove_dir_all(&path).map_err(SnapshotError::io(&path))?;
         }
-        let bad_number = list_numbered(dir, BAD_PREFIX)?.last().map_or(0, |(number, _)| *number);
-        let mut last_number = bad_number;
+        let mut last_number = list_numbered(dir, BAD_PREFIX)?.last().map_or(0, |(number, _)| *number);
         for (number, path) in list_numbered(dir, GENERATION_PREFIX)? {
             last_number = last_number.max(number);
             match StoredManifest::read(&path) {
@@ -113,7 +113,8 @@ impl SnapshotStore {
     pub fn try_close(&self) -> bool {
         let mut writers = self.inner.writers.lock();
         writers.are_refused = true;
-        Arc::strong_count(&writers.count) == 1 && !self.generations().iter().any(|generation| generation.has_readers())
+        let has_writers = Arc::strong_count(&writers.token) > 1;
+        !has_writers && !self.generations().iter().any(|generation| generation.has_readers())
     }
 
     /// Returns the latest generation.
@@ -149,7 +150,7 @@ impl StoreInner {
         if writers.are_refused {
             return Err(SnapshotError::io(&self.dir)(std::io::Error::other("the store is closed")));
         }
-        let writer = Arc::clone(&writers.count);
+        let writer = Arc::clone(&writers.token);
         drop(writers);
         let number = self.next_temporary.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{TEMPORARY_PREFIX}{number:020}"));
@@ -200,6 +201,7 @@ impl Generations {
         self.ranked.sort_by_key(|generation| std::cmp::Reverse(generation.rank()));
     }
 
+    /// Removes all but the latest generations. Their files are deleted once no reader uses them.
     fn prune(&mut self) {
         for generation in self.ranked.drain(KEPT_GENERATIONS.min(self.ranked.len())..) {
             generation.delete_on_drop();
@@ -210,6 +212,7 @@ impl Generations {
 /// A directory with a temporary name. It is deleted on drop, unless it was renamed.
 pub(super) struct TemporaryDir {
     pub path: PathBuf,
+    /// See [`Writers::token`].
     _writer: Arc<()>,
 }
 
@@ -236,7 +239,7 @@ fn rename_to_bad(dir: &Path, number: u64, path: &Path, reason: String) -> Result
     Ok(SetAside { path: bad_path, reason })
 }
 
-/// Returns the entries of `dir` whose name is `prefix` and a number, by number.
+/// Returns the entries of `dir` whose name is `prefix` and a number, sorted by that number.
 fn list_numbered(dir: &Path, prefix: &str) -> Result<Vec<(u64, PathBuf)>, SnapshotError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).map_err(SnapshotError::io(dir))? {

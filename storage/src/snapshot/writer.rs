@@ -36,8 +36,8 @@ impl SnapshotStore {
         Ok(SnapshotWriter { dir, chunks, frames: FrameWriter::default(), store })
     }
 
-    /// Opens and deletes an empty snapshot, for which sled allocates 20 MiB of counters once in a process. They remain
-    /// zero, and take no physical memory if it was never used before; so a node calls this at its start.
+    /// Makes sled allocate its 20 MiB of process-wide counters, by creating and deleting an empty snapshot. A node calls
+    /// this at its start: the counters remain zero, so they take no physical memory if they get untouched pages.
     ///
     /// # Errors
     /// The database can't be created or deleted.
@@ -79,7 +79,7 @@ impl SnapshotWriter {
         read_back(&self.dir.path, &stored)?;
         stored.files = reopen_until_unchanged(&sled_dir)?;
         stored.write(&self.dir.path)?;
-        let sealed = Arc::new(Generation::new(0, self.dir.path.clone(), stored));
+        let sealed = Arc::new(Generation::unpublished(self.dir.path.clone(), stored));
         Ok(SealedSnapshot { sealed, dir: self.dir, store: self.store })
     }
 }
@@ -112,7 +112,7 @@ impl SealedSnapshot {
 
 /// Opens the database again, reads everything, and closes it.
 fn read_back(path: &Path, stored: &StoredManifest) -> Result<(), SnapshotError> {
-    let generation = Arc::new(Generation::new(0, path.to_owned(), stored.clone()));
+    let generation = Arc::new(Generation::unpublished(path.to_owned(), stored.clone()));
     let mut records = generation.records()?;
     records.try_for_each(|record| record.map(drop))?;
     records.close()

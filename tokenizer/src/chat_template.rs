@@ -61,11 +61,10 @@ impl ChatTemplate {
         if !chat.continue_final_message {
             return self.render_messages(chat, &messages);
         }
-        let last = messages.last_mut().and_then(|message| message.append(END_MARK));
-        last.ok_or_else(|| RenderError::Messages("the last message has no text to continue".into()))?;
+        let last_text = messages.last_mut().and_then(Message::last_text_mut).ok_or(RenderError::NothingToContinue)?;
+        last_text.push_str(END_MARK);
         let text = self.render_messages(chat, &messages)?;
-        let end = text.rfind(END_MARK.trim_end());
-        let end = end.ok_or_else(|| RenderError::Messages("the template doesn't render the last message".into()))?;
+        let end = text.rfind(END_MARK.trim_end()).ok_or(RenderError::LastMessageOmitted)?;
         let (text, rest) = text.split_at(end);
         Ok(if rest.starts_with(END_MARK) { text } else { jinja::trim_end(text) }.to_owned())
     }
@@ -83,6 +82,6 @@ impl ChatTemplate {
         // A buffer that grows would copy a long chat several times.
         let mut text = Vec::with_capacity(messages.iter().map(|message| message.text_bytes() + MARKUP_BYTES).sum());
         self.environment.get_template(NAME)?.render_captured_to(variables, &mut text)?;
-        String::from_utf8(text).map_err(|error| RenderError::Messages(error.utf8_error().to_string()))
+        String::from_utf8(text).map_err(|error| RenderError::NotUtf8(error.utf8_error()))
     }
 }

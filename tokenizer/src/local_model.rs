@@ -1,9 +1,11 @@
 //! Tokenizer and chat template of a model.
 
 use crate::chat_template::ChatTemplate;
+use crate::error::FileError;
 use crate::jinja::Clock;
 use crate::model_files::{DEFAULT, ModelFiles, TOOL_USE};
 use crate::{Chat, LoadError, RenderError};
+use std::error::Error;
 use std::fmt;
 use std::path::Path;
 use tokenizers::pipeline::{EncodeOptions, Override, PatternMatcher, Token, Tokenizer};
@@ -32,15 +34,15 @@ impl LocalModel {
     /// Loads the files of a folder.
     pub(super) fn load(folder: &Path, clock: Clock) -> Result<Self, LoadError> {
         let path = folder.join("tokenizer.json");
-        let json = tokenizers::canonicalize_file(&path).map_err(|error| LoadError::new(&path, error))?;
-        let tokenizer = tokenizers::from_json(&json).map_err(|error| LoadError::new(&path, error))?;
+        let tokenizer = read_tokenizer(&path).map_err(|error| LoadError::new(&path, FileError::Tokenizer(error)))?;
         let has_independent_pieces =
             tokenizer.get_added_vocabulary().get_added_tokens_decoder().all(|(_, token)| !token.single_word);
         let files = ModelFiles::read(folder)?;
-        let template = |name: &str| {
-            let source = files.templates.iter().find(|(known, _)| known == name).map(|(_, source)| source);
-            let template = source.map(|source| ChatTemplate::new(source, &files.special_tokens, clock)).transpose();
-            template.map_err(|error| LoadError::new(folder, format!("chat template {name:?}: {error}")))
+        let template = |name: &'static str| {
+            let Some(source) = files.templates.get(name) else { return Ok(None) };
+            ChatTemplate::new(source, &files.special_tokens, clock)
+                .map(Some)
+                .map_err(|source| LoadError::new(folder, FileError::Template { name, source }))
         };
         Ok(Self {
             tokenizer,
@@ -85,9 +87,7 @@ impl LocalModel {
         options.padding = Override::Off;
         options.truncation = Override::Off;
         let mut ids = Vec::new();
-        self.tokenizer
-            .encode_into(text, &options, &mut ids)
-            .map_err(|error| RenderError::Tokenizer(error.to_string()))?;
+        self.tokenizer.encode_into(text, &options, &mut ids).map_err(RenderError::Tokenizer)?;
         Ok(ids.into_iter().map(Token::id).collect())
     }
 
@@ -113,4 +113,9 @@ impl LocalModel {
         pieces.push(&text[start..]);
         pieces
     }
+}
+
+fn read_tokenizer(path: &Path) -> Result<Tokenizer, Box<dyn Error + Send + Sync>> {
+    let json = tokenizers::canonicalize_file(path)?;
+    tokenizers::from_json(&json)
 }

@@ -1,5 +1,6 @@
 //! Models whose chats and prompts this process can tokenize.
 
+use crate::error::FileError;
 use crate::jinja::Clock;
 use crate::{LoadError, LocalModel};
 use std::collections::{BTreeMap, HashMap};
@@ -56,7 +57,7 @@ impl Loader {
     fn load_folders(&mut self, parent: &Path, prefix: &str, slashes: usize) -> Result<(), LoadError> {
         let folders = folders(parent).map_err(|error| LoadError::new(parent, error))?;
         if folders.is_empty() {
-            return Err(LoadError::new(parent, "there is neither a tokenizer.json nor a folder with one"));
+            return Err(LoadError::new(parent, FileError::NoModel));
         }
         for (name, folder) in folders {
             let name = format!("{prefix}{name}");
@@ -66,7 +67,7 @@ impl Loader {
             } else if slashes < MAX_SLASHES {
                 self.load_folders(&folder, &format!("{name}/"), slashes + 1)?;
             } else {
-                return Err(LoadError::new(&folder, "the folders are nested too deeply"));
+                return Err(LoadError::new(&folder, FileError::TooDeep));
             }
         }
         Ok(())

@@ -2,7 +2,7 @@
 //! depending on the template. Tool call arguments become objects. The role `developer` becomes `system` unless the
 //! template supports it.
 
-use crate::RenderError;
+use crate::error::{MessageError, RenderError};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::borrow::Cow;
@@ -53,10 +53,9 @@ pub(super) struct Renderable {
 
 /// Prepares the messages of a request.
 pub(super) fn prepare(messages: &Value, renderable: Renderable) -> Result<Vec<Message<'_>>, RenderError> {
-    let messages = messages.as_array().ok_or_else(|| RenderError::Messages("`messages` is not a list".into()))?;
+    let messages = messages.as_array().ok_or(RenderError::NotAList)?;
     let messages = messages.iter().enumerate().map(|(index, message)| {
-        let invalid = |reason: String| RenderError::Messages(format!("messages[{index}]{reason}"));
-        Message::new(message, renderable).map_err(invalid)
+        Message::new(message, renderable).map_err(|source| RenderError::Message { index, source })
     });
     let mut messages = messages.collect::<Result<Vec<_>, _>>()?;
     if !renderable.developer && messages.iter().any(|message| message.role == "developer") {
@@ -66,9 +65,9 @@ pub(super) fn prepare(messages: &Value, renderable: Renderable) -> Result<Vec<Me
 }
 
 impl<'a> Message<'a> {
-    fn new(message: &'a Value, renderable: Renderable) -> Result<Self, String> {
+    fn new(message: &'a Value, renderable: Renderable) -> Result<Self, MessageError> {
         let text = |key: &str| message.get(key).and_then(Value::as_str);
-        let role = text("role").ok_or(".role is not a string")?;
+        let role = text("role").ok_or(MessageError::InvalidRole)?;
         let content = message.get("content").unwrap_or(&Value::Null);
         let has_parts = renderable.parts && (content.is_array() || !renderable.texts);
         let texts = texts(content)?;
@@ -97,14 +96,13 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Appends to the last text of the content; `None` if there is none.
-    pub(super) fn append(&mut self, end: &str) -> Option<()> {
+    /// Returns the last text of the content; `None` if there is none.
+    pub(super) fn last_text_mut(&mut self) -> Option<&mut String> {
         let text = match &mut self.content {
             Content::Text(text) => text,
             Content::Parts(parts) => &mut parts.last_mut()?.text,
         };
-        text.to_mut().push_str(end);
-        Some(())
+        Some(text.to_mut())
     }
 }
 
@@ -130,16 +128,16 @@ impl<'a> Part<'a> {
 }
 
 /// Texts of a content, which is a text or a list of parts.
-fn texts(content: &Value) -> Result<Vec<&str>, String> {
+fn texts(content: &Value) -> Result<Vec<&str>, MessageError> {
     match content {
         Value::Null => Ok(Vec::new()),
         Value::String(text) => Ok(vec![text]),
         Value::Array(parts) => parts.iter().map(part_text).collect(),
-        _ => Err(".content is neither a string nor a list".into()),
+        _ => Err(MessageError::InvalidContent),
     }
 }
 
-fn part_text(part: &Value) -> Result<&str, String> {
+fn part_text(part: &Value) -> Result<&str, MessageError> {
     if let Some(text) = part.as_str() {
         return Ok(text);
     }
@@ -147,9 +145,9 @@ fn part_text(part: &Value) -> Result<&str, String> {
     let key = match kind {
         "text" | "input_text" | "output_text" => "text",
         "refusal" | "thinking" => kind,
-        _ => return Err(format!(".content has a part of type {kind:?}, which only the engine can render")),
+        _ => return Err(MessageError::UnsupportedPart { kind: kind.to_owned() }),
     };
-    part.get(key).and_then(Value::as_str).ok_or_else(|| format!(".content has a part without {key:?}"))
+    part.get(key).and_then(Value::as_str).ok_or_else(|| MessageError::IncompletePart { key: key.to_owned() })
 }
 
 fn joined(texts: Vec<&str>) -> Cow<'_, str> {

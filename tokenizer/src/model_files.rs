@@ -2,18 +2,20 @@
 
 use crate::LoadError;
 use serde_json::Value;
+use std::collections::HashMap;
 use std::path::Path;
 use std::{fs, io};
 
 /// Name of the template for requests with tools. Without it, the default template renders them.
 pub(super) const TOOL_USE: &str = "tool_use";
+/// Name of the template for all other requests.
 pub(super) const DEFAULT: &str = "default";
 
 /// Chat templates and special tokens of a model.
 #[derive(Debug, Default)]
 pub(super) struct ModelFiles {
-    /// Names and sources of the templates. Of equal names the first counts.
-    pub(super) templates: Vec<(String, String)>,
+    /// Sources of the templates by name.
+    pub(super) templates: HashMap<String, String>,
     /// Names and texts of the special tokens.
     pub(super) special_tokens: Vec<(String, String)>,
 }
@@ -36,32 +38,48 @@ impl ModelFiles {
     }
 
     fn add_template_file(&mut self, name: &str, path: &Path) -> Result<(), LoadError> {
-        self.templates.extend(read(path)?.map(|source| (name.to_owned(), source)));
+        if let Some(source) = read(path)? {
+            self.add_template(name, &source);
+        }
         Ok(())
     }
 
+    /// Adds the `chat_template` of a configuration, which is either one source or a list of named sources.
     fn add_templates(&mut self, config: &Value) {
         match &config["chat_template"] {
-            Value::String(source) => self.templates.push((DEFAULT.into(), source.clone())),
+            Value::String(source) => self.add_template(DEFAULT, source),
             Value::Array(templates) => {
-                let templates = templates.iter().filter_map(|template| {
-                    Some((template["name"].as_str()?.to_owned(), template["template"].as_str()?.to_owned()))
-                });
-                self.templates.extend(templates);
+                for template in templates {
+                    if let Some(name) = template["name"].as_str()
+                        && let Some(source) = template["template"].as_str()
+                    {
+                        self.add_template(name, source);
+                    }
+                }
             }
             _ => {}
         }
     }
 
+    /// Adds a template, unless an earlier one has the same name.
+    fn add_template(&mut self, name: &str, source: &str) {
+        self.templates.entry(name.to_owned()).or_insert_with(|| source.to_owned());
+    }
+
+    /// Adds the fields named `*_token`. Each is either a string or an object with the string in `content`.
     fn add_special_tokens(&mut self, config: &Value) {
-        let tokens = config.as_object().into_iter().flatten().filter_map(|(name, token)| {
-            let text = token.as_str().or_else(|| token["content"].as_str())?;
-            name.ends_with("_token").then(|| (name.clone(), text.to_owned()))
-        });
-        self.special_tokens.extend(tokens);
+        let Some(fields) = config.as_object() else { return };
+        for (name, token) in fields {
+            if name.ends_with("_token")
+                && let Some(text) = token.as_str().or_else(|| token["content"].as_str())
+            {
+                self.special_tokens.push((name.clone(), text.to_owned()));
+            }
+        }
     }
 }
 
+/// Reads a file; `None` if it doesn't exist.
 fn read(path: &Path) -> Result<Option<String>, LoadError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -71,6 +89,6 @@ fn read(path: &Path) -> Result<Option<String>, LoadError> {
 }
 
 fn read_json(path: &Path) -> Result<Option<Value>, LoadError> {
-    let text = read(path)?;
-    text.map(|text| serde_json::from_str(&text).map_err(|error| LoadError::new(path, error))).transpose()
+    let Some(text) = read(path)? else { return Ok(None) };
+    serde_json::from_str(&text).map(Some).map_err(|error| LoadError::new(path, error))
 }

@@ -21,17 +21,22 @@ pub struct TokenLimits {
 }
 
 /// Reason why a text has no token ids. It never contains a part of the text.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenizeError {
     /// The node has no tokenizer for the model.
+    #[error("there is no tokenizer for the model")]
     UnknownModel,
     /// The text is longer than [`TokenLimits::max_bytes`].
+    #[error("the text is too long")]
     TooLong,
     /// The tenant has its share of [`TokenLimits::max_concurrent`].
+    #[error("the tenant has too many texts in progress")]
     TooMany,
     /// The deadline passed.
+    #[error("the deadline has passed")]
     Late,
     /// The chat template or the tokenizer refused the text.
+    #[error("the text can't be tokenized")]
     Failed,
 }
 

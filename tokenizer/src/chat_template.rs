@@ -1,7 +1,7 @@
 //! Chat template of a model.
 
 use crate::jinja::{self, Clock};
-use crate::messages::{self, Message, Renderable};
+use crate::messages::{self, Message, TemplateSupport};
 use crate::{Chat, RenderError};
 use minijinja::Environment;
 use minijinja::value::{Serde, Value};
@@ -19,7 +19,7 @@ const END_MARK: &str = "<end of the last message> ";
 #[derive(Debug)]
 pub(super) struct ChatTemplate {
     environment: Environment<'static>,
-    renderable: Renderable,
+    supports: TemplateSupport,
 }
 
 impl ChatTemplate {
@@ -35,14 +35,17 @@ impl ChatTemplate {
         for (name, token) in special_tokens {
             environment.add_global(name.clone(), token.clone());
         }
-        environment.add_template_owned(NAME, jinja::converted(source))?;
-        let developer = source.contains("\"developer\"") || source.contains("'developer'");
-        let mut template = Self { environment, renderable: Renderable { texts: true, parts: true, developer } };
+        environment.add_template_owned(NAME, jinja::to_minijinja(source))?;
+        let developer_role = source.contains("\"developer\"") || source.contains("'developer'");
+        let mut template = Self {
+            environment,
+            supports: TemplateSupport { string_content: true, list_content: true, developer_role },
+        };
         let text = "a text";
-        template.renderable = Renderable {
-            texts: template.renders(text, &json!(text)),
-            parts: template.renders(text, &json!([{ "type": "text", "text": text }])),
-            developer,
+        template.supports = TemplateSupport {
+            string_content: template.renders(text, &json!(text)),
+            list_content: template.renders(text, &json!([{ "type": "text", "text": text }])),
+            developer_role,
         };
         Ok(template)
     }
@@ -57,7 +60,7 @@ impl ChatTemplate {
 
     /// Renders a chat.
     pub(super) fn render(&self, chat: &Chat<'_>) -> Result<String, RenderError> {
-        let mut messages = messages::prepare(chat.messages, self.renderable)?;
+        let mut messages = messages::prepare(chat.messages, self.supports)?;
         if !chat.continue_final_message {
             return self.render_messages(chat, &messages);
         }

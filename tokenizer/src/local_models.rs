@@ -55,7 +55,7 @@ struct Loader {
 impl Loader {
     /// Loads the models in the folders of a folder. Their names begin with `prefix`.
     fn load_folders(&mut self, parent: &Path, prefix: &str, slashes: usize) -> Result<(), LoadError> {
-        let folders = folders(parent).map_err(|error| LoadError::new(parent, error))?;
+        let folders = list_folders(parent).map_err(|error| LoadError::new(parent, error))?;
         if folders.is_empty() {
             return Err(LoadError::new(parent, FileError::NoModel));
         }
@@ -85,7 +85,7 @@ impl Loader {
 }
 
 /// Folders in a folder, without hidden ones, which download tools and Kubernetes make.
-fn folders(parent: &Path) -> io::Result<Vec<(String, PathBuf)>> {
+fn list_folders(parent: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let entries = fs::read_dir(parent)?.collect::<io::Result<Vec<_>>>()?;
     let folders = entries.into_iter().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;

@@ -42,38 +42,38 @@ struct Part<'a> {
 
 /// Messages that a template can render.
 #[derive(Copy, Clone, Debug)]
-pub(super) struct Renderable {
+pub(super) struct TemplateSupport {
     /// Contents that are texts.
-    pub(super) texts: bool,
+    pub(super) string_content: bool,
     /// Contents that are lists of parts.
-    pub(super) parts: bool,
+    pub(super) list_content: bool,
     /// The role `developer`.
-    pub(super) developer: bool,
+    pub(super) developer_role: bool,
 }
 
 /// Prepares the messages of a request.
-pub(super) fn prepare(messages: &Value, renderable: Renderable) -> Result<Vec<Message<'_>>, RenderError> {
+pub(super) fn prepare(messages: &Value, supports: TemplateSupport) -> Result<Vec<Message<'_>>, RenderError> {
     let messages = messages.as_array().ok_or(RenderError::NotAList)?;
     let messages = messages.iter().enumerate().map(|(index, message)| {
-        Message::new(message, renderable).map_err(|source| RenderError::Message { index, source })
+        Message::new(message, supports).map_err(|source| RenderError::Message { index, source })
     });
     let mut messages = messages.collect::<Result<Vec<_>, _>>()?;
-    if !renderable.developer && messages.iter().any(|message| message.role == "developer") {
+    if !supports.developer_role && messages.iter().any(|message| message.role == "developer") {
         messages = join_system_messages(messages);
     }
     Ok(messages)
 }
 
 impl<'a> Message<'a> {
-    fn new(message: &'a Value, renderable: Renderable) -> Result<Self, MessageError> {
+    fn new(message: &'a Value, supports: TemplateSupport) -> Result<Self, MessageError> {
         let text = |key: &str| message.get(key).and_then(Value::as_str);
         let role = text("role").ok_or(MessageError::InvalidRole)?;
         let content = message.get("content").unwrap_or(&Value::Null);
-        let has_parts = renderable.parts && (content.is_array() || !renderable.texts);
-        let texts = texts(content)?;
+        let has_parts = supports.list_content && (content.is_array() || !supports.string_content);
+        let texts = content_texts(content)?;
         let content = match has_parts && role != "tool" {
             true => Content::Parts(texts.into_iter().map(Part::new).collect()),
-            false => Content::Text(joined(texts)),
+            false => Content::Text(join_lines(texts)),
         };
         let reasoning = ["reasoning_content", "thinking", "reasoning"].into_iter().find_map(text);
         Ok(Self {
@@ -128,7 +128,7 @@ impl<'a> Part<'a> {
 }
 
 /// Texts of a content, which is a text or a list of parts.
-fn texts(content: &Value) -> Result<Vec<&str>, MessageError> {
+fn content_texts(content: &Value) -> Result<Vec<&str>, MessageError> {
     match content {
         Value::Null => Ok(Vec::new()),
         Value::String(text) => Ok(vec![text]),
@@ -150,7 +150,7 @@ fn part_text(part: &Value) -> Result<&str, MessageError> {
     part.get(key).and_then(Value::as_str).ok_or_else(|| MessageError::IncompletePart { key: key.to_owned() })
 }
 
-fn joined(texts: Vec<&str>) -> Cow<'_, str> {
+fn join_lines(texts: Vec<&str>) -> Cow<'_, str> {
     match texts[..] {
         [text] => text.into(),
         _ => texts.join("\n").into(),
@@ -174,16 +174,16 @@ fn tool_calls(message: &Value) -> Option<Vec<Value>> {
 /// Converts tools to the form that vLLM passes to templates: with all API fields, in the API's order.
 pub(super) fn prepare_tools(tools: &Value) -> Value {
     let tool = |tool: &Value| {
-        let mut tool = ordered(tool, &["type", "function"], &["defer_loading"]);
+        let mut tool = select_fields(tool, &["type", "function"], &["defer_loading"]);
         if let Some(function) = tool.get_mut("function") {
-            *function = ordered(function, &["name", "description", "parameters"], &["strict", "defer_loading"]);
+            *function = select_fields(function, &["name", "description", "parameters"], &["strict", "defer_loading"]);
         }
         tool
     };
     tools.as_array().map_or_else(|| tools.clone(), |tools| tools.iter().map(tool).collect())
 }
 
-fn ordered(object: &Value, always: &[&str], optional: &[&str]) -> Value {
+fn select_fields(object: &Value, always: &[&str], optional: &[&str]) -> Value {
     let Some(fields) = object.as_object() else { return object.clone() };
     let keys = always.iter().chain(optional.iter().filter(|key| !object[key].is_null())).copied();
     keys.map(|key| (key.to_owned(), fields.get(key).cloned().unwrap_or_default())).collect()

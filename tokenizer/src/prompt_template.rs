@@ -45,7 +45,7 @@ pub struct RenderedPrompt {
 /// # Errors
 /// What is wrong, with the line.
 pub fn check_prompt_template(template: &str) -> Result<(), RenderError> {
-    on_large_stack(|| Ok(ENVIRONMENT.template_from_str(&jinja::converted(template)).map(drop)?))
+    on_large_stack(|| Ok(ENVIRONMENT.template_from_str(&jinja::to_minijinja(template)).map(drop)?))
 }
 
 fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, RenderError> + Send) -> Result<T, RenderError> {
@@ -71,10 +71,10 @@ pub fn render_prompt(
 }
 
 fn render(template: &str, variables: HashMap<String, String>, max_bytes: usize) -> Result<RenderedPrompt, RenderError> {
-    let is_read = Arc::new(AtomicBool::new(false));
-    let variables = Value::from_object(Variables { values: variables, is_read: is_read.clone() });
-    let mut writer = PromptWriter { text: Vec::new(), stable_bytes: 0, is_read, max_bytes };
-    let template = jinja::converted(template);
+    let was_variable_read = Arc::new(AtomicBool::new(false));
+    let variables = Value::from_object(Variables { values: variables, was_variable_read: was_variable_read.clone() });
+    let mut writer = PromptWriter { text: Vec::new(), stable_bytes: 0, was_variable_read, max_bytes };
+    let template = jinja::to_minijinja(template);
     let rendered = ENVIRONMENT.template_from_str(&template)?.render_captured_to(variables, &mut writer).map(drop);
     if writer.text.len() > max_bytes {
         return Err(RenderError::TooLong(max_bytes));
@@ -89,7 +89,7 @@ fn render(template: &str, variables: HashMap<String, String>, max_bytes: usize) 
 #[derive(Debug)]
 struct Variables {
     values: HashMap<String, String>,
-    is_read: Arc<AtomicBool>,
+    was_variable_read: Arc<AtomicBool>,
 }
 
 impl Object for Variables {
@@ -98,7 +98,7 @@ impl Object for Variables {
         let value = self.values.get(name);
         // Functions are looked up here first.
         if value.is_some() || ENVIRONMENT.globals().all(|(function, _)| function != name) {
-            self.is_read.store(true, Relaxed);
+            self.was_variable_read.store(true, Relaxed);
         }
         value.map(|value| Value::from(value.as_str()))
     }
@@ -108,14 +108,14 @@ impl Object for Variables {
 struct PromptWriter {
     text: Vec<u8>,
     stable_bytes: usize,
-    is_read: Arc<AtomicBool>,
+    was_variable_read: Arc<AtomicBool>,
     max_bytes: usize,
 }
 
 impl Write for PromptWriter {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         self.text.extend_from_slice(text);
-        if !self.is_read.load(Relaxed) {
+        if !self.was_variable_read.load(Relaxed) {
             self.stable_bytes = self.text.len();
         }
         match self.text.len() <= self.max_bytes {

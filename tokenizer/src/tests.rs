@@ -74,7 +74,7 @@ fn expressions_have_the_values_of_python() {
     let variables = Jinja::from_pairs([("messages", Jinja::from(Serde(messages)))]);
     let mut differences = Vec::new();
     for (template, expected) in &expressions {
-        let rendered = environment.render_str(&jinja::converted(template), variables.clone());
+        let rendered = environment.render_str(&jinja::to_minijinja(template), variables.clone());
         if rendered.as_deref().ok() != expected.as_str() {
             differences.push(format!("{template:?}: {rendered:?}, not {expected}"));
         }

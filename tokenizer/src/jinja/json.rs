@@ -1,6 +1,6 @@
 //! The `tojson` filter, compatible with Python's `json.dumps`.
 
-use crate::jinja::python_text::{count_text, number, start_nested};
+use crate::jinja::python_text::{charge_text, charge_value, format_number};
 use minijinja::value::{Kwargs, Value, ValueKind};
 use minijinja::{Error, ErrorKind, State};
 use std::fmt::Write;
@@ -11,11 +11,11 @@ const MAX_INDENT: usize = 64;
 struct Writer<'s, 't, 'e> {
     state: &'s State<'t, 'e>,
     text: String,
-    counted_bytes: usize,
+    charged_bytes: usize,
     indent: Option<usize>,
     separators: [String; 2],
-    is_sorted: bool,
-    is_ascii: bool,
+    sort_keys: bool,
+    ensure_ascii: bool,
 }
 
 /// Filter `tojson`.
@@ -36,26 +36,26 @@ pub(super) fn tojson(
     let mut writer = Writer {
         state,
         text: String::new(),
-        counted_bytes: 0,
+        charged_bytes: 0,
         indent,
         separators,
-        is_sorted: arguments.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
-        is_ascii: ensure_ascii.or(arguments.get("ensure_ascii")?).unwrap_or(false),
+        sort_keys: arguments.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
+        ensure_ascii: ensure_ascii.or(arguments.get("ensure_ascii")?).unwrap_or(false),
     };
     arguments.assert_all_used()?;
     writer.write(value, 0)?;
-    count_text(state, writer.text.len(), &mut writer.counted_bytes)?;
+    charge_text(state, writer.text.len(), &mut writer.charged_bytes)?;
     Ok(writer.text)
 }
 
 impl Writer<'_, '_, '_> {
     fn write(&mut self, value: &Value, depth: usize) -> Result<(), Error> {
-        start_nested(self.state, depth)?;
-        count_text(self.state, self.text.len(), &mut self.counted_bytes)?;
+        charge_value(self.state, depth)?;
+        charge_text(self.state, self.text.len(), &mut self.charged_bytes)?;
         match value.kind() {
             ValueKind::None => self.text.push_str("null"),
             ValueKind::Bool => self.text.push_str(if value.is_true() { "true" } else { "false" }),
-            ValueKind::Number => self.text.push_str(&number(value)),
+            ValueKind::Number => self.text.push_str(&format_number(value)),
             ValueKind::String => self.write_string(value.as_str().unwrap_or_default())?,
             ValueKind::Seq | ValueKind::Iterable => self.write_items(value, ['[', ']'], depth, Self::write)?,
             ValueKind::Map => self.write_items(value, ['{', '}'], depth, |writer, key, depth| {
@@ -76,7 +76,7 @@ impl Writer<'_, '_, '_> {
         write: impl Fn(&mut Self, &Value, usize) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut items: Vec<Value> = items.try_iter()?.collect();
-        if self.is_sorted && open == '{' {
+        if self.sort_keys && open == '{' {
             items.sort();
         }
         self.text.push(open);
@@ -116,7 +116,7 @@ impl Writer<'_, '_, '_> {
 
     fn write_string(&mut self, text: &str) -> Result<(), Error> {
         let json = serde_json::to_string(text).map_err(|e| Error::new(ErrorKind::BadSerialization, e.to_string()))?;
-        if !self.is_ascii {
+        if !self.ensure_ascii {
             self.text.push_str(&json);
             return Ok(());
         }

@@ -26,20 +26,20 @@ pub(super) fn trim(text: StringInput<'_>, characters: Option<&str>) -> String {
 
 /// Calls a method.
 pub(crate) fn call(state: &mut State, value: &Value, method: &str, arguments: &[Value]) -> Result<Value, Error> {
-    let own = value.as_str().and_then(|text| match arguments {
-        [] => without_argument(text, method),
-        [argument] => with_text(text, method, argument.as_str()?),
+    let overridden = value.as_str().and_then(|text| match arguments {
+        [] => call_without_argument(text, method),
+        [argument] => call_with_string(text, method, argument.as_str()?),
         [separator, limit] if method == "rsplit" => rsplit(text, separator.as_str()?, limit.as_usize()?),
         _ => None,
     });
-    match own {
+    match overridden {
         Some(result) => Ok(result),
         None if method == "index" => Err(Error::new(ErrorKind::InvalidOperation, "substring not found")),
         None => pycompat::unknown_method_callback(state, value, method, arguments),
     }
 }
 
-fn without_argument(text: &str, method: &str) -> Option<Value> {
+fn call_without_argument(text: &str, method: &str) -> Option<Value> {
     Some(match method {
         "strip" => text.trim_matches(is_space).into(),
         "lstrip" => text.trim_start_matches(is_space).into(),
@@ -49,7 +49,7 @@ fn without_argument(text: &str, method: &str) -> Option<Value> {
     })
 }
 
-fn with_text(text: &str, method: &str, argument: &str) -> Option<Value> {
+fn call_with_string(text: &str, method: &str, argument: &str) -> Option<Value> {
     Some(match method {
         "index" => text.get(..text.find(argument)?)?.chars().count().into(),
         "removeprefix" => text.strip_prefix(argument).unwrap_or(text).into(),

@@ -11,7 +11,7 @@ mod source;
 
 pub(super) use clock::{Clock, add_clock};
 pub(super) use methods::{call as call_method, trim_end};
-pub(super) use source::converted;
+pub(super) use source::to_minijinja;
 
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, Value, ValueKind};

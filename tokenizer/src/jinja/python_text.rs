@@ -16,31 +16,31 @@ const BYTES_PER_STEP: usize = 64;
 pub(super) fn write(output: &mut Output<'_>, state: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
     match value.as_str() {
         Some(text) => output.write_str(text)?,
-        None => output.write_str(&text(state, value)?)?,
+        None => output.write_str(&format_value(state, value)?)?,
     }
     Ok(())
 }
 
 /// Filter `string`.
 pub(super) fn string(state: &State<'_, '_>, value: Value) -> Result<Value, Error> {
-    if value.kind() == ValueKind::String { Ok(value) } else { text(state, &value).map(Value::from) }
+    if value.kind() == ValueKind::String { Ok(value) } else { format_value(state, &value).map(Value::from) }
 }
 
-fn text(state: &State<'_, '_>, value: &Value) -> Result<String, Error> {
+fn format_value(state: &State<'_, '_>, value: &Value) -> Result<String, Error> {
     if !matches!(value.kind(), ValueKind::Number | ValueKind::Seq | ValueKind::Map) {
         return Ok(value.to_string());
     }
     let mut text = String::new();
     write_nested(&mut text, state, value, 0)?;
-    count_text(state, text.len(), &mut 0)?;
+    charge_text(state, text.len(), &mut 0)?;
     Ok(text)
 }
 
 fn write_nested(text: &mut String, state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), Error> {
-    start_nested(state, depth)?;
+    charge_value(state, depth)?;
     check_length(text.len())?;
     match value.kind() {
-        ValueKind::Number => text.push_str(&number(value)),
+        ValueKind::Number => text.push_str(&format_number(value)),
         ValueKind::Seq => {
             let [open, close] = if value.is_tuple() { ['(', ')'] } else { ['[', ']'] };
             text.push(open);
@@ -67,18 +67,18 @@ fn write_nested(text: &mut String, state: &State<'_, '_>, value: &Value, depth: 
 }
 
 /// Counts a step, and limits the depth.
-pub(super) fn start_nested(state: &State<'_, '_>, depth: usize) -> Result<(), Error> {
+pub(super) fn charge_value(state: &State<'_, '_>, depth: usize) -> Result<(), Error> {
     if depth > MAX_DEPTH {
         return Err(Error::new(ErrorKind::InvalidOperation, "a value is nested too deeply"));
     }
     state.consume_fuel(1)
 }
 
-/// Limits the length of a value's text, and counts steps for what was added since `counted_bytes`.
-pub(super) fn count_text(state: &State<'_, '_>, bytes: usize, counted_bytes: &mut usize) -> Result<(), Error> {
+/// Limits the length of a value's text, and counts steps for what was added since `charged_bytes`.
+pub(super) fn charge_text(state: &State<'_, '_>, bytes: usize, charged_bytes: &mut usize) -> Result<(), Error> {
     check_length(bytes)?;
-    let steps = (bytes - *counted_bytes) / BYTES_PER_STEP;
-    *counted_bytes += steps * BYTES_PER_STEP;
+    let steps = (bytes - *charged_bytes) / BYTES_PER_STEP;
+    *charged_bytes += steps * BYTES_PER_STEP;
     state.consume_fuel(steps as u64)
 }
 
@@ -90,7 +90,7 @@ fn check_length(bytes: usize) -> Result<(), Error> {
 }
 
 /// Text of a number.
-pub(super) fn number(value: &Value) -> String {
+pub(super) fn format_number(value: &Value) -> String {
     match f64::try_from(value.clone()) {
         Ok(number) if !value.is_integer() => {
             let text = format!("{number:?}");

@@ -2,7 +2,7 @@
 
 /// Converts the source of a template. The tag `generation` marks texts for training and otherwise does nothing, and
 /// `raw` doesn't remove the newline after it, as `trim_blocks` does for other tags.
-pub(crate) fn converted(source: &str) -> String {
+pub(crate) fn to_minijinja(source: &str) -> String {
     let source = source.replace("\r\n", "\n").replace('\r', "\n");
     let mut converted = String::with_capacity(source.len());
     let mut rest = source.as_str();

@@ -1,8 +1,8 @@
-//! Text of a chat completion request.
+//! The input of a chat template.
 
 use serde_json::{Map, Value};
 
-/// Text of a chat completion request, as the OpenAI API has it.
+/// The fields of an OpenAI chat completion request that determine its prompt.
 #[derive(Copy, Clone, Debug)]
 pub struct Chat<'a> {
     /// List of messages.
@@ -18,7 +18,7 @@ pub struct Chat<'a> {
 }
 
 impl<'a> Chat<'a> {
-    /// Chat with these messages and the defaults of the API.
+    /// Creates a chat with these messages and the defaults of the API.
     pub fn of_messages(messages: &'a Value) -> Self {
         Self {
             messages,

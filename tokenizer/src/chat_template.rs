@@ -1,4 +1,4 @@
-//! Chat template of a model.
+//! Compiles a model's chat template, and renders chats with it as Hugging Face's `transformers` does.
 
 use crate::jinja::{self, Clock};
 use crate::messages::{self, Message, TemplateSupport};
@@ -11,6 +11,9 @@ use serde_json::json;
 const MAX_STEPS: u64 = 2_000_000;
 /// Bytes that a template is expected to add to a message.
 const MARKUP_BYTES: usize = 128;
+/// Text of the messages that test which forms of content a template supports.
+const PROBE_TEXT: &str = "a text";
+/// Name of the template in its environment and in error messages.
 const NAME: &str = "chat template";
 /// Text that marks the end of the message that the model continues. A template may remove the space.
 const END_MARK: &str = "<end of the last message> ";
@@ -37,25 +40,25 @@ impl ChatTemplate {
         }
         environment.add_template_owned(NAME, jinja::to_minijinja(source))?;
         let developer_role = source.contains("\"developer\"") || source.contains("'developer'");
+        // Both forms of content are enabled at first, so that the probes reach the template unchanged.
         let mut template = Self {
             environment,
             supports: TemplateSupport { string_content: true, list_content: true, developer_role },
         };
-        let text = "a text";
         template.supports = TemplateSupport {
-            string_content: template.renders(text, &json!(text)),
-            list_content: template.renders(text, &json!([{ "type": "text", "text": text }])),
+            string_content: template.can_render(&json!(PROBE_TEXT)),
+            list_content: template.can_render(&json!([{ "type": "text", "text": PROBE_TEXT }])),
             developer_role,
         };
         Ok(template)
     }
 
-    /// True if the template renders the text of a content, and doesn't print a list.
-    fn renders(&self, text: &str, content: &serde_json::Value) -> bool {
+    /// Returns true if the template outputs the [`PROBE_TEXT`] in `content`, rather than failing or printing a raw list.
+    fn can_render(&self, content: &serde_json::Value) -> bool {
         let messages = json!([{ "role": "user", "content": content }]);
         let chat = Chat::of_messages(&messages);
         let is_list = |rendered: &str| ["'type'", "\"type\""].iter().any(|key| rendered.contains(key));
-        self.render(&chat).is_ok_and(|rendered| rendered.contains(text) && !is_list(&rendered))
+        self.render(&chat).is_ok_and(|rendered| rendered.contains(PROBE_TEXT) && !is_list(&rendered))
     }
 
     /// Renders a chat.
@@ -69,10 +72,13 @@ impl ChatTemplate {
         let text = self.render_messages(chat, &messages)?;
         let end = text.rfind(END_MARK.trim_end()).ok_or(RenderError::LastMessageOmitted)?;
         let (text, rest) = text.split_at(end);
-        Ok(if rest.starts_with(END_MARK) { text } else { jinja::trim_end(text) }.to_owned())
+        // A template that trims the space of the mark would also have trimmed the message.
+        let text = if rest.starts_with(END_MARK) { text } else { jinja::trim_end(text) };
+        Ok(text.to_owned())
     }
 
     fn render_messages(&self, chat: &Chat<'_>, messages: &[Message<'_>]) -> Result<String, RenderError> {
+        let defaults = [("documents", Value::from(()))];
         let arguments = chat.template_arguments.into_iter().flatten();
         let arguments = arguments.map(|(name, value)| (name.as_str(), Value::from(Serde(value))));
         let variables = [
@@ -80,10 +86,11 @@ impl ChatTemplate {
             ("tools", Value::from(Serde(chat.tools.map(messages::prepare_tools)))),
             ("add_generation_prompt", Value::from(chat.add_generation_prompt)),
         ];
-        let variables =
-            Value::from_pairs([("documents", Value::from(()))].into_iter().chain(arguments).chain(variables));
+        // Later pairs override earlier ones.
+        let variables = Value::from_pairs(defaults.into_iter().chain(arguments).chain(variables));
         // A buffer that grows would copy a long chat several times.
-        let mut text = Vec::with_capacity(messages.iter().map(|message| message.text_bytes() + MARKUP_BYTES).sum());
+        let expected_bytes = messages.iter().map(|message| message.text_bytes() + MARKUP_BYTES).sum();
+        let mut text = Vec::with_capacity(expected_bytes);
         self.environment.get_template(NAME)?.render_captured_to(variables, &mut text)?;
         String::from_utf8(text).map_err(|error| RenderError::NotUtf8(error.utf8_error()))
     }

@@ -10,15 +10,15 @@ use std::fmt;
 use std::path::Path;
 use tokenizers::pipeline::{EncodeOptions, Override, PatternMatcher, Token, Tokenizer};
 
-/// Longest rendered chat, however small the request was that a template made it from.
+/// Longest rendered chat. A template can turn a small request into a long text.
 const MAX_TEXT_BYTES: usize = 12 << 20;
-/// Longest stretch of only spaces, or without any. It can be one word, which takes about 50 times as much memory.
+/// Limit for a run of text that the tokenizer may treat as one word. A word takes about 50 times its size in memory.
 const MAX_WORD_BYTES: usize = 1 << 20;
 
 /// Tokenizer and chat template of a model, in memory.
 pub struct LocalModel {
     tokenizer: Tokenizer,
-    /// False if an added token depends on the characters around it.
+    /// False if an added token depends on the characters around it, so that [`Self::pieces`] can't split texts.
     has_independent_pieces: bool,
     template: Option<ChatTemplate>,
     template_with_tools: Option<ChatTemplate>,
@@ -52,13 +52,14 @@ impl LocalModel {
         })
     }
 
-    /// Token ids of a chat.
+    /// Returns the token ids of a chat.
     ///
     /// # Errors
     /// The model has no template, or it can't render the chat.
     pub fn chat_tokens(&self, chat: &Chat<'_>) -> Result<Vec<u32>, RenderError> {
         // The template writes the special tokens itself.
-        self.encode(&self.render(chat)?, false)
+        let add_special_tokens = false;
+        self.encode(&self.render(chat)?, add_special_tokens)
     }
 
     /// Renders a chat into the model's input text.
@@ -67,18 +68,17 @@ impl LocalModel {
     /// The model has no template, or it can't render the chat.
     pub fn render(&self, chat: &Chat<'_>) -> Result<String, RenderError> {
         let with_tools = self.template_with_tools.as_ref().filter(|_| chat.tools.is_some());
-        let text = with_tools.or(self.template.as_ref()).ok_or(RenderError::NoTemplate)?.render(chat)?;
+        let template = with_tools.or(self.template.as_ref()).ok_or(RenderError::NoTemplate)?;
+        let text = template.render(chat)?;
         if text.len() <= MAX_TEXT_BYTES { Ok(text) } else { Err(RenderError::TooLong(MAX_TEXT_BYTES)) }
     }
 
-    /// Token ids of a text.
+    /// Returns the token ids of a text. `add_special_tokens` adds the tokens that frame a prompt, such as BOS.
     ///
     /// # Errors
     /// The text has a word that is too long, or the tokenizer fails.
     pub fn encode(&self, text: &str, add_special_tokens: bool) -> Result<Vec<u32>, RenderError> {
-        let is_one_word =
-            |bytes: &[u8]| bytes.iter().all(|byte| byte.is_ascii_whitespace() == bytes[0].is_ascii_whitespace());
-        if text.as_bytes().chunks_exact(MAX_WORD_BYTES).any(is_one_word) {
+        if text.as_bytes().chunks_exact(MAX_WORD_BYTES).any(may_be_one_word) {
             return Err(RenderError::TooLong(MAX_WORD_BYTES));
         }
         let mut options = EncodeOptions::default();
@@ -91,20 +91,22 @@ impl LocalModel {
         Ok(ids.into_iter().map(Token::id).collect())
     }
 
-    /// Splits a text into pieces whose ids are together those of the text. All but the last have at least `min_bytes`.
+    /// Splits a text into pieces that can be tokenized separately. All but the last have at least `min_bytes`.
     ///
     /// A tokenizer first splits a text at its added tokens, and then treats each part by itself. So a piece may begin
     /// wherever the tokenizer finds such a token.
     pub fn pieces<'t>(&self, text: &'t str, min_bytes: usize) -> Vec<&'t str> {
+        if !self.has_independent_pieces {
+            return vec![text];
+        }
         let added = self.tokenizer.get_added_vocabulary();
         let mut pieces = Vec::new();
         let mut start = 0;
         let mut searched = 0;
-        while self.has_independent_pieces
-            && searched < text.len()
+        while searched < text.len()
             && let Some(((token_start, token_end), _)) = added.extract_next(text, searched, false, false)
         {
-            if token_start >= (start + min_bytes).max(searched) {
+            if token_start >= searched && token_start >= start + min_bytes {
                 pieces.push(&text[start..token_start]);
                 start = token_start;
             }
@@ -118,4 +120,9 @@ impl LocalModel {
 fn read_tokenizer(path: &Path) -> Result<Tokenizer, Box<dyn Error + Send + Sync>> {
     let json = tokenizers::canonicalize_file(path)?;
     tokenizers::from_json(&json)
+}
+
+/// Returns true if the bytes are all whitespace, or contain none.
+fn may_be_one_word(bytes: &[u8]) -> bool {
+    bytes.iter().all(u8::is_ascii_whitespace) || !bytes.iter().any(u8::is_ascii_whitespace)
 }

@@ -34,7 +34,7 @@ impl LocalModels {
         Ok(Self { models: loader.models })
     }
 
-    /// Model of a name. Names of requests are never used as paths.
+    /// Returns the model with this name. The name may be untrusted, since it is never used as a path.
     pub fn get(&self, model: &str) -> Option<&Arc<LocalModel>> {
         self.models.get(model)
     }
@@ -53,7 +53,7 @@ struct Loader {
 }
 
 impl Loader {
-    /// Loads the models in the folders of a folder. Their names begin with `prefix`.
+    /// Loads the models below `parent`. Their names begin with `prefix`, which contains `slashes` slashes.
     fn load_folders(&mut self, parent: &Path, prefix: &str, slashes: usize) -> Result<(), LoadError> {
         let folders = list_folders(parent).map_err(|error| LoadError::new(parent, error))?;
         if folders.is_empty() {
@@ -84,12 +84,15 @@ impl Loader {
     }
 }
 
-/// Folders in a folder, without hidden ones, which download tools and Kubernetes make.
+/// Returns the name and path of each subfolder. Skips hidden folders, which download tools and Kubernetes create.
 fn list_folders(parent: &Path) -> io::Result<Vec<(String, PathBuf)>> {
-    let entries = fs::read_dir(parent)?.collect::<io::Result<Vec<_>>>()?;
-    let folders = entries.into_iter().filter_map(|entry| {
-        let name = entry.file_name().into_string().ok()?;
-        (!name.starts_with('.') && entry.path().is_dir()).then(|| (name, entry.path()))
-    });
-    Ok(folders.collect())
+    let mut folders = Vec::new();
+    for entry in fs::read_dir(parent)? {
+        let entry = entry?;
+        let Ok(name) = entry.file_name().into_string() else { continue };
+        if !name.starts_with('.') && entry.path().is_dir() {
+            folders.push((name, entry.path()));
+        }
+    }
+    Ok(folders)
 }

@@ -18,7 +18,7 @@ pub(super) struct Message<'a> {
     tool_call_id: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<&'a str>,
-    /// Text before the answer. Templates read it under three names.
+    /// The model's reasoning before its answer. Templates read it under three names.
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -40,18 +40,18 @@ struct Part<'a> {
     text: Cow<'a, str>,
 }
 
-/// Messages that a template can render.
+/// The forms of messages that a template can render.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct TemplateSupport {
-    /// Contents that are texts.
+    /// Content that is a string.
     pub(super) string_content: bool,
-    /// Contents that are lists of parts.
+    /// Content that is a list of parts.
     pub(super) list_content: bool,
     /// The role `developer`.
     pub(super) developer_role: bool,
 }
 
-/// Prepares the messages of a request.
+/// Converts the messages of a request to a form that the template supports.
 pub(super) fn prepare(messages: &Value, supports: TemplateSupport) -> Result<Vec<Message<'_>>, RenderError> {
     let messages = messages.as_array().ok_or(RenderError::NotAList)?;
     let messages = messages.iter().enumerate().map(|(index, message)| {
@@ -71,9 +71,10 @@ impl<'a> Message<'a> {
         let content = message.get("content").unwrap_or(&Value::Null);
         let has_parts = supports.list_content && (content.is_array() || !supports.string_content);
         let texts = content_texts(content)?;
-        let content = match has_parts && role != "tool" {
-            true => Content::Parts(texts.into_iter().map(Part::new).collect()),
-            false => Content::Text(join_lines(texts)),
+        let content = if has_parts && role != "tool" {
+            Content::Parts(texts.into_iter().map(Part::new).collect())
+        } else {
+            Content::Text(join_lines(texts))
         };
         let reasoning = ["reasoning_content", "thinking", "reasoning"].into_iter().find_map(text);
         Ok(Self {
@@ -157,7 +158,7 @@ fn join_lines(texts: Vec<&str>) -> Cow<'_, str> {
     }
 }
 
-/// Tool calls with arguments as objects, which requests have as texts.
+/// Returns the tool calls of a message, with their JSON-encoded arguments parsed. Invalid arguments become `{}`.
 fn tool_calls(message: &Value) -> Option<Vec<Value>> {
     let mut calls = message.get("tool_calls")?.as_array()?.clone();
     for function in calls.iter_mut().filter_map(|call| call.get_mut("function")?.as_object_mut()) {
@@ -168,24 +169,29 @@ fn tool_calls(message: &Value) -> Option<Vec<Value>> {
         let arguments = if arguments.is_object() { arguments } else { json!({}) };
         function.insert("arguments".into(), arguments);
     }
-    Some(calls).filter(|calls| !calls.is_empty())
+    if calls.is_empty() { None } else { Some(calls) }
 }
 
 /// Converts tools to the form that vLLM passes to templates: with all API fields, in the API's order.
 pub(super) fn prepare_tools(tools: &Value) -> Value {
-    let tool = |tool: &Value| {
+    let prepare_tool = |tool: &Value| {
         let mut tool = select_fields(tool, &["type", "function"], &["defer_loading"]);
         if let Some(function) = tool.get_mut("function") {
             *function = select_fields(function, &["name", "description", "parameters"], &["strict", "defer_loading"]);
         }
         tool
     };
-    tools.as_array().map_or_else(|| tools.clone(), |tools| tools.iter().map(tool).collect())
+    match tools.as_array() {
+        Some(tools) => tools.iter().map(prepare_tool).collect(),
+        None => tools.clone(),
+    }
 }
 
+/// Copies the given fields of an object in the given order. A missing field of `always` becomes null.
 fn select_fields(object: &Value, always: &[&str], optional: &[&str]) -> Value {
     let Some(fields) = object.as_object() else { return object.clone() };
-    let keys = always.iter().chain(optional.iter().filter(|key| !object[key].is_null())).copied();
+    let present = optional.iter().filter(|key| !object[key].is_null());
+    let keys = always.iter().chain(present).copied();
     keys.map(|key| (key.to_owned(), fields.get(key).cloned().unwrap_or_default())).collect()
 }
 

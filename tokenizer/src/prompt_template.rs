@@ -12,8 +12,8 @@ use std::sync::{Arc, LazyLock};
 
 /// Maximum work to render a prompt: steps of the template, and one more for each 64 bytes of text.
 const MAX_STEPS: u64 = 100_000;
-/// Stack for compiling and rendering. Both recurse into what a template nests, which its size and its steps limit. Only
-/// pages that are used take memory.
+/// Stack for compiling and rendering. Both recurse, to a depth that the template's size and [`MAX_STEPS`] bound. Only
+/// the pages that are used take memory.
 const STACK_BYTES: usize = 256 << 20;
 
 static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
@@ -23,7 +23,9 @@ static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
     // A namespace can contain itself, and printing or comparing it would never end.
     environment.remove_global("namespace");
     // These allocate as much memory as an argument says, before any step is counted.
-    ["format", "batch", "slice"].into_iter().for_each(|filter| environment.remove_filter(filter));
+    for filter in ["format", "batch", "slice"] {
+        environment.remove_filter(filter);
+    }
     environment.set_unknown_method_callback(|state, value, method, arguments| match method {
         "format" => Err(ErrorKind::UnknownMethod.into()),
         _ => jinja::call_method(state, value, method, arguments),
@@ -34,7 +36,7 @@ static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
 /// Rendered prompt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RenderedPrompt {
-    /// Text.
+    /// The complete prompt.
     pub text: String,
     /// Length of the part before the first place that depends on a variable, in bytes.
     pub stable_bytes: usize,
@@ -43,9 +45,12 @@ pub struct RenderedPrompt {
 /// Checks the syntax of a template.
 ///
 /// # Errors
-/// What is wrong, with the line.
+/// The template is invalid. The error names the line.
 pub fn check_prompt_template(template: &str) -> Result<(), RenderError> {
-    on_large_stack(|| Ok(ENVIRONMENT.template_from_str(&jinja::to_minijinja(template)).map(drop)?))
+    on_large_stack(|| {
+        ENVIRONMENT.template_from_str(&jinja::to_minijinja(template))?;
+        Ok(())
+    })
 }
 
 fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, RenderError> + Send) -> Result<T, RenderError> {
@@ -76,6 +81,7 @@ fn render(template: &str, variables: HashMap<String, String>, max_bytes: usize) 
     let mut writer = PromptWriter { text: Vec::new(), stable_bytes: 0, was_variable_read, max_bytes };
     let template = jinja::to_minijinja(template);
     let rendered = ENVIRONMENT.template_from_str(&template)?.render_captured_to(variables, &mut writer).map(drop);
+    // Exceeding the limit also fails the rendering, but with a less helpful error.
     if writer.text.len() > max_bytes {
         return Err(RenderError::TooLong(max_bytes));
     }
@@ -96,7 +102,7 @@ impl Object for Variables {
     fn get_value(self: &Arc<Self>, name: &Value) -> Option<Value> {
         let name = name.as_str()?;
         let value = self.values.get(name);
-        // Functions are looked up here first.
+        // minijinja also looks up global functions here, which doesn't count as reading a variable.
         if value.is_some() || ENVIRONMENT.globals().all(|(function, _)| function != name) {
             self.was_variable_read.store(true, Relaxed);
         }
@@ -104,7 +110,7 @@ impl Object for Variables {
     }
 }
 
-/// Text of a prompt, as far as it is rendered.
+/// Collects the text of a prompt, and tracks how much of it was written before any variable was read.
 struct PromptWriter {
     text: Vec<u8>,
     stable_bytes: usize,
@@ -118,10 +124,10 @@ impl Write for PromptWriter {
         if !self.was_variable_read.load(Relaxed) {
             self.stable_bytes = self.text.len();
         }
-        match self.text.len() <= self.max_bytes {
-            true => Ok(text.len()),
-            false => Err(io::ErrorKind::FileTooLarge.into()),
+        if self.text.len() > self.max_bytes {
+            return Err(io::ErrorKind::FileTooLarge.into());
         }
+        Ok(text.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 pub struct TokenLimits {
     /// Longest text of a lookup.
     pub max_bytes: usize,
-    /// Maximum number of prompts that are being tokenized or wait for it. Engines with few such calls take further
-    /// prompts, so that the limit grows with the fleet.
+    /// Maximum number of prompts that are being tokenized or wait for it. The router may exceed the limit
+    /// for prompts that it sends to lightly used engines for tokenization.
     pub max_concurrent: usize,
     /// Timeout of one tokenization.
     pub timeout: Duration,
@@ -29,7 +29,7 @@ pub enum TokenizeError {
     /// The text is longer than [`TokenLimits::max_bytes`].
     #[error("the text is too long")]
     TooLong,
-    /// The tenant has its share of [`TokenLimits::max_concurrent`].
+    /// The tenant has used up its share of [`TokenLimits::max_concurrent`].
     #[error("the tenant has too many texts in progress")]
     TooMany,
     /// The deadline passed.
@@ -69,7 +69,7 @@ impl Tokenizers {
         self.limits
     }
 
-    /// Token ids of a text as the only message of a chat, from the tokenizer of this node.
+    /// Returns the token ids of a chat whose only message is `text`, from the user.
     ///
     /// # Errors
     /// See [`TokenizeError`].
@@ -87,7 +87,7 @@ impl Tokenizers {
         self.run(tenant, model, text, deadline, tokenize).await
     }
 
-    /// Token ids of a text as the prompt of a completion, from the tokenizer of this node.
+    /// Returns the token ids of `text` as the prompt of a completion, including special tokens.
     ///
     /// # Errors
     /// See [`TokenizeError`].
@@ -116,8 +116,9 @@ impl Tokenizers {
         }
         let slot = self.workers.admit(tenant).ok_or(TokenizeError::TooMany)?;
         let text = text.to_owned();
-        let tokens = slot.run(move || tokenize(&model, &text));
-        let tokens = tokio::time::timeout_at(deadline, tokens).await.map_err(|_| TokenizeError::Late)?;
+        let work = slot.run(move || tokenize(&model, &text));
+        let tokens = tokio::time::timeout_at(deadline, work).await.map_err(|_| TokenizeError::Late)?;
+        // The outer `None` is a panic of the work, and the inner one a refused text.
         tokens.flatten().ok_or(TokenizeError::Failed)
     }
 }

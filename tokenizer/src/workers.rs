@@ -18,8 +18,10 @@ pub struct TextWorkers(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
+    /// One permit for each thread.
     threads: Arc<Semaphore>,
     thread_count: usize,
+    /// Maximum number of slots of all tenants.
     max_texts: usize,
     admitted: Mutex<Admitted>,
     /// Notified when a slot is dropped.
@@ -28,8 +30,10 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Admitted {
+    /// Number of slots by tenant.
     texts: CallerUsage<Arc<str>>,
-    /// Lets each tenant wait for a thread with as many texts as there are threads, so that no tenant starves others.
+    /// A semaphore for each tenant, with one permit per thread. A text needs such a permit before it may queue for a
+    /// thread, so that no tenant starves the others.
     permits: HashMap<Arc<str>, Arc<Semaphore>>,
 }
 
@@ -38,6 +42,7 @@ struct Admitted {
 pub struct Slot {
     shared: Arc<Shared>,
     tenant: Arc<str>,
+    /// The tenant's entry in [`Admitted::permits`].
     permits: Arc<Semaphore>,
 }
 
@@ -58,7 +63,7 @@ impl TextWorkers {
         }))
     }
 
-    /// Admits a text. `None` if the tenant has as many as are left for others.
+    /// Reserves a slot for one text. Returns `None` if the tenant already holds as many slots as remain free.
     pub fn admit(&self, tenant: &str) -> Option<Slot> {
         let tenant = Arc::from(tenant);
         let mut admitted = self.0.admitted.lock();
@@ -85,7 +90,8 @@ impl TextWorkers {
 }
 
 impl Slot {
-    /// Waits for a thread and runs `work` there, to its end even if the caller goes away. Returns `None` if it panics.
+    /// Waits for a thread and runs `work` there. Once started, the work finishes even if the future is dropped. Returns
+    /// `None` if it panics.
     pub async fn run<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> Option<R> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         let thread = Arc::clone(&self.shared.threads).acquire_owned().await.ok()?;

@@ -13,7 +13,7 @@ pub(crate) fn add_clock(environment: &mut Environment<'_>, clock: Clock) {
     environment.add_function("strftime_now", move |format: &str| strftime(clock(), format));
 }
 
-/// Formats a time as Python does. Its local times have no time zone, and microseconds.
+/// Formats a time as Python formats a naive `datetime`: `%z` and `%Z` are empty, and `%f` is in microseconds.
 fn strftime(time: NaiveDateTime, format: &str) -> Result<String, Error> {
     let items = StrftimeItems::new_lenient(format).map(|item| match item {
         Item::Fixed(Fixed::TimezoneName | Fixed::TimezoneOffset) => Item::Literal(""),

@@ -8,17 +8,26 @@ use std::fmt::Write;
 /// Largest indent of one level.
 const MAX_INDENT: usize = 64;
 
+/// Writes one value as JSON. The options have the names and the meaning of the arguments of `json.dumps`.
 struct Writer<'s, 't, 'e> {
     state: &'s State<'t, 'e>,
     text: String,
+    /// Bytes of `text` that were already charged to the template's fuel.
     charged_bytes: usize,
     indent: Option<usize>,
-    separators: [String; 2],
+    separators: Separators,
     sort_keys: bool,
     ensure_ascii: bool,
 }
 
-/// Filter `tojson`.
+struct Separators {
+    /// Written between two items.
+    item: String,
+    /// Written between a key and its value.
+    key: String,
+}
+
+/// The filter `tojson`.
 pub(super) fn tojson(
     state: &State<'_, '_>,
     value: &Value,
@@ -30,8 +39,12 @@ pub(super) fn tojson(
         return Err(Error::new(ErrorKind::InvalidOperation, format!("the indent is larger than {MAX_INDENT}")));
     }
     let separators = match arguments.get::<Option<Value>>("separators")? {
-        Some(separators) => [0, 1].map(|index| separators.get_item_by_index(index).unwrap_or_default().to_string()),
-        None => [if indent.is_some() { "," } else { ", " }, ": "].map(str::to_owned),
+        Some(pair) => Separators {
+            item: pair.get_item_by_index(0).unwrap_or_default().to_string(),
+            key: pair.get_item_by_index(1).unwrap_or_default().to_string(),
+        },
+        None if indent.is_some() => Separators { item: ",".into(), key: ": ".into() },
+        None => Separators { item: ", ".into(), key: ": ".into() },
     };
     let mut writer = Writer {
         state,
@@ -70,19 +83,19 @@ impl Writer<'_, '_, '_> {
     /// Writes the items of a list, or the keys of a map with their values.
     fn write_items(
         &mut self,
-        items: &Value,
+        container: &Value,
         [open, close]: [char; 2],
         depth: usize,
         write: impl Fn(&mut Self, &Value, usize) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut items: Vec<Value> = items.try_iter()?.collect();
-        if self.sort_keys && open == '{' {
+        let mut items: Vec<Value> = container.try_iter()?.collect();
+        if self.sort_keys && container.kind() == ValueKind::Map {
             items.sort();
         }
         self.text.push(open);
         for (index, item) in items.iter().enumerate() {
             if index > 0 {
-                self.text.push_str(&self.separators[0]);
+                self.text.push_str(&self.separators.item);
             }
             self.start_line(depth + 1);
             write(self, item, depth + 1)?;
@@ -110,12 +123,13 @@ impl Writer<'_, '_, '_> {
                 self.text.push('"');
             }
         }
-        self.text.push_str(&self.separators[1]);
+        self.text.push_str(&self.separators.key);
         Ok(())
     }
 
     fn write_string(&mut self, text: &str) -> Result<(), Error> {
-        let json = serde_json::to_string(text).map_err(|e| Error::new(ErrorKind::BadSerialization, e.to_string()))?;
+        let json =
+            serde_json::to_string(text).map_err(|error| Error::new(ErrorKind::BadSerialization, error.to_string()))?;
         if !self.ensure_ascii {
             self.text.push_str(&json);
             return Ok(());

@@ -1,20 +1,20 @@
-//! Methods of texts in Python that `minijinja-contrib` doesn't have, or that treat other characters as spaces.
+//! Python's string methods that `minijinja-contrib` lacks, or implements with a different definition of whitespace.
 
 use minijinja::value::{StringInput, Value};
 use minijinja::{Error, ErrorKind, State};
 use minijinja_contrib::pycompat;
 
-/// True for the characters that Python removes from the ends of texts.
+/// Returns true for Python's whitespace, which includes the four ASCII separator characters.
 fn is_space(character: char) -> bool {
     character.is_whitespace() || ('\u{1c}'..='\u{1f}').contains(&character)
 }
 
-/// Removes spaces from the end of a text.
+/// Removes trailing whitespace, like Python's `rstrip`.
 pub(crate) fn trim_end(text: &str) -> &str {
     text.trim_end_matches(is_space)
 }
 
-/// Filter `trim`.
+/// The filter `trim`.
 pub(super) fn trim(text: StringInput<'_>, characters: Option<&str>) -> String {
     let text = text.as_str();
     match characters {
@@ -24,7 +24,7 @@ pub(super) fn trim(text: StringInput<'_>, characters: Option<&str>) -> String {
     .to_owned()
 }
 
-/// Calls a method.
+/// Calls a method of a value. Methods that this module doesn't implement go to `minijinja-contrib`.
 pub(crate) fn call(state: &mut State, value: &Value, method: &str, arguments: &[Value]) -> Result<Value, Error> {
     let overridden = value.as_str().and_then(|text| match arguments {
         [] => call_without_argument(text, method),
@@ -51,7 +51,11 @@ fn call_without_argument(text: &str, method: &str) -> Option<Value> {
 
 fn call_with_string(text: &str, method: &str, argument: &str) -> Option<Value> {
     Some(match method {
-        "index" => text.get(..text.find(argument)?)?.chars().count().into(),
+        "index" => {
+            // Python counts characters, not bytes.
+            let (before, _) = text.split_once(argument)?;
+            before.chars().count().into()
+        }
         "removeprefix" => text.strip_prefix(argument).unwrap_or(text).into(),
         "removesuffix" => text.strip_suffix(argument).unwrap_or(text).into(),
         _ => return None,

@@ -1,7 +1,7 @@
 //! Jinja as chat templates expect it: Jinja2 in Python, with the additions of Hugging Face's `transformers`.
 //!
-//! Templates of known models use little else. Not supported are texts with `%`, `varargs` and `kwargs` in macros, the
-//! test `callable`, and some methods of texts, such as `partition`.
+//! Templates of known models use little else. These features are not supported: string formatting with `%`, `varargs`
+//! and `kwargs` in macros, the test `callable`, and some string methods, such as `partition`.
 
 mod clock;
 mod json;
@@ -17,14 +17,14 @@ use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, Value, ValueKind};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind};
 
-/// Environment for templates, without a clock.
+/// Creates an environment for templates. It has no clock until [`add_clock`] is called.
 pub(super) fn environment() -> Environment<'static> {
     let mut environment = Environment::new();
-    // Fails only for delimiters, which are the default ones.
+    // Building fails only for invalid custom delimiters, and none are set.
     if let Ok(syntax) = SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build() {
         environment.set_syntax(syntax);
     }
-    // Errors would hold copies of the variables.
+    // In debug mode, errors would hold copies of the variables.
     environment.set_debug(false);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_formatter(python_text::write);
@@ -32,7 +32,7 @@ pub(super) fn environment() -> Environment<'static> {
     environment.add_filter("string", python_text::string);
     environment.add_filter("tojson", json::tojson);
     environment.add_filter("trim", methods::trim);
-    // Prints the variables, in a form that may change.
+    // `debug()` prints all variables, in a format that may change between versions of minijinja.
     environment.remove_global("debug");
     environment.add_function("dict", dict);
     environment.add_function("raise_exception", raise_exception);
@@ -45,11 +45,12 @@ fn raise_exception(message: &str) -> Result<Value, Error> {
     Err(Error::new(ErrorKind::InvalidOperation, message.to_owned()))
 }
 
+/// The test `sequence`. In Jinja2, it holds for every value that has a length and can be indexed.
 fn is_sequence(value: &Value) -> bool {
     matches!(value.kind(), ValueKind::Undefined | ValueKind::String | ValueKind::Seq | ValueKind::Map)
 }
 
-/// Makes a map from another one or from pairs, and from named arguments.
+/// The function `dict`. Unlike minijinja's, it also accepts a sequence of pairs.
 fn dict(value: Option<Value>, arguments: Kwargs) -> Result<Value, Error> {
     let pairs = match &value {
         Some(pairs) if pairs.kind() != ValueKind::Map => {

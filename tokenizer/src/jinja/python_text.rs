@@ -1,10 +1,10 @@
-//! Formats values as Python does.
+//! Formats values as Python's `str` does. The work is charged to the template's *fuel*, minijinja's budget of steps.
 
 use minijinja::value::{Value, ValueKind};
 use minijinja::{Error, ErrorKind, Output, State};
 use std::fmt::Write;
 
-/// Maximum depth of lists in lists.
+/// Maximum nesting depth of lists and maps.
 const MAX_DEPTH: usize = 200;
 
 /// Longest text of one value.
@@ -12,7 +12,7 @@ const MAX_TEXT_BYTES: usize = 4 << 20;
 /// Bytes of text that count as one step, as in minijinja.
 const BYTES_PER_STEP: usize = 64;
 
-/// Prints a value.
+/// Prints the value of a `{{ ... }}` expression.
 pub(super) fn write(output: &mut Output<'_>, state: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
     match value.as_str() {
         Some(text) => output.write_str(text)?,
@@ -21,7 +21,7 @@ pub(super) fn write(output: &mut Output<'_>, state: &mut State<'_, '_>, value: &
     Ok(())
 }
 
-/// Filter `string`.
+/// The filter `string`.
 pub(super) fn string(state: &State<'_, '_>, value: Value) -> Result<Value, Error> {
     if value.kind() == ValueKind::String { Ok(value) } else { format_value(state, &value).map(Value::from) }
 }
@@ -32,7 +32,8 @@ fn format_value(state: &State<'_, '_>, value: &Value) -> Result<String, Error> {
     }
     let mut text = String::new();
     write_nested(&mut text, state, value, 0)?;
-    charge_text(state, text.len(), &mut 0)?;
+    let mut charged_bytes = 0;
+    charge_text(state, text.len(), &mut charged_bytes)?;
     Ok(text)
 }
 
@@ -45,16 +46,22 @@ fn write_nested(text: &mut String, state: &State<'_, '_>, value: &Value, depth: 
             let [open, close] = if value.is_tuple() { ['(', ')'] } else { ['[', ']'] };
             text.push(open);
             for (index, item) in value.try_iter()?.enumerate() {
-                text.push_str(if index == 0 { "" } else { ", " });
+                if index > 0 {
+                    text.push_str(", ");
+                }
                 write_nested(text, state, &item, depth + 1)?;
             }
-            text.push_str(if value.is_tuple() && value.len() == Some(1) { "," } else { "" });
+            if value.is_tuple() && value.len() == Some(1) {
+                text.push(',');
+            }
             text.push(close);
         }
         ValueKind::Map => {
             text.push('{');
             for (index, key) in value.try_iter()?.enumerate() {
-                text.push_str(if index == 0 { "" } else { ", " });
+                if index > 0 {
+                    text.push_str(", ");
+                }
                 write_nested(text, state, &key, depth + 1)?;
                 text.push_str(": ");
                 write_nested(text, state, &value.get_item(&key)?, depth + 1)?;
@@ -66,7 +73,7 @@ fn write_nested(text: &mut String, state: &State<'_, '_>, value: &Value, depth: 
     Ok(())
 }
 
-/// Counts a step, and limits the depth.
+/// Charges one step for a value at nesting level `depth`. Fails if it is nested too deeply.
 pub(super) fn charge_value(state: &State<'_, '_>, depth: usize) -> Result<(), Error> {
     if depth > MAX_DEPTH {
         return Err(Error::new(ErrorKind::InvalidOperation, "a value is nested too deeply"));
@@ -74,7 +81,8 @@ pub(super) fn charge_value(state: &State<'_, '_>, depth: usize) -> Result<(), Er
     state.consume_fuel(1)
 }
 
-/// Limits the length of a value's text, and counts steps for what was added since `charged_bytes`.
+/// Charges the growth of a text from `charged_bytes` to `bytes`, and advances `charged_bytes`. Fails if the text is too
+/// long.
 pub(super) fn charge_text(state: &State<'_, '_>, bytes: usize, charged_bytes: &mut usize) -> Result<(), Error> {
     check_length(bytes)?;
     let steps = (bytes - *charged_bytes) / BYTES_PER_STEP;
@@ -83,25 +91,21 @@ pub(super) fn charge_text(state: &State<'_, '_>, bytes: usize, charged_bytes: &m
 }
 
 fn check_length(bytes: usize) -> Result<(), Error> {
-    match bytes <= MAX_TEXT_BYTES {
-        true => Ok(()),
-        false => Err(Error::new(ErrorKind::InvalidOperation, "the text of a value is too long")),
+    if bytes > MAX_TEXT_BYTES {
+        return Err(Error::new(ErrorKind::InvalidOperation, "the text of a value is too long"));
     }
+    Ok(())
 }
 
-/// Text of a number.
+/// Formats a number. As in Python, an exponent has a sign and at least two digits.
 pub(super) fn format_number(value: &Value) -> String {
-    match f64::try_from(value.clone()) {
-        Ok(number) if !value.is_integer() => {
-            let text = format!("{number:?}");
-            match text.split_once('e') {
-                Some((digits, exponent)) => {
-                    let sign = if exponent.starts_with('-') { '-' } else { '+' };
-                    format!("{digits}e{sign}{:0>2}", exponent.trim_start_matches('-'))
-                }
-                None => text,
-            }
-        }
-        _ => value.to_string(),
+    let text = match f64::try_from(value.clone()) {
+        Ok(float) if !value.is_integer() => format!("{float:?}"),
+        _ => return value.to_string(),
+    };
+    let Some((mantissa, exponent)) = text.split_once('e') else { return text };
+    match exponent.strip_prefix('-') {
+        Some(digits) => format!("{mantissa}e-{digits:0>2}"),
+        None => format!("{mantissa}e+{exponent:0>2}"),
     }
 }

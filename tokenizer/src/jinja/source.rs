@@ -1,7 +1,10 @@
-//! Conversion of templates for minijinja.
+//! Rewrites the source of a Jinja2 template, so that minijinja renders it as `transformers` would.
 
-/// Converts the source of a template. The tag `generation` marks texts for training and otherwise does nothing, and
-/// `raw` doesn't remove the newline after it, as `trim_blocks` does for other tags.
+/// Converts the source of a template:
+///
+/// - All line endings become `\n`.
+/// - The tag `generation`, which only marks text for training, becomes `if true`.
+/// - A newline after the tag `raw` is doubled, because minijinja's `trim_blocks` removes it and Jinja2's doesn't.
 pub(crate) fn to_minijinja(source: &str) -> String {
     let source = source.replace("\r\n", "\n").replace('\r', "\n");
     let mut converted = String::with_capacity(source.len());
@@ -22,6 +25,6 @@ pub(crate) fn to_minijinja(source: &str) -> String {
 /// Splits a source into the text before its first tag, the tag, and the rest.
 fn next_tag(source: &str) -> Option<(&str, &str, &str)> {
     let (before, tag) = source.split_at(source.find("{%")?);
-    let (tag, after) = tag.split_at(tag.find("%}")? + 2);
+    let (tag, after) = tag.split_at(tag.find("%}")? + "%}".len());
     Some((before, tag, after))
 }

@@ -146,6 +146,11 @@ pub struct Sockets {
     pub replay: Option<String>,
 }
 
+/// An engine reports more than [`MAX_RANKS`] data-parallel ranks.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("the engine has more than {MAX_RANKS} data-parallel ranks")]
+pub struct TooManyRanks;
+
 /// Truncates and sanitizes a string from an engine for logging.
 pub(crate) fn shortened(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).filter(|c| !c.is_control()).collect()
@@ -155,10 +160,6 @@ pub(crate) fn shortened(text: &str) -> String {
 pub(crate) fn host_ip(host: &str) -> Option<IpAddr> {
     let ip: IpAddr = host.trim_start_matches('[').trim_end_matches(']').parse().ok()?;
     Some(ip.to_canonical())
-}
-
-pub(crate) fn too_many_ranks() -> String {
-    format!("the engine has more than {MAX_RANKS} data-parallel ranks")
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The trait that each kind of engine implements.
 
-use crate::description::Description;
+use crate::description::{Description, TooManyRanks};
 use crate::metrics::Metrics;
 use crate::models::ServedModel;
 use crate::pages::Pages;
@@ -46,8 +46,8 @@ pub trait Dialect: Sync {
     /// Adds the version, the event sockets and advice to the description of the engine at `host`.
     ///
     /// # Errors
-    /// The engine exceeds a limit.
-    fn describe(&self, _engine: &mut Description, _pages: &Pages, _host: &str) -> Result<(), String> {
+    /// The engine reports too many ranks.
+    fn describe(&self, _engine: &mut Description, _pages: &Pages, _host: &str) -> Result<(), TooManyRanks> {
         Ok(())
     }
 

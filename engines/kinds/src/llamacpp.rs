@@ -2,7 +2,7 @@
 
 mod paths;
 
-use crate::description::{Advice, Description, shortened};
+use crate::description::{Advice, Description, TooManyRanks, shortened};
 use crate::dialect::Dialect;
 use crate::metrics::{Exposition, Metrics, RankMetrics, requests};
 use crate::pages::Pages;
@@ -95,7 +95,7 @@ impl Dialect for LlamaCpp {
         Some(metrics)
     }
 
-    fn describe(&self, engine: &mut Description, pages: &Pages, _host: &str) -> Result<(), String> {
+    fn describe(&self, engine: &mut Description, pages: &Pages, _host: &str) -> Result<(), TooManyRanks> {
         engine.version = pages.json(PROPS).map(|props: Props| shortened(&props.build_info)).unwrap_or_default();
         if pages.get(SLOTS).is_none() {
             let (problem, remedy) = match pages.get(PROPS) {

@@ -2,7 +2,7 @@
 
 mod paths;
 
-use crate::description::{Advice, Description, shortened};
+use crate::description::{Advice, Description, TooManyRanks, shortened};
 use crate::dialect::Dialect;
 use crate::metrics::{Metrics, RankMetrics};
 use crate::models::{MAX_NAME_BYTES, ServedModel};
@@ -77,7 +77,7 @@ impl Dialect for Ollama {
         })
     }
 
-    fn describe(&self, engine: &mut Description, pages: &Pages, _host: &str) -> Result<(), String> {
+    fn describe(&self, engine: &mut Description, pages: &Pages, _host: &str) -> Result<(), TooManyRanks> {
         engine.version = pages.json(VERSION).map(|page: Version| shortened(&page.version)).unwrap_or_default();
         if engine.models.is_empty() {
             engine.advice.push(Advice {

@@ -1,6 +1,6 @@
 //! Connects each kind to its dialect, and searches all kinds.
 
-use crate::description::Description;
+use crate::description::{Description, TooManyRanks};
 use crate::dialect::Dialect;
 use crate::kind::Kind;
 use crate::llamacpp::LlamaCpp;
@@ -66,8 +66,8 @@ impl Kind {
     /// Describes the engine at `host`, from its load pages and description pages.
     ///
     /// # Errors
-    /// The engine exceeds a limit.
-    pub fn description(self, models: Vec<ServedModel>, pages: &Pages, host: &str) -> Result<Description, String> {
+    /// The engine reports too many ranks.
+    pub fn description(self, models: Vec<ServedModel>, pages: &Pages, host: &str) -> Result<Description, TooManyRanks> {
         let metrics = self.load(pages).unwrap_or_default();
         let mut engine = Description {
             kind: self,

@@ -3,7 +3,7 @@
 mod paths;
 mod tokenizer;
 
-use crate::description::{Advice, Description, Events, Phase, Sockets, host_ip, shortened, too_many_ranks};
+use crate::description::{Advice, Description, Events, Phase, Sockets, TooManyRanks, host_ip, shortened};
 use crate::dialect::{Command, Dialect};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
 use crate::models::ServedModel;
@@ -170,7 +170,7 @@ impl Dialect for Sglang {
         Settings { scheduler, phase: info.phase(), bootstrap_port: info.bootstrap_port(), ..Settings::default() }
     }
 
-    fn describe(&self, engine: &mut Description, pages: &Pages, host: &str) -> Result<(), String> {
+    fn describe(&self, engine: &mut Description, pages: &Pages, host: &str) -> Result<(), TooManyRanks> {
         if pages.get(METRICS).is_none() {
             engine.advice.push(Advice {
                 problem: "no metrics, so the predicted cache hits can't be confirmed",
@@ -265,7 +265,7 @@ impl ServerInfo {
     }
 }
 
-fn read_server_info(engine: &mut Description, info: ServerInfo, host: &str) -> Result<(), String> {
+fn read_server_info(engine: &mut Description, info: ServerInfo, host: &str) -> Result<(), TooManyRanks> {
     engine.phase = info.phase();
     engine.bootstrap_port = info.bootstrap_port();
     if let Some(version) = info.version.0 {
@@ -284,7 +284,7 @@ fn read_server_info(engine: &mut Description, info: ServerInfo, host: &str) -> R
     engine.socket_ip = events.endpoint_host.0.as_deref().and_then(host_ip).filter(|ip| !ip.is_unspecified());
     let ranks = events.dp_size.0.unwrap_or(1).max(1);
     if ranks > MAX_RANKS {
-        return Err(too_many_ranks());
+        return Err(TooManyRanks);
     }
     let sockets = |rank: u32| {
         let address = |port: u16| format!("tcp://{host}:{}", u32::from(port) + rank);

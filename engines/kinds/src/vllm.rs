@@ -6,7 +6,7 @@ mod settings;
 pub(crate) mod tokenizer;
 
 use crate::description::{
-    Advice, Description, EVENTS_PORT, Events, REPLAY_PORT, Sockets, host_ip, shortened, too_many_ranks,
+    Advice, Description, EVENTS_PORT, Events, REPLAY_PORT, Sockets, TooManyRanks, host_ip, shortened,
 };
 use crate::dialect::{Command, Dialect};
 use crate::metrics::{Exposition, MAX_RANKS, Metrics, RankMetrics, requests};
@@ -106,7 +106,7 @@ impl Dialect for Vllm {
         Some(metrics)
     }
 
-    fn describe(&self, engine: &mut Description, pages: &Pages, host: &str) -> Result<(), String> {
+    fn describe(&self, engine: &mut Description, pages: &Pages, host: &str) -> Result<(), TooManyRanks> {
         engine.version = pages.json(VERSION).map(|page: Version| shortened(&page.version)).unwrap_or_default();
         let mut ranks = self.load(pages).unwrap_or_default().ranks;
         if ranks.is_empty() {
@@ -200,12 +200,11 @@ fn add_sample(rank: &mut RankMetrics, name: &str, sample: &Sample<'_>) -> bool {
 }
 
 /// Reads the sockets of each rank from vLLM's page, which is valid JSON.
-fn read_sockets(engine: &mut Description, page: &[u8], host: &str) -> Result<(), String> {
+fn read_sockets(engine: &mut Description, page: &[u8], host: &str) -> Result<(), TooManyRanks> {
     if !page.trim_ascii_start().starts_with(b"{") {
         return Ok(());
     }
-    let sources: SmallMap<Lenient<EventSource>, MAX_RANKS> =
-        serde_json::from_slice(page).map_err(|_| too_many_ranks())?;
+    let sources: SmallMap<Lenient<EventSource>, MAX_RANKS> = serde_json::from_slice(page).map_err(|_| TooManyRanks)?;
     let mut ranks = BTreeMap::new();
     for (rank, source) in sources.0 {
         let Some(source) = source.0 else { continue };

@@ -4,6 +4,7 @@
 use crate::decode::{self, Adapter, Event, Medium, Stored};
 use crate::subscription::repeated_messages;
 use std::collections::HashMap;
+use std::io;
 
 /// Maximum number of blocks that are remembered. Further ones are ignored.
 const MAX_BLOCKS: usize = 100_000;
@@ -29,7 +30,7 @@ struct Blocks(HashMap<u64, Block>);
 ///
 /// # Errors
 /// The socket can't be reached or doesn't answer.
-pub async fn cached_prompt(replay_address: &str) -> Result<Vec<u32>, String> {
+pub async fn cached_prompt(replay_address: &str) -> io::Result<Vec<u32>> {
     let mut blocks = Blocks::default();
     repeated_messages(replay_address, |message| {
         let events = decode::decode(message).map(|batch| batch.events).unwrap_or_default();

@@ -4,6 +4,7 @@
 use crate::reporter::Identity;
 use futures::future::BoxFuture;
 use prefixd_kinds::LoadReading;
+use prefixd_net::BoxError;
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
     RegisterResponse, ReportRequest, ReportResponse,
@@ -13,11 +14,11 @@ use prefixd_proto::engine::{
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The cluster calls the request invalid, which no retry would change.
-    #[error("{0}")]
-    Invalid(String),
+    #[error(transparent)]
+    Invalid(BoxError),
     /// Any other failure. The request may have been applied, and is safe to repeat.
-    #[error("{0}")]
-    Unavailable(String),
+    #[error(transparent)]
+    Unavailable(BoxError),
 }
 
 /// The calls of the service EngineReports.

@@ -9,6 +9,7 @@ use crate::reporter::{Identity, Reporter, Step};
 use crate::state_file::StateFile;
 use crate::subscription::Received;
 use futures::future::{BoxFuture, FutureExt};
+use prefixd_net::BoxError;
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engine::{
     self, FindAncestorsRequest, RegisterRequest, RegisterResponse, ReportRequest, ReportResponse,
@@ -54,9 +55,9 @@ enum Answer {
     Registered(RegisterResponse),
     Reported(ReportResponse),
     /// The cluster calls the registration invalid.
-    InvalidRegistration(String),
+    InvalidRegistration(BoxError),
     /// The cluster calls the report invalid.
-    InvalidReport(String),
+    InvalidReport(BoxError),
     /// Nobody else reports this replica any more.
     Available,
 }
@@ -273,7 +274,7 @@ async fn until_answered<'c, T>(
     replica: &str,
     counters: &Counters,
     call: impl Fn() -> BoxFuture<'c, Result<T, CallError>>,
-) -> Result<T, String> {
+) -> Result<T, BoxError> {
     let mut logged: Option<Instant> = None;
     loop {
         match call().await {

@@ -1,11 +1,10 @@
 //! Discovers an engine's kind, models and event sockets over HTTP.
 
 use crate::engine_http::EngineApi;
-use prefixd_kinds::description::{Description, Events};
+use prefixd_kinds::description::{Description, Events, TooManyRanks};
 use prefixd_kinds::models::{ServedModel, parse_models};
 use prefixd_net::http_client::{HttpError, StatusCode};
 use prefixd_net::{BaseUrl, is_local};
-use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -13,39 +12,77 @@ use std::time::Duration;
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reason why an engine can't be used, with the next step for the operator.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
-    /// The engine didn't respond in time.
-    Timeout(String),
     /// The engine can't be reached, or its response is unusable.
-    Failed(String),
+    #[error("{url}: {source}")]
+    Request {
+        /// URL of the engine.
+        url: BaseUrl,
+        /// What went wrong.
+        source: RequestError,
+    },
+    /// The engine has too many ranks.
+    #[error(transparent)]
+    TooManyRanks(#[from] TooManyRanks),
+}
+
+/// Failure of a request during discovery.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// The first request, for the list of models, got no response.
+    #[error("{0}: {hint}", hint = unreachable_hint(.0))]
+    Unreachable(#[source] HttpError),
+    /// The engine listed its models, but a later request got no response.
+    #[error("{0}: the engine may be busy or starting")]
+    Unresponsive(#[source] HttpError),
+    /// The API key is missing or wrong.
+    #[error("the engine requires an API key: pass it with --engine-key-file")]
+    Unauthorized,
+    /// The engine isn't ready.
+    #[error("/v1/models returned 503: the engine may still be loading its model")]
+    Loading,
+    /// The list of models has another unexpected status.
+    #[error("/v1/models returned {0}: is this the URL of the engine's OpenAI API, without /v1?")]
+    Status(StatusCode),
+    /// The list of models can't be parsed.
+    #[error("/v1/models did not return a list of models: is the URL correct?")]
+    InvalidModels,
+    /// The DNS has no address for the engine's host.
+    #[error("can't resolve the host's name: check the DNS")]
+    UnresolvedHost,
 }
 
 impl DiscoveryError {
-    fn of_request(api: &EngineApi, error: &HttpError, hint: &str) -> Self {
-        let message = format!("{api}: {error}: {hint}");
-        if matches!(error, HttpError::Timeout(_)) { Self::Timeout(message) } else { Self::Failed(message) }
+    /// Returns true if the engine didn't respond in time.
+    pub(crate) fn is_timeout(&self) -> bool {
+        let Self::Request { source, .. } = self else { return false };
+        matches!(
+            source,
+            RequestError::Unreachable(HttpError::Timeout(_)) | RequestError::Unresponsive(HttpError::Timeout(_))
+        )
     }
 }
 
-impl fmt::Display for DiscoveryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Timeout(message) | Self::Failed(message)) = self;
-        f.write_str(message)
+fn unreachable_hint(error: &HttpError) -> &'static str {
+    match error {
+        HttpError::Refused | HttpError::Connect(_) => "is the engine running, and is this its HTTP port?",
+        HttpError::Timeout(_) | HttpError::Invalid(_) => "is this the engine's HTTP port?",
     }
 }
 
-/// Asks an engine.
+/// Requests the pages of an engine, and describes it.
 ///
 /// # Errors
-/// It can't be reached, or the URL isn't that of an engine.
+/// The engine can't be reached or has too many ranks, or the URL isn't that of an engine.
 pub async fn discover(api: &EngineApi) -> Result<Description, DiscoveryError> {
-    let models = models_page(api).await?;
-    let no_answer = |error: HttpError| DiscoveryError::of_request(api, &error, "the engine may be busy or starting");
-    let kind = api.reader().recognize(&models).await.map_err(no_answer)?;
+    let failed = |source| DiscoveryError::Request { url: api.url.clone(), source };
+    let unresponsive = |error| failed(RequestError::Unresponsive(error));
+    let models = list_models(api).await.map_err(failed)?;
+    let kind = api.reader().recognize(&models).await.map_err(unresponsive)?;
     let paths = [kind.profile().load_pages, kind.profile().description_pages].concat();
-    let pages = api.reader().pages(kind, &paths).await.map_err(no_answer)?;
-    let describe = |host: &str| kind.description(models.clone(), &pages, host).map_err(DiscoveryError::Failed);
+    let pages = api.reader().pages(kind, &paths).await.map_err(unresponsive)?;
+    let describe = |host: &str| kind.description(models.clone(), &pages, host);
     let mut engine = describe(api.url.host())?;
     if kind.profile().events_flag.is_none() {
         return Ok(engine);
@@ -53,7 +90,7 @@ pub async fn discover(api: &EngineApi) -> Result<Description, DiscoveryError> {
     let host_ips = resolve(&api.url).await;
     if let (Some(ip), Events::On(ranks)) = (engine.socket_ip, &engine.events) {
         if host_ips.is_empty() {
-            return Err(DiscoveryError::Failed(format!("{api}: can't resolve the host's name: check the DNS")));
+            return Err(failed(RequestError::UnresolvedHost));
         }
         if is_on_host(ip, &host_ips) {
             let host = if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() };
@@ -84,31 +121,14 @@ fn is_on_host(ip: IpAddr, host_ips: &[IpAddr]) -> bool {
     host_ips.contains(&ip) || is_this_machine && !ip.is_loopback() && is_local(ip)
 }
 
-async fn models_page(api: &EngineApi) -> Result<Vec<ServedModel>, DiscoveryError> {
-    let explained = |reason: String| DiscoveryError::Failed(format!("{api}: {reason}"));
-    let response = api.get("/v1/models").await.map_err(|error| {
-        let hint = match error {
-            HttpError::Refused | HttpError::Connect(_) => "is the engine running, and is this its HTTP port?",
-            HttpError::Timeout(_) | HttpError::Invalid(_) => "is this the engine's HTTP port?",
-        };
-        DiscoveryError::of_request(api, &error, hint)
-    })?;
-    let page = match response.status {
-        StatusCode::OK => response.body,
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            return Err(explained("the engine requires an API key: pass it with --engine-key-file".to_owned()));
-        }
-        StatusCode::SERVICE_UNAVAILABLE => {
-            return Err(explained("/v1/models returned 503: the engine may still be loading its model".to_owned()));
-        }
-        status => {
-            let reason =
-                format!("/v1/models returned {status}: is this the URL of the engine's OpenAI API, without /v1?");
-            return Err(explained(reason));
-        }
-    };
-    parse_models(&page)
-        .ok_or_else(|| explained("/v1/models did not return a list of models: is the URL correct?".to_owned()))
+async fn list_models(api: &EngineApi) -> Result<Vec<ServedModel>, RequestError> {
+    let response = api.get("/v1/models").await.map_err(RequestError::Unreachable)?;
+    match response.status {
+        StatusCode::OK => parse_models(&response.body).ok_or(RequestError::InvalidModels),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(RequestError::Unauthorized),
+        StatusCode::SERVICE_UNAVAILABLE => Err(RequestError::Loading),
+        status => Err(RequestError::Status(status)),
+    }
 }
 
 /// Returns the address of a data-parallel rank, whose port follows that of the first rank.

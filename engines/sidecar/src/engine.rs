@@ -17,6 +17,7 @@ use prefixd_kinds::Kind;
 use prefixd_kinds::description::{Description, Events, Sockets};
 use prefixd_proto::inferencecache::ReplicaStats;
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -70,7 +71,7 @@ struct Connection {
     /// Time of the last successful discovery; `None` if it is due.
     discovered_at: Option<Instant>,
     /// Reason why the engine isn't reported, as it was logged.
-    problem: String,
+    logged_problem: Option<String>,
     /// True if that reason is that it sends no events.
     lacks_events: bool,
     /// The kind at the last successful discovery.
@@ -99,7 +100,7 @@ pub async fn subscribe(
         replicas,
         ranks: BTreeMap::new(),
         discovered_at: None,
-        problem: String::new(),
+        logged_problem: None,
         lacks_events: false,
         kind: Kind::Unknown,
         may_change_ports: false,
@@ -171,34 +172,40 @@ impl Connection {
 
     /// Asks the engine what it is, and starts and ends the tasks of its ranks accordingly.
     async fn discover(&mut self) {
-        let found = self.describe().await;
-        // Some engines don't respond during a prefill, so a timeout doesn't indicate that an engine has changed.
-        if self.lacks_events && matches!(found, Err(DiscoveryError::Timeout(_))) {
+        let engine = match self.describe().await {
+            Ok(engine) => engine,
+            // Some engines don't respond during a prefill, so a timeout doesn't indicate that an engine has changed.
+            Err(error) if self.lacks_events && error.is_timeout() => return,
+            Err(error) => {
+                self.lacks_events = false;
+                self.discovery_failed(&error);
+                return;
+            }
+        };
+        self.kind = engine.kind;
+        self.may_change_ports = engine.socket_ip.is_some();
+        self.described_start = engine.started_at.filter(|_| engine.has_told_sockets);
+        self.lacks_events = self.settings.sockets(&engine).is_empty();
+        if let Err(error) = self.settings.check(&engine) {
+            self.discovery_failed(&error);
             return;
         }
-        if let Ok(engine) = &found {
-            self.kind = engine.kind;
-            self.may_change_ports = engine.socket_ip.is_some();
-            self.described_start = engine.started_at.filter(|_| engine.has_told_sockets);
-        }
-        self.lacks_events = found.as_ref().is_ok_and(|engine| self.settings.sockets(engine).is_empty());
-        let problem = match found {
-            Err(error) => error.to_string(),
-            Ok(engine) => match self.settings.problem(&engine) {
-                Some(problem) => problem,
-                None => {
-                    self.discovered_at = Some(Instant::now());
-                    self.problem.clear();
-                    return self.update_ranks(&engine).await;
-                }
-            },
-        };
+        self.discovered_at = Some(Instant::now());
+        self.logged_problem = None;
+        self.update_ranks(&engine).await;
+    }
+
+    /// Logs why the engine isn't reported, unless the reason is unchanged.
+    fn discovery_failed(&mut self, error: &dyn Error) {
         if !self.ranks.is_empty() {
             // A running engine may be too busy to answer.
             self.discovered_at = Some(Instant::now());
-        } else if problem != self.problem {
+            return;
+        }
+        let problem = error.to_string();
+        if self.logged_problem.as_ref() != Some(&problem) {
             self.log_problem(&problem);
-            self.problem = problem;
+            self.logged_problem = Some(problem);
         }
     }
 

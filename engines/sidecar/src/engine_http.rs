@@ -1,8 +1,8 @@
 //! Requests to an engine's HTTP port.
 
 use prefixd_kinds::PageReader;
-use prefixd_net::BaseUrl;
 use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse};
+use prefixd_net::{BaseUrl, UrlError};
 use std::fmt;
 use std::time::Duration;
 
@@ -10,6 +10,17 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Largest page. The metrics of vLLM and the settings of SGLang grow with the number of ranks.
 const MAX_PAGE_BYTES: usize = 8 << 20;
+
+/// Invalid settings of an [`EngineApi`].
+#[derive(Debug, thiserror::Error)]
+pub enum EngineApiError {
+    /// The URL is invalid.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    /// The API key can't be sent in a header.
+    #[error("the engine's key has characters that HTTP doesn't allow")]
+    Key,
+}
 
 /// HTTP API of an engine.
 #[derive(Clone)]
@@ -25,9 +36,9 @@ impl EngineApi {
     ///
     /// # Errors
     /// The URL is invalid, or a header can't contain the key.
-    pub fn new(url: &str, key: Option<&str>) -> Result<Self, String> {
+    pub fn new(url: &str, key: Option<&str>) -> Result<Self, EngineApiError> {
         if key.is_some_and(|key| key.contains(char::is_control)) {
-            return Err("the engine's key has characters that HTTP doesn't allow".into());
+            return Err(EngineApiError::Key);
         }
         Ok(Self {
             url: url.parse()?,

@@ -4,7 +4,7 @@ use crate::cluster::{CallError, Cluster};
 use crate::reporter::Identity;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use prefixd_client::flags::Target;
+use prefixd_client::flags::{FlagError, Target};
 use prefixd_client::{Client, ClientResponse, Error};
 use prefixd_proto::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
@@ -32,7 +32,7 @@ impl RemoteCluster {
     ///
     /// # Errors
     /// An invalid address, and files that can't be read or parsed.
-    pub fn new(target: Target) -> Result<Self, String> {
+    pub fn new(target: Target) -> Result<Self, FlagError> {
         let client = Mutex::new(target.clone().with_default_timeout(FIRST_TIMEOUT).client()?);
         Ok(Self { target, client })
     }
@@ -42,15 +42,17 @@ impl RemoteCluster {
         self.client.lock().clone()
     }
 
-    /// Converts the outcome of a call.
-    fn answer<T>(&self, outcome: Result<ClientResponse<T>, Error>) -> Result<T, CallError> {
-        outcome.map(|response| response.message).map_err(|error| {
-            if error.status().is_some_and(|status| status.code() == Code::InvalidArgument) {
-                return CallError::Invalid(error.to_string());
-            }
-            self.reload();
-            CallError::Unavailable(error.to_string())
-        })
+    /// Unwraps a response, or classifies the error. Reloads the credentials if they may have caused it.
+    fn finish_call<T>(&self, outcome: Result<ClientResponse<T>, Error>) -> Result<T, CallError> {
+        let error = match outcome {
+            Ok(response) => return Ok(response.message),
+            Err(error) => error,
+        };
+        if error.status().is_some_and(|status| status.code() == Code::InvalidArgument) {
+            return Err(CallError::Invalid(error.into()));
+        }
+        self.reload();
+        Err(CallError::Unavailable(error.into()))
     }
 
     /// Creates a new client with the current files. The old one stays if they are invalid.
@@ -61,7 +63,7 @@ impl RemoteCluster {
                 *self.client.lock() = client;
             }
             Err(error) => {
-                tracing::error!(error, "can't reload the credentials for the cluster: using the previous credentials")
+                tracing::error!(%error, "can't reload the credentials for the cluster: using the previous credentials")
             }
         }
     }
@@ -69,11 +71,11 @@ impl RemoteCluster {
 
 impl Cluster for RemoteCluster {
     fn register(&self, request: RegisterRequest) -> BoxFuture<'_, Result<RegisterResponse, CallError>> {
-        Box::pin(async move { self.answer(self.client().register(request).await) })
+        Box::pin(async move { self.finish_call(self.client().register(request).await) })
     }
 
     fn report(&self, request: ReportRequest) -> BoxFuture<'_, Result<ReportResponse, CallError>> {
-        Box::pin(async move { self.answer(self.client().report_changes(request).await) })
+        Box::pin(async move { self.finish_call(self.client().report_changes(request).await) })
     }
 
     fn heartbeat(&self, request: HeartbeatRequest) -> BoxFuture<'_, Option<HeartbeatResponse>> {

@@ -56,6 +56,23 @@ pub struct InPool {
     pub shares_host: bool,
 }
 
+/// Reason why a reachable engine can't be reported, with the fix. `setup` is its [`Description::events_setup`].
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unreportable<'e> {
+    #[error("{}: {WITHOUT_EVENTS}", engine.events_problem())]
+    EventsUnsupported { engine: &'e Description },
+    #[error("{}: start it with {setup}", engine.events_problem())]
+    EventsOff { engine: &'e Description, setup: String },
+    #[error(
+        "{}: start it with {setup}. The engine doesn't report its ports and shares its host, so it also needs a \
+         `prefixd sidecar` with --events",
+        engine.events_problem()
+    )]
+    AmbiguousPorts { engine: &'e Description, setup: String },
+    #[error("the engine lists no model: name it with --model")]
+    NoModel,
+}
+
 /// Host and port of the engine. A loopback address is the same on all machines, so it is replaced by the host's name.
 pub fn default_replica_id(url: &BaseUrl) -> String {
     let host_name = url.is_loopback().then(|| std::fs::read_to_string("/proc/sys/kernel/hostname").ok()).flatten();
@@ -100,23 +117,19 @@ impl EngineSettings {
         known.into_iter().map(with_flags).collect()
     }
 
-    /// Returns the reason why the engine can't be reported, and what to do.
-    pub fn problem(&self, engine: &Description) -> Option<String> {
+    /// Checks that the engine can be reported with these settings.
+    pub(crate) fn check<'e>(&self, engine: &'e Description) -> Result<(), Unreportable<'e>> {
         if self.sockets(engine).is_empty() {
-            let Some(setup) = engine.events_setup() else {
-                return Some(format!("{}: {WITHOUT_EVENTS}", engine.events_problem()));
-            };
-            let needs_sidecar = !engine.has_told_sockets && self.in_pool.is_some_and(|pool| pool.shares_host);
-            let more = if needs_sidecar {
-                ". The engine doesn't report its ports and shares its host, so it also needs a `prefixd sidecar` \
-                 with --events"
-            } else {
-                ""
-            };
-            return Some(format!("{}: start it with {setup}{more}", engine.events_problem()));
+            let Some(setup) = engine.events_setup() else { return Err(Unreportable::EventsUnsupported { engine }) };
+            if !engine.has_told_sockets && self.in_pool.is_some_and(|pool| pool.shares_host) {
+                return Err(Unreportable::AmbiguousPorts { engine, setup });
+            }
+            return Err(Unreportable::EventsOff { engine, setup });
         }
-        let has_model = self.model.is_some() || !engine.models.is_empty();
-        (!has_model).then(|| "the engine lists no model: name it with --model".to_owned())
+        if self.model.is_none() && engine.models.is_empty() {
+            return Err(Unreportable::NoModel);
+        }
+        Ok(())
     }
 
     /// Returns the registration of a data-parallel rank. `ranks` is the number of ranks.

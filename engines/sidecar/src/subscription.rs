@@ -104,8 +104,25 @@ struct Stopped;
 enum Replay {
     /// All messages until now were applied.
     Done,
-    /// The engine doesn't repeat messages.
-    Unavailable(String),
+    /// The replayed messages come from a new process of the engine. None was applied.
+    EngineRestarted,
+    /// Messages may still be missing.
+    Failed(ReplayError),
+}
+
+/// Reason why an engine doesn't replay its messages.
+#[derive(Debug, thiserror::Error)]
+enum ReplayError {
+    #[error("it has no replay socket")]
+    NoSocket,
+    #[error("{address}: {source}")]
+    Connect { address: String, source: io::Error },
+    #[error(transparent)]
+    Receive(io::Error),
+    #[error("the replay took too long")]
+    Timeout,
+    #[error("the replay socket sent an unexpected message")]
+    Unnumbered,
 }
 
 impl Subscription {
@@ -235,18 +252,18 @@ impl Subscription {
     async fn catch_up(&mut self) -> Result<(), Stopped> {
         tokio::time::sleep_until(self.catch_up_at.into()).await;
         self.catch_up_at = Instant::now() + RETRY_PAUSE;
-        if let Replay::Unavailable(reason) = self.replay().await? {
+        if let Replay::Failed(reason) = self.replay().await? {
             if self.last.take().is_some() {
                 tracing::warn!(
                     replica = self.replica_id,
-                    reason,
+                    %reason,
                     "events may be missing, and the engine can't replay them: its cached prefixes are indexed again \
                      when they are next used. Set a replay_endpoint in the engine's --kv-events-config"
                 );
             } else if self.sockets.replay.is_some() {
                 tracing::warn!(
                     replica = self.replica_id,
-                    reason,
+                    %reason,
                     "the engine can't replay its events: previously cached prefixes are unknown until a routed \
                      request uses them. Set a replay_endpoint in the engine's --kv-events-config"
                 );
@@ -256,28 +273,29 @@ impl Subscription {
         self.send(Update::Current).await
     }
 
+    /// Replays the messages since the last one. If the engine was restarted, replays all messages of its new process.
     async fn replay(&mut self) -> Result<Replay, Stopped> {
-        let address = self.sockets.replay.clone().filter(|_| self.can_replay);
-        let Some(address) = address else {
-            return Ok(Replay::Unavailable("it has no replay socket".to_owned()));
+        let address = match &self.sockets.replay {
+            Some(address) if self.can_replay => address.clone(),
+            _ => return Ok(Replay::Failed(ReplayError::NoSocket)),
         };
         loop {
-            let first = self.last.as_ref().map_or(0, |last| last.number);
+            let first = self.last.map_or(0, |last| last.number);
             let mut socket = match self.request_replay(&address, first).await {
                 Ok(socket) => socket,
-                Err(error) => {
+                Err(source) => {
                     self.can_replay = false;
-                    return Ok(Replay::Unavailable(format!("{address}: {error}")));
+                    return Ok(Replay::Failed(ReplayError::Connect { address, source }));
                 }
             };
-            match self.receive_replay(&mut socket, first).await? {
-                Some(replay) => return Ok(replay),
-                // The engine was restarted: its messages begin at 0 again.
-                None => {
-                    (self.last, self.is_same_process) = (None, true);
+            match self.receive_replay(&mut socket).await? {
+                Replay::EngineRestarted => {
+                    self.last = None;
+                    self.is_same_process = true;
                     tracing::info!(replica = self.replica_id, "the engine was restarted");
                     self.send(Update::Restarted).await?;
                 }
+                outcome => return Ok(outcome),
             }
         }
     }
@@ -292,53 +310,54 @@ impl Subscription {
         connect().await
     }
 
-    /// Applies repeated messages. Returns `None` if they are those of another process than before.
-    async fn receive_replay(&mut self, socket: &mut Socket, first: u64) -> Result<Option<Replay>, Stopped> {
+    /// Applies the messages of one replay.
+    async fn receive_replay(&mut self, socket: &mut Socket) -> Result<Replay, Stopped> {
         let mut is_first = true;
         loop {
-            let message = match tokio::time::timeout(REPLAY_TIMEOUT, socket.receive()).await {
-                Ok(Ok(message)) => message,
-                Ok(Err(error)) => return Ok(Some(Replay::Unavailable(error.to_string()))),
-                Err(_) => return Ok(Some(Replay::Unavailable("the replay took too long".to_owned()))),
-            };
-            let Some(message) = numbered(message) else {
-                return Ok(Some(Replay::Unavailable("the replay socket sent an unexpected message".to_owned())));
+            let message = match receive_replayed(socket).await {
+                Ok(message) => message,
+                Err(error) => return Ok(Replay::Failed(error)),
             };
             if message.number == END {
-                // The last known message must be there, so this is a new engine that has sent fewer.
-                let is_other = is_first && self.last.is_some();
-                return Ok(if is_other { None } else { Some(Replay::Done) });
+                // The same process would have replayed at least the last known message.
+                let has_restarted = is_first && self.last.is_some();
+                return Ok(if has_restarted { Replay::EngineRestarted } else { Replay::Done });
             }
-            if std::mem::take(&mut is_first) {
-                match &self.last {
-                    Some(last) if *last == message.position() => {
+            if is_first {
+                is_first = false;
+                match self.last {
+                    Some(last) if last == message.position() => {
                         self.is_same_process = true;
                         continue;
                     }
-                    Some(last) if last.number == message.number => return Ok(None),
-                    Some(_) => {
-                        tracing::warn!(
-                            replica = self.replica_id,
-                            first,
-                            available = message.number,
-                            "the engine no longer has all missed events: its cached prefixes are indexed again when \
-                             they are next used"
-                        );
+                    Some(last) if last.number == message.number => return Ok(Replay::EngineRestarted),
+                    None if message.number == 0 => {}
+                    _ => {
+                        self.log_incomplete_replay(message.number);
                         self.lose_track().await?;
                     }
-                    None if message.number > 0 => {
-                        tracing::warn!(
-                            replica = self.replica_id,
-                            available = message.number,
-                            "the engine no longer has its first events: previously cached prefixes are unknown until \
-                             a routed request uses them"
-                        );
-                        self.lose_track().await?;
-                    }
-                    None => {}
                 }
             }
             self.apply(message).await?;
+        }
+    }
+
+    /// Warns that a replay begins at message `available`, which is later than requested.
+    fn log_incomplete_replay(&self, available: u64) {
+        match self.last {
+            Some(last) => tracing::warn!(
+                replica = self.replica_id,
+                first = last.number,
+                available,
+                "the engine no longer has all missed events: its cached prefixes are indexed again when they are next \
+                 used"
+            ),
+            None => tracing::warn!(
+                replica = self.replica_id,
+                available,
+                "the engine no longer has its first events: previously cached prefixes are unknown until a routed \
+                 request uses them"
+            ),
         }
     }
 
@@ -368,6 +387,12 @@ impl Subscription {
     }
 }
 
+async fn receive_replayed(socket: &mut Socket) -> Result<Message, ReplayError> {
+    let received = tokio::time::timeout(REPLAY_TIMEOUT, socket.receive()).await.map_err(|_| ReplayError::Timeout)?;
+    let message = received.map_err(ReplayError::Receive)?;
+    numbered(message).ok_or(ReplayError::Unnumbered)
+}
+
 /// Returns `None` for a message without a number.
 fn numbered(message: zmtp::Message) -> Option<Message> {
     Some(Message { number: message.number?, digest: message.digest, payload: message.payload })
@@ -377,7 +402,7 @@ fn numbered(message: zmtp::Message) -> Option<Message> {
 ///
 /// # Errors
 /// The port is closed, or doesn't speak ZeroMQ.
-pub async fn probe_events(address: &str) -> Result<(), String> {
+pub async fn probe_events(address: &str) -> io::Result<()> {
     connect_once(address, Request::Subscribe).await.map(drop)
 }
 
@@ -385,12 +410,12 @@ pub async fn probe_events(address: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// The port is closed, doesn't speak ZeroMQ, or stops answering.
-pub async fn repeated_messages(address: &str, mut read: impl FnMut(&[u8])) -> Result<u64, String> {
+pub async fn repeated_messages(address: &str, mut read: impl FnMut(&[u8])) -> io::Result<u64> {
     let mut socket = connect_once(address, Request::Replay(0)).await?;
     let mut messages = 0;
     loop {
         let message = tokio::time::timeout(REPLAY_TIMEOUT, socket.receive()).await;
-        let message = message.map_err(|_| "no answer".to_owned())?.map_err(|error| error.to_string())?;
+        let message = message.map_err(|_| zmtp::no_answer())??;
         match numbered(message) {
             Some(message) if message.number == END => return Ok(messages),
             Some(message) => {
@@ -399,13 +424,13 @@ pub async fn repeated_messages(address: &str, mut read: impl FnMut(&[u8])) -> Re
                     read(&payload.bytes);
                 }
             }
-            None => return Err("unexpected ZeroMQ socket type".to_owned()),
+            None => return Err(zmtp::wrong_socket_type()),
         }
     }
 }
 
 /// Connects for a check, with a budget of its own.
-async fn connect_once(address: &str, request: Request) -> Result<Socket, String> {
+async fn connect_once(address: &str, request: Request) -> io::Result<Socket> {
     let share = Arc::new(Budget::default()).share();
-    Socket::connect(address, request, share).await.map_err(|error| error.to_string())
+    Socket::connect(address, request, share).await
 }

@@ -173,7 +173,7 @@ async fn exchange_types(
     let command = read_short_frame(stream, length).await?;
     let is_compatible = socket_type(&command).is_some_and(|peer| compatible.contains(&peer));
     if flags & COMMAND == 0 || !is_compatible {
-        return Err(invalid("unexpected ZeroMQ socket type"));
+        return Err(wrong_socket_type());
     }
     Ok(())
 }
@@ -275,7 +275,11 @@ fn invalid(reason: &'static str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason)
 }
 
-fn no_answer() -> io::Error {
+pub(crate) fn wrong_socket_type() -> io::Error {
+    invalid("unexpected ZeroMQ socket type")
+}
+
+pub(crate) fn no_answer() -> io::Error {
     io::Error::new(ErrorKind::TimedOut, "no answer")
 }
 

@@ -43,8 +43,8 @@ impl OwnReports {
 
 fn call_error(status: Status) -> CallError {
     match status.code() {
-        Code::InvalidArgument => CallError::Invalid(status.message().to_owned()),
-        _ => CallError::Unavailable(status.message().to_owned()),
+        Code::InvalidArgument => CallError::Invalid(status.message().into()),
+        _ => CallError::Unavailable(status.message().into()),
     }
 }
 

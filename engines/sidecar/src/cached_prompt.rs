@@ -2,7 +2,7 @@
 //! to the engine.
 
 use crate::decode::{self, Adapter, Event, Medium, Stored};
-use crate::subscription::repeated_messages;
+use crate::subscription::replay_all;
 use std::collections::HashMap;
 use std::io;
 
@@ -32,7 +32,7 @@ struct Blocks(HashMap<u64, Block>);
 /// The socket can't be reached or doesn't answer.
 pub async fn cached_prompt(replay_address: &str) -> io::Result<Vec<u32>> {
     let mut blocks = Blocks::default();
-    repeated_messages(replay_address, |message| {
+    replay_all(replay_address, |message| {
         let events = decode::decode(message).map(|batch| batch.events).unwrap_or_default();
         events.iter().for_each(|event| blocks.apply(event));
     })

@@ -39,21 +39,25 @@ pub struct Counters {
 type Family = (&'static str, &'static str, fn(&Counters) -> &dyn EncodeMetric);
 
 const FAMILIES: [Family; 13] = [
-    ("messages", "Messages received from the engine", |of| &of.messages),
-    ("events", "Events received from the engine", |of| &of.events),
-    ("malformed_messages", "Messages of the engine that can't be decoded", |of| &of.malformed),
-    ("oversized_messages", "Messages of the engine that were skipped for their size", |of| &of.oversized),
-    ("gaps", "Gaps in the engine's messages", |of| &of.gaps),
-    ("recovered_blocks", "Blocks with an unknown parent, and those before them, that the nodes could place", |of| {
-        &of.recovered_blocks
+    ("messages", "Messages received from the engine", |replica| &replica.messages),
+    ("events", "Events received from the engine", |replica| &replica.events),
+    ("malformed_messages", "Messages of the engine that can't be decoded", |replica| &replica.malformed),
+    ("oversized_messages", "Messages of the engine that were skipped for their size", |replica| &replica.oversized),
+    ("gaps", "Gaps in the engine's messages", |replica| &replica.gaps),
+    (
+        "recovered_blocks",
+        "Blocks with an unknown parent, and those before them, that the nodes could place",
+        |replica| &replica.recovered_blocks,
+    ),
+    ("reports", "Reports that the cluster has acknowledged", |replica| &replica.reports),
+    ("rejected_reports", "Reports that were dropped because the cluster calls them invalid", |replica| {
+        &replica.rejected_reports
     }),
-    ("reports", "Reports that the cluster has acknowledged", |of| &of.reports),
-    ("rejected_reports", "Reports that were dropped because the cluster calls them invalid", |of| &of.rejected_reports),
-    ("delivery_errors", "Calls that failed on all nodes", |of| &of.delivery_errors),
-    ("held_blocks", "Blocks that the engine holds", |of| &of.held),
-    ("queued_changes", "Changed blocks that wait for a report", |of| &of.queued),
-    ("prefill_tokens_per_second", "Prompt tokens that the engine computes", |of| &of.prefill_rate),
-    ("reporting", "1 while the cluster accepts reports of the replica", |of| &of.reporting),
+    ("delivery_errors", "Calls that failed on all nodes", |replica| &replica.delivery_errors),
+    ("held_blocks", "Blocks that the engine holds", |replica| &replica.held),
+    ("queued_changes", "Changed blocks that wait for a report", |replica| &replica.queued),
+    ("prefill_tokens_per_second", "Prompt tokens that the engine computes", |replica| &replica.prefill_rate),
+    ("reporting", "1 while the cluster accepts reports of the replica", |replica| &replica.reporting),
 ];
 
 impl Counters {

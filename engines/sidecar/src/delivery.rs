@@ -26,7 +26,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_100);
 /// Pause after a call failed on all nodes.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Time between two log lines about the same failure.
-const REPEAT_LOG: Duration = Duration::from_secs(60);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Time for the last report when the sidecar stops.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for the messages that are being applied when the sidecar stops.
@@ -127,7 +127,7 @@ pub async fn run(
                 response.iter().for_each(|response| reporter.set_period(response.period));
                 // After a failure, the report is repeated until a node answers, and tells the operator why none does.
                 if response.is_none_or(|response| response.needs_report) {
-                    reporter.needs_report();
+                    reporter.request_report();
                 }
             }
             Ok(()) = inputs.stats.changed() => heartbeat_at = Instant::now(),
@@ -221,7 +221,7 @@ fn handle(
                     "registered the engine, but it conflicts with other engines: change its settings, or --replica-id"
                 );
             }
-            reporter.registered(&response);
+            reporter.on_registered(&response);
         }
         Answer::Reported(response) if response.result() == ReportResult::Accepted => {
             counters.reports.inc();
@@ -232,18 +232,18 @@ fn handle(
         }
         Answer::Reported(response) if response.result() == ReportResult::Replaced => {
             counters.reporting.set(0);
-            reporter.forgotten();
+            reporter.on_forgotten();
             let cluster = Arc::clone(cluster);
             return Some(async move { cluster.replaced(&identity).await }.map(|()| Answer::Available).boxed());
         }
         Answer::Reported(_) => {
             tracing::warn!(replica, "the cluster has lost the engine's registration: registering it again");
-            reporter.forgotten();
+            reporter.on_forgotten();
         }
         Answer::InvalidRegistration(error) => {
             counters.reporting.set(0);
             tracing::error!(replica, %error, "the cluster rejected the registration: correct the flags of the sidecar or the engine");
-            reporter.rejected();
+            reporter.on_rejected();
         }
         Answer::InvalidReport(error) => {
             counters.rejected_reports.inc();
@@ -289,7 +289,7 @@ async fn until_answered<'c, T>(
             Err(CallError::Unavailable(error)) => {
                 counters.delivery_errors.inc();
                 counters.reporting.set(0);
-                if logged.is_none_or(|logged| logged.elapsed() >= REPEAT_LOG) {
+                if logged.is_none_or(|logged| logged.elapsed() >= FAILURE_LOG_INTERVAL) {
                     logged = Some(Instant::now());
                     tracing::error!(replica, %error, "can't report to the cluster: retrying until it responds; no change is lost");
                 }

@@ -132,7 +132,7 @@ async fn list_models(api: &EngineApi) -> Result<Vec<ServedModel>, RequestError> 
 }
 
 /// Returns the address of a data-parallel rank, whose port follows that of the first rank.
-pub fn of_rank(address: &str, rank: u32) -> String {
+pub fn address_of_rank(address: &str, rank: u32) -> String {
     match address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u32>())) {
         Some((host, Ok(port))) => format!("{host}:{}", port.saturating_add(rank)),
         _ => address.to_owned(),

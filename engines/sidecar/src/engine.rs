@@ -40,7 +40,7 @@ const NEW_PORTS_PERIOD: Duration = Duration::from_secs(2);
 /// Limits the advice to turn events on to one line, however many engines a node has.
 static EVENTS_ADVICE: Once = Once::new();
 /// Updates that wait for the delivery. Further messages wait in the connection to the engine.
-const UPDATES_MAX: usize = 16;
+const MAX_QUEUED_UPDATES: usize = 16;
 /// Pause after a panic. It doubles with each further panic, up to the maximum.
 const MIN_RESTART_PAUSE: Duration = Duration::from_secs(1);
 const MAX_RESTART_PAUSE: Duration = Duration::from_secs(60);
@@ -265,7 +265,7 @@ impl Connection {
     fn start_rank(&self, engine: &Description, sockets: Sockets, identity: Identity, state: State) -> Rank {
         let replica_id = identity.replica.replica_id.clone();
         let counters = self.replicas.add(&replica_id);
-        let (updates, received_updates) = mpsc::channel(UPDATES_MAX);
+        let (updates, received_updates) = mpsc::channel(MAX_QUEUED_UPDATES);
         let (stats, received_stats) = watch::channel(None);
         let restarted = Arc::new(Notify::new());
         let stop = CancellationToken::new();

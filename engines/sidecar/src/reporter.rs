@@ -20,7 +20,7 @@ pub const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of changes that are sent without waiting for more, since they fill a report.
 const BATCH_BLOCKS: usize = 4_096;
 /// Largest part of a report for changes.
-const CHANGES_MAX_BYTES: usize = MAX_REPORT_BYTES * 3 / 4;
+const MAX_CHANGES_BYTES: usize = MAX_REPORT_BYTES * 3 / 4;
 
 /// Engine as the cluster knows it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -225,7 +225,7 @@ impl Reporter {
     }
 
     /// Handles the answer that the cluster wants a report, even without changes.
-    pub fn needs_report(&mut self) {
+    pub fn request_report(&mut self) {
         self.is_due |= self.sent_at.is_none();
     }
 
@@ -324,7 +324,7 @@ impl Reporter {
     }
 
     /// Handles the answer to a registration.
-    pub fn registered(&mut self, response: &RegisterResponse) {
+    pub fn on_registered(&mut self, response: &RegisterResponse) {
         if std::mem::take(&mut self.is_new_cache) {
             self.map.report_all();
         }
@@ -354,13 +354,13 @@ impl Reporter {
     }
 
     /// Handles the answer that the cluster doesn't know the registration any more.
-    pub fn forgotten(&mut self) {
+    pub fn on_forgotten(&mut self) {
         self.session = None;
         self.is_new_cache = true;
     }
 
     /// Handles the answer that the registration is invalid. It isn't sent again until the identity has changed.
-    pub fn rejected(&mut self) {
+    pub fn on_rejected(&mut self) {
         self.is_rejected = true;
     }
 
@@ -379,7 +379,7 @@ impl Reporter {
     }
 
     fn report(&mut self, now: Instant, leaving: bool) -> Step {
-        let changes = self.map.take_changes(CHANGES_MAX_BYTES);
+        let changes = self.map.take_changes(MAX_CHANGES_BYTES);
         self.changed_at = (self.map.changed() > 0).then_some(now);
         self.expected_entries = (self.map.changed() == 0).then(|| self.map.entries() as u64);
         if changes.is_empty() && !self.is_due && !leaving {
@@ -390,11 +390,11 @@ impl Reporter {
             model_id: self.identity.model_id.clone(),
             tenant_id: self.identity.tenant_id.clone(),
             hash_scheme: self.identity.replica.hash_scheme.clone(),
-            prefixes: self.prefixes(&changes.stored),
+            prefixes: self.stored_entries(&changes.stored),
             ..Default::default()
         };
         (self.has_left, self.is_due) = (leaving, false);
-        let removed = self.removed(&changes);
+        let removed = self.removed_prefixes(&changes);
         let Some(session) = &mut self.session else { return Step::Wait(None) };
         session.sequence += 1;
         Step::Report(Box::new(ReportRequest {
@@ -409,7 +409,7 @@ impl Reporter {
     }
 
     /// Entries for blocks that the engine holds. A chain that begins with the prompt is one entry; others are an entry for each block.
-    fn prefixes(&self, chains: &[Chain]) -> Vec<pb::PrefixEntry> {
+    fn stored_entries(&self, chains: &[Chain]) -> Vec<pb::PrefixEntry> {
         let block_tokens = i32::try_from(self.map.block_size()).unwrap_or(i32::MAX);
         let mut all_hashes = hash_bytes(chains.iter().flat_map(|chain| &chain.hashes).copied());
         let mut entries = Vec::with_capacity(chains.len());
@@ -434,7 +434,7 @@ impl Reporter {
         entries
     }
 
-    fn removed(&self, changes: &Changes) -> Vec<RemovedPrefixes> {
+    fn removed_prefixes(&self, changes: &Changes) -> Vec<RemovedPrefixes> {
         let mut removed: Vec<(u16, RemovedPrefixes)> = Vec::new();
         let hashes = hash_bytes(changes.removed.iter().map(|(_, hash)| *hash));
         for ((adapter, _), hash) in changes.removed.iter().zip(hashes) {

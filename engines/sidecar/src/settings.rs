@@ -1,7 +1,7 @@
 //! Settings of an engine, and the registrations that follow from them.
 
 use crate::budget::Budget;
-use crate::discovery::of_rank;
+use crate::discovery::address_of_rank;
 use crate::engine_http::EngineApi;
 use crate::reporter::{Identity, REPORT_INTERVAL};
 use prefixd_index::limits::MAX_REGISTRATION_BYTES;
@@ -110,7 +110,7 @@ impl EngineSettings {
             Events::Off | Events::Outgoing(_) => BTreeMap::from([(0, Sockets::default())]),
         };
         let with_flags = |(rank, sockets): (u32, Sockets)| {
-            let flag = |address: &Option<String>| address.as_ref().map(|address| of_rank(address, rank));
+            let flag = |address: &Option<String>| address.as_ref().map(|address| address_of_rank(address, rank));
             let replay = flag(&self.replay).or(sockets.replay);
             (rank, Sockets { events: flag(&self.events).unwrap_or(sockets.events), replay })
         };

@@ -6,7 +6,7 @@ use prefixd_proto::inferencecache::ReplicaStats;
 /// Part of the hits and queries that is kept in each second when the hit rate is computed.
 const KEPT_PER_SECOND: f64 = 0.98;
 /// Used part of the KV cache at which pressure begins.
-const KV_USAGE_FREE: f32 = 0.8;
+const KV_PRESSURE_THRESHOLD: f32 = 0.8;
 
 /// Computes the statistics of a replica from its metrics, which are read once a second.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ fn pressure(metrics: &RankMetrics) -> f32 {
     let (running, waiting) = (metrics.running.unwrap_or(0.0), metrics.waiting.unwrap_or(0.0));
     let queue = if waiting > 0.0 { waiting / (running + waiting) } else { 0.0 };
     let usage = metrics.kv_usage.unwrap_or(0.0) as f32;
-    let memory = (usage - KV_USAGE_FREE) / (1.0 - KV_USAGE_FREE);
+    let memory = (usage - KV_PRESSURE_THRESHOLD) / (1.0 - KV_PRESSURE_THRESHOLD);
     (queue as f32).max(memory).clamp(0.0, 1.0)
 }
 

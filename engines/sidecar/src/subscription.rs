@@ -24,9 +24,9 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which an engine that can't be reached counts as stopped.
 const DOWN_AFTER: Duration = Duration::from_secs(3);
 /// After this time without events, asks once whether one was missed.
-const QUIET: Duration = Duration::from_secs(2);
+const IDLE_CHECK_DELAY: Duration = Duration::from_secs(2);
 /// Number that ends a replay.
-const END: u64 = u64::MAX;
+const END_OF_REPLAY: u64 = u64::MAX;
 
 /// What a subscription finds out about its engine.
 #[derive(Debug)]
@@ -177,13 +177,13 @@ impl Subscription {
         tracing::info!(replica = self.replica_id, events = self.sockets.events, "subscribed to the engine's events");
         // Number of the last message of this connection. Numbers rise until the engine is restarted.
         let mut received = None;
-        let mut is_checked = false;
+        let mut has_checked_idle = false;
         loop {
             let message = tokio::select! {
                 message = socket.receive() => message,
                 () = self.restarted.notified() => Err(io::Error::other("the engine was restarted")),
-                () = tokio::time::sleep(QUIET), if !is_checked && self.can_replay => {
-                    is_checked = true;
+                () = tokio::time::sleep(IDLE_CHECK_DELAY), if !has_checked_idle && self.can_replay => {
+                    has_checked_idle = true;
                     // If there is no answer, nothing says that events are missing.
                     self.replay().await?;
                     continue;
@@ -193,7 +193,7 @@ impl Subscription {
                 Ok(message) => message,
                 Err(reason) => return Ok(reason),
             };
-            is_checked = false;
+            has_checked_idle = false;
             let Some(message) = numbered(message) else {
                 self.counters.malformed.inc();
                 continue;
@@ -318,7 +318,7 @@ impl Subscription {
                 Ok(message) => message,
                 Err(error) => return Ok(Replay::Failed(error)),
             };
-            if message.number == END {
+            if message.number == END_OF_REPLAY {
                 // The same process would have replayed at least the last known message.
                 let has_restarted = is_first && self.last.is_some();
                 return Ok(if has_restarted { Replay::EngineRestarted } else { Replay::Done });
@@ -410,14 +410,14 @@ pub async fn probe_events(address: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// The port is closed, doesn't speak ZeroMQ, or stops answering.
-pub async fn repeated_messages(address: &str, mut read: impl FnMut(&[u8])) -> io::Result<u64> {
+pub async fn replay_all(address: &str, mut read: impl FnMut(&[u8])) -> io::Result<u64> {
     let mut socket = connect_once(address, Request::Replay(0)).await?;
     let mut messages = 0;
     loop {
         let message = tokio::time::timeout(REPLAY_TIMEOUT, socket.receive()).await;
         let message = message.map_err(|_| zmtp::no_answer())??;
         match numbered(message) {
-            Some(message) if message.number == END => return Ok(messages),
+            Some(message) if message.number == END_OF_REPLAY => return Ok(messages),
             Some(message) => {
                 messages += 1;
                 if let Some(payload) = message.payload {

@@ -17,7 +17,7 @@ impl BlockMap {
             match self.find(*name) {
                 Some(slot) if event.medium == Medium::Gpu => self.store_in_gpu(slot),
                 Some(slot) => {
-                    let blocks = self.chunk_blocks(slot, event.block_size);
+                    let blocks = self.infer_chunk_blocks(slot, event.block_size);
                     self.store_chunk(slot, blocks, event.medium);
                 }
                 None if event.medium == Medium::Host && event.block_size == 0 => {
@@ -35,13 +35,13 @@ impl BlockMap {
     /// Adds the copy in host memory that was announced before the tokens of a block, if there is one.
     pub(super) fn adopt_early_chunk(&mut self, name: u64, slot: Slot) {
         if !self.early_chunks.is_empty() && self.early_chunks.remove(&name) {
-            let blocks = self.chunk_blocks(slot, 0);
+            let blocks = self.infer_chunk_blocks(slot, 0);
             self.store_chunk(slot, blocks, Medium::Host);
         }
     }
 
     /// Number of blocks of the chunk that ends with a block. vLLM doesn't tell, but all its chunks are equally long.
-    fn chunk_blocks(&mut self, last: Slot, chunk_tokens: u32) -> u8 {
+    fn infer_chunk_blocks(&mut self, last: Slot, chunk_tokens: u32) -> u8 {
         let size = self.block_size.max(1);
         if chunk_tokens == 0 {
             self.chunk_blocks = gcd(self.chunk_blocks, self.blocks[last as usize].end_tokens / size);

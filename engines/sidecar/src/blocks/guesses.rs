@@ -83,7 +83,7 @@ impl BlockMap {
     }
 
     /// True if the nodes should be asked about an event that continues the block `parent`, to test a guess.
-    pub(super) fn tests_guess(&self, event: &Stored, parent: Slot) -> bool {
+    pub(super) fn should_test_guess(&self, event: &Stored, parent: Slot) -> bool {
         let Some(block) = self.blocks.get(parent as usize) else { return false };
         // A single block after a deeper block is usually a part of an answer, which no lookup has.
         let may_be_looked_up = event.hashes.len() > 1 || self.guesses.contains(block, parent);
@@ -103,7 +103,7 @@ impl BlockMap {
 
     /// Counts the answer of the nodes that a block ends this prefix. All hashes are compared, because a lookup can
     /// have any hashes before the right one.
-    pub(super) fn test_guess(&mut self, slot: Slot, prefix: &[u64]) {
+    pub(super) fn vote_on_guess(&mut self, slot: Slot, prefix: &[u64]) {
         let Some(guess) = self.guess_of(slot) else { return };
         if !self.has_prefix(slot, prefix) {
             self.set_lead(guess, guess.lead - 1);

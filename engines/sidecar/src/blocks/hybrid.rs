@@ -37,7 +37,7 @@ pub(super) struct Hybrid {
     links: BTreeSet<(Slot, Slot, u64)>,
     /// Peak number of names that `copies` has had.
     #[serde(skip)]
-    most_names: usize,
+    peak_names: usize,
     /// Updates of resume points for the current event.
     #[serde(skip)]
     steps: usize,
@@ -53,11 +53,11 @@ struct Group {
 
 impl Hybrid {
     pub(super) fn bytes(&self) -> usize {
-        self.most_names * NAME_BYTES + self.links.len() * LINK_BYTES
+        self.peak_names * NAME_BYTES + self.links.len() * LINK_BYTES
     }
 
     pub(super) fn record_size(&mut self) {
-        self.most_names = self.most_names.max(self.copies.len());
+        self.peak_names = self.peak_names.max(self.copies.len());
     }
 
     /// Returns true if updates of resume points were left out since the last call.
@@ -67,7 +67,7 @@ impl Hybrid {
 
     /// True if storing a name takes further memory.
     fn grows_by(&self, name: u64) -> bool {
-        self.copies.len() >= self.most_names && !self.copies.contains_key(&name)
+        self.copies.len() >= self.peak_names && !self.copies.contains_key(&name)
     }
 
     pub(super) fn has_group(&self, number: u32) -> bool {
@@ -77,7 +77,7 @@ impl Hybrid {
     /// Forgets all blocks, but not the groups.
     pub(super) fn clear(&mut self) {
         self.copies = HashMap::new();
-        self.most_names = 0;
+        self.peak_names = 0;
         self.links.clear();
     }
 

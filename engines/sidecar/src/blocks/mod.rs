@@ -46,7 +46,7 @@ use std::hash::BuildHasher;
 use twins::Twins;
 
 /// Number of blocks without storage that are always kept. Beyond it, there may be one for each four blocks held.
-const UNHELD_MIN: usize = 4096;
+const MIN_UNHELD_BLOCKS: usize = 4096;
 /// Largest size of a prefix in a report, without the name of its adapter.
 const PREFIX_BYTES: usize = 32;
 
@@ -194,7 +194,7 @@ impl BlockMap {
 
     /// Applies an event.
     pub fn apply(&mut self, event: &Event) {
-        self.judge_reset(event);
+        self.observe_after_reset(event);
         match event {
             Event::Stored(stored) => {
                 let result =
@@ -308,7 +308,7 @@ impl BlockMap {
     }
 
     /// Returns the index of an adapter.
-    fn adapter(&mut self, name: &str) -> Result<u16, DropReason> {
+    fn intern_adapter(&mut self, name: &str) -> Result<u16, DropReason> {
         if self.adapters.is_empty() {
             self.adapters.push(String::new());
         }
@@ -467,7 +467,7 @@ impl BlockMap {
 
     /// Forgets the oldest blocks without storage, as far as there are too many.
     fn limit_unheld(&mut self) {
-        while self.unheld.len() > UNHELD_MIN + self.lost + self.held / 4
+        while self.unheld.len() > MIN_UNHELD_BLOCKS + self.lost + self.held / 4
             && let Some(slot) = self.unheld.pop_front()
         {
             self.blocks[slot as usize].unset(UNHELD);

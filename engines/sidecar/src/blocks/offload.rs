@@ -71,7 +71,7 @@ impl BlockMap {
     }
 
     /// Looks at an event, before it is applied, for proof of what the latest reset has done to the host memory.
-    pub(super) fn judge_reset(&mut self, event: &Event) {
+    pub(super) fn observe_after_reset(&mut self, event: &Event) {
         let Some(reset) = self.reset else { return };
         let (medium, names) = match event {
             Event::Stored(stored) => (stored.medium, &stored.hashes),

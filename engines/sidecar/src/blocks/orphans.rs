@@ -220,11 +220,11 @@ impl BlockMap {
             return None;
         }
         if let Some(parent) = self.find(parent_name) {
-            self.test_guess(parent, ancestors);
+            self.vote_on_guess(parent, ancestors);
             return (!is_placed).then_some(());
         }
         let (name, ancestors) = self.first_unknown_parent(&self.orphans.events[&key].event, ancestors)?;
-        let adapter = self.adapter(&orphan.adapter).ok()?;
+        let adapter = self.intern_adapter(&orphan.adapter).ok()?;
         if self.find(name).is_none() && self.admit_guess(adapter, *ancestors.last()?) {
             let slot = self.store_ancestors(adapter, name, ancestors)?;
             self.guesses.insert(&self.blocks, slot);

@@ -19,7 +19,7 @@ const PAGE_BYTES: usize = 48;
 pub(super) struct Pages {
     by_name: HashMap<u64, Page>,
     /// Peak number of pages that the table has had.
-    most_pages: usize,
+    peak_pages: usize,
     /// True if the table has pages from before a loss of events.
     has_lost_pages: bool,
 }
@@ -50,7 +50,7 @@ impl Page {
 
 impl Pages {
     pub(super) fn bytes(&self) -> usize {
-        self.most_pages * PAGE_BYTES
+        self.peak_pages * PAGE_BYTES
     }
 
     pub(super) fn remove(&mut self, event: &Removed) {
@@ -79,7 +79,7 @@ impl Pages {
         if std::mem::take(&mut self.has_lost_pages) {
             self.by_name.retain(|_, page| page.is_held());
             self.by_name.shrink_to_fit();
-            self.most_pages = self.by_name.len();
+            self.peak_pages = self.by_name.len();
         }
     }
 
@@ -90,7 +90,7 @@ impl Pages {
             Medium::Gpu => page.gpu_copies = page.gpu_copies.saturating_add(1),
             medium => page.other_media |= medium_bit(medium),
         }
-        self.most_pages = self.most_pages.max(self.by_name.len());
+        self.peak_pages = self.peak_pages.max(self.by_name.len());
     }
 }
 
@@ -144,7 +144,7 @@ impl BlockMap {
     fn remember_pages(&mut self, event: &Stored) {
         let mut parent = event.parent;
         for (name, token) in event.hashes.iter().zip(&event.tokens) {
-            if self.pages.by_name.len() >= self.pages.most_pages && self.is_full() {
+            if self.pages.by_name.len() >= self.pages.peak_pages && self.is_full() {
                 return;
             }
             self.pages.add(*name, parent, *token, event.medium);

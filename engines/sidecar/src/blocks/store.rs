@@ -65,7 +65,7 @@ impl BlockMap {
         let blocks_per_name = self.blocks_per_name(event).ok_or((DropReason::OtherBlockSize, all))?;
         match self.continuation(event) {
             Ok(at) => {
-                let is_test = event.medium == Medium::Gpu && self.tests_guess(event, at.parent);
+                let is_test = event.medium == Medium::Gpu && self.should_test_guess(event, at.parent);
                 self.store_after(at, event, blocks_per_name)?;
                 if is_test {
                     self.orphans.add_test(event);
@@ -82,15 +82,20 @@ impl BlockMap {
     }
 
     /// Stores the blocks of an event whose tokens are complete.
-    pub(super) fn store_after(&mut self, mut at: Continuation, event: &Stored, per_name: u8) -> Result<(), Dropped> {
+    pub(super) fn store_after(
+        &mut self,
+        mut at: Continuation,
+        event: &Stored,
+        blocks_per_name: u8,
+    ) -> Result<(), Dropped> {
         let (all, size) = (event.hashes.len(), self.block_size as usize);
         self.mark_hybrid(at.adapter);
         for (position, (name, tokens)) in
-            event.hashes.iter().zip(event.tokens.chunks(size * usize::from(per_name))).enumerate()
+            event.hashes.iter().zip(event.tokens.chunks(size * usize::from(blocks_per_name))).enumerate()
         {
             let dropped = |reason| (reason, all - position);
             let (inner, last) = tokens.split_at(tokens.len() - size);
-            let is_known_chunk = per_name > 1 && self.find(*name).is_some();
+            let is_known_chunk = blocks_per_name > 1 && self.find(*name).is_some();
             for tokens in inner.chunks(size) {
                 let hash = at.prefix_hash(fingerprint::content_hash(tokens));
                 if is_known_chunk {
@@ -111,10 +116,10 @@ impl BlockMap {
                     self.adopt_early_chunk(*name, slot);
                 }
                 // vLLM lists all blocks of its chunks. Those that begin alike share blocks, which it removes once for each.
-                Medium::Host if per_name == 1 && event.attention == Attention::WholePrefix => {
+                Medium::Host if blocks_per_name == 1 && event.attention == Attention::WholePrefix => {
                     self.change(slot, |block| block.add_copy(Medium::Host));
                 }
-                medium => self.store_chunk(slot, per_name, medium),
+                medium => self.store_chunk(slot, blocks_per_name, medium),
             }
         }
         Ok(())
@@ -194,8 +199,8 @@ impl BlockMap {
     /// Index of the adapter of an event.
     pub(super) fn adapter_of(&mut self, event: &Stored) -> Result<u16, DropReason> {
         match &event.adapter {
-            Adapter::Base => self.adapter(""),
-            Adapter::Named(name) => self.adapter(name),
+            Adapter::Base => self.intern_adapter(""),
+            Adapter::Named(name) => self.intern_adapter(name),
             Adapter::Unnamed => Err(DropReason::UnnamedAdapter),
         }
     }
@@ -203,7 +208,7 @@ impl BlockMap {
     pub(super) fn continuation(&mut self, event: &Stored) -> Result<Continuation, DropReason> {
         let adapter = self.adapter_of(event)?;
         let Some(name) = event.parent else {
-            return Ok(Continuation::start(adapter, salt(event).or(event.salt.as_deref())));
+            return Ok(Continuation::start(adapter, salt_in_keys(event).or(event.salt.as_deref())));
         };
         let parent = self.find(name).filter(|parent| self.blocks[*parent as usize].adapter == adapter);
         let parent = parent.ok_or(DropReason::UnknownParent)?;
@@ -217,8 +222,8 @@ impl BlockMap {
 
 /// Content hash of a block of an event; `None` if its name depends on something unknown.
 pub(super) fn content_hash(event: &Stored, position: usize, tokens: &[u32]) -> Option<u64> {
-    let keys = keys(event, position);
-    let keys = &keys[..keys.len() - usize::from(position == 0 && salt(event).is_some())];
+    let keys = extra_keys(event, position);
+    let keys = &keys[..keys.len() - usize::from(position == 0 && salt_in_keys(event).is_some())];
     keys.iter().try_fold(fingerprint::content_hash(tokens), |content, key| match key {
         // With speculative decoding, vLLM also lists an image that begins in the lookahead after the block.
         ExtraKey::Media { offset, .. } if *offset >= i64::from(event.block_size) => Some(content),
@@ -228,15 +233,15 @@ pub(super) fn content_hash(event: &Stored, position: usize, tokens: &[u32]) -> O
 }
 
 /// The salt, which vLLM sends as the last key of a prompt's first block.
-fn salt(event: &Stored) -> Option<&str> {
-    match keys(event, 0).last() {
+fn salt_in_keys(event: &Stored) -> Option<&str> {
+    match extra_keys(event, 0).last() {
         Some(ExtraKey::Text(salt)) if event.parent.is_none() => Some(salt),
         _ => None,
     }
 }
 
 /// Keys of a block without the name of its adapter, which vLLM repeats there.
-fn keys(event: &Stored, position: usize) -> &[ExtraKey] {
+fn extra_keys(event: &Stored, position: usize) -> &[ExtraKey] {
     match (event.extra_keys.get(position).map_or(&[][..], Vec::as_slice), &event.adapter) {
         ([ExtraKey::Text(first), rest @ ..], Adapter::Named(name)) if first == name => rest,
         (keys, _) => keys,

@@ -525,7 +525,7 @@ fn repeated_resets_keep_a_bounded_number_of_blocks() {
         store_with_copies(&mut run, &[round; 500 * BLOCK], &[Medium::Host]);
         run.apply(Event::Cleared);
     }
-    assert!(run.map.slots() < 2 * UNHELD_MIN, "{} blocks", run.map.slots());
+    assert!(run.map.slots() < 2 * MIN_UNHELD_BLOCKS, "{} blocks", run.map.slots());
 }
 
 #[test]

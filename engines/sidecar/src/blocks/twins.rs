@@ -20,7 +20,7 @@ pub(super) struct Twins {
     /// All other prefixes. A prefix stays here until its last block is forgotten.
     shared: HashMap<Prefix, Counts>,
     /// Peak number of prefixes that `shared` has had.
-    most_shared: usize,
+    peak_shared: usize,
 }
 
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
@@ -70,12 +70,12 @@ impl Counts {
 impl Twins {
     /// Estimated memory beyond the average of a slot.
     pub(super) fn bytes(&self) -> usize {
-        self.most_shared * SHARED_PREFIX_BYTES
+        self.peak_shared * SHARED_PREFIX_BYTES
     }
 
     /// True if inserting a block takes further memory.
     pub(super) fn grows_by(&self, blocks: &[Block], block: &Block) -> bool {
-        self.shared.len() >= self.most_shared && self.single(blocks, Prefix::of(block)).is_some()
+        self.shared.len() >= self.peak_shared && self.single(blocks, Prefix::of(block)).is_some()
     }
 
     /// True if a block of the map with the prefix of `block` is in the GPU under a name of the engine.
@@ -107,7 +107,7 @@ impl Twins {
         let counts = self.shared.entry(prefix).or_default();
         counts.add(blocks[twin as usize].residency());
         counts.add(block.residency());
-        self.most_shared = self.most_shared.max(self.shared.len());
+        self.peak_shared = self.peak_shared.max(self.shared.len());
     }
 
     /// Removes a block that the map forgets.

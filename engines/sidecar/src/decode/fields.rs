@@ -1,6 +1,6 @@
 //! Fields of an event, by name or by position.
 
-use super::{Attention, ExtraKey, Read, Reader};
+use super::{Attention, ExtraKey, ReadResult, Reader};
 use crate::drops::DropReason;
 use prefixd_index::limits::MAX_ID_BYTES;
 
@@ -78,30 +78,30 @@ fn read_named<'m>(reader: &mut Reader<'m>, fields: &mut Fields<'m>) -> Result<()
 }
 
 fn read_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Fields<'m>) -> Result<(), DropReason> {
-    if reader.nil() {
+    if reader.take_nil() {
         return Ok(());
     }
     if name == "token_ids" {
-        fields.tokens = tokens(reader)?;
+        fields.tokens = read_tokens(reader)?;
         return Ok(());
     }
     read_simple_field(reader, name, fields).map_err(malformed)
 }
 
-fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Fields<'m>) -> Read<()> {
+fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Fields<'m>) -> ReadResult<()> {
     match name {
         "type" => fields.tag = reader.text()?,
         "block_hashes" => {
             let length = reader.array_up_to(MAX_BLOCKS)?;
-            fields.hashes = (0..length).map(|_| hash(reader)).collect::<Read<_>>()?;
+            fields.hashes = (0..length).map(|_| read_hash(reader)).collect::<ReadResult<_>>()?;
         }
-        "parent_block_hash" => fields.parent = Some(hash(reader)?),
-        "block_size" => fields.block_size = small(reader)?,
+        "parent_block_hash" => fields.parent = Some(read_hash(reader)?),
+        "block_size" => fields.block_size = read_u32(reader)?,
         "lora_id" => {
             reader.skip()?;
             fields.has_adapter_id = true;
         }
-        "lora_name" => fields.adapter = Some(adapter_name(reader)?),
+        "lora_name" => fields.adapter = Some(read_adapter_name(reader)?),
         "medium" => fields.medium = Some(reader.text()?),
         "locality" => fields.locality = Some(reader.text()?),
         "ownership" => fields.has_owner = !reader.text()?.is_empty(),
@@ -109,9 +109,10 @@ fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Field
         "extra_keys" => {
             let length = reader.array_up_to(MAX_EXTRA_KEYS)?;
             let mut keys_left = MAX_EXTRA_KEYS;
-            fields.extra_keys = (0..length).map(|_| extra_keys(reader, &mut keys_left)).collect::<Read<_>>()?;
+            fields.extra_keys =
+                (0..length).map(|_| read_extra_keys(reader, &mut keys_left)).collect::<ReadResult<_>>()?;
         }
-        "group_idx" => fields.group = small(reader)?,
+        "group_idx" => fields.group = read_u32(reader)?,
         "kv_cache_spec_kind" => {
             fields.attention = match reader.text()? {
                 "full_attention" | "mla_attention" | "sink_full_attention" => Attention::WholePrefix,
@@ -120,7 +121,7 @@ fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Field
                 _ => Attention::State,
             }
         }
-        "kv_cache_spec_sliding_window" => fields.window = small(reader)?,
+        "kv_cache_spec_sliding_window" => fields.window = read_u32(reader)?,
         _ => reader.skip()?,
     }
     Ok(())
@@ -131,7 +132,7 @@ fn malformed(_: super::Malformed) -> DropReason {
 }
 
 /// Reads a block's name: an integer of either sign, or the whole digest, of which the integer is the end.
-fn hash(reader: &mut Reader<'_>) -> Read<u64> {
+fn read_hash(reader: &mut Reader<'_>) -> ReadResult<u64> {
     if reader.is_bytes() {
         let digest = reader.bytes()?;
         return digest.last_chunk().map(|end| u64::from_be_bytes(*end)).ok_or(super::Malformed);
@@ -139,17 +140,17 @@ fn hash(reader: &mut Reader<'_>) -> Read<u64> {
     Ok(reader.integer()?.bits)
 }
 
-fn adapter_name<'m>(reader: &mut Reader<'m>) -> Read<&'m str> {
+fn read_adapter_name<'m>(reader: &mut Reader<'m>) -> ReadResult<&'m str> {
     let name = reader.text()?;
     if name.len() > MAX_ID_BYTES { Err(super::Malformed) } else { Ok(name) }
 }
 
-fn small(reader: &mut Reader<'_>) -> Read<u32> {
+fn read_u32(reader: &mut Reader<'_>) -> ReadResult<u32> {
     let integer = reader.integer()?;
     if integer.is_negative { Err(super::Malformed) } else { u32::try_from(integer.bits).map_err(|_| super::Malformed) }
 }
 
-fn tokens(reader: &mut Reader<'_>) -> Result<Vec<u32>, DropReason> {
+fn read_tokens(reader: &mut Reader<'_>) -> Result<Vec<u32>, DropReason> {
     let length = reader.array_up_to(MAX_TOKENS).map_err(malformed)?;
     let mut tokens = Vec::with_capacity(length);
     for _ in 0..length {
@@ -168,8 +169,8 @@ fn tokens(reader: &mut Reader<'_>) -> Result<Vec<u32>, DropReason> {
     Ok(tokens)
 }
 
-fn extra_keys(reader: &mut Reader<'_>, keys_left: &mut usize) -> Read<Vec<ExtraKey>> {
-    if reader.nil() {
+fn read_extra_keys(reader: &mut Reader<'_>, keys_left: &mut usize) -> ReadResult<Vec<ExtraKey>> {
+    if reader.take_nil() {
         return Ok(Vec::new());
     }
     let length = reader.array_up_to(*keys_left)?;
@@ -179,7 +180,7 @@ fn extra_keys(reader: &mut Reader<'_>, keys_left: &mut usize) -> Read<Vec<ExtraK
         if reader.is_text() {
             keys.push(ExtraKey::Text(reader.text()?.to_owned()));
         } else {
-            keys.push(media(*reader).unwrap_or(ExtraKey::Other));
+            keys.push(read_media(*reader).unwrap_or(ExtraKey::Other));
             reader.skip()?;
         }
     }
@@ -187,7 +188,7 @@ fn extra_keys(reader: &mut Reader<'_>, keys_left: &mut usize) -> Read<Vec<ExtraK
 }
 
 /// Reads the key of an image: its identifier and its offset.
-fn media(mut reader: Reader<'_>) -> Read<ExtraKey> {
+fn read_media(mut reader: Reader<'_>) -> ReadResult<ExtraKey> {
     match reader.array()? {
         2 => Ok(ExtraKey::Media { id: reader.text()?.to_owned(), offset: reader.integer()?.bits.cast_signed() }),
         _ => Ok(ExtraKey::Other),

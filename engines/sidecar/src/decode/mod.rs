@@ -9,7 +9,7 @@ pub use reader::Malformed;
 
 use crate::drops::{DropCounts, DropReason};
 use fields::{Fields, read_event};
-use reader::{Read, Reader};
+use reader::{ReadResult, Reader};
 
 /// Events of one message, in order.
 #[derive(Debug, Default, PartialEq)]
@@ -169,7 +169,7 @@ pub(crate) struct Decoder<'m> {
 }
 
 impl<'m> Decoder<'m> {
-    pub(crate) fn new(message: &'m [u8]) -> Read<Self> {
+    pub(crate) fn new(message: &'m [u8]) -> ReadResult<Self> {
         let mut reader = Reader::new(message);
         if reader.array()? < 2 {
             return Err(Malformed);
@@ -184,7 +184,7 @@ impl<'m> Decoder<'m> {
     }
 
     /// Adds the next event to a batch, if there is one.
-    pub(crate) fn read_next(&mut self, batch: &mut Batch) -> Read<()> {
+    pub(crate) fn read_next(&mut self, batch: &mut Batch) -> ReadResult<()> {
         if self.is_finished() {
             return Ok(());
         }
@@ -208,7 +208,7 @@ impl<'m> Decoder<'m> {
 }
 
 fn build_event(fields: Fields<'_>) -> Result<Event, DropReason> {
-    let medium = medium(fields.medium, fields.locality);
+    let medium = parse_medium(fields.medium, fields.locality);
     let medium = if fields.has_owner { medium.of_backend() } else { medium };
     match fields.tag {
         "BlockStored" => Ok(Event::Stored(Stored {
@@ -237,7 +237,7 @@ fn build_event(fields: Fields<'_>) -> Result<Event, DropReason> {
 }
 
 /// Returns the kind of a storage from the names that engines and their connectors use.
-fn medium(name: Option<&str>, locality: Option<&str>) -> Medium {
+fn parse_medium(name: Option<&str>, locality: Option<&str>) -> Medium {
     let is_one_of = |name: &str, names: &[&str]| names.iter().any(|known| known.eq_ignore_ascii_case(name));
     match locality {
         None => {}

@@ -9,7 +9,7 @@ use rmp::decode::{self, RmpRead};
 pub struct Malformed;
 
 /// Result of reading a value.
-pub type Read<T> = Result<T, Malformed>;
+pub type ReadResult<T> = Result<T, Malformed>;
 
 /// A position in a message.
 #[derive(Clone, Copy, Debug)]
@@ -32,12 +32,12 @@ impl<'m> Reader<'m> {
         Self { rest: message }
     }
 
-    fn peek(&self) -> Read<Marker> {
+    fn peek(&self) -> ReadResult<Marker> {
         self.rest.first().map(|byte| Marker::from_u8(*byte)).ok_or(Malformed)
     }
 
     /// Reads nil, if it is next.
-    pub fn nil(&mut self) -> bool {
+    pub fn take_nil(&mut self) -> bool {
         let is_nil = self.peek() == Ok(Marker::Null);
         if is_nil {
             self.rest = &self.rest[1..];
@@ -67,25 +67,25 @@ impl<'m> Reader<'m> {
 
     /// Reads the beginning of an array, and returns the number of its elements. Each takes at least one byte, so that a
     /// wrong number can't make the caller reserve more memory than the message has.
-    pub fn array(&mut self) -> Read<usize> {
+    pub fn array(&mut self) -> ReadResult<usize> {
         let length = decode::read_array_len(&mut self.rest).map_err(|_| Malformed)? as usize;
         if length > self.rest.len() { Err(Malformed) } else { Ok(length) }
     }
 
     /// Like [`Reader::array`], for an array with at most `max` elements.
-    pub fn array_up_to(&mut self, max: usize) -> Read<usize> {
+    pub fn array_up_to(&mut self, max: usize) -> ReadResult<usize> {
         let length = self.array()?;
         if length > max { Err(Malformed) } else { Ok(length) }
     }
 
     /// Reads the beginning of a map, and returns the number of its keys.
-    pub fn map(&mut self) -> Read<usize> {
+    pub fn map(&mut self) -> ReadResult<usize> {
         let length = decode::read_map_len(&mut self.rest).map_err(|_| Malformed)? as usize;
         if length > self.rest.len() { Err(Malformed) } else { Ok(length) }
     }
 
     /// Reads an integer.
-    pub fn integer(&mut self) -> Read<Integer> {
+    pub fn integer(&mut self) -> ReadResult<Integer> {
         let marker = self.peek()?;
         self.rest = &self.rest[1..];
         let rest = &mut self.rest;
@@ -108,25 +108,25 @@ impl<'m> Reader<'m> {
     }
 
     /// Reads a string.
-    pub fn text(&mut self) -> Read<&'m str> {
+    pub fn text(&mut self) -> ReadResult<&'m str> {
         let length = decode::read_str_len(&mut self.rest).map_err(|_| Malformed)?;
         std::str::from_utf8(self.take(length)?).map_err(|_| Malformed)
     }
 
     /// Reads bytes.
-    pub fn bytes(&mut self) -> Read<&'m [u8]> {
+    pub fn bytes(&mut self) -> ReadResult<&'m [u8]> {
         let length = decode::read_bin_len(&mut self.rest).map_err(|_| Malformed)?;
         self.take(length)
     }
 
-    fn take(&mut self, length: u32) -> Read<&'m [u8]> {
+    fn take(&mut self, length: u32) -> ReadResult<&'m [u8]> {
         let (taken, rest) = self.rest.split_at_checked(length as usize).ok_or(Malformed)?;
         self.rest = rest;
         Ok(taken)
     }
 
     /// Skips a value of any type.
-    pub fn skip(&mut self) -> Read<()> {
+    pub fn skip(&mut self) -> ReadResult<()> {
         // Values that are still to be skipped. Arrays and maps add their elements.
         let mut values = 1usize;
         while values > 0 {
@@ -169,7 +169,7 @@ impl<'m> Reader<'m> {
     }
 
     /// Reads a length of 1, 2 or 4 bytes.
-    fn length(&mut self, bytes: usize) -> Read<usize> {
+    fn length(&mut self, bytes: usize) -> ReadResult<usize> {
         let (length, rest) = self.rest.split_at_checked(bytes).ok_or(Malformed)?;
         self.rest = rest;
         Ok(length.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)))

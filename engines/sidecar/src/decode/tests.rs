@@ -146,7 +146,7 @@ fn recognises_storage() {
         (Some("GPU"), Some("MOON"), Medium::Unknown),
         (Some("TAPE"), None, Medium::Unknown),
     ] {
-        assert_eq!(medium(name, locality), expected, "{name:?} {locality:?}");
+        assert_eq!(parse_medium(name, locality), expected, "{name:?} {locality:?}");
     }
 }
 

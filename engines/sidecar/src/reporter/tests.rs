@@ -26,7 +26,7 @@ impl Run {
     /// Answers a registration, which must be the next call.
     fn register(&mut self) -> RegisterRequest {
         let Step::Register(request) = self.reporter.next(self.now) else { panic!("no registration") };
-        self.reporter.registered(&RegisterResponse { epoch: 1, period: 1, ..Default::default() });
+        self.reporter.on_registered(&RegisterResponse { epoch: 1, period: 1, ..Default::default() });
         *request
     }
 
@@ -121,7 +121,7 @@ fn heartbeats_tell_how_long_a_report_is_unanswered() {
     run.now += Duration::from_secs(2);
     assert_eq!(run.reporter.next(run.now), Step::Wait(None), "an idle engine reports nothing");
     assert_eq!(delay_ms(&mut run), Some(0));
-    run.reporter.needs_report();
+    run.reporter.request_report();
     assert!(matches!(run.reporter.next(run.now), Step::Report(_)));
     run.now += Duration::from_secs(3);
     assert_eq!(delay_ms(&mut run), Some(3_000));
@@ -181,7 +181,7 @@ fn an_invalid_registration_is_sent_again_only_after_a_change() {
     let mut reporter = Reporter::new(Identity::default(), now);
     reporter.update(&Update::Current, now);
     assert!(matches!(reporter.next(now), Step::Register(_)));
-    reporter.rejected();
+    reporter.on_rejected();
     assert_eq!(reporter.next(now), Step::Wait(None));
     reporter.set_identity(Identity { model_id: "m".into(), ..Identity::default() });
     assert!(matches!(reporter.next(now), Step::Register(_)));

@@ -248,7 +248,7 @@ impl Sidecar {
         match self.reporter.next(self.now) {
             Step::Register(request) => {
                 let response = self.node.register(*request);
-                self.reporter.registered(&response);
+                self.reporter.on_registered(&response);
             }
             Step::Report(report) => {
                 self.sent.push((*report).clone());
@@ -303,7 +303,7 @@ fn run_with_node(seed: u64) {
             }
             3 => {
                 // Another sidecar continues, with the events from the beginning.
-                sidecar.reporter.forgotten();
+                sidecar.reporter.on_forgotten();
             }
             4..20 => engine.offload(),
             _ => engine.request(),

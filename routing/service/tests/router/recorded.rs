@@ -41,7 +41,7 @@ async fn flush(server: &Server, reporter: &mut Reporter, now: &mut Instant) {
     loop {
         match reporter.next(*now) {
             Step::Register(request) => {
-                reporter.registered(client.register(*request).await.unwrap().get_ref());
+                reporter.on_registered(client.register(*request).await.unwrap().get_ref());
                 tokio::time::sleep(POOL_REFRESH).await;
             }
             Step::Report(report) => _ = client.report(*report).await.unwrap(),

@@ -1,5 +1,6 @@
-//! Further names of blocks, from state files that merged all names of a prefix into one block. The engine still removes
-//! these blocks under such names. No alias is ever added: a new name is a new block, see `twins`.
+//! Additional names of blocks, which only exist in state files of earlier builds. Those builds merged all names of a
+//! prefix into one block, and the engine may still remove the block under any of them. No alias is ever added: a new
+//! name is a new block, see [`twins`](super::twins).
 
 use super::block::{Block, Slot};
 use hashbrown::HashMap;
@@ -11,7 +12,9 @@ type Prefix = (u16, u64);
 /// The aliases in a state file; usually none.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Aliases {
+    /// The block of each prefix; `None` if the file has no aliases.
     slots: Option<HashMap<Prefix, Slot>>,
+    /// The prefix of each alias.
     names: HashMap<u64, Prefix>,
 }
 
@@ -21,7 +24,9 @@ impl Aliases {
     }
 
     pub(super) fn find(&self, name: u64) -> Option<Slot> {
-        self.slots.as_ref()?.get(self.names.get(&name)?).copied()
+        let slots = self.slots.as_ref()?;
+        let prefix = self.names.get(&name)?;
+        slots.get(prefix).copied()
     }
 
     /// Removes a block that the map forgets, and frees the tables after their last block.

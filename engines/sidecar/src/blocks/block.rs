@@ -1,4 +1,4 @@
-//! A block of an engine's cache, in 40 bytes.
+//! A block of an engine's cache, in 40 bytes. The [parent module](super) defines the terms.
 
 use crate::decode::Medium;
 use serde::{Deserialize, Serialize};
@@ -9,13 +9,21 @@ pub(super) type Slot = u32;
 /// Slot that no block has.
 pub(super) const NO_SLOT: Slot = u32::MAX;
 
-/// Storage of a block, as the index knows it: 1 for the GPU, 2 for the machine, 3 for shared storage, 0 for none.
+/// Storage of a block, numbered as in reports and state files.
 pub(super) type Tier = u8;
+/// No storage has the block.
+pub(super) const NO_TIER: Tier = 0;
+/// The memory of the GPU.
+pub(super) const GPU_TIER: Tier = 1;
+/// The memory or a disk of the engine's machine.
+pub(super) const LOCAL_TIER: Tier = 2;
+/// Storage that several engines share.
+pub(super) const SHARED_TIER: Tier = 3;
 
 /// Tokens of a block that is merged from pages of one token.
 pub(super) const MERGED_BLOCK_TOKENS: usize = 16;
 
-/// Tokens of the blocks that are reported for an engine whose pages have this number of tokens.
+/// Returns the block size in reports for an engine with this page size. Both are in tokens.
 pub fn reported_block_tokens(page_tokens: u32) -> u32 {
     if page_tokens == 1 { MERGED_BLOCK_TOKENS as u32 } else { page_tokens }
 }
@@ -30,6 +38,17 @@ pub(super) struct Residency {
     pub(super) has_named_gpu_copy: bool,
 }
 
+impl Residency {
+    pub(super) fn is_held(self) -> bool {
+        self.tier != NO_TIER
+    }
+
+    pub(super) fn is_in_gpu(self) -> bool {
+        self.tier == GPU_TIER
+    }
+}
+
+/// A block and its copies. State files contain the fields in this order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Block {
     /// The engine's name of the block.
@@ -57,7 +76,7 @@ pub(super) struct Block {
     other_media: u8,
     /// Tier that was reported last.
     pub(super) reported: Tier,
-    /// Flags, see below.
+    /// A set of the flags [`CHANGED`] to [`MAYBE_IN_HOST`].
     flags: u8,
     /// Period of the last report.
     pub(super) period: u8,
@@ -73,7 +92,7 @@ pub(super) const LOST: u8 = 4;
 pub(super) const FREE: u8 = 8;
 /// No event has named the block. The engine evicts the end of a prompt first, so it is in the GPU while a child is.
 pub(super) const INFERRED: u8 = 16;
-/// No block of the engine, but an entry that tells the index about a hybrid model or a missing copy.
+/// Not a block of the engine, but a marker for the index: of a hybrid model, a resume point or a missing host copy.
 pub(super) const SYNTHETIC: u8 = 32;
 /// The block is to be reported again, because a later one is reported in a new period.
 pub(super) const REPEATED: u8 = 64;
@@ -94,14 +113,15 @@ impl Block {
             chunk_blocks: 0,
             host_copies: 0,
             other_media: 0,
-            reported: 0,
+            reported: NO_TIER,
             flags: 0,
             period: 0,
         }
     }
 
-    pub(super) fn has(&self, flag: u8) -> bool {
-        self.flags & flag != 0
+    /// True if any of the given flags is set.
+    pub(super) fn has(&self, flags: u8) -> bool {
+        self.flags & flags != 0
     }
 
     /// Sets a flag. Returns true if it was not set before.
@@ -121,14 +141,19 @@ impl Block {
     /// Fastest storage that has the block.
     pub(super) fn tier(&self) -> Tier {
         if self.gpu_copies > 0 {
-            1
+            GPU_TIER
         } else if self.host_copies > 0 || self.other_media & LOCAL_MEDIA != 0 {
-            2
+            LOCAL_TIER
         } else if self.other_media != 0 {
-            3
+            SHARED_TIER
         } else {
-            0
+            NO_TIER
         }
+    }
+
+    /// True if any storage has the block.
+    pub(super) fn is_held(&self) -> bool {
+        self.tier() != NO_TIER
     }
 
     pub(super) fn residency(&self) -> Residency {
@@ -137,14 +162,14 @@ impl Block {
         let is_named = !self.has(INFERRED);
         Residency {
             tier,
-            lacks_host_copy: tier > 0 && self.host_copies == 0 && is_named,
-            has_named_gpu_copy: tier == 1 && is_named,
+            lacks_host_copy: tier != NO_TIER && self.host_copies == 0 && is_named,
+            has_named_gpu_copy: tier == GPU_TIER && is_named,
         }
     }
 
     /// True if a hybrid model can resume a prompt after this block.
     pub(super) fn is_resume_point(&self) -> bool {
-        self.blocks_to_resume == 0 && self.tier() > 0 && !self.has(SYNTHETIC)
+        self.blocks_to_resume == 0 && self.is_held() && !self.has(SYNTHETIC)
     }
 
     /// True if a storage has the block.

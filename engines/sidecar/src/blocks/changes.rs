@@ -1,17 +1,20 @@
-//! The net changes since the last report.
+//! Turns the queue of changed blocks into the net changes for the next report.
+//!
+//! The index evicts blocks by the [period](prefixd_index::period) of their last report. So a new block is reported
+//! together with its ancestors from earlier periods, which would otherwise be evicted before it.
 
-use super::block::{CHANGED, NO_SLOT, REPEATED, Slot, Tier};
+use super::block::{CHANGED, NO_TIER, REPEATED, Slot, Tier};
 use super::{BlockMap, slot_of};
 
 /// Number of the latest chains that are reported again after the index has dropped entries.
 const RECENT_CHAINS: usize = 256;
 
-/// Changes of an engine's cache. Each prefix has its last state. Only a prefix with several blocks can be repeated.
+/// Changes of an engine's cache. Each prefix has its latest state, and occurs once unless it has twins.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Changes {
     /// True if the cache was emptied before the other changes.
     pub cleared: bool,
-    /// Prefixes that no storage has any more, with their adapters.
+    /// Adapter and hash of each prefix that no storage has any more.
     pub removed: Vec<(u16, u64)>,
     /// Blocks that are new or in another tier now, and the blocks before them that weren't reported in this period.
     pub stored: Vec<Chain>,
@@ -22,7 +25,7 @@ pub struct Changes {
 pub struct Chain {
     /// Index of the adapter, see [`BlockMap::adapter_name`].
     pub adapter: u16,
-    /// Tier from 1 to 3.
+    /// 1 for the GPU, 2 for the engine's machine, 3 for shared storage.
     pub tier: Tier,
     /// Prefix hash of each block.
     pub hashes: Vec<u64>,
@@ -57,7 +60,7 @@ impl BlockMap {
     pub fn take_changes(&mut self, max_bytes: usize) -> Changes {
         let mut changes = Changes { cleared: std::mem::take(&mut self.cleared), ..Changes::default() };
         let mut bytes = 0;
-        let mut last_stored = NO_SLOT;
+        let mut last_stored = None;
         while bytes < max_bytes
             && let Some(slot) = self.changed.pop_front()
         {
@@ -70,22 +73,13 @@ impl BlockMap {
             let tier = self.twins.residency(block).tier;
             let adapter = block.adapter;
             if needs_report {
-                (block.reported, block.period) = (tier, self.period);
-                if tier == 0 {
+                block.reported = tier;
+                block.period = self.period;
+                if tier == NO_TIER {
                     changes.removed.push((adapter, block.fingerprint));
                 } else {
-                    let is_next = last_stored != NO_SLOT && block.parent == last_stored;
-                    match changes.stored.last_mut() {
-                        Some(chain) if is_next && (chain.adapter, chain.tier) == (adapter, tier) => {
-                            chain.hashes.push(block.fingerprint);
-                        }
-                        _ => {
-                            let start_tokens = block.end_tokens.saturating_sub(self.block_size);
-                            let hashes = vec![block.fingerprint];
-                            changes.stored.push(Chain { adapter, tier, hashes, start_tokens });
-                        }
-                    }
-                    last_stored = slot;
+                    self.add_to_chains(&mut changes.stored, slot, tier, last_stored);
+                    last_stored = Some(slot);
                     self.remember_end(slot);
                 }
                 bytes += self.entry_bytes(adapter);
@@ -95,6 +89,22 @@ impl BlockMap {
         changes
     }
 
+    /// Appends a block to the last chain, which ends with `last_stored`, or else starts a new chain.
+    fn add_to_chains(&self, chains: &mut Vec<Chain>, slot: Slot, tier: Tier, last_stored: Option<Slot>) {
+        let block = &self.blocks[slot as usize];
+        if let Some(chain) = chains.last_mut()
+            && last_stored == Some(block.parent)
+            && chain.adapter == block.adapter
+            && chain.tier == tier
+        {
+            chain.hashes.push(block.fingerprint);
+            return;
+        }
+        let start_tokens = block.end_tokens.saturating_sub(self.block_size);
+        chains.push(Chain { adapter: block.adapter, tier, hashes: vec![block.fingerprint], start_tokens });
+    }
+
+    /// Records a reported block as the end of a recent chain. It replaces its parent if that was the latest end.
     fn remember_end(&mut self, slot: Slot) {
         if self.recent_ends.back() == Some(&self.blocks[slot as usize].parent) {
             self.recent_ends.pop_back();
@@ -110,41 +120,45 @@ impl BlockMap {
         self.start_period();
         for slot in std::mem::take(&mut self.recent_ends) {
             let block = &mut self.blocks[slot as usize];
-            if block.tier() > 0 && block.set(REPEATED) && block.set(CHANGED) {
+            if block.is_held() && block.set(REPEATED) && block.set(CHANGED) {
                 self.changed.push_back(slot);
             }
         }
     }
 
-    /// True if a block in the queue of changes has news for the index.
+    /// True if a block in the queue of changes must be reported.
     fn needs_report(&self, slot: Slot) -> bool {
         let block = &self.blocks[slot as usize];
+        let is_repeated = block.has(REPEATED) && block.is_held();
         // Any twin may have made the latest report of the prefix, so the block doesn't know what the index has.
-        self.twins.is_shared(block) || block.tier() != block.reported || block.has(REPEATED) && block.tier() > 0
+        self.twins.is_shared(block) || block.tier() != block.reported || is_repeated
     }
 
-    /// If a new block follows some of an earlier period, queues these and the block to be reported next, and returns true.
+    /// Puts the ancestors that were last reported in an earlier period at the front of the queue, followed by the block
+    /// itself. Returns false, and leaves the queue unchanged, if there are none.
     fn queue_ancestors(&mut self, slot: Slot) -> bool {
         let block = &self.blocks[slot as usize];
-        if self.twins.residency(block).tier == 0 || !self.needs_report(slot) {
+        if !self.twins.residency(block).is_held() || !self.needs_report(slot) {
             return false;
         }
-        let (mut parent, mut is_queued) = (block.parent, false);
-        while let Some(block) = self.blocks.get_mut(parent as usize)
-            && block.period != self.period
-            && self.twins.residency(block).tier > 0
-            && block.set(REPEATED)
+        let mut parent = block.parent;
+        let mut is_requeued = false;
+        while let Some(ancestor) = self.blocks.get_mut(parent as usize)
+            && ancestor.period != self.period
+            && self.twins.residency(ancestor).is_held()
+            && ancestor.set(REPEATED)
         {
-            // One that has changed is in the queue already.
-            if block.set(CHANGED) {
-                if !std::mem::replace(&mut is_queued, true) {
+            // An ancestor that already had the flag is already in the queue.
+            if ancestor.set(CHANGED) {
+                if !is_requeued {
                     self.changed.push_front(slot);
+                    is_requeued = true;
                 }
                 self.changed.push_front(parent);
             }
-            parent = block.parent;
+            parent = ancestor.parent;
         }
-        is_queued
+        is_requeued
     }
 
     /// Makes the next changes contain everything that is held, because the index has nothing of the engine.
@@ -153,8 +167,8 @@ impl BlockMap {
         self.changed.clear();
         for slot in 0..self.blocks.len() {
             let block = &mut self.blocks[slot];
-            block.reported = 0;
-            if block.tier() > 0 {
+            block.reported = NO_TIER;
+            if block.is_held() {
                 block.set(CHANGED);
                 self.changed.push_back(slot_of(slot));
             } else if block.unset(CHANGED) {

@@ -1,26 +1,29 @@
-//! Storage that keeps chunks of several blocks, under the name of the last one.
+//! Tracks offload storage that keeps *chunks*: runs of blocks that are stored and evicted together, under the name of
+//! their last block. An *early* chunk is one that the engine announces before the tokens of that block.
 
 use super::BlockMap;
 use super::block::{Block, NO_SLOT, Slot};
 use super::store::Dropped;
 use crate::decode::{Medium, Stored};
 use crate::drops::DropReason;
+use std::num::NonZeroU32;
 
 /// Maximum number of chunks that wait for their tokens.
 const MAX_EARLY_CHUNKS: usize = 50_000;
 
 impl BlockMap {
-    /// Adds a storage to blocks whose tokens came with an earlier event.
+    /// Applies an event without tokens, which adds copies of blocks that are known by name.
     pub(super) fn store_by_name(&mut self, event: &Stored) -> Result<(), Dropped> {
+        let chunk_tokens = NonZeroU32::new(event.block_size);
         let mut unknown = 0;
         for name in &event.hashes {
             match self.find(*name) {
                 Some(slot) if event.medium == Medium::Gpu => self.store_in_gpu(slot),
                 Some(slot) => {
-                    let blocks = self.infer_chunk_blocks(slot, event.block_size);
+                    let blocks = self.infer_chunk_blocks(slot, chunk_tokens);
                     self.store_chunk(slot, blocks, event.medium);
                 }
-                None if event.medium == Medium::Host && event.block_size == 0 => {
+                None if event.medium == Medium::Host && chunk_tokens.is_none() => {
                     if self.early_chunks.len() >= MAX_EARLY_CHUNKS {
                         unknown += self.early_chunks.drain().count();
                     }
@@ -29,31 +32,38 @@ impl BlockMap {
                 None => unknown += 1,
             }
         }
-        if unknown == 0 { Ok(()) } else { Err((DropReason::UnknownBlock, unknown)) }
+        if unknown == 0 { Ok(()) } else { Err(Dropped { reason: DropReason::UnknownBlock, blocks: unknown }) }
     }
 
     /// Adds the copy in host memory that was announced before the tokens of a block, if there is one.
     pub(super) fn adopt_early_chunk(&mut self, name: u64, slot: Slot) {
         if !self.early_chunks.is_empty() && self.early_chunks.remove(&name) {
-            let blocks = self.infer_chunk_blocks(slot, 0);
+            let blocks = self.infer_chunk_blocks(slot, None);
             self.store_chunk(slot, blocks, Medium::Host);
         }
     }
 
-    /// Number of blocks of the chunk that ends with a block. vLLM doesn't tell, but all its chunks are equally long.
-    fn infer_chunk_blocks(&mut self, last: Slot, chunk_tokens: u32) -> u8 {
-        let size = self.block_size.max(1);
-        if chunk_tokens == 0 {
-            self.chunk_blocks = gcd(self.chunk_blocks, self.blocks[last as usize].end_tokens / size);
-        }
-        let blocks = if chunk_tokens == 0 { self.chunk_blocks } else { chunk_tokens / size };
+    /// Returns the number of blocks of the chunk that ends with `last`.
+    ///
+    /// vLLM doesn't send `chunk_tokens`. Its chunks are equally long, so their length divides the depth of every `last`.
+    fn infer_chunk_blocks(&mut self, last: Slot, chunk_tokens: Option<NonZeroU32>) -> u8 {
+        let block_size = self.block_size.max(1);
+        let blocks = match chunk_tokens {
+            Some(tokens) => tokens.get() / block_size,
+            None => {
+                let depth = self.blocks[last as usize].end_tokens / block_size;
+                self.chunk_blocks = gcd(self.chunk_blocks, depth);
+                self.chunk_blocks
+            }
+        };
         u8::try_from(blocks).unwrap_or(1).max(1)
     }
 
     /// Adds the chunk that ends with a block to a storage, unless it is there.
     pub(super) fn store_chunk(&mut self, last: Slot, blocks: u8, medium: Medium) {
         let block = &mut self.blocks[last as usize];
-        if !block.is_in(medium) || block.chunk_blocks == 0 {
+        let is_stored = block.is_in(medium) && block.chunk_blocks > 0;
+        if !is_stored {
             block.chunk_blocks = blocks;
             self.change_chunk(last, |block| block.add_copy(medium));
         }
@@ -64,7 +74,9 @@ impl BlockMap {
         let parent = |slot: &Slot| Some(self.blocks[*slot as usize].parent).filter(|parent| *parent != NO_SLOT);
         let count = usize::from(self.blocks[last as usize].chunk_blocks.max(1));
         let slots: Vec<Slot> = std::iter::successors(Some(last), parent).take(count).collect();
-        slots.into_iter().rev().for_each(|slot| self.change(slot, &change));
+        for slot in slots.into_iter().rev() {
+            self.change(slot, &change);
+        }
     }
 }
 

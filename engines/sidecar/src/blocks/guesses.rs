@@ -14,7 +14,7 @@ use crate::decode::Stored;
 use hashbrown::HashMap;
 use prefixd_index::fingerprint;
 
-/// Lead in votes from which no event tests a guess.
+/// A guess with this lead is no longer tested.
 const MAX_LEAD: u8 = 32;
 
 #[derive(Copy, Clone, Debug)]
@@ -61,6 +61,10 @@ impl Guesses {
         self.of_prefix(block.adapter, block.fingerprint).is_some_and(|guess| guess.slot == slot)
     }
 
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     fn of_prefix(&self, adapter: u16, hash: u64) -> Option<Guess> {
         self.0.get(&(adapter, hash)).copied()
     }
@@ -69,7 +73,7 @@ impl Guesses {
 impl BlockMap {
     /// The guess on which the prefix hash of a block rests; `None` if that hash is certain.
     fn guess_of(&self, mut slot: Slot) -> Option<Guess> {
-        if self.guesses.0.is_empty() {
+        if self.guesses.is_empty() {
             return None;
         }
         while let Some(block) = self.blocks.get(slot as usize) {
@@ -101,7 +105,7 @@ impl BlockMap {
         slot == NO_SLOT
     }
 
-    /// Counts the answer of the nodes that a block ends this prefix. All hashes are compared, because a lookup can
+    /// Counts a vote: the nodes have answered that `slot` ends `prefix`. All hashes are compared, because a lookup can
     /// have any hashes before the right one.
     pub(super) fn vote_on_guess(&mut self, slot: Slot, prefix: &[u64]) {
         let Some(guess) = self.guess_of(slot) else { return };
@@ -113,19 +117,19 @@ impl BlockMap {
         }
     }
 
-    /// Returns false if the engine holds a prefix under a known name, so that an unknown name must be another prefix.
-    /// If the known name is a guess itself, this counts against it.
+    /// Decides whether a block with an unknown name may be guessed to have this prefix hash. It may not if the engine
+    /// holds the prefix under a known name. If that name is itself a guess, the attempt is a vote against it.
     pub(super) fn admit_guess(&mut self, adapter: u16, hash: u64) -> bool {
         if let Some(rival) = self.guesses.of_prefix(adapter, hash) {
             self.set_lead(rival, rival.lead - 1);
             return false;
         }
-        !self.twins.has_named_gpu_copy(&self.blocks, &Block::new(0, hash, NO_SLOT, 0, adapter))
+        !self.twins.has_named_gpu_copy(&self.blocks, adapter, hash)
     }
 
     /// Weighs a block that the engine stores after `parent` against the guess that it contradicts, if there is one.
     pub(super) fn check_guesses(&mut self, parent: Slot, adapter: u16, name: u64, hash: u64) {
-        if self.guesses.0.is_empty() {
+        if self.guesses.is_empty() {
             return;
         }
         let contradicted = match self.find(name) {
@@ -141,6 +145,7 @@ impl BlockMap {
         }
     }
 
+    /// Updates the lead of a guess, and withdraws the guess at a lead of 0.
     fn set_lead(&mut self, guess: Guess, lead: u8) {
         if lead == 0 {
             return self.withdraw(guess.slot);
@@ -156,7 +161,7 @@ impl BlockMap {
         for &slot in &withdrawn {
             let Block { name, fingerprint, .. } = self.blocks[slot as usize];
             self.orphans.mark_unplaced(name);
-            // The block must stay until its removal is reported.
+            // The block must stay until its removal is reported, so it gets a name that no event will use.
             self.rename(slot, fingerprint::chained(name, fingerprint));
         }
         for slot in withdrawn {
@@ -166,11 +171,13 @@ impl BlockMap {
 
     /// A block and all blocks after it. Blocks know only their parents, so this reads the whole map.
     fn subtree(&self, root: Slot) -> Vec<Slot> {
-        let mut is_inside = vec![None; self.blocks.len()];
+        // Whether each block is in the subtree; `None` until that is known.
+        let mut is_inside: Vec<Option<bool>> = vec![None; self.blocks.len()];
         is_inside[root as usize] = Some(true);
         let mut subtree = Vec::new();
         let mut path = Vec::new();
         for start in (0..self.blocks.len()).filter(|slot| !self.blocks[*slot].has(FREE | SYNTHETIC)) {
+            // Walks up to the first block with a known result, which then holds for the whole path.
             let mut slot = start;
             while is_inside.get(slot) == Some(&None) {
                 path.push(slot);

@@ -6,7 +6,7 @@
 //! each block that meets this, the map has a synthetic entry with the hash [`resume_point`], and the index ends its
 //! matches there. Twins share that entry, which is held while any of them is a resume point.
 
-use super::block::{Block, CHANGED, FREE, NO_SLOT, SYNTHETIC, Slot};
+use super::block::{Block, CHANGED, FREE, NO_SLOT, NO_TIER, SYNTHETIC, Slot};
 use super::store::Dropped;
 use super::{BlockMap, slot_of};
 use crate::decode::{Attention, Medium, Removed, Stored};
@@ -18,8 +18,9 @@ use std::collections::BTreeSet;
 
 /// Maximum number of sparse groups.
 const MAX_GROUPS: usize = 32;
-/// Average memory of a name in `copies`, and of a link.
+/// Average memory of a name in `copies`.
 const NAME_BYTES: usize = 64;
+/// Average memory of a [`Link`].
 const LINK_BYTES: usize = 32;
 /// Maximum number of updates of resume points for one event. Crafted events would need a number that is quadratic in
 /// their size.
@@ -33,8 +34,7 @@ pub(super) struct Hybrid {
     block_size: u32,
     /// Copies in each group, by name.
     copies: HashMap<u64, [u8; MAX_GROUPS]>,
-    /// Parent and slot of each block that a sparse group has, with the name under which it has it.
-    links: BTreeSet<(Slot, Slot, u64)>,
+    links: BTreeSet<Link>,
     /// Peak number of names that `copies` has had.
     #[serde(skip)]
     peak_names: usize,
@@ -43,6 +43,16 @@ pub(super) struct Hybrid {
     steps: usize,
 }
 
+/// A block that a sparse group has. Links sort by parent, so that the children of a block form a range.
+#[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize, Deserialize)]
+struct Link {
+    parent: Slot,
+    slot: Slot,
+    /// The name under which the group has the block.
+    name: u64,
+}
+
+/// A sparse group of layers.
 #[derive(Copy, Clone, Debug, Serialize, Deserialize)]
 struct Group {
     number: u32,
@@ -88,10 +98,11 @@ impl Hybrid {
 
     /// Forgets the place of a block in its prompt.
     pub(super) fn unlink(&mut self, parent: Slot, slot: Slot) {
-        self.links.extract_if((parent, slot, 0)..=(parent, slot, u64::MAX), |_| true).for_each(drop);
+        let all_names = Link { parent, slot, name: 0 }..=Link { parent, slot, name: u64::MAX };
+        self.links.extract_if(all_names, |_| true).for_each(drop);
     }
 
-    /// Blocks that must follow one that no sparse group has.
+    /// The longest window in blocks, which is [`Block::blocks_to_resume`] for a block that no sparse group has.
     pub(super) fn longest_window(&self) -> u16 {
         self.groups.iter().map(|group| self.window_blocks(group)).max().unwrap_or(0)
     }
@@ -100,52 +111,64 @@ impl Hybrid {
         self.groups.iter().position(|group| group.number == number)
     }
 
-    /// Blocks that a group needs before a hit's end. Names of smaller blocks can't be placed, so only the last one counts.
+    /// Number of consecutive blocks that a group needs at the end of a hit.
     fn window_blocks(&self, group: &Group) -> u16 {
-        match group.block_size == self.block_size {
-            true => {
-                group.window.saturating_sub(1).div_ceil(self.block_size.max(1)).try_into().unwrap_or(u16::MAX).max(1)
-            }
-            false => 1,
+        if group.block_size != self.block_size {
+            // The names of blocks with another size have no known position, so only the last block counts.
+            return 1;
         }
+        let blocks = group.window.saturating_sub(1).div_ceil(self.block_size.max(1));
+        u16::try_from(blocks).unwrap_or(u16::MAX).max(1)
     }
 
-    /// Blocks that must follow the one with this name, if `before` must follow its parent.
-    fn blocks_to_resume(&self, name: u64, before: u16) -> u16 {
+    /// Computes [`Block::blocks_to_resume`] for the block with this name, from the value of its parent.
+    fn blocks_to_resume(&self, name: u64, of_parent: u16) -> u16 {
         let copies = self.copies.get(&name).unwrap_or(&[0; MAX_GROUPS]);
-        let lacking = self.groups.iter().zip(copies).filter(|(_, copies)| **copies == 0);
-        lacking.map(|(group, _)| self.window_blocks(group)).fold(before.saturating_sub(1), u16::max)
+        let mut blocks = of_parent.saturating_sub(1);
+        for (group, copies) in self.groups.iter().zip(copies) {
+            if *copies == 0 {
+                blocks = blocks.max(self.window_blocks(group));
+            }
+        }
+        blocks
+    }
+
+    /// The links of the blocks that directly follow `parent`.
+    fn children(&self, parent: Slot) -> impl Iterator<Item = &Link> {
+        self.links.range(Link { parent, slot: 0, name: 0 }..=Link { parent, slot: NO_SLOT, name: 0 })
     }
 }
 
 impl BlockMap {
     /// Adds blocks to a sparse group. They may come before those of the full attention.
     pub(super) fn store_sparse(&mut self, event: &Stored) -> Result<(), Dropped> {
-        let Some(at) = self.hybrid.position(event.group).or_else(|| self.add_group(event)) else {
-            return Err((DropReason::OtherGroup, event.hashes.len()));
+        let Some(group_index) = self.hybrid.position(event.group).or_else(|| self.add_group(event)) else {
+            return Err(Dropped { reason: DropReason::OtherGroup, blocks: event.hashes.len() });
         };
-        if event.medium == Medium::Gpu && event.block_size > self.hybrid.groups[at].block_size {
+        if event.medium == Medium::Gpu && event.block_size > self.hybrid.groups[group_index].block_size {
             // The first event had only the end of a prompt.
-            self.hybrid.groups[at].block_size = event.block_size;
+            self.hybrid.groups[group_index].block_size = event.block_size;
             self.recount_windows();
         }
         for (position, name) in event.hashes.iter().enumerate() {
             if self.is_full() && self.hybrid.grows_by(*name) {
-                return Err((DropReason::OverLimit, event.hashes.len() - position));
+                return Err(Dropped { reason: DropReason::OverLimit, blocks: event.hashes.len() - position });
             }
-            let copies = &mut self.hybrid.copies.entry(*name).or_insert([0; MAX_GROUPS])[at];
+            let copies = &mut self.hybrid.copies.entry(*name).or_insert([0; MAX_GROUPS])[group_index];
             *copies = copies.saturating_add(1);
             self.hybrid.record_size();
-            self.find(*name).into_iter().for_each(|slot| self.link_hybrid(slot, Some(*name)));
+            if let Some(slot) = self.find(*name) {
+                self.link_hybrid(slot, Some(*name));
+            }
         }
         Ok(())
     }
 
     pub(super) fn remove_sparse(&mut self, event: &Removed) {
-        let Some(at) = self.hybrid.position(event.group) else { return };
+        let Some(group_index) = self.hybrid.position(event.group) else { return };
         for name in &event.hashes {
             let Some(copies) = self.hybrid.copies.get_mut(name) else { continue };
-            copies[at] = copies[at].saturating_sub(1);
+            copies[group_index] = copies[group_index].saturating_sub(1);
             let is_gone = *copies == [0; MAX_GROUPS];
             if is_gone {
                 self.hybrid.copies.remove(name);
@@ -159,12 +182,16 @@ impl BlockMap {
         }
     }
 
+    /// Adds the group of an event, and returns its index; `None` if there are too many groups.
     fn add_group(&mut self, event: &Stored) -> Option<usize> {
-        let at = Some(self.hybrid.groups.len()).filter(|at| *at < MAX_GROUPS)?;
+        let group_index = self.hybrid.groups.len();
+        if group_index >= MAX_GROUPS {
+            return None;
+        }
         let window = if let Attention::Window(tokens) = event.attention { tokens } else { 0 };
         self.hybrid.groups.push(Group { number: event.group, block_size: event.block_size, window });
         self.recount_windows();
-        Some(at)
+        Some(group_index)
     }
 
     /// Finds all resume points again, after a change of the groups or of a block size.
@@ -178,21 +205,21 @@ impl BlockMap {
                 self.set_blocks_to_resume(slot, longest);
             }
         }
-        for (_, slot, name) in self.hybrid.links.clone() {
+        for Link { slot, name, .. } in self.hybrid.links.clone() {
             self.update_resume_points(slot, name);
         }
     }
 
     /// Records the place of a block in its prompt, and finds the resume points that depend on it.
     pub(super) fn link_hybrid(&mut self, slot: Slot, name: Option<u64>) {
-        if self.hybrid.groups.is_empty() {
+        if !self.hybrid.has_groups() {
             return;
         }
         if self.hybrid.block_size != self.block_size {
             self.recount_windows();
         }
         if let Some(name) = name.filter(|name| self.hybrid.copies.contains_key(name)) {
-            self.hybrid.links.insert((self.blocks[slot as usize].parent, slot, name));
+            self.hybrid.links.insert(Link { parent: self.blocks[slot as usize].parent, slot, name });
             self.update_resume_points(slot, name);
         }
     }
@@ -208,13 +235,12 @@ impl BlockMap {
             let parent = self.blocks.get(self.blocks[slot as usize].parent as usize);
             let blocks = self.hybrid.blocks_to_resume(name, parent.map_or(0, |parent| parent.blocks_to_resume));
             if self.set_blocks_to_resume(slot, blocks) {
-                let children = self.hybrid.links.range((slot, 0, 0)..=(slot, NO_SLOT, 0));
-                open.extend(children.map(|(_, child, name)| (*child, *name)));
+                open.extend(self.hybrid.children(slot).map(|child| (child.slot, child.name)));
             }
         }
     }
 
-    /// Returns true if the value is new.
+    /// Returns true if the value has changed.
     fn set_blocks_to_resume(&mut self, slot: Slot, blocks: u16) -> bool {
         let block = &mut self.blocks[slot as usize];
         let was_resume_point = block.is_resume_point();
@@ -258,23 +284,19 @@ impl BlockMap {
 
     /// Tells the index that the model is hybrid. Each report of blocks repeats it, so that it is never the oldest entry.
     pub(super) fn mark_hybrid(&mut self, adapter: u16) {
-        if !self.hybrid.groups.is_empty()
-            && let Some(slot) = self.set_synthetic(HYBRID_MARKER, 0, adapter, true)
+        if self.hybrid.has_groups()
+            && let Some(slot) = self.change_synthetic(HYBRID_MARKER, 0, adapter, |_| 1)
         {
             let marker = &mut self.blocks[slot as usize];
-            marker.reported = 0;
+            marker.reported = NO_TIER;
             if marker.set(CHANGED) {
                 self.changed.push_back(slot);
             }
         }
     }
 
-    pub(super) fn set_synthetic(&mut self, hash: u64, end_tokens: u32, adapter: u16, is_held: bool) -> Option<Slot> {
-        self.change_synthetic(hash, end_tokens, adapter, |_| is_held.into())
-    }
-
     /// Changes the number of copies of a synthetic entry, and inserts the entry with its first copy.
-    fn change_synthetic(
+    pub(super) fn change_synthetic(
         &mut self,
         hash: u64,
         end_tokens: u32,
@@ -292,7 +314,7 @@ impl BlockMap {
             }
             _ => return None,
         };
-        // Forgets no block, since the caller may be using any.
+        // Unlike `change`, this frees no slot, which the caller might still be using.
         self.change_one(slot, |entry| entry.gpu_copies = copies(entry.gpu_copies));
         Some(slot)
     }

@@ -8,11 +8,17 @@ use super::block::Block;
 const SLOT_BYTES: usize = 64;
 
 impl BlockMap {
-    /// Estimated memory.
+    /// Returns the estimated memory of the map in bytes.
     pub fn bytes(&self) -> usize {
-        let of_names = self.aliases.bytes() + self.twins.bytes() + self.guesses.bytes();
-        let tables = of_names + self.hybrid.bytes() + self.orphans.bytes() + self.pages.bytes();
-        self.blocks.len() * SLOT_BYTES + tables + self.adapter_bytes + self.early_chunks.allocation_size()
+        self.blocks.len() * SLOT_BYTES
+            + self.adapter_bytes
+            + self.aliases.bytes()
+            + self.early_chunks.allocation_size()
+            + self.guesses.bytes()
+            + self.hybrid.bytes()
+            + self.orphans.bytes()
+            + self.pages.bytes()
+            + self.twins.bytes()
     }
 
     /// Sets the size at which the map stops growing. It then drops new blocks until the engine has removed others.
@@ -26,11 +32,15 @@ impl BlockMap {
 
     /// True if the map may grow, or can insert a block without growing.
     pub(super) fn has_room_for(&self, block: &Block) -> bool {
-        !self.is_full() || !self.free.is_empty() && !self.twins.grows_by(&self.blocks, block)
+        if !self.is_full() {
+            return true;
+        }
+        let has_free_slot = !self.free.is_empty();
+        has_free_slot && !self.twins.grows_by(&self.blocks, block)
     }
 }
 
-/// Memory of an adapter with this name.
+/// Memory of an adapter with this name, including the spare capacity of the list of adapters.
 pub(super) fn adapter_bytes(name: &str) -> usize {
     2 * size_of::<String>() + name.len()
 }

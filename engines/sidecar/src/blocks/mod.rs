@@ -5,6 +5,10 @@
 //! and the previous block, and keeps both, since removals have the engine's name only. It also keeps some blocks that no
 //! storage has any more, because a late event may say that another storage got a copy.
 //!
+//! A block's *name* is the engine's hash of it, and its *slot* is its position in the map. A block is *held* while any
+//! storage has a copy. It is *lost* if it may be held, but events that could have removed it were missed. To *forget* a
+//! block is to free its slot.
+//!
 //! `store` adds blocks. `chunks` tracks storage that keeps several blocks together, `hybrid` finds where a hybrid model
 //! can resume a prompt, and `orphans` recovers blocks whose parent is unknown, which `guesses` can undo. `pages`
 //! merges pages of one token into blocks. `offload` keeps the copies that survive a reset, and marks what peers can't
@@ -30,10 +34,10 @@ pub use changes::{Chain, Changes};
 pub use orphans::Orphan;
 
 use crate::completeness::Placement;
-use crate::decode::{Attention, Event, Medium, Removed, Stored};
+use crate::decode::{Event, Medium, Removed, Stored};
 use crate::drops::{DropCounts, DropReason};
 use aliases::Aliases;
-use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, SYNTHETIC, Slot, UNHELD};
+use block::{Block, CHANGED, FREE, INFERRED, LOST, NO_SLOT, NO_TIER, SYNTHETIC, Slot, UNHELD};
 use guesses::Guesses;
 use hashbrown::{DefaultHashBuilder, HashSet, HashTable};
 use hybrid::Hybrid;
@@ -43,10 +47,15 @@ use pages::Pages;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
+use store::Dropped;
 use twins::Twins;
 
-/// Number of blocks without storage that are always kept. Beyond it, there may be one for each four blocks held.
+/// Number of blocks without storage that are always kept.
 const MIN_UNHELD_BLOCKS: usize = 4096;
+/// One more block without storage is kept for this many held blocks.
+const HELD_PER_UNHELD_BLOCK: usize = 4;
+/// Minimum number of slots by which the map grows.
+const MIN_GROWTH_SLOTS: usize = 256;
 /// Largest size of a prefix in a report, without the name of its adapter.
 const PREFIX_BYTES: usize = 32;
 
@@ -64,10 +73,11 @@ pub struct BlockMap {
     /// Group of layers that is tracked. With several that need the whole prefix this is the first one: the engine
     /// removes its blocks before those of the others.
     group: Option<u32>,
+    /// Tokens of each block; 0 before the first event.
     block_size: u32,
     /// Block size in the engine's settings; 0 if it is unknown.
     declared_block_size: u32,
-    /// Blocks of `block_size` that were stored, less those of other sizes, up to a limit.
+    /// Confidence in `block_size`: stored blocks of that size raise it up to a limit, and other sizes lower it.
     block_size_votes: usize,
     /// Greatest common divisor of the depths of the blocks that other storage has announced by name alone.
     chunk_blocks: u32,
@@ -118,26 +128,33 @@ pub struct BlockMap {
     early_chunks: HashSet<u64>,
 }
 
+/// A block has entered or left the GPU.
+struct GpuTransition {
+    parent: Slot,
+    has_entered: bool,
+}
+
 impl BlockMap {
-    /// Completes a map that was deserialized.
+    /// Rebuilds the derived tables of a map that was deserialized.
     #[must_use]
     pub fn restored(mut self) -> Self {
         self.adapter_bytes = self.adapters.iter().map(|name| memory::adapter_bytes(name)).sum();
         self.hybrid.record_size();
-        let (blocks, hasher) = (&self.blocks, &self.hasher);
+        let blocks = &self.blocks;
+        let hasher = &self.hasher;
         let hash = |slot: &Slot| hasher.hash_one(blocks[*slot as usize].name);
         for slot in (0..slot_of(blocks.len())).filter(|slot| !blocks[*slot as usize].has(FREE)) {
             self.by_name.insert_unique(hash(&slot), slot, hash);
             self.twins.insert(blocks, slot);
         }
         self.held = self.twins.count_held(blocks);
-        self.synthetic = blocks.iter().filter(|block| block.has(SYNTHETIC) && block.tier() > 0).count();
+        self.synthetic = blocks.iter().filter(|block| block.has(SYNTHETIC) && block.is_held()).count();
         self.guesses = Guesses::restore(blocks);
         self.recount_resume_points();
         self
     }
 
-    /// Sets the block size in the engine's settings. Events with smaller single blocks then have the ends of prompts.
+    /// Sets the block size in the engine's settings. A single smaller block is then taken for the end of a prompt.
     pub fn declare_block_size(&mut self, tokens: u32) {
         self.declared_block_size = tokens;
     }
@@ -200,7 +217,7 @@ impl BlockMap {
                 let result =
                     if self.has_pages_to_merge(stored) { self.store_pages(stored) } else { self.store(stored) };
                 self.count_placement(stored, result);
-                if let Err((reason, blocks)) = result {
+                if let Err(Dropped { reason, blocks }) = result {
                     self.drops.add(reason, blocks);
                 }
             }
@@ -210,13 +227,13 @@ impl BlockMap {
         self.enforce_limits();
     }
 
-    fn count_placement(&mut self, event: &Stored, result: Result<(), store::Dropped>) {
-        if event.medium != Medium::Gpu || matches!(event.attention, Attention::Window(_) | Attention::State) {
+    fn count_placement(&mut self, event: &Stored, result: Result<(), Dropped>) {
+        if event.medium != Medium::Gpu || event.attention.is_sparse() {
             return;
         }
         match result {
             Ok(()) => self.placement.stored += event.tokens.len() as u64 / u64::from(self.block_size.max(1)),
-            Err((DropReason::UnknownParent, blocks)) => {
+            Err(Dropped { reason: DropReason::UnknownParent, blocks }) => {
                 self.placement.stored += blocks as u64;
                 self.placement.orphaned += blocks as u64;
             }
@@ -224,7 +241,7 @@ impl BlockMap {
         }
     }
 
-    /// Ends a change of the map. Orphans are the first to give way when memory is short.
+    /// Enforces the limits of work and memory after a change. Data that only serves recovery is discarded first.
     fn enforce_limits(&mut self) {
         if self.hybrid.take_exhausted() {
             self.release();
@@ -245,8 +262,11 @@ impl BlockMap {
     /// Forgets everything, because the engine was restarted, perhaps with other settings.
     pub fn restart(&mut self) {
         self.clear();
-        (self.group, self.hybrid) = (None, Hybrid::default());
-        (self.block_size, self.block_size_votes, self.chunk_blocks) = (0, 0, 0);
+        self.group = None;
+        self.hybrid = Hybrid::default();
+        self.block_size = 0;
+        self.block_size_votes = 0;
+        self.chunk_blocks = 0;
     }
 
     /// Forgets all blocks and frees their memory, because the engine's cache was emptied.
@@ -263,21 +283,25 @@ impl BlockMap {
         self.pages = Pages::default();
         self.twins = Twins::default();
         self.hybrid.clear();
-        (self.aliases, self.orphans) = Default::default();
+        self.aliases = Aliases::default();
+        self.orphans = Orphans::default();
         self.guesses = Guesses::default();
         self.recent_ends.clear();
         self.synthetic = 0;
-        (self.held, self.lost) = (0, 0);
+        self.held = 0;
+        self.lost = 0;
         self.cleared = true;
     }
 
-    /// Reports no block any more that is held now, because events were lost, and some may have been removals. The engine
-    /// stores a block only after those before it: a later event proves that they are still there.
+    /// Withdraws all blocks from the index, because events were missed that may have been removals. The blocks stay in
+    /// the map as lost: a later event that continues one proves that it and its ancestors are still held.
     pub fn lose_track(&mut self) {
         self.mark_held_blocks_lost();
         // A lost event may also have stored a block again that was evicted before.
         for block in &mut self.blocks {
-            self.lost += usize::from(!block.has(FREE | INFERRED | SYNTHETIC) && block.set(LOST));
+            if !block.has(FREE | INFERRED | SYNTHETIC) && block.set(LOST) {
+                self.lost += 1;
+            }
         }
     }
 
@@ -296,10 +320,12 @@ impl BlockMap {
             let block = &mut self.blocks[slot];
             block.blocks_to_resume = self.hybrid.longest_window();
             let was_changed = block.unset(CHANGED);
-            block.reported = 0;
-            if block.tier() > 0 {
+            block.reported = NO_TIER;
+            if block.is_held() {
                 block.remove_copies();
-                self.lost += usize::from(!block.has(INFERRED | SYNTHETIC) && block.set(LOST));
+                if !block.has(INFERRED | SYNTHETIC) && block.set(LOST) {
+                    self.lost += 1;
+                }
                 self.add_unheld(slot_of(slot));
             } else if was_changed {
                 self.forget(slot_of(slot));
@@ -307,14 +333,15 @@ impl BlockMap {
         }
     }
 
-    /// Returns the index of an adapter.
+    /// Returns the index of an adapter, and adds the adapter if it is new.
     fn intern_adapter(&mut self, name: &str) -> Result<u16, DropReason> {
         if self.adapters.is_empty() {
             self.adapters.push(String::new());
         }
-        let index = self.adapters.iter().position(|known| known == name).unwrap_or(self.adapters.len());
+        let known = self.adapters.iter().position(|known| known == name);
+        let index = known.unwrap_or(self.adapters.len());
         let adapter = u16::try_from(index).map_err(|_| DropReason::UnnamedAdapter)?;
-        if index == self.adapters.len() {
+        if known.is_none() {
             if self.is_full() {
                 return Err(DropReason::OverLimit);
             }
@@ -324,7 +351,7 @@ impl BlockMap {
         Ok(adapter)
     }
 
-    /// Marks a block and those before it as held, as far as they were lost track of.
+    /// Marks a lost block and its lost ancestors as held, because an event has continued the block.
     fn regain(&mut self, mut slot: Slot) {
         let block = &self.blocks[slot as usize];
         // A guess counts as one copy, but the engine may have had several.
@@ -369,45 +396,51 @@ impl BlockMap {
 
     /// Changes the storage of a block, and of the inferred blocks before it.
     fn change(&mut self, slot: Slot, change: impl FnOnce(&mut Block)) {
-        let mut toggled = self.change_one(slot, change);
+        let mut transition = self.change_one(slot, change);
         self.update_gpu_only_mark(slot);
-        while let Some((parent, is_in_gpu)) = toggled
+        while let Some(GpuTransition { parent, has_entered }) = transition
             && self.blocks.get(parent as usize).is_some_and(|parent| parent.has(INFERRED))
         {
-            toggled = self.change_one(parent, |block| match is_in_gpu {
-                true => block.add_copy(Medium::Gpu),
-                false => block.remove_copy(Medium::Gpu),
-            });
+            transition = if has_entered {
+                self.change_one(parent, |block| block.add_copy(Medium::Gpu))
+            } else {
+                self.change_one(parent, |block| block.remove_copy(Medium::Gpu))
+            };
         }
         self.limit_unheld();
     }
 
-    /// Changes the storage of a block. If it came into the GPU or left it, returns its parent and which of the two.
-    fn change_one(&mut self, slot: Slot, change: impl FnOnce(&mut Block)) -> Option<(Slot, bool)> {
-        let block = Some(&mut self.blocks[slot as usize]).filter(|block| !block.has(FREE))?;
+    /// Changes the storage of one block, and updates the counters and queues.
+    fn change_one(&mut self, slot: Slot, change: impl FnOnce(&mut Block)) -> Option<GpuTransition> {
+        let block = &mut self.blocks[slot as usize];
+        if block.has(FREE) {
+            return None;
+        }
         let before = block.residency();
-        let was_prefix_held = self.twins.residency(block).tier > 0;
+        let was_prefix_held = self.twins.residency(block).is_held();
         let was_resume_point = block.is_resume_point();
         change(block);
         self.twins.update(block, before);
-        let tier = block.tier();
+        let after = block.residency();
         let parent = block.parent;
-        self.lost -= usize::from(block.unset(LOST));
-        if tier != before.tier && block.set(CHANGED) {
+        if block.unset(LOST) {
+            self.lost -= 1;
+        }
+        if after.tier != before.tier && block.set(CHANGED) {
             self.changed.push_back(slot);
         }
         if block.has(SYNTHETIC) {
-            self.synthetic += usize::from(tier > 0);
-            self.synthetic -= usize::from(before.tier > 0);
+            self.synthetic += usize::from(after.is_held());
+            self.synthetic -= usize::from(before.is_held());
         } else {
-            self.held += usize::from(self.twins.residency(block).tier > 0);
+            self.held += usize::from(self.twins.residency(block).is_held());
             self.held -= usize::from(was_prefix_held);
         }
-        if before.tier > 0 && tier == 0 {
+        if before.is_held() && !after.is_held() {
             self.add_unheld(slot);
         }
         self.count_resume_point(slot, was_resume_point);
-        ((before.tier == 1) != (tier == 1)).then_some((parent, tier == 1))
+        (before.is_in_gpu() != after.is_in_gpu()).then_some(GpuTransition { parent, has_entered: after.is_in_gpu() })
     }
 
     /// Slot of the block with this name.
@@ -427,7 +460,7 @@ impl BlockMap {
             None => {
                 if self.blocks.len() == self.blocks.capacity() {
                     // Doubling would leave up to half of the memory unused.
-                    self.blocks.reserve_exact(self.blocks.len() / 4 + 256);
+                    self.blocks.reserve_exact(self.blocks.len() / 4 + MIN_GROWTH_SLOTS);
                 }
                 self.blocks.push(block);
                 slot_of(self.blocks.len() - 1)
@@ -465,9 +498,9 @@ impl BlockMap {
         }
     }
 
-    /// Forgets the oldest blocks without storage, as far as there are too many.
+    /// Forgets the oldest blocks without storage, while there are too many.
     fn limit_unheld(&mut self) {
-        while self.unheld.len() > MIN_UNHELD_BLOCKS + self.lost + self.held / 4
+        while self.unheld.len() > MIN_UNHELD_BLOCKS + self.lost + self.held / HELD_PER_UNHELD_BLOCK
             && let Some(slot) = self.unheld.pop_front()
         {
             self.blocks[slot as usize].unset(UNHELD);
@@ -479,10 +512,12 @@ impl BlockMap {
     fn forget(&mut self, mut slot: Slot) {
         while let Some(block) = self.blocks.get_mut(slot as usize)
             && block.children == 0
-            && block.tier() == 0
+            && !block.is_held()
             && !block.has(CHANGED | UNHELD | FREE)
         {
-            self.lost -= usize::from(block.unset(LOST));
+            if block.unset(LOST) {
+                self.lost -= 1;
+            }
             block.set(FREE);
             let parent = block.parent;
             self.guesses.remove(block, slot);

@@ -1,6 +1,6 @@
 //! The copies in vLLM's offload tiers: which survive a reset, and which blocks have none.
 //!
-//! A reset never empties a secondary tier, such as a folder. It empties the host memory only on request, and its event
+//! A *reset* is the event `AllBlocksCleared`. It never empties a secondary tier, such as a folder. It empties the host memory only on request, and its event
 //! is the same either way. Copies in host memory are therefore withheld until the engine evicts one of them, which
 //! proves that all have survived.
 
@@ -13,8 +13,10 @@ use prefixd_index::fingerprint::{GPU_ONLY_STRIDE, gpu_only_mark};
 const SECONDARY_TIERS: [Medium; 5] =
     [Medium::Disk, Medium::Remote, Medium::BackendHost, Medium::BackendDisk, Medium::BackendRemote];
 
-/// The events since a reset. The message of a reset may end with earlier evictions from host memory. Each message
-/// begins with the events of the GPU, so one of those after an event of the host memory is from a later message.
+/// Progress of the events after a reset.
+///
+/// The message with the reset may end with host evictions that happened before it, so only evictions in later messages
+/// prove anything. Messages list GPU events first, so a GPU event after a host event belongs to a later message.
 #[derive(Copy, Clone, Debug)]
 pub(super) enum Reset {
     BeforeHostEvent,
@@ -28,30 +30,31 @@ impl BlockMap {
         self.has_peer_tier = has_peer_tier;
     }
 
+    /// Adds or removes the marker that tells the index that peers can't pull a block. Only one block in every
+    /// [`GPU_ONLY_STRIDE`] has such a marker.
     pub(super) fn update_gpu_only_mark(&mut self, slot: Slot) {
         let block = &self.blocks[slot as usize];
         let stride_tokens = self.block_size.saturating_mul(GPU_ONLY_STRIDE);
         if self.has_peer_tier && !block.has(FREE) && block.end_tokens.is_multiple_of(stride_tokens) {
-            self.set_synthetic(
-                gpu_only_mark(block.fingerprint),
-                block.end_tokens,
-                block.adapter,
-                self.twins.residency(block).lacks_host_copy,
-            );
+            let copies = u16::from(self.twins.residency(block).lacks_host_copy);
+            self.change_synthetic(gpu_only_mark(block.fingerprint), block.end_tokens, block.adapter, |_| copies);
         }
     }
 
     /// Forgets the copies that a reset may have removed.
     pub(super) fn apply_reset(&mut self) {
         // Only vLLM's own tiers announce chunks without a size.
-        if self.chunk_blocks == 0 || self.hybrid.has_groups() || self.is_full() {
+        let has_offload_tiers = self.chunk_blocks > 0;
+        if !has_offload_tiers || self.hybrid.has_groups() || self.is_full() {
             return self.clear();
         }
         let mut persistent = Vec::new();
         for (slot, block) in self.blocks.iter_mut().enumerate() {
             block.unset(MAYBE_IN_HOST);
             // Otherwise the blocks of all earlier resets would be kept.
-            self.lost -= usize::from(block.unset(LOST));
+            if block.unset(LOST) {
+                self.lost -= 1;
+            }
             if block.is_in(Medium::Host) {
                 block.set(MAYBE_IN_HOST);
             }
@@ -87,13 +90,14 @@ impl BlockMap {
             return;
         }
         for name in names {
-            let Some(slot) = self.find(*name).filter(|slot| self.blocks[*slot as usize].has(MAYBE_IN_HOST)) else {
+            let Some(slot) = self.find(*name) else { continue };
+            if !self.blocks[slot as usize].has(MAYBE_IN_HOST) {
                 continue;
-            };
+            }
             match (event, reset) {
                 (Event::Removed(_), Reset::InLaterMessage) => return self.restore_host_copies(),
                 (Event::Removed(_), _) => self.change_chunk(slot, |block| _ = block.unset(MAYBE_IN_HOST)),
-                // The engine stores no copy twice.
+                // The engine stores no copy twice, so the reset has emptied the host memory.
                 _ => self.reset = None,
             }
         }

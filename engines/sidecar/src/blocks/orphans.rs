@@ -13,8 +13,9 @@ use prefixd_index::fingerprint;
 use prefixd_proto::engines::{MAX_ORPHAN_BLOCKS, MAX_ORPHANS};
 use std::collections::BTreeMap;
 
-/// Maximum number of events that wait for their parent, and their memory limit.
+/// Maximum number of events that wait for their parent.
 const MAX_EVENTS: usize = 4_096;
+/// Maximum memory of these events.
 const MAX_BYTES: usize = 16 << 20;
 /// Memory of a name in an event and in the table of names.
 const NAME_BYTES: usize = 32;
@@ -38,20 +39,28 @@ struct Pending {
     event: Stored,
     /// Events with more attempts left are asked about first.
     attempts_left: u8,
-    /// True if the event's blocks are in the map, after a guess. The answer of the nodes then tests that guess.
-    is_placed: bool,
+    status: Status,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Status {
+    /// The event waits for its parent.
+    Waiting,
+    /// The event's blocks are in the map, after a guess. The answer of the nodes tests that guess.
+    Placed,
 }
 
 /// Events that wait for their parent, or test a guess.
 #[derive(Debug, Default)]
 pub(super) struct Orphans {
-    /// Events in their order.
+    /// Events by a key that rises in the order of their arrival.
     events: BTreeMap<u64, Pending>,
     /// Key in `events` by the name of a block.
     by_name: HashMap<u64, u64>,
-    /// False if no attempt is left.
+    /// False if no event has an attempt left.
     is_due: bool,
-    added: u64,
+    /// Key of the latest event.
+    last_key: u64,
     bytes: usize,
 }
 
@@ -67,39 +76,43 @@ impl Orphans {
             // The next turn of a conversation can succeed where the first turn has failed.
             Some(_) if event.hashes.len() > 1 => MAX_ATTEMPTS - 1,
             // A single block is usually a part of an answer, which no lookup has.
-            Some(parent) => u8::from(parent.attempts_left == 0),
+            Some(parent) if parent.attempts_left > 0 => 0,
+            Some(_) => 1,
         };
-        self.insert(event, attempts, false);
+        self.insert(event, attempts, Status::Waiting);
     }
 
     /// Adds an event that was stored after a guess.
     pub(super) fn add_test(&mut self, event: &Stored) {
-        self.insert(event, 1, true);
+        self.insert(event, 1, Status::Placed);
     }
 
     /// The event that has the parent of `event`, if it waits for its own parent.
     fn waiting_parent(&self, event: &Stored) -> Option<&Pending> {
-        self.events.get(self.by_name.get(&event.parent?)?).filter(|parent| !parent.is_placed)
+        let key = self.by_name.get(&event.parent?)?;
+        self.events.get(key).filter(|parent| parent.status == Status::Waiting)
     }
 
     /// Lets the event that has a block wait again, because the block was withdrawn.
     pub(super) fn mark_unplaced(&mut self, name: u64) {
         if let Some(pending) = self.by_name.get(&name).and_then(|key| self.events.get_mut(key)) {
-            pending.is_placed = false;
+            pending.status = Status::Waiting;
         }
     }
 
-    fn insert(&mut self, event: &Stored, attempts_left: u8, is_placed: bool) {
+    fn insert(&mut self, event: &Stored, attempts_left: u8, status: Status) {
         let bytes = event_bytes(event);
         if bytes > MAX_BYTES {
             return;
         }
-        event.hashes.iter().for_each(|name| self.remove(*name));
-        self.added += 1;
+        for name in &event.hashes {
+            self.remove(*name);
+        }
+        self.last_key += 1;
         self.is_due |= attempts_left > 0;
         self.bytes += bytes;
-        self.by_name.extend(event.hashes.iter().map(|name| (*name, self.added)));
-        self.events.insert(self.added, Pending { event: event.clone(), attempts_left, is_placed });
+        self.by_name.extend(event.hashes.iter().map(|name| (*name, self.last_key)));
+        self.events.insert(self.last_key, Pending { event: event.clone(), attempts_left, status });
         while (self.events.len() > MAX_EVENTS || self.bytes > MAX_BYTES)
             && let Some(oldest) = self.events.keys().next().copied()
         {
@@ -114,15 +127,15 @@ impl Orphans {
         }
     }
 
-    /// Forgets the waiting events after removed blocks. Their adoption would store these blocks again.
+    /// Forgets the waiting events that descend from removed blocks. Their adoption would store these blocks again.
     pub(super) fn remove_descendants(&mut self, names: &[u64]) {
         if self.events.is_empty() {
             return;
         }
         let mut removed: HashSet<u64> = names.iter().copied().collect();
         let mut keys = Vec::new();
-        for (key, Pending { event, is_placed, .. }) in &self.events {
-            if !is_placed && event.parent.is_some_and(|parent| removed.contains(&parent)) {
+        for (key, Pending { event, status, .. }) in &self.events {
+            if *status == Status::Waiting && event.parent.is_some_and(|parent| removed.contains(&parent)) {
                 removed.extend(&event.hashes);
                 keys.push(*key);
             }
@@ -133,7 +146,8 @@ impl Orphans {
     }
 
     fn forget_finished_tests(&mut self) {
-        let finished = self.events.iter().filter(|(_, pending)| pending.is_placed && pending.attempts_left == 0);
+        let finished =
+            self.events.iter().filter(|(_, pending)| pending.status == Status::Placed && pending.attempts_left == 0);
         let keys: Vec<u64> = finished.map(|(key, _)| *key).collect();
         for key in keys {
             self.forget(key);
@@ -142,7 +156,9 @@ impl Orphans {
 
     fn forget(&mut self, key: u64) {
         let Some(Pending { event, .. }) = self.events.remove(&key) else { return };
-        event.hashes.iter().for_each(|name| _ = self.by_name.remove(name));
+        for name in &event.hashes {
+            self.by_name.remove(name);
+        }
         self.bytes -= event_bytes(&event);
         if self.by_name.len() < self.by_name.capacity() / 4 {
             self.by_name.shrink_to_fit();
@@ -198,7 +214,7 @@ impl BlockMap {
     }
 
     /// Applies the answer that an orphan follows these prefix hashes. Unless the answer contradicts the map, stores the
-    /// orphan and the events that waited with it. Returns the number of blocks that are held in addition.
+    /// orphan and the events that waited with it. Returns the number of recovered blocks.
     pub fn adopt(&mut self, orphan: &Orphan, ancestors: &[u64]) -> usize {
         let held = self.held;
         if self.apply_answer(orphan, ancestors).is_some() {
@@ -208,20 +224,21 @@ impl BlockMap {
         self.held.saturating_sub(held)
     }
 
-    /// Returns `None` if the answer lets no waiting event be placed.
+    /// Makes a guess from an answer of the nodes, or votes on an existing guess. Returns `Some` if waiting events may
+    /// have a known parent now.
     fn apply_answer(&mut self, orphan: &Orphan, ancestors: &[u64]) -> Option<()> {
         let key = *self.orphans.by_name.get(&orphan.name)?;
         let pending = self.orphans.events.get_mut(&key).filter(|pending| pending.event.hashes[0] == orphan.name)?;
         // Each event is evidence only once.
         pending.attempts_left = 0;
-        let is_placed = pending.is_placed;
+        let status = pending.status;
         let parent_name = pending.event.parent?;
         if ancestors.is_empty() {
             return None;
         }
         if let Some(parent) = self.find(parent_name) {
             self.vote_on_guess(parent, ancestors);
-            return (!is_placed).then_some(());
+            return (status == Status::Waiting).then_some(());
         }
         let (name, ancestors) = self.first_unknown_parent(&self.orphans.events[&key].event, ancestors)?;
         let adapter = self.intern_adapter(&orphan.adapter).ok()?;
@@ -256,7 +273,7 @@ impl BlockMap {
     fn place_waiting_events(&mut self) {
         let keys: Vec<u64> = self.orphans.events.keys().copied().collect();
         for key in keys {
-            let Some(Pending { event, is_placed: false, .. }) = self.orphans.events.get(&key) else { continue };
+            let Some(Pending { event, status: Status::Waiting, .. }) = self.orphans.events.get(&key) else { continue };
             if event.block_size != self.block_size || event.parent.and_then(|name| self.find(name)).is_none() {
                 continue;
             }
@@ -265,7 +282,7 @@ impl BlockMap {
             // Its blocks were counted as dropped when it arrived.
             _ = self.store_after(at, &event, 1);
             self.placement.recovered += event.hashes.len() as u64;
-            self.orphans.events.entry(key).and_modify(|pending| pending.is_placed = true);
+            self.orphans.events.entry(key).and_modify(|pending| pending.status = Status::Placed);
         }
     }
 

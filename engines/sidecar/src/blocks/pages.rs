@@ -7,7 +7,7 @@
 use super::BlockMap;
 use super::block::{MERGED_BLOCK_TOKENS, medium_bit};
 use super::store::Dropped;
-use crate::decode::{Attention, Medium, Removed, Stored};
+use crate::decode::{Medium, Removed, Stored};
 use crate::drops::DropReason;
 use hashbrown::HashMap;
 
@@ -75,6 +75,7 @@ impl Pages {
         }
     }
 
+    /// Frees the pages that no event has stored again since [`Pages::lose_track`].
     pub(super) fn forget_lost(&mut self) {
         if std::mem::take(&mut self.has_lost_pages) {
             self.by_name.retain(|_, page| page.is_held());
@@ -97,8 +98,11 @@ impl Pages {
 impl Run {
     /// The full blocks after the first `skipped` pages, with the other fields of `event`; `None` if there is none.
     fn blocks(&self, skipped: usize, event: &Stored) -> Option<Stored> {
-        let names = self.names.get(skipped + MERGED_BLOCK_TOKENS - 1..).filter(|names| !names.is_empty())?;
-        let hashes: Vec<u64> = names.iter().copied().step_by(MERGED_BLOCK_TOKENS).collect();
+        let (blocks, _) = self.names.get(skipped..)?.as_chunks::<MERGED_BLOCK_TOKENS>();
+        if blocks.is_empty() {
+            return None;
+        }
+        let hashes: Vec<u64> = blocks.iter().map(|[.., last_page]| *last_page).collect();
         Some(Stored {
             parent: self.names[..skipped].last().copied().or(self.parent),
             tokens: self.tokens[skipped..][..hashes.len() * MERGED_BLOCK_TOKENS].to_vec(),
@@ -117,14 +121,16 @@ impl BlockMap {
     pub(super) fn has_pages_to_merge(&self, event: &Stored) -> bool {
         let has_single_tokens =
             event.block_size == 1 && self.declared_block_size == 1 && event.tokens.len() == event.hashes.len();
-        let is_sparse = matches!(event.attention, Attention::Window(_) | Attention::State);
-        has_single_tokens && !is_sparse && event.group == 0 && event.medium != Medium::Unknown
+        has_single_tokens && !event.attention.is_sparse() && event.group == 0 && event.medium != Medium::Unknown
     }
 
     /// Stores the blocks that the pages of an event complete. The event has one token for each name.
     pub(super) fn store_pages(&mut self, event: &Stored) -> Result<(), Dropped> {
         if event.extra_keys.iter().any(|keys| !keys.is_empty()) {
-            return Err((DropReason::UnknownKey, event.hashes.len().div_ceil(MERGED_BLOCK_TOKENS)));
+            return Err(Dropped {
+                reason: DropReason::UnknownKey,
+                blocks: event.hashes.len().div_ceil(MERGED_BLOCK_TOKENS),
+            });
         }
         let mut run = self.unfinished_block(event.parent);
         run.names.extend(&event.hashes);

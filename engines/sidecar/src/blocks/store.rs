@@ -1,4 +1,5 @@
-//! Adds the blocks of an event to the map.
+//! Applies the events that store blocks: validates their group and block size, finds their parent, and computes the
+//! prefix hash of each block.
 
 use super::block::{Block, INFERRED, NO_SLOT, Slot};
 use super::{BlockMap, reported_block_tokens};
@@ -10,7 +11,11 @@ use prefixd_index::fingerprint;
 const MAX_VOTES: usize = 64;
 
 /// Why blocks of an event were not stored, and their number.
-pub(super) type Dropped = (DropReason, usize);
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Dropped {
+    pub(super) reason: DropReason,
+    pub(super) blocks: usize,
+}
 
 /// Where a stored event continues a prompt.
 pub(super) struct Continuation {
@@ -32,7 +37,7 @@ impl Continuation {
         self.parent_hash.map_or(content, |parent| fingerprint::chained(parent, content))
     }
 
-    /// Moves behind the next block, which has this prefix hash.
+    /// Moves past the next block, which has this prefix hash.
     fn advance(&mut self, hash: u64, block_size: u32) {
         self.parent_hash = Some(hash);
         self.end_tokens = self.end_tokens.saturating_add(block_size);
@@ -40,11 +45,11 @@ impl Continuation {
 }
 
 impl BlockMap {
-    /// Returns an error for the first block that can't be stored, which ends the event.
+    /// Stores the blocks of an event. The first block that can't be stored is dropped with all blocks after it.
     pub(super) fn store(&mut self, event: &Stored) -> Result<(), Dropped> {
-        let all = event.hashes.len();
+        let drop_all = |reason| Dropped { reason, blocks: event.hashes.len() };
         if event.medium == Medium::Unknown {
-            return Err((DropReason::UnknownMedium, all));
+            return Err(drop_all(DropReason::UnknownMedium));
         }
         let is_tracked = match event.attention {
             Attention::Window(_) | Attention::State => return self.store_sparse(event),
@@ -54,15 +59,16 @@ impl BlockMap {
             Attention::Other => false,
         };
         if !is_tracked {
-            return Err((DropReason::OtherGroup, all));
+            return Err(drop_all(DropReason::OtherGroup));
         }
         if event.tokens.is_empty() {
             return self.store_by_name(event);
         }
-        if event.block_size == 0 || Some(event.tokens.len()) != all.checked_mul(event.block_size as usize) {
-            return Err((DropReason::SkippedBlocks, all));
+        let expected_tokens = event.hashes.len().checked_mul(event.block_size as usize);
+        if expected_tokens != Some(event.tokens.len()) {
+            return Err(drop_all(DropReason::SkippedBlocks));
         }
-        let blocks_per_name = self.blocks_per_name(event).ok_or((DropReason::OtherBlockSize, all))?;
+        let blocks_per_name = self.blocks_per_name(event).ok_or(drop_all(DropReason::OtherBlockSize))?;
         match self.continuation(event) {
             Ok(at) => {
                 let is_test = event.medium == Medium::Gpu && self.should_test_guess(event, at.parent);
@@ -76,24 +82,24 @@ impl BlockMap {
                 if reason == DropReason::UnknownParent && event.medium == Medium::Gpu {
                     self.orphans.add(event);
                 }
-                Err((reason, all))
+                Err(drop_all(reason))
             }
         }
     }
 
-    /// Stores the blocks of an event whose tokens are complete.
+    /// Stores the blocks of an event whose tokens are complete. Each name stands for a chunk of `blocks_per_name` blocks.
     pub(super) fn store_after(
         &mut self,
         mut at: Continuation,
         event: &Stored,
         blocks_per_name: u8,
     ) -> Result<(), Dropped> {
-        let (all, size) = (event.hashes.len(), self.block_size as usize);
+        let size = self.block_size as usize;
+        let chunks = event.tokens.chunks(size * usize::from(blocks_per_name));
         self.mark_hybrid(at.adapter);
-        for (position, (name, tokens)) in
-            event.hashes.iter().zip(event.tokens.chunks(size * usize::from(blocks_per_name))).enumerate()
-        {
-            let dropped = |reason| (reason, all - position);
+        for (position, (name, tokens)) in event.hashes.iter().zip(chunks).enumerate() {
+            let dropped = |reason| Dropped { reason, blocks: event.hashes.len() - position };
+            // Only the last block of a chunk has a name.
             let (inner, last) = tokens.split_at(tokens.len() - size);
             let is_known_chunk = blocks_per_name > 1 && self.find(*name).is_some();
             for tokens in inner.chunks(size) {
@@ -115,7 +121,7 @@ impl BlockMap {
                     self.store_in_gpu(slot);
                     self.adopt_early_chunk(*name, slot);
                 }
-                // vLLM lists all blocks of its chunks. Those that begin alike share blocks, which it removes once for each.
+                // vLLM lists all blocks of its chunks. Chunks with a common prefix share blocks, so copies are counted.
                 Medium::Host if blocks_per_name == 1 && event.attention == Attention::WholePrefix => {
                     self.change(slot, |block| block.add_copy(Medium::Host));
                 }
@@ -144,7 +150,7 @@ impl BlockMap {
         });
     }
 
-    /// Finds or inserts the next block of a prompt, and moves `at` behind it. Without a name, the hash is its name.
+    /// Finds or inserts the next block of a prompt, and moves `at` past it. Without a name, the hash is its name.
     pub(super) fn append(&mut self, at: &mut Continuation, name: Option<u64>, hash: u64) -> Result<Slot, DropReason> {
         at.advance(hash, self.block_size);
         let mut new =
@@ -168,18 +174,25 @@ impl BlockMap {
 
     /// Number of blocks that each name of an event stands for; `None` if its size fits no block.
     ///
-    /// The engine's settings give the block size, or a divisor of it. Events of the GPU can outvote it, and each other.
+    /// The engine's settings give the block size, or a divisor of it. Each block in the GPU is a vote for its own
+    /// size, and the map starts over with a new size once the current size has no votes left.
     fn blocks_per_name(&mut self, event: &Stored) -> Option<u8> {
-        let (size, names) = (event.block_size, event.hashes.len());
+        let size = event.block_size;
+        let names = event.hashes.len();
         let current =
             if self.block_size > 0 { self.block_size } else { reported_block_tokens(self.declared_block_size) };
         if size == current || current == 0 {
-            (self.block_size, self.block_size_votes) = (size, (self.block_size_votes + names).min(MAX_VOTES));
+            self.block_size = size;
+            self.block_size_votes = (self.block_size_votes + names).min(MAX_VOTES);
             return Some(1);
         }
         if event.medium != Medium::Gpu {
-            let blocks = u8::try_from(size / current).ok().filter(|_| size.is_multiple_of(current));
-            return blocks.inspect(|_| self.block_size = current);
+            if !size.is_multiple_of(current) {
+                return None;
+            }
+            let blocks = u8::try_from(size / current).ok()?;
+            self.block_size = current;
+            return Some(blocks);
         }
         // A single short block is the end of a prompt.
         if size < current && names == 1 {
@@ -192,7 +205,8 @@ impl BlockMap {
         if !self.blocks.is_empty() {
             self.clear();
         }
-        (self.block_size, self.block_size_votes) = (size, names.min(MAX_VOTES));
+        self.block_size = size;
+        self.block_size_votes = names.min(MAX_VOTES);
         Some(1)
     }
 
@@ -205,6 +219,7 @@ impl BlockMap {
         }
     }
 
+    /// Finds where an event continues a prompt. An event of the GPU also proves that its parent is held.
     pub(super) fn continuation(&mut self, event: &Stored) -> Result<Continuation, DropReason> {
         let adapter = self.adapter_of(event)?;
         let Some(name) = event.parent else {
@@ -222,8 +237,11 @@ impl BlockMap {
 
 /// Content hash of a block of an event; `None` if its name depends on something unknown.
 pub(super) fn content_hash(event: &Stored, position: usize, tokens: &[u32]) -> Option<u64> {
-    let keys = extra_keys(event, position);
-    let keys = &keys[..keys.len() - usize::from(position == 0 && salt_in_keys(event).is_some())];
+    let mut keys = extra_keys(event, position);
+    if position == 0 && salt_in_keys(event).is_some() {
+        // The salt is the root of the chain, not a part of the content.
+        keys = &keys[..keys.len() - 1];
+    }
     keys.iter().try_fold(fingerprint::content_hash(tokens), |content, key| match key {
         // With speculative decoding, vLLM also lists an image that begins in the lookahead after the block.
         ExtraKey::Media { offset, .. } if *offset >= i64::from(event.block_size) => Some(content),
@@ -242,7 +260,8 @@ fn salt_in_keys(event: &Stored) -> Option<&str> {
 
 /// Keys of a block without the name of its adapter, which vLLM repeats there.
 fn extra_keys(event: &Stored, position: usize) -> &[ExtraKey] {
-    match (event.extra_keys.get(position).map_or(&[][..], Vec::as_slice), &event.adapter) {
+    let Some(keys) = event.extra_keys.get(position) else { return &[] };
+    match (keys.as_slice(), &event.adapter) {
         ([ExtraKey::Text(first), rest @ ..], Adapter::Named(name)) if first == name => rest,
         (keys, _) => keys,
     }

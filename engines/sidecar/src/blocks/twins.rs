@@ -4,7 +4,7 @@
 //! own, and recovered blocks have none. The map tracks each block separately, as the engine does. A prefix is in the
 //! fastest tier that has any of its blocks.
 
-use super::block::{Block, Residency, SYNTHETIC, Slot, Tier};
+use super::block::{Block, GPU_TIER, NO_TIER, Residency, SHARED_TIER, SYNTHETIC, Slot, Tier};
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use std::hash::BuildHasher;
 
@@ -30,10 +30,10 @@ struct Prefix {
     is_synthetic: bool,
 }
 
-/// Numbers of blocks with one prefix. A system prompt can have thousands, so they are never enumerated.
+/// Counts of the twins of one prefix. A system prompt can have thousands of twins, so they are never enumerated.
 #[derive(Debug, Default)]
 struct Counts {
-    /// The first element counts the blocks without storage.
+    /// Indexed by [`Tier`], beginning with [`NO_TIER`].
     by_tier: [u32; 4],
     without_host_copy: u32,
     named_in_gpu: u32,
@@ -63,7 +63,7 @@ impl Counts {
     }
 
     fn fastest_tier(&self) -> Tier {
-        (1..=3).find(|tier: &Tier| self.by_tier[usize::from(*tier)] > 0).unwrap_or(0)
+        (GPU_TIER..=SHARED_TIER).find(|tier: &Tier| self.by_tier[usize::from(*tier)] > 0).unwrap_or(NO_TIER)
     }
 }
 
@@ -78,12 +78,18 @@ impl Twins {
         self.shared.len() >= self.peak_shared && self.single(blocks, Prefix::of(block)).is_some()
     }
 
-    /// True if a block of the map with the prefix of `block` is in the GPU under a name of the engine.
-    pub(super) fn has_named_gpu_copy(&self, blocks: &[Block], block: &Block) -> bool {
-        let single = self.single(blocks, Prefix::of(block)).map(|slot| &blocks[slot as usize]);
-        self.residency(single.unwrap_or(block)).has_named_gpu_copy
+    /// True if the GPU has a block with this prefix under a name of the engine.
+    pub(super) fn has_named_gpu_copy(&self, blocks: &[Block], adapter: u16, fingerprint: u64) -> bool {
+        let prefix = Prefix { fingerprint, adapter, is_synthetic: false };
+        match self.shared.get(&prefix) {
+            Some(counts) => counts.named_in_gpu > 0,
+            None => {
+                self.single(blocks, prefix).is_some_and(|slot| blocks[slot as usize].residency().has_named_gpu_copy)
+            }
+        }
     }
 
+    /// Returns the block of a prefix that has never had twins.
     fn single(&self, blocks: &[Block], prefix: Prefix) -> Option<Slot> {
         self.singles.find(self.hasher.hash_one(prefix), |slot| Prefix::of(&blocks[*slot as usize]) == prefix).copied()
     }
@@ -158,8 +164,9 @@ impl Twins {
     /// Counts the prefixes that the engine holds.
     pub(super) fn count_held(&self, blocks: &[Block]) -> usize {
         let singles = self.singles.iter().map(|slot| &blocks[*slot as usize]);
-        let singles = singles.filter(|block| !block.has(SYNTHETIC) && block.tier() > 0);
-        let shared = self.shared.iter().filter(|(prefix, counts)| !prefix.is_synthetic && counts.fastest_tier() > 0);
+        let singles = singles.filter(|block| !block.has(SYNTHETIC) && block.is_held());
+        let shared =
+            self.shared.iter().filter(|(prefix, counts)| !prefix.is_synthetic && counts.fastest_tier() != NO_TIER);
         singles.count() + shared.count()
     }
 }

@@ -148,6 +148,13 @@ pub enum Attention {
     Other,
 }
 
+impl Attention {
+    /// True if the group keeps only some blocks of a prompt.
+    pub(crate) fn is_sparse(self) -> bool {
+        matches!(self, Self::Window(_) | Self::State)
+    }
+}
+
 /// Decodes a message: an array of time, events and rank, of which the last may be absent.
 ///
 /// # Errors

@@ -10,8 +10,13 @@ use std::time::{Duration, Instant};
 const MAX_RANK_BYTES: usize = 1 << 30;
 /// Largest message, whatever the budget.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
-/// How often a message that finds no memory tries, and the pause between two attempts.
+/// The budget for messages is the budget for blocks divided by this number.
+const MESSAGE_BUDGET_DIVISOR: usize = 8;
+/// Blocks are only released once a limit is exceeded by its size divided by this number.
+const TOLERANCE_DIVISOR: usize = 8;
+/// Number of attempts to reserve memory for a message.
 const RESERVE_ATTEMPTS: usize = 200;
+/// Pause between two of these attempts.
 const RESERVE_PAUSE: Duration = Duration::from_millis(10);
 /// Time for which an engine's events are applied without a pause.
 const TIME_SLICE: Duration = Duration::from_millis(5);
@@ -26,9 +31,11 @@ pub struct Budget {
 
 #[derive(Debug, Default)]
 struct Usage {
-    /// Bytes by the id of a share.
+    /// Bytes of blocks by share id.
     blocks: CallerUsage<u64>,
+    /// Bytes of messages by share id.
     messages: CallerUsage<u64>,
+    /// Number of shares that exist.
     shares: usize,
     last_id: u64,
 }
@@ -43,10 +50,10 @@ impl Budget {
     /// Creates a budget with `block_bytes` for blocks, and an eighth of that in addition for messages.
     pub fn new(block_bytes: u64) -> Self {
         let block_bytes = usize::try_from(block_bytes).unwrap_or(usize::MAX);
-        Self { block_bytes, message_bytes: block_bytes / 8, usage: Mutex::default() }
+        Self { block_bytes, message_bytes: block_bytes / MESSAGE_BUDGET_DIVISOR, usage: Mutex::default() }
     }
 
-    /// Memory for blocks. Their files are smaller.
+    /// Returns the memory for blocks in bytes. It also bounds the size of state files.
     pub fn block_bytes(&self) -> usize {
         self.block_bytes
     }
@@ -85,7 +92,7 @@ impl Share {
         None
     }
 
-    /// An engine gets an equal part in any case, since others can hold the memory by only announcing messages. All
+    /// An engine always gets an equal part, since others can tie up memory just by announcing a length. All
     /// messages together thus take at most twice their budget.
     fn try_reserve_message(&self, bytes: usize) -> bool {
         let limit = self.budget.message_bytes;
@@ -98,7 +105,8 @@ impl Share {
         usage.messages.add_within_share(&self.id, bytes, limit)
     }
 
-    /// Does some work for the engine. Beside other engines, it pauses for as long as it has worked.
+    /// Runs `work` for the engine. After each [`TIME_SLICE`], the engine pauses for as long as it has worked, unless it
+    /// is the only one.
     pub(crate) async fn throttled<T>(&self, work: impl FnOnce() -> T) -> T {
         let mut busy = self.busy.lock().await;
         if *busy >= TIME_SLICE {
@@ -150,7 +158,7 @@ impl BlockMemory {
 
     /// Records the size of the blocks, and returns the size up to which they may grow; `None` if they must be released.
     ///
-    /// An engine may use all free memory, and an equal part of the budget in any case. Once that exceeds the budget by
+    /// An engine may use all free memory, and an equal part of the budget in any case. Once the total exceeds the budget by
     /// an eighth, engines with more than their part must release it.
     pub(crate) fn resize(&mut self, bytes: usize) -> Option<usize> {
         let Share { budget, id, .. } = &*self.share;
@@ -160,7 +168,9 @@ impl BlockMemory {
         let equal_part = budget.block_bytes / usage.shares;
         let held = usage.blocks.held_by(id);
         let excess = usage.blocks.total().saturating_sub(budget.block_bytes);
-        if bytes > 0 && held > equal_part + equal_part / 8 && excess > budget.block_bytes / 8 {
+        let exceeds_part = held > equal_part + equal_part / TOLERANCE_DIVISOR;
+        let exceeds_budget = excess > budget.block_bytes / TOLERANCE_DIVISOR;
+        if bytes > 0 && exceeds_part && exceeds_budget {
             return None;
         }
         let free = budget.block_bytes.saturating_sub(usage.blocks.total());

@@ -1,5 +1,5 @@
-//! Finds the tokens of a prompt that an engine has cached, from the messages that it can repeat. So a lookup can be tried without a request
-//! to the engine.
+//! Finds the tokens of a prompt that an engine has cached, by replaying its events. `prefixd doctor` uses the prompt to
+//! test a lookup without sending a request to the engine.
 
 use crate::decode::{self, Adapter, Event, Medium, Stored};
 use crate::subscription::replay_all;
@@ -8,7 +8,7 @@ use std::io;
 
 /// Maximum number of blocks that are remembered. Further ones are ignored.
 const MAX_BLOCKS: usize = 100_000;
-/// Maximum number of tokens in them, if they are equally large.
+/// Maximum number of tokens that are remembered, assuming that all blocks have the same size.
 const MAX_TOKENS: usize = 16 << 20;
 /// Maximum number of blocks of the returned prompt.
 const MAX_PROMPT_BLOCKS: usize = 1_024;
@@ -34,7 +34,9 @@ pub async fn cached_prompt(replay_address: &str) -> io::Result<Vec<u32>> {
     let mut blocks = Blocks::default();
     replay_all(replay_address, |message| {
         let events = decode::decode(message).map(|batch| batch.events).unwrap_or_default();
-        events.iter().for_each(|event| blocks.apply(event));
+        for event in &events {
+            blocks.apply(event);
+        }
     })
     .await?;
     Ok(blocks.longest_prompt())
@@ -45,7 +47,9 @@ impl Blocks {
         match event {
             Event::Stored(stored) => self.store(stored),
             Event::Removed(removed) if removed.medium == Medium::Gpu => {
-                removed.hashes.iter().for_each(|name| drop(self.0.remove(name)));
+                for name in &removed.hashes {
+                    self.0.remove(name);
+                }
             }
             Event::Removed(_) => {}
             Event::Cleared => self.0.clear(),
@@ -57,16 +61,18 @@ impl Blocks {
         let Stored { hashes, parent, tokens, block_size, adapter, salt, extra_keys, medium, group, .. } = stored;
         let size = *block_size as usize;
         let is_plain = *adapter == Adapter::Base && salt.is_none() && extra_keys.iter().all(Vec::is_empty);
-        if !is_plain || *medium != Medium::Gpu || *group != 0 || size == 0 || tokens.len() != size * hashes.len() {
+        let has_all_tokens = size > 0 && tokens.len() == size * hashes.len();
+        if !is_plain || !has_all_tokens || *medium != Medium::Gpu || *group != 0 {
             return;
         }
         let mut parent = *parent;
-        let depth = match parent.map(|name| self.0.get(&name)) {
-            None => 0,
-            Some(Some(block)) => block.depth,
-            Some(None) => return,
-        };
-        for (depth, (name, tokens)) in (depth + 1..).zip(hashes.iter().zip(tokens.chunks_exact(size))) {
+        let mut depth = 0;
+        if let Some(name) = parent {
+            let Some(block) = self.0.get(&name) else { return };
+            depth = block.depth;
+        }
+        for (name, tokens) in hashes.iter().zip(tokens.chunks_exact(size)) {
+            depth += 1;
             if self.0.len() >= MAX_BLOCKS.min(MAX_TOKENS / size) {
                 return;
             }
@@ -78,15 +84,20 @@ impl Blocks {
     fn longest_prompt(&self) -> Vec<u32> {
         let ends = self.0.iter().filter(|(_, block)| block.depth <= MAX_PROMPT_BLOCKS);
         let mut ends: Vec<(usize, u64)> = ends.map(|(name, block)| (block.depth, *name)).collect();
-        ends.sort_unstable_by(|a, b| b.cmp(a));
-        ends.into_iter().find_map(|(_, end)| self.prompt(end)).unwrap_or_default()
+        ends.sort_unstable();
+        ends.into_iter().rev().find_map(|(_, end)| self.prompt(end)).unwrap_or_default()
     }
 
     /// Tokens from the start of a prompt to the end of a block. `None` if a block is gone.
     fn prompt(&self, end: u64) -> Option<Vec<u32>> {
-        let (mut blocks, mut next) = (Vec::new(), Some(end));
+        let mut blocks = Vec::new();
+        let mut next = Some(end);
         while let Some(name) = next {
-            let block = self.0.get(&name).filter(|_| blocks.len() < MAX_PROMPT_BLOCKS)?;
+            // An engine that reuses names can create a cycle.
+            if blocks.len() >= MAX_PROMPT_BLOCKS {
+                return None;
+            }
+            let block = self.0.get(&name)?;
             blocks.push(block.tokens.as_slice());
             next = block.parent;
         }

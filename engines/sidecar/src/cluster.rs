@@ -13,7 +13,7 @@ use prefixd_proto::engine::{
 /// Failure of a call.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The cluster calls the request invalid, which no retry would change.
+    /// The cluster rejected the request as invalid. A retry would fail too.
     #[error(transparent)]
     Invalid(BoxError),
     /// Any other failure. The request may have been applied, and is safe to repeat.
@@ -21,7 +21,7 @@ pub enum CallError {
     Unavailable(BoxError),
 }
 
-/// The calls of the service EngineReports.
+/// The calls of the gRPC service `EngineReports`.
 pub trait Cluster: Send + Sync {
     /// Registers a replica.
     ///
@@ -41,10 +41,10 @@ pub trait Cluster: Send + Sync {
     /// Asks for the ancestors of orphans. The list is empty if the call fails.
     fn find_ancestors(&self, request: FindAncestorsRequest) -> BoxFuture<'_, FindAncestorsResponse>;
 
-    /// Is called when somebody else has registered the replica. Returns when it may be registered again.
+    /// Called when another subscriber has registered the replica. Completes when this one may register it again.
     fn replaced<'a>(&'a self, identity: &'a Identity) -> BoxFuture<'a, ()>;
 
-    /// True if the engine stays in use when its reports stop, so that the cluster isn't told that it leaves.
+    /// True if another subscriber takes over when this one stops. The replica is then not reported as leaving.
     fn has_successor(&self) -> bool;
 
     /// The engine's latest metrics, if this process already polls them.

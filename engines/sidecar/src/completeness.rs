@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 const GAP_LIMIT: Duration = Duration::from_secs(15 * 60);
 /// The evictions that end a gap, as a share of the known blocks. Fewer evictions may only be duplicates of old blocks.
 const TURNOVER_SHARE: f64 = 0.03;
-/// Readings of the metrics after a message whose computed tokens may belong to that message.
+/// The metrics lag behind the events, so the computed tokens of this many readings are attributed to the last message.
 const SETTLING_READINGS: u32 = 2;
 /// Fewest computed tokens for which an engine is expected to send a message.
 const MIN_UNANNOUNCED_TOKENS: u32 = 256;
@@ -68,12 +68,20 @@ pub(crate) struct Placement {
 pub(crate) struct RecentPlacement {
     /// The oldest first.
     readings: VecDeque<(Instant, Placement)>,
+    /// Time of the latest reading with new orphans, which are blocks with an unknown parent.
     orphaned_at: Option<Instant>,
 }
 
+/// Blocks that were stored within the [`PLACEMENT_WINDOW`].
+pub(crate) struct RecentBlocks {
+    pub(crate) stored: u64,
+    /// Stored blocks whose parent is still unknown after the [`SEARCH_TIME`].
+    pub(crate) unplaced: u64,
+}
+
 impl RecentPlacement {
-    /// Adds a reading. Returns the number of recently stored blocks, and how many of them are still unplaced.
-    pub(crate) fn update(&mut self, latest: Placement, now: Instant) -> (u64, u64) {
+    /// Adds a reading, and returns the counts of the window that ends with it.
+    pub(crate) fn update(&mut self, latest: Placement, now: Instant) -> RecentBlocks {
         if latest.orphaned > self.readings.back().map_or(0, |(_, previous)| previous.orphaned) {
             self.orphaned_at = Some(now);
         }
@@ -82,7 +90,8 @@ impl RecentPlacement {
         let (_, first) = self.readings[0];
         let searched = self.readings.iter().rfind(|(at, _)| *at + SEARCH_TIME <= now);
         let orphaned = searched.map_or(0, |(_, searched)| searched.orphaned - first.orphaned);
-        (latest.stored - first.stored, orphaned.saturating_sub(latest.recovered - first.recovered))
+        let recovered = latest.recovered - first.recovered;
+        RecentBlocks { stored: latest.stored - first.stored, unplaced: orphaned.saturating_sub(recovered) }
     }
 
     pub(crate) fn expects_orphans(&self, now: Instant) -> bool {
@@ -134,7 +143,8 @@ mod tests {
             (62, 95, 80, 20, (5, 0)),
         ] {
             let now = start + Duration::from_secs(second);
-            assert_eq!(recent.update(Placement { stored, orphaned, recovered }, now), expected, "at {second} s");
+            let blocks = recent.update(Placement { stored, orphaned, recovered }, now);
+            assert_eq!((blocks.stored, blocks.unplaced), expected, "at {second} s");
         }
     }
 

@@ -79,12 +79,12 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Returns the metrics of a replica, which go on if it existed before.
+    /// Returns the metrics of a replica, and creates them if the replica is new.
     pub fn add(&self, replica_id: &str) -> Arc<Counters> {
         Arc::clone(self.by_id.lock().entry(replica_id.to_owned()).or_default())
     }
 
-    /// Adds the metrics to a page. Without replicas, there are none.
+    /// Adds the metrics to a registry. Nothing is exported until there is a replica or a restart.
     pub fn register(self: Arc<Self>, registry: &mut Registry) {
         registry.sub_registry_with_prefix("prefixd_sidecar").register_collector(Box::new(self));
     }
@@ -103,12 +103,14 @@ impl Replicas {
 
 impl Collector for Replicas {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (replicas, example) = (self.by_id.lock(), Counters::default());
+        let replicas = self.by_id.lock();
         if replicas.is_empty() && self.restarts.get() == 0 {
             return Ok(());
         }
         let help = "Subscriptions to engines that were started again after an internal error";
         self.restarts.encode(encoder.encode_descriptor("restarts", help, None, MetricType::Counter)?)?;
+        // Provides the type of each metric, even if there is no replica.
+        let example = Counters::default();
         for (name, help, metric) in FAMILIES {
             let mut family = encoder.encode_descriptor(name, help, None, metric(&example).metric_type())?;
             for (replica, counters) in replicas.iter() {

@@ -1,4 +1,7 @@
-//! Sends what a [`Reporter`] decides, one call at a time, until a node answers.
+//! The task that drives a replica's [`Reporter`]: it applies the engine's events, and makes the calls to the cluster.
+//!
+//! One registration or report is in flight at a time, and is retried until a node answers. Heartbeats and searches for
+//! the ancestors of orphans run concurrently, and are not retried.
 
 use crate::blocks::Orphan;
 use crate::budget::Share;
@@ -12,7 +15,7 @@ use futures::future::{BoxFuture, FutureExt};
 use prefixd_net::BoxError;
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engine::{
-    self, FindAncestorsRequest, RegisterRequest, RegisterResponse, ReportRequest, ReportResponse,
+    self, FindAncestorsRequest, HeartbeatResponse, RegisterRequest, RegisterResponse, ReportRequest, ReportResponse,
 };
 use prefixd_proto::engines::MAX_ORPHANS;
 use prefixd_proto::inferencecache::ReplicaStats;
@@ -38,7 +41,7 @@ const UPDATES_AT_ONCE: usize = 64;
 
 /// What a replica's delivery gets from the other tasks.
 pub struct Inputs {
-    /// News from the engine's events.
+    /// Messages and updates from the subscription.
     pub updates: mpsc::Receiver<Received>,
     /// The engine's part of the memory and the CPU time.
     pub share: Arc<Share>,
@@ -54,112 +57,184 @@ pub struct Inputs {
 enum Answer {
     Registered(RegisterResponse),
     Reported(ReportResponse),
-    /// The cluster calls the registration invalid.
+    /// The cluster rejected the registration as invalid.
     InvalidRegistration(BoxError),
-    /// The cluster calls the report invalid.
+    /// The cluster rejected the report as invalid.
     InvalidReport(BoxError),
     /// Nobody else reports this replica any more.
     Available,
 }
 
+/// Orphans, each with the prefix hashes of its ancestors.
+type FoundAncestors = Vec<(Orphan, Vec<u64>)>;
+
+/// A reporter and its calls in flight.
+struct Delivery {
+    reporter: Reporter,
+    cluster: Arc<dyn Cluster>,
+    counters: Arc<Counters>,
+    /// The registration or report in flight.
+    call: Option<BoxFuture<'static, Answer>>,
+    heartbeat: Option<BoxFuture<'static, Option<HeartbeatResponse>>>,
+    search: Option<BoxFuture<'static, FoundAncestors>>,
+    next_heartbeat_at: Instant,
+    /// Whether the cache was incomplete at the last heartbeat. A change is sent at once.
+    was_incomplete: bool,
+    /// True if the last answer was that to a registration.
+    follows_registration: bool,
+}
+
 /// Reports one replica until the sidecar stops.
 pub async fn run(
-    mut reporter: Reporter,
+    reporter: Reporter,
     mut file: Option<StateFile>,
     cluster: Arc<dyn Cluster>,
     mut inputs: Inputs,
     counters: Arc<Counters>,
 ) {
-    let mut search: Option<BoxFuture<'static, _>> = None;
-    let mut call: Option<BoxFuture<'static, Answer>> = None;
-    let (mut heartbeat, mut heartbeat_at) = (None::<BoxFuture<'static, _>>, Instant::now());
-    let mut was_incomplete = false;
-    let mut follows_registration = false;
+    let mut delivery = Delivery::new(reporter, cluster, Arc::clone(&counters));
     let mut updates = Vec::new();
     let mut intake = Intake::new(inputs.share, Arc::clone(&counters));
     loop {
-        intake.limit_memory(&mut reporter);
-        let mut wake = None;
-        if call.is_none() {
-            match reporter.next(Instant::now()) {
-                Step::Register(request) => {
-                    call = Some(register(cluster.clone(), *request, Arc::clone(&counters)).boxed())
-                }
-                Step::Report(request) => call = Some(report(cluster.clone(), *request, Arc::clone(&counters)).boxed()),
-                Step::Wait(until) => wake = until,
-            }
-        }
-        reporter.set_silent(counters.silent.get() == 1);
-        let is_incomplete = reporter.is_cache_incomplete(Instant::now());
-        if heartbeat.is_none() && (Instant::now() >= heartbeat_at || is_incomplete != was_incomplete) {
-            was_incomplete = is_incomplete;
-            heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
-            let request = reporter.heartbeat(inputs.stats.borrow_and_update().clone(), Instant::now());
-            let cluster = Arc::clone(&cluster);
-            heartbeat = request.map(|request| async move { cluster.heartbeat(request).await }.boxed());
-        }
-        if search.is_none() {
-            let orphans = Some(reporter.take_orphans()).filter(|orphans| !orphans.is_empty());
-            search =
-                orphans.map(|orphans| find_ancestors(cluster.clone(), reporter.identity().clone(), orphans).boxed());
-        }
+        intake.limit_memory(&mut delivery.reporter);
+        let next_report_at = delivery.start_call();
+        delivery.start_heartbeat(&mut inputs.stats);
+        delivery.start_search();
         tokio::select! {
-            Some(found) = async { search.as_mut()?.await.into() } => {
-                search = None;
-                for (orphan, ancestors) in found {
-                    counters.recovered_blocks.inc_by(reporter.adopt(&orphan, &ancestors, Instant::now()) as u64);
-                }
-            }
-            answer = async { call.as_mut()?.await.into() }, if call.is_some() => {
-                call = None;
-                if let Some(answer) = answer {
-                    // Nodes that haven't applied a registration yet ignore its first heartbeat.
-                    let is_registration = matches!(answer, Answer::Registered(_));
-                    if is_registration || follows_registration {
-                        heartbeat_at = Instant::now();
-                    }
-                    follows_registration = is_registration;
-                    call = handle(answer, &mut reporter, &cluster, &counters);
-                }
-            }
-            Some(response) = async { Some(heartbeat.as_mut()?.await) } => {
-                heartbeat = None;
-                response.iter().for_each(|response| reporter.set_period(response.period));
-                // After a failure, the report is repeated until a node answers, and tells the operator why none does.
-                if response.is_none_or(|response| response.needs_report) {
-                    reporter.request_report();
-                }
-            }
-            Ok(()) = inputs.stats.changed() => heartbeat_at = Instant::now(),
-            () = sleep_until(Some(heartbeat_at)), if heartbeat.is_none() => {}
+            Some(found) = finish(&mut delivery.search) => delivery.on_ancestors(found),
+            Some(answer) = finish(&mut delivery.call) => delivery.on_answer(answer),
+            Some(response) = finish(&mut delivery.heartbeat) => delivery.on_heartbeat(response),
+            Ok(()) = inputs.stats.changed() => delivery.next_heartbeat_at = Instant::now(),
+            () = sleep_until(Some(delivery.next_heartbeat_at)), if delivery.heartbeat.is_none() => {}
             count = inputs.updates.recv_many(&mut updates, UPDATES_AT_ONCE) => {
                 if count == 0 {
                     break;
                 }
                 let apply = async {
                     for received in updates.drain(..) {
-                        intake.apply(received, &mut reporter).await;
+                        intake.apply(received, &mut delivery.reporter).await;
                     }
                 };
                 if !finishes_before_stop(apply, &inputs.stop).await {
-                    // The blocks have a part of a message, so the last file is kept.
+                    // A message is only partly applied, so the blocks must not replace the last file.
                     file = None;
                     break;
                 }
             }
-            Ok(()) = inputs.identity.changed() => reporter.set_identity(inputs.identity.borrow_and_update().clone()),
-            () = sleep_until(wake), if wake.is_some() => {}
+            Ok(()) = inputs.identity.changed() => {
+                delivery.reporter.set_identity(inputs.identity.borrow_and_update().clone());
+            }
+            () = sleep_until(next_report_at), if next_report_at.is_some() => {}
             () = inputs.stop.cancelled() => break,
         }
-        counters.set_blocks(reporter.map().held(), reporter.map().changed(), reporter.map().drops());
-        file.iter_mut().for_each(|file| file.save_if_due(&reporter));
+        let map = delivery.reporter.map();
+        counters.set_blocks(map.held(), map.changed(), map.drops());
+        if let Some(file) = &mut file {
+            file.save_if_due(&delivery.reporter);
+        }
     }
     if let Some(file) = file {
-        file.close(&reporter).await;
+        file.close(&delivery.reporter).await;
     }
-    if !cluster.has_successor() {
-        leave(&*cluster, reporter, call).await;
+    if !delivery.cluster.has_successor() {
+        leave(&*delivery.cluster, delivery.reporter, delivery.call).await;
     }
+}
+
+impl Delivery {
+    fn new(reporter: Reporter, cluster: Arc<dyn Cluster>, counters: Arc<Counters>) -> Self {
+        Self {
+            reporter,
+            cluster,
+            counters,
+            call: None,
+            heartbeat: None,
+            search: None,
+            next_heartbeat_at: Instant::now(),
+            was_incomplete: false,
+            follows_registration: false,
+        }
+    }
+
+    /// Starts the next registration or report, unless one is in flight. If a report is due later, returns that time.
+    fn start_call(&mut self) -> Option<Instant> {
+        if self.call.is_some() {
+            return None;
+        }
+        let call = match self.reporter.next(Instant::now()) {
+            Step::Register(request) => register(self.cluster.clone(), *request, self.counters.clone()).boxed(),
+            Step::Report(request) => report(self.cluster.clone(), *request, self.counters.clone()).boxed(),
+            Step::Wait(until) => return until,
+        };
+        self.call = Some(call);
+        None
+    }
+
+    /// Starts a heartbeat if one is due and none is in flight.
+    fn start_heartbeat(&mut self, stats: &mut watch::Receiver<Option<ReplicaStats>>) {
+        let now = Instant::now();
+        self.reporter.set_silent(self.counters.silent.get() == 1);
+        let is_incomplete = self.reporter.is_cache_incomplete(now);
+        let is_due = now >= self.next_heartbeat_at || is_incomplete != self.was_incomplete;
+        if self.heartbeat.is_some() || !is_due {
+            return;
+        }
+        self.was_incomplete = is_incomplete;
+        self.next_heartbeat_at = now + HEARTBEAT_INTERVAL;
+        let stats = stats.borrow_and_update().clone();
+        if let Some(request) = self.reporter.heartbeat(stats, now) {
+            let cluster = Arc::clone(&self.cluster);
+            self.heartbeat = Some(async move { cluster.heartbeat(request).await }.boxed());
+        }
+    }
+
+    /// Starts a search for the ancestors of orphans, unless one is in flight.
+    fn start_search(&mut self) {
+        if self.search.is_some() {
+            return;
+        }
+        let orphans = self.reporter.take_orphans();
+        if !orphans.is_empty() {
+            let identity = self.reporter.identity().clone();
+            self.search = Some(find_ancestors(self.cluster.clone(), identity, orphans).boxed());
+        }
+    }
+
+    fn on_answer(&mut self, answer: Answer) {
+        // Nodes that haven't applied a registration yet ignore its first heartbeat, so the next answer triggers another.
+        let is_registration = matches!(answer, Answer::Registered(_));
+        if is_registration || self.follows_registration {
+            self.next_heartbeat_at = Instant::now();
+        }
+        self.follows_registration = is_registration;
+        self.call = apply_answer(answer, &mut self.reporter, &self.cluster, &self.counters);
+    }
+
+    fn on_heartbeat(&mut self, response: Option<HeartbeatResponse>) {
+        let Some(response) = response else {
+            // Unlike a heartbeat, a report is retried until a node answers, and its failures are logged.
+            self.reporter.request_report();
+            return;
+        };
+        self.reporter.set_period(response.period);
+        if response.needs_report {
+            self.reporter.request_report();
+        }
+    }
+
+    fn on_ancestors(&mut self, found: FoundAncestors) {
+        for (orphan, ancestors) in found {
+            let recovered = self.reporter.adopt(&orphan, &ancestors, Instant::now());
+            self.counters.recovered_blocks.inc_by(recovered as u64);
+        }
+    }
+}
+
+/// Waits for the call in `slot`, and empties the slot. Returns `None` at once if there is no call. It is cancel safe.
+async fn finish<T>(slot: &mut Option<BoxFuture<'static, T>>) -> Option<T> {
+    let output = slot.as_mut()?.await;
+    *slot = None;
+    Some(output)
 }
 
 /// Runs `work`, and returns false if it hasn't finished [`APPLY_TIMEOUT`] after `stop` was cancelled.
@@ -169,11 +244,7 @@ async fn finishes_before_stop(work: impl Future<Output = ()>, stop: &Cancellatio
 }
 
 /// Asks for the ancestors of orphans, and returns the orphans that have some.
-async fn find_ancestors(
-    cluster: Arc<dyn Cluster>,
-    identity: Identity,
-    orphans: Vec<Orphan>,
-) -> Vec<(Orphan, Vec<u64>)> {
+async fn find_ancestors(cluster: Arc<dyn Cluster>, identity: Identity, orphans: Vec<Orphan>) -> FoundAncestors {
     let on_wire = |orphan: &Orphan| engine::Orphan {
         adapter_id: orphan.adapter.clone(),
         content_hashes: orphan.content_hashes.clone(),
@@ -202,7 +273,7 @@ async fn sleep_until(wake: Option<Instant>) {
 }
 
 /// Applies an answer. Returns a call that must be made before any other.
-fn handle(
+fn apply_answer(
     answer: Answer,
     reporter: &mut Reporter,
     cluster: &Arc<dyn Cluster>,
@@ -247,8 +318,8 @@ fn handle(
         }
         Answer::InvalidReport(error) => {
             counters.rejected_reports.inc();
-            if counters.rejected_reports.get().is_power_of_two() {
-                let count = counters.rejected_reports.get();
+            let count = counters.rejected_reports.get();
+            if count.is_power_of_two() {
                 tracing::error!(replica, %error, count, "the cluster rejected a report: dropping it");
             }
         }
@@ -299,7 +370,7 @@ async fn until_answered<'c, T>(
     }
 }
 
-/// Waits for the call in flight, and says that the replica is leaving.
+/// Waits for the call in flight, and reports that the replica is leaving.
 async fn leave(cluster: &dyn Cluster, mut reporter: Reporter, call: Option<BoxFuture<'static, Answer>>) {
     let last_calls = async {
         if let Some(call) = call {

@@ -118,7 +118,7 @@ async fn resolve(url: &BaseUrl) -> Vec<IpAddr> {
 /// True if an address belongs to the host that has `host_ips`. An engine must not direct a subscriber to another host.
 fn is_on_host(ip: IpAddr, host_ips: &[IpAddr]) -> bool {
     let is_this_machine = host_ips.iter().any(IpAddr::is_loopback);
-    host_ips.contains(&ip) || is_this_machine && !ip.is_loopback() && is_local(ip)
+    host_ips.contains(&ip) || (is_this_machine && !ip.is_loopback() && is_local(ip))
 }
 
 async fn list_models(api: &EngineApi) -> Result<Vec<ServedModel>, RequestError> {
@@ -131,10 +131,12 @@ async fn list_models(api: &EngineApi) -> Result<Vec<ServedModel>, RequestError> 
     }
 }
 
-/// Returns the address of a data-parallel rank, whose port follows that of the first rank.
+/// Returns the address of a data-parallel rank: the address of rank 0, with `rank` added to its port.
 pub fn address_of_rank(address: &str, rank: u32) -> String {
-    match address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u32>())) {
-        Some((host, Ok(port))) => format!("{host}:{}", port.saturating_add(rank)),
-        _ => address.to_owned(),
+    if let Some((host, port)) = address.rsplit_once(':')
+        && let Ok(port) = port.parse::<u32>()
+    {
+        return format!("{host}:{}", port.saturating_add(rank));
     }
+    address.to_owned()
 }

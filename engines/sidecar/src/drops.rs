@@ -7,9 +7,9 @@ pub enum DropReason {
     Malformed,
     /// The event is of an unknown type.
     UnknownEvent,
-    /// The tokens are no numbers of 32 bits.
+    /// The tokens are not 32-bit unsigned integers.
     UnsupportedTokens,
-    /// The blocks belong to a group of layers that says nothing new about a hit.
+    /// The blocks belong to a group of layers that isn't tracked.
     OtherGroup,
     /// The event doesn't have the tokens of each block.
     SkippedBlocks,

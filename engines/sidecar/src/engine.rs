@@ -72,16 +72,17 @@ struct Connection {
     discovered_at: Option<Instant>,
     /// Reason why the engine isn't reported, as it was logged.
     logged_problem: Option<String>,
-    /// True if that reason is that it sends no events.
+    /// True if the last discovery found an engine that sends no events.
     lacks_events: bool,
     /// The kind at the last successful discovery.
     kind: Kind,
     /// True if the engine may have chosen its ports itself, so that they change when it restarts.
     may_change_ports: bool,
-    /// Start of the process at that discovery, if the engine stated whether it publishes events.
+    /// Start of the process at the last successful discovery, if the engine stated whether it publishes events.
     described_start: Option<f64>,
+    /// Time of the latest reading of the metrics.
     metrics_at: Instant,
-    /// Latest start of the engine's process that its metrics told.
+    /// Latest start of the engine's process according to its metrics, in seconds since the Unix epoch.
     started_at: Option<f64>,
 }
 
@@ -158,19 +159,22 @@ impl Connection {
     fn still_lacks_events(&self) -> bool {
         let Some(reading) = self.cluster.load_reading() else { return false };
         let is_same_process = self.described_start.is_some() && self.described_start == reading.metrics.started_at;
-        self.lacks_events && reading.kind == self.kind && (is_same_process || self.kind.profile().events_flag.is_none())
+        let never_has_events = self.kind.profile().events_flag.is_none();
+        self.lacks_events && reading.kind == self.kind && (is_same_process || never_has_events)
     }
 
     /// Time until the next discovery of an engine that isn't reported.
     fn discovery_pause(&self) -> Duration {
+        if !self.lacks_events {
+            return START_PERIOD;
+        }
         match self.kind.profile().events_flag {
-            _ if !self.lacks_events => START_PERIOD,
             Some(_) => NO_EVENTS_PERIOD,
             None => DISCOVERY_PERIOD,
         }
     }
 
-    /// Asks the engine what it is, and starts and ends the tasks of its ranks accordingly.
+    /// Discovers the engine, and starts and stops the tasks of its ranks accordingly.
     async fn discover(&mut self) {
         let engine = match self.describe().await {
             Ok(engine) => engine,
@@ -209,7 +213,8 @@ impl Connection {
         }
     }
 
-    /// What the engine says of itself. For an engine of a pool, the usual ports only count if something publishes there.
+    /// Describes the engine. If an engine of a pool doesn't report its ports, the default ports are only used if it is
+    /// alone on its host and something publishes there.
     async fn describe(&self) -> Result<Description, DiscoveryError> {
         let mut engine = discover(&self.settings.api).await?;
         if let Some(InPool { shares_host }) = self.settings.in_pool
@@ -280,10 +285,11 @@ impl Connection {
         if let (Some(reason), Some(setup)) = (engine.unreachable_reason(), engine.events_setup()) {
             subscription.advice = Some(format!("{reason}: start it with {setup}"));
         }
-        let (file, saved) = state.unzip();
-        let mut reporter = match saved.flatten().filter(|_| !self.has_failed) {
-            Some((started_at, position, map)) => {
-                subscription.resume_after(position, started_at.is_some() && started_at == identity.started_at);
+        let State { file, saved } = state;
+        let mut reporter = match saved.filter(|_| !self.has_failed) {
+            Some(Saved { started_at, position, map }) => {
+                let is_same_process = started_at.is_some() && started_at == identity.started_at;
+                subscription.resume_after(position, is_same_process);
                 Reporter::with_map(map, identity.clone(), Instant::now())
             }
             None => Reporter::new(identity.clone(), Instant::now()),
@@ -334,7 +340,9 @@ impl Connection {
         }
         let Some(started_at) = metrics.and_then(|metrics| metrics.started_at) else { return };
         if self.started_at.is_some_and(|before| started_at > before) {
-            self.ranks.values().for_each(|rank| rank.restarted.notify_one());
+            for rank in self.ranks.values() {
+                rank.restarted.notify_one();
+            }
             self.discovered_at = None;
         }
         self.started_at = Some(self.started_at.map_or(started_at, |before| before.max(started_at)));
@@ -342,10 +350,15 @@ impl Connection {
 }
 
 /// The file of a replica, and what the last sidecar has saved in it.
-type State = Option<(StateFile, Option<Saved>)>;
+#[derive(Default)]
+struct State {
+    /// `None` if blocks are not kept across restarts.
+    file: Option<StateFile>,
+    saved: Option<Saved>,
+}
 
 async fn open_state(settings: &EngineSettings, identity: Identity) -> State {
-    let dir = settings.state_dir.clone()?;
+    let Some(dir) = settings.state_dir.clone() else { return State::default() };
     let max_bytes = settings.budget.block_bytes();
     let has_own_folder = settings.in_pool.is_some();
     let open = move || {
@@ -356,20 +369,27 @@ async fn open_state(settings: &EngineSettings, identity: Identity) -> State {
             tracing::warn!(folder = %dir.display(), %error, "can't keep the engine's blocks across a restart: set --state-dir");
         })
     };
-    tokio::task::spawn_blocking(open).await.ok()?.ok()
+    match tokio::task::spawn_blocking(open).await {
+        Ok(Ok((file, saved))) => State { file: Some(file), saved },
+        _ => State::default(),
+    }
 }
 
 /// The latest time at which the system's clock showed a multiple of an interval. Work that is timed by it happens together
 /// for all engines and on all nodes, which saves wake-ups and log entries.
 fn last_multiple(interval: Duration) -> Instant {
-    let (now, since_epoch) = (Instant::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-    now.checked_sub(Duration::from_nanos_u128(since_epoch.as_nanos() % interval.as_nanos().max(1))).unwrap_or(now)
+    let now = Instant::now();
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since_multiple = Duration::from_nanos_u128(since_epoch.as_nanos() % interval.as_nanos().max(1));
+    now.checked_sub(since_multiple).unwrap_or(now)
 }
 
 /// Stops the tasks of ranks, all at the same time.
 async fn stop_ranks(ranks: BTreeMap<u32, Rank>, replicas: &Replicas) {
-    ranks.values().for_each(|rank| rank.stop.cancel());
-    for (_, rank) in ranks {
+    for rank in ranks.values() {
+        rank.stop.cancel();
+    }
+    for rank in ranks.into_values() {
         _ = rank.delivery.await;
         rank.subscription.abort();
         replicas.remove(&rank.identity.borrow().replica.replica_id);

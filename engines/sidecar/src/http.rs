@@ -33,17 +33,19 @@ pub async fn serve(listener: TcpListener, replicas: Arc<Replicas>) {
 }
 
 async fn health(State(replicas): State<Arc<Replicas>>) -> (StatusCode, &'static str) {
-    match replicas.is_healthy() {
-        true => (StatusCode::OK, "ok\n"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "not all engines are reported; see the log\n"),
+    if replicas.is_healthy() {
+        (StatusCode::OK, "ok\n")
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "not all engines are reported; see the log\n")
     }
 }
 
 async fn metrics(State(replicas): State<Arc<Replicas>>) -> Result<String, StatusCode> {
-    let (mut registry, mut page) = (Registry::default(), String::new());
+    let mut registry = Registry::default();
     replicas.register(&mut registry);
     let dropped_lines = ConstCounter::new(STDERR.dropped_lines());
     registry.register("prefixd_log_dropped_lines", "Log lines that could not be written", dropped_lines);
+    let mut page = String::new();
     prometheus_text::encode(&mut page, &registry).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
     Ok(page)
 }

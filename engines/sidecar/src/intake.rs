@@ -40,6 +40,7 @@ impl Intake {
     ) -> Result<(), Malformed> {
         let share = Arc::clone(&self.share);
         let mut decoder = share.throttled(|| Decoder::new(message)).await?;
+        // Runs at least once, so that a message without events also advances the position.
         loop {
             share.throttled(|| self.apply_next(&mut decoder, position, reporter)).await?;
             if decoder.is_finished() {
@@ -57,6 +58,7 @@ impl Intake {
         let mut batch = Batch::default();
         decoder.read_next(&mut batch)?;
         self.counters.events.inc_by(batch.events.len() as u64);
+        // The first call gets the current limit, and the second one records the new size.
         self.limit_memory(reporter);
         reporter.update(&Update::Events(batch, position), Instant::now());
         self.limit_memory(reporter);

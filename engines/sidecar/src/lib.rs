@@ -44,6 +44,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Reports the engines until `stopped` has ended, and then tells the cluster that they are leaving. Serves `/healthz`
 /// and `/metrics` on `http`.
+///
+/// The future is boxed and the function never inlined, so that callers don't compile the sidecar again.
 #[inline(never)]
 pub fn run(
     engines: Vec<EngineSettings>,
@@ -52,10 +54,12 @@ pub fn run(
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let (cluster, replicas) = (Arc::new(cluster), Arc::new(Replicas::default()));
-        let mut tasks = JoinSet::new();
+        let cluster = Arc::new(cluster);
+        let replicas = Arc::new(Replicas::default());
+        // Dropping the set aborts the server.
+        let mut http_server = JoinSet::new();
         if let Some(listener) = http {
-            tasks.spawn(http::serve(listener, Arc::clone(&replicas)));
+            http_server.spawn(http::serve(listener, Arc::clone(&replicas)));
         }
         let stop = CancellationToken::new();
         let mut running = JoinSet::new();

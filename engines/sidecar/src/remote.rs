@@ -1,4 +1,5 @@
-//! The cluster of a sidecar. It reads the files of its flags again after a failure, because tokens and certificates expire.
+//! A sidecar's gRPC connection to the cluster. It reloads its credentials after a failure, because tokens and
+//! certificates expire.
 
 use crate::cluster::{CallError, Cluster};
 use crate::reporter::Identity;
@@ -95,7 +96,7 @@ impl Cluster for RemoteCluster {
             tracing::error!(
                 replica,
                 "another sidecar reports this replica: give each engine its own --replica-id. This sidecar waits until \
-             the other stops reporting"
+                 the other stops reporting"
             );
             loop {
                 tokio::time::sleep(TAKEOVER_INTERVAL).await;

@@ -22,7 +22,7 @@ const BATCH_BLOCKS: usize = 4_096;
 /// Largest part of a report for changes.
 const MAX_CHANGES_BYTES: usize = MAX_REPORT_BYTES * 3 / 4;
 
-/// Engine as the cluster knows it.
+/// The names and properties under which a replica is registered.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Identity {
     /// Tenant whose prompts the engine gets.
@@ -31,7 +31,7 @@ pub struct Identity {
     pub model_id: String,
     /// Registration. The block size is known after the first event at the latest.
     pub replica: pb::RegisteredReplica,
-    /// Start of the engine's process in seconds since the Unix epoch, if it tells.
+    /// Start of the engine's process in seconds since the Unix epoch, if the engine reports it.
     pub started_at: Option<f64>,
     /// True if peers can pull the blocks that the engine has offloaded.
     pub has_peer_tier: bool,
@@ -40,11 +40,10 @@ pub struct Identity {
 impl Identity {
     /// Returns true if the index keeps the entries of both in the same place.
     pub fn is_same_replica(&self, other: &Self) -> bool {
-        let key = |identity: &Self| {
-            let Self { tenant_id, model_id, replica, .. } = identity.clone();
-            (tenant_id, model_id, replica.replica_id, replica.hash_scheme)
-        };
-        key(self) == key(other)
+        self.tenant_id == other.tenant_id
+            && self.model_id == other.model_id
+            && self.replica.replica_id == other.replica.replica_id
+            && self.replica.hash_scheme == other.replica.hash_scheme
     }
 }
 
@@ -68,7 +67,21 @@ struct Session {
     registered: Identity,
 }
 
-/// State of one replica.
+/// The times at which changes are reported: the multiples of `interval` after `start`.
+#[derive(Debug)]
+struct Schedule {
+    start: Instant,
+    interval: Duration,
+}
+
+impl Schedule {
+    fn next_after(&self, time: Instant) -> Instant {
+        let since_previous_ns = (time - self.start).as_nanos() % self.interval.as_nanos().max(1);
+        time + self.interval - Duration::from_nanos_u128(since_previous_ns)
+    }
+}
+
+/// The blocks of one replica, and what the cluster knows of them.
 #[derive(Debug)]
 pub struct Reporter {
     map: BlockMap,
@@ -86,7 +99,7 @@ pub struct Reporter {
     session: Option<Session>,
     /// Identity of the last registration that was sent.
     proposed: Identity,
-    /// True if the cluster calls that one invalid.
+    /// True if the cluster has rejected `proposed` as invalid.
     is_rejected: bool,
     /// True if the index may have entries that are not in the map.
     is_new_cache: bool,
@@ -96,9 +109,9 @@ pub struct Reporter {
     is_down: bool,
     /// True if the cluster was told that the engine is down.
     has_left: bool,
+    /// Time since which changes have been waiting for a report.
     changed_at: Option<Instant>,
-    /// Changes are reported at multiples of the interval after the time.
-    schedule: (Instant, Duration),
+    schedule: Schedule,
     /// True if a report is due, even without changes.
     is_due: bool,
     /// Start of the call in flight.
@@ -133,7 +146,7 @@ impl Reporter {
             is_down: false,
             has_left: false,
             changed_at: None,
-            schedule: (now, REPORT_INTERVAL),
+            schedule: Schedule { start: now, interval: REPORT_INTERVAL },
             is_due: false,
             sent_at: None,
         }
@@ -141,7 +154,7 @@ impl Reporter {
 
     /// Reports changes at multiples of `interval` after `start`, which must have passed.
     pub fn set_schedule(&mut self, start: Instant, interval: Duration) {
-        self.schedule = (start, interval);
+        self.schedule = Schedule { start, interval };
     }
 
     /// Blocks of the engine.
@@ -193,12 +206,12 @@ impl Reporter {
         self.map.adopt(orphan, ancestors)
     }
 
-    /// Engine as the cluster knows it.
+    /// Returns the replica's current identity.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Changes what the cluster knows of the engine. The block size of events is preferred.
+    /// Changes the identity, which is then registered again. The block size in events overrides the declared one.
     pub fn set_identity(&mut self, identity: Identity) {
         self.map.declare_peer_tier(identity.has_peer_tier);
         self.map.declare_block_size(identity.replica.block_tokens);
@@ -207,9 +220,12 @@ impl Reporter {
 
     /// Returns a heartbeat with the engine's statistics; `None` unless the engine is registered and subscribed to.
     pub fn heartbeat(&mut self, stats: Option<pb::ReplicaStats>, now: Instant) -> Option<HeartbeatRequest> {
-        let Session { epoch, registered, .. } = self.session.as_ref().filter(|_| self.is_current && !self.is_down)?;
+        if !self.is_current || self.is_down {
+            return None;
+        }
+        let Session { epoch, registered, .. } = self.session.as_ref()?;
         let delay = self.sent_at.map_or(Duration::ZERO, |sent_at| now - sent_at);
-        let (stored_blocks, unplaced_blocks) = self.placement.update(self.map.placement(), now);
+        let recent = self.placement.update(self.map.placement(), now);
         Some(HeartbeatRequest {
             tenant_id: registered.tenant_id.clone(),
             model_id: registered.model_id.clone(),
@@ -219,17 +235,17 @@ impl Reporter {
             report_delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
             cache_incomplete: self.is_cache_incomplete(now),
             needs_lookups: self.needs_lookups(now),
-            stored_blocks: u32::try_from(stored_blocks).unwrap_or(u32::MAX),
-            unplaced_blocks: u32::try_from(unplaced_blocks).unwrap_or(u32::MAX),
+            stored_blocks: u32::try_from(recent.stored).unwrap_or(u32::MAX),
+            unplaced_blocks: u32::try_from(recent.unplaced).unwrap_or(u32::MAX),
         })
     }
 
-    /// Handles the answer that the cluster wants a report, even without changes.
+    /// Makes a report due even without changes, unless a call is already in flight.
     pub fn request_report(&mut self) {
         self.is_due |= self.sent_at.is_none();
     }
 
-    /// Applies news of the engine.
+    /// Applies an update from the subscription.
     pub fn update(&mut self, update: &Update, now: Instant) {
         match update {
             Update::Events(batch, position) => {
@@ -253,7 +269,8 @@ impl Reporter {
                 self.gap = Some(Gap::new(now));
             }
             Update::Current => {
-                (self.is_current, self.is_down) = (true, false);
+                self.is_current = true;
+                self.is_down = false;
                 self.is_due |= self.has_left;
             }
             Update::Down => self.is_down = true,
@@ -277,7 +294,10 @@ impl Reporter {
     /// Returns the next call. The caller repeats it unchanged until it is answered.
     pub fn next(&mut self, now: Instant) -> Step {
         let step = self.step(now);
-        self.sent_at = (!matches!(step, Step::Wait(_))).then_some(now);
+        self.sent_at = match step {
+            Step::Register(_) | Step::Report(_) => Some(now),
+            Step::Wait(_) => None,
+        };
         step
     }
 
@@ -291,7 +311,10 @@ impl Reporter {
             self.identity.replica.block_tokens = reported_block_tokens(self.identity.replica.block_tokens);
         }
         if self.is_down {
-            return if self.has_left || self.session.is_none() { Step::Wait(None) } else { self.report(now, true) };
+            if self.has_left {
+                return Step::Wait(None);
+            }
+            return self.leave(now).map_or(Step::Wait(None), Step::Report);
         }
         let Some(session) = &self.session else { return self.register() };
         if session.registered != self.identity {
@@ -301,26 +324,33 @@ impl Reporter {
             self.map.repeat_prompts_in_use();
             self.changed_at.get_or_insert(now);
         }
-        let due = match self.changed_at {
-            _ if self.is_due => now,
-            Some(_) if self.map.changed() >= BATCH_BLOCKS => now,
-            Some(changed) => {
-                let (start, interval) = self.schedule;
-                let passed = (changed - start).as_nanos() % interval.as_nanos().max(1);
-                changed + interval - Duration::from_nanos_u128(passed)
-            }
-            None => return Step::Wait(None),
-        };
-        if due <= now { self.report(now, false) } else { Step::Wait(Some(due)) }
+        let Some(due) = self.next_report_at(now) else { return Step::Wait(None) };
+        if due > now {
+            return Step::Wait(Some(due));
+        }
+        let changes = self.take_changes(now);
+        if changes.is_empty() && !self.is_due {
+            return Step::Wait(None);
+        }
+        self.has_left = false;
+        self.report(&changes).map_or(Step::Wait(None), Step::Report)
     }
 
-    /// Returns the last report: the sidecar stops.
+    /// Returns when the next report is due; `None` if there is nothing to report.
+    fn next_report_at(&self, now: Instant) -> Option<Instant> {
+        if self.is_due {
+            return Some(now);
+        }
+        let changed_at = self.changed_at?;
+        if self.map.changed() >= BATCH_BLOCKS { Some(now) } else { Some(self.schedule.next_after(changed_at)) }
+    }
+
+    /// Returns a report that the replica is leaving; `None` if it isn't registered.
     pub fn leave(&mut self, now: Instant) -> Option<Box<ReportRequest>> {
         self.session.as_ref()?;
-        match self.report(now, true) {
-            Step::Report(report) => Some(report),
-            _ => None,
-        }
+        let changes = self.take_changes(now);
+        self.has_left = true;
+        self.report(&changes)
     }
 
     /// Handles the answer to a registration.
@@ -335,7 +365,8 @@ impl Reporter {
             registered: self.identity.clone(),
         });
         self.map.start_period();
-        (self.has_left, self.is_due) = (false, true);
+        self.has_left = false;
+        self.is_due = true;
     }
 
     /// Handles the number of entries that the index had after the latest report.
@@ -368,7 +399,8 @@ impl Reporter {
         if self.is_rejected && self.proposed == self.identity {
             return Step::Wait(None);
         }
-        (self.proposed, self.is_rejected) = (self.identity.clone(), false);
+        self.proposed = self.identity.clone();
+        self.is_rejected = false;
         Step::Register(Box::new(RegisterRequest {
             tenant_id: self.identity.tenant_id.clone(),
             model_id: self.identity.model_id.clone(),
@@ -378,13 +410,21 @@ impl Reporter {
         }))
     }
 
-    fn report(&mut self, now: Instant, leaving: bool) -> Step {
+    /// Takes as many changes as fit into one report.
+    fn take_changes(&mut self, now: Instant) -> Changes {
         let changes = self.map.take_changes(MAX_CHANGES_BYTES);
-        self.changed_at = (self.map.changed() > 0).then_some(now);
-        self.expected_entries = (self.map.changed() == 0).then(|| self.map.entries() as u64);
-        if changes.is_empty() && !self.is_due && !leaving {
-            return Step::Wait(None);
+        if self.map.changed() > 0 {
+            self.changed_at = Some(now);
+            self.expected_entries = None;
+        } else {
+            self.changed_at = None;
+            self.expected_entries = Some(self.map.entries() as u64);
         }
+        changes
+    }
+
+    /// Builds the next report of the session; `None` if the replica isn't registered.
+    fn report(&mut self, changes: &Changes) -> Option<Box<ReportRequest>> {
         let update = pb::CacheStateUpdate {
             replica_id: self.identity.replica.replica_id.clone(),
             model_id: self.identity.model_id.clone(),
@@ -393,17 +433,17 @@ impl Reporter {
             prefixes: self.stored_entries(&changes.stored),
             ..Default::default()
         };
-        (self.has_left, self.is_due) = (leaving, false);
-        let removed = self.removed_prefixes(&changes);
-        let Some(session) = &mut self.session else { return Step::Wait(None) };
+        self.is_due = false;
+        let removed = self.removed_prefixes(changes);
+        let session = self.session.as_mut()?;
         session.sequence += 1;
-        Step::Report(Box::new(ReportRequest {
+        Some(Box::new(ReportRequest {
             epoch: session.epoch,
             sequence: session.sequence,
             cleared: changes.cleared,
             removed,
             update: Some(update),
-            leaving,
+            leaving: self.has_left,
             period: session.period,
         }))
     }
@@ -434,25 +474,30 @@ impl Reporter {
         entries
     }
 
+    /// Groups the removed prefixes by adapter.
     fn removed_prefixes(&self, changes: &Changes) -> Vec<RemovedPrefixes> {
-        let mut removed: Vec<(u16, RemovedPrefixes)> = Vec::new();
+        let mut groups: Vec<(u16, Vec<Bytes>)> = Vec::new();
         let hashes = hash_bytes(changes.removed.iter().map(|(_, hash)| *hash));
         for ((adapter, _), hash) in changes.removed.iter().zip(hashes) {
-            let group = removed.iter().position(|(other, _)| other == adapter).unwrap_or_else(|| {
-                let adapter_id = self.map.adapter_name(*adapter).to_owned();
-                removed.push((*adapter, RemovedPrefixes { adapter_id, ..Default::default() }));
-                removed.len() - 1
-            });
-            removed[group].1.prefix_hashes.push(hash);
+            match groups.iter_mut().find(|(other, _)| other == adapter) {
+                Some((_, group)) => group.push(hash),
+                None => groups.push((*adapter, vec![hash])),
+            }
         }
-        removed.into_iter().map(|(_, removed)| removed).collect()
+        let to_message = |(adapter, prefix_hashes)| RemovedPrefixes {
+            adapter_id: self.map.adapter_name(adapter).to_owned(),
+            prefix_hashes,
+        };
+        groups.into_iter().map(to_message).collect()
     }
 }
 
-/// Returns each hash as it is sent. All share one allocation.
+/// Encodes each hash as big-endian bytes. The results share one allocation.
 fn hash_bytes(hashes: impl Iterator<Item = u64>) -> impl Iterator<Item = Bytes> {
     let mut buffer = BytesMut::new();
-    hashes.for_each(|hash| buffer.put_u64(hash));
+    for hash in hashes {
+        buffer.put_u64(hash);
+    }
     let mut buffer = buffer.freeze();
     std::iter::from_fn(move || (!buffer.is_empty()).then(|| buffer.split_to(size_of::<u64>())))
 }

@@ -33,11 +33,11 @@ pub struct EngineSettings {
     pub model: Option<String>,
     /// Name of the hash method in lookups.
     pub hash_scheme: String,
-    /// Phases that the engine works on; `None` for what it says itself.
+    /// Phases that the engine works on; `None` to use what the engine reports.
     pub role: Option<Role>,
-    /// Address of the events of the first rank; `None` for what the engine says.
+    /// Address of the events of the first rank; `None` to use what the engine reports.
     pub events: Option<String>,
-    /// Address of the replay socket of the first rank; `None` for what the engine says.
+    /// Address of the replay socket of the first rank; `None` to use what the engine reports.
     pub replay: Option<String>,
     /// Folder in which the blocks are kept across a restart; `None` if they aren't.
     pub state_dir: Option<PathBuf>,
@@ -52,7 +52,7 @@ pub struct EngineSettings {
 /// What a node knows of an engine in one of its pools.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct InPool {
-    /// True if another engine has the same host, so that events at the usual ports may be its own.
+    /// True if another engine has the same host, so that events at the default ports may come from either.
     pub shares_host: bool,
 }
 
@@ -75,8 +75,12 @@ pub(crate) enum Unreportable<'e> {
 
 /// Host and port of the engine. A loopback address is the same on all machines, so it is replaced by the host's name.
 pub fn default_replica_id(url: &BaseUrl) -> String {
-    let host_name = url.is_loopback().then(|| std::fs::read_to_string("/proc/sys/kernel/hostname").ok()).flatten();
-    format!("{}:{}", host_name.as_deref().map_or(url.host(), str::trim), url.port())
+    if url.is_loopback()
+        && let Ok(host_name) = std::fs::read_to_string("/proc/sys/kernel/hostname")
+    {
+        return format!("{}:{}", host_name.trim(), url.port());
+    }
+    format!("{}:{}", url.host(), url.port())
 }
 
 impl EngineSettings {
@@ -101,7 +105,8 @@ impl EngineSettings {
 
     /// Returns the sockets of each data-parallel rank; empty if the engine sends no events.
     pub fn sockets(&self, engine: &Description) -> BTreeMap<u32, Sockets> {
-        let known = match &engine.events {
+        // Where the engine reports no usable sockets, the loop below fills in the addresses from the settings.
+        let mut ranks = match &engine.events {
             Events::On(sockets) => sockets.clone(),
             Events::Off | Events::Outgoing(_) if self.events.is_none() => BTreeMap::new(),
             Events::Outgoing(_) if !engine.unreachable_ranks.is_empty() => {
@@ -109,12 +114,15 @@ impl EngineSettings {
             }
             Events::Off | Events::Outgoing(_) => BTreeMap::from([(0, Sockets::default())]),
         };
-        let with_flags = |(rank, sockets): (u32, Sockets)| {
-            let flag = |address: &Option<String>| address.as_ref().map(|address| address_of_rank(address, rank));
-            let replay = flag(&self.replay).or(sockets.replay);
-            (rank, Sockets { events: flag(&self.events).unwrap_or(sockets.events), replay })
-        };
-        known.into_iter().map(with_flags).collect()
+        for (rank, sockets) in &mut ranks {
+            if let Some(events) = &self.events {
+                sockets.events = address_of_rank(events, *rank);
+            }
+            if let Some(replay) = &self.replay {
+                sockets.replay = Some(address_of_rank(replay, *rank));
+            }
+        }
+        ranks
     }
 
     /// Checks that the engine can be reported with these settings.
@@ -163,7 +171,7 @@ impl EngineSettings {
     }
 }
 
-/// Returns as many adapters as fit into a registration. Their blocks are reported in any case.
+/// Returns as many adapters as fit into a registration. The blocks of the others are still reported.
 fn first_adapters(adapters: &[String]) -> Vec<String> {
     let mut bytes = 0;
     let fits = |adapter: &&String| {

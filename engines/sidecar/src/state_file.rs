@@ -7,6 +7,7 @@ use crate::subscription::Position;
 use prefixd_kinds::metrics::MAX_RANKS;
 use prefixd_storage::atomic_file::{read_synced, write_atomically};
 use prefixd_storage::codec::{self, Magic};
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -23,8 +24,12 @@ const VERSION: u16 = 2;
 /// Largest file.
 const MAX_BYTES: usize = 2 << 30;
 const EXTENSION: &str = "blocks";
-/// Minimum interval between two writes. It grows with the map, to limit the rate to 400 KB/s.
+const PRIVATE_DIR_MODE: u32 = 0o700;
+/// The permission bits that let the group or other users write.
+const WRITABLE_BY_OTHERS: u32 = 0o022;
+/// Minimum interval between two writes.
 const INTERVAL: Duration = Duration::from_secs(10);
+/// The interval grows with the map, which limits the rate to 400 KB/s.
 const INTERVAL_PER_BLOCK: Duration = Duration::from_micros(100);
 /// Age at which the files of other replicas are removed.
 const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -32,25 +37,32 @@ const MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Limits the periodic writes of all ranks, each of which takes a thread for as long as the disk stalls.
 static PERIODIC_WRITES: Semaphore = Semaphore::const_new(16);
 
-/// Content of a file: the start of the engine's process, the last message, and the blocks after it.
-pub(crate) type Saved = (Option<f64>, Position, BlockMap);
+/// Content of a file. `Map` is a reference when it is written.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Saved<Map = BlockMap> {
+    /// Start of the engine's process in seconds since the Unix epoch, if the engine reports it.
+    pub(crate) started_at: Option<f64>,
+    /// The last message that was applied to the map.
+    pub(crate) position: Position,
+    pub(crate) map: Map,
+}
 
 /// The default folder of the files, for the current user.
 pub fn default_state_dir() -> PathBuf {
     std::env::temp_dir().join(format!("prefixd-sidecar-{}", rustix::process::geteuid().as_raw()))
 }
 
-/// The files in a folder by name, each with the time at which it was saved, in microseconds since the Unix epoch. It blocks.
+/// The files in a folder by name, each with the time at which it was saved, in microseconds since the Unix epoch. Blocks on the file system.
 pub fn saved_files(dir: &Path) -> HashMap<String, u64> {
     let saved = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok().filter(|name| is_file_name(name))?;
         let since_epoch = entry.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
         Some((name, u64::try_from(since_epoch.as_micros()).ok()?))
     };
-    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(saved).collect()
+    readable_entries(dir).filter_map(saved).collect()
 }
 
-/// Stores a file of another machine with its time, and creates the folder. It blocks.
+/// Stores a file from another node, with `saved_us` as its modification time. Blocks on the file system.
 ///
 /// # Errors
 /// The name is not that of such a file, or it can't be written.
@@ -65,31 +77,43 @@ pub fn store_copy(dir: &Path, name: &str, saved_us: u64, content: &[u8]) -> io::
 
 /// Replaces a file. Its folder is created, unless the one above it is gone too.
 fn write(path: &Path, content: &[u8]) -> io::Result<()> {
-    path.parent().into_iter().for_each(|dir| _ = DirBuilder::new().mode(0o700).create(dir));
+    if let Some(dir) = path.parent() {
+        // The folder usually exists. Any other error also fails the write.
+        _ = DirBuilder::new().mode(PRIVATE_DIR_MODE).create(dir);
+    }
     write_atomically(path, content)
 }
 
 fn is_file_name(name: &str) -> bool {
-    name.split_once('.').is_some_and(|(hash, rest)| rest == EXTENSION && hash.bytes().all(|b| b.is_ascii_hexdigit()))
+    let Some((hash, extension)) = name.split_once('.') else { return false };
+    extension == EXTENSION && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Lists a folder, and ignores all errors.
+fn readable_entries(dir: &Path) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(dir).into_iter().flatten().flatten()
 }
 
 /// The file of one replica.
 pub(crate) struct StateFile {
     path: PathBuf,
+    /// Position of the latest write.
     saved: Option<Position>,
     saved_at: Instant,
     writing: Option<JoinHandle<()>>,
 }
 
 impl StateFile {
-    /// Finds the file of a replica and reads it, if it is valid and within `max_bytes`. Creates the folder. It blocks.
+    /// Finds the file of a replica and reads it, if it is valid and within `max_bytes`. Creates the folder. Blocks on the file system.
     ///
     /// # Errors
     /// The folder can't be created, or other users can write to it.
     pub(crate) fn open(dir: &Path, identity: &Identity, max_bytes: usize) -> io::Result<(Self, Option<Saved>)> {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let (folder, user) = (fs::metadata(dir)?, rustix::process::geteuid().as_raw());
-        if dir == default_state_dir() && (folder.uid() != user || folder.mode() & 0o022 != 0) {
+        DirBuilder::new().recursive(true).mode(PRIVATE_DIR_MODE).create(dir)?;
+        let folder = fs::metadata(dir)?;
+        let is_private = folder.uid() == rustix::process::geteuid().as_raw() && folder.mode() & WRITABLE_BY_OTHERS == 0;
+        // The default folder is in the temporary directory, where any user could have created it.
+        if dir == default_state_dir() && !is_private {
             return Err(io::Error::other("other users can write to it"));
         }
         let Identity { tenant_id, model_id, replica, .. } = identity;
@@ -105,7 +129,8 @@ impl StateFile {
 
     /// Starts to write the blocks, if they have changed and the last write was long enough ago.
     pub(crate) fn save_if_due(&mut self, reporter: &Reporter) {
-        let interval = INTERVAL.max(INTERVAL_PER_BLOCK * u32::try_from(reporter.map().slots()).unwrap_or(u32::MAX));
+        let blocks = u32::try_from(reporter.map().slots()).unwrap_or(u32::MAX);
+        let interval = INTERVAL.max(INTERVAL_PER_BLOCK * blocks);
         if self.saved_at.elapsed() >= interval
             && self.writing.as_ref().is_none_or(JoinHandle::is_finished)
             && let Ok(permit) = PERIODIC_WRITES.try_acquire()
@@ -129,9 +154,11 @@ impl StateFile {
 
     fn start_writing(&mut self, reporter: &Reporter, permit: Option<SemaphorePermit<'static>>) {
         let Some(position) = reporter.position().filter(|position| self.saved != Some(*position)) else { return };
-        let (path, is_first) = (self.path.clone(), self.saved.replace(position).is_none());
+        let path = self.path.clone();
+        let is_first = self.saved.is_none();
+        self.saved = Some(position);
         self.saved_at = Instant::now();
-        let content = (reporter.identity().started_at, position, reporter.map());
+        let content = Saved { started_at: reporter.identity().started_at, position, map: reporter.map() };
         let bytes = codec::encode_within(MAGIC, VERSION, &content, MAX_BYTES).map_err(io::Error::other);
         self.writing = Some(tokio::task::spawn_blocking(move || {
             if let Err(error) = bytes.and_then(|bytes| write(&path, &bytes))
@@ -146,13 +173,12 @@ impl StateFile {
 
 fn read(path: &Path, max_bytes: usize) -> io::Result<Option<Saved>> {
     let Some(bytes) = read_synced(path, max_bytes.min(MAX_BYTES))? else { return Ok(None) };
-    let (started_at, position, map): Saved =
-        codec::decode_within(MAGIC, VERSION..=VERSION, &bytes, MAX_BYTES).map_err(io::Error::other)?;
-    Ok(Some((started_at, position, map.restored())))
+    let saved: Saved = codec::decode_within(MAGIC, VERSION..=VERSION, &bytes, MAX_BYTES).map_err(io::Error::other)?;
+    Ok(Some(Saved { map: saved.map.restored(), ..saved }))
 }
 
 /// Keeps only the newest files in the folder of one engine, up to `max_bytes`. An engine that keeps renaming its model
-/// would fill the disk. It blocks.
+/// would fill the disk. Blocks on the file system.
 pub fn trim_folder(dir: &Path, max_bytes: usize) {
     let mut files: Vec<(String, u64)> = saved_files(dir).into_iter().collect();
     files.sort_unstable_by_key(|(_, saved_us)| *saved_us);
@@ -166,16 +192,16 @@ pub fn trim_folder(dir: &Path, max_bytes: usize) {
     }
 }
 
-/// Removes the files in the subfolders of a folder that nobody has written for a week, and then empty subfolders. It blocks.
+/// Removes week-old files from the subfolders of `dir`, and then empty subfolders. Blocks on the file system.
 pub fn remove_old_folders(dir: &Path) {
-    for folder in fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+    for folder in readable_entries(dir).map(|entry| entry.path()) {
         remove_old_files(&folder);
         _ = fs::remove_dir(folder);
     }
 }
 
 fn remove_old_files(dir: &Path) {
-    for path in fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+    for path in readable_entries(dir).map(|entry| entry.path()) {
         let age = fs::metadata(&path).ok().and_then(|file| file.modified().ok()?.elapsed().ok());
         if path.extension().is_some_and(|extension| extension == EXTENSION) && age.is_some_and(|age| age > MAX_AGE) {
             _ = fs::remove_file(path);
@@ -193,7 +219,7 @@ mod tests {
         for release in releases() {
             let engines = children(&release.join("data/engines"));
             let file = engines.iter().flat_map(|engine| children(engine)).next().unwrap();
-            let (_, _, mut map) = read(&file, MAX_BYTES).unwrap().unwrap();
+            let Saved { mut map, .. } = read(&file, MAX_BYTES).unwrap().unwrap();
             assert_eq!(map.block_size(), 16);
             map.report_all();
             let chains = map.take_changes(MAX_BYTES).stored;

@@ -3,29 +3,33 @@
 use prefixd_kinds::metrics::RankMetrics;
 use prefixd_proto::inferencecache::ReplicaStats;
 
-/// Part of the hits and queries that is kept in each second when the hit rate is computed.
+/// Factor by which the sums of a [`StatsTracker`] decay each second.
 const KEPT_PER_SECOND: f64 = 0.98;
-/// Used part of the KV cache at which pressure begins.
+/// Used fraction of the KV cache at which pressure begins.
 const KV_PRESSURE_THRESHOLD: f32 = 0.8;
 
 /// Computes the statistics of a replica from its metrics, which are read once a second.
 #[derive(Debug, Default)]
 pub struct StatsTracker {
     last: RankMetrics,
+    /// Decaying sum of the tokens that were looked up in the prefix cache.
     queries: f64,
+    /// Decaying sum of the tokens that were found.
     hits: f64,
+    /// Decaying sum of the tokens that were computed.
     prefilled: f64,
+    /// Decaying sum of the elapsed time.
     seconds: f64,
 }
 
 impl StatsTracker {
-    /// Takes the values of a new page, `seconds` after the last one.
+    /// Adds a reading that was taken `seconds` after the previous one, and returns the current statistics.
     pub fn update(&mut self, metrics: &RankMetrics, seconds: f64) -> ReplicaStats {
-        // A counter that falls began at 0 again.
+        // A counter that has decreased was reset to 0.
         let rise = |now: f64, before: f64| if now >= before { now - before } else { now };
         let kept = KEPT_PER_SECOND.powf(seconds);
-        let (queries, hits) =
-            (rise(metrics.queries(), self.last.queries()), rise(metrics.hit_tokens, self.last.hit_tokens));
+        let queries = rise(metrics.queries(), self.last.queries());
+        let hits = rise(metrics.hit_tokens, self.last.hit_tokens);
         self.queries = self.queries * kept + queries;
         self.hits = self.hits * kept + hits;
         self.prefilled = self.prefilled * kept + (queries - hits).max(0.0);
@@ -52,10 +56,11 @@ impl StatsTracker {
     }
 }
 
-/// Load from 0 to 1: the larger one of the part of requests that wait, and the part of the last fifth of the KV cache that is
-/// used.
+/// Returns the load from 0 to 1. It is the fraction of requests that wait or, if that is larger, the used fraction of
+/// the KV cache above [`KV_PRESSURE_THRESHOLD`].
 fn pressure(metrics: &RankMetrics) -> f32 {
-    let (running, waiting) = (metrics.running.unwrap_or(0.0), metrics.waiting.unwrap_or(0.0));
+    let running = metrics.running.unwrap_or(0.0);
+    let waiting = metrics.waiting.unwrap_or(0.0);
     let queue = if waiting > 0.0 { waiting / (running + waiting) } else { 0.0 };
     let usage = metrics.kv_usage.unwrap_or(0.0) as f32;
     let memory = (usage - KV_PRESSURE_THRESHOLD) / (1.0 - KV_PRESSURE_THRESHOLD);

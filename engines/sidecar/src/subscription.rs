@@ -19,13 +19,13 @@ use tokio::sync::{Notify, mpsc};
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Longest pause after a connection on which the engine has exceeded a limit.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// Longest pause between two repeated messages. An engine answers between two steps, which can take seconds.
+/// Longest pause between two replayed messages. An engine answers between two steps, which can take seconds.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which an engine that can't be reached counts as stopped.
 const DOWN_AFTER: Duration = Duration::from_secs(3);
-/// After this time without events, asks once whether one was missed.
+/// After this time without events, one replay checks whether a message was missed.
 const IDLE_CHECK_DELAY: Duration = Duration::from_secs(2);
-/// Number that ends a replay.
+/// Message number that marks the end of a replay.
 const END_OF_REPLAY: u64 = u64::MAX;
 
 /// What a subscription finds out about its engine.
@@ -48,7 +48,7 @@ pub enum Update {
 pub enum Received {
     /// Events that are not decoded yet.
     Message(Payload, Position),
-    /// Anything else.
+    /// A change of the subscription's state.
     Update(Update),
 }
 
@@ -57,12 +57,14 @@ pub enum Received {
 pub struct Position {
     /// Each process of an engine numbers its messages from 0.
     pub(crate) number: u64,
+    /// Hash of the payload, which distinguishes messages of different processes.
     pub(crate) digest: u64,
 }
 
 struct Message {
     number: u64,
     digest: u64,
+    /// `None` if the payload was skipped for lack of memory.
     payload: Option<Payload>,
 }
 
@@ -78,7 +80,7 @@ pub struct Subscription {
     pub replica_id: String,
     /// Sockets of the engine.
     pub sockets: Sockets,
-    /// Receiver of the updates.
+    /// Channel to the delivery task.
     pub updates: mpsc::Sender<Received>,
     /// Notified when the engine's metrics say that it was restarted.
     pub restarted: Arc<Notify>,
@@ -150,9 +152,11 @@ impl Subscription {
         }
     }
 
-    /// Continues after a message that an earlier sidecar has applied.
+    /// Continues after a message that an earlier sidecar has applied. Unless the engine is known to be the same process
+    /// as then, the saved blocks are only kept if a replay confirms that message.
     pub fn resume_after(&mut self, last: Position, is_same_process: bool) {
-        (self.last, self.is_same_process) = (Some(last), is_same_process);
+        self.last = Some(last);
+        self.is_same_process = is_same_process;
     }
 
     /// Subscribes to the engine until the receiver of the updates has ended.
@@ -176,7 +180,7 @@ impl Subscription {
         self.catch_up().await?;
         tracing::info!(replica = self.replica_id, events = self.sockets.events, "subscribed to the engine's events");
         // Number of the last message of this connection. Numbers rise until the engine is restarted.
-        let mut received = None;
+        let mut previous_number = None;
         let mut has_checked_idle = false;
         loop {
             let message = tokio::select! {
@@ -184,7 +188,7 @@ impl Subscription {
                 () = self.restarted.notified() => Err(io::Error::other("the engine was restarted")),
                 () = tokio::time::sleep(IDLE_CHECK_DELAY), if !has_checked_idle && self.can_replay => {
                     has_checked_idle = true;
-                    // If there is no answer, nothing says that events are missing.
+                    // A failure is ignored, since there is no evidence of missing events.
                     self.replay().await?;
                     continue;
                 }
@@ -198,16 +202,17 @@ impl Subscription {
                 self.counters.malformed.inc();
                 continue;
             };
-            self.receive(message, &mut received).await?;
+            let number = message.number;
+            self.receive(message, previous_number).await?;
+            previous_number = Some(number);
         }
     }
 
     /// Applies a message of the connection, after those that are missing before it.
-    async fn receive(&mut self, message: Message, received: &mut Option<u64>) -> Result<(), Stopped> {
-        let is_lower = received.is_some_and(|received| message.number <= received);
-        *received = Some(message.number);
-        let expected = self.last.as_ref().map(|last| last.number.saturating_add(1));
-        if is_lower || expected.is_some_and(|expected| message.number > expected) {
+    async fn receive(&mut self, message: Message, previous_number: Option<u64>) -> Result<(), Stopped> {
+        let has_gone_back = previous_number.is_some_and(|previous| message.number <= previous);
+        let has_skipped = self.last.is_some_and(|last| message.number > last.number.saturating_add(1));
+        if has_gone_back || has_skipped {
             self.counters.gaps.inc();
             self.catch_up().await?;
         }
@@ -217,7 +222,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// Connects to the events. Says that the engine is down if that takes long.
+    /// Connects to the events. Sends [`Update::Down`] if that takes longer than [`DOWN_AFTER`].
     async fn connect(&self) -> Result<Socket, Stopped> {
         let began = Instant::now();
         let mut is_down = false;
@@ -373,7 +378,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// Says that events are missing. The saved blocks of a process that may have ended are discarded first.
+    /// Sends [`Update::Lost`]. The saved blocks of a process that may have ended are discarded first.
     async fn lose_track(&mut self) -> Result<(), Stopped> {
         let is_same_process = std::mem::replace(&mut self.is_same_process, true);
         if !is_same_process {
@@ -398,7 +403,7 @@ fn numbered(message: zmtp::Message) -> Option<Message> {
     Some(Message { number: message.number?, digest: message.digest, payload: message.payload })
 }
 
-/// Connects to an engine's events, and returns the reason if that fails.
+/// Checks that an engine's event socket accepts a subscriber.
 ///
 /// # Errors
 /// The port is closed, or doesn't speak ZeroMQ.
@@ -406,7 +411,7 @@ pub async fn probe_events(address: &str) -> io::Result<()> {
     connect_once(address, Request::Subscribe).await.map(drop)
 }
 
-/// Calls `read` with each message that the engine can repeat, and returns their number.
+/// Calls `read` with each message that the engine can replay, and returns their number.
 ///
 /// # Errors
 /// The port is closed, doesn't speak ZeroMQ, or stops answering.

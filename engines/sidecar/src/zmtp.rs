@@ -29,7 +29,7 @@ const USER_TIMEOUT: Duration = Duration::from_secs(13);
 const PAYLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of frames of a message. Engines send up to four.
 const MAX_FRAMES: usize = 8;
-/// Commands after which reading pauses, and the pause. Engines send none but heartbeats.
+/// Reading pauses after this many commands, which limits the cost of a flood. Engines send only heartbeats.
 const COMMANDS_PER_PAUSE: u64 = 100;
 const COMMAND_PAUSE: Duration = Duration::from_millis(10);
 /// Largest command, and largest frame before the payload.
@@ -37,14 +37,17 @@ const MAX_SHORT_FRAME_BYTES: usize = 4 << 10;
 /// Largest payload that is skipped. A larger length ends the connection.
 const MAX_SKIPPED_BYTES: usize = 1 << 30;
 
-/// Flags of a frame.
+/// Frame flag: more frames of this message follow.
 const MORE: u8 = 1;
+/// Frame flag: the length has eight bytes instead of one.
 const LONG: u8 = 2;
+/// Frame flag: the frame is a command, not a part of a message.
 const COMMAND: u8 = 4;
 
 /// Signature, version and mechanism. Zeros fill the rest of a greeting.
 const GREETING: &[u8; 17] = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\0NULL\0";
 const GREETING_BYTES: usize = 64;
+/// Names of the handshake command and of its property, each after its length.
 const READY: &[u8] = b"\x05READY";
 const SOCKET_TYPE: &[u8] = b"\x0bSocket-Type";
 
@@ -60,7 +63,7 @@ pub enum Request {
 /// Message of an engine.
 #[derive(Debug)]
 pub struct Message {
-    /// Content of the last frame but one; `None` if that is no number.
+    /// Sequence number, from the frame before the payload; `None` if that frame doesn't have eight bytes.
     pub number: Option<u64>,
     /// Hash of the last frame.
     pub digest: u64,
@@ -92,7 +95,7 @@ impl Socket {
     /// Does the handshake on a stream, and sends a request.
     ///
     /// # Errors
-    /// The peer is no ZeroMQ socket of the right type.
+    /// The peer is not a ZeroMQ socket of the right type.
     pub async fn start<S>(mut stream: S, request: Request, share: Arc<Share>) -> io::Result<Self>
     where
         S: AsyncBufRead + AsyncWrite + Send + Unpin + 'static,
@@ -182,7 +185,9 @@ async fn exchange_types(
 fn socket_type(command: &[u8]) -> Option<&[u8]> {
     let mut properties = command.strip_prefix(READY)?;
     loop {
-        let (name, rest) = properties.split_at_checked(1 + usize::from(*properties.first()?))?;
+        // A property is a name after a length of one byte, and a value after a length of four bytes.
+        let name_length = usize::from(*properties.first()?);
+        let (name, rest) = properties.split_at_checked(1 + name_length)?;
         let (length, rest) = rest.split_first_chunk()?;
         let (value, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
         if name.eq_ignore_ascii_case(SOCKET_TYPE) {
@@ -197,7 +202,7 @@ fn short_frame(flags: u8, body: &[u8]) -> Vec<u8> {
     [&[flags, body.len() as u8], body].concat()
 }
 
-/// Reads a message. Before its number and its payload are the topic and, in a replay, an empty frame.
+/// Reads a message. Its last two frames are the number and the payload. Earlier frames, such as the topic, are ignored.
 async fn read_message(stream: &mut (impl AsyncBufRead + Unpin), share: &Arc<Share>) -> io::Result<Message> {
     let mut number = None;
     let mut frames = 0;
@@ -206,7 +211,8 @@ async fn read_message(stream: &mut (impl AsyncBufRead + Unpin), share: &Arc<Shar
         // One read can buffer thousands of frames.
         tokio::task::coop::consume_budget().await;
         let (flags, length) = read_header(stream).await?;
-        if flags & (COMMAND | MORE) == 0 {
+        let is_payload = flags & (COMMAND | MORE) == 0;
+        if is_payload {
             let (digest, payload) = timeout(PAYLOAD_TIMEOUT, read_payload(stream, length, share)).await??;
             return Ok(Message { number, digest, payload });
         }

@@ -1,11 +1,12 @@
-//! Fields of an event, by name or by position.
+//! Reads the fields of one event. An event is either a map, or an array of its type and its fields in a fixed order.
 
-use super::{Attention, ExtraKey, ReadResult, Reader};
+use super::{Attention, ExtraKey, Malformed, ReadResult, Reader};
 use crate::drops::DropReason;
 use prefixd_index::limits::MAX_ID_BYTES;
 
-/// Maximum number of blocks and tokens of an event.
+/// Maximum number of blocks of an event.
 const MAX_BLOCKS: usize = 1 << 20;
+/// Maximum number of tokens of an event.
 const MAX_TOKENS: usize = 4 << 20;
 /// Maximum number of extra keys of an event, and of lists of them.
 const MAX_EXTRA_KEYS: usize = 1 << 18;
@@ -55,23 +56,25 @@ pub(super) fn read_event<'m>(reader: &mut Reader<'m>) -> Result<Fields<'m>, Drop
         read_named(reader, &mut fields)?;
         return Ok(fields);
     }
-    let length = reader.array().map_err(malformed)?;
-    fields.tag = reader.text().map_err(malformed)?;
+    let length = reader.array()?;
+    fields.tag = reader.text()?;
     let names: &[&str] = if fields.tag == "BlockStored" { &STORED } else { &REMOVED };
     for position in 0..length.saturating_sub(1) {
         // SGLang up to 0.5.19 adds a map with further fields at the end.
         if reader.is_map() {
             read_named(reader, &mut fields)?;
+        } else if let Some(name) = names.get(position) {
+            read_field(reader, name, &mut fields)?;
         } else {
-            read_field(reader, names.get(position).copied().unwrap_or_default(), &mut fields)?;
+            reader.skip()?;
         }
     }
     Ok(fields)
 }
 
 fn read_named<'m>(reader: &mut Reader<'m>, fields: &mut Fields<'m>) -> Result<(), DropReason> {
-    for _ in 0..reader.map().map_err(malformed)? {
-        let name = reader.text().map_err(malformed)?;
+    for _ in 0..reader.map()? {
+        let name = reader.text()?;
         read_field(reader, name, fields)?;
     }
     Ok(())
@@ -81,14 +84,6 @@ fn read_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Fields<'m>) 
     if reader.take_nil() {
         return Ok(());
     }
-    if name == "token_ids" {
-        fields.tokens = read_tokens(reader)?;
-        return Ok(());
-    }
-    read_simple_field(reader, name, fields).map_err(malformed)
-}
-
-fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Fields<'m>) -> ReadResult<()> {
     match name {
         "type" => fields.tag = reader.text()?,
         "block_hashes" => {
@@ -96,6 +91,7 @@ fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Field
             fields.hashes = (0..length).map(|_| read_hash(reader)).collect::<ReadResult<_>>()?;
         }
         "parent_block_hash" => fields.parent = Some(read_hash(reader)?),
+        "token_ids" => fields.tokens = read_tokens(reader)?,
         "block_size" => fields.block_size = read_u32(reader)?,
         "lora_id" => {
             reader.skip()?;
@@ -127,31 +123,32 @@ fn read_simple_field<'m>(reader: &mut Reader<'m>, name: &str, fields: &mut Field
     Ok(())
 }
 
-fn malformed(_: super::Malformed) -> DropReason {
-    DropReason::Malformed
+impl From<Malformed> for DropReason {
+    fn from(_: Malformed) -> Self {
+        Self::Malformed
+    }
 }
 
-/// Reads a block's name: an integer of either sign, or the whole digest, of which the integer is the end.
+/// Reads a block's name: an integer of either sign, or a digest whose last eight bytes are that integer.
 fn read_hash(reader: &mut Reader<'_>) -> ReadResult<u64> {
     if reader.is_bytes() {
         let digest = reader.bytes()?;
-        return digest.last_chunk().map(|end| u64::from_be_bytes(*end)).ok_or(super::Malformed);
+        return digest.last_chunk().map(|end| u64::from_be_bytes(*end)).ok_or(Malformed);
     }
     Ok(reader.integer()?.bits)
 }
 
 fn read_adapter_name<'m>(reader: &mut Reader<'m>) -> ReadResult<&'m str> {
     let name = reader.text()?;
-    if name.len() > MAX_ID_BYTES { Err(super::Malformed) } else { Ok(name) }
+    if name.len() > MAX_ID_BYTES { Err(Malformed) } else { Ok(name) }
 }
 
 fn read_u32(reader: &mut Reader<'_>) -> ReadResult<u32> {
-    let integer = reader.integer()?;
-    if integer.is_negative { Err(super::Malformed) } else { u32::try_from(integer.bits).map_err(|_| super::Malformed) }
+    reader.integer()?.to_u32().ok_or(Malformed)
 }
 
 fn read_tokens(reader: &mut Reader<'_>) -> Result<Vec<u32>, DropReason> {
-    let length = reader.array_up_to(MAX_TOKENS).map_err(malformed)?;
+    let length = reader.array_up_to(MAX_TOKENS)?;
     let mut tokens = Vec::with_capacity(length);
     for _ in 0..length {
         // With EAGLE or MTP, SGLang sends each token together with the next one.
@@ -159,16 +156,16 @@ fn read_tokens(reader: &mut Reader<'_>) -> Result<Vec<u32>, DropReason> {
         if is_pair && reader.array() != Ok(2) {
             return Err(DropReason::UnsupportedTokens);
         }
-        let token = reader.integer().map_err(malformed)?;
+        let token = reader.integer()?;
         if is_pair {
-            reader.skip().map_err(malformed)?;
+            reader.skip()?;
         }
-        let token = u32::try_from(token.bits).ok().filter(|_| !token.is_negative);
-        tokens.push(token.ok_or(DropReason::UnsupportedTokens)?);
+        tokens.push(token.to_u32().ok_or(DropReason::UnsupportedTokens)?);
     }
     Ok(tokens)
 }
 
+/// Reads the keys of one block, and deducts them from the limit for the event.
 fn read_extra_keys(reader: &mut Reader<'_>, keys_left: &mut usize) -> ReadResult<Vec<ExtraKey>> {
     if reader.take_nil() {
         return Ok(Vec::new());
@@ -180,6 +177,7 @@ fn read_extra_keys(reader: &mut Reader<'_>, keys_left: &mut usize) -> ReadResult
         if reader.is_text() {
             keys.push(ExtraKey::Text(reader.text()?.to_owned()));
         } else {
+            // The key may have any shape, so a copy of the reader tries to parse it.
             keys.push(read_media(*reader).unwrap_or(ExtraKey::Other));
             reader.skip()?;
         }

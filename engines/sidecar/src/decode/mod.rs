@@ -16,7 +16,7 @@ use reader::{ReadResult, Reader};
 pub struct Batch {
     /// The events that could be read.
     pub events: Vec<Event>,
-    /// The events that could not.
+    /// Counts of the events that could not be read.
     pub drops: DropCounts,
 }
 
@@ -34,11 +34,11 @@ pub enum Event {
 /// Blocks that were stored, in the order of the prompt.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Stored {
-    /// Name of each block. It says nothing about the content.
+    /// Name of each block: the engine's own hash, which is opaque.
     pub hashes: Vec<u64>,
     /// Name of the block before the first one; `None` at the start of a prompt.
     pub parent: Option<u64>,
-    /// Tokens of all blocks; empty if only the storage is new.
+    /// Tokens of all blocks; empty if the event only announces further copies of known blocks.
     pub tokens: Vec<u32>,
     /// Number of tokens of each block.
     pub block_size: u32,
@@ -101,7 +101,7 @@ pub enum ExtraKey {
 /// independently of the engine's own storage of the same kind.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub enum Medium {
-    /// Memory of the GPU. Engines with only this one don't say so.
+    /// Memory of the GPU. This is the default, since engines without other storage omit the field.
     #[default]
     Gpu,
     /// Memory of the machine.
@@ -172,6 +172,7 @@ pub fn decode(message: &[u8]) -> Result<Batch, Malformed> {
 pub(crate) struct Decoder<'m> {
     reader: Reader<'m>,
     events_left: usize,
+    /// True once this message has had an [`Event::Cleared`].
     has_reset: bool,
 }
 

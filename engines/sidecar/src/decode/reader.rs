@@ -26,6 +26,13 @@ pub struct Integer {
     pub is_negative: bool,
 }
 
+impl Integer {
+    /// Converts the integer; `None` if it is out of range.
+    pub fn to_u32(self) -> Option<u32> {
+        if self.is_negative { None } else { u32::try_from(self.bits).ok() }
+    }
+}
+
 impl<'m> Reader<'m> {
     /// Reads from the beginning of `message`.
     pub fn new(message: &'m [u8]) -> Self {
@@ -36,7 +43,7 @@ impl<'m> Reader<'m> {
         self.rest.first().map(|byte| Marker::from_u8(*byte)).ok_or(Malformed)
     }
 
-    /// Reads nil, if it is next.
+    /// Consumes the next value if it is nil, and returns whether it was.
     pub fn take_nil(&mut self) -> bool {
         let is_nil = self.peek() == Ok(Marker::Null);
         if is_nil {
@@ -132,6 +139,7 @@ impl<'m> Reader<'m> {
         while values > 0 {
             let marker = self.peek()?;
             self.rest = &self.rest[1..];
+            // The bytes after the marker and the length, which include the type of an extension, and the nested values.
             let (bytes, elements) = match marker {
                 Marker::FixPos(_) | Marker::FixNeg(_) | Marker::Null | Marker::True | Marker::False => (0, 0),
                 Marker::U8 | Marker::I8 => (1, 0),
@@ -168,7 +176,7 @@ impl<'m> Reader<'m> {
         Ok(())
     }
 
-    /// Reads a length of 1, 2 or 4 bytes.
+    /// Reads a big-endian length of 1, 2 or 4 bytes.
     fn length(&mut self, bytes: usize) -> ReadResult<usize> {
         let (length, rest) = self.rest.split_at_checked(bytes).ok_or(Malformed)?;
         self.rest = rest;

@@ -1,5 +1,6 @@
-//! Failures after which a store is unusable. A failure keeps its cause as text, so that it can be cloned for all waiting
-//! callers. Its kind distinguishes a full disk, which a node survives, from a broken disk, which ends the process.
+//! Failures after which a store is unusable. A failure keeps its cause as text, so that it can be cloned for all
+//! waiting callers. Its kind distinguishes a full disk, which a node survives, from a broken disk, which ends the
+//! process.
 
 use std::any::Any;
 use std::fmt;

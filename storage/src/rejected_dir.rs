@@ -1,5 +1,5 @@
-//! Data directories that a node must not use any more. [`move_aside`] renames such a directory, and [`RejoinHelp`] tells
-//! an operator how to do so. Every error that refuses a directory ends with these instructions.
+//! Data directories that a node must not use any more. [`move_aside`] renames such a directory, and [`RejoinHelp`]
+//! tells an operator how to do so. Every error that refuses a directory ends with these instructions.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -53,7 +53,8 @@ impl ChatTemplate {
         Ok(template)
     }
 
-    /// Returns true if the template outputs the [`PROBE_TEXT`] in `content`, rather than failing or printing a raw list.
+    /// Returns true if the template outputs the [`PROBE_TEXT`] in `content`, rather than failing or printing a raw
+    /// list.
     fn can_render(&self, content: &serde_json::Value) -> bool {
         let messages = json!([{ "role": "user", "content": content }]);
         let chat = Chat::of_messages(&messages);

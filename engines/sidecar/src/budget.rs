@@ -1,5 +1,5 @@
-//! Divides memory and CPU time among the engines that one process subscribes to. All ranks of an engine use one [`Share`], so
-//! an engine gains nothing by announcing more ranks.
+//! Divides memory and CPU time among the engines that one process subscribes to. All ranks of an engine use one
+//! [`Share`], so an engine gains nothing by announcing more ranks.
 
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
@@ -158,8 +158,8 @@ impl BlockMemory {
 
     /// Records the size of the blocks, and returns the size up to which they may grow; `None` if they must be released.
     ///
-    /// An engine may use all free memory, and an equal part of the budget in any case. Once the total exceeds the budget by
-    /// an eighth, engines with more than their part must release it.
+    /// An engine may use all free memory, and an equal part of the budget in any case. Once the total exceeds the
+    /// budget by an eighth, engines with more than their part must release it.
     pub(crate) fn resize(&mut self, bytes: usize) -> Option<usize> {
         let Share { budget, id, .. } = &*self.share;
         let mut usage = budget.usage.lock();

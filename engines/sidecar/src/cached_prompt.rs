@@ -26,7 +26,8 @@ struct Block {
 #[derive(Debug, Default)]
 struct Blocks(HashMap<u64, Block>);
 
-/// Returns the longest prompt that the engine holds according to the messages at its replay socket; empty if there is none.
+/// Returns the longest prompt that the engine holds according to the messages at its replay socket; empty if there is
+/// none.
 ///
 /// # Errors
 /// The socket can't be reached or doesn't answer.

@@ -201,7 +201,8 @@ impl Delivery {
     }
 
     fn on_answer(&mut self, answer: Answer) {
-        // Nodes that haven't applied a registration yet ignore its first heartbeat, so the next answer triggers another.
+        // Nodes that haven't applied a registration yet ignore its first heartbeat, so the next answer triggers
+        // another.
         let is_registration = matches!(answer, Answer::Registered(_));
         if is_registration || self.follows_registration {
             self.next_heartbeat_at = Instant::now();

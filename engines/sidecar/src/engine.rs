@@ -375,8 +375,8 @@ async fn open_state(settings: &EngineSettings, identity: Identity) -> State {
     }
 }
 
-/// The latest time at which the system's clock showed a multiple of an interval. Work that is timed by it happens together
-/// for all engines and on all nodes, which saves wake-ups and log entries.
+/// The latest time at which the system's clock showed a multiple of an interval. Work that is timed by it happens
+/// together for all engines and on all nodes, which saves wake-ups and log entries.
 fn last_multiple(interval: Duration) -> Instant {
     let now = Instant::now();
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -15,7 +15,8 @@ use prefixd_proto::engines::MAX_REPORT_BYTES;
 use prefixd_proto::inferencecache as pb;
 use std::time::{Duration, Instant};
 
-/// Default time between two reports of changes. The router counts what it has just sent as cached, so it needs them no sooner.
+/// Default time between two reports of changes. The router counts what it has just sent as cached, so it needs them no
+/// sooner.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of changes that are sent without waiting for more, since they fill a report.
 const BATCH_BLOCKS: usize = 4_096;
@@ -448,7 +449,8 @@ impl Reporter {
         }))
     }
 
-    /// Entries for blocks that the engine holds. A chain that begins with the prompt is one entry; others are an entry for each block.
+    /// Entries for blocks that the engine holds. A chain that begins with the prompt is one entry; others are an entry
+    /// for each block.
     fn stored_entries(&self, chains: &[Chain]) -> Vec<pb::PrefixEntry> {
         let block_tokens = i32::try_from(self.map.block_size()).unwrap_or(i32::MAX);
         let mut all_hashes = hash_bytes(chains.iter().flat_map(|chain| &chain.hashes).copied());

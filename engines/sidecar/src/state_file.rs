@@ -52,7 +52,8 @@ pub fn default_state_dir() -> PathBuf {
     std::env::temp_dir().join(format!("prefixd-sidecar-{}", rustix::process::geteuid().as_raw()))
 }
 
-/// The files in a folder by name, each with the time at which it was saved, in microseconds since the Unix epoch. Blocks on the file system.
+/// The files in a folder by name, each with the time at which it was saved, in microseconds since the Unix epoch.
+/// Blocks on the file system.
 pub fn saved_files(dir: &Path) -> HashMap<String, u64> {
     let saved = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok().filter(|name| is_file_name(name))?;
@@ -104,7 +105,8 @@ pub(crate) struct StateFile {
 }
 
 impl StateFile {
-    /// Finds the file of a replica and reads it, if it is valid and within `max_bytes`. Creates the folder. Blocks on the file system.
+    /// Finds the file of a replica and reads it, if it is valid and within `max_bytes`. Creates the folder. Blocks on
+    /// the file system.
     ///
     /// # Errors
     /// The folder can't be created, or other users can write to it.

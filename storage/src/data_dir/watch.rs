@@ -1,5 +1,5 @@
-//! Detects that files of a data directory were deleted or replaced while a node uses them. The node would go on writing to the
-//! deleted files, and everything that it acknowledged would be gone after a restart.
+//! Detects that files of a data directory were deleted or replaced while a node uses them. The node would go on writing
+//! to the deleted files, and everything that it acknowledged would be gone after a restart.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

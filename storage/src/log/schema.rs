@@ -53,8 +53,8 @@ fn piece_lengths(value_bytes: usize) -> impl Iterator<Item = usize> {
     let mut left = value_bytes;
     iter::from_fn(move || {
         let allocated_bytes = (left + PAGE_OVERHEAD_BYTES).next_power_of_two();
-        let piece =
-            if allocated_bytes - left <= slack_bytes { left } else { allocated_bytes / 2 - PAGE_OVERHEAD_BYTES };
+        let unused_bytes = allocated_bytes - left;
+        let piece = if unused_bytes <= slack_bytes { left } else { allocated_bytes / 2 - PAGE_OVERHEAD_BYTES };
         left -= piece;
         (piece > 0).then_some(piece)
     })

@@ -1,7 +1,7 @@
 //! Layout of records in the database of a snapshot.
 //!
-//! A *frame* is a length (u32), a checksum (u64) and a record. The checksum is the xxh3_64 of the record's number (u64),
-//! length and content. These numbers are little-endian.
+//! A *frame* is a length (u32), a checksum (u64) and a record. The checksum is the xxh3_64 of the record's number
+//! (u64), length and content. These numbers are little-endian.
 //!
 //! The frames of all records form one *stream*, which is split into *chunks* of 4096 bytes. Chunk n is the
 //! value of key n (u64, big-endian). Chunks must not be larger: sled writes up to 17 values as one item, and items

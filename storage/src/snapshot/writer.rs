@@ -36,8 +36,8 @@ impl SnapshotStore {
         Ok(SnapshotWriter { dir, chunks, frames: FrameWriter::default(), store })
     }
 
-    /// Makes sled allocate its 20 MiB of process-wide counters, by creating and deleting an empty snapshot. A node calls
-    /// this at its start: the counters remain zero, so they take no physical memory if they get untouched pages.
+    /// Makes sled allocate its 20 MiB of process-wide counters, by creating and deleting an empty snapshot. A node
+    /// calls this at its start: the counters remain zero, so they take no physical memory if they get untouched pages.
     ///
     /// # Errors
     /// The database can't be created or deleted.

@@ -45,7 +45,8 @@ impl BlockMap {
 
     /// Returns the number of blocks of the chunk that ends with `last`.
     ///
-    /// vLLM doesn't send `chunk_tokens`. Its chunks are equally long, so their length divides the depth of every `last`.
+    /// vLLM doesn't send `chunk_tokens`. Its chunks are equally long, so their length divides the depth of every
+    /// `last`.
     fn infer_chunk_blocks(&mut self, last: Slot, chunk_tokens: Option<NonZeroU32>) -> u8 {
         let block_size = self.block_size.max(1);
         let blocks = match chunk_tokens {

@@ -282,7 +282,8 @@ impl BlockMap {
         self.change_synthetic(resume_point(fingerprint), end_tokens, adapter, twins);
     }
 
-    /// Tells the index that the model is hybrid. Each report of blocks repeats it, so that it is never the oldest entry.
+    /// Tells the index that the model is hybrid. Each report of blocks repeats it, so that it is never the oldest
+    /// entry.
     pub(super) fn mark_hybrid(&mut self, adapter: u16) {
         if self.hybrid.has_groups()
             && let Some(slot) = self.change_synthetic(HYBRID_MARKER, 0, adapter, |_| 1)

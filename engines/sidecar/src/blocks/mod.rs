@@ -1,9 +1,9 @@
 //! Tracks an engine's cached blocks from its events, and computes the changes to report to the index. The map does no
 //! IO and takes the time as an argument.
 //!
-//! Engines name blocks by hashes of their own. The map computes the prefix hash of the index from the tokens of an event
-//! and the previous block, and keeps both, since removals have the engine's name only. It also keeps some blocks that no
-//! storage has any more, because a late event may say that another storage got a copy.
+//! Engines name blocks by hashes of their own. The map computes the prefix hash of the index from the tokens of an
+//! event and the previous block, and keeps both, since removals have the engine's name only. It also keeps some blocks
+//! that no storage has any more, because a late event may say that another storage got a copy.
 //!
 //! A block's *name* is the engine's hash of it, and its *slot* is its position in the map. A block is *held* while any
 //! storage has a copy. It is *lost* if it may be held, but events that could have removed it were missed. To *forget* a

@@ -1,8 +1,8 @@
 //! The copies in vLLM's offload tiers: which survive a reset, and which blocks have none.
 //!
-//! A *reset* is the event `AllBlocksCleared`. It never empties a secondary tier, such as a folder. It empties the host memory only on request, and its event
-//! is the same either way. Copies in host memory are therefore withheld until the engine evicts one of them, which
-//! proves that all have survived.
+//! A *reset* is the event `AllBlocksCleared`. It never empties a secondary tier, such as a folder. It empties the host
+//! memory only on request, and its event is the same either way. Copies in host memory are therefore withheld until the
+//! engine evicts one of them, which proves that all have survived.
 
 use super::block::{FREE, LOST, MAYBE_IN_HOST, Slot};
 use super::{BlockMap, slot_of};

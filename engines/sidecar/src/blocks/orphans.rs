@@ -1,8 +1,8 @@
 //! Recovers blocks whose parent is unknown, because it was stored before the subscription or its event was lost.
 //!
-//! An engine announces a block only once, so a system prompt that stays in use would hide all blocks after it. The nodes
-//! know the prompts of recent lookups, and can tell which prefix an event continues. The event then proves that the
-//! engine holds all of that prefix. The answer of the nodes can be wrong, so it remains a [guess](super::guesses).
+//! An engine announces a block only once, so a system prompt that stays in use would hide all blocks after it. The
+//! nodes know the prompts of recent lookups, and can tell which prefix an event continues. The event then proves that
+//! the engine holds all of that prefix. The answer of the nodes can be wrong, so it remains a [guess](super::guesses).
 
 use super::BlockMap;
 use super::block::{INFERRED, Slot};

@@ -87,7 +87,8 @@ impl BlockMap {
         }
     }
 
-    /// Stores the blocks of an event whose tokens are complete. Each name stands for a chunk of `blocks_per_name` blocks.
+    /// Stores the blocks of an event whose tokens are complete. Each name stands for a chunk of `blocks_per_name`
+    /// blocks.
     pub(super) fn store_after(
         &mut self,
         mut at: Continuation,

@@ -3,7 +3,8 @@
 use rmp::Marker;
 use rmp::decode::{self, RmpRead};
 
-/// The bytes end within a value, or have a value of another type. Details would not help: engines don't send such messages.
+/// The bytes end within a value, or have a value of another type. Details would not help: engines don't send such
+/// messages.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("the message is not a valid batch of KV cache events")]
 pub struct Malformed;

@@ -126,8 +126,8 @@ pub enum DataDirError {
     WrongState {
         /// Path of the directory.
         path: PathBuf,
-        /// Description of the difference.
-        problem: &'static str,
+        /// What prevents the call.
+        problem: DirProblem,
     },
     /// The identity or promise could not be read or written.
     #[error(transparent)]
@@ -135,6 +135,29 @@ pub enum DataDirError {
     /// The log could not be created or opened.
     #[error(transparent)]
     Log(#[from] OpenError),
+}
+
+/// Reason for [`DataDirError::WrongState`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DirProblem {
+    /// A node is to be created in a directory that has an identity.
+    #[error("the directory belongs to a node already")]
+    AlreadyCreated,
+    /// A node is to be loaded from a directory without an identity.
+    #[error("the directory belongs to no node yet")]
+    NotCreated,
+    /// The identity has disappeared since the directory was opened.
+    #[error("the identity file is missing")]
+    IdentityLost,
+    /// The arguments of [`DataDir::create`] contradict each other.
+    #[error("the identity and the log options have different store uuids")]
+    UuidMismatch,
+    /// The target of a restore is a file.
+    #[error("this is a file; --data-dir must be an empty or new directory")]
+    NotADirectory,
+    /// [`move_damaged_files`] has no unused subdirectory left.
+    #[error("damaged files were moved aside too often, so the directories damaged-* must be removed first")]
+    TooManyDamagedDirs,
 }
 
 impl DataDirError {
@@ -248,10 +271,10 @@ impl DataDir {
     /// The directory is in use, or a file can't be written.
     pub fn create(&mut self, identity: &Identity, options: &LogOptions) -> Result<(), DataDirError> {
         if self.presence.identity {
-            return Err(self.wrong_state("the directory belongs to a node already"));
+            return Err(self.wrong_state(DirProblem::AlreadyCreated));
         }
         if identity.store_uuid != options.store_uuid {
-            return Err(self.wrong_state("the identity and the log options have different store uuids"));
+            return Err(self.wrong_state(DirProblem::UuidMismatch));
         }
         // Files of an interrupted creation, newest first, so that an interruption here leaves a valid state as well.
         for name in [STORE_FILE_NAME, WITNESS_FILE_NAME] {
@@ -269,7 +292,7 @@ impl DataDir {
     /// # Errors
     /// The identity is missing, damaged or can't be read.
     pub fn read_identity(&self) -> Result<Identity, DataDirError> {
-        Identity::read(&self.identity_path())?.ok_or_else(|| self.wrong_state("the directory belongs to no node yet"))
+        Identity::read(&self.identity_path())?.ok_or_else(|| self.wrong_state(DirProblem::NotCreated))
     }
 
     /// Increments the incarnation of the identity and opens the log. `options` returns the log's options for a store
@@ -303,7 +326,7 @@ impl DataDir {
         Promise::read(&self.promise_path())
     }
 
-    fn wrong_state(&self, problem: &'static str) -> DataDirError {
+    fn wrong_state(&self, problem: DirProblem) -> DataDirError {
         DataDirError::WrongState { path: self.path.clone(), problem }
     }
 }

@@ -26,7 +26,7 @@ mod small_disk;
 pub use backup::{BackupEnd, BackupError, BackupHeader, BackupReader, BackupWriter};
 pub use codec::CodecError;
 pub use data_dir::{
-    DataDir, DataDirError, DataDirWatch, Presence, count_damaged_dirs, disk_free_bytes, move_damaged_files,
+    DataDir, DataDirError, DataDirWatch, DirProblem, Presence, count_damaged_dirs, disk_free_bytes, move_damaged_files,
     peer_disks_path, stored_bytes,
 };
 pub use failure::{FailureKind, StorageFailure};

@@ -5,8 +5,8 @@ use crate::disk::storage::Storage;
 use crate::disk_space::DiskSpace;
 use crate::retry::Backoff;
 use prefixd_storage::{
-    DataDirError, FailureKind, Identity, LogError, LogOptions, LogPos, LogRecord, LogState, LogStats, LogStore,
-    OnDurable, RedbLog, StorageFailure, Vote,
+    DataDirError, DirProblem, FailureKind, Identity, LogError, LogOptions, LogPos, LogRecord, LogState, LogStats,
+    LogStore, OnDurable, RedbLog, StorageFailure, Vote,
 };
 use std::ops::Range;
 use std::path::Path;
@@ -87,7 +87,7 @@ fn load(dir: &Path, options: LogOptions) -> Result<(u64, RedbLog), OpenLogError>
     let read = || -> Result<(u64, RedbLog), DataDirError> {
         let found = Identity::read(&path)?;
         let mut identity =
-            found.ok_or(DataDirError::WrongState { path: path.clone(), problem: "the identity file is missing" })?;
+            found.ok_or(DataDirError::WrongState { path: path.clone(), problem: DirProblem::IdentityLost })?;
         identity.incarnation += 1;
         identity.write(&path)?;
         Ok((identity.incarnation, RedbLog::open(dir, options)?))

@@ -3,7 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{DataDirError, IDENTITY_FILE_NAME, PEER_DISKS_FILE_NAME, PROMISE_FILE_NAME, SNAPSHOTS_DIR_NAME, take_lock};
+use super::{
+    DataDirError, DirProblem, IDENTITY_FILE_NAME, PEER_DISKS_FILE_NAME, PROMISE_FILE_NAME, SNAPSHOTS_DIR_NAME,
+    take_lock,
+};
 use crate::atomic_file::sync_dir;
 use crate::log::{STORE_FILE_NAME, WITNESS_FILE_NAME};
 
@@ -28,7 +31,7 @@ pub fn move_damaged_files(data_dir: &Path) -> Result<PathBuf, DataDirError> {
     let _lock = take_lock(data_dir)?;
     let mut candidates = DAMAGED_DIR_NAMES.iter().map(|name| data_dir.join(name));
     let Some(target) = candidates.find(|path| !path.exists()) else {
-        let problem = "damaged files were moved aside too often, so the directories damaged-* must be removed first";
+        let problem = DirProblem::TooManyDamagedDirs;
         return Err(DataDirError::WrongState { path: data_dir.to_owned(), problem });
     };
     let failed = |source| DataDirError::Io { path: target.clone(), source };

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::atomic_file::{parent, remove_durably, sync_dir};
-use crate::data_dir::{DataDir, DataDirError, LOCK_FILE_NAME, Presence, SNAPSHOTS_DIR_NAME, take_lock};
+use crate::data_dir::{DataDir, DataDirError, DirProblem, LOCK_FILE_NAME, Presence, SNAPSHOTS_DIR_NAME, take_lock};
 
 const MARKER_FILE_NAME: &str = "restoring";
 /// Directory that ext file systems have in their root.
@@ -33,7 +33,7 @@ impl DataDir {
     /// The directory has data, is locked, or can't be written.
     pub fn open_for_restore(path: &Path) -> Result<DataDir, DataDirError> {
         if path.is_file() {
-            let problem = "this is a file; --data-dir must be an empty or new directory";
+            let problem = DirProblem::NotADirectory;
             return Err(DataDirError::WrongState { path: path.to_owned(), problem });
         }
         fs::create_dir_all(path).map_err(DataDirError::io(path))?;

@@ -3,7 +3,7 @@
 use prefixd_routing::pick::Work;
 use prefixd_routing::router::Router;
 use prefixd_server::metrics::MAX_LABEL_VALUES;
-use prefixd_server::metrics::sample::{counters, gauges};
+use prefixd_server::metrics::family::{counters, gauges};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;

@@ -2,7 +2,8 @@
 //! byte budget until they are sent. All callers of GetCacheState share one answer while the index doesn't change.
 
 use crate::grpc::GrpcContext;
-use crate::grpc::call_bytes::{AnswerBytes, Caller};
+use crate::grpc::call_bytes::AnswerBytes;
+use crate::grpc::caller::Caller;
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 use prefixd_proto::inferencecache::GetCacheStateRequest;

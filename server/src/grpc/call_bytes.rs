@@ -2,41 +2,21 @@
 //! used up, the caller that holds most loses a message, so that nobody can keep others out. The other half is for answers
 //! that are not yet sent, which can't be taken back: there a caller's usage may not exceed the free part.
 
-use crate::auth::CallerToken;
+use crate::grpc::caller::Caller;
 use crate::metrics::Metrics;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
-use prefixd_net::tls::remote_addr;
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use tonic::Status;
-use tonic::codegen::http::Extensions;
 
 /// Messages up to this size are not counted, so that most lookups don't touch the budget. The limits on concurrent
 /// calls bound them.
 pub(super) const UNCOUNTED_BYTES: usize = 16 << 10;
-
-/// Whom a call is attributed to: its tenant token, or its connection if no token is required.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Caller {
-    token: CallerToken,
-    connection: Option<SocketAddr>,
-}
-
-impl Caller {
-    /// Caller of a request, by its extensions.
-    pub(super) fn of(extensions: &Extensions) -> Self {
-        match extensions.get::<CallerToken>() {
-            Some(token) => Self { token: *token, connection: None },
-            None => Self { token: CallerToken::default(), connection: remote_addr(extensions) },
-        }
-    }
-}
 
 /// The budget.
 pub(super) struct ByteBudget {
@@ -211,6 +191,8 @@ impl Drop for AnswerBytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::auth::CallerToken;
+    use tonic::Extensions;
 
     const MIB: usize = 1 << 20;
 

@@ -1,6 +1,6 @@
 //! Charges each call of the gRPC port to its caller, from the arrival of its headers until its response is sent.
 
-use crate::grpc::call_bytes::Caller;
+use crate::grpc::caller::Caller;
 use crate::grpc::method::Method;
 use prefixd_net::caller_usage::{Budget, Charge};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Open ReportCacheState streams. At the limit, a new stream replaces one of the caller that has most, so that nobody
 //! can keep others out. A stream whose client sends nothing for long is ended.
 
-use crate::grpc::call_bytes::Caller;
+use crate::grpc::caller::Caller;
 use crate::metrics::Metrics;
 use crate::metrics::results::CallResult;
 use parking_lot::Mutex;

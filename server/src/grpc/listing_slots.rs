@@ -1,6 +1,6 @@
 //! Limits the number of event streams that list entries at the same time. Further streams wait for a slot.
 
-use crate::grpc::call_bytes::Caller;
+use crate::grpc::caller::Caller;
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
 use tokio::sync::Notify;

@@ -6,9 +6,10 @@
 use crate::auth::CallerToken;
 use crate::grpc::GrpcContext;
 use crate::grpc::answers::{self, EncodedAnswer};
-use crate::grpc::call_bytes::{Caller, RequestBytes};
+use crate::grpc::call_bytes::RequestBytes;
 use crate::grpc::call_record::CallRecord;
 use crate::grpc::call_slots::Slot;
+use crate::grpc::caller::Caller;
 use crate::grpc::deadline::HeadersArrived;
 use crate::grpc::drain::Generation;
 use crate::grpc::ingest_streams::OpenStream;

@@ -2,7 +2,8 @@
 //! index computes the result; this module checks the deadline, records metrics and adds the headers that say how current the
 //! node is.
 
-use crate::grpc::call_bytes::{AnswerBytes, Caller};
+use crate::grpc::call_bytes::AnswerBytes;
+use crate::grpc::caller::Caller;
 use crate::grpc::{CLUSTER_HEADER, GrpcContext, deadline};
 use prefixd_index::limits::RESERVED_TENANT;
 use prefixd_index::{Gate, LookupRequest, LookupScratch, Prompt, Reason, ReplicaDepth, View};

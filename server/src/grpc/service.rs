@@ -5,7 +5,7 @@ use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::ack_warning::AckWarning;
-use crate::grpc::call_bytes::Caller;
+use crate::grpc::caller::Caller;
 use crate::grpc::deadline::HeadersArrived;
 use crate::grpc::early_acks::AckMode;
 use crate::grpc::streams::Responses;

@@ -1,54 +1,31 @@
-//! StreamCacheEvents and StreamMetrics. A slow reader never blocks the node: it is notified of missed events, and
-//! receives only the latest metrics.
-//!
-//! A stream of events can begin with a listing of the current entries. Each page of the listing follows the changes up
-//! to its log index. No event is therefore older than the one before it, and a long listing doesn't outlast the changes
-//! that the node retains.
+//! Limits the number of response streams, and decides when they end. [`super::event_stream`] and
+//! [`super::metric_stream`] produce their messages.
 
+use crate::auth::CallerToken;
 use crate::auth::tenants::Right;
-use crate::auth::{ALL_TENANTS, CallerToken};
-use crate::grpc::call_bytes::Caller;
+use crate::grpc::GrpcContext;
+use crate::grpc::caller::Caller;
 use crate::grpc::drain::{drained_status, stopping_status};
-use crate::grpc::lookup::{APPLIED_INDEX, STALE_MS};
-use crate::grpc::{CLUSTER_HEADER, GrpcContext};
 use parking_lot::Mutex;
-use prefixd_index::{CacheChange, ChangeKind, EntryFilter, ListedEntry, Listing, ListingPage};
 use prefixd_net::caller_usage::CallerUsage;
-use prefixd_proto::inferencecache::cache_event::Type;
-use prefixd_proto::inferencecache::{CacheEvent, Metric, StreamEventsRequest, StreamMetricsRequest};
-use prefixd_raft::EntryChanges;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::codegen::http::HeaderMap;
-use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Response, Status};
+use tonic::Status;
 
 /// Maximum number of streams of a node, of both kinds.
 const MAX_STREAMS: usize = 1_024;
 /// Maximum number of streams of one caller, so that nobody can keep others out.
 const MAX_STREAMS_OF_CALLER: usize = 256;
 /// Messages that wait for the connection of a reader.
-const QUEUE: usize = 64;
-/// Log entries that are read at a time.
-const ENTRIES_AT_ONCE: usize = 64;
-/// Minimum time between two reads of a stream, so that many streams read many events at a time.
-const READ_INTERVAL: Duration = Duration::from_millis(5);
-/// Average time that a reader may take for a page of a listing.
-const PAGE_ALLOWANCE: Duration = Duration::from_millis(500);
-const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(10);
-const MIN_METRICS_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const QUEUE: usize = 64;
 /// Time between two checks of a stream's token.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time that a reader has to take the last message.
 const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time without a log entry after which a stream of events ends, if the node is also this stale.
-const MAX_STALENESS: Duration = Duration::from_secs(3);
-/// Metrics without names in the request.
-const DEFAULT_METRICS: &str = "inferencecache_";
 
 /// Stream of responses.
 pub(super) type Responses<T> = ReceiverStream<Result<T, Status>>;
@@ -58,13 +35,13 @@ pub(super) type Responses<T> = ReceiverStream<Result<T, Status>>;
 pub(super) struct OpenStreams(Mutex<CallerUsage<Caller>>);
 
 /// Counts a stream as open until dropped.
-struct OpenStream {
+pub(super) struct OpenStream {
     context: Arc<GrpcContext>,
     caller: Caller,
 }
 
 impl OpenStream {
-    fn new(context: &Arc<GrpcContext>, caller: Caller) -> Result<Self, Status> {
+    pub(super) fn new(context: &Arc<GrpcContext>, caller: Caller) -> Result<Self, Status> {
         let mut open = context.open_streams.0.lock();
         if open.total() >= MAX_STREAMS {
             return Err(Status::resource_exhausted(format!(
@@ -89,65 +66,9 @@ impl Drop for OpenStream {
     }
 }
 
-impl GrpcContext {
-    /// Starts a stream of the tenant's events.
-    pub(super) fn cache_events(
-        self: &Arc<Self>,
-        request: StreamEventsRequest,
-        (caller, token): (Caller, CallerToken),
-    ) -> Result<Response<Responses<CacheEvent>>, Status> {
-        let open = OpenStream::new(self, caller)?;
-        let (sender, responses) = mpsc::channel(QUEUE);
-        let applied_index = self.node.applied_index();
-        let Some(cluster_id) = self.node.cluster_id() else {
-            return Err(Status::unavailable("this node belongs to no cluster yet"));
-        };
-        let cluster_id = format!("{cluster_id:032x}");
-        let start = Start::of(&request, &cluster_id);
-        let next = match start {
-            Start::AfterPosition => (request.after_log_index, request.after_log_position),
-            Start::NextEvent | Start::Listing | Start::MissedEvents => (applied_index + 1, 0),
-        };
-        // Tells where another node continues if the stream breaks before its first event.
-        let mut headers = HeaderMap::new();
-        headers.insert(APPLIED_INDEX, applied_index.into());
-        headers.insert(STALE_MS, self.node.stale_ms().into());
-        if let Ok(cluster) = cluster_id.parse() {
-            headers.insert(CLUSTER_HEADER, cluster);
-        }
-        let tenant = request.tenant_id.clone();
-        let is_listing = start == Start::Listing;
-        let context = Arc::clone(self);
-        let reader = EventReader { request, caller, cluster_id, next, is_listing, sender: sender.clone(), context };
-        tokio::spawn(serve(open, (token, tenant), sender, reader.run(start)));
-        Ok(Response::from_parts(
-            MetadataMap::from_headers(headers),
-            ReceiverStream::new(responses),
-            Extensions::default(),
-        ))
-    }
-
-    /// Starts a stream of metrics.
-    pub(super) fn metric_values(
-        self: &Arc<Self>,
-        request: StreamMetricsRequest,
-        (caller, token): (Caller, CallerToken),
-    ) -> Result<Responses<Metric>, Status> {
-        let open = OpenStream::new(self, caller)?;
-        let (sender, responses) = mpsc::channel(QUEUE);
-        let interval = match request.interval_ms {
-            0 => DEFAULT_METRICS_INTERVAL,
-            ms => Duration::from_millis(ms.into()).max(MIN_METRICS_INTERVAL),
-        };
-        let stream = send_metrics(Arc::clone(self), request.names, interval, sender.clone());
-        tokio::spawn(serve(open, (token, ALL_TENANTS.to_owned()), sender, stream));
-        Ok(ReceiverStream::new(responses))
-    }
-}
-
 /// Runs a stream until it fails, its reader has gone, the node stops or drains its connection, or the token no longer
 /// allows the tenant.
-async fn serve<T>(
+pub(super) async fn serve<T>(
     open: OpenStream,
     (token, tenant): (CallerToken, String),
     sender: mpsc::Sender<Result<T, Status>>,
@@ -174,253 +95,7 @@ async fn serve<T>(
     _ = sender.send_timeout(Err(status), LAST_MESSAGE_TIMEOUT).await;
 }
 
-/// Sends the metrics with these names at an interval, until the reader has gone.
-async fn send_metrics(
-    context: Arc<GrpcContext>,
-    names: Vec<String>,
-    interval: Duration,
-    sender: mpsc::Sender<Result<Metric, Status>>,
-) -> Result<Infallible, Status> {
-    let mut ticks = tokio::time::interval(interval);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        for sample in context.samples.latest().await.iter() {
-            let is_wanted = match &names[..] {
-                [] => sample.family.starts_with(DEFAULT_METRICS),
-                names => names.iter().any(|name| *name == sample.family || *name == sample.metric.name),
-            };
-            if is_wanted {
-                send(&sender, sample.metric.clone()).await?;
-            }
-        }
-    }
-}
-
 /// Queues a message for the reader of a stream. Fails if the reader has gone.
-async fn send<T>(sender: &mpsc::Sender<Result<T, Status>>, message: T) -> Result<(), Status> {
+pub(super) async fn send<T>(sender: &mpsc::Sender<Result<T, Status>>, message: T) -> Result<(), Status> {
     sender.send(Ok(message)).await.map_err(|_| Status::cancelled("the reader has gone"))
-}
-
-/// The beginning of a stream of events.
-#[derive(Copy, Clone, PartialEq, Eq)]
-enum Start {
-    NextEvent,
-    AfterPosition,
-    Listing,
-    MissedEvents,
-}
-
-impl Start {
-    /// A position is valid only in the cluster that issued it. If the request names no cluster, a reader that keeps a
-    /// copy of the index gets a new listing, because a wrong position would corrupt that copy silently.
-    fn of(request: &StreamEventsRequest, cluster_id: &str) -> Self {
-        let has_position = request.after_log_index > 0;
-        if has_position && request.after_cluster_id == cluster_id {
-            Self::AfterPosition
-        } else if request.send_initial_entries {
-            Self::Listing
-        } else if !has_position {
-            Self::NextEvent
-        } else if request.after_cluster_id.is_empty() {
-            Self::AfterPosition
-        } else {
-            Self::MissedEvents
-        }
-    }
-}
-
-/// Result of sending events.
-#[derive(Copy, Clone, PartialEq, Eq)]
-enum Sent {
-    All,
-    /// The node no longer has some of the changes. The stream's position is after them.
-    MissedChanges,
-}
-
-/// Reads the events of one stream.
-struct EventReader {
-    request: StreamEventsRequest,
-    caller: Caller,
-    cluster_id: String,
-    /// Log index of the next event, and number of its entry's events that were read.
-    next: (u64, u32),
-    /// True while a listing is due or in progress.
-    is_listing: bool,
-    sender: mpsc::Sender<Result<CacheEvent, Status>>,
-    context: Arc<GrpcContext>,
-}
-
-impl EventReader {
-    async fn run(mut self, start: Start) -> Result<Infallible, Status> {
-        if start == Start::MissedEvents {
-            self.send_missed_events().await?;
-        }
-        let mut applied = self.context.node.watch_applied();
-        loop {
-            if self.is_listing {
-                self.list().await?;
-            }
-            let next_index = self.next.0;
-            let next_entry = async { applied.wait_for(|index| *index >= next_index).await.map(|index| *index) };
-            let Ok(waited) = tokio::time::timeout(MAX_STALENESS, next_entry).await else {
-                self.check_staleness()?;
-                continue;
-            };
-            // Fails only when the node ends.
-            let Ok(last_index) = waited else {
-                return Err(stopping_status());
-            };
-            match self.send_changes(last_index).await? {
-                Sent::All => tokio::time::sleep(READ_INTERVAL).await,
-                Sent::MissedChanges if self.request.send_initial_entries => self.is_listing = true,
-                Sent::MissedChanges => self.send_missed_events().await?,
-            }
-        }
-    }
-
-    async fn send_missed_events(&self) -> Result<(), Status> {
-        send(&self.sender, CacheEvent { missed_events: true, ..self.bookmark() }).await
-    }
-
-    /// Fails on a stale node, because the reader can't tell its silence from a cluster without changes.
-    fn check_staleness(&self) -> Result<(), Status> {
-        if Duration::from_millis(self.context.node.stale_ms()) > MAX_STALENESS {
-            return Err(Status::unavailable("this node is behind the cluster; continue the stream on another node"));
-        }
-        Ok(())
-    }
-
-    /// Sends a complete listing between its markers. Starts over if the reader misses changes meanwhile.
-    async fn list(&mut self) -> Result<(), Status> {
-        while self.is_listing {
-            send(&self.sender, CacheEvent { listing_started: true, ..CacheEvent::default() }).await?;
-            self.is_listing = self.send_pages().await? == Sent::MissedChanges;
-        }
-        send(&self.sender, CacheEvent { listing_finished: true, ..self.bookmark() }).await
-    }
-
-    /// Waits for a slot, and sends the pages of a listing.
-    async fn send_pages(&mut self) -> Result<Sent, Status> {
-        let context = Arc::clone(&self.context);
-        let _slot = context.listing_slots.acquire(self.caller).await;
-        self.next = (context.node.applied_index() + 1, 0);
-        let tenant = self.request.tenant_id.clone();
-        let model = self.request.model_id.clone();
-        let mut rest = Some(Listing::new(EntryFilter { tenant, model, ..EntryFilter::default() }));
-        // Only the time that the reader takes counts. A reader that is slow throughout uses up its allowance.
-        let mut allowance = context.limits.listing_page_timeout;
-        while let Some(listing) = rest {
-            let page = context.node.list(listing).await.map_err(|_| stopping_status())?;
-            let began = Instant::now();
-            let Ok(sent) = tokio::time::timeout(allowance, self.send_page(&page)).await else {
-                return Err(Status::resource_exhausted("you read the listing too slowly"));
-            };
-            allowance = allowance.saturating_sub(began.elapsed()) + PAGE_ALLOWANCE;
-            allowance = allowance.min(context.limits.listing_page_timeout);
-            if sent? == Sent::MissedChanges {
-                return Ok(Sent::MissedChanges);
-            }
-            rest = page.rest;
-        }
-        Ok(Sent::All)
-    }
-
-    /// Sends the changes up to the log index of a page, and then its entries.
-    async fn send_page(&mut self, page: &ListingPage) -> Result<Sent, Status> {
-        let sent = self.send_changes(page.log_index).await?;
-        if sent == Sent::All {
-            for entry in page.entries() {
-                send(&self.sender, listed_event(entry)).await?;
-            }
-        }
-        Ok(sent)
-    }
-
-    /// Sends the changes up to and including a log index that is applied.
-    async fn send_changes(&mut self, last_index: u64) -> Result<Sent, Status> {
-        while self.next.0 <= last_index {
-            let mut read = self.context.node.changes_since(self.next.0, ENTRIES_AT_ONCE);
-            if let Some(index) = read.missing_until {
-                self.next = (index + 1, 0);
-                self.context.metrics.connections.events_missed.fetch_add(1, Relaxed);
-                return Ok(Sent::MissedChanges);
-            }
-            read.entries.retain(|entry| entry.index <= last_index);
-            for entry in &read.entries {
-                self.send_entry(entry).await?;
-            }
-            if read.entries.len() < ENTRIES_AT_ONCE {
-                self.next = (last_index + 1, 0);
-            }
-        }
-        Ok(Sent::All)
-    }
-
-    /// Sends the events of a log entry that this stream wants.
-    async fn send_entry(&mut self, entry: &EntryChanges) -> Result<(), Status> {
-        let sent = if entry.index == self.next.0 { self.next.1 } else { 0 };
-        for (position, change) in (1..).zip(entry.sorted()) {
-            if position > sent && self.is_wanted(change) {
-                // No other stream can continue a listing, so its events have no position.
-                let event = if self.is_listing { event(change) } else { self.at(entry.index, position, event(change)) };
-                send(&self.sender, event).await?;
-            }
-        }
-        self.next = (entry.index + 1, 0);
-        Ok(())
-    }
-
-    /// Event with only the position after all log entries that the stream has read.
-    fn bookmark(&self) -> CacheEvent {
-        self.at(self.next.0 - 1, u32::MAX, CacheEvent::default())
-    }
-
-    /// Gives an event a position in the log of this cluster.
-    fn at(&self, log_index: u64, log_position: u32, event: CacheEvent) -> CacheEvent {
-        CacheEvent { log_index, log_position, cluster_id: self.cluster_id.clone(), ..event }
-    }
-
-    fn is_wanted(&self, change: &CacheChange) -> bool {
-        let StreamEventsRequest { model_id, tenant_id, types, .. } = &self.request;
-        (tenant_id.is_empty() || *change.tenant == **tenant_id)
-            && (model_id.is_empty() || *change.model == **model_id)
-            && (types.is_empty() || types.contains(&(event_type(change.kind) as i32)))
-    }
-}
-
-fn event_type(kind: ChangeKind) -> Type {
-    match kind {
-        ChangeKind::Cleared => Type::AllCleared,
-        ChangeKind::Updated => Type::ReplicaUpdated,
-        ChangeKind::Added => Type::PrefixAdded,
-        ChangeKind::Removed => Type::PrefixEvicted,
-    }
-}
-
-fn event(change: &CacheChange) -> CacheEvent {
-    let (scheme, adapter) = change.partition.clone().unwrap_or_default();
-    CacheEvent {
-        r#type: event_type(change.kind) as i32,
-        replica_id: change.replica.to_string(),
-        model_id: change.model.to_string(),
-        tenant_id: change.tenant.to_string(),
-        prefix_hash: change.hash.to_vec().into(),
-        adapter_id: adapter.to_string(),
-        hash_scheme: scheme.to_string(),
-        ..CacheEvent::default()
-    }
-}
-
-fn listed_event(entry: ListedEntry<'_>) -> CacheEvent {
-    CacheEvent {
-        r#type: Type::PrefixAdded as i32,
-        replica_id: entry.replica.to_owned(),
-        model_id: entry.model.to_owned(),
-        tenant_id: entry.tenant.to_owned(),
-        prefix_hash: entry.hash.to_vec().into(),
-        adapter_id: entry.adapter.to_owned(),
-        hash_scheme: entry.scheme.to_owned(),
-        ..CacheEvent::default()
-    }
 }

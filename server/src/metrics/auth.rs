@@ -1,7 +1,7 @@
 //! Counters of authorized and rejected calls on the internal HTTP port.
 
 use crate::auth::AuthError;
-use crate::metrics::sample::counters;
+use crate::metrics::family::counters;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,6 +1,6 @@
 //! Connections of the client ports, concurrent calls on the gRPC port, and what the limits rejected.
 
-use crate::metrics::sample::{counter, counters, gauge, gauges};
+use crate::metrics::family::{counter, counters, gauge, gauges};
 use prefixd_net::tls::ConnectionLimiter;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Metrics of the load and the unplaced blocks that registered engines report.
 
 use crate::advice::accuracy::unplaced_share;
-use crate::metrics::sample::gauges;
+use crate::metrics::family::gauges;
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES};
 use prefixd_index::View;
 use prefixd_index::delta::Stats;

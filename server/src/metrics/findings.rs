@@ -1,6 +1,6 @@
 //! The findings of the node's status as a metric, so that alerts agree with the status.
 
-use crate::metrics::sample::gauges;
+use crate::metrics::family::gauges;
 use prefixd_proto::finding::Finding;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::BTreeMap;

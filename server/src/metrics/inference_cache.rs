@@ -1,7 +1,7 @@
 //! `inferencecache_*` metrics that are read from the node: index size and evictions. Lookup metrics are in
 //! [`crate::metrics::lookups`].
 
-use crate::metrics::sample::{counters, gauge, gauges};
+use crate::metrics::family::{counters, gauge, gauges};
 use crate::metrics::{MAX_LABEL_VALUES, OTHER};
 use prefixd_raft::NodeFigures;
 use prometheus_client::encoding::DescriptorEncoder;

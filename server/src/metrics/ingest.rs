@@ -1,6 +1,6 @@
 //! Metrics of the ingest calls: received messages, drops by reason and open streams.
 
-use crate::metrics::sample::{counter, counters, gauge};
+use crate::metrics::family::{counter, counters, gauge};
 use prefixd_proto::ingest::{DropCounts, DropReason};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;

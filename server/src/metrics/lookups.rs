@@ -2,7 +2,7 @@
 //! the index doesn't hold are counted under `other`, so that clients can't create series.
 
 use crate::advice::lookup::gate_label;
-use crate::metrics::sample::{Buckets, counters, histograms};
+use crate::metrics::family::{Buckets, counters, histograms};
 use crate::metrics::traffic::{LATENCY_BOUNDS, TrafficTotals};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES, OTHER};
 use prefixd_index::{Gate, Reason};

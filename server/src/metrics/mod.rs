@@ -4,7 +4,9 @@
 
 pub mod auth;
 pub mod connections;
+mod credentials;
 mod engine_loads;
+pub mod family;
 mod findings;
 pub mod inference_cache;
 pub mod ingest;
@@ -14,11 +16,9 @@ pub mod node;
 pub mod policies;
 pub mod process;
 pub(crate) mod results;
-pub mod sample;
 pub mod samples;
 pub(crate) mod settings;
 pub mod texts;
-mod tls;
 pub mod traffic;
 
 use crate::config::credentials::Credentials;
@@ -113,13 +113,13 @@ impl Collector for NodeCollector {
         self.metrics.lookups.retain_listed(|model| listed.iter().any(|(name, _)| name.as_ref() == model));
         inference_cache::encode(&mut encoder, &listed, &scrape.figures, &*scrape.is_known_tenant)?;
         self.metrics.auth.encode(&mut encoder)?;
-        tls::encode(&mut encoder, &scrape.credentials, &self.metrics.settings.lock())?;
+        credentials::encode(&mut encoder, &scrape.credentials, &self.metrics.settings.lock())?;
         self.metrics.lookups.encode(&mut encoder)?;
         self.metrics.ingest.encode(&mut encoder)?;
         self.metrics.connections.encode(&mut encoder)?;
         self.metrics.results.encode(&mut encoder)?;
         let live_peers = self.metrics.links.connected().len() as f64;
-        sample::gauge(
+        family::gauge(
             &mut encoder,
             "prefixd_live_peers",
             "Other nodes whose live state this node receives",
@@ -130,7 +130,7 @@ impl Collector for NodeCollector {
         engine_loads::encode_unplaced(&mut encoder, &scrape.unplaced_shares)?;
         self.metrics.policies.encode(&mut encoder)?;
         let spans = traces::export::counts().map(|(result, count)| ([("result", result)], count));
-        sample::counters(&mut encoder, "prefixd_exported_spans", "Spans sent to the OTLP collector", spans)?;
+        family::counters(&mut encoder, "prefixd_exported_spans", "Spans sent to the OTLP collector", spans)?;
         findings::encode(&mut encoder, &scrape.findings)?;
         process::encode(&mut encoder, scrape.process)?;
         node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.published)

@@ -1,6 +1,6 @@
 //! Metrics of the node itself: Raft, storage, clock and index size.
 
-use crate::metrics::sample::{Buckets, counter, gauge, gauges, histograms};
+use crate::metrics::family::{Buckets, counter, gauge, gauges, histograms};
 use prefixd_index::IndexStatus;
 use prefixd_raft::{DiskCondition, Histogram, NodeFigures, NodeStatus, Role};
 use prometheus_client::encoding::DescriptorEncoder;

@@ -1,6 +1,6 @@
 //! Metrics about the policy file.
 
-use crate::metrics::sample::counters;
+use crate::metrics::family::counters;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

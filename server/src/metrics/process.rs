@@ -1,6 +1,6 @@
 //! Metrics that Prometheus clients have in common: CPU time, memory and files of the process, as reported by the kernel.
 
-use crate::metrics::sample::{counter, gauge};
+use crate::metrics::family::{counter, gauge};
 use prefixd_net::log_writer::STDERR;
 use procfs::process::{LimitValue, Process};
 use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};

@@ -1,6 +1,6 @@
 //! The results of the calls on the gRPC port, as a metric and as the outcomes of the last minute.
 
-use crate::metrics::sample::counters;
+use crate::metrics::family::counters;
 use parking_lot::Mutex;
 use prefixd_proto::node::CallOutcomes;
 use prefixd_proto::node::call_outcomes::Kind;

@@ -1,6 +1,6 @@
 //! Metrics of the work on texts: tokenized prompts and rendered templates.
 
-use crate::metrics::sample::counters;
+use crate::metrics::family::counters;
 use prefixd_tokenizer::TokenizeError;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Metrics about certificates, reloaded files and tenant tokens.
 
 use crate::config::credentials::Credentials;
-use crate::metrics::sample::{counters, gauge, gauges};
+use crate::metrics::family::{counters, gauge, gauges};
 use crate::metrics::settings::SettingsStatus;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;

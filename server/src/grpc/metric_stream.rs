@@ -1,0 +1,60 @@
+//! StreamMetrics: sends the node's metrics at an interval. A slow client receives only the latest values.
+
+use crate::auth::{ALL_TENANTS, CallerToken};
+use crate::grpc::GrpcContext;
+use crate::grpc::caller::Caller;
+use crate::grpc::streams::{OpenStream, QUEUE, Responses, send, serve};
+use prefixd_proto::inferencecache::{Metric, StreamMetricsRequest};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_METRICS_INTERVAL: Duration = Duration::from_secs(1);
+/// Metrics without names in the request.
+const DEFAULT_METRICS: &str = "inferencecache_";
+
+impl GrpcContext {
+    /// Starts a stream of metrics.
+    pub(super) fn metric_values(
+        self: &Arc<Self>,
+        request: StreamMetricsRequest,
+        (caller, token): (Caller, CallerToken),
+    ) -> Result<Responses<Metric>, Status> {
+        let open = OpenStream::new(self, caller)?;
+        let (sender, responses) = mpsc::channel(QUEUE);
+        let interval = match request.interval_ms {
+            0 => DEFAULT_METRICS_INTERVAL,
+            ms => Duration::from_millis(ms.into()).max(MIN_METRICS_INTERVAL),
+        };
+        let stream = send_metrics(Arc::clone(self), request.names, interval, sender.clone());
+        tokio::spawn(serve(open, (token, ALL_TENANTS.to_owned()), sender, stream));
+        Ok(ReceiverStream::new(responses))
+    }
+}
+
+/// Sends the metrics with these names at an interval, until the reader has gone.
+async fn send_metrics(
+    context: Arc<GrpcContext>,
+    names: Vec<String>,
+    interval: Duration,
+    sender: mpsc::Sender<Result<Metric, Status>>,
+) -> Result<Infallible, Status> {
+    let mut ticks = tokio::time::interval(interval);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        for sample in context.samples.latest().await.iter() {
+            let is_wanted = match &names[..] {
+                [] => sample.family.starts_with(DEFAULT_METRICS),
+                names => names.iter().any(|name| *name == sample.family || *name == sample.metric.name),
+            };
+            if is_wanted {
+                send(&sender, sample.metric.clone()).await?;
+            }
+        }
+    }
+}

@@ -19,7 +19,7 @@ const WINDOW: Duration = Duration::from_secs(60);
 const MIN_GAPS: u32 = 10;
 const MIN_SHARE: f64 = 0.05;
 /// Time for which an evaluation is shown. Nodes repeat their evaluations every second.
-const SHOWN_FOR: Duration = Duration::from_secs(5);
+const NOTABLE_FOR: Duration = Duration::from_secs(5);
 
 /// A lookup of which a replica holds at least one block.
 struct Sample {
@@ -55,7 +55,7 @@ impl Default for Gaps {
 
 impl Gaps {
     /// Returns true if the caller should sample the lookup that it runs at this time.
-    pub(crate) fn take_turn(&self, now_us: u64) -> bool {
+    pub(crate) fn should_sample(&self, now_us: u64) -> bool {
         let interval = now_us / SAMPLE_INTERVAL_US;
         self.interval.load(Ordering::Relaxed) != interval && self.interval.swap(interval, Ordering::Relaxed) != interval
     }
@@ -69,7 +69,7 @@ impl Gaps {
 
     /// Returns the models with notable gaps among the recent samples of this node.
     pub(crate) fn evaluate(&self, now: Instant) -> Vec<ModelGaps> {
-        self.notable.lock().retain(|_, (_, at)| now < *at + SHOWN_FOR);
+        self.notable.lock().retain(|_, (_, at)| now < *at + NOTABLE_FOR);
         let Window { queue, samples } = &mut *self.window.lock();
         samples.extend(queue.try_iter());
         samples.retain(|sample| now < sample.at + WINDOW);
@@ -81,7 +81,7 @@ impl Gaps {
     }
 
     /// Shows the result of an evaluation on any node in [`Gaps::notable`].
-    pub(crate) fn show(&self, gaps: ModelGaps, now: Instant) {
+    pub(crate) fn add_notable(&self, gaps: ModelGaps, now: Instant) {
         self.notable.lock().insert((gaps.tenant_id.clone(), gaps.model_id.clone()), (gaps, now));
     }
 

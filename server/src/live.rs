@@ -62,7 +62,7 @@ impl Heartbeats {
             self.lookups.expire(now);
             for gaps in self.gaps.evaluate(now) {
                 self.outbox.publish(|| encode(Kind::Gaps(gaps.clone())));
-                self.gaps.show(gaps, now);
+                self.gaps.add_notable(gaps, now);
             }
         }
     }
@@ -90,7 +90,7 @@ impl Heartbeats {
         heartbeat.current_us = heartbeat.current_us.min(now_us.saturating_sub(stale_us));
         let view = self.node.view();
         if needs_lookups && let Some(summary) = view.engine(&id) {
-            self.lookups.request(&summary.engine.registration, Instant::now());
+            self.lookups.subscribe(&summary.engine.registration, Instant::now());
         }
         view.record_heartbeat(&id, heartbeat)
     }
@@ -102,7 +102,7 @@ impl Heartbeats {
         match update.kind {
             Some(Kind::Synced(_)) => return Ok(true),
             Some(Kind::Heartbeat(message)) => _ = self.record(&message),
-            Some(Kind::Gaps(gaps)) => self.gaps.show(gaps, Instant::now()),
+            Some(Kind::Gaps(gaps)) => self.gaps.add_notable(gaps, Instant::now()),
             None => {}
         }
         Ok(false)

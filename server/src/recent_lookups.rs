@@ -20,7 +20,7 @@ const KEPT_FOR: Duration = Duration::from_secs(60);
 const MAX_TENANT_BYTES: usize = 4 << 20;
 const MAX_BYTES: usize = 16 << 20;
 /// Memory of a lookup besides its hashes and its adapter.
-const LOOKUP_BYTES: usize = 128;
+const LOOKUP_OVERHEAD_BYTES: usize = 128;
 
 /// A prompt that an engine may have received.
 #[derive(Clone, Debug)]
@@ -62,7 +62,7 @@ struct Lookup {
 
 impl Lookup {
     fn bytes(&self) -> usize {
-        LOOKUP_BYTES + self.prompt.adapter.len() + size_of_val(&*self.prompt.hashes)
+        LOOKUP_OVERHEAD_BYTES + self.prompt.adapter.len() + size_of_val(&*self.prompt.hashes)
     }
 }
 
@@ -91,11 +91,11 @@ struct Tenant {
     inbox: Arc<Inbox>,
     queue: mpsc::Receiver<Lookup>,
     /// Time of the latest request for the lookups of each scope.
-    needed_at: BTreeMap<Arc<Scope>, Instant>,
+    subscribed_at: BTreeMap<Arc<Scope>, Instant>,
     /// The oldest first.
     lookups: VecDeque<Lookup>,
     bytes: usize,
-    search_turn: Arc<tokio::sync::Mutex<()>>,
+    search_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Default for Tenant {
@@ -105,17 +105,17 @@ impl Default for Tenant {
         Self {
             inbox,
             queue,
-            needed_at: BTreeMap::new(),
+            subscribed_at: BTreeMap::new(),
             lookups: VecDeque::new(),
             bytes: 0,
-            search_turn: Arc::default(),
+            search_lock: Arc::default(),
         }
     }
 }
 
 impl Tenant {
     fn publish_scopes(&self) {
-        self.inbox.scopes.store(Arc::new(self.needed_at.keys().cloned().collect()));
+        self.inbox.scopes.store(Arc::new(self.subscribed_at.keys().cloned().collect()));
     }
 
     /// Takes the lookups out of the queue, and forgets the oldest lookups. Counts those that don't fit in `dropped`.
@@ -155,15 +155,15 @@ impl RecentLookups {
 
     /// Remembers the lookups in the scope of an engine from now on, for [`KEPT_FOR`]. Returns the lock that keeps a
     /// tenant from having several searches in the node's queue.
-    pub(crate) fn request(&self, engine: &Registration, now: Instant) -> Arc<tokio::sync::Mutex<()>> {
+    pub(crate) fn subscribe(&self, engine: &Registration, now: Instant) -> Arc<tokio::sync::Mutex<()>> {
         let mut tenants = self.tenants.lock();
         let tenant = tenants.entry(engine.id.tenant.clone()).or_default();
-        let search_turn = Arc::clone(&tenant.search_turn);
-        if tenant.needed_at.insert(Arc::new(Scope::of(engine)), now).is_none() {
+        let search_lock = Arc::clone(&tenant.search_lock);
+        if tenant.subscribed_at.insert(Arc::new(Scope::of(engine)), now).is_none() {
             tenant.publish_scopes();
             self.publish_inboxes(&tenants);
         }
-        search_turn
+        search_lock
     }
 
     /// Remembers a lookup if an engine of its scope needs it.
@@ -180,7 +180,9 @@ impl RecentLookups {
             let has_ancestors = hashes.len() > 1;
             if has_ancestors {
                 let prompt = RecentPrompt { adapter: request.adapter.into(), hashes: hashes.into() };
-                if !inbox.push(Lookup { at: now, scope: Arc::clone(scope), prompt }, tenant_bytes(inboxes.len())) {
+                if !inbox
+                    .push(Lookup { at: now, scope: Arc::clone(scope), prompt }, max_bytes_per_tenant(inboxes.len()))
+                {
                     self.dropped.fetch_add(1, Ordering::Relaxed);
                 }
             }
@@ -190,7 +192,7 @@ impl RecentLookups {
     /// Returns the prompts that were recently looked up in the scope of an engine.
     pub(crate) fn prompts(&self, engine: &Registration, now: Instant) -> Vec<RecentPrompt> {
         let mut tenants = self.tenants.lock();
-        let max_bytes = tenant_bytes(tenants.len());
+        let max_bytes = max_bytes_per_tenant(tenants.len());
         let Some(tenant) = tenants.get_mut(&engine.id.tenant) else { return Vec::new() };
         tenant.update(max_bytes, now, &self.dropped);
         let scope = Scope::of(engine);
@@ -201,13 +203,13 @@ impl RecentLookups {
     /// Forgets old lookups, and the scopes and tenants that no longer need any.
     pub(crate) fn expire(&self, now: Instant) {
         let mut tenants = self.tenants.lock();
-        let max_bytes = tenant_bytes(tenants.len());
+        let max_bytes = max_bytes_per_tenant(tenants.len());
         for tenant in tenants.values_mut() {
             tenant.update(max_bytes, now, &self.dropped);
-            tenant.needed_at.retain(|_, at| now <= *at + KEPT_FOR);
+            tenant.subscribed_at.retain(|_, at| now <= *at + KEPT_FOR);
             tenant.publish_scopes();
         }
-        tenants.retain(|_, tenant| !tenant.needed_at.is_empty());
+        tenants.retain(|_, tenant| !tenant.subscribed_at.is_empty());
         self.publish_inboxes(&tenants);
     }
 
@@ -218,7 +220,7 @@ impl RecentLookups {
 }
 
 /// Memory of each tenant, if so many tenants need lookups.
-fn tenant_bytes(tenants: usize) -> usize {
+fn max_bytes_per_tenant(tenants: usize) -> usize {
     MAX_TENANT_BYTES.min(MAX_BYTES / tenants.max(1))
 }
 
@@ -255,7 +257,7 @@ mod tests {
         let recent = RecentLookups::default();
         let now = Instant::now();
         recent.record(&lookup("t", "m"), now);
-        recent.request(&engine("t"), now);
+        recent.subscribe(&engine("t"), now);
         for (tenant, model) in [("t", "m"), ("t", "another"), ("another", "m")] {
             recent.record(&lookup(tenant, model), now);
         }
@@ -270,8 +272,8 @@ mod tests {
     fn a_busy_tenant_stays_within_its_memory_and_displaces_no_other() {
         let recent = RecentLookups::default();
         let now = Instant::now();
-        recent.request(&engine("busy"), now);
-        recent.request(&engine("quiet"), now);
+        recent.subscribe(&engine("busy"), now);
+        recent.subscribe(&engine("quiet"), now);
         recent.record(&lookup("quiet", "m"), now);
         let long = LookupRequest { block_hashes: &[[0; 8]; 10_000], ..lookup("busy", "m") };
         for _ in 0..2 {
@@ -279,7 +281,7 @@ mod tests {
                 recent.record(&long, now);
             }
             assert!(recent.inboxes.load()["busy"].queued_bytes.load(Ordering::Relaxed) <= MAX_TENANT_BYTES);
-            assert_eq!(recent.prompts(&engine("busy"), now).len(), MAX_TENANT_BYTES / (80_000 + LOOKUP_BYTES));
+            assert_eq!(recent.prompts(&engine("busy"), now).len(), MAX_TENANT_BYTES / (80_000 + LOOKUP_OVERHEAD_BYTES));
         }
         assert_eq!(recent.prompts(&engine("quiet"), now).len(), 1);
         let kept = recent.prompts(&engine("busy"), now).len() as u64;

@@ -21,7 +21,7 @@ pub fn all(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Finding> 
     let mut findings = of_cluster(status, list);
     findings.extend(status.findings.iter().cloned().map(Finding::from));
     if let Some(engines) = &status.engines {
-        findings.extend(of_reports(engines));
+        findings.extend(of_engines(engines));
         // Any other finding may be the reason why no engine reports, and must not be outranked by its consequence.
         if findings.is_empty() && engines.total == 0 && engines.without_events == 0 {
             findings.push(no_engines(list, engines));
@@ -108,7 +108,7 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
     if voters.answering.len() - low.len() < voters.quorum() {
         let problem = match low.as_slice() {
             [voter] => format!("the disk of {} is low on space", voter.name),
-            _ => format!("the disks of {} are low on space", all_of(&low)),
+            _ => format!("the disks of {} are low on space", name_all(&low)),
         };
         let fix = "free disk space on these nodes, or enlarge their volumes";
         return Some(Finding::new(Severity::WritesDown, codes::DISKS_FULL, problem, fix));
@@ -142,14 +142,14 @@ fn fix_for_silent(silent: &[&MemberStatus], needed: usize, list: &ListMembersRes
     }
     let mut steps = Vec::new();
     if !stopped.is_empty() {
-        steps.push(format!("start {}", any_of(&stopped, needed)));
+        steps.push(format!("start {}", name_any(&stopped, needed)));
     }
     if !unconfirmed.is_empty() {
         let verb = if unconfirmed.len() == 1 { "runs" } else { "run" };
-        steps.push(format!("check that {} {verb}", all_of(&unconfirmed)));
+        steps.push(format!("check that {} {verb}", name_all(&unconfirmed)));
     }
     if !cut_off.is_empty() {
-        steps.push(format!("check the network from {} to {}", list.seen_by, all_of(&cut_off)));
+        steps.push(format!("check the network from {} to {}", list.seen_by, name_all(&cut_off)));
     }
     steps.join(", and ")
 }
@@ -167,7 +167,7 @@ fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
         fix = format!(
             "start {} with their original data directories; if the directories are lost, run \
              `prefixd ctl recover --yes` on a surviving node",
-            all_of(&replaced)
+            name_all(&replaced)
         );
     }
     Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix)
@@ -268,7 +268,7 @@ fn no_engines(list: &ListMembersResponse, engines: &EngineCounts) -> Finding {
 }
 
 /// Returns the findings about the engines that the index knows.
-fn of_reports(engines: &EngineCounts) -> Vec<Finding> {
+fn of_engines(engines: &EngineCounts) -> Vec<Finding> {
     let EngineCounts { total, silent, leaving, conflicting, .. } = *engines;
     let mut findings = Vec::new();
     if total == 0 {
@@ -300,7 +300,7 @@ fn names<'a>(members: &[&'a MemberStatus]) -> Vec<&'a str> {
 }
 
 /// Names members: `n0, n1 and n2`.
-fn all_of(members: &[&MemberStatus]) -> String {
+fn name_all(members: &[&MemberStatus]) -> String {
     match names(members).as_slice() {
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
         at_most_one => at_most_one.concat(),
@@ -308,9 +308,9 @@ fn all_of(members: &[&MemberStatus]) -> String {
 }
 
 /// Names members of which `count` are needed.
-fn any_of(members: &[&MemberStatus], count: usize) -> String {
+fn name_any(members: &[&MemberStatus], count: usize) -> String {
     match count {
-        _ if count >= members.len() => all_of(members),
+        _ if count >= members.len() => name_all(members),
         1 => names(members).join(" or "),
         _ => format!("{count} of {}", names(members).join(", ")),
     }

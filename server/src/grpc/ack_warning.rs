@@ -56,7 +56,7 @@ impl AckWarning {
     }
 
     /// Remembers the replica of a submitted update for [`AckWarning::finish`].
-    pub(super) fn note_update(&mut self, update: &Update) {
+    pub(super) fn remember_replica(&mut self, update: &Update) {
         if let Some((id, scheme)) = &self.last_update
             && id.replica == update.replica
             && id.model == update.model

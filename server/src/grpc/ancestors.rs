@@ -104,7 +104,7 @@ impl AncestorSearch {
         let Some(engine) = self.node.view().engine(&id).map(|summary| summary.engine.registration) else {
             return FindAncestorsResponse { ancestors: vec![Ancestors::default(); orphans.len()] };
         };
-        let tenant_turn = self.lookups.request(&engine, Instant::now());
+        let tenant_turn = self.lookups.subscribe(&engine, Instant::now());
         let search = async {
             let turns = (tenant_turn.lock_owned().await, Arc::clone(&self.thread).lock_owned().await);
             let lookups = Arc::clone(&self.lookups);

@@ -22,9 +22,9 @@ pub(super) struct Generation(u64);
 /// The drains of the gRPC port.
 #[derive(Default)]
 pub(super) struct Drains {
-    begun: watch::Sender<Generation>,
+    current: watch::Sender<Generation>,
     /// The connections of earlier generations are about to close, or closing.
-    oldest_lasting: RwLock<Generation>,
+    oldest_open: RwLock<Generation>,
     /// Token of the streams that have begun since the last drain.
     stream_end: Mutex<CancellationToken>,
 }
@@ -32,28 +32,28 @@ pub(super) struct Drains {
 impl Drains {
     /// Returns a receiver that is notified when the existing connections must be closed.
     pub(super) fn subscribe(&self) -> watch::Receiver<Generation> {
-        self.begun.subscribe()
+        self.current.subscribe()
     }
 
-    /// Runs `work` unless the connections of this generation are about to close. [`Drains::announce`] waits for it.
+    /// Runs `work` unless the connections of this generation are about to close. [`Drains::mark_closing`] waits for it.
     pub(super) fn while_lasting<T, U>(
         &self,
         generation: Generation,
         input: T,
         work: impl FnOnce(T) -> Result<U, T>,
     ) -> Result<U, T> {
-        let oldest_lasting = self.oldest_lasting.read();
-        if generation < *oldest_lasting { Err(input) } else { work(input) }
+        let oldest_open = self.oldest_open.read();
+        if generation < *oldest_open { Err(input) } else { work(input) }
     }
 
     /// Marks the existing connections as about to close.
-    pub(super) fn announce(&self) {
-        *self.oldest_lasting.write() = Generation(self.begun.borrow().0 + 1);
+    pub(super) fn mark_closing(&self) {
+        *self.oldest_open.write() = Generation(self.current.borrow().0 + 1);
     }
 
     /// Sends GOAWAY on the existing connections. Their calls and streams continue.
     pub(super) fn close_connections(&self) {
-        self.begun.send_modify(|generation| generation.0 += 1);
+        self.current.send_modify(|generation| generation.0 += 1);
     }
 
     /// Returns a token that is cancelled when a stream that begins now must end.
@@ -72,7 +72,7 @@ impl Drains {
             }
             tracing::debug!("asking the clients of the gRPC port to reconnect, because this node is not ready");
             let stream_end = std::mem::take(&mut *self.stream_end.lock());
-            self.announce();
+            self.mark_closing();
             self.close_connections();
             tokio::time::sleep(STREAM_GRACE).await;
             stream_end.cancel();
@@ -102,21 +102,21 @@ mod tests {
         let unready = Readiness::Unready("behind".into());
         let (readiness, receiver) = watch::channel(unready.clone());
         let drains = Arc::new(Drains::default());
-        let mut begun = drains.subscribe();
+        let mut current = drains.subscribe();
         let running = drains.clone();
         tokio::spawn(async move { running.run(receiver).await });
-        assert!(timeout(DRAIN_INTERVAL * 2, begun.changed()).await.is_err(), "a starting node was drained");
+        assert!(timeout(DRAIN_INTERVAL * 2, current.changed()).await.is_err(), "a starting node was drained");
         readiness.send_replace(Readiness::Ready);
-        assert!(timeout(DRAIN_INTERVAL * 2, begun.changed()).await.is_err(), "a ready node was drained");
+        assert!(timeout(DRAIN_INTERVAL * 2, current.changed()).await.is_err(), "a ready node was drained");
 
         let old_stream = drains.stream_end();
         readiness.send_replace(unready);
-        assert!(timeout(STREAM_GRACE, begun.changed()).await.is_ok());
+        assert!(timeout(STREAM_GRACE, current.changed()).await.is_ok());
         let first_drain = Instant::now();
         let new_stream = drains.stream_end();
         assert!(timeout(DRAIN_INTERVAL, old_stream.cancelled()).await.is_ok());
         assert!(first_drain.elapsed() >= STREAM_GRACE && !new_stream.is_cancelled());
-        assert!(timeout(DRAIN_INTERVAL, begun.changed()).await.is_ok());
+        assert!(timeout(DRAIN_INTERVAL, current.changed()).await.is_ok());
         assert!(first_drain.elapsed() >= DRAIN_INTERVAL);
     }
 }

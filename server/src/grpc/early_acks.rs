@@ -19,7 +19,7 @@ const MAX_EARLY_BLOCKS: usize = 512;
 /// Longest wait of a lookup for the writes of its connection.
 const MAX_LOOKUP_WAIT: Duration = Duration::from_secs(1);
 /// Number of remembered connections from which those without open writes are forgotten.
-const MAX_IDLE_CONNECTIONS: usize = 1_024;
+const PRUNE_ABOVE_CONNECTIONS: usize = 1_024;
 
 /// When a call with only removals or queued reports is acknowledged.
 #[derive(Copy, Clone)]
@@ -69,7 +69,7 @@ impl GrpcContext {
         let ack = self.drains.while_lasting(generation, deltas, |deltas| self.node.submit_early(deltas))?;
         let latest_acks = self.latest_acks.pin();
         let is_new_connection = latest_acks.insert(connection, ack).is_none();
-        if is_new_connection && latest_acks.len() > MAX_IDLE_CONNECTIONS {
+        if is_new_connection && latest_acks.len() > PRUNE_ABOVE_CONNECTIONS {
             latest_acks.retain(|_, ack| !self.node.is_settled(*ack));
         }
         Ok(())
@@ -97,7 +97,7 @@ impl GrpcContext {
     }
 
     /// Returns the latest early acknowledgment on the connection of a call, if its write is still open.
-    pub(super) fn open_write<T>(&self, request: &Request<T>) -> Option<EarlyAck> {
+    pub(super) fn unsettled_ack<T>(&self, request: &Request<T>) -> Option<EarlyAck> {
         let ack = *self.latest_acks.pin().get(&remote_addr(request.extensions())?)?;
         (!self.node.is_settled(ack)).then_some(ack)
     }

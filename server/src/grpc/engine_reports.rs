@@ -147,7 +147,7 @@ impl EngineReporting {
     /// UNAVAILABLE while the node stops.
     pub fn heartbeat(&self, heartbeat: wire::HeartbeatRequest) -> Result<wire::HeartbeatResponse, Status> {
         self.check_not_stopping()?;
-        self.metrics.ingest.update();
+        self.metrics.ingest.count_update();
         let needs_report = self.needs_report(&engines::heartbeat(&heartbeat, 0).0, heartbeat.epoch);
         self.heartbeats.publish(heartbeat);
         Ok(wire::HeartbeatResponse { needs_report, period: self.period() })
@@ -159,11 +159,11 @@ impl EngineReporting {
     /// The status of `EngineReports.Report`.
     pub async fn report(&self, message: wire::ReportRequest) -> Result<wire::ReportResponse, Status> {
         self.check_not_stopping()?;
-        self.metrics.ingest.update();
+        self.metrics.ingest.count_update();
         let has_period = message.period > 0;
         let mut drops = DropCounts::default();
         let report = engines::report(message, &mut drops);
-        self.metrics.ingest.drops(&drops);
+        self.metrics.ingest.count_drops(&drops);
         let report = report.map_err(Status::invalid_argument)?;
         let id = report.replica_id();
         // The response has no field for a warning, and the names identify the producer without an address.

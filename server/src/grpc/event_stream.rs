@@ -9,7 +9,7 @@ use crate::auth::CallerToken;
 use crate::grpc::caller::Caller;
 use crate::grpc::drain::stopping_status;
 use crate::grpc::lookup::{APPLIED_INDEX, STALE_MS};
-use crate::grpc::streams::{OpenStream, QUEUE, Responses, send, serve};
+use crate::grpc::streams::{OpenStream, QUEUE_LENGTH, Responses, send, serve};
 use crate::grpc::{CLUSTER_HEADER, GrpcContext};
 use prefixd_index::{CacheChange, ChangeKind, EntryFilter, ListedEntry, Listing, ListingPage};
 use prefixd_proto::inferencecache::cache_event::Type;
@@ -26,10 +26,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Response, Status};
 
 /// Log entries that are read at a time.
-const ENTRIES_AT_ONCE: usize = 64;
+const LOG_ENTRIES_PER_READ: usize = 64;
 /// Minimum time between two reads of a stream, so that many streams read many events at a time.
 const READ_INTERVAL: Duration = Duration::from_millis(5);
-/// Average time that a reader may take for a page of a listing.
+/// Average time that a client may take for a page of a listing.
 const PAGE_ALLOWANCE: Duration = Duration::from_millis(500);
 /// Time without a log entry after which a stream of events ends, if the node is also this stale.
 const MAX_STALENESS: Duration = Duration::from_secs(3);
@@ -42,7 +42,7 @@ impl GrpcContext {
         (caller, token): (Caller, CallerToken),
     ) -> Result<Response<Responses<CacheEvent>>, Status> {
         let open = OpenStream::new(self, caller)?;
-        let (sender, responses) = mpsc::channel(QUEUE);
+        let (sender, responses) = mpsc::channel(QUEUE_LENGTH);
         let applied_index = self.node.applied_index();
         let Some(cluster_id) = self.node.cluster_id() else {
             return Err(Status::unavailable("this node belongs to no cluster yet"));
@@ -63,8 +63,8 @@ impl GrpcContext {
         let tenant = request.tenant_id.clone();
         let is_listing = start == Start::Listing;
         let context = Arc::clone(self);
-        let reader = EventReader { request, caller, cluster_id, next, is_listing, sender: sender.clone(), context };
-        tokio::spawn(serve(open, (token, tenant), sender, reader.run(start)));
+        let stream = EventStream { request, caller, cluster_id, next, is_listing, sender: sender.clone(), context };
+        tokio::spawn(serve(open, (token, tenant), sender, stream.run(start)));
         Ok(Response::from_parts(
             MetadataMap::from_headers(headers),
             ReceiverStream::new(responses),
@@ -83,7 +83,7 @@ enum Start {
 }
 
 impl Start {
-    /// A position is valid only in the cluster that issued it. If the request names no cluster, a reader that keeps a
+    /// A position is valid only in the cluster that issued it. If the request names no cluster, a client that keeps a
     /// copy of the index gets a new listing, because a wrong position would corrupt that copy silently.
     fn of(request: &StreamEventsRequest, cluster_id: &str) -> Self {
         let has_position = request.after_log_index > 0;
@@ -110,7 +110,7 @@ enum Sent {
 }
 
 /// Reads the events of one stream.
-struct EventReader {
+struct EventStream {
     request: StreamEventsRequest,
     caller: Caller,
     cluster_id: String,
@@ -122,7 +122,7 @@ struct EventReader {
     context: Arc<GrpcContext>,
 }
 
-impl EventReader {
+impl EventStream {
     async fn run(mut self, start: Start) -> Result<Infallible, Status> {
         if start == Start::MissedEvents {
             self.send_missed_events().await?;
@@ -154,7 +154,7 @@ impl EventReader {
         send(&self.sender, CacheEvent { missed_events: true, ..self.bookmark() }).await
     }
 
-    /// Fails on a stale node, because the reader can't tell its silence from a cluster without changes.
+    /// Fails on a stale node, because the client can't tell its silence from a cluster without changes.
     fn check_staleness(&self) -> Result<(), Status> {
         if Duration::from_millis(self.context.node.stale_ms()) > MAX_STALENESS {
             return Err(Status::unavailable("this node is behind the cluster; continue the stream on another node"));
@@ -162,7 +162,7 @@ impl EventReader {
         Ok(())
     }
 
-    /// Sends a complete listing between its markers. Starts over if the reader misses changes meanwhile.
+    /// Sends a complete listing between its markers. Starts over if the client misses changes meanwhile.
     async fn list(&mut self) -> Result<(), Status> {
         while self.is_listing {
             send(&self.sender, CacheEvent { listing_started: true, ..CacheEvent::default() }).await?;
@@ -179,7 +179,7 @@ impl EventReader {
         let tenant = self.request.tenant_id.clone();
         let model = self.request.model_id.clone();
         let mut rest = Some(Listing::new(EntryFilter { tenant, model, ..EntryFilter::default() }));
-        // Only the time that the reader takes counts. A reader that is slow throughout uses up its allowance.
+        // Only the time that the client takes counts. A client that is slow throughout uses up its allowance.
         let mut allowance = context.limits.listing_page_timeout;
         while let Some(listing) = rest {
             let page = context.node.list(listing).await.map_err(|_| stopping_status())?;
@@ -211,7 +211,7 @@ impl EventReader {
     /// Sends the changes up to and including a log index that is applied.
     async fn send_changes(&mut self, last_index: u64) -> Result<Sent, Status> {
         while self.next.0 <= last_index {
-            let mut read = self.context.node.changes_since(self.next.0, ENTRIES_AT_ONCE);
+            let mut read = self.context.node.changes_since(self.next.0, LOG_ENTRIES_PER_READ);
             if let Some(index) = read.missing_until {
                 self.next = (index + 1, 0);
                 self.context.metrics.connections.events_missed.fetch_add(1, Relaxed);
@@ -221,7 +221,7 @@ impl EventReader {
             for entry in &read.entries {
                 self.send_entry(entry).await?;
             }
-            if read.entries.len() < ENTRIES_AT_ONCE {
+            if read.entries.len() < LOG_ENTRIES_PER_READ {
                 self.next = (last_index + 1, 0);
             }
         }

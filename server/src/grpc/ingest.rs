@@ -26,9 +26,9 @@ use std::time::Duration;
 use tonic::{Status, Streaming};
 
 /// Estimated size at which a batch is submitted.
-const BATCH_BYTES: usize = 256 << 10;
+const FULL_BATCH_BYTES: usize = 256 << 10;
 /// Size at which a batch is submitted, in deltas.
-const BATCH_DELTAS: usize = 1_024;
+const FULL_BATCH_DELTAS: usize = 1_024;
 /// Duration from which the batches after the first one of a stream get spans.
 const SLOW_BATCH: Duration = Duration::from_millis(100);
 
@@ -107,10 +107,10 @@ impl GrpcContext {
         if self.stopping.is_cancelled() {
             return Err(stopping_status());
         }
-        self.metrics.ingest.event();
+        self.metrics.ingest.count_event();
         let mut drops = DropCounts::default();
         let event = ingest::event(event, &mut drops);
-        self.metrics.ingest.drops(&drops);
+        self.metrics.ingest.count_drops(&drops);
         if let Some(event) = event {
             end_if_cancelled().await;
             if let Err(deltas) = self.submit_early(vec![Delta::Event(event)], mode) {
@@ -143,12 +143,12 @@ impl GrpcContext {
                         *rest = Some(report);
                         return None;
                     }
-                    self.metrics.ingest.update();
+                    self.metrics.ingest.count_update();
                 }
                 Ok(None) => return Some(Ok(())),
                 Err(status) => return Some(Err(status)),
             }
-            let is_full = batch.bytes >= BATCH_BYTES || batch.deltas.len() >= BATCH_DELTAS;
+            let is_full = batch.bytes >= FULL_BATCH_BYTES || batch.deltas.len() >= FULL_BATCH_DELTAS;
             next = if is_full { None } else { stream.message().now_or_never() };
         }
         None
@@ -157,15 +157,15 @@ impl GrpcContext {
     fn add_part(&self, report: &mut Report, batch: &mut PendingBatch, warning: &mut AckWarning) -> Result<(), Status> {
         let (limit, mut drops) = (self.node.max_update_bytes(), DropCounts::default());
         let update = report.next_update(limit, &mut drops);
-        self.metrics.ingest.drops(&drops);
+        self.metrics.ingest.count_drops(&drops);
         warning.add_drops(&self.node, report.names(), &drops);
         if let Some(update) = update.map_err(decode_failed)? {
             if let Some(contradiction) = self.node.view().contradiction(&update) {
-                self.metrics.ingest.contradiction();
+                self.metrics.ingest.count_contradiction();
                 warning.add(contradiction);
             }
             warning.check_timestamp(&self.node, &update);
-            warning.note_update(&update);
+            warning.remember_replica(&update);
             batch.bytes += update.estimated_bytes();
             batch.deltas.push(Delta::Update(update));
         }

@@ -20,16 +20,16 @@ use tonic::codegen::http::Response;
 pub(super) struct IngestStreams {
     limit: usize,
     idle_timeout: Duration,
-    open: Mutex<Open>,
+    open: Mutex<StreamTable>,
     metrics: Arc<Metrics>,
 }
 
 #[derive(Default)]
-struct Open {
-    /// Streams by number, the oldest first.
+struct StreamTable {
+    /// Streams by id, the oldest first.
     streams: BTreeMap<u64, Arc<IngestStream>>,
     by_caller: CallerUsage<Caller>,
-    last: u64,
+    last_id: u64,
 }
 
 /// State of one stream.
@@ -43,7 +43,7 @@ pub(super) struct IngestStream {
 /// Counts a stream as open until dropped.
 pub(super) struct OpenStream {
     streams: Arc<IngestStreams>,
-    number: u64,
+    id: u64,
     pub(super) stream: Arc<IngestStream>,
 }
 
@@ -62,19 +62,19 @@ impl IngestStreams {
                 stream.replaced.cancel();
             }
         }
-        open.last += 1;
-        let number = open.last;
+        open.last_id += 1;
+        let id = open.last_id;
         let waiting_since = Mutex::new(Some(Instant::now()));
         let stream = Arc::new(IngestStream { caller, waiting_since, replaced: CancellationToken::new() });
         open.by_caller.add(&caller, 1);
-        open.streams.insert(number, stream.clone());
-        Some(OpenStream { streams: self.clone(), number, stream })
+        open.streams.insert(id, stream.clone());
+        Some(OpenStream { streams: self.clone(), id, stream })
     }
 }
 
-impl Open {
-    fn remove(&mut self, number: u64) -> Option<Arc<IngestStream>> {
-        self.streams.remove(&number).inspect(|stream| self.by_caller.remove(&stream.caller, 1))
+impl StreamTable {
+    fn remove(&mut self, id: u64) -> Option<Arc<IngestStream>> {
+        self.streams.remove(&id).inspect(|stream| self.by_caller.remove(&stream.caller, 1))
     }
 
     /// Stream to end for a new one: of the caller that has most, the one that waits longest for its client. `None` if the new
@@ -88,7 +88,7 @@ impl Open {
             let since = stream.waiting_since();
             (since.is_none(), since)
         });
-        waits_longest.filter(|_| count > own + 1).map(|(number, _)| *number)
+        waits_longest.filter(|_| count > own + 1).map(|(id, _)| *id)
     }
 }
 
@@ -98,19 +98,19 @@ impl IngestStream {
     }
 
     /// Notes that the node has handled all messages and waits for the client.
-    pub(super) fn waits_for_client(&self) {
+    pub(super) fn mark_waiting(&self) {
         self.waiting_since.lock().get_or_insert_with(Instant::now);
     }
 
     /// Notes that a whole message, or the end of the stream, has arrived.
-    pub(super) fn received(&self) {
+    pub(super) fn mark_received(&self) {
         *self.waiting_since.lock() = None;
     }
 }
 
 impl OpenStream {
     /// Waits until the node must end the stream. Returns the response for its client.
-    pub(super) async fn must_end(&self) -> Response<Body> {
+    pub(super) async fn ended_by_node(&self) -> Response<Body> {
         let timeout = self.streams.idle_timeout;
         let idle = async {
             loop {
@@ -144,6 +144,6 @@ impl OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.streams.open.lock().remove(self.number);
+        self.streams.open.lock().remove(self.id);
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 /// Maximum number of concurrent listings of a node.
 const MAX_LISTINGS: usize = 16;
 /// Maximum number of concurrent listings of one caller, which leaves slots for other callers.
-const MAX_LISTINGS_OF_CALLER: usize = 4;
+const MAX_LISTINGS_PER_CALLER: usize = 4;
 
 /// Listings in progress by caller.
 #[derive(Default)]
@@ -38,7 +38,7 @@ impl ListingSlots {
 
     fn try_acquire(&self, caller: Caller) -> Option<ListingSlot<'_>> {
         let mut used = self.used.lock();
-        if used.total() >= MAX_LISTINGS || used.held_by(&caller) >= MAX_LISTINGS_OF_CALLER {
+        if used.total() >= MAX_LISTINGS || used.held_by(&caller) >= MAX_LISTINGS_PER_CALLER {
             return None;
         }
         used.add(&caller, 1);

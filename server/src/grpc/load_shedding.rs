@@ -93,7 +93,7 @@ where
             let response = match open {
                 Some(open) => tokio::select! {
                     response = response => response?,
-                    response = open.must_end() => response,
+                    response = open.ended_by_node() => response,
                 },
                 None => match tokio::time::timeout(context.limits.call_timeout, response).await {
                     Ok(response) => context.finished(kind, response?),
@@ -151,7 +151,7 @@ impl GrpcContext {
     }
 
     fn rejected(&self, kind: CallKind, caller: Caller) -> Response<Body> {
-        self.metrics.connections.call_rejected(kind);
+        self.metrics.connections.count_shed(kind);
         if kind == CallKind::Lookup
             && let Some(slot) = self.call_slots.take_for_refusal(caller)
         {
@@ -161,7 +161,7 @@ impl GrpcContext {
     }
 
     fn timed_out(&self, kind: CallKind) -> Response<Body> {
-        self.metrics.connections.call_timed_out(kind);
+        self.metrics.connections.count_timeout(kind);
         match kind {
             CallKind::Lookup => self.lookup_timeout(),
             _ => Status::deadline_exceeded("the call exceeded the server's timeout").into_http(),

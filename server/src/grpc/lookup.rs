@@ -109,7 +109,7 @@ impl GrpcContext {
     /// Checks a sample of the lookups for [gaps](crate::gaps).
     fn sample<B: AsRef<[u8]>>(&self, view: &View, request: &LookupRequest<'_, B>, now_us: u64) {
         let gaps = &self.reporting.heartbeats.gaps;
-        if !gaps.take_turn(now_us) {
+        if !gaps.should_sample(now_us) {
             return;
         }
         let depths = view.depths(request, now_us, &self.rank);

@@ -3,7 +3,7 @@
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::grpc::GrpcContext;
 use crate::grpc::caller::Caller;
-use crate::grpc::streams::{OpenStream, QUEUE, Responses, send, serve};
+use crate::grpc::streams::{OpenStream, QUEUE_LENGTH, Responses, send, serve};
 use prefixd_proto::inferencecache::{Metric, StreamMetricsRequest};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(10);
-const MIN_METRICS_INTERVAL: Duration = Duration::from_secs(1);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Metrics without names in the request.
-const DEFAULT_METRICS: &str = "inferencecache_";
+const DEFAULT_NAME_PREFIX: &str = "inferencecache_";
 
 impl GrpcContext {
     /// Starts a stream of metrics.
@@ -25,10 +25,10 @@ impl GrpcContext {
         (caller, token): (Caller, CallerToken),
     ) -> Result<Responses<Metric>, Status> {
         let open = OpenStream::new(self, caller)?;
-        let (sender, responses) = mpsc::channel(QUEUE);
+        let (sender, responses) = mpsc::channel(QUEUE_LENGTH);
         let interval = match request.interval_ms {
-            0 => DEFAULT_METRICS_INTERVAL,
-            ms => Duration::from_millis(ms.into()).max(MIN_METRICS_INTERVAL),
+            0 => DEFAULT_INTERVAL,
+            ms => Duration::from_millis(ms.into()).max(MIN_INTERVAL),
         };
         let stream = send_metrics(Arc::clone(self), request.names, interval, sender.clone());
         tokio::spawn(serve(open, (token, ALL_TENANTS.to_owned()), sender, stream));
@@ -36,7 +36,7 @@ impl GrpcContext {
     }
 }
 
-/// Sends the metrics with these names at an interval, until the reader has gone.
+/// Sends the metrics with these names at an interval, until the client has gone.
 async fn send_metrics(
     context: Arc<GrpcContext>,
     names: Vec<String>,
@@ -49,7 +49,7 @@ async fn send_metrics(
         ticks.tick().await;
         for sample in context.samples.latest().await.iter() {
             let is_wanted = match &names[..] {
-                [] => sample.family.starts_with(DEFAULT_METRICS),
+                [] => sample.family.starts_with(DEFAULT_NAME_PREFIX),
                 names => names.iter().any(|name| *name == sample.family || *name == sample.metric.name),
             };
             if is_wanted {

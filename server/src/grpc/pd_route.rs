@@ -170,7 +170,8 @@ fn drained_engines(view: &View, tenant: &str) -> BTreeSet<String> {
 
 /// Looks up how much of the prompt each candidate has cached.
 fn add_cached_tokens(candidates: &mut [Candidate], view: &View, request: &LookupPdRouteRequest, now_us: u64) {
-    let schemes: BTreeSet<_> = candidates.iter().map(|one| (one.info.scheme.clone(), one.info.block_tokens)).collect();
+    let schemes: BTreeSet<_> =
+        candidates.iter().map(|engine| (engine.info.scheme.clone(), engine.info.block_tokens)).collect();
     let root = (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(&request.cache_salt));
     let has_token_ids = !request.token_ids.is_empty();
     let mut scratch = LookupScratch::default();
@@ -205,16 +206,16 @@ fn add_cached_tokens(candidates: &mut [Candidate], view: &View, request: &Lookup
 fn choose(candidates: &[Candidate], prompt_tokens: u32) -> Option<Choice<'_>> {
     let by_cost =
         |a: &&Candidate, b: &&Candidate| a.prefill_cost(prompt_tokens).total_cmp(&b.prefill_cost(prompt_tokens));
-    let alone = candidates.iter().filter(|one| one.can_answer_alone()).min_by(by_cost);
-    let is_worth_a_transfer = alone.is_none_or(|one| one.uncached_tokens(prompt_tokens) >= MIN_PREFILL_TOKENS);
-    let cheapest_prefiller = candidates.iter().filter(|one| one.can_prefill()).min_by(by_cost);
+    let alone = candidates.iter().filter(|engine| engine.can_answer_alone()).min_by(by_cost);
+    let is_worth_a_transfer = alone.is_none_or(|engine| engine.uncached_tokens(prompt_tokens) >= MIN_PREFILL_TOKENS);
+    let cheapest_prefiller = candidates.iter().filter(|engine| engine.can_prefill()).min_by(by_cost);
     let Some(prefill) = cheapest_prefiller.filter(|_| is_worth_a_transfer) else {
         return alone.map(|both| Choice { prefill: both, decode: both });
     };
     if prefill.can_decode() {
         return Some(Choice { prefill, decode: prefill });
     }
-    let decoders = candidates.iter().filter(|one| one.can_decode());
+    let decoders = candidates.iter().filter(|engine| engine.can_decode());
     let decode = decoders.min_by(|a, b| a.requests.total_cmp(&b.requests))?;
     Some(Choice { prefill, decode })
 }

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Peers that are ready within this part of the delay have started together with this node.
-const START_PART: u32 = 8;
+const START_DELAY_DIVISOR: u32 = 8;
 /// Part of the user agent of each stub of the gRPC project. Other clients gain nothing from a new connection, and
 /// tonic may fail a call when it receives GOAWAY.
 const STUB_AGENT: &str = "grpc-";
@@ -29,7 +29,7 @@ impl GrpcContext {
     /// Watches the peers. Never ends.
     pub(super) async fn rebalance(&self) {
         let delay = self.limits.rebalance_delay;
-        sleep(delay / START_PART).await;
+        sleep(delay / START_DELAY_DIVISOR).await;
         let mut known = self.node.ready_peers();
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -44,7 +44,7 @@ impl GrpcContext {
             }
             tracing::info!("asking the clients of the gRPC port to reconnect, because another node has become ready");
             // A client must read its early acknowledged writes on its next connection too.
-            self.drains.announce();
+            self.drains.mark_closing();
             self.node.flush(self.node.last_early_ack()).await;
             self.drains.close_connections();
         }

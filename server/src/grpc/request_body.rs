@@ -72,7 +72,7 @@ impl HttpBody for CountedBody {
         let polled = Pin::new(&mut this.inner).poll_frame(context);
         if polled.is_pending() {
             if let Some(stream) = &this.stream {
-                stream.waits_for_client();
+                stream.mark_waiting();
             }
             let status = ready!(this.held.poll_rejected(context));
             return Poll::Ready(Some(Err(status)));
@@ -84,7 +84,7 @@ impl HttpBody for CountedBody {
         };
         let is_complete = data.is_none_or(|data| this.messages.add(data));
         if let (true, Some(stream)) = (is_complete, &this.stream) {
-            stream.received();
+            stream.mark_received();
         }
         if let Err(status) = this.held.grow_to(this.messages.largest) {
             return Poll::Ready(Some(Err(status)));

@@ -88,7 +88,7 @@ impl InferenceCache for InferenceCacheService {
         let arrived = request.extensions().get::<HeadersArrived>().map_or(started, |arrived| arrived.0);
         let mut caller_deadline = deadline::from_metadata(request.metadata(), arrived);
         let message = request.get_ref();
-        if let Some(ack) = self.0.open_write(&request) {
+        if let Some(ack) = self.0.unsettled_ack(&request) {
             caller_deadline =
                 Box::pin(self.0.wait_before_lookup(ack, &message.tenant_id, started, caller_deadline)).await;
         }
@@ -120,7 +120,7 @@ impl InferenceCache for InferenceCacheService {
         request: Request<wire::LookupPdRouteRequest>,
     ) -> Result<Response<wire::LookupPdRouteResponse>, Status> {
         self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
-        if let Some(ack) = self.0.open_write(&request) {
+        if let Some(ack) = self.0.unsettled_ack(&request) {
             // This call always names engines, so after the time limit it chooses by the entries that the node has.
             self.0.wait_before_lookup(ack, &request.get_ref().tenant_id, Instant::now(), None).await;
         }
@@ -136,7 +136,7 @@ impl InferenceCache for InferenceCacheService {
             self.0.add_discovery_headers(status.metadata_mut());
             return Err(status);
         }
-        if let Some(ack) = self.0.open_write(&request) {
+        if let Some(ack) = self.0.unsettled_ack(&request) {
             self.0.node.flush(ack).await;
         }
         let caller = Caller::of(request.extensions());

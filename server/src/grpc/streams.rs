@@ -19,12 +19,12 @@ use tonic::Status;
 /// Maximum number of streams of a node, of both kinds.
 const MAX_STREAMS: usize = 1_024;
 /// Maximum number of streams of one caller, so that nobody can keep others out.
-const MAX_STREAMS_OF_CALLER: usize = 256;
-/// Messages that wait for the connection of a reader.
-pub(super) const QUEUE: usize = 64;
+const MAX_STREAMS_PER_CALLER: usize = 256;
+/// Messages that wait for the connection of a client.
+pub(super) const QUEUE_LENGTH: usize = 64;
 /// Time between two checks of a stream's token.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time that a reader has to take the last message.
+/// Time that a client has to take the last message.
 const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stream of responses.
@@ -48,9 +48,9 @@ impl OpenStream {
                 "this node has {MAX_STREAMS} open streams; use another node"
             )));
         }
-        if open.held_by(&caller) >= MAX_STREAMS_OF_CALLER {
+        if open.held_by(&caller) >= MAX_STREAMS_PER_CALLER {
             return Err(Status::resource_exhausted(format!(
-                "you have {MAX_STREAMS_OF_CALLER} open streams on this node"
+                "you have {MAX_STREAMS_PER_CALLER} open streams on this node"
             )));
         }
         open.add(&caller, 1);
@@ -66,7 +66,7 @@ impl Drop for OpenStream {
     }
 }
 
-/// Runs a stream until it fails, its reader has gone, the node stops or drains its connection, or the token no longer
+/// Runs a stream until it fails, its client has gone, the node stops or drains its connection, or the token no longer
 /// allows the tenant.
 pub(super) async fn serve<T>(
     open: OpenStream,
@@ -91,11 +91,11 @@ pub(super) async fn serve<T>(
         () = drained.cancelled() => drained_status(),
         status = is_forbidden => status,
     };
-    // A reader that takes nothing sees a stream without an end.
+    // A client that takes nothing sees a stream without an end.
     _ = sender.send_timeout(Err(status), LAST_MESSAGE_TIMEOUT).await;
 }
 
-/// Queues a message for the reader of a stream. Fails if the reader has gone.
+/// Queues a message for the client of a stream. Fails if the client has gone.
 pub(super) async fn send<T>(sender: &mpsc::Sender<Result<T, Status>>, message: T) -> Result<(), Status> {
     sender.send(Ok(message)).await.map_err(|_| Status::cancelled("the reader has gone"))
 }

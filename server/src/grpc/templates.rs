@@ -2,7 +2,7 @@
 
 use crate::config::limits::MAX_PROMPT_BYTES;
 use crate::grpc::GrpcContext;
-use crate::metrics::texts::Rendering;
+use crate::metrics::texts::RenderResult;
 use prefixd_index::template::TemplateId;
 use prefixd_proto::inferencecache::{RenderTemplateRequest, RenderTemplateResponse};
 use prefixd_tokenizer::{RenderedPrompt, render_prompt};
@@ -17,7 +17,7 @@ impl GrpcContext {
         let mut response =
             RenderTemplateResponse { tenant_namespace: id.tenant.into_bytes().into(), ..Default::default() };
         let result = match template {
-            None => Rendering::NotFound,
+            None => RenderResult::NotFound,
             Some(template) => {
                 response.template_revision = template.revision.to_string();
                 let rendered = match self.tokenizers.workers().admit(&template.id.tenant) {
@@ -31,13 +31,13 @@ impl GrpcContext {
                     Some(Ok(prompt)) => {
                         response.stable_prefix_hash = stable_prefix_hash(&prompt).into();
                         response.rendered_prompt = prompt.text.into();
-                        Rendering::Ok
+                        RenderResult::Ok
                     }
                     Some(Err(error)) => {
                         response.error = error.to_string();
-                        Rendering::Error
+                        RenderResult::Error
                     }
-                    None => Rendering::Error,
+                    None => RenderResult::Error,
                 }
             }
         };

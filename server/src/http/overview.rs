@@ -25,7 +25,7 @@ const MAX_NAME_BYTES: usize = 4 << 20;
 #[derive(Clone, Debug)]
 pub struct EncodedOverview {
     /// Status summary of the cluster and its engines.
-    pub verdict: StatusSummary,
+    pub summary: StatusSummary,
     /// [`Overview`] as JSON.
     pub json: Bytes,
 }
@@ -91,33 +91,33 @@ fn encode(
 ) -> Option<EncodedOverview> {
     let node = &loaded.node;
     let status = node.admin_status();
-    let verdict = StatusSummary::of(&status, members);
+    let summary = StatusSummary::of(&status, members);
     let extension_traffic = loaded.extension.as_ref().map(|extension| extension.last_hour());
     activity.insert(status.node_id, NodeActivity::read(node, metrics, extension_traffic));
     let overview = Overview {
         node: status.node_name,
         release: status.release,
         verdict: SummaryText {
-            level: verdict.level().to_owned(),
-            title: verdict.title().to_owned(),
-            summary: verdict.explanation(),
-            next_step: verdict.next_step(),
+            level: summary.level().to_owned(),
+            title: summary.title().to_owned(),
+            summary: summary.explanation(),
+            next_step: summary.next_step(),
         },
-        findings: verdict.findings().to_vec(),
+        findings: summary.findings().to_vec(),
         nodes: members.members.iter().map(|member| node_row(member, members.leader, &activity)).collect(),
-        engines: engines(node.view().replicas(), node.now_us()),
+        engines: engine_rows(node.view().replicas(), node.now_us()),
         engine_count: status.engines.as_ref().map_or(0, |counts| counts.total + counts.without_events),
         has_lookups: activity.has_lookups(),
         has_extension: loaded.extension.is_some(),
         events,
-        index_summary: activity.index(),
+        index_summary: activity.index_summary(),
         traffic: activity.last_hour(),
     };
     let json = match &loaded.extension {
         Some(extension) => extension.encode_overview(overview, window),
         None => serde_json::to_vec(&overview),
     };
-    Some(EncodedOverview { verdict, json: json.ok()?.into() })
+    Some(EncodedOverview { summary, json: json.ok()?.into() })
 }
 
 fn node_row(member: &MemberStatus, leader: Option<u64>, activity: &ClusterActivity) -> NodeRow {
@@ -144,7 +144,7 @@ pub fn member_role(member: &MemberStatus, leader: Option<u64>) -> &'static str {
 }
 
 /// Rows of the first engines.
-fn engines(replicas: Vec<ReplicaStatus>, now_us: u64) -> Vec<EngineRow> {
+fn engine_rows(replicas: Vec<ReplicaStatus>, now_us: u64) -> Vec<EngineRow> {
     let mut rows = Vec::new();
     let mut name_bytes = 0;
     for replica in replicas {
@@ -204,7 +204,7 @@ mod tests {
         };
         for (name_bytes, listed) in [(8, MAX_ENGINES), (2_048 - "tmvllm".len(), MAX_NAME_BYTES / 2_048)] {
             let replicas = (0..5_000).map(|n| replica(format!("{n:0name_bytes$}"))).collect();
-            let rows = engines(replicas, 0);
+            let rows = engine_rows(replicas, 0);
             assert_eq!(rows.len(), listed);
             assert!(serde_json::to_vec(&rows).unwrap().len() < 8 << 20);
         }

@@ -17,7 +17,7 @@ use prefixd_proto::finding::Severity;
 use std::sync::{Arc, OnceLock};
 
 /// Nothing is loaded from elsewhere, and no script or style may be in the HTML.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -66,7 +66,7 @@ pub(super) fn summary_routes<S: Clone + Send + Sync + 'static>(overviews: Arc<Ov
 fn file(content_type: &'static str, content: impl IntoResponse) -> Response {
     let headers: [(HeaderName, &str); 5] = [
         (CONTENT_TYPE, content_type),
-        (CONTENT_SECURITY_POLICY, POLICY),
+        (CONTENT_SECURITY_POLICY, SECURITY_POLICY),
         (CACHE_CONTROL, "no-cache"),
         (REFERRER_POLICY, "no-referrer"),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -76,16 +76,16 @@ fn file(content_type: &'static str, content: impl IntoResponse) -> Response {
 
 /// The status summary as HTML for browsers, as text for others. Without the next step, which may contain addresses.
 async fn summary_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response {
-    let verdict =
-        overviews.latest(Window::Recent).await.map_or_else(StatusSummary::loading, |overview| overview.verdict);
-    let title = verdict.title();
-    let explanation = verdict.public_explanation();
+    let summary =
+        overviews.latest(Window::Recent).await.map_or_else(StatusSummary::loading, |overview| overview.summary);
+    let title = summary.title();
+    let explanation = summary.public_explanation();
     let accepts_html =
         headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).is_some_and(|accept| accept.contains("text/html"));
     if !accepts_html {
         return file("text/plain; charset=utf-8", format!("{title}\n{explanation}\n"));
     }
-    let class = match verdict.severity() {
+    let class = match summary.severity() {
         None => "ok",
         Some(Severity::Degraded | Severity::NoHints | Severity::NotReady) => "warning",
         Some(Severity::WritesDown | Severity::Failing) => "bad",

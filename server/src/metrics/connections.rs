@@ -64,7 +64,7 @@ impl ConnectionCounters {
     }
 
     /// Counts a call that was rejected because too many were running.
-    pub fn call_rejected(&self, kind: CallKind) {
+    pub fn count_shed(&self, kind: CallKind) {
         self.shed[kind as usize].fetch_add(1, Relaxed);
     }
 
@@ -74,7 +74,7 @@ impl ConnectionCounters {
     }
 
     /// Counts a call that exceeded the timeout of calls.
-    pub fn call_timed_out(&self, kind: CallKind) {
+    pub fn count_timeout(&self, kind: CallKind) {
         self.timed_out[kind as usize].fetch_add(1, Relaxed);
     }
 

@@ -22,7 +22,7 @@ pub(super) fn read(view: &View) -> EngineLoads {
         let registered: BTreeSet<&str> =
             ids.clone().filter(|id| id.tenant == tenant && id.model == model).map(|id| &*id.replica).collect();
         for (replica, stats, _) in view.replica_stats(tenant, model) {
-            if registered.contains(&*replica) && are_labels(model, &replica) && loads.len() < MAX_LABEL_VALUES {
+            if registered.contains(&*replica) && fit_in_labels(model, &replica) && loads.len() < MAX_LABEL_VALUES {
                 loads.insert((model.to_owned(), replica.to_string()), stats);
             }
         }
@@ -30,7 +30,7 @@ pub(super) fn read(view: &View) -> EngineLoads {
     loads
 }
 
-fn are_labels(model: &str, replica: &str) -> bool {
+fn fit_in_labels(model: &str, replica: &str) -> bool {
     model.len().max(replica.len()) <= MAX_LABEL_BYTES
 }
 
@@ -64,7 +64,7 @@ pub(super) fn read_unplaced(view: &View, now_us: u64) -> UnplacedShares {
     let mut shares = BTreeMap::new();
     for (id, heartbeat) in view.heartbeats() {
         if let Some(share) = unplaced_share(&heartbeat, now_us)
-            && are_labels(&id.model, &id.replica)
+            && fit_in_labels(&id.model, &id.replica)
             && shares.len() < MAX_LABEL_VALUES
         {
             shares.insert((id.model, id.replica), share);

@@ -44,17 +44,17 @@ impl IngestCounters {
     }
 
     /// Counts a received update.
-    pub fn update(&self) {
+    pub fn count_update(&self) {
         self.updates.fetch_add(1, Relaxed);
     }
 
     /// Counts a received event.
-    pub fn event(&self) {
+    pub fn count_event(&self) {
         self.events.fetch_add(1, Relaxed);
     }
 
     /// Counts the dropped parts of a message.
-    pub fn drops(&self, drops: &DropCounts) {
+    pub fn count_drops(&self, drops: &DropCounts) {
         for (reason, n) in drops.iter() {
             if let Some(cell) = self.drops.get(reason as usize) {
                 cell.fetch_add(n, Relaxed);
@@ -63,7 +63,7 @@ impl IngestCounters {
     }
 
     /// Counts an update that contradicts the registered engines.
-    pub fn contradiction(&self) {
+    pub fn count_contradiction(&self) {
         self.contradictions.fetch_add(1, Relaxed);
     }
 

@@ -81,7 +81,7 @@ struct Scrape {
     status: NodeStatus,
     figures: NodeFigures,
     findings: Vec<Finding>,
-    published: IndexStatus,
+    index: IndexStatus,
     models: Vec<(Arc<str>, u64)>,
     is_known_tenant: Box<dyn Fn(&str) -> bool>,
     credentials: Arc<Credentials>,
@@ -133,7 +133,7 @@ impl Collector for NodeCollector {
         family::counters(&mut encoder, "prefixd_exported_spans", "Spans sent to the OTLP collector", spans)?;
         findings::encode(&mut encoder, &scrape.findings)?;
         process::encode(&mut encoder, scrape.process)?;
-        node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.published)
+        node::encode(&mut encoder, &scrape.status, &scrape.figures, &scrape.index)
     }
 }
 
@@ -141,14 +141,14 @@ impl Collector for NodeCollector {
 pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>) -> Registry {
     let scrape = move || {
         let view = node.view();
-        let mut published = view.status();
+        let mut index = view.status();
         let with_stats = view.heartbeats().into_iter().filter(|(_, heartbeat)| heartbeat.stats.is_some());
-        published.totals.stats_rows += with_stats.count() as u64;
+        index.totals.stats_rows += with_stats.count() as u64;
         Scrape {
             status: node.status(),
             figures: node.figures(),
             findings: advice::findings::all(&node.admin_status(), &node.polled_members()),
-            published,
+            index,
             models: view.models(),
             engine_loads: engine_loads::read(&view),
             unplaced_shares: engine_loads::read_unplaced(&view, node.now_us()),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 pub struct ModelLabels {
     models: BTreeMap<Arc<str>, ModelLabel>,
-    scrape: u64,
+    scrapes: u64,
 }
 
 #[derive(Debug)]
@@ -23,12 +23,12 @@ impl ModelLabels {
     /// Updates the labels with the (model, prefixes) pairs of the index. Above the limit, the models that left the
     /// index first are removed first, then those with the fewest prefixes.
     pub fn update(&mut self, held: &[(Arc<str>, u64)]) {
-        self.scrape += 1;
+        self.scrapes += 1;
         for label in self.models.values_mut() {
             label.prefixes = 0;
         }
         for (model, prefixes) in held {
-            self.models.insert(model.clone(), ModelLabel { prefixes: *prefixes, last_seen: self.scrape });
+            self.models.insert(model.clone(), ModelLabel { prefixes: *prefixes, last_seen: self.scrapes });
         }
         let excess = self.models.len().saturating_sub(MAX_LABEL_VALUES);
         if excess > 0 {

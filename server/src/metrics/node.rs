@@ -12,20 +12,20 @@ pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,
     status: &NodeStatus,
     figures: &NodeFigures,
-    published: &IndexStatus,
+    index: &IndexStatus,
 ) -> fmt::Result {
     let build = [("version", env!("CARGO_PKG_VERSION"))];
     gauges(encoder, "prefixd_build_info", "Always 1; the label is the version", [(build, 1.0)])?;
     let ready = f64::from(u8::from(status.ready));
     gauge(encoder, "prefixd_ready", "1 when this node is ready", ready)?;
-    raft(encoder, status, figures)?;
-    log(encoder, status)?;
-    storage(encoder, status, figures)?;
-    clock(encoder, status)?;
-    index(encoder, status, published)
+    encode_raft(encoder, status, figures)?;
+    encode_log(encoder, status)?;
+    encode_storage(encoder, status, figures)?;
+    encode_clock(encoder, status)?;
+    encode_index(encoder, status, index)
 }
 
-fn raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &NodeFigures) -> fmt::Result {
+fn encode_raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &NodeFigures) -> fmt::Result {
     gauge(encoder, "prefixd_raft_term", "Current term", status.term as f64)?;
     let roles = ROLES.map(|role| ([("role", role.as_str())], f64::from(u8::from(role == status.role))));
     gauges(encoder, "prefixd_raft_role", "1 for the role of this node, 0 for the others", roles)?;
@@ -67,7 +67,7 @@ fn raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &Node
     histograms(encoder, "prefixd_raft_proposal_seconds", help, proposal)
 }
 
-fn log(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
+fn encode_log(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
     let lag = status.committed_index.saturating_sub(status.applied_index);
     gauge(encoder, "prefixd_raft_last_log_index", "Last index in the log", status.last_log_index as f64)?;
     gauge(encoder, "prefixd_raft_committed_index", "Highest committed index", status.committed_index as f64)?;
@@ -85,7 +85,7 @@ fn log(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result 
     counter(encoder, "prefixd_engine_stale_reports", help, status.stale_reports)
 }
 
-fn storage(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &NodeFigures) -> fmt::Result {
+fn encode_storage(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &NodeFigures) -> fmt::Result {
     let fsync = [([], buckets(&figures.fsync))];
     histograms(encoder, "prefixd_storage_fsync_seconds", "Duration of fdatasync on the log", fsync)?;
     let pending = status.log_write_pending_us as f64 / 1e6;
@@ -99,10 +99,10 @@ fn storage(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &N
     gauges(encoder, "prefixd_storage_snapshot_age_seconds", "Age of the newest snapshot", age)?;
     let free = status.disk_free_bytes as f64;
     gauge(encoder, "prefixd_storage_disk_free_bytes", "Free bytes on the filesystem of the data directory", free)?;
-    disk(encoder, status)
+    encode_disk(encoder, status)
 }
 
-fn disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
+fn encode_disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
     let reserve = status.disk_reserve_bytes as f64;
     let help = "Free bytes below which this node rejects writes";
     gauge(encoder, "prefixd_storage_disk_reserve_bytes", help, reserve)?;
@@ -128,7 +128,7 @@ fn disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result
     )
 }
 
-fn clock(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
+fn encode_clock(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
     let cluster = status.cluster_time_us.map(|time_us| ([], time_us as f64 / 1e6));
     gauges(encoder, "prefixd_cluster_timestamp_seconds", "Cluster time in seconds since the Unix epoch", cluster)?;
     let skew = status.cluster_time_us.map(|time_us| ([], (status.wall_us as f64 - time_us as f64) / 1e6));
@@ -137,12 +137,12 @@ fn clock(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Resul
     gauge(encoder, "prefixd_stale_seconds", help, status.stale_ms as f64 / 1e3)
 }
 
-fn index(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, published: &IndexStatus) -> fmt::Result {
-    let totals = &published.totals;
-    let per_entry = if totals.entries == 0 { 0.0 } else { published.bytes as f64 / totals.entries as f64 };
+fn encode_index(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, index: &IndexStatus) -> fmt::Result {
+    let totals = &index.totals;
+    let per_entry = if totals.entries == 0 { 0.0 } else { index.bytes as f64 / totals.entries as f64 };
     gauge(encoder, "prefixd_index_entries", "Entries in the index", totals.entries as f64)?;
     gauge(encoder, "prefixd_index_prefixes", "Distinct prefixes in the index", totals.prefixes as f64)?;
-    gauge(encoder, "prefixd_index_bytes", "Memory of the index", published.bytes as f64)?;
+    gauge(encoder, "prefixd_index_bytes", "Memory of the index", index.bytes as f64)?;
     gauge(encoder, "prefixd_index_max_entries", "Entries that fit; 0 for no limit", status.max_entries as f64)?;
     gauge(encoder, "prefixd_index_bytes_per_entry", "Memory of an entry", per_entry)?;
     let dead = totals.dead_entries as f64;

@@ -119,7 +119,7 @@ impl ResultCounters {
             for (kind, window) in &mut windows {
                 window.advance(self.read(*kind));
                 let mut outcomes = window.outcomes(*kind);
-                if let Some(result) = window.lasting_failure() {
+                if let Some(result) = window.persistent_error() {
                     outcomes.code = result.as_str().to_owned();
                     outcomes.caller.clone_from(&self.last_callers[*kind as usize][result as usize].lock());
                 }
@@ -172,7 +172,7 @@ impl Window {
     }
 
     /// The most frequent error, if most calls had one, and that is neither brief nor over.
-    fn lasting_failure(&self) -> Option<CallResult> {
+    fn persistent_error(&self) -> Option<CallResult> {
         let errors = || CallResult::VARIANTS.iter().copied().filter(|result| *result != CallResult::Ok);
         let mut failing_ages = Vec::new();
         for (age, counts) in self.seconds.iter().enumerate() {
@@ -184,9 +184,9 @@ impl Window {
             return None;
         }
         let pause = *failing_ages.first()?;
-        let longest_distance = failing_ages.windows(2).map(|ages| ages[1] - ages[0]).max()?;
+        let longest_interval = failing_ages.windows(2).map(|ages| ages[1] - ages[0]).max()?;
         let error_count: u64 = errors().map(|error| self.sum(error)).sum();
-        if pause >= ENDING_PAUSE_FACTOR * longest_distance || error_count <= self.sum(CallResult::Ok) {
+        if pause >= ENDING_PAUSE_FACTOR * longest_interval || error_count <= self.sum(CallResult::Ok) {
             return None;
         }
         errors().max_by_key(|error| self.sum(*error))
@@ -212,7 +212,7 @@ mod tests {
             totals[CallResult::Unavailable as usize] += errors;
             window.advance(totals);
         }
-        window.lasting_failure() == Some(CallResult::Unavailable)
+        window.persistent_error() == Some(CallResult::Unavailable)
     }
 
     #[test]

@@ -32,7 +32,7 @@ fn render(metrics: &Arc<Metrics>) -> String {
             ..Default::default()
         },
         findings: vec![Finding::new(Severity::Degraded, FILE_REJECTED, "invalid", ""); 2],
-        published: IndexStatus::default(),
+        index: IndexStatus::default(),
         models: vec![("m".into(), 3)],
         is_known_tenant: Box::new(|tenant| tenant == "known"),
         credentials: Arc::default(),
@@ -80,7 +80,7 @@ fn exports_counters_and_node_figures() {
     let metrics = Arc::new(Metrics::default());
     let mut drops = DropCounts::default();
     drops.add(DropReason::EmptyHash, 2);
-    metrics.ingest.drops(&drops);
+    metrics.ingest.count_drops(&drops);
     let open = metrics.ingest.open_stream();
     let shown = render(&metrics);
     drop(open);
@@ -189,7 +189,7 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
         status: NodeStatus::default(),
         figures: NodeFigures { evictions: evicted.clone(), ..Default::default() },
         findings: Vec::new(),
-        published: view.status(),
+        index: view.status(),
         models: models.clone(),
         is_known_tenant: Box::new({
             let view = view.clone();

@@ -18,7 +18,7 @@ const TOKENIZATIONS: [(Option<TokenizeError>, &str); 6] = [
 
 /// Result of RenderTemplate.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Rendering {
+pub enum RenderResult {
     /// Rendered.
     Ok,
     /// The tenant has no such template.
@@ -27,7 +27,7 @@ pub enum Rendering {
     Error,
 }
 
-impl Rendering {
+impl RenderResult {
     const ALL: [Self; 3] = [Self::Ok, Self::NotFound, Self::Error];
 
     /// Reason code of the response.
@@ -44,7 +44,7 @@ impl Rendering {
 #[derive(Debug, Default)]
 pub struct TextCounters {
     tokenizations: [AtomicU64; TOKENIZATIONS.len()],
-    renderings: [AtomicU64; Rendering::ALL.len()],
+    renderings: [AtomicU64; RenderResult::ALL.len()],
 }
 
 impl TextCounters {
@@ -58,7 +58,7 @@ impl TextCounters {
     }
 
     /// Counts a call of RenderTemplate.
-    pub fn record_rendering(&self, result: Rendering) {
+    pub fn record_rendering(&self, result: RenderResult) {
         if let Some(counter) = self.renderings.get(result as usize) {
             counter.fetch_add(1, Relaxed);
         }
@@ -72,7 +72,7 @@ impl TextCounters {
             "Prompt texts of lookups by result of the tokenization",
             tokenizations.map(|((_, result), n)| ([("result", result)], n.load(Relaxed))),
         )?;
-        let renderings = Rendering::ALL.into_iter().zip(&self.renderings);
+        let renderings = RenderResult::ALL.into_iter().zip(&self.renderings);
         counters(
             encoder,
             "prefixd_render_template_calls",

@@ -87,7 +87,7 @@ impl ClusterActivity {
     }
 
     /// Returns the sum of the nodes' rates. Every node has all entries, so the size is that of the most current node.
-    pub(crate) fn index(&self) -> Option<IndexSummary> {
+    pub(crate) fn index_summary(&self) -> Option<IndexSummary> {
         let most_current = self.0.values().max_by_key(|node| node.applied_index)?;
         let mut total = LastMinute::default();
         for node in self.0.values() {
@@ -140,7 +140,7 @@ mod tests {
             ..NodeActivity::default()
         };
         let cluster = ClusterActivity([(1, node(5, 900, 1.0)), (2, node(9, 700, 2.0)), (3, node(8, 800, 4.0))].into());
-        let index = cluster.index().unwrap();
+        let index = cluster.index_summary().unwrap();
         assert_eq!((index.entries, index.max_entries), (700, None));
         assert_eq!((index.rates.lookups_per_s, index.rates.lookup_p99_us), (7.0, None));
         assert!(cluster.usage(4).is_none());

@@ -32,16 +32,16 @@ pub(super) struct ProbeRequest {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct ProbeReport {
     backend: String,
-    ingest: Stage,
-    routing: Stage,
-    t2: Stage,
+    ingest: StageResult,
+    routing: StageResult,
+    t2: StageResult,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     errors: Vec<StageError>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Stage {
+enum StageResult {
     Ok,
     Failed,
     Skipped,
@@ -78,34 +78,34 @@ pub(super) async fn run(node: Node, request: ProbeRequest, permit: OwnedSemaphor
     };
     let mut report = ProbeReport {
         backend: request.backend,
-        ingest: Stage::Ok,
-        routing: Stage::Skipped,
-        t2: Stage::Skipped,
+        ingest: StageResult::Ok,
+        routing: StageResult::Skipped,
+        t2: StageResult::Skipped,
         errors: vec![],
     };
     match node.propose(Command::Probe(block.clone())).await {
         Ok(_) => report.routing = check_lookup(&node, &block, &mut report.errors),
         Err(error) => {
-            report.ingest = Stage::Failed;
+            report.ingest = StageResult::Failed;
             report.errors.push(StageError { stage: "ingest", message: error.to_string() });
         }
     }
     // After a failed proposal too, since it may have been applied. The caller doesn't wait for the removal then.
     let removal = Command::Probe(Probe { present: false, ..block });
-    if report.ingest == Stage::Failed || node.propose(removal.clone()).await.is_err() {
+    if report.ingest == StageResult::Failed || node.propose(removal.clone()).await.is_err() {
         tokio::spawn(remove_later(node, removal, permit));
     }
     report
 }
 
 /// Checks that a lookup finds the block.
-fn check_lookup(node: &Node, block: &Probe, errors: &mut Vec<StageError>) -> Stage {
+fn check_lookup(node: &Node, block: &Probe, errors: &mut Vec<StageError>) -> StageResult {
     if node.view().probe(&block.model, &block.scheme, &block.replica, &block.hash, node.now_us()) {
-        return Stage::Ok;
+        return StageResult::Ok;
     }
     let message = "the block was committed and applied, but a lookup does not find it".into();
     errors.push(StageError { stage: "routing", message });
-    Stage::Failed
+    StageResult::Failed
 }
 
 /// Retries the removal of a block in the background.
@@ -152,9 +152,9 @@ mod tests {
         let stage_error = StageError { stage: "routing", message: "lost".into() };
         let report = ProbeReport {
             backend: "b".into(),
-            ingest: Stage::Ok,
-            routing: Stage::Failed,
-            t2: Stage::Skipped,
+            ingest: StageResult::Ok,
+            routing: StageResult::Failed,
+            t2: StageResult::Skipped,
             errors: vec![stage_error],
         };
         let text = serde_json::to_string(&report).unwrap();

@@ -1,4 +1,5 @@
-//! Collects the warning in the Ack of a call, and passes the call's drops on to the node's findings.
+//! Chooses the warning that a producer receives in its `Ack`. Invalid and expired parts of a report are dropped without
+//! failing the call, so this module also records them for the node's findings.
 
 use prefixd_index::delta::Update;
 use prefixd_index::engine::ReplicaId;
@@ -12,8 +13,21 @@ pub(super) struct AckWarning {
     /// Address of the caller; `None` if it is unknown.
     caller: Option<SocketAddr>,
     text: Option<String>,
-    /// Replica and hash scheme of the last update.
-    last_update: Option<(ReplicaId, String)>,
+    last_update: Option<LastUpdate>,
+}
+
+struct LastUpdate {
+    id: ReplicaId,
+    hash_scheme: String,
+}
+
+impl LastUpdate {
+    fn matches(&self, update: &Update) -> bool {
+        let Self { id, hash_scheme } = self;
+        let is_same_replica = id.replica == update.replica && id.model == update.model && id.tenant == update.tenant;
+        // An update without entries has no hash scheme.
+        is_same_replica && (*hash_scheme == update.scheme || update.entries.is_empty())
+    }
 }
 
 impl AckWarning {
@@ -26,21 +40,22 @@ impl AckWarning {
         self.text.get_or_insert(text);
     }
 
-    /// Records the dropped parts of a message with this tenant, model and replica.
-    pub(super) fn add_drops(&mut self, node: &Node, names: (&str, &str, &str), drops: &DropCounts) {
+    /// Records the dropped parts of a message from a replica.
+    pub(super) fn add_drops(&mut self, node: &Node, tenant: &str, model: &str, replica: &str, drops: &DropCounts) {
         for (reason, count) in drops.iter() {
-            self.add(node.record_drops(self.producer(names), reason, count));
+            self.add(node.record_drops(self.producer(tenant, model, replica), reason, count));
         }
     }
 
     /// Records an update as dropped if its entries have already expired.
     pub(super) fn check_timestamp(&mut self, node: &Node, update: &Update) {
         if node.view().has_expired(update, node.now_us()) {
-            self.add(node.record_expired(self.producer((&update.tenant, &update.model, &update.replica))));
+            let producer = self.producer(&update.tenant, &update.model, &update.replica);
+            self.add(node.record_expired(producer));
         }
     }
 
-    fn producer(&self, (tenant, model, replica): (&str, &str, &str)) -> Producer {
+    fn producer(&self, tenant: &str, model: &str, replica: &str) -> Producer {
         // Without the port, a producer that reconnects stays the same producer.
         let address = self.caller.map(|caller| caller.ip().to_canonical());
         Producer::new(tenant, model, replica, address)
@@ -51,22 +66,16 @@ impl AckWarning {
         if let Some(reason) = ingest::event_drop_reason(event) {
             let mut drops = DropCounts::default();
             drops.count(reason);
-            self.add_drops(node, (&event.tenant_id, &event.model_id, &event.replica_id), &drops);
+            self.add_drops(node, &event.tenant_id, &event.model_id, &event.replica_id, &drops);
         }
     }
 
     /// Remembers the replica of a submitted update for [`AckWarning::finish`].
     pub(super) fn remember_replica(&mut self, update: &Update) {
-        if let Some((id, scheme)) = &self.last_update
-            && id.replica == update.replica
-            && id.model == update.model
-            && id.tenant == update.tenant
-            // An update without entries has no hash scheme.
-            && (*scheme == update.scheme || update.entries.is_empty())
-        {
+        if self.last_update.as_ref().is_some_and(|last| last.matches(update)) {
             return;
         }
-        self.last_update = Some((update.replica_id(), update.scheme.clone()));
+        self.last_update = Some(LastUpdate { id: update.replica_id(), hash_scheme: update.scheme.clone() });
     }
 
     /// Returns the warning, once the updates of the call are applied. Only the last replica is checked against the
@@ -75,7 +84,7 @@ impl AckWarning {
         if self.text.is_some() {
             return self.text;
         }
-        let (id, scheme) = self.last_update?;
-        node.replica_warning(&id, &scheme)
+        let last = self.last_update?;
+        node.replica_warning(&last.id, &last.hash_scheme)
     }
 }

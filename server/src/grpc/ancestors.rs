@@ -21,15 +21,39 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// Time within which a peer that answers no polls must accept the call. Otherwise it counts as down, and its lookups as
-/// lost.
+/// Time limit for calling a peer that doesn't answer status polls. After it, the peer is considered down.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for a search on one node, including its wait for other searches.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of blocks that are compared for one orphan. Only very repetitive prompts need more.
 const MAX_COMPARED_BLOCKS: usize = 1 << 20;
-/// Number of blocks that a prompt must share with a longer orphan. Its last block alone can be a chat template's text.
+/// Minimum number of equal blocks if a prompt ends inside the orphan. One block proves too little, because the last
+/// block of many prompts is the same text of a chat template.
 const MIN_EQUAL_BLOCKS: usize = 2;
+
+/// The result for an orphan that can follow several prefixes.
+const AMBIGUOUS: Ancestors = Ancestors { prefix_hashes: Vec::new(), ambiguous: true };
+
+/// The result of the search on one node.
+enum NodeResult {
+    /// The ancestors of each orphan.
+    Finished(Vec<Ancestors>),
+    /// The node is running, but hasn't finished in time.
+    Unfinished,
+    /// The node is down, so its recent lookups are lost.
+    Down,
+}
+
+impl NodeResult {
+    /// Reads the response of a node. On the wire, an unfinished search is an empty list.
+    fn of(request: &FindAncestorsRequest, response: FindAncestorsResponse) -> Self {
+        if response.ancestors.len() == request.orphans.len() {
+            Self::Finished(response.ancestors)
+        } else {
+            Self::Unfinished
+        }
+    }
+}
 
 /// Searches for ancestors on all nodes.
 pub struct AncestorSearch {
@@ -37,13 +61,13 @@ pub struct AncestorSearch {
     lookups: Arc<RecentLookups>,
     extension: OnceLock<Weak<dyn Extension>>,
     /// Held during a search, so that searches take at most one core.
-    thread: Arc<Mutex<()>>,
+    search_lock: Arc<Mutex<()>>,
 }
 
 impl AncestorSearch {
-    /// Answers the searches of other nodes from now on, until it is dropped.
+    /// Creates the search, which also answers the calls of peers until it is dropped.
     pub(crate) fn start(node: Node, lookups: Arc<RecentLookups>) -> Arc<Self> {
-        let search = Arc::new(Self { node, lookups, extension: OnceLock::new(), thread: Arc::default() });
+        let search = Arc::new(Self { node, lookups, extension: OnceLock::new(), search_lock: Arc::default() });
         let weak = Arc::downgrade(&search);
         search.node.add_responder(move |message| {
             let request = IndexCall::decode(message).ok()?.find_ancestors?;
@@ -63,55 +87,56 @@ impl AncestorSearch {
     /// that node may know another candidate.
     pub async fn find(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
         let members = self.node.polled_members();
-        let peers = self.node.other_members().map(|(_, members)| members).unwrap_or_default();
-        let peers = members.members.iter().filter(|member| peers.contains_key(&member.node_id));
-        let of_peers = join_all(peers.map(|peer| self.find_on_peer(peer, &request)));
-        let (own, of_peers) = tokio::join!(self.find_locally(request.clone()), of_peers);
-        let answers: Vec<_> = of_peers.into_iter().flatten().chain([own]).collect();
+        let peer_ids = self.node.other_members().map(|(_, members)| members).unwrap_or_default();
+        let peers = members.members.iter().filter(|member| peer_ids.contains_key(&member.node_id));
+        let peer_searches = join_all(peers.map(|peer| self.find_on_peer(peer, &request)));
+        let (local, mut results) = tokio::join!(self.find_locally(request.clone()), peer_searches);
+        results.push(NodeResult::of(&request, local));
 
-        let mut ancestors = vec![Ancestors::default(); request.orphans.len()];
-        if answers.iter().any(|answer| answer.ancestors.len() != ancestors.len()) {
-            return FindAncestorsResponse { ancestors };
-        }
-        for answer in answers {
-            for (found, of_node) in ancestors.iter_mut().zip(answer.ancestors) {
-                if of_node.ambiguous {
-                    *found = AMBIGUOUS;
-                }
-                add_candidate(found, &of_node.prefix_hashes);
+        let mut merged = nothing_found(&request.orphans);
+        for result in results {
+            match result {
+                NodeResult::Finished(ancestors) => merge(&mut merged.ancestors, &ancestors),
+                NodeResult::Unfinished => return nothing_found(&request.orphans),
+                NodeResult::Down => {}
             }
         }
-        FindAncestorsResponse { ancestors }
+        merged
     }
 
-    /// Returns `None` if the peer is down, and an empty list if it hasn't finished.
-    async fn find_on_peer(&self, peer: &MemberStatus, request: &FindAncestorsRequest) -> Option<FindAncestorsResponse> {
+    async fn find_on_peer(&self, peer: &MemberStatus, request: &FindAncestorsRequest) -> NodeResult {
         let call = IndexCall { find_ancestors: Some(request.clone()) };
         let is_running = peer.ready.is_some();
         let limit = if is_running { SEARCH_TIMEOUT } else { PEER_TIMEOUT };
         let mut frames = match timeout(limit, self.node.call(peer.node_id, call.encode_to_vec().into())).await {
-            Ok(frames) => frames.ok()?,
-            Err(_) => return is_running.then(FindAncestorsResponse::default),
+            Ok(Ok(frames)) => frames,
+            Err(_elapsed) if is_running => return NodeResult::Unfinished,
+            Ok(Err(_)) | Err(_) => return NodeResult::Down,
         };
-        let frame = timeout(SEARCH_TIMEOUT, frames.next()).await.ok().flatten().unwrap_or_default();
-        Some(FindAncestorsResponse::decode(frame).unwrap_or_default())
+        let Ok(Some(frame)) = timeout(SEARCH_TIMEOUT, frames.next()).await else { return NodeResult::Unfinished };
+        match FindAncestorsResponse::decode(frame) {
+            Ok(response) => NodeResult::of(request, response),
+            Err(_) => NodeResult::Unfinished,
+        }
     }
 
-    /// Returns an empty list if the search doesn't finish.
+    /// Searches the prompts that this node knows. [`NodeResult::of`] interprets the response.
     async fn find_locally(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
         let FindAncestorsRequest { tenant_id, model_id, replica_id, orphans } = request;
         let id = ReplicaId { tenant: tenant_id, model: model_id, replica: replica_id };
         let Some(engine) = self.node.view().engine(&id).map(|summary| summary.engine.registration) else {
-            return FindAncestorsResponse { ancestors: vec![Ancestors::default(); orphans.len()] };
+            return nothing_found(&orphans);
         };
-        let tenant_turn = self.lookups.subscribe(&engine, Instant::now());
+        let tenant_lock = self.lookups.subscribe(&engine, Instant::now());
         let search = async {
-            let turns = (tenant_turn.lock_owned().await, Arc::clone(&self.thread).lock_owned().await);
+            let tenant_guard = tenant_lock.lock_owned().await;
+            let node_guard = Arc::clone(&self.search_lock).lock_owned().await;
             let lookups = Arc::clone(&self.lookups);
             let extension = self.extension.get().and_then(Weak::upgrade);
             let routed = extension.map(|extension| extension.recent_prompts(&id)).unwrap_or_default();
             let work = move || {
-                let _turns = turns;
+                // The thread holds the locks, because it continues after a timeout.
+                let _guards = (tenant_guard, node_guard);
                 let mut prompts = lookups.prompts(&engine, Instant::now());
                 prompts.extend(routed);
                 orphans.iter().map(|orphan| ancestors(&prompts, orphan)).collect()
@@ -122,9 +147,22 @@ impl AncestorSearch {
     }
 }
 
-const AMBIGUOUS: Ancestors = Ancestors { prefix_hashes: Vec::new(), ambiguous: true };
+fn nothing_found(orphans: &[Orphan]) -> FindAncestorsResponse {
+    FindAncestorsResponse { ancestors: vec![Ancestors::default(); orphans.len()] }
+}
 
-/// Adds a prefix that an orphan can follow. An empty prefix is no candidate.
+/// Adds the candidates of one node. Both lists have one element for each orphan.
+fn merge(merged: &mut [Ancestors], from_node: &[Ancestors]) {
+    for (found, candidate) in merged.iter_mut().zip(from_node) {
+        if candidate.ambiguous {
+            *found = AMBIGUOUS;
+        } else {
+            add_candidate(found, &candidate.prefix_hashes);
+        }
+    }
+}
+
+/// Adds a prefix that an orphan can follow. An empty prefix is ignored.
 fn add_candidate(found: &mut Ancestors, prefix: &[u64]) {
     if found.ambiguous || prefix.is_empty() {
         return;

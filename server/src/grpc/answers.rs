@@ -1,9 +1,13 @@
-//! Large answers: GetCacheState and lookups that match many replicas. They are encoded at once and count against the
-//! byte budget until they are sent. All callers of GetCacheState share one answer while the index doesn't change.
+//! Encodes large answers, and charges them to the [byte budget](super::call_bytes) until they are sent.
+//!
+//! tonic can't tell when a message has been sent. A handler therefore returns an empty message with an
+//! [`EncodedAnswer`] as an extension, and [`super::load_shedding`] replaces the body. All callers of GetCacheState
+//! share one answer while the index doesn't change.
 
 use crate::grpc::GrpcContext;
 use crate::grpc::call_bytes::AnswerBytes;
 use crate::grpc::caller::Caller;
+use crate::grpc::request_body::PREFIX_BYTES;
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 use prefixd_proto::inferencecache::GetCacheStateRequest;
@@ -15,6 +19,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
+
+/// First byte of the gRPC prefix of a message without compression.
+const UNCOMPRESSED: u8 = 0;
 
 /// Response extension: the message to send instead of the response's own.
 #[derive(Clone)]
@@ -39,11 +46,11 @@ impl EncodedAnswer {
     }
 }
 
-/// Encodes a message with its gRPC prefix: a flag, which is 0 without compression, and the length.
+/// Encodes a message with its gRPC prefix: the compression flag and the length.
 pub(super) fn encode(message: &impl Message) -> Vec<u8> {
     let length = message.encoded_len();
-    let mut frame = Vec::with_capacity(5 + length);
-    frame.push(0);
+    let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
+    frame.push(UNCOMPRESSED);
     frame.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
     message.encode_raw(&mut frame);
     frame
@@ -55,24 +62,33 @@ pub(super) fn body(frame: Bytes) -> Body {
     Body::new(Full::new(frame).with_trailers(async move { Some(Ok(trailers)) }))
 }
 
-/// Tenant and model.
-type StateKey = (String, String);
+#[derive(PartialEq, Eq, Hash)]
+struct StateKey {
+    tenant: String,
+    model: String,
+}
 
-/// Answers to GetCacheState that are being sent, with the version of the state that they show.
+struct SharedAnswer {
+    /// Version of the state from which the answer was built.
+    version: u64,
+    answer: Weak<CountedAnswer>,
+}
+
+/// The answers to GetCacheState that are being sent.
 #[derive(Default)]
-pub(super) struct CacheStates(Mutex<HashMap<StateKey, (u64, Weak<CountedAnswer>)>>);
+pub(super) struct CacheStates(Mutex<HashMap<StateKey, SharedAnswer>>);
 
 impl CacheStates {
-    fn at(&self, key: &StateKey, version: u64) -> Option<EncodedAnswer> {
+    fn get(&self, key: &StateKey, version: u64) -> Option<EncodedAnswer> {
         let answers = self.0.lock();
-        let (_, answer) = answers.get(key).filter(|(at, _)| *at == version)?;
-        answer.upgrade().map(EncodedAnswer)
+        let shared = answers.get(key).filter(|shared| shared.version == version)?;
+        shared.answer.upgrade().map(EncodedAnswer)
     }
 
     fn insert(&self, key: StateKey, version: u64, answer: &EncodedAnswer) {
         let mut answers = self.0.lock();
-        answers.retain(|_, (_, answer)| answer.strong_count() > 0);
-        answers.insert(key, (version, Arc::downgrade(&answer.0)));
+        answers.retain(|_, shared| shared.answer.strong_count() > 0);
+        answers.insert(key, SharedAnswer { version, answer: Arc::downgrade(&answer.0) });
     }
 }
 
@@ -89,13 +105,14 @@ impl GrpcContext {
     /// Handles GetCacheState.
     pub(super) fn cache_state(&self, request: GetCacheStateRequest, caller: Caller) -> Result<EncodedAnswer, Status> {
         let view = self.node.view();
-        // Read first, so that the answer shows at least this version.
+        // Both terms only grow, so the sum changes with the state. It is read first, so the answer is never older.
         let version = view.status().applied_index + view.heartbeat_count();
-        let key = (request.tenant_id, request.model_id);
-        if let Some(answer) = self.cache_states.at(&key, version) {
+        let key = StateKey { tenant: request.tenant_id, model: request.model_id };
+        if let Some(answer) = self.cache_states.get(&key, version) {
             return Ok(answer);
         }
-        let answer = self.encode_answer(&lookups::cache_state(view.cache_state(&key.0, &key.1)), caller)?;
+        let message = lookups::cache_state(view.cache_state(&key.tenant, &key.model));
+        let answer = self.encode_answer(&message, caller)?;
         self.cache_states.insert(key, version, &answer);
         Ok(answer)
     }

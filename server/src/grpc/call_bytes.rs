@@ -1,6 +1,8 @@
-//! Budget of bytes for the calls of the gRPC port. One half is for request messages that are being received: when it is
-//! used up, the caller that holds most loses a message, so that nobody can keep others out. The other half is for answers
-//! that are not yet sent, which can't be taken back: there a caller's usage may not exceed the free part.
+//! Limits the memory of the messages on the gRPC port, so that no caller can starve the others.
+//!
+//! Half of the budget is for requests that are being received. When that half is full, the largest request of the
+//! caller with the most bytes is *evicted*: its call fails. The other half is for answers that aren't sent yet. Answers
+//! can't be evicted, so a caller may hold only as many bytes as are free.
 
 use crate::grpc::caller::Caller;
 use crate::metrics::Metrics;
@@ -16,155 +18,162 @@ use tonic::Status;
 
 /// Messages up to this size are not counted, so that most lookups don't touch the budget. The limits on concurrent
 /// calls bound them.
-pub(super) const UNCOUNTED_BYTES: usize = 16 << 10;
+const UNCOUNTED_BYTES: usize = 16 << 10;
 
-/// The budget.
+/// The memory budget of all calls.
 pub(super) struct ByteBudget {
-    /// Limit of the requests, and also of the answers.
-    half: usize,
+    /// Maximum bytes of all requests, and separately of all answers.
+    limit_per_direction: usize,
     held: Mutex<Held>,
     metrics: Arc<Metrics>,
 }
 
+/// The bytes that are charged to the budget.
 #[derive(Default)]
 struct Held {
     requests: CallerUsage<Caller>,
     answers: CallerUsage<Caller>,
-    /// Counted requests by number.
+    /// The parts of `requests`, by id.
     messages: HashMap<u64, Message>,
-    last_number: u64,
+    last_id: u64,
 }
 
+/// A request message that is charged to the budget.
+#[derive(Clone)]
 struct Message {
+    id: u64,
     caller: Caller,
     bytes: usize,
-    rejected: Arc<Rejected>,
+    evicted: Arc<EvictionSignal>,
 }
 
-/// Tells the reader of a request that its message was rejected for another caller.
+/// Tells the task that reads a request that the request was evicted.
 #[derive(Default)]
-struct Rejected {
+struct EvictionSignal {
     is_set: AtomicBool,
     reader: AtomicWaker,
 }
 
 impl Held {
-    /// Rejects the largest message of the caller that holds most. Returns false if no other caller holds more than `bytes`.
-    fn reject_for(&mut self, newcomer: &Caller, bytes: usize) -> bool {
-        let largest = self.requests.largest().filter(|(caller, held)| *caller != newcomer && *held > bytes);
-        let Some((&caller, _)) = largest else { return false };
-        let messages = self.messages.iter().filter(|(_, message)| message.caller == caller);
-        let Some(number) = messages.max_by_key(|(_, message)| message.bytes).map(|(number, _)| *number) else {
-            return false;
-        };
-        let Some(message) = self.messages.remove(&number) else { return false };
-        self.requests.remove(&caller, message.bytes);
-        message.rejected.is_set.store(true, Relaxed);
-        message.rejected.reader.wake();
+    fn new_message(&mut self, caller: Caller) -> Message {
+        self.last_id += 1;
+        Message { id: self.last_id, caller, bytes: 0, evicted: Arc::default() }
+    }
+
+    /// Frees the bytes of a message. Returns `None` if it was already evicted.
+    fn release(&mut self, id: u64) -> Option<Message> {
+        let message = self.messages.remove(&id)?;
+        self.requests.remove(&message.caller, message.bytes);
+        Some(message)
+    }
+
+    /// Evicts the messages of heavier callers until `extra` more bytes of `caller` fit within `limit`. Returns false if
+    /// they still don't fit.
+    fn make_room(&mut self, caller: &Caller, extra: usize, limit: usize) -> bool {
+        let wanted = self.requests.held_by(caller) + extra;
+        while self.requests.total() + extra > limit {
+            let Some(victim) = self.choose_victim(wanted).and_then(|id| self.release(id)) else { return false };
+            victim.evicted.is_set.store(true, Relaxed);
+            victim.evicted.reader.wake();
+        }
         true
+    }
+
+    /// Returns the id of the largest message of the heaviest caller, if that caller holds more than `threshold` bytes.
+    fn choose_victim(&self, threshold: usize) -> Option<u64> {
+        let (heaviest, bytes) = self.requests.largest()?;
+        if bytes <= threshold {
+            return None;
+        }
+        let messages = self.messages.values().filter(|message| message.caller == *heaviest);
+        messages.max_by_key(|message| message.bytes).map(|message| message.id)
     }
 }
 
 impl ByteBudget {
     pub(super) fn new(limit: usize, metrics: Arc<Metrics>) -> Arc<Self> {
-        Arc::new(Self { half: limit / 2, held: Mutex::default(), metrics })
+        Arc::new(Self { limit_per_direction: limit / 2, held: Mutex::default(), metrics })
     }
 
-    /// Changes what is held, and then the metric.
+    /// Runs `change` under the lock, and updates the gauge.
     fn with_held<R>(&self, change: impl FnOnce(&mut Held) -> R) -> R {
         let mut held = self.held.lock();
         let result = change(&mut held);
-        self.metrics.connections.call_bytes.store((held.requests.total() + held.answers.total()) as u64, Relaxed);
+        let total = held.requests.total() + held.answers.total();
+        self.metrics.connections.call_bytes.store(total as u64, Relaxed);
         result
     }
 
-    fn exhausted(&self) -> Status {
+    /// Counts a rejected message, and returns the status for its call.
+    fn reject(&self) -> Status {
         self.metrics.connections.call_bytes_rejected.fetch_add(1, Relaxed);
         Status::resource_exhausted("too many bytes of unfinished calls on this node; try again later")
     }
 }
 
-/// Bytes of a request that count until dropped.
+/// Charges a request to the budget until dropped.
 pub(super) struct RequestBytes {
     budget: Arc<ByteBudget>,
     caller: Caller,
-    /// Number in [`Held::messages`], and the counted size; 0 while the message is small.
-    number: u64,
-    bytes: usize,
-    rejected: Option<Arc<Rejected>>,
+    /// A copy of the entry in [`Held::messages`]; `None` until the request exceeds [`UNCOUNTED_BYTES`].
+    charged: Option<Message>,
 }
 
 impl RequestBytes {
     /// Starts to count a request of which nothing has arrived yet.
     pub(super) fn new(budget: Arc<ByteBudget>, caller: Caller) -> Self {
-        Self { budget, caller, number: 0, bytes: 0, rejected: None }
+        Self { budget, caller, charged: None }
     }
 
-    /// Raises the size to `bytes`, if it is lower.
+    /// Raises the size of the request to `bytes`. The size never shrinks.
     ///
     /// # Errors
-    /// RESOURCE_EXHAUSTED if there is no space, or the message was rejected for another caller.
+    /// RESOURCE_EXHAUSTED if there is no room, or the request was evicted.
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
-        if self.rejected.as_ref().is_some_and(|rejected| rejected.is_set.load(Relaxed)) {
-            return Err(self.budget.exhausted());
+        if self.is_evicted() {
+            return Err(self.budget.reject());
         }
-        if bytes <= self.bytes.max(UNCOUNTED_BYTES) {
+        let charged_bytes = self.charged.as_ref().map_or(0, |message| message.bytes);
+        if bytes <= charged_bytes || bytes <= UNCOUNTED_BYTES {
             return Ok(());
         }
-        let budget = self.budget.clone();
-        let has_space = budget.with_held(|held| {
-            // Another thread may have rejected this message since the check above. Its bytes aren't counted any more.
-            if self.number != 0 && !held.messages.contains_key(&self.number) {
+        let extra = bytes - charged_bytes;
+        let has_space = self.budget.with_held(|held| {
+            // Another thread may have evicted the request since the check above.
+            let is_evicted = self.charged.as_ref().is_some_and(|message| !held.messages.contains_key(&message.id));
+            if is_evicted || !held.make_room(&self.caller, extra, self.budget.limit_per_direction) {
                 return false;
             }
-            let own = held.requests.held_by(&self.caller).saturating_sub(self.bytes) + bytes;
-            while held.requests.total() - self.bytes + bytes > budget.half {
-                if !held.reject_for(&self.caller, own) {
-                    return false;
-                }
-            }
-            if self.number == 0 {
-                held.last_number += 1;
-                self.number = held.last_number;
-            }
-            held.requests.add(&self.caller, bytes - self.bytes);
-            let rejected = self.rejected.get_or_insert_default().clone();
-            held.messages.insert(self.number, Message { caller: self.caller, bytes, rejected });
+            let message = self.charged.get_or_insert_with(|| held.new_message(self.caller));
+            message.bytes = bytes;
+            held.requests.add(&self.caller, extra);
+            held.messages.insert(message.id, message.clone());
             true
         });
-        if !has_space {
-            return Err(budget.exhausted());
-        }
-        self.bytes = bytes;
-        Ok(())
+        if has_space { Ok(()) } else { Err(self.budget.reject()) }
     }
 
-    /// Status for a message that was rejected while its reader waits for more of it.
-    pub(super) fn poll_rejected(&self, context: &Context<'_>) -> Poll<Status> {
-        let Some(rejected) = &self.rejected else { return Poll::Pending };
-        rejected.reader.register(context.waker());
-        match rejected.is_set.load(Relaxed) {
-            true => Poll::Ready(self.budget.exhausted()),
-            false => Poll::Pending,
-        }
+    /// Returns the status for the call once the request is evicted.
+    pub(super) fn poll_evicted(&self, context: &Context<'_>) -> Poll<Status> {
+        let Some(message) = &self.charged else { return Poll::Pending };
+        message.evicted.reader.register(context.waker());
+        if self.is_evicted() { Poll::Ready(self.budget.reject()) } else { Poll::Pending }
+    }
+
+    fn is_evicted(&self) -> bool {
+        self.charged.as_ref().is_some_and(|message| message.evicted.is_set.load(Relaxed))
     }
 }
 
 impl Drop for RequestBytes {
     fn drop(&mut self) {
-        if self.number == 0 {
-            return;
+        if let Some(message) = &self.charged {
+            self.budget.with_held(|held| held.release(message.id));
         }
-        self.budget.with_held(|held| {
-            // A rejected message isn't counted any more.
-            if let Some(message) = held.messages.remove(&self.number) {
-                held.requests.remove(&self.caller, message.bytes);
-            }
-        });
     }
 }
 
-/// Bytes of an answer that count until dropped.
+/// Charges an answer to the budget until dropped.
 pub(super) struct AnswerBytes {
     budget: Arc<ByteBudget>,
     caller: Caller,
@@ -177,8 +186,9 @@ impl AnswerBytes {
     /// # Errors
     /// RESOURCE_EXHAUSTED if the caller may not hold that much.
     pub(super) fn new(budget: Arc<ByteBudget>, caller: Caller, bytes: usize) -> Result<Self, Status> {
-        let has_space = budget.with_held(|held| held.answers.add_within_share(&caller, bytes, budget.half));
-        if has_space { Ok(Self { budget, caller, bytes }) } else { Err(budget.exhausted()) }
+        let has_space =
+            budget.with_held(|held| held.answers.add_within_share(&caller, bytes, budget.limit_per_direction));
+        if has_space { Ok(Self { budget, caller, bytes }) } else { Err(budget.reject()) }
     }
 }
 
@@ -231,8 +241,8 @@ mod tests {
         let [mut first, mut second] = [1, 2].map(|port| RequestBytes::new(budget.clone(), caller(port)));
         first.grow_to(2 * MIB).unwrap();
         second.grow_to(MIB).unwrap();
-        // As another thread sees it that has looked before the message was rejected.
-        first.rejected.as_ref().unwrap().is_set.store(false, Relaxed);
+        // Simulates a thread that checked the signal just before the eviction.
+        first.charged.as_ref().unwrap().evicted.is_set.store(false, Relaxed);
         assert!(first.grow_to(2 * MIB + 1).is_err());
         assert_eq!(total(&budget), MIB);
     }

@@ -13,17 +13,19 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::{Code, Status};
 
-/// A call that counts as running. Its result is recorded when this value is dropped, and is CANCELLED without a response.
+/// A running call. Dropping the value records the result, which is CANCELLED unless [`Self::finish`] was called.
 pub(super) struct CallRecord {
     pub(super) context: Arc<GrpcContext>,
     pub(super) token: CallerToken,
-    /// Set if the call is sampled.
+    /// Set if the call is traced.
     pub(super) span: Option<opentelemetry::Context>,
     method: Method,
     address: Option<SocketAddr>,
-    /// True for the test call of an operator, which says nothing about the clients.
+    /// True for an operator's test call, whose result isn't counted.
     is_dry_run: bool,
+    /// The gRPC status, for the span.
     code: Code,
+    /// The result for the metrics. It can differ from `code`: a lookup that times out has the status OK.
     result: CallResult,
 }
 
@@ -37,18 +39,19 @@ impl CallRecord {
         Self { context, token: CallerToken::default(), span, method, address, is_dry_run, code, result: code.into() }
     }
 
-    /// Ends the call with the status of its response, unless the response has a [`CallResult`] as an extension.
+    /// Ends the call with the status of its response. A [`CallResult`] in the response's extensions takes precedence.
     pub(super) fn finish(mut self, response: Response<Body>) -> Response<Body> {
         let status = response.headers().get(Status::GRPC_STATUS);
         self.code = status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes()));
         if self.code == Code::Internal && lacks_request(&response) {
             self.code = Code::Cancelled;
         }
-        self.result = response.extensions().get().copied().unwrap_or(self.code.into());
+        self.result = response.extensions().get::<CallResult>().copied().unwrap_or(self.code.into());
         response
     }
 
-    /// True for the call by which commands find the ports of a node, for which they need no token.
+    /// True for a refused GetCacheState. The command line provokes that refusal to read the node's addresses from the
+    /// response headers.
     fn is_discovery(&self) -> bool {
         self.method == Method::GetCacheState
             && matches!(self.result, CallResult::Unauthenticated | CallResult::PermissionDenied)
@@ -71,11 +74,15 @@ fn lacks_request(response: &Response<Body>) -> bool {
 impl Drop for CallRecord {
     fn drop(&mut self) {
         if let Some(span) = &self.span {
-            spans::end_call(span, self.code, self.result.is_failure().then(|| self.result.as_str()));
+            let failure = self.result.is_failure().then(|| self.result.as_str());
+            spans::end_call(span, self.code, failure);
         }
         let metrics = &self.context.metrics;
         metrics.connections.end_call(self.method.kind());
-        let Some(kind) = self.method.result_kind().filter(|_| !self.is_dry_run && !self.is_discovery()) else { return };
+        if self.is_dry_run || self.is_discovery() {
+            return;
+        }
+        let Some(kind) = self.method.result_kind() else { return };
         if self.result != CallResult::Ok {
             metrics.results.set_last_caller(kind, self.result, self.describe_caller());
         }

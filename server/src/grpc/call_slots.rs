@@ -1,11 +1,12 @@
-//! Charges each call of the gRPC port to its caller, from the arrival of its headers until its response is sent.
+//! Limits the concurrent calls of the gRPC port. A call holds *slots* from the arrival of its headers until its response
+//! is sent. One slot stands for the memory of an ordinary call.
 
 use crate::grpc::caller::Caller;
 use crate::grpc::method::Method;
 use prefixd_net::caller_usage::{Budget, Charge};
 use std::sync::Arc;
 
-/// One in so many slots is given out without asking for the caller, so that a lookup usually takes no lock.
+/// The limit divided by this number is the size of [`CallSlots::unattributed`].
 const UNATTRIBUTED_DIVISOR: usize = 8;
 /// Slots of a stream of events or metrics, which has a queue of responses.
 const RESPONSE_STREAM_SLOTS: usize = 4;
@@ -17,18 +18,24 @@ const GUARANTEED_CALLS: usize = 2;
 const ANONYMOUS_SLOTS: usize = 512;
 /// Slots of a reflection stream, which has queues of requests and of large responses.
 const REFLECTION_SLOTS: usize = 16;
-/// Unsent TIMEOUT responses to lookups that got no slot.
+/// Maximum number of unsent TIMEOUT responses to lookups that got no slot.
 const MAX_REFUSALS: usize = 4_096;
 
-/// The slots of a node. A slot is the memory of an ordinary call.
+/// The pools from which calls take their slots.
 pub(super) struct CallSlots {
-    /// Each unattributed call holds a clone.
+    /// Slots for lookups that aren't charged to a caller, so that a lookup usually takes no lock. Each lookup holds a
+    /// clone, so the reference count is the usage.
     unattributed: Arc<()>,
     max_unattributed: usize,
+    /// The rest of the limit, which the callers of all tenants share.
     attributed: Budget<Caller>,
+    /// [`GUARANTEED_CALLS`] for each caller, in addition to the limit.
     guaranteed: Budget<Caller>,
+    /// [`GUARANTEED_HEALTH_CALLS`] for each connection.
     health: Budget<Caller>,
+    /// Shared by the calls that need no token.
     anonymous: Budget<Caller>,
+    /// Shared by the responses to refused lookups.
     refusals: Budget<Caller>,
 }
 
@@ -68,7 +75,7 @@ impl CallSlots {
         Some(Slot::Attributed { _charge: charge? })
     }
 
-    /// Takes a slot for the response to a refused lookup. Returns `None` if the caller doesn't read such responses.
+    /// Takes a slot for the response to a refused lookup. Returns `None` if the caller has too many unread ones.
     pub(super) fn take_for_refusal(&self, caller: Caller) -> Option<Slot> {
         Some(Slot::Attributed { _charge: self.refusals.charge(caller, 1)? })
     }

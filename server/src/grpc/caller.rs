@@ -5,15 +5,17 @@ use prefixd_net::tls::remote_addr;
 use std::net::SocketAddr;
 use tonic::codegen::http::Extensions;
 
-/// Whom a call is attributed to: its tenant token, or its connection if no token is required.
+/// A tenant token, or a connection if the call has no token.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Caller {
+    /// The default if the call has no token.
     pub(super) token: CallerToken,
+    /// `None` if the call has a token, so that all connections with that token are one caller.
     pub(super) connection: Option<SocketAddr>,
 }
 
 impl Caller {
-    /// Caller of a request, by its extensions.
+    /// Returns the caller of a request. [`super::load_shedding`] has authenticated the token in its `extensions`.
     pub(super) fn of(extensions: &Extensions) -> Self {
         match extensions.get::<CallerToken>() {
             Some(token) => Self { token: *token, connection: None },

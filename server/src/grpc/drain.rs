@@ -3,7 +3,7 @@
 //! New connections are served as always.
 
 use crate::health::Readiness;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -15,13 +15,20 @@ const STREAM_GRACE: Duration = Duration::from_secs(5);
 /// node.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Number of the drains before a connection was accepted.
+/// Identifies the connections that were accepted between the same two drains.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Generation(u64);
+
+impl Generation {
+    fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
+}
 
 /// The drains of the gRPC port.
 #[derive(Default)]
 pub(super) struct Drains {
+    /// The generation of new connections.
     current: watch::Sender<Generation>,
     /// The connections of earlier generations are about to close, or closing.
     oldest_open: RwLock<Generation>,
@@ -35,25 +42,20 @@ impl Drains {
         self.current.subscribe()
     }
 
-    /// Runs `work` unless the connections of this generation are about to close. [`Drains::mark_closing`] waits for it.
-    pub(super) fn while_lasting<T, U>(
-        &self,
-        generation: Generation,
-        input: T,
-        work: impl FnOnce(T) -> Result<U, T>,
-    ) -> Result<U, T> {
+    /// Returns a guard that blocks [`Drains::mark_closing`]; `None` if this generation is already marked.
+    pub(super) fn hold_open(&self, generation: Generation) -> Option<RwLockReadGuard<'_, Generation>> {
         let oldest_open = self.oldest_open.read();
-        if generation < *oldest_open { Err(input) } else { work(input) }
+        (generation >= *oldest_open).then_some(oldest_open)
     }
 
-    /// Marks the existing connections as about to close.
+    /// Marks the existing connections as about to close. Their writes are no longer acknowledged early.
     pub(super) fn mark_closing(&self) {
-        *self.oldest_open.write() = Generation(self.current.borrow().0 + 1);
+        *self.oldest_open.write() = self.current.borrow().next();
     }
 
     /// Sends GOAWAY on the existing connections. Their calls and streams continue.
     pub(super) fn close_connections(&self) {
-        self.current.send_modify(|generation| generation.0 += 1);
+        self.current.send_modify(|generation| *generation = generation.next());
     }
 
     /// Returns a token that is cancelled when a stream that begins now must end.

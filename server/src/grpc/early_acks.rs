@@ -1,24 +1,27 @@
-//! Acknowledges removals once they are queued. The contract has one call for each evicted block, and a producer that
-//! waited for each commit couldn't follow an engine. A caller still reads its own writes: its reads on the same
-//! connection wait until this node has applied its removals. With `--default-ack queued`, the same holds for small
-//! reports.
+//! Acknowledges removals *early*: once they are queued, before their commit. The API has one call for each evicted
+//! block, so a producer that waited for each commit couldn't keep up with its engine. With `--default-ack queued`, small
+//! reports are acknowledged early too.
+//!
+//! A caller still reads its own writes. A read on the same connection waits until those writes are *settled*, which
+//! means that this node has applied or abandoned them.
 
+use crate::grpc::GrpcContext;
+use crate::grpc::deadline::LookupTimer;
 use crate::grpc::drain::Generation;
-use crate::grpc::{GrpcContext, deadline};
 use prefixd_index::LookupScratch;
 use prefixd_index::delta::{Delta, EventKind};
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::{ACK_AFTER_COMMIT, ACK_HEADER};
 use prefixd_raft::{DefaultAck, EarlyAck};
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::{Request, Status};
 
 /// Blocks of the largest report that is acknowledged early. A larger one is worth a commit of its own.
 const MAX_EARLY_BLOCKS: usize = 512;
 /// Longest wait of a lookup for the writes of its connection.
 const MAX_LOOKUP_WAIT: Duration = Duration::from_secs(1);
-/// Number of remembered connections from which those without open writes are forgotten.
+/// Once [`LatestAcks`] is larger than this, the connections whose writes are settled are removed.
 const PRUNE_ABOVE_CONNECTIONS: usize = 1_024;
 
 /// When a call with only removals or queued reports is acknowledged.
@@ -26,8 +29,8 @@ const PRUNE_ABOVE_CONNECTIONS: usize = 1_024;
 pub(super) enum AckMode {
     /// After the commit, like all other calls.
     Commit,
-    /// Once its deltas are queued. The address identifies the caller's connection.
-    Early(SocketAddr, Generation),
+    /// Once its deltas are queued.
+    Early { connection: SocketAddr, generation: Generation },
 }
 
 impl AckMode {
@@ -36,16 +39,15 @@ impl AckMode {
     /// # Errors
     /// INVALID_ARGUMENT for an unknown value.
     pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
-        match (request.metadata().get(ACK_HEADER), remote_addr(request.extensions())) {
-            (None, Some(connection)) => {
-                Ok(Self::Early(connection, request.extensions().get().copied().unwrap_or_default()))
+        if let Some(value) = request.metadata().get(ACK_HEADER) {
+            if value != ACK_AFTER_COMMIT {
+                return Err(Status::invalid_argument(format!("{ACK_HEADER} must be {ACK_AFTER_COMMIT:?} or absent")));
             }
-            (None, None) => Ok(Self::Commit),
-            (Some(value), _) if value == ACK_AFTER_COMMIT => Ok(Self::Commit),
-            (Some(_), _) => {
-                Err(Status::invalid_argument(format!("{ACK_HEADER} must be {ACK_AFTER_COMMIT:?} or absent")))
-            }
+            return Ok(Self::Commit);
         }
+        let Some(connection) = remote_addr(request.extensions()) else { return Ok(Self::Commit) };
+        let generation = request.extensions().get::<Generation>().copied().unwrap_or_default();
+        Ok(Self::Early { connection, generation })
     }
 }
 
@@ -58,7 +60,7 @@ impl GrpcContext {
     /// # Errors
     /// Returns the deltas if the caller must wait for their commit.
     pub(super) fn submit_early(&self, deltas: Vec<Delta>, mode: AckMode) -> Result<(), Vec<Delta>> {
-        let AckMode::Early(connection, generation) = mode else { return Err(deltas) };
+        let AckMode::Early { connection, generation } = mode else { return Err(deltas) };
         let may_be_early = match self.default_ack {
             DefaultAck::Commit => self.are_removals(&deltas),
             DefaultAck::Queued => is_small_report(&deltas),
@@ -66,7 +68,11 @@ impl GrpcContext {
         if !may_be_early {
             return Err(deltas);
         }
-        let ack = self.drains.while_lasting(generation, deltas, |deltas| self.node.submit_early(deltas))?;
+        let ack = {
+            // The caller's next connection wouldn't wait for a write on a closing one.
+            let Some(_open) = self.drains.hold_open(generation) else { return Err(deltas) };
+            self.node.submit_early(deltas)?
+        };
         let latest_acks = self.latest_acks.pin();
         let is_new_connection = latest_acks.insert(connection, ack).is_none();
         if is_new_connection && latest_acks.len() > PRUNE_ABOVE_CONNECTIONS {
@@ -96,29 +102,21 @@ impl GrpcContext {
         true
     }
 
-    /// Returns the latest early acknowledgment on the connection of a call, if its write is still open.
+    /// Returns the latest early acknowledgment on the connection of a call, unless its write is settled.
     pub(super) fn unsettled_ack<T>(&self, request: &Request<T>) -> Option<EarlyAck> {
-        let ack = *self.latest_acks.pin().get(&remote_addr(request.extensions())?)?;
+        let connection = remote_addr(request.extensions())?;
+        let ack = *self.latest_acks.pin().get(&connection)?;
         (!self.node.is_settled(ack)).then_some(ack)
     }
 
-    /// Waits for the open writes of a lookup's connection. Returns the deadline for the lookup, which has passed if they
-    /// weren't applied in time.
-    pub(super) async fn wait_before_lookup(
-        &self,
-        ack: EarlyAck,
-        tenant: &str,
-        started: Instant,
-        caller_deadline: Option<Instant>,
-    ) -> Option<Instant> {
-        let tenant_deadline = self.tenant_deadline(&self.node.view(), tenant, started);
-        let mut until = started + MAX_LOOKUP_WAIT;
-        if let Some(deadline) = deadline::earlier(caller_deadline, tenant_deadline) {
+    /// Waits until the writes up to `ack` are settled. Expires the lookup's timer if that takes too long.
+    pub(super) async fn wait_before_lookup(&self, ack: EarlyAck, tenant: &str, timer: &mut LookupTimer) {
+        let mut until = timer.started + MAX_LOOKUP_WAIT;
+        if let Some(deadline) = timer.deadline(&self.node.view(), tenant) {
             until = until.min(deadline);
         }
-        match tokio::time::timeout_at(until.into(), self.node.flush(ack)).await {
-            Ok(()) => caller_deadline,
-            Err(_) => Some(until),
+        if tokio::time::timeout_at(until.into(), self.node.flush(ack)).await.is_err() {
+            timer.expire(until);
         }
     }
 }

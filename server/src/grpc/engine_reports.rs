@@ -1,5 +1,8 @@
-//! EngineReports: registrations and reports of sidecars. The log decides whether a report applies; this service derives
-//! the result from the replica's state in the index. Heartbeats, and reports without changes, stay out of the log.
+//! The EngineReports service: registrations, reports and heartbeats of sidecars.
+//!
+//! Each registration of a replica gets a higher *epoch*, and the index ignores reports with another epoch. This module
+//! submits a report, and then derives its result from the replica's epoch in the index. Heartbeats and most empty
+//! reports aren't logged.
 
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
@@ -26,7 +29,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-/// Time without a leader after which a node doesn't trust what its index says of an engine.
+/// Time without a leader after which a node assumes that its index is stale.
 const MAX_LEADER_SILENCE: Duration = Duration::from_secs(2);
 
 /// EngineReports service of one node.
@@ -105,7 +108,8 @@ impl EngineReporting {
     /// Registers an engine.
     ///
     /// # Errors
-    /// The status of `EngineReports.Register`.
+    /// INVALID_ARGUMENT for an invalid message or address, ABORTED after a concurrent registration, RESOURCE_EXHAUSTED
+    /// at the tenant's limit, or the status of a failed write.
     pub async fn register(
         &self,
         message: wire::RegisterRequest,
@@ -122,7 +126,8 @@ impl EngineReporting {
             let checked = check_address(&registration.id.tenant, &registration.info.address);
             checked.map_err(|why| Status::invalid_argument(format!("replica.address: {why}")))?;
         }
-        let (id, number) = (registration.id.clone(), registration.number);
+        let id = registration.id.clone();
+        let number = registration.number;
         let former_epoch = self.node.view().epoch(&id);
         self.node.propose(Command::RegisterEngine(Box::new(registration))).await?;
         let view = self.node.view();
@@ -148,7 +153,12 @@ impl EngineReporting {
     pub fn heartbeat(&self, heartbeat: wire::HeartbeatRequest) -> Result<wire::HeartbeatResponse, Status> {
         self.check_not_stopping()?;
         self.metrics.ingest.count_update();
-        let needs_report = self.needs_report(&engines::heartbeat(&heartbeat, 0).0, heartbeat.epoch);
+        let id = ReplicaId {
+            tenant: heartbeat.tenant_id.clone(),
+            model: heartbeat.model_id.clone(),
+            replica: heartbeat.replica_id.clone(),
+        };
+        let needs_report = self.needs_report(&id, heartbeat.epoch);
         self.heartbeats.publish(heartbeat);
         Ok(wire::HeartbeatResponse { needs_report, period: self.period() })
     }
@@ -156,7 +166,7 @@ impl EngineReporting {
     /// Submits a report, and waits until it is applied.
     ///
     /// # Errors
-    /// The status of `EngineReports.Report`.
+    /// INVALID_ARGUMENT for an invalid message, or the status of a failed write.
     pub async fn report(&self, message: wire::ReportRequest) -> Result<wire::ReportResponse, Status> {
         self.check_not_stopping()?;
         self.metrics.ingest.count_update();
@@ -166,9 +176,9 @@ impl EngineReporting {
         self.metrics.ingest.count_drops(&drops);
         let report = report.map_err(Status::invalid_argument)?;
         let id = report.replica_id();
-        // The response has no field for a warning, and the names identify the producer without an address.
-        AckWarning::new(None).add_drops(&self.node, (&id.tenant, &id.model, &id.replica), &drops);
-        // A report without changes may not pass through the log, and this node may then be behind.
+        // Only for the findings: the response has no field for a warning.
+        AckWarning::new(None).add_drops(&self.node, &id.tenant, &id.model, &id.replica, &drops);
+        // An empty report may bypass the log, so this node's count of entries could be stale.
         let has_changes = !report.is_empty();
         let result = self.submit_report(report).await?;
         let entries = (has_changes && result == ReportResult::Accepted).then(|| self.node.view().entries_of(&id));
@@ -177,9 +187,12 @@ impl EngineReporting {
     }
 
     async fn submit_report(&self, mut report: EngineDelta) -> Result<ReportResult, Status> {
-        let (id, epoch, stats) = (report.replica_id(), report.epoch, report.update.stats.take());
+        let id = report.replica_id();
+        let epoch = report.epoch;
+        // The stats are shared as a heartbeat instead of being logged.
+        let stats = report.update.stats.take();
         if stats.is_some() || report.is_empty() {
-            // A report doesn't say whether the cache is complete.
+            // The fields that a report lacks keep the values of the last heartbeat.
             let last = self.node.view().heartbeat(&id).unwrap_or_default();
             let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats, ..last };
             self.heartbeats.publish(engines::heartbeat_message(id.clone(), &heartbeat));
@@ -195,25 +208,27 @@ impl EngineReporting {
         })
     }
 
-    /// True if a report must be logged even without changes. If this node is cut off, that makes the sidecar try another.
+    /// True if a report must be logged even without changes. On a node without a leader, the write then fails, and
+    /// the sidecar moves to another node.
     fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
         self.health.sample().leader_silence() > MAX_LEADER_SILENCE
             || self.epoch(id).is_none()
             || self.node.view().needs_report(id, epoch)
     }
 
-    /// Epoch of a replica, if it was registered in this cluster. One that was restored or recovered may lack reports,
-    /// and gets all blocks again with a new registration.
+    /// Epoch of a replica, if it was registered in this cluster. After a restore or a recovery, the index may lack
+    /// reports, so the sidecar must register again and resend all blocks.
     fn epoch(&self, id: &ReplicaId) -> Option<u64> {
         let (epoch, cluster_id) = self.node.view().epoch(id)?;
         (Some(cluster_id) == self.node.cluster_id()).then_some(epoch)
     }
 
+    /// Start of the current eviction period, in microseconds of cluster time.
     fn period(&self) -> u64 {
         self.node.view().status().period.start_us
     }
 
-    /// True if this node has caught up with the log, and has recently heard of a leader.
+    /// True if this node has caught up with the log, can write to its disk, and has recently heard from a leader.
     pub fn has_leader(&self) -> bool {
         let sample = self.health.sample();
         sample.ready_for.is_some() && !sample.has_disk_problem && sample.leader_silence() <= MAX_LEADER_SILENCE

@@ -5,7 +5,6 @@
 //! to its log index. No event is therefore older than the one before it, and a long listing doesn't outlast the changes
 //! that the node retains.
 
-use crate::auth::CallerToken;
 use crate::grpc::caller::Caller;
 use crate::grpc::drain::stopping_status;
 use crate::grpc::lookup::{APPLIED_INDEX, STALE_MS};
@@ -27,19 +26,21 @@ use tonic::{Extensions, Response, Status};
 
 /// Log entries that are read at a time.
 const LOG_ENTRIES_PER_READ: usize = 64;
-/// Minimum time between two reads of a stream, so that many streams read many events at a time.
+/// Minimum time between two reads of a stream, so that a busy stream reads in batches.
 const READ_INTERVAL: Duration = Duration::from_millis(5);
 /// Average time that a client may take for a page of a listing.
 const PAGE_ALLOWANCE: Duration = Duration::from_millis(500);
 /// Time without a log entry after which a stream of events ends, if the node is also this stale.
 const MAX_STALENESS: Duration = Duration::from_secs(3);
+/// The `log_position` after the last event of any log entry.
+const END_OF_LOG_ENTRY: u32 = u32::MAX;
 
 impl GrpcContext {
     /// Starts a stream of the tenant's events.
     pub(super) fn cache_events(
         self: &Arc<Self>,
         request: StreamEventsRequest,
-        (caller, token): (Caller, CallerToken),
+        caller: Caller,
     ) -> Result<Response<Responses<CacheEvent>>, Status> {
         let open = OpenStream::new(self, caller)?;
         let (sender, responses) = mpsc::channel(QUEUE_LENGTH);
@@ -50,10 +51,12 @@ impl GrpcContext {
         let cluster_id = format!("{cluster_id:032x}");
         let start = Start::of(&request, &cluster_id);
         let next = match start {
-            Start::AfterPosition => (request.after_log_index, request.after_log_position),
-            Start::NextEvent | Start::Listing | Start::MissedEvents => (applied_index + 1, 0),
+            Start::AfterPosition => {
+                Cursor { log_index: request.after_log_index, events_read: request.after_log_position }
+            }
+            Start::NextEvent | Start::Listing | Start::MissedEvents => Cursor::after(applied_index),
         };
-        // Tells where another node continues if the stream breaks before its first event.
+        // With these headers, the client can resume on another node if the stream breaks before its first event.
         let mut headers = HeaderMap::new();
         headers.insert(APPLIED_INDEX, applied_index.into());
         headers.insert(STALE_MS, self.node.stale_ms().into());
@@ -64,7 +67,7 @@ impl GrpcContext {
         let is_listing = start == Start::Listing;
         let context = Arc::clone(self);
         let stream = EventStream { request, caller, cluster_id, next, is_listing, sender: sender.clone(), context };
-        tokio::spawn(serve(open, (token, tenant), sender, stream.run(start)));
+        tokio::spawn(serve(open, tenant, sender, stream.run(start)));
         Ok(Response::from_parts(
             MetadataMap::from_headers(headers),
             ReceiverStream::new(responses),
@@ -76,9 +79,13 @@ impl GrpcContext {
 /// The beginning of a stream of events.
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Start {
+    /// Starts with the next change.
     NextEvent,
+    /// Resumes after the position in the request.
     AfterPosition,
+    /// Lists the current entries first.
     Listing,
+    /// Tells the client that its position is invalid, and continues with the next change.
     MissedEvents,
 }
 
@@ -109,13 +116,27 @@ enum Sent {
     MissedChanges,
 }
 
-/// Reads the events of one stream.
+/// The position of a stream's next event in the log.
+#[derive(Copy, Clone)]
+struct Cursor {
+    log_index: u64,
+    /// Number of the log entry's events that precede the position.
+    events_read: u32,
+}
+
+impl Cursor {
+    /// The position after all events of a log entry.
+    fn after(log_index: u64) -> Self {
+        Self { log_index: log_index + 1, events_read: 0 }
+    }
+}
+
+/// The state of one StreamCacheEvents call.
 struct EventStream {
     request: StreamEventsRequest,
     caller: Caller,
     cluster_id: String,
-    /// Log index of the next event, and number of its entry's events that were read.
-    next: (u64, u32),
+    next: Cursor,
     /// True while a listing is due or in progress.
     is_listing: bool,
     sender: mpsc::Sender<Result<CacheEvent, Status>>,
@@ -132,7 +153,7 @@ impl EventStream {
             if self.is_listing {
                 self.list().await?;
             }
-            let next_index = self.next.0;
+            let next_index = self.next.log_index;
             let next_entry = async { applied.wait_for(|index| *index >= next_index).await.map(|index| *index) };
             let Ok(waited) = tokio::time::timeout(MAX_STALENESS, next_entry).await else {
                 self.check_staleness()?;
@@ -175,11 +196,11 @@ impl EventStream {
     async fn send_pages(&mut self) -> Result<Sent, Status> {
         let context = Arc::clone(&self.context);
         let _slot = context.listing_slots.acquire(self.caller).await;
-        self.next = (context.node.applied_index() + 1, 0);
+        self.next = Cursor::after(context.node.applied_index());
         let tenant = self.request.tenant_id.clone();
         let model = self.request.model_id.clone();
         let mut rest = Some(Listing::new(EntryFilter { tenant, model, ..EntryFilter::default() }));
-        // Only the time that the client takes counts. A client that is slow throughout uses up its allowance.
+        // A token bucket: waiting for the client drains the allowance, and each page refills it by `PAGE_ALLOWANCE`.
         let mut allowance = context.limits.listing_page_timeout;
         while let Some(listing) = rest {
             let page = context.node.list(listing).await.map_err(|_| stopping_status())?;
@@ -210,10 +231,10 @@ impl EventStream {
 
     /// Sends the changes up to and including a log index that is applied.
     async fn send_changes(&mut self, last_index: u64) -> Result<Sent, Status> {
-        while self.next.0 <= last_index {
-            let mut read = self.context.node.changes_since(self.next.0, LOG_ENTRIES_PER_READ);
+        while self.next.log_index <= last_index {
+            let mut read = self.context.node.changes_since(self.next.log_index, LOG_ENTRIES_PER_READ);
             if let Some(index) = read.missing_until {
-                self.next = (index + 1, 0);
+                self.next = Cursor::after(index);
                 self.context.metrics.connections.events_missed.fetch_add(1, Relaxed);
                 return Ok(Sent::MissedChanges);
             }
@@ -222,7 +243,7 @@ impl EventStream {
                 self.send_entry(entry).await?;
             }
             if read.entries.len() < LOG_ENTRIES_PER_READ {
-                self.next = (last_index + 1, 0);
+                self.next = Cursor::after(last_index);
             }
         }
         Ok(Sent::All)
@@ -230,25 +251,28 @@ impl EventStream {
 
     /// Sends the events of a log entry that this stream wants.
     async fn send_entry(&mut self, entry: &EntryChanges) -> Result<(), Status> {
-        let sent = if entry.index == self.next.0 { self.next.1 } else { 0 };
+        let already_read = if entry.index == self.next.log_index { self.next.events_read } else { 0 };
         for (position, change) in (1..).zip(entry.sorted()) {
-            if position > sent && self.is_wanted(change) {
-                // No other stream can continue a listing, so its events have no position.
-                let event = if self.is_listing { event(change) } else { self.at(entry.index, position, event(change)) };
+            if position > already_read && self.is_wanted(change) {
+                let mut event = change_event(change);
+                // A listing can't be resumed, so its events have no position.
+                if !self.is_listing {
+                    event = self.with_position(entry.index, position, event);
+                }
                 send(&self.sender, event).await?;
             }
         }
-        self.next = (entry.index + 1, 0);
+        self.next = Cursor::after(entry.index);
         Ok(())
     }
 
-    /// Event with only the position after all log entries that the stream has read.
+    /// Returns an event that has only a position: the end of the last log entry that the stream has read.
     fn bookmark(&self) -> CacheEvent {
-        self.at(self.next.0 - 1, u32::MAX, CacheEvent::default())
+        self.with_position(self.next.log_index - 1, END_OF_LOG_ENTRY, CacheEvent::default())
     }
 
     /// Gives an event a position in the log of this cluster.
-    fn at(&self, log_index: u64, log_position: u32, event: CacheEvent) -> CacheEvent {
+    fn with_position(&self, log_index: u64, log_position: u32, event: CacheEvent) -> CacheEvent {
         CacheEvent { log_index, log_position, cluster_id: self.cluster_id.clone(), ..event }
     }
 
@@ -269,7 +293,7 @@ fn event_type(kind: ChangeKind) -> Type {
     }
 }
 
-fn event(change: &CacheChange) -> CacheEvent {
+fn change_event(change: &CacheChange) -> CacheEvent {
     let (scheme, adapter) = change.partition.clone().unwrap_or_default();
     CacheEvent {
         r#type: event_type(change.kind) as i32,

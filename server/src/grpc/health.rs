@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
+/// In the health protocol, the empty name stands for the whole server.
 const SERVICES: [&str; 2] = ["", "inferencecache.v1alpha1.InferenceCache"];
 
 /// The health service, and a future that updates its status and never ends.

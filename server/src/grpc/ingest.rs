@@ -15,13 +15,12 @@ use crate::grpc::early_acks::AckMode;
 use crate::metrics::results::CallResult;
 use crate::traces::spans;
 use futures::stream::FuturesOrdered;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use prefixd_index::delta::Delta;
 use prefixd_proto::codec::decode_failed;
 use prefixd_proto::inferencecache::{Ack, CacheEvent};
 use prefixd_proto::ingest::{self, DropCounts, Report};
 use prefixd_proto::node::call_outcomes::Kind;
-use prefixd_raft::SubmitError;
 use std::time::Duration;
 use tonic::{Status, Streaming};
 
@@ -29,10 +28,9 @@ use tonic::{Status, Streaming};
 const FULL_BATCH_BYTES: usize = 256 << 10;
 /// Size at which a batch is submitted, in deltas.
 const FULL_BATCH_DELTAS: usize = 1_024;
-/// Duration from which the batches after the first one of a stream get spans.
+/// After the first batch of a stream, only batches that take at least this long are traced.
 const SLOW_BATCH: Duration = Duration::from_millis(100);
 
-/// Acknowledges what was applied.
 fn accepted(warning: Option<String>) -> Ack {
     Ack { accepted: true, reason_code: String::new(), warning: warning.unwrap_or_default() }
 }
@@ -45,59 +43,59 @@ struct PendingBatch {
     bytes: usize,
 }
 
+impl PendingBatch {
+    fn is_full(&self) -> bool {
+        self.bytes >= FULL_BATCH_BYTES || self.deltas.len() >= FULL_BATCH_DELTAS
+    }
+}
+
 impl GrpcContext {
     /// Handles one ReportCacheState stream. The first failure ends it; earlier updates may have been applied.
     pub(super) async fn report(
         &self,
-        mut stream: Streaming<Report>,
+        stream: Streaming<Report>,
         token: CallerToken,
         mode: AckMode,
-        mut warning: AckWarning,
+        warning: AckWarning,
     ) -> Result<Ack, Status> {
+        let mut reader = ReportReader { context: self, stream, token, warning, partial: None, end: None };
         let _open = self.metrics.ingest.open_stream();
         let drained = self.drains.stream_end();
         let mut in_flight = FuturesOrdered::new();
         let mut unacked_bytes = 0;
-        let mut traced_from = Duration::ZERO;
-        // Message that is only converted in part so far.
-        let mut rest: Option<Report> = None;
-        // How the producer ended the stream; None while more messages may come.
-        let mut ended: Option<Result<(), Status>> = None;
+        let mut trace_threshold = Duration::ZERO;
         loop {
-            let may_read = ended.is_none() && unacked_bytes < self.limits.max_unacked_bytes;
-            let mut is_batch_accepted = false;
+            if in_flight.is_empty()
+                && let Some(end) = reader.end.take()
+            {
+                return end.map(|()| accepted(reader.warning.finish(&self.node)));
+            }
+            let may_read = reader.is_open() && unacked_bytes < self.limits.max_unacked_bytes;
             tokio::select! {
                 biased;
-                Some((bytes, result)) = in_flight.next(), if !in_flight.is_empty() => {
-                    let result: Result<u64, SubmitError> = result;
-                    result?;
+                Some(committed) = in_flight.next(), if !in_flight.is_empty() => {
+                    let bytes: usize = committed?;
                     unacked_bytes -= bytes;
-                    is_batch_accepted = true;
+                    reader.count_accepted_batch();
                 }
-                () = self.stopping.cancelled(), if ended.is_none() => return Err(stopping_status()),
-                () = drained.cancelled(), if ended.is_none() => ended = Some(Err(drained_status())),
-                message = next_message(&mut rest, &mut stream), if may_read => {
-                    let mut batch = PendingBatch::default();
-                    ended = self.fill_batch(message, &mut stream, &mut rest, &token, &mut batch, &mut warning);
-                    if !batch.deltas.is_empty() {
-                        end_if_cancelled().await;
-                        if let Err(deltas) = self.submit_early(batch.deltas, mode) {
-                            let bytes = batch.bytes;
+                () = self.stopping.cancelled(), if reader.is_open() => return Err(stopping_status()),
+                () = drained.cancelled(), if reader.is_open() => reader.end = Some(Err(drained_status())),
+                message = reader.next_message(), if may_read => {
+                    let PendingBatch { deltas, bytes } = reader.read_batch(message);
+                    if deltas.is_empty() {
+                        continue;
+                    }
+                    end_if_cancelled().await;
+                    match self.submit_early(deltas, mode) {
+                        Ok(()) => reader.count_accepted_batch(),
+                        Err(deltas) => {
+                            let commit = spans::submit(&self.node, deltas, trace_threshold);
+                            in_flight.push_back(commit.map_ok(move |_log_index| bytes));
                             unacked_bytes += bytes;
-                            in_flight.push_back(spans::submit(&self.node, deltas, traced_from).map(move |result| (bytes, result)));
-                            traced_from = SLOW_BATCH;
-                        } else {
-                            is_batch_accepted = true;
+                            trace_threshold = SLOW_BATCH;
                         }
                     }
                 }
-            }
-            // A stream may stay open for days, so each of its batches is a result.
-            if is_batch_accepted && ended.is_none() {
-                self.metrics.results.count(Kind::Report, CallResult::Ok);
-            }
-            if let Some(end) = ended.take_if(|_| in_flight.is_empty()) {
-                return end.map(|()| accepted(warning.finish(&self.node)));
             }
         }
     }
@@ -119,55 +117,88 @@ impl GrpcContext {
         }
         Ok(accepted(None))
     }
+}
 
-    /// Adds `first` and the messages that have already arrived, until the batch is full or a message is too large for
-    /// it, which is then left in `rest`. Returns how the stream ended, if it did.
-    fn fill_batch(
-        &self,
-        first: Result<Option<Report>, Status>,
-        stream: &mut Streaming<Report>,
-        rest: &mut Option<Report>,
-        token: &CallerToken,
-        batch: &mut PendingBatch,
-        warning: &mut AckWarning,
-    ) -> Option<Result<(), Status>> {
-        let mut next = Some(first);
-        while let Some(message) = next {
-            match message {
-                Ok(Some(mut report)) => {
-                    let added = self.tenants.authorize(token, report.tenant(), Right::Report);
-                    if let Err(status) = added.and_then(|()| self.add_part(&mut report, batch, warning)) {
-                        return Some(Err(status));
-                    }
-                    if !report.is_done() {
-                        *rest = Some(report);
-                        return None;
-                    }
-                    self.metrics.ingest.count_update();
-                }
-                Ok(None) => return Some(Ok(())),
-                Err(status) => return Some(Err(status)),
-            }
-            let is_full = batch.bytes >= FULL_BATCH_BYTES || batch.deltas.len() >= FULL_BATCH_DELTAS;
-            next = if is_full { None } else { stream.message().now_or_never() };
-        }
-        None
+/// Converts the messages of a ReportCacheState stream to batches.
+struct ReportReader<'a> {
+    context: &'a GrpcContext,
+    stream: Streaming<Report>,
+    token: CallerToken,
+    warning: AckWarning,
+    /// A large message whose remaining parts go into the next batches.
+    partial: Option<Report>,
+    /// How the stream ended; `None` while more messages may come.
+    end: Option<Result<(), Status>>,
+}
+
+impl ReportReader<'_> {
+    fn is_open(&self) -> bool {
+        self.end.is_none()
     }
 
-    fn add_part(&self, report: &mut Report, batch: &mut PendingBatch, warning: &mut AckWarning) -> Result<(), Status> {
-        let (limit, mut drops) = (self.node.max_update_bytes(), DropCounts::default());
-        let update = report.next_update(limit, &mut drops);
-        self.metrics.ingest.count_drops(&drops);
-        warning.add_drops(&self.node, report.names(), &drops);
-        if let Some(update) = update.map_err(decode_failed)? {
-            if let Some(contradiction) = self.node.view().contradiction(&update) {
-                self.metrics.ingest.count_contradiction();
-                warning.add(contradiction);
+    /// Counts a batch as a successful call, since a stream may stay open for days. After the end of the stream, the
+    /// result of the call is counted instead.
+    fn count_accepted_batch(&self) {
+        if self.is_open() {
+            self.context.metrics.results.count(Kind::Report, CallResult::Ok);
+        }
+    }
+
+    /// Returns the partly converted message, or else the next one of the stream. Cancel safe.
+    async fn next_message(&mut self) -> Result<Option<Report>, Status> {
+        if self.partial.is_some() {
+            // The conversion takes time, and other connections share the thread.
+            tokio::task::yield_now().await;
+            return Ok(self.partial.take());
+        }
+        self.stream.message().await
+    }
+
+    /// Builds a batch from `first` and the messages that have already arrived.
+    fn read_batch(&mut self, first: Result<Option<Report>, Status>) -> PendingBatch {
+        let mut batch = PendingBatch::default();
+        let mut message = first;
+        loop {
+            match message {
+                Ok(Some(report)) => {
+                    if let Err(status) = self.add_part(report, &mut batch) {
+                        self.end = Some(Err(status));
+                    }
+                }
+                Ok(None) => self.end = Some(Ok(())),
+                Err(status) => self.end = Some(Err(status)),
             }
-            warning.check_timestamp(&self.node, &update);
-            warning.remember_replica(&update);
+            if !self.is_open() || self.partial.is_some() || batch.is_full() {
+                return batch;
+            }
+            let Some(next) = self.stream.message().now_or_never() else { return batch };
+            message = next;
+        }
+    }
+
+    /// Converts the next part of a message, and keeps the message if more parts remain.
+    fn add_part(&mut self, mut report: Report, batch: &mut PendingBatch) -> Result<(), Status> {
+        let GrpcContext { node, metrics, tenants, .. } = self.context;
+        tenants.authorize(&self.token, report.tenant(), Right::Report)?;
+        let mut drops = DropCounts::default();
+        let update = report.next_update(node.max_update_bytes(), &mut drops);
+        metrics.ingest.count_drops(&drops);
+        let (tenant, model, replica) = report.names();
+        self.warning.add_drops(node, tenant, model, replica, &drops);
+        if let Some(update) = update.map_err(decode_failed)? {
+            if let Some(contradiction) = node.view().contradiction(&update) {
+                metrics.ingest.count_contradiction();
+                self.warning.add(contradiction);
+            }
+            self.warning.check_timestamp(node, &update);
+            self.warning.remember_replica(&update);
             batch.bytes += update.estimated_bytes();
             batch.deltas.push(Delta::Update(update));
+        }
+        if report.is_done() {
+            metrics.ingest.count_update();
+        } else {
+            self.partial = Some(report);
         }
         Ok(())
     }
@@ -177,16 +208,4 @@ impl GrpcContext {
 /// cancellation arrive together, and the server looks for a cancellation only while the call is pending.
 async fn end_if_cancelled() {
     tokio::task::yield_now().await;
-}
-
-/// Returns the rest of the last message, or else the next one of the stream.
-async fn next_message(rest: &mut Option<Report>, stream: &mut Streaming<Report>) -> Result<Option<Report>, Status> {
-    if rest.is_some() {
-        // The conversion takes time, and other connections share the thread.
-        tokio::task::yield_now().await;
-    }
-    match rest.take() {
-        Some(report) => Ok(Some(report)),
-        None => stream.message().await,
-    }
 }

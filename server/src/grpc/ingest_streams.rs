@@ -1,5 +1,5 @@
-//! Open ReportCacheState streams. At the limit, a new stream replaces one of the caller that has most, so that nobody
-//! can keep others out. A stream whose client sends nothing for long is ended.
+//! Limits the open ReportCacheState streams. At the limit, a new stream replaces a stream of the caller with the most
+//! streams, so that no caller can lock out the others. Idle streams are ended after a timeout.
 
 use crate::grpc::caller::Caller;
 use crate::metrics::Metrics;
@@ -35,7 +35,7 @@ struct StreamTable {
 /// State of one stream.
 pub(super) struct IngestStream {
     caller: Caller,
-    /// Since when the node waits for the next message of the client; `None` while it has one to handle.
+    /// When the node began to wait for the client's next message; `None` while it handles a message.
     waiting_since: Mutex<Option<Instant>>,
     replaced: CancellationToken,
 }
@@ -52,8 +52,7 @@ impl IngestStreams {
         Arc::new(Self { limit, idle_timeout, open: Mutex::default(), metrics })
     }
 
-    /// Opens a stream, and ends another one for it if necessary. Returns `None` if the caller has no fewer streams than
-    /// others.
+    /// Opens a stream. Returns `None` if the limit is reached, and no stream can be replaced.
     pub(super) fn open(self: &Arc<Self>, caller: Caller) -> Option<OpenStream> {
         let mut open = self.open.lock();
         if open.streams.len() >= self.limit {
@@ -74,21 +73,25 @@ impl IngestStreams {
 
 impl StreamTable {
     fn remove(&mut self, id: u64) -> Option<Arc<IngestStream>> {
-        self.streams.remove(&id).inspect(|stream| self.by_caller.remove(&stream.caller, 1))
+        let stream = self.streams.remove(&id)?;
+        self.by_caller.remove(&stream.caller, 1);
+        Some(stream)
     }
 
-    /// Stream to end for a new one: of the caller that has most, the one that waits longest for its client. `None` if the new
-    /// stream's caller would then have the most.
+    /// Returns the id of the stream that has been idle the longest, among those of the caller with the most streams.
+    /// Returns `None` if replacing it would leave `newcomer` with more streams than that caller.
     fn replaceable(&self, newcomer: &Caller) -> Option<u64> {
-        let own = self.by_caller.held_by(newcomer);
         let (&largest, count) = self.by_caller.largest()?;
+        if count <= self.by_caller.held_by(newcomer) + 1 {
+            return None;
+        }
         let streams = self.streams.iter().filter(|(_, stream)| stream.caller == largest);
-        // A stream that has a message to handle comes last.
+        // Busy streams sort after all waiting streams.
         let waits_longest = streams.min_by_key(|(_, stream)| {
             let since = stream.waiting_since();
             (since.is_none(), since)
         });
-        waits_longest.filter(|_| count > own + 1).map(|(id, _)| *id)
+        waits_longest.map(|(id, _)| *id)
     }
 }
 
@@ -124,7 +127,8 @@ impl OpenStream {
         tokio::select! {
             () = idle => {
                 self.streams.metrics.connections.streams_idle.fetch_add(1, Relaxed);
-                let status = Status::unavailable("timed out waiting for a complete message; open a new stream to send more");
+                let status =
+                    Status::unavailable("timed out waiting for a complete message; open a new stream to send more");
                 let mut response = status.into_http();
                 // No report has failed.
                 response.extensions_mut().insert(CallResult::Ok);

@@ -1,6 +1,6 @@
 //! Access counts for LFU eviction. Lookups of LFU tenants record which entries they returned; every few seconds the
 //! counts are proposed as log commands, so that all nodes evict the same entries. Lookups never wait here: when the
-//! buffer is full or locked, counts are dropped, since a sample orders evictions as well.
+//! buffer is full or locked, counts are dropped, because a sample is enough to order evictions.
 
 use parking_lot::Mutex;
 use prefixd_index::command::{Command, EntryAccesses};
@@ -26,6 +26,7 @@ pub(super) struct AccessCounts {
 #[derive(Debug, Default)]
 struct Buffer {
     accesses: Vec<EntryAccesses>,
+    /// Number of hashes in `accesses`.
     hashes: usize,
 }
 
@@ -63,30 +64,48 @@ impl AccessCounts {
     }
 }
 
-/// Merges counts of the same entry and packs them into as few commands as possible.
-fn commands(accesses: Vec<EntryAccesses>) -> Vec<Command> {
-    let mut by_entry: BTreeMap<_, BTreeMap<Vec<u8>, u32>> = BTreeMap::new();
+/// The names that identify an entry, apart from its hash.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Holder {
+    tenant: String,
+    model: String,
+    scheme: String,
+    adapter: String,
+    replica: String,
+}
+
+type CountsByHash = BTreeMap<Vec<u8>, u32>;
+
+/// Adds up the counts of each entry.
+fn merge(accesses: Vec<EntryAccesses>) -> BTreeMap<Holder, CountsByHash> {
+    let mut merged: BTreeMap<Holder, CountsByHash> = BTreeMap::new();
     for EntryAccesses { tenant, model, scheme, adapter, replica, hashes, counts } in accesses {
-        let entries = by_entry.entry((tenant, model, scheme, adapter, replica)).or_default();
+        let entries = merged.entry(Holder { tenant, model, scheme, adapter, replica }).or_default();
         for (hash, count) in hashes.iter().zip(counts) {
             let total = entries.entry(hash.to_vec()).or_default();
             *total = total.saturating_add(count);
         }
     }
+    merged
+}
+
+/// Packs the counts into as few commands as possible.
+fn commands(accesses: Vec<EntryAccesses>) -> Vec<Command> {
     let mut commands = Vec::new();
-    let (mut pending, mut capacity) = (Vec::new(), MAX_HASHES_PER_COMMAND);
-    for ((tenant, model, scheme, adapter, replica), entries) in by_entry {
+    let mut pending = Vec::new();
+    let mut capacity = MAX_HASHES_PER_COMMAND;
+    for (holder, entries) in merge(accesses) {
         let mut entries = entries.into_iter().peekable();
         while entries.peek().is_some() {
             let (hashes, counts): (Vec<_>, Vec<_>) = entries.by_ref().take(capacity).unzip();
             capacity -= hashes.len();
             // pack() fails for hashes over 255 bytes; the index holds none over 128.
             pending.extend(PackedHashes::pack(&hashes).map(|hashes| EntryAccesses {
-                tenant: tenant.clone(),
-                model: model.clone(),
-                scheme: scheme.clone(),
-                adapter: adapter.clone(),
-                replica: replica.clone(),
+                tenant: holder.tenant.clone(),
+                model: holder.model.clone(),
+                scheme: holder.scheme.clone(),
+                adapter: holder.adapter.clone(),
+                replica: holder.replica.clone(),
                 hashes,
                 counts,
             }));

@@ -32,12 +32,20 @@ use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::{Code, Status};
 
-/// Service that applies the limits.
+/// Middleware that authenticates calls and applies the limits.
 #[derive(Clone)]
 pub(super) struct LoadShedding<S> {
     pub(super) inner: S,
     pub(super) context: Arc<GrpcContext>,
+    /// The generation of the connections that this instance serves.
     pub(super) generation: Generation,
+}
+
+/// The resources that an admitted call holds.
+struct Admission {
+    slot: Slot,
+    /// Set for ReportCacheState.
+    ingest_stream: Option<OpenStream>,
 }
 
 impl<S> Service<Request<Body>> for LoadShedding<S>
@@ -71,9 +79,9 @@ where
         }
         let caller = Caller::of(request.extensions());
         let kind = method.kind();
-        let Some((slot, open)) = context.admit(method, caller) else {
+        let Some(Admission { slot, ingest_stream }) = context.admit(method, caller) else {
             count_refusal(&request);
-            return Box::pin(ready(Ok(record.finish(context.rejected(kind, caller)))));
+            return Box::pin(ready(Ok(record.finish(context.shed_response(kind, caller)))));
         };
         context.detect_stub(request.headers());
         match method {
@@ -85,19 +93,19 @@ where
             request.extensions_mut().insert(HeadersArrived(Instant::now()));
         }
         let held = RequestBytes::new(context.call_bytes.clone(), caller);
-        let stream = open.as_ref().map(|open| open.stream.clone());
+        let stream = ingest_stream.as_ref().map(|open| open.stream.clone());
         let response = self.inner.call(request.map(|body| CountedBody::new(body, held, stream)));
         let span = record.span.clone();
         let call: Self::Future = Box::pin(async move {
             let context = &record.context;
-            let response = match open {
+            let response = match ingest_stream {
                 Some(open) => tokio::select! {
                     response = response => response?,
                     response = open.ended_by_node() => response,
                 },
                 None => match tokio::time::timeout(context.limits.call_timeout, response).await {
-                    Ok(response) => context.finished(kind, response?),
-                    Err(_) => context.timed_out(kind),
+                    Ok(response) => context.finish_response(kind, response?),
+                    Err(_) => context.timeout_response(kind),
                 },
             };
             Ok(record.finish(response).map(|body| ChargedBody::wrap(body, slot)))
@@ -109,6 +117,7 @@ where
     }
 }
 
+/// Counts a refused call against its connection.
 fn count_refusal(request: &Request<Body>) {
     if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
         connection.count_refusal();
@@ -122,35 +131,39 @@ impl GrpcContext {
         if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
             connection.charge_to(token.number());
         }
+        // On a node without tokens, all calls have the default token, and each connection is its own caller.
         if token != CallerToken::default() {
             request.extensions_mut().insert(token);
         }
         Ok(token)
     }
 
-    /// Returns the slot of a call, and the stream of a ReportCacheState; `None` if a limit is reached.
-    fn admit(&self, method: Method, caller: Caller) -> Option<(Slot, Option<OpenStream>)> {
+    /// Reserves the resources of a call. Returns `None` if a limit is reached.
+    fn admit(&self, method: Method, caller: Caller) -> Option<Admission> {
         let slot = self.call_slots.take(method, caller)?;
-        if method == Method::ReportCacheState {
-            return Some((slot, Some(self.ingest_streams.open(caller)?)));
-        }
-        Some((slot, None))
+        let ingest_stream = match method {
+            Method::ReportCacheState => Some(self.ingest_streams.open(caller)?),
+            _ => None,
+        };
+        Some(Admission { slot, ingest_stream })
     }
 
     /// Puts the encoded answer into a response, if there is one. A lookup above the byte budget becomes a TIMEOUT.
-    fn finished(&self, kind: CallKind, mut response: Response<Body>) -> Response<Body> {
+    fn finish_response(&self, kind: CallKind, mut response: Response<Body>) -> Response<Body> {
         if let Some(answer) = response.extensions_mut().remove::<EncodedAnswer>() {
             return response.map(|_| answer.into_body());
         }
-        let is_exhausted =
-            || Status::from_header_map(response.headers()).is_some_and(|s| s.code() == Code::ResourceExhausted);
-        if kind == CallKind::Lookup && is_exhausted() {
+        if kind == CallKind::Lookup
+            && let Some(status) = Status::from_header_map(response.headers())
+            && status.code() == Code::ResourceExhausted
+        {
             return self.lookup_timeout();
         }
         response
     }
 
-    fn rejected(&self, kind: CallKind, caller: Caller) -> Response<Body> {
+    /// Counts and answers a call that wasn't admitted.
+    fn shed_response(&self, kind: CallKind, caller: Caller) -> Response<Body> {
         self.metrics.connections.count_shed(kind);
         if kind == CallKind::Lookup
             && let Some(slot) = self.call_slots.take_for_refusal(caller)
@@ -160,7 +173,8 @@ impl GrpcContext {
         Status::resource_exhausted("too many concurrent calls on this node; try another node").into_http()
     }
 
-    fn timed_out(&self, kind: CallKind) -> Response<Body> {
+    /// Counts and answers a call that exceeded the server's timeout.
+    fn timeout_response(&self, kind: CallKind) -> Response<Body> {
         self.metrics.connections.count_timeout(kind);
         match kind {
             CallKind::Lookup => self.lookup_timeout(),
@@ -170,8 +184,8 @@ impl GrpcContext {
 
     /// HTTP response to a lookup whose message wasn't read: gRPC status OK and reason TIMEOUT.
     fn lookup_timeout(&self) -> Response<Body> {
-        let (reply, headers) = self.unread_lookup_reply();
-        let mut response = Response::new(answers::body(answers::encode(&reply.message()).into()));
+        let (message, headers) = self.time_out_unread_lookup();
+        let mut response = Response::new(answers::body(answers::encode(&message).into()));
         *response.headers_mut() = headers;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         response.extensions_mut().insert(CallResult::Timeout);

@@ -1,14 +1,15 @@
-//! LookupRoute within a deadline. Runs on the calling task, without locks. Long messages are decoded in parts. The
-//! index computes the result; this module checks the deadline, records metrics and adds the headers that say how current the
-//! node is.
+//! LookupRoute. A lookup runs on the calling task and takes no lock. The index computes the answer; this module enforces
+//! the deadline, records metrics, and adds the headers that say how current the node is.
 
 use crate::grpc::call_bytes::AnswerBytes;
 use crate::grpc::caller::Caller;
-use crate::grpc::{CLUSTER_HEADER, GrpcContext, deadline};
+use crate::grpc::deadline::{self, LookupTimer};
+use crate::grpc::{CLUSTER_HEADER, GrpcContext};
+use crate::metrics::lookups::LookupOutcome;
 use prefixd_index::limits::RESERVED_TENANT;
 use prefixd_index::{Gate, LookupRequest, LookupScratch, Prompt, Reason, ReplicaDepth, View};
 use prefixd_proto::codec::decode_failed;
-use prefixd_proto::inferencecache::LookupRouteRequest;
+use prefixd_proto::inferencecache::{LookupRouteRequest, LookupRouteResponse};
 use prefixd_proto::lookup_decoder::LookupDecoder;
 use prefixd_proto::lookups::LookupReply;
 use std::cell::RefCell;
@@ -17,7 +18,7 @@ use tonic::Status;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue};
 
 thread_local! {
-    /// Buffers of a thread. Lookups never yield, so that one at a time uses them.
+    /// Buffers that the lookups of a thread reuse. A lookup never yields while it borrows them.
     static SCRATCH: RefCell<LookupScratch> = RefCell::default();
 }
 
@@ -26,6 +27,16 @@ pub(super) const APPLIED_INDEX: HeaderName = HeaderName::from_static("x-prefixd-
 pub(super) const STALE_MS: HeaderName = HeaderName::from_static("x-prefixd-stale-ms");
 /// Initial capacity of a response's header map.
 const HEADER_CAPACITY: usize = 8;
+
+/// The parameters of a lookup that the index doesn't use.
+#[derive(Copy, Clone)]
+pub(super) struct LookupOptions {
+    pub(super) timer: LookupTimer,
+    /// The request's limit on the replicas in the response.
+    pub(super) max_replicas: u32,
+    /// True for an operator's test call, which isn't recorded anywhere.
+    pub(super) is_dry_run: bool,
+}
 
 impl GrpcContext {
     /// Decodes a long message. The thread answers other calls between its parts.
@@ -38,8 +49,8 @@ impl GrpcContext {
         caller: Caller,
     ) -> Result<LookupRouteRequest, Status> {
         let _held = AnswerBytes::new(self.call_bytes.clone(), caller, decoder.remaining_bytes())?;
-        // Fails only for a closed semaphore, which this one never is.
-        let _turn = self.long_lookups.acquire().await;
+        // Can't fail: the semaphore is never closed.
+        let _permit = self.long_lookups.acquire().await;
         loop {
             if let Some(message) = decoder.decode_part().map_err(decode_failed)? {
                 return Ok(message);
@@ -48,66 +59,73 @@ impl GrpcContext {
         }
     }
 
-    /// Runs one lookup and records it in the metrics, if it is counted. `write` encodes the reply, which borrows the
-    /// thread's buffers. Returns its result and the headers to send with it.
-    pub(super) fn lookup<B: AsRef<[u8]>, R>(
+    /// Runs a lookup. Returns the response and its headers.
+    pub(super) fn lookup<B: AsRef<[u8]>>(
         &self,
         request: &LookupRequest<'_, B>,
-        started: Instant,
-        caller_deadline: Option<Instant>,
-        max_replicas: u32,
-        is_counted: bool,
-        write: impl FnOnce(LookupReply<'_>) -> R,
-    ) -> (R, HeaderMap) {
+        options: LookupOptions,
+    ) -> (LookupRouteResponse, HeaderMap) {
         let view = self.node.view();
         // The headers come first: the answer may lack a log entry that is applied during the lookup.
         let headers = self.staleness_headers(view.status().applied_index);
-        let deadline = deadline::earlier(caller_deadline, self.tenant_deadline(&view, request.tenant, started));
-        let is_known = view.has_model(request.model);
-        // Records the call and returns its latency in microseconds.
-        let record = |reason, gate, hint_used| {
-            let latency = started.elapsed();
-            if is_counted {
-                self.metrics.lookups.record(request.model, is_known, reason, gate, hint_used, latency);
-            }
-            i64::try_from(latency.as_micros()).unwrap_or(i64::MAX)
-        };
-        let adapter = request.adapter;
-        let refused = |gate: Gate| {
-            let reason = gate.reason();
-            LookupReply { answer: Err(reason), adapter, latency_us: record(reason, Some(gate), false), max_replicas }
-        };
-        let written = if request.tenant == RESERVED_TENANT {
-            write(refused(Gate::ReservedTenant))
-        } else if deadline::has_passed(deadline) {
-            write(refused(Gate::Timeout))
-        } else {
-            let now_us = self.node.now_us();
-            SCRATCH.with_borrow_mut(|scratch| {
-                let is_interrupted = || deadline::has_passed(deadline);
-                view.with_answer_unless(request, now_us, &self.rank, scratch, &is_interrupted, |answer| {
-                    if deadline::has_passed(deadline) {
-                        return write(refused(Gate::Timeout));
-                    }
-                    if is_counted {
-                        self.access_counts.record(answer.accesses.clone());
-                        let matched = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
-                        self.metrics.lookups.record_tokens(prompt_tokens(request), matched);
-                        self.sample(&view, request, now_us);
-                    }
-                    let latency_us = record(answer.reason, answer.gate, !answer.is_empty());
-                    write(LookupReply { answer: Ok(answer), adapter, latency_us, max_replicas })
-                })
-            })
-        };
-        if is_counted {
-            self.reporting.heartbeats.lookups.record(request, started);
+        let response = self.query_index(&view, request, options).unwrap_or_else(|gate| {
+            let latency_us = self.record_outcome(&view, request.model, LookupOutcome::refused_by(gate), options);
+            let max_replicas = options.max_replicas;
+            LookupReply { answer: Err(gate.reason()), adapter: request.adapter, latency_us, max_replicas }.message()
+        });
+        if !options.is_dry_run {
+            self.reporting.heartbeats.lookups.record(request, options.timer.started);
         }
-        (written, headers)
+        (response, headers)
+    }
+
+    /// Returns the answer of the index, or the gate at which the server refuses the lookup.
+    fn query_index<B: AsRef<[u8]>>(
+        &self,
+        view: &View,
+        request: &LookupRequest<'_, B>,
+        options: LookupOptions,
+    ) -> Result<LookupRouteResponse, Gate> {
+        if request.tenant == RESERVED_TENANT {
+            return Err(Gate::ReservedTenant);
+        }
+        let deadline = options.timer.deadline(view, request.tenant);
+        let is_late = || deadline::has_passed(deadline);
+        if is_late() {
+            return Err(Gate::Timeout);
+        }
+        let now_us = self.node.now_us();
+        SCRATCH.with_borrow_mut(|scratch| {
+            view.with_answer_unless(request, now_us, &self.rank, scratch, &is_late, |answer| {
+                if is_late() {
+                    return Err(Gate::Timeout);
+                }
+                if !options.is_dry_run {
+                    self.access_counts.record(answer.accesses.clone());
+                    let matched = answer.scores().map(|score| score.matched_tokens).max().unwrap_or(0);
+                    self.metrics.lookups.record_tokens(prompt_tokens(request), matched);
+                    self.sample_gaps(view, request, now_us);
+                }
+                let outcome = LookupOutcome { reason: answer.reason, gate: answer.gate, hint_used: !answer.is_empty() };
+                let latency_us = self.record_outcome(view, request.model, outcome, options);
+                let max_replicas = options.max_replicas;
+                Ok(LookupReply { answer: Ok(answer), adapter: request.adapter, latency_us, max_replicas }.message())
+            })
+        })
+    }
+
+    /// Records a lookup in the metrics, and returns its latency in microseconds.
+    fn record_outcome(&self, view: &View, model: &str, outcome: LookupOutcome, options: LookupOptions) -> i64 {
+        let known_model = view.has_model(model).then_some(model);
+        let latency = options.timer.started.elapsed();
+        if !options.is_dry_run {
+            self.metrics.lookups.record(known_model, outcome, latency);
+        }
+        i64::try_from(latency.as_micros()).unwrap_or(i64::MAX)
     }
 
     /// Checks a sample of the lookups for [gaps](crate::gaps).
-    fn sample<B: AsRef<[u8]>>(&self, view: &View, request: &LookupRequest<'_, B>, now_us: u64) {
+    fn sample_gaps<B: AsRef<[u8]>>(&self, view: &View, request: &LookupRequest<'_, B>, now_us: u64) {
         let gaps = &self.reporting.heartbeats.gaps;
         if !gaps.should_sample(now_us) {
             return;
@@ -119,41 +137,34 @@ impl GrpcContext {
         }
     }
 
-    /// Deadline by the tenant's lookup timeout.
-    pub(super) fn tenant_deadline(&self, view: &View, tenant: &str, started: Instant) -> Option<Instant> {
-        let timeout_ms = view.lookup_timeout_ms(tenant)?;
-        started.checked_add(Duration::from_millis(timeout_ms.into()))
-    }
-
-    /// LookupReply and headers for a lookup whose message wasn't read. Recorded in the metrics as a TIMEOUT.
-    pub(super) fn unread_lookup_reply(&self) -> (LookupReply<'static>, HeaderMap) {
+    /// Records a TIMEOUT for a lookup whose message wasn't read. Returns the response and its headers.
+    pub(super) fn time_out_unread_lookup(&self) -> (LookupRouteResponse, HeaderMap) {
         let view = self.node.view();
-        self.metrics.lookups.record("", false, Reason::Timeout, Some(Gate::Timeout), false, Duration::ZERO);
+        self.metrics.lookups.record(None, LookupOutcome::refused_by(Gate::Timeout), Duration::ZERO);
         let reply = LookupReply { answer: Err(Reason::Timeout), adapter: "", latency_us: 0, max_replicas: 0 };
-        (reply, self.staleness_headers(view.status().applied_index))
+        (reply.message(), self.staleness_headers(view.status().applied_index))
     }
 
-    /// Headers that name the cluster, the applied log index and the staleness of this node. With tenant tokens the index is left out.
+    /// Returns the headers with the cluster id, the applied log index and the staleness of this node.
     fn staleness_headers(&self, applied_index: u64) -> HeaderMap {
         let sample = self.health.sample();
         let mut headers = HeaderMap::with_capacity(HEADER_CAPACITY);
         headers.insert(CLUSTER, sample.cluster.clone());
-        // The index tells how much other tenants write.
+        // The log index reveals how much other tenants write.
         if !self.rank.hides_other_tenants {
             headers.insert(APPLIED_INDEX, applied_index.into());
         }
-        headers.insert(
-            STALE_MS,
-            match self.node.stale_ms() {
-                0 => HeaderValue::from_static("0"),
-                ms => ms.into(),
-            },
-        );
+        let stale_ms = match self.node.stale_ms() {
+            // The usual value needs no allocation.
+            0 => HeaderValue::from_static("0"),
+            ms => ms.into(),
+        };
+        headers.insert(STALE_MS, stale_ms);
         headers
     }
 }
 
-/// Number of tokens that a lookup asks for.
+/// Returns the length of the prompt in tokens. A request can state it in three ways, of which the largest counts.
 fn prompt_tokens<B>(request: &LookupRequest<'_, B>) -> i32 {
     let counted = request.block_token_counts.iter().fold(0, |sum: i32, count| sum.saturating_add(*count));
     let ids = match request.prompt {

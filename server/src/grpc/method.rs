@@ -3,9 +3,10 @@
 use crate::metrics::connections::CallKind;
 use prefixd_proto::node::call_outcomes::Kind;
 
+/// The services whose calls belong to a tenant.
 const TENANT_SERVICES: [&str; 2] = ["/inferencecache.v1alpha1.InferenceCache", "/prefixd.engine.v1.EngineReports"];
 
-/// A method for tenants, or a whole service that needs no token.
+/// The method of a call. `Health` and `Reflection` each stand for all methods of their service.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, strum::EnumString)]
 pub(super) enum Method {
     LookupRoute,
@@ -41,12 +42,12 @@ impl Method {
         !matches!(self, Self::Health | Self::Reflection | Self::Unknown)
     }
 
-    /// True if a call gets a span. Those that repeat without a request of a user get none.
+    /// True if a call gets a span. Background calls of sidecars aren't traced.
     pub(super) fn is_traced(self) -> bool {
         self.needs_token() && !matches!(self, Self::Heartbeat | Self::FindAncestors)
     }
 
-    /// The kind as which the results of this method are counted; `None` for the services that need no token.
+    /// The label in the metric of results; `None` for the services that need no token.
     pub(super) fn result_kind(self) -> Option<Kind> {
         match self {
             Self::LookupRoute | Self::LookupPDRoute => Some(Kind::Lookup),
@@ -56,6 +57,7 @@ impl Method {
         }
     }
 
+    /// The label in the metrics of running, shed and late calls.
     pub(super) fn kind(self) -> CallKind {
         match self {
             Self::LookupRoute => CallKind::Lookup,

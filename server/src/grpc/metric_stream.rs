@@ -1,6 +1,6 @@
 //! StreamMetrics: sends the node's metrics at an interval. A slow client receives only the latest values.
 
-use crate::auth::{ALL_TENANTS, CallerToken};
+use crate::auth::ALL_TENANTS;
 use crate::grpc::GrpcContext;
 use crate::grpc::caller::Caller;
 use crate::grpc::streams::{OpenStream, QUEUE_LENGTH, Responses, send, serve};
@@ -14,7 +14,7 @@ use tonic::Status;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
-/// Metrics without names in the request.
+/// Selects the metrics if the request names none.
 const DEFAULT_NAME_PREFIX: &str = "inferencecache_";
 
 impl GrpcContext {
@@ -22,7 +22,7 @@ impl GrpcContext {
     pub(super) fn metric_values(
         self: &Arc<Self>,
         request: StreamMetricsRequest,
-        (caller, token): (Caller, CallerToken),
+        caller: Caller,
     ) -> Result<Responses<Metric>, Status> {
         let open = OpenStream::new(self, caller)?;
         let (sender, responses) = mpsc::channel(QUEUE_LENGTH);
@@ -31,7 +31,7 @@ impl GrpcContext {
             ms => Duration::from_millis(ms.into()).max(MIN_INTERVAL),
         };
         let stream = send_metrics(Arc::clone(self), request.names, interval, sender.clone());
-        tokio::spawn(serve(open, (token, ALL_TENANTS.to_owned()), sender, stream));
+        tokio::spawn(serve(open, ALL_TENANTS.to_owned(), sender, stream));
         Ok(ReceiverStream::new(responses))
     }
 }

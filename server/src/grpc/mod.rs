@@ -1,6 +1,8 @@
-//! gRPC server of the public port: InferenceCache, EngineReports, health and reflection. It validates messages (in prefixd-proto),
-//! applies deadlines and load limits, batches ingest streams and maps errors to status codes. All state of the index is
-//! in `prefixd-index`. A lookup waits only for the writes of its own connection.
+//! The server of the public gRPC port: InferenceCache, EngineReports, health and reflection.
+//!
+//! Every call passes through [`load_shedding`], and then reaches [`service`] or [`engine_reports`]. These modules apply
+//! deadlines and limits, and map errors to status codes. `prefixd-proto` validates the messages, and `prefixd-index`
+//! holds the state.
 
 mod ack_warning;
 pub mod ancestors;
@@ -78,10 +80,10 @@ pub(crate) const MAX_PENDING_RESETS: usize = 1_024;
 pub const MAX_OPEN_MESSAGE_BYTES: usize = 1 << 10;
 /// HTTP/2 flow-control window of a stream.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// HTTP/2 flow-control window of a connection: the most that a node holds of what it doesn't read yet.
+/// HTTP/2 flow-control window of a connection: the maximum of unread bytes that the node buffers.
 const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
 
-/// Long lookups that are decoded at a time. They yield to the other calls of their thread.
+/// Maximum number of long lookup messages that are decoded concurrently.
 const MAX_LONG_LOOKUPS: usize = 4;
 
 /// Response header of GetCacheState with the addresses of all ports of the node.
@@ -103,7 +105,7 @@ pub struct GrpcContext {
     call_slots: CallSlots,
     cache_states: CacheStates,
     drains: Drains,
-    /// True if a stub has called since the last [`rebalance`].
+    /// True if a client that benefits from a [`rebalance`] has called since the last one.
     has_stubs: AtomicBool,
     default_ack: DefaultAck,
     latest_acks: LatestAcks,
@@ -112,6 +114,7 @@ pub struct GrpcContext {
     open_streams: OpenStreams,
     listing_slots: ListingSlots,
     samples: MetricSamples,
+    /// Value of [`ADDRESSES_HEADER`].
     addresses: String,
     rank: RankConfig,
     limits: FixedLimits,
@@ -125,7 +128,7 @@ pub struct GrpcParts {
     pub extension: Option<Arc<dyn Extension>>,
     /// Tokenizes the texts of lookups, and has the threads that render templates.
     pub tokenizers: Arc<Tokenizers>,
-    /// Takes the registrations and reports of engines. The server shares its node, health, metrics and stop.
+    /// Takes the registrations and reports of engines. Also provides the Raft node, its health and the metrics.
     pub reporting: Arc<EngineReporting>,
     /// Metrics to stream to callers.
     pub registry: Registry,
@@ -205,12 +208,6 @@ pub async fn serve(
     for (incoming, runtime) in incoming.into_iter().zip(&runtimes) {
         servers.spawn_on(serve_runtime(context.clone(), health.clone(), incoming, closing.clone()), runtime);
     }
-    let serving = async {
-        while let Some(ended) = servers.join_next().await {
-            ended??;
-        }
-        Ok(())
-    };
     let background = async {
         let count_accesses = context.access_counts.run(context.node.clone(), context.stopping.clone());
         tokio::join!(
@@ -221,7 +218,7 @@ pub async fn serve(
         );
     };
     tokio::select! {
-        served = serving => served,
+        served = join_servers(&mut servers) => served,
         () = background => Ok(()),
     }
 }
@@ -237,13 +234,13 @@ async fn serve_runtime(
     let mut drains = context.drains.subscribe();
     let mut servers = JoinSet::new();
     loop {
-        let (server, connections) = mpsc::channel(1);
+        let (to_server, connections) = mpsc::channel(1);
         let generation = *drains.borrow_and_update();
         let connections = Incoming::new(connections);
         servers.spawn(serve_connections(context.clone(), generation, health.clone(), connections, closing.clone()));
         tokio::select! {
-            () = pass_connections(&mut incoming, &server) => break,
-            () = server.closed() => break,
+            () = pass_connections(&mut incoming, &to_server) => break,
+            () = to_server.closed() => break,
             Ok(()) = drains.changed() => {}
         }
         while let Some(ended) = servers.try_join_next() {
@@ -251,6 +248,11 @@ async fn serve_runtime(
         }
     }
     drop(incoming);
+    join_servers(&mut servers).await
+}
+
+/// Waits until all servers have ended, or one has failed.
+async fn join_servers(servers: &mut JoinSet<Result<(), ServeError>>) -> Result<(), ServeError> {
     while let Some(ended) = servers.join_next().await {
         ended??;
     }
@@ -259,9 +261,9 @@ async fn serve_runtime(
 
 /// Passes connections to a server until the port or the server has ended. Dropping the future loses no connection.
 async fn pass_connections(incoming: &mut Incoming, server: &mpsc::Sender<io::Result<Connection>>) {
-    while let Ok(place) = server.reserve().await {
+    while let Ok(permit) = server.reserve().await {
         let Some(connection) = incoming.next().await else { return };
-        place.send(connection);
+        permit.send(connection);
     }
 }
 
@@ -319,7 +321,7 @@ pub enum ServeError {
     Setup(#[from] io::Error),
     /// A server task panicked.
     #[error("gRPC: a server task failed: {0}")]
-    Ended(#[from] JoinError),
+    Panicked(#[from] JoinError),
     /// The embedded protobuf descriptors are invalid.
     #[error("gRPC reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),

@@ -12,7 +12,7 @@ use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse}
 use rand::seq::SliceRandom;
 use std::collections::{BTreeSet, HashMap};
 
-/// Uncached tokens from which a separate prefill is worth the transfer of its result.
+/// A separate prefill is worth the transfer of its result if at least this many tokens are uncached.
 const MIN_PREFILL_TOKENS: u32 = 512;
 /// Maximum number of combinations of hash scheme and block size that are looked up for one request. The engines of a
 /// model normally share one.
@@ -48,7 +48,8 @@ impl Candidate {
         prompt_tokens.saturating_sub(self.cached_tokens)
     }
 
-    /// Tokens that the engine computes before the first token, if its other requests are like this one.
+    /// Tokens that the engine computes before the first token, if its other requests are like this one. One token is
+    /// added, so that the load still matters for a fully cached prompt.
     fn prefill_cost(&self, prompt_tokens: u32) -> f64 {
         (f64::from(self.uncached_tokens(prompt_tokens)) + 1.0) * (self.requests + 1.0)
     }
@@ -76,13 +77,14 @@ impl GrpcContext {
         let view = self.node.view();
         let mut candidates = candidates(&view, &request);
         for Candidate { info, .. } in &mut candidates {
+            // An engine may register before it knows its block size.
             if info.block_tokens == 0 {
                 info.block_tokens =
                     view.block_size(&request.tenant_id, &request.model_id, &info.scheme, &self.rank).tokens;
             }
         }
         add_cached_tokens(&mut candidates, &view, &request, self.node.now_us());
-        // The first of several equal candidates is chosen.
+        // Breaks ties at random.
         candidates.shuffle(&mut rand::rng());
         let Some(Choice { prefill, decode }) = choose(&candidates, prompt_tokens(&request)) else {
             return LookupPdRouteResponse { reason_code: "NO_HINT".into(), ..Default::default() };
@@ -123,13 +125,14 @@ fn prompt_tokens(request: &LookupPdRouteRequest) -> u32 {
 /// Returns the engines of the request's model and adapter that are active, have an address and aren't drained. An engine
 /// that reports no load is assumed to have the mean load of the others.
 fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
-    let mut reported = HashMap::new();
+    let mut requests_by_replica = HashMap::new();
     for (replica, stats, _) in view.replica_stats(&request.tenant_id, &request.model_id) {
         if let Some(running) = stats.load.running_requests {
-            reported.insert(replica, f64::from(running) + f64::from(stats.load.waiting_requests.unwrap_or(0)));
+            requests_by_replica
+                .insert(replica, f64::from(running) + f64::from(stats.load.waiting_requests.unwrap_or(0)));
         }
     }
-    let mean = reported.values().sum::<f64>() / reported.len().max(1) as f64;
+    let mean_requests = requests_by_replica.values().sum::<f64>() / requests_by_replica.len().max(1) as f64;
     let drained = drained_engines(view, &request.tenant_id);
     let mut candidates = Vec::new();
     view.for_each_engine(&request.tenant_id, |engine, state| {
@@ -143,6 +146,7 @@ fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
         if drained.contains(&id.replica) || drained.contains(&url.to_string()) {
             return;
         }
+        // Not a clone, because the list of adapters can be long.
         let info = EngineInfo {
             address: info.address.clone(),
             engine: info.engine.clone(),
@@ -151,7 +155,7 @@ fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
             adapters: Vec::new(),
             ..*info
         };
-        let requests = reported.get(id.replica.as_str()).copied().unwrap_or(mean);
+        let requests = requests_by_replica.get(id.replica.as_str()).copied().unwrap_or(mean_requests);
         candidates.push(Candidate { replica: id.replica.clone(), info, cached_tokens: 0, requests });
     });
     candidates
@@ -190,7 +194,10 @@ fn add_cached_tokens(candidates: &mut [Candidate], view: &View, request: &Lookup
         view.matches(&lookup, now_us, &mut scratch, |holders| {
             for candidate in candidates.iter_mut() {
                 let has_scheme = candidate.info.scheme == scheme && candidate.info.block_tokens == block_tokens;
-                let Some(held) = holders.get(&candidate.replica).filter(|_| has_scheme) else { continue };
+                if !has_scheme {
+                    continue;
+                }
+                let Some(held) = holders.get(&candidate.replica) else { continue };
                 candidate.cached_tokens =
                     if has_token_ids { held.blocks.saturating_mul(block_tokens) } else { prompt_tokens(request) };
             }

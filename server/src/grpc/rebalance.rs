@@ -1,14 +1,19 @@
-//! Lets plain gRPC stubs find a node that has a new address. A stub resolves its name again only when a connection ends,
-//! so some time after a peer has become ready, this node asks its clients to reconnect.
+//! Lets *stubs*, the clients that use the libraries of the gRPC project, find a node that has a new address. A stub
+//! resolves a host name again only when a connection ends. So some time after a peer has become ready, this node asks
+//! its clients to reconnect.
 
 use crate::grpc::GrpcContext;
 use axum::http::header::{HeaderMap, USER_AGENT};
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
 
+/// Time between two checks for newly ready peers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Peers that are ready within this part of the delay have started together with this node.
+/// Range of a random factor on the delay, so that the nodes close their connections at different times.
+const JITTER: Range<f64> = 1.0..1.75;
+/// The first check waits for the delay divided by this number, to ignore the peers that start together with this node.
 const START_DELAY_DIVISOR: u32 = 8;
 /// Part of the user agent of each stub of the gRPC project. Other clients gain nothing from a new connection, and
 /// tonic may fail a call when it receives GOAWAY.
@@ -26,24 +31,23 @@ impl GrpcContext {
         }
     }
 
-    /// Watches the peers. Never ends.
+    /// Closes the connections of clients whenever a peer has become ready. Never returns.
     pub(super) async fn rebalance(&self) {
         let delay = self.limits.rebalance_delay;
         sleep(delay / START_DELAY_DIVISOR).await;
-        let mut known = self.node.ready_peers();
+        let mut ready = self.node.ready_peers();
         loop {
             sleep(CHECK_INTERVAL).await;
-            let before = std::mem::replace(&mut known, self.node.ready_peers());
-            if known.is_subset(&before) {
+            let before = std::mem::replace(&mut ready, self.node.ready_peers());
+            if ready.is_subset(&before) {
                 continue;
             }
-            // The nodes close their connections at different times.
-            sleep(delay.mul_f64(rand::random_range(1.0..1.75))).await;
+            sleep(delay.mul_f64(rand::random_range(JITTER))).await;
             if !self.has_stubs.swap(false, Ordering::Relaxed) {
                 continue;
             }
             tracing::info!("asking the clients of the gRPC port to reconnect, because another node has become ready");
-            // A client must read its early acknowledged writes on its next connection too.
+            // Apply the writes that were acknowledged early, so that a client can read them on its next connection.
             self.drains.mark_closing();
             self.node.flush(self.node.last_early_ack()).await;
             self.drains.close_connections();

@@ -16,18 +16,19 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// Bytes before each gRPC message: a flag and the length of the message.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 /// Value of that flag for a compressed message.
 const COMPRESSED: u8 = 1;
 /// Memory of a gzip decoder.
 const DECODER_BYTES: usize = 80 << 10;
-/// Most bytes of a body that is [read ahead](read_ahead).
+/// Maximum size of a body that is [read ahead](read_ahead).
 const MAX_READ_AHEAD_BYTES: usize = 64 << 10;
-/// Most frames of such a body that wait for the service.
+/// Maximum number of frames of such a body that wait for the service.
 const MAX_READ_AHEAD_FRAMES: usize = 256;
 
-/// Returns a short body as copies that are made when its frames arrive, for a service that doesn't read while its
-/// responses wait. An unread frame would keep a whole read buffer of the connection. The body ends at either limit.
+/// Copies the frames of a body as they arrive, for a service that stops reading while its responses are unsent. Each
+/// unread frame would otherwise pin a whole read buffer of the connection. The body is truncated at
+/// [`MAX_READ_AHEAD_BYTES`] or [`MAX_READ_AHEAD_FRAMES`].
 pub(super) fn read_ahead(body: Body) -> Body {
     let (copies, receiver) = mpsc::channel::<Result<Frame<Bytes>, Status>>(MAX_READ_AHEAD_FRAMES);
     tokio::spawn(async move {
@@ -48,7 +49,8 @@ pub(super) fn read_ahead(body: Body) -> Body {
     Body::new(StreamBody::new(ReceiverStream::new(receiver)))
 }
 
-/// The body.
+/// A request body that charges its largest message to the byte budget, because tonic keeps a buffer of that size until
+/// the body ends.
 pub(super) struct CountedBody {
     inner: Body,
     held: RequestBytes,
@@ -57,7 +59,7 @@ pub(super) struct CountedBody {
 }
 
 impl CountedBody {
-    /// Body whose largest message counts against the byte budget. That message's buffer is kept until the body ends.
+    /// Wraps a body. `stream` is set for ReportCacheState.
     pub(super) fn new(inner: Body, held: RequestBytes, stream: Option<Arc<IngestStream>>) -> Self {
         Self { inner, held, messages: MessageSizes::default(), stream }
     }
@@ -69,21 +71,23 @@ impl HttpBody for CountedBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        let polled = Pin::new(&mut this.inner).poll_frame(context);
-        if polled.is_pending() {
+        let Poll::Ready(frame) = Pin::new(&mut this.inner).poll_frame(context) else {
             if let Some(stream) = &this.stream {
                 stream.mark_waiting();
             }
-            let status = ready!(this.held.poll_rejected(context));
+            let status = ready!(this.held.poll_evicted(context));
             return Poll::Ready(Some(Err(status)));
-        }
-        let frame = ready!(polled);
+        };
         let data = match &frame {
             Some(Ok(frame)) => frame.data_ref(),
             _ => None,
         };
-        let is_complete = data.is_none_or(|data| this.messages.add(data));
-        if let (true, Some(stream)) = (is_complete, &this.stream) {
+        let is_complete = match data {
+            Some(data) => this.messages.add(data),
+            // The body has ended.
+            None => true,
+        };
+        if is_complete && let Some(stream) = &this.stream {
             stream.mark_received();
         }
         if let Err(status) = this.held.grow_to(this.messages.largest) {
@@ -101,14 +105,14 @@ impl HttpBody for CountedBody {
     }
 }
 
-/// Finds the messages in a body.
+/// Measures the gRPC messages in a body, without buffering them.
 #[derive(Debug, Default)]
 struct MessageSizes {
     /// Received bytes of the current message, with its prefix.
     received: usize,
     /// Length of the current message, as far as its prefix has arrived.
     length: usize,
-    /// Measures the current message if it is compressed. Its own statement of its size may be false.
+    /// Measures the current message if it is compressed. The size in the gzip trailer can't be trusted.
     decoder: Option<Box<GzDecoder<ByteCount>>>,
     /// Peak memory of one message: the bytes received without its prefix, and what they expand to.
     largest: usize,
@@ -135,36 +139,49 @@ impl MessageSizes {
         let mut is_complete = false;
         while let Some((first, after_first)) = data.split_first() {
             if self.received < PREFIX_BYTES {
-                if self.received == 0 && *first == COMPRESSED {
-                    self.decoder = Some(Box::new(GzDecoder::new(ByteCount::default())));
-                }
-                // The flag, which comes first, is 0 or 1 and no part of the length.
-                let length = if self.received == 0 { 0 } else { (self.length << 8) | usize::from(*first) };
-                self.length = length;
-                self.received += 1;
+                self.add_prefix_byte(*first);
                 data = after_first;
             } else {
-                let missing = PREFIX_BYTES + self.length - self.received;
-                let (taken, rest) = data.split_at(missing.min(data.len()));
-                self.received += taken.len();
+                let (payload, rest) = data.split_at(self.missing().min(data.len()));
+                self.add_payload(payload);
                 data = rest;
-                if let Some(decoder) = &mut self.decoder {
-                    // The service reports invalid data.
-                    _ = decoder.write_all(taken);
-                    _ = decoder.flush();
-                }
             }
-            let expanded = self.decoder.as_ref().map_or(0, |decoder| decoder.get_ref().0);
-            self.largest = self.largest.max(self.received.saturating_sub(PREFIX_BYTES) + expanded);
-            if self.received >= PREFIX_BYTES && self.received == PREFIX_BYTES + self.length {
-                (self.received, self.length, is_complete) = (0, 0, true);
-                self.decoder = None;
+            if self.missing() == 0 {
+                *self = Self { largest: self.largest, ..Self::default() };
+                is_complete = true;
             }
         }
         if self.decoder.is_some() {
             self.largest = self.largest.max(DECODER_BYTES);
         }
         is_complete
+    }
+
+    /// Bytes of the current message that haven't arrived. A lower bound until the prefix is complete.
+    fn missing(&self) -> usize {
+        PREFIX_BYTES + self.length - self.received
+    }
+
+    fn add_prefix_byte(&mut self, byte: u8) {
+        let is_flag = self.received == 0;
+        if !is_flag {
+            self.length = (self.length << u8::BITS) | usize::from(byte);
+        } else if byte == COMPRESSED {
+            self.decoder = Some(Box::new(GzDecoder::new(ByteCount::default())));
+        }
+        self.received += 1;
+    }
+
+    fn add_payload(&mut self, payload: &[u8]) {
+        self.received += payload.len();
+        let mut memory = self.received - PREFIX_BYTES;
+        if let Some(decoder) = &mut self.decoder {
+            // The service reports invalid data.
+            _ = decoder.write_all(payload);
+            _ = decoder.flush();
+            memory += decoder.get_ref().0;
+        }
+        self.largest = self.largest.max(memory);
     }
 }
 

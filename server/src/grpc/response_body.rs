@@ -1,5 +1,4 @@
-//! Response body that keeps the slot of its call until all its bytes are sent, and produces no more bytes while many
-//! wait for the client.
+//! Applies backpressure to a response, and holds the slot of its call until all bytes are sent.
 
 use crate::grpc::call_slots::Slot;
 use futures::task::AtomicWaker;
@@ -12,17 +11,19 @@ use std::task::{Context, Poll, ready};
 use tonic::Status;
 use tonic::body::Body;
 
-/// Unsent bytes from which a body pauses. The HTTP/2 server would buffer 400 KiB for each call.
+/// A body pauses while this many bytes are unsent. Otherwise the HTTP/2 server would buffer 400 KiB for each call.
 const MAX_UNSENT_BYTES: usize = 32 << 10;
 
-/// The body.
+/// A response body whose frames keep the call's slot occupied.
 pub(super) struct ChargedBody {
     inner: Body,
     call: Arc<Call>,
 }
 
+/// State that a body shares with its unsent frames.
 struct Call {
     unsent_bytes: AtomicUsize,
+    /// Wakes a paused body when a frame has been sent.
     sent: AtomicWaker,
     _slot: Slot,
 }
@@ -58,6 +59,7 @@ impl HttpBody for ChargedBody {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if self.is_paused() {
             self.call.sent.register(context.waker());
+            // A frame may have been sent before the waker was registered.
             if self.is_paused() {
                 return Poll::Pending;
             }

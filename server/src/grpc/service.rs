@@ -4,15 +4,16 @@
 use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::config::limits::MAX_TOKEN_IDS;
+use crate::grpc::GrpcContext;
 use crate::grpc::ack_warning::AckWarning;
 use crate::grpc::caller::Caller;
-use crate::grpc::deadline::HeadersArrived;
+use crate::grpc::deadline::LookupTimer;
 use crate::grpc::early_acks::AckMode;
+use crate::grpc::lookup::LookupOptions;
 use crate::grpc::streams::Responses;
-use crate::grpc::{GrpcContext, deadline};
 use crate::metrics::results::CallResult;
 use crate::traces::spans;
-use prefixd_index::{LookupRequest, Prompt, Reason};
+use prefixd_index::{Prompt, Reason};
 use prefixd_net::tls::remote_addr;
 use prefixd_proto::inferencecache as wire;
 use prefixd_proto::ingest::Report;
@@ -24,10 +25,10 @@ use std::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-/// Replicas in the answer to a lookup above which it is treated as large. Fewer have about 16 KiB at most.
+/// An answer with more replicas, about 16 KiB, is [charged to the byte budget](super::answers).
 const SMALL_ANSWER_REPLICAS: usize = 64;
 
-/// Token ids in the answer to a lookup above which it is treated as large.
+/// An answer with more token ids is charged too.
 const SMALL_ANSWER_TOKENS: usize = 4_096;
 
 /// InferenceCache service of one node.
@@ -49,7 +50,7 @@ pub(super) fn authorize<T>(
     context.tenants.authorize(&token_of(request), tenant, right)
 }
 
-/// Token of a call. [`crate::grpc::load_shedding`] has checked that it is in the file.
+/// Token of a call. [`crate::grpc::load_shedding`] has authenticated it.
 fn token_of<T>(request: &Request<T>) -> CallerToken {
     request.extensions().get().copied().unwrap_or_default()
 }
@@ -79,29 +80,31 @@ impl InferenceCache for InferenceCacheService {
     ) -> Result<Response<wire::LookupRouteResponse>, Status> {
         let started = Instant::now();
         let (metadata, extensions, received) = request.into_parts();
+        // The futures of rare steps are boxed, to keep the future of an ordinary lookup small.
         let message = match received {
             ReceivedLookup::Short(message) => message,
             ReceivedLookup::Long(decoder) => Box::pin(self.0.decode_lookup(decoder, Caller::of(&extensions))).await?,
         };
         let request = Request::from_parts(metadata, extensions, message);
         self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
-        let arrived = request.extensions().get::<HeadersArrived>().map_or(started, |arrived| arrived.0);
-        let mut caller_deadline = deadline::from_metadata(request.metadata(), arrived);
+        let mut timer = LookupTimer::for_request(&request, started);
         let message = request.get_ref();
         if let Some(ack) = self.0.unsettled_ack(&request) {
-            caller_deadline =
-                Box::pin(self.0.wait_before_lookup(ack, &message.tenant_id, started, caller_deadline)).await;
+            Box::pin(self.0.wait_before_lookup(ack, &message.tenant_id, &mut timer)).await;
         }
-        let lookup = lookups::request(message, MAX_TOKEN_IDS);
-        let (tokens, caller_deadline) = match (&*message.prompt_text, &message.token_ids[..]) {
-            ("", _) | (_, [_, ..]) => (None, caller_deadline),
-            (prompt, []) => Box::pin(self.0.prompt_tokens(&lookup, prompt, started, caller_deadline)).await,
-        };
-        let prompt = tokens.as_deref().map_or(lookup.prompt, Prompt::Tokens);
-        let lookup = LookupRequest { prompt, ..lookup };
-        let is_counted = !request.metadata().contains_key(DRY_RUN_HEADER);
-        let (mut response, headers) =
-            self.0.lookup(&lookup, started, caller_deadline, message.max_replicas, is_counted, |reply| reply.message());
+
+        let mut lookup = lookups::request(message, MAX_TOKEN_IDS);
+        let mut tokens = None;
+        if !message.prompt_text.is_empty() && message.token_ids.is_empty() {
+            tokens = Box::pin(self.0.tokenize_prompt(&lookup, &message.prompt_text, &mut timer)).await;
+        }
+        if let Some(tokens) = &tokens {
+            lookup.prompt = Prompt::Tokens(tokens);
+        }
+
+        let is_dry_run = request.metadata().contains_key(DRY_RUN_HEADER);
+        let options = LookupOptions { timer, max_replicas: message.max_replicas, is_dry_run };
+        let (mut response, headers) = self.0.lookup(&lookup, options);
         response.token_ids = tokens.unwrap_or_default();
         spans::describe_lookup(message, &response);
         let mut extensions = Extensions::default();
@@ -121,8 +124,8 @@ impl InferenceCache for InferenceCacheService {
     ) -> Result<Response<wire::LookupPdRouteResponse>, Status> {
         self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
         if let Some(ack) = self.0.unsettled_ack(&request) {
-            // This call always names engines, so after the time limit it chooses by the entries that the node has.
-            self.0.wait_before_lookup(ack, &request.get_ref().tenant_id, Instant::now(), None).await;
+            // This call has no TIMEOUT answer, so it proceeds even if the timer expires.
+            self.0.wait_before_lookup(ack, &request.get_ref().tenant_id, &mut LookupTimer::start()).await;
         }
         let stale_ms = self.0.node.stale_ms();
         Ok(with_staleness(Response::new(self.0.pd_route(request.into_inner())), stale_ms))
@@ -171,7 +174,7 @@ impl InferenceCache for InferenceCacheService {
         request: Request<wire::StreamEventsRequest>,
     ) -> Result<Response<Self::StreamCacheEventsStream>, Status> {
         self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
-        let caller = (Caller::of(request.extensions()), token_of(&request));
+        let caller = Caller::of(request.extensions());
         self.0.cache_events(request.into_inner(), caller)
     }
 
@@ -183,7 +186,7 @@ impl InferenceCache for InferenceCacheService {
     ) -> Result<Response<Self::StreamMetricsStream>, Status> {
         // Metrics are about all tenants.
         self.authorize_lookup(&request, ALL_TENANTS)?;
-        let caller = (Caller::of(request.extensions()), token_of(&request));
+        let caller = Caller::of(request.extensions());
         self.0.metric_values(request.into_inner(), caller).map(Response::new)
     }
 }

@@ -1,7 +1,6 @@
 //! Limits the number of response streams, and decides when they end. [`super::event_stream`] and
 //! [`super::metric_stream`] produce their messages.
 
-use crate::auth::CallerToken;
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
 use crate::grpc::caller::Caller;
@@ -18,13 +17,13 @@ use tonic::Status;
 
 /// Maximum number of streams of a node, of both kinds.
 const MAX_STREAMS: usize = 1_024;
-/// Maximum number of streams of one caller, so that nobody can keep others out.
+/// Maximum number of streams of one caller, which leaves streams for other callers.
 const MAX_STREAMS_PER_CALLER: usize = 256;
-/// Messages that wait for the connection of a client.
+/// Maximum number of messages that are queued for one client.
 pub(super) const QUEUE_LENGTH: usize = 64;
 /// Time between two checks of a stream's token.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time that a client has to take the last message.
+/// Time limit for queuing the final status.
 const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stream of responses.
@@ -70,16 +69,16 @@ impl Drop for OpenStream {
 /// allows the tenant.
 pub(super) async fn serve<T>(
     open: OpenStream,
-    (token, tenant): (CallerToken, String),
+    tenant: String,
     sender: mpsc::Sender<Result<T, Status>>,
     stream: impl Future<Output = Result<Infallible, Status>>,
 ) {
     let context = &open.context;
     let drained = context.drains.stream_end();
-    let is_forbidden = async {
+    let token_revoked = async {
         loop {
             tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
-            if let Err(status) = context.tenants.authorize(&token, &tenant, Right::Lookup) {
+            if let Err(status) = context.tenants.authorize(&open.caller.token, &tenant, Right::Lookup) {
                 return status;
             }
         }
@@ -89,9 +88,9 @@ pub(super) async fn serve<T>(
         Err(status) = stream => status,
         () = context.stopping.cancelled() => stopping_status(),
         () = drained.cancelled() => drained_status(),
-        status = is_forbidden => status,
+        status = token_revoked => status,
     };
-    // A client that takes nothing sees a stream without an end.
+    // A client that has stopped reading doesn't receive the status.
     _ = sender.send_timeout(Err(status), LAST_MESSAGE_TIMEOUT).await;
 }
 

@@ -15,6 +15,24 @@ use std::time::Duration;
 /// First bucket of the metric that the API contract defines.
 const MIN_CONTRACT_BOUND: f64 = 0.0001;
 
+/// How a lookup was answered.
+#[derive(Copy, Clone, Debug)]
+pub struct LookupOutcome {
+    /// Reason code of the response.
+    pub reason: Reason,
+    /// The condition that prevented a PREFIX_MATCH.
+    pub gate: Option<Gate>,
+    /// True if the response has scores.
+    pub hint_used: bool,
+}
+
+impl LookupOutcome {
+    /// The outcome of a lookup that fails a gate, and returns no scores.
+    pub fn refused_by(gate: Gate) -> Self {
+        Self { reason: gate.reason(), gate: Some(gate), hint_used: false }
+    }
+}
+
 /// Counters of all models.
 #[derive(Debug, Default)]
 pub struct LookupCounters {
@@ -42,18 +60,14 @@ struct ModelCounters {
 }
 
 impl ModelCounters {
-    fn record(&self, reason: Reason, gate: Option<Gate>, hint_used: bool, latency: Duration) {
-        if let Some(counter) = self.calls.get(reason as usize).and_then(|pair| pair.get(usize::from(hint_used))) {
-            counter.fetch_add(1, Relaxed);
-        }
-        if let Some(counter) = gate.and_then(|gate| self.refusals.get(gate as usize)) {
-            counter.fetch_add(1, Relaxed);
+    fn record(&self, outcome: LookupOutcome, latency: Duration) {
+        self.calls[outcome.reason as usize][usize::from(outcome.hint_used)].fetch_add(1, Relaxed);
+        if let Some(gate) = outcome.gate {
+            self.refusals[gate as usize].fetch_add(1, Relaxed);
         }
         let seconds = latency.as_secs_f64();
-        let bucket = LATENCY_BOUNDS.iter().position(|bound| seconds <= *bound).unwrap_or(LATENCY_BOUNDS.len());
-        if let Some(counter) = self.latency.get(bucket) {
-            counter.fetch_add(1, Relaxed);
-        }
+        let bucket = LATENCY_BOUNDS.partition_point(|bound| *bound < seconds);
+        self.latency[bucket].fetch_add(1, Relaxed);
         self.latency_sum_ns.fetch_add(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), Relaxed);
     }
 
@@ -71,24 +85,19 @@ impl LookupCounters {
         counter.fetch_add(1, Relaxed);
     }
 
-    /// Records one call. `is_known` is true if the index holds the model, `gate` refused a PREFIX_MATCH.
-    pub fn record(
-        &self,
-        model: &str,
-        is_known: bool,
-        reason: Reason,
-        gate: Option<Gate>,
-        hint_used: bool,
-        latency: Duration,
-    ) {
-        let models = self.models.pin();
-        let by_name = is_known && model != OTHER && model.len() <= MAX_LABEL_BYTES;
-        let counters = match models.get(model) {
-            Some(counters) if by_name => counters,
-            None if by_name && models.len() < MAX_LABEL_VALUES => models.get_or_insert_with(model.into(), Arc::default),
-            _ => &self.other,
+    /// Records one call. `known_model` is `None` if the index doesn't hold the model.
+    pub fn record(&self, known_model: Option<&str>, outcome: LookupOutcome, latency: Duration) {
+        let Some(model) = known_model.filter(|model| *model != OTHER && model.len() <= MAX_LABEL_BYTES) else {
+            self.other.record(outcome, latency);
+            return;
         };
-        counters.record(reason, gate, hint_used, latency);
+        let models = self.models.pin();
+        let counters = match models.get(model) {
+            Some(counters) => counters,
+            None if models.len() < MAX_LABEL_VALUES => models.get_or_insert_with(model.into(), Arc::default),
+            None => &self.other,
+        };
+        counters.record(outcome, latency);
     }
 
     /// Records the tokens of a prompt, and the most of them that a recommended replica has.

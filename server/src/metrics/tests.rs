@@ -1,5 +1,6 @@
 use super::*;
 use crate::finding_codes::FILE_REJECTED;
+use crate::metrics::lookups::LookupOutcome;
 use prefixd_index::command::{Batch, Command, StampedCommand};
 use prefixd_index::delta::{Delta, EntryGroup, Update};
 use prefixd_index::{EvictionCounts, Gate, Index, LookupRequest, LookupScratch, Prompt, RankConfig, Reason, View};
@@ -10,6 +11,8 @@ use prefixd_raft::Histogram;
 use prometheus_client::encoding::prometheus_text;
 use std::collections::BTreeSet;
 use std::time::Duration;
+
+const MATCH: LookupOutcome = LookupOutcome { reason: Reason::PrefixMatch, gate: None, hint_used: true };
 
 /// Renders the metrics page with a sample in every family.
 fn render(metrics: &Arc<Metrics>) -> String {
@@ -54,11 +57,11 @@ fn assert_line(page: &str, line: &str) {
 fn counts_lookups_by_model_reason_and_gate() {
     let metrics = Arc::new(Metrics::default());
     let us = Duration::from_micros;
-    metrics.lookups.record("m", true, Reason::PrefixMatch, None, true, us(100));
-    metrics.lookups.record("m", true, Reason::PrefixMatch, None, true, us(101));
-    metrics.lookups.record("m", true, Reason::NoHint, Some(Gate::NoMatch), false, us(200_000));
-    metrics.lookups.record("other", true, Reason::NoHint, Some(Gate::NoMatch), false, us(1));
-    metrics.lookups.record("invented", false, Reason::UnknownModel, Some(Gate::UnknownModel), false, us(1));
+    metrics.lookups.record(Some("m"), MATCH, us(100));
+    metrics.lookups.record(Some("m"), MATCH, us(101));
+    metrics.lookups.record(Some("m"), LookupOutcome::refused_by(Gate::NoMatch), us(200_000));
+    metrics.lookups.record(Some("other"), LookupOutcome::refused_by(Gate::NoMatch), us(1));
+    metrics.lookups.record(None, LookupOutcome::refused_by(Gate::UnknownModel), us(1));
     let page = render(&metrics);
     let calls = "inferencecache_lookup_route_calls_total";
     assert_line(&page, &format!("{calls}{{model=\"m\",reason_code=\"PREFIX_MATCH\",hint_used=\"true\"}} 2"));
@@ -72,7 +75,7 @@ fn counts_lookups_by_model_reason_and_gate() {
     assert_line(&page, &format!("{bucket}{{model=\"m\",le=\"0.1\"}} 2"));
     assert_line(&page, &format!("{bucket}{{model=\"m\",le=\"+Inf\"}} 3"));
     assert_line(&page, "prefixd_lookup_latency_seconds_bucket{le=\"5e-05\"} 2");
-    assert!(!page.contains("invented"));
+    assert_eq!(label_values(&page, "model"), BTreeSet::from(["m", OTHER]));
 }
 
 #[test]
@@ -107,7 +110,7 @@ fn exports_counters_and_node_figures() {
 fn counts_models_above_the_limit_as_other() {
     let counters = LookupCounters::default();
     for i in 0..MAX_LABEL_VALUES + 5 {
-        counters.record(&format!("m{i}"), true, Reason::NoHint, Some(Gate::NoMatch), false, Duration::ZERO);
+        counters.record(Some(&format!("m{i}")), LookupOutcome::refused_by(Gate::NoMatch), Duration::ZERO);
     }
     let metrics = Arc::new(Metrics { lookups: counters, ..Default::default() });
     let first = render(&metrics);
@@ -116,7 +119,7 @@ fn counts_models_above_the_limit_as_other() {
         "inferencecache_lookup_route_calls_total{model=\"other\",reason_code=\"NO_HINT\",hint_used=\"false\"} 5",
     );
     // The index holds only "m", so that the scrape removed the others.
-    metrics.lookups.record("new", true, Reason::NoHint, Some(Gate::NoMatch), false, Duration::ZERO);
+    metrics.lookups.record(Some("new"), LookupOutcome::refused_by(Gate::NoMatch), Duration::ZERO);
     assert!(render(&metrics).contains("model=\"new\""));
 }
 
@@ -149,7 +152,8 @@ fn limits_the_series_of_100_000_invented_models_and_tenants() {
         };
         let answer = view.lookup(&request, 1, &rank, scratch);
         let hint_used = !answer.scores.is_empty();
-        metrics.lookups.record(name, view.has_model(name), answer.reason, answer.gate, hint_used, Duration::ZERO);
+        let outcome = LookupOutcome { reason: answer.reason, gate: answer.gate, hint_used };
+        metrics.lookups.record(view.has_model(name).then_some(name), outcome, Duration::ZERO);
     };
     let names: Vec<String> = (0..INVENTED).map(|n| format!("invented-{n}")).collect();
 

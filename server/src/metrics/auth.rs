@@ -1,15 +1,14 @@
 //! Counters of authorized and rejected calls on the internal HTTP port.
 
 use crate::auth::AuthError;
-use crate::metrics::family::counters;
+use crate::metrics::family::counters_by;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-
-const RESULTS: [&str; 4] = ["ok", "unauth", "forbidden", "error"];
+use strum::{EnumCount, VariantArray};
 
 /// Path of the internal HTTP port.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, EnumCount, VariantArray)]
 pub enum InternalPath {
     /// /snapshot.
     Snapshot,
@@ -19,41 +18,53 @@ pub enum InternalPath {
     Probe,
     /// /explain.
     Explain,
-    /// /overview.
+    /// /overview and /requests.
     Overview,
 }
 
-/// Name and help text of each path's metric, in the order of [`InternalPath`].
-const FAMILIES: [(&str, &str); 5] = [
-    ("inferencecache_snapshot_auth", "Calls of /snapshot by result of the authorization"),
-    ("inferencecache_policy_auth", "Calls of /policy by result of the authorization"),
-    ("inferencecache_probe_auth", "Calls of /probe by result of the authorization"),
-    ("prefixd_explain_auth", "Calls of /explain by result of the authorization"),
-    ("prefixd_overview_auth", "Calls of /overview by result of the authorization"),
-];
+impl InternalPath {
+    fn metric_name_and_help(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Snapshot => ("inferencecache_snapshot_auth", "Calls of /snapshot by result of the authorization"),
+            Self::Policy => ("inferencecache_policy_auth", "Calls of /policy by result of the authorization"),
+            Self::Probe => ("inferencecache_probe_auth", "Calls of /probe by result of the authorization"),
+            Self::Explain => ("prefixd_explain_auth", "Calls of /explain by result of the authorization"),
+            Self::Overview => ("prefixd_overview_auth", "Calls of /overview by result of the authorization"),
+        }
+    }
+}
 
 /// Calls by path and result of the authorization.
 #[derive(Debug, Default)]
-pub struct AuthCounters([[AtomicU64; RESULTS.len()]; FAMILIES.len()]);
+pub struct AuthCounters([PathCounters; InternalPath::COUNT]);
+
+#[derive(Debug, Default)]
+struct PathCounters {
+    ok: AtomicU64,
+    unauthenticated: AtomicU64,
+    forbidden: AtomicU64,
+    unavailable: AtomicU64,
+}
 
 impl AuthCounters {
     /// Counts one call.
     pub fn count<T>(&self, path: InternalPath, result: &Result<T, AuthError>) {
-        let [ok, unauth, forbidden, error] = &self.0[path as usize];
-        let count = match result {
-            Ok(_) => ok,
-            Err(AuthError::Unauthenticated) => unauth,
-            Err(AuthError::Forbidden) => forbidden,
-            Err(AuthError::Unavailable(_)) => error,
+        let counters = &self.0[path as usize];
+        let counter = match result {
+            Ok(_) => &counters.ok,
+            Err(AuthError::Unauthenticated) => &counters.unauthenticated,
+            Err(AuthError::Forbidden) => &counters.forbidden,
+            Err(AuthError::Unavailable(_)) => &counters.unavailable,
         };
-        count.fetch_add(1, Ordering::Relaxed);
+        counter.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        for ((name, help), counts) in FAMILIES.into_iter().zip(&self.0) {
-            let samples = RESULTS.iter().zip(counts);
-            let samples = samples.map(|(result, n)| ([("result", *result)], n.load(Ordering::Relaxed)));
-            counters(encoder, name, help, samples)?;
+        for &path in InternalPath::VARIANTS {
+            let (name, help) = path.metric_name_and_help();
+            let PathCounters { ok, unauthenticated, forbidden, unavailable } = &self.0[path as usize];
+            let results = [("ok", ok), ("unauth", unauthenticated), ("forbidden", forbidden), ("error", unavailable)];
+            counters_by(encoder, name, help, "result", results)?;
         }
         Ok(())
     }

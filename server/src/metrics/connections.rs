@@ -1,6 +1,6 @@
 //! Connections of the client ports, concurrent calls on the gRPC port, and what the limits rejected.
 
-use crate::metrics::family::{counter, counters, gauge, gauges};
+use crate::metrics::family::{counter, counters, counters_by, gauge, gauges};
 use prefixd_net::tls::ConnectionLimiter;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
@@ -43,9 +43,9 @@ pub struct ConnectionCounters {
     pub call_bytes: AtomicU64,
     /// Times that a message would have exceeded --max-call-bytes.
     pub call_bytes_rejected: AtomicU64,
-    /// Ingest streams that were ended because nothing came.
+    /// Ingest streams that were ended because they were idle.
     pub streams_idle: AtomicU64,
-    /// Ingest streams that were ended for another caller.
+    /// Ingest streams that were ended to admit another caller.
     pub streams_replaced: AtomicU64,
     /// Open streams of StreamCacheEvents and StreamMetrics.
     pub event_streams: AtomicU64,
@@ -79,16 +79,27 @@ impl ConnectionCounters {
     }
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let (open, rejected) = self.grpc.get().map_or((0, 0), |limiter| (limiter.open(), limiter.closed()));
+        self.encode_connections(encoder)?;
+        self.encode_calls(encoder)?;
+        self.encode_streams(encoder)
+    }
+
+    fn encode_connections(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let open = self.grpc.get().map_or(0, ConnectionLimiter::open);
         gauge(encoder, "prefixd_grpc_connections", "Open connections on the gRPC port", open as f64)?;
+        let rejected = self.grpc.get().map_or(0, ConnectionLimiter::closed);
         let help = "Connections rejected at --max-connections";
         counter(encoder, "prefixd_grpc_connections_turned_away", help, rejected)?;
+
         let http = || self.http.get().into_iter().flatten().map(|(port, limiter)| ([("port", *port)], limiter));
         let open = http().map(|(port, limiter)| (port, limiter.open() as f64));
         gauges(encoder, "prefixd_http_connections", "Open connections on an HTTP port", open)?;
         let help = "Connections closed in favor of new ones at the connection limit of an HTTP port";
         let closed = http().map(|(port, limiter)| (port, limiter.closed()));
-        counters(encoder, "prefixd_http_connections_displaced", help, closed)?;
+        counters(encoder, "prefixd_http_connections_displaced", help, closed)
+    }
+
+    fn encode_calls(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let by_kind = |counters: &ByKind| {
             CallKind::ALL.map(|kind| ([("kind", kind.as_str())], counters[kind as usize].load(Relaxed)))
         };
@@ -101,13 +112,15 @@ impl ConnectionCounters {
         let help = "Bytes of large messages that are being received or sent";
         gauge(encoder, "prefixd_grpc_call_bytes", help, self.call_bytes.load(Relaxed) as f64)?;
         let help = "Messages rejected at the memory limit of the gRPC port";
-        counter(encoder, "prefixd_grpc_call_bytes_rejected", help, self.call_bytes_rejected.load(Relaxed))?;
+        counter(encoder, "prefixd_grpc_call_bytes_rejected", help, self.call_bytes_rejected.load(Relaxed))
+    }
+
+    fn encode_streams(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Open streams of StreamCacheEvents and StreamMetrics";
         gauge(encoder, "prefixd_event_streams", help, self.event_streams.load(Relaxed) as f64)?;
         let help = "Times that a reader of StreamCacheEvents was too slow or came too late, and missed events";
         counter(encoder, "prefixd_event_streams_behind", help, self.events_missed.load(Relaxed))?;
         let ended = [("idle", &self.streams_idle), ("replaced", &self.streams_replaced)];
-        let ended = ended.map(|(reason, count)| ([("reason", reason)], count.load(Relaxed)));
-        counters(encoder, "prefixd_grpc_streams_ended", "Ingest streams that the node ended", ended)
+        counters_by(encoder, "prefixd_grpc_streams_ended", "Ingest streams that the node ended", "reason", ended)
     }
 }

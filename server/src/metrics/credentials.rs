@@ -11,8 +11,9 @@ pub(super) fn encode(
     credentials: &Credentials,
     settings: &SettingsStatus,
 ) -> fmt::Result {
-    let tls = f64::from(u8::from(credentials.grpc.is_some()));
+    let tls = f64::from(credentials.grpc.is_some());
     gauge(encoder, "inferencecache_server_grpc_tls_enabled", "1 when the gRPC port uses TLS", tls)?;
+
     let expiry = credentials.ports().map(|(name, port)| ([("port", name)], port.not_after() as f64));
     gauges(
         encoder,
@@ -22,12 +23,14 @@ pub(super) fn encode(
     )?;
     let failures = credentials.ports().map(|(name, port)| ([("port", name)], port.failed_handshakes()));
     counters(encoder, "prefixd_tls_handshake_failures", "Failed TLS handshakes", failures)?;
+
     let mut reloads = credentials.reloads();
     reloads.push(("config", settings.reloads, settings.failures));
     let reloads = reloads.iter().flat_map(|(file, ok, error)| {
         [("ok", *ok), ("error", *error)].map(|(result, n)| ([("file", *file), ("result", result)], n))
     });
     counters(encoder, "prefixd_file_reloads", "Reloads of changed files by result", reloads)?;
+
     let results = credentials.tenants.counts().map(|(result, n)| ([("result", result)], n));
     counters(encoder, "prefixd_tenant_auth", "Calls and messages by result of the tenant token check", results)
 }

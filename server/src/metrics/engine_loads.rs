@@ -1,7 +1,7 @@
-//! Metrics of the load and the unplaced blocks that registered engines report.
+//! Metrics of each replica of a registered engine: its load, and its [unplaced blocks](crate::advice::accuracy).
 
 use crate::advice::accuracy::unplaced_share;
-use crate::metrics::family::gauges;
+use crate::metrics::family::{Labels, gauges};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES};
 use prefixd_index::View;
 use prefixd_index::delta::Stats;
@@ -9,37 +9,54 @@ use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// Stats that registered engines reported, by model and replica id.
-pub(super) type EngineLoads = BTreeMap<(String, String), Stats>;
+/// The labels of a replica's series. They omit the tenant, so a replica that serves several tenants is listed once.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ReplicaLabels {
+    model: String,
+    replica: String,
+}
 
-/// Loads of all registered engines, at most [`MAX_LABEL_VALUES`]. Engines of several tenants are listed once.
+impl ReplicaLabels {
+    /// Returns `None` if a name is too long for a label.
+    fn new(model: &str, replica: &str) -> Option<Self> {
+        let fits = model.len() <= MAX_LABEL_BYTES && replica.len() <= MAX_LABEL_BYTES;
+        fits.then(|| Self { model: model.to_owned(), replica: replica.to_owned() })
+    }
+
+    fn pairs(&self) -> Labels<'_, 2> {
+        [("model", &self.model), ("replica", &self.replica)]
+    }
+}
+
+/// The latest stats of each replica.
+pub(super) type EngineLoads = BTreeMap<ReplicaLabels, Stats>;
+
+/// Reads the stats of at most [`MAX_LABEL_VALUES`] registered replicas.
 pub(super) fn read(view: &View) -> EngineLoads {
     let engines = view.engines();
-    let ids = engines.iter().map(|engine| &engine.engine.registration.id);
-    let scopes: BTreeSet<(&str, &str)> = ids.clone().map(|id| (&*id.tenant, &*id.model)).collect();
+    let mut registered: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
+    for summary in &engines {
+        let id = &summary.engine.registration.id;
+        registered.entry((&id.tenant, &id.model)).or_default().insert(&id.replica);
+    }
     let mut loads = BTreeMap::new();
-    for (tenant, model) in scopes {
-        let registered: BTreeSet<&str> =
-            ids.clone().filter(|id| id.tenant == tenant && id.model == model).map(|id| &*id.replica).collect();
+    for ((tenant, model), replicas) in registered {
         for (replica, stats, _) in view.replica_stats(tenant, model) {
-            if registered.contains(&*replica) && fit_in_labels(model, &replica) && loads.len() < MAX_LABEL_VALUES {
-                loads.insert((model.to_owned(), replica.to_string()), stats);
+            if loads.len() < MAX_LABEL_VALUES
+                && replicas.contains(&*replica)
+                && let Some(labels) = ReplicaLabels::new(model, &replica)
+            {
+                loads.insert(labels, stats);
             }
         }
     }
     loads
 }
 
-fn fit_in_labels(model: &str, replica: &str) -> bool {
-    model.len().max(replica.len()) <= MAX_LABEL_BYTES
-}
-
 /// Encodes the loads of the engines.
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, engines: &EngineLoads) -> fmt::Result {
     let mut family = |name, help, value: fn(&Stats) -> Option<f64>| {
-        let samples = engines.iter().filter_map(|((model, replica), stats)| {
-            Some(([("model", model.as_str()), ("replica", replica.as_str())], value(stats)?))
-        });
+        let samples = engines.iter().filter_map(|(labels, stats)| Some((labels.pairs(), value(stats)?)));
         gauges(encoder, name, help, samples)
     };
     family("prefixd_replica_running_requests", "Requests that a registered engine works on", |stats| {
@@ -56,18 +73,18 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, engines: &EngineLoads)
     })
 }
 
-/// Share of the recently stored blocks that are unplaced, by model and replica id.
-pub(super) type UnplacedShares = BTreeMap<(String, String), f64>;
+/// The share of each replica's recently stored blocks that are unplaced.
+pub(super) type UnplacedShares = BTreeMap<ReplicaLabels, f64>;
 
-/// Shares of at most [`MAX_LABEL_VALUES`] engines that have recently stored blocks.
+/// Reads the shares of at most [`MAX_LABEL_VALUES`] replicas that have recently stored blocks.
 pub(super) fn read_unplaced(view: &View, now_us: u64) -> UnplacedShares {
     let mut shares = BTreeMap::new();
     for (id, heartbeat) in view.heartbeats() {
         if let Some(share) = unplaced_share(&heartbeat, now_us)
-            && fit_in_labels(&id.model, &id.replica)
             && shares.len() < MAX_LABEL_VALUES
+            && let Some(labels) = ReplicaLabels::new(&id.model, &id.replica)
         {
-            shares.insert((id.model, id.replica), share);
+            shares.insert(labels, share);
         }
     }
     shares
@@ -76,8 +93,6 @@ pub(super) fn read_unplaced(view: &View, now_us: u64) -> UnplacedShares {
 /// Encodes the shares of unplaced blocks.
 pub(super) fn encode_unplaced(encoder: &mut DescriptorEncoder<'_>, shares: &UnplacedShares) -> fmt::Result {
     let help = "Share of the recently stored blocks of a registered engine that follow unknown blocks";
-    let samples = shares
-        .iter()
-        .map(|((model, replica), share)| ([("model", model.as_str()), ("replica", replica.as_str())], *share));
+    let samples = shares.iter().map(|(labels, share)| (labels.pairs(), *share));
     gauges(encoder, "prefixd_replica_unplaced_blocks_ratio", help, samples)
 }

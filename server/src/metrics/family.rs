@@ -4,8 +4,9 @@
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Labels of one sample.
+/// Names and values of the labels of one sample.
 pub type Labels<'a, const N: usize> = [(&'static str, &'a str); N];
 
 /// Encodes a gauge without labels.
@@ -33,6 +34,18 @@ pub fn counters<'a, const N: usize>(
         family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, f64>(&value, None)?;
     }
     Ok(())
+}
+
+/// Encodes a family of counters that differ in one label. `series` has each value of the label with its counter.
+pub(super) fn counters_by<'a>(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    label: &'static str,
+    series: impl IntoIterator<Item = (&'static str, &'a AtomicU64)>,
+) -> fmt::Result {
+    let samples = series.into_iter().map(|(value, counter)| ([(label, value)], counter.load(Ordering::Relaxed)));
+    counters(encoder, name, help, samples)
 }
 
 /// Encodes a family of gauges.
@@ -67,16 +80,18 @@ impl Buckets {
         if self.buckets.is_empty() {
             self.buckets = other.buckets.iter().map(|(bound, _)| (*bound, 0)).collect();
         }
-        self.buckets.iter_mut().zip(&other.buckets).for_each(|((_, n), (_, more))| *n += more);
+        for ((_, count), (_, other_count)) in self.buckets.iter_mut().zip(&other.buckets) {
+            *count += other_count;
+        }
         self.sum_seconds += other.sum_seconds;
     }
 
-    /// Adds all buckets below a bound to the one with this bound.
-    pub fn merge_below(mut self, first: f64) -> Self {
-        let below = self.buckets.partition_point(|(bound, _)| *bound < first);
-        let observations: u64 = self.buckets.drain(..below).map(|(_, n)| n).sum();
-        if let Some((_, n)) = self.buckets.first_mut() {
-            *n += observations;
+    /// Removes the buckets below `min_bound`, and adds their observations to the first remaining bucket.
+    pub fn merge_below(mut self, min_bound: f64) -> Self {
+        let below = self.buckets.partition_point(|(bound, _)| *bound < min_bound);
+        let observations: u64 = self.buckets.drain(..below).map(|(_, count)| count).sum();
+        if let Some((_, count)) = self.buckets.first_mut() {
+            *count += observations;
         }
         self
     }
@@ -91,7 +106,7 @@ pub(super) fn histograms<'a, const N: usize>(
 ) -> fmt::Result {
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
     for (labels, Buckets { buckets, sum_seconds }) in samples {
-        let count = buckets.iter().map(|(_, n)| n).sum();
+        let count = buckets.iter().map(|(_, count)| count).sum();
         family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(sum_seconds, count, &buckets, None)?;
     }
     Ok(())

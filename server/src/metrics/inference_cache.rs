@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,
-    models: &[(Arc<str>, u64)],
+    prefixes_by_model: &[(Arc<str>, u64)],
     figures: &NodeFigures,
     is_known_tenant: &dyn Fn(&str) -> bool,
 ) -> fmt::Result {
@@ -20,7 +20,7 @@ pub(super) fn encode(
         encoder,
         "inferencecache_index_entries",
         "Distinct prefixes by model",
-        models.iter().map(|(model, prefixes)| ([("model", model.as_ref())], *prefixes as f64)),
+        prefixes_by_model.iter().map(|(model, prefixes)| ([("model", model.as_ref())], *prefixes as f64)),
     )?;
     let tenants = by_tenant(&figures.evictions.over_quota, is_known_tenant);
     counters(

@@ -1,6 +1,6 @@
 //! Metrics of the ingest calls: received messages, drops by reason and open streams.
 
-use crate::metrics::family::{counter, counters, gauge};
+use crate::metrics::family::{counter, counters_by, gauge};
 use prefixd_proto::ingest::{DropCounts, DropReason};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
@@ -55,10 +55,8 @@ impl IngestCounters {
 
     /// Counts the dropped parts of a message.
     pub fn count_drops(&self, drops: &DropCounts) {
-        for (reason, n) in drops.iter() {
-            if let Some(cell) = self.drops.get(reason as usize) {
-                cell.fetch_add(n, Relaxed);
-            }
+        for (reason, count) in drops.iter() {
+            self.drops[reason as usize].fetch_add(count, Relaxed);
         }
     }
 
@@ -72,13 +70,9 @@ impl IngestCounters {
         counter(encoder, "prefixd_ingest_updates", "Updates received by ReportCacheState", updates)?;
         let events = self.events.load(Relaxed);
         counter(encoder, "prefixd_ingest_events", "Events received by PublishEvent", events)?;
-        let drops = DropReason::ALL.into_iter().zip(&self.drops);
-        counters(
-            encoder,
-            "prefixd_ingest_drops",
-            "Invalid updates, entries and events that were dropped, by reason",
-            drops.map(|(reason, n)| ([("reason", reason.as_str())], n.load(Relaxed))),
-        )?;
+        let drops = DropReason::ALL.map(|reason| (reason.as_str(), &self.drops[reason as usize]));
+        let help = "Invalid updates, entries and events that were dropped, by reason";
+        counters_by(encoder, "prefixd_ingest_drops", help, "reason", drops)?;
         let help = "Updates whose block size or hash length contradicts the registered engines of the model";
         counter(encoder, "prefixd_ingest_contradictions", help, self.contradictions.load(Relaxed))?;
         let open = self.open_streams.load(Relaxed) as f64;

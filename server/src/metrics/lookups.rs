@@ -1,8 +1,8 @@
-//! Lookup metrics by model, reason, gate and latency. Recording takes no lock and allocates only for a new model. Models that
-//! the index doesn't hold are counted under `other`, so that clients can't create series.
+//! Lookup metrics by model, reason, gate and latency. Recording takes no lock, and allocates only for a new model.
+//! Models that the index doesn't hold are counted under `other`, so that clients can't create series.
 
 use crate::advice::lookup::gate_label;
-use crate::metrics::family::{Buckets, counters, histograms};
+use crate::metrics::family::{Buckets, counters, counters_by, histograms};
 use crate::metrics::traffic::{LATENCY_BOUNDS, TrafficTotals};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES, OTHER};
 use prefixd_index::{Gate, Reason};
@@ -36,7 +36,7 @@ impl LookupOutcome {
 /// Counters of all models.
 #[derive(Debug, Default)]
 pub struct LookupCounters {
-    /// Sampled lookups of which a replica holds a block.
+    /// Sampled lookups without a [gap](crate::gaps).
     complete_samples: AtomicU64,
     samples_with_gap: AtomicU64,
     /// [Recent lookups](crate::recent_lookups) that were forgotten early.
@@ -73,7 +73,7 @@ impl ModelCounters {
 
     fn buckets(&self) -> Buckets {
         let bounds = LATENCY_BOUNDS.into_iter().chain([f64::INFINITY]);
-        let buckets = bounds.zip(&self.latency).map(|(bound, n)| (bound, n.load(Relaxed))).collect();
+        let buckets = bounds.zip(&self.latency).map(|(bound, counter)| (bound, counter.load(Relaxed))).collect();
         Buckets { buckets, sum_seconds: Duration::from_nanos(self.latency_sum_ns.load(Relaxed)).as_secs_f64() }
     }
 }
@@ -100,7 +100,7 @@ impl LookupCounters {
         counters.record(outcome, latency);
     }
 
-    /// Records the tokens of a prompt, and the most of them that a recommended replica has.
+    /// Records the tokens of a prompt, and the tokens of its longest match.
     pub fn record_tokens(&self, prompt: i32, matched: i32) {
         self.prompt_tokens.fetch_add(u64::try_from(prompt).unwrap_or(0), Relaxed);
         self.matched_tokens.fetch_add(u64::try_from(matched).unwrap_or(0), Relaxed);
@@ -116,21 +116,21 @@ impl LookupCounters {
         };
         for model in pinned.values().map(|model| &**model).chain([&self.other]) {
             for (reason, pair) in Reason::ALL.into_iter().zip(&model.calls) {
-                let calls: u64 = pair.iter().map(|n| n.load(Relaxed)).sum();
+                let calls: u64 = pair.iter().map(|counter| counter.load(Relaxed)).sum();
                 totals.lookups += calls;
                 *totals.reason_codes.entry(reason.as_str()).or_default() += calls;
             }
-            for (total, n) in totals.latency.iter_mut().zip(&model.latency) {
-                *total += n.load(Relaxed);
+            for (total, counter) in totals.latency.iter_mut().zip(&model.latency) {
+                *total += counter.load(Relaxed);
             }
-            for (gate, n) in Gate::ALL.into_iter().zip(&model.refusals) {
-                *totals.without_hint.entry(gate_label(gate)).or_default() += n.load(Relaxed);
+            for (gate, counter) in Gate::ALL.into_iter().zip(&model.refusals) {
+                *totals.without_hint.entry(gate_label(gate)).or_default() += counter.load(Relaxed);
             }
         }
         totals
     }
 
-    /// Removes models that aren't listed any more, once the map is full.
+    /// Makes room for new models once [`MAX_LABEL_VALUES`] is reached, by removing the models that aren't listed.
     pub(super) fn retain_listed(&self, is_listed: impl Fn(&str) -> bool) {
         let models = self.models.pin();
         if models.len() >= MAX_LABEL_VALUES {
@@ -144,74 +144,68 @@ impl LookupCounters {
             pinned.iter().map(|(model, counters)| (&**model, &**counters)).collect();
         models.sort_by_key(|(model, _)| *model);
         models.push((OTHER, &self.other));
-        let calls = models.iter().flat_map(|(model, counters)| {
-            Reason::ALL.into_iter().zip(&counters.calls).flat_map(move |(reason, pair)| {
-                ["false", "true"].into_iter().zip(pair).map(move |(used, n)| {
-                    ([("model", *model), ("reason_code", reason.as_str()), ("hint_used", used)], n.load(Relaxed))
-                })
-            })
-        });
-        counters(
-            encoder,
-            "inferencecache_lookup_route_calls",
-            "LookupRoute calls by model, reason_code and whether scores were returned",
-            calls.filter(|(_, n)| *n > 0),
-        )?;
-        let refusals = models.iter().flat_map(|(model, counters)| {
-            let refusals = Gate::ALL.into_iter().zip(&counters.refusals);
-            refusals.map(move |(gate, n)| ([("model", *model), ("gate", gate.as_str())], n.load(Relaxed)))
-        });
-        counters(
-            encoder,
-            "prefixd_lookup_refusals",
-            "LookupRoute calls without a PREFIX_MATCH, by model and the gate that refused it",
-            refusals.filter(|(_, n)| *n > 0),
-        )?;
-        let hints = models.iter().map(|(model, counters)| {
-            let [_, with_scores] = &counters.calls[Reason::PrefixMatch as usize];
-            ([("model", *model)], with_scores.load(Relaxed))
-        });
-        counters(
-            encoder,
-            "prefixd_lookup_prefix_hints",
-            "LookupRoute calls that named a replica which has the beginning of the prompt",
-            hints.filter(|(_, n)| *n > 0),
-        )?;
-        let tokens = [("asked", &self.prompt_tokens), ("matched", &self.matched_tokens)];
-        counters(
-            encoder,
-            "prefixd_lookup_prompt_tokens",
-            "Prompt tokens of LookupRoute calls: all, and the most that a recommended replica has",
-            tokens.map(|(kind, n)| ([("kind", kind)], n.load(Relaxed))),
-        )?;
-        let samples = [("complete", &self.complete_samples), ("gap", &self.samples_with_gap)];
-        counters(
-            encoder,
-            "prefixd_lookup_samples",
-            "Sampled lookups of which a replica holds a block, by whether a missing block has ended a match",
-            samples.map(|(result, n)| ([("result", result)], n.load(Relaxed))),
-        )?;
-        counters(
-            encoder,
-            "prefixd_recent_lookups_dropped",
-            "Lookups that were kept for finding ancestors, and forgotten early for lack of memory",
-            [([], self.dropped_recent.load(Relaxed))],
-        )?;
-        let mut total = Buckets::default();
-        models.iter().for_each(|(_, counters)| total.add(&counters.buckets()));
-        histograms(
-            encoder,
-            "inferencecache_lookup_route_latency_seconds",
-            "Duration of the LookupRoute handler",
-            models
-                .iter()
-                .map(|(model, counters)| ([("model", *model)], counters.buckets().merge_below(MIN_CONTRACT_BOUND))),
-        )?;
-        histograms(
-            encoder,
-            "prefixd_lookup_latency_seconds",
-            "Duration of the LookupRoute handler for all models, with buckets from 1 microsecond",
-            [([], total)],
-        )
+        encode_calls(encoder, &models)?;
+        self.encode_totals(encoder)?;
+        encode_latencies(encoder, &models)
     }
+
+    /// Encodes the counters that have no `model` label.
+    fn encode_totals(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let tokens = [("asked", &self.prompt_tokens), ("matched", &self.matched_tokens)];
+        let help = "Prompt tokens of LookupRoute calls: all, and the most that a recommended replica has";
+        counters_by(encoder, "prefixd_lookup_prompt_tokens", help, "kind", tokens)?;
+
+        let samples = [("complete", &self.complete_samples), ("gap", &self.samples_with_gap)];
+        let help = "Sampled lookups of which a replica holds a block, by whether a missing block has ended a match";
+        counters_by(encoder, "prefixd_lookup_samples", help, "result", samples)?;
+
+        let help = "Lookups that were kept for finding ancestors, and forgotten early for lack of memory";
+        counters(encoder, "prefixd_recent_lookups_dropped", help, [([], self.dropped_recent.load(Relaxed))])
+    }
+}
+
+fn encode_calls(encoder: &mut DescriptorEncoder<'_>, models: &[(&str, &ModelCounters)]) -> fmt::Result {
+    let mut calls = Vec::new();
+    let mut refusals = Vec::new();
+    let mut hints = Vec::new();
+    for &(model, counters) in models {
+        let model = ("model", model);
+        for (reason, [without_scores, with_scores]) in Reason::ALL.into_iter().zip(&counters.calls) {
+            let reason_code = ("reason_code", reason.as_str());
+            calls.extend(nonzero([model, reason_code, ("hint_used", "false")], without_scores));
+            calls.extend(nonzero([model, reason_code, ("hint_used", "true")], with_scores));
+            if reason == Reason::PrefixMatch {
+                hints.extend(nonzero([model], with_scores));
+            }
+        }
+        for (gate, counter) in Gate::ALL.into_iter().zip(&counters.refusals) {
+            refusals.extend(nonzero([model, ("gate", gate.as_str())], counter));
+        }
+    }
+    let help = "LookupRoute calls by model, reason_code and whether scores were returned";
+    counters(encoder, "inferencecache_lookup_route_calls", help, calls)?;
+    let help = "LookupRoute calls without a PREFIX_MATCH, by model and the gate that refused it";
+    counters(encoder, "prefixd_lookup_refusals", help, refusals)?;
+    let help = "LookupRoute calls that named a replica which has the beginning of the prompt";
+    counters(encoder, "prefixd_lookup_prefix_hints", help, hints)
+}
+
+/// Returns the sample of a counter unless it is 0. Most combinations of labels never occur.
+fn nonzero<L>(labels: L, counter: &AtomicU64) -> Option<(L, u64)> {
+    let count = counter.load(Relaxed);
+    (count > 0).then_some((labels, count))
+}
+
+fn encode_latencies(encoder: &mut DescriptorEncoder<'_>, models: &[(&str, &ModelCounters)]) -> fmt::Result {
+    let mut total = Buckets::default();
+    let mut by_model = Vec::new();
+    for &(model, counters) in models {
+        let buckets = counters.buckets();
+        total.add(&buckets);
+        by_model.push(([("model", model)], buckets.merge_below(MIN_CONTRACT_BOUND)));
+    }
+    let help = "Duration of the LookupRoute handler";
+    histograms(encoder, "inferencecache_lookup_route_latency_seconds", help, by_model)?;
+    let help = "Duration of the LookupRoute handler for all models, with buckets from 1 microsecond";
+    histograms(encoder, "prefixd_lookup_latency_seconds", help, [([], total)])
 }

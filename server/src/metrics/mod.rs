@@ -44,7 +44,7 @@ use std::sync::Arc;
 use texts::TextCounters;
 use traffic::TrafficHistory;
 
-/// Maximum values of a label that clients can influence.
+/// Maximum number of values of a label that clients can influence.
 pub const MAX_LABEL_VALUES: usize = 1_000;
 /// Maximum length of such a value in bytes. A page repeats the name of a model in about 40 series.
 pub const MAX_LABEL_BYTES: usize = 256;
@@ -55,7 +55,7 @@ pub const OTHER: &str = "other";
 #[derive(Debug, Default)]
 pub struct Metrics {
     /// Reloads of the settings file.
-    pub(crate) settings: Arc<parking_lot::Mutex<settings::SettingsStatus>>,
+    pub(crate) settings: Arc<Mutex<settings::SettingsStatus>>,
     /// LookupRoute calls.
     pub lookups: LookupCounters,
     /// Ingest calls.
@@ -82,6 +82,7 @@ struct Scrape {
     figures: NodeFigures,
     findings: Vec<Finding>,
     index: IndexStatus,
+    /// Each model with its number of distinct prefixes.
     models: Vec<(Arc<str>, u64)>,
     is_known_tenant: Box<dyn Fn(&str) -> bool>,
     credentials: Arc<Credentials>,
@@ -93,6 +94,7 @@ struct Scrape {
 /// Collector that encodes all metrics.
 struct NodeCollector {
     metrics: Arc<Metrics>,
+    /// Reads the node. Tests supply fixed values.
     scrape: Box<dyn Fn() -> Scrape + Send + Sync>,
 }
 
@@ -142,6 +144,7 @@ pub fn registry(metrics: Arc<Metrics>, node: Node, credentials: Arc<Credentials>
     let scrape = move || {
         let view = node.view();
         let mut index = view.status();
+        // The totals count only logged stats, but registered engines send theirs in heartbeats.
         let with_stats = view.heartbeats().into_iter().filter(|(_, heartbeat)| heartbeat.stats.is_some());
         index.totals.stats_rows += with_stats.count() as u64;
         Scrape {

@@ -1,14 +1,15 @@
-//! Selects the models that have their own `model` label: the models in the index and, up to a limit, removed models
-//! with the value 0. The code does no IO, and measures time in scrapes.
+//! Selects the models that have their own `model` label. A model that has left the index keeps its label while there is
+//! room, so that its series drops to 0 instead of disappearing.
 
 use crate::metrics::MAX_LABEL_VALUES;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Models that have a label.
 #[derive(Debug, Default)]
 pub struct ModelLabels {
     models: BTreeMap<Arc<str>, ModelLabel>,
+    /// Number of scrapes so far, which serves as the clock.
     scrapes: u64,
 }
 
@@ -32,11 +33,9 @@ impl ModelLabels {
         }
         let excess = self.models.len().saturating_sub(MAX_LABEL_VALUES);
         if excess > 0 {
-            let ranked = self.models.iter().map(|(model, label)| (label.last_seen, label.prefixes, model.clone()));
-            let removed: Vec<_> = ranked.collect::<BTreeSet<_>>().into_iter().take(excess).collect();
-            for (_, _, model) in removed {
-                self.models.remove(&model);
-            }
+            let mut ranked = Vec::from_iter(std::mem::take(&mut self.models));
+            ranked.sort_by_key(|(_, label)| (label.last_seen, label.prefixes));
+            self.models.extend(ranked.into_iter().skip(excess));
         }
     }
 

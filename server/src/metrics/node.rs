@@ -16,7 +16,7 @@ pub(super) fn encode(
 ) -> fmt::Result {
     let build = [("version", env!("CARGO_PKG_VERSION"))];
     gauges(encoder, "prefixd_build_info", "Always 1; the label is the version", [(build, 1.0)])?;
-    let ready = f64::from(u8::from(status.ready));
+    let ready = f64::from(status.ready);
     gauge(encoder, "prefixd_ready", "1 when this node is ready", ready)?;
     encode_raft(encoder, status, figures)?;
     encode_log(encoder, status)?;
@@ -27,9 +27,9 @@ pub(super) fn encode(
 
 fn encode_raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &NodeFigures) -> fmt::Result {
     gauge(encoder, "prefixd_raft_term", "Current term", status.term as f64)?;
-    let roles = ROLES.map(|role| ([("role", role.as_str())], f64::from(u8::from(role == status.role))));
+    let roles = ROLES.map(|role| ([("role", role.as_str())], f64::from(role == status.role)));
     gauges(encoder, "prefixd_raft_role", "1 for the role of this node, 0 for the others", roles)?;
-    let known = f64::from(u8::from(status.leader.is_some()));
+    let known = f64::from(status.leader.is_some());
     gauge(
         encoder,
         "prefixd_raft_leader_known",
@@ -42,7 +42,10 @@ fn encode_raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures
     let learners = status.members.len() - voters;
     let members = [("voter", voters), ("learner", learners)].map(|(kind, n)| ([("kind", kind)], n as f64));
     gauges(encoder, "prefixd_raft_members", "Members of the cluster", members)?;
-    let lags = status.members.iter().filter_map(|m| Some(([("member", m.name.as_str())], m.lag? as f64)));
+    let lags = status.members.iter().filter_map(|member| {
+        let lag = member.lag?;
+        Some(([("member", member.name.as_str())], lag as f64))
+    });
     gauges(encoder, "prefixd_raft_member_lag_entries", "Log entries a member is behind; only on the leader", lags)?;
     let margin = status.quorum_margin.map(|voters| ([], voters as f64));
     gauges(
@@ -93,8 +96,8 @@ fn encode_storage(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figu
     gauge(encoder, "prefixd_storage_log_bytes", "Size of the log on disk", status.log_bytes as f64)?;
     let bytes = status.snapshot_bytes as f64;
     gauge(encoder, "prefixd_storage_snapshot_bytes", "Size of the newest snapshot on disk", bytes)?;
-    let growth = "Log after the newest snapshot, as a share of the size at which the next one is taken";
-    gauge(encoder, "prefixd_storage_log_growth_ratio", growth, status.log_growth)?;
+    let help = "Log after the newest snapshot, as a share of the size at which the next one is taken";
+    gauge(encoder, "prefixd_storage_log_growth_ratio", help, status.log_growth)?;
     let age = status.snapshot_age_seconds.map(|seconds| ([], seconds as f64));
     gauges(encoder, "prefixd_storage_snapshot_age_seconds", "Age of the newest snapshot", age)?;
     let free = status.disk_free_bytes as f64;
@@ -106,9 +109,8 @@ fn encode_disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt:
     let reserve = status.disk_reserve_bytes as f64;
     let help = "Free bytes below which this node rejects writes";
     gauge(encoder, "prefixd_storage_disk_reserve_bytes", help, reserve)?;
-    let condition = DiskCondition::ALL.map(|condition| {
-        ([("condition", condition.as_str())], f64::from(u8::from(condition == status.disk_condition)))
-    });
+    let condition = DiskCondition::ALL
+        .map(|condition| ([("condition", condition.as_str())], f64::from(condition == status.disk_condition)));
     gauges(encoder, "prefixd_storage_disk_condition", "1 for the condition of the disk, 0 for the others", condition)?;
     let reopenings = status.log_reopenings;
     counter(
@@ -117,8 +119,8 @@ fn encode_disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt:
         "Times the log was reopened after the disk was full",
         reopenings,
     )?;
-    let bad = status.snapshots_set_aside;
-    counter(encoder, "prefixd_storage_snapshots_set_aside", "Corrupt snapshots that were renamed", bad)?;
+    let set_aside = status.snapshots_set_aside;
+    counter(encoder, "prefixd_storage_snapshots_set_aside", "Corrupt snapshots that were renamed", set_aside)?;
     let fetched = status.snapshots_fetched;
     counter(
         encoder,

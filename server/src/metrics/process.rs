@@ -1,10 +1,10 @@
-//! Metrics that Prometheus clients have in common: CPU time, memory and files of the process, as reported by the kernel.
+//! Metrics of the process: the standard `process_*` metrics of Prometheus clients, and dropped log lines.
 
 use crate::metrics::family::{counter, gauge};
 use prefixd_net::log_writer::STDERR;
 use procfs::process::{LimitValue, Process};
 use procfs::{ProcResult, boot_time_secs, page_size, ticks_per_second};
-use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use std::fmt;
 
@@ -22,7 +22,7 @@ pub struct ProcessResources {
 /// Reads the resources of this process.
 ///
 /// # Errors
-/// The kernel doesn't report them.
+/// /proc can't be read.
 pub fn read() -> ProcResult<ProcessResources> {
     let process = Process::myself()?;
     let stat = process.stat()?;
@@ -45,7 +45,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, process: Option<Proces
     let Some(process) = process else { return Ok(()) };
     let help = "User and system CPU time of the process";
     let mut cpu = encoder.encode_descriptor("process_cpu_seconds", help, None, MetricType::Counter)?;
-    cpu.encode_counter::<prometheus_client::encoding::NoLabelSet, _, f64>(&process.cpu_s, None)?;
+    cpu.encode_counter::<NoLabelSet, _, f64>(&process.cpu_s, None)?;
     for (name, help, value) in [
         ("process_start_time_seconds", "Start of the process since the Unix epoch", process.start_s),
         ("process_resident_memory_bytes", "Resident memory of the process", process.resident_bytes as f64),

@@ -1,4 +1,5 @@
-//! The results of the calls on the gRPC port, as a metric and as the outcomes of the last minute.
+//! Counts the results of the calls on the gRPC port. The counts are exported as a metric. Their sums over the last
+//! minute go into the node's status, which reports an error that clients keep receiving.
 
 use crate::metrics::family::counters;
 use parking_lot::Mutex;
@@ -18,9 +19,9 @@ const KINDS: [(Kind, &str); 4] =
     [(Kind::Other, "other"), (Kind::Lookup, "lookup"), (Kind::Report, "report"), (Kind::Heartbeat, "heartbeat")];
 /// Seconds that the outcomes cover.
 const WINDOW_SECONDS: usize = 60;
-/// Failures must be spread over so many seconds. An election or a restart is shorter.
+/// Errors are persistent only if they occur in at least this many seconds. An election or a restart is shorter.
 const MIN_FAILING_SECONDS: usize = 5;
-/// Failures have ended after a pause of so many times their longest distance.
+/// Errors have ended once none has occurred for this multiple of the longest interval between two errors.
 const ENDING_PAUSE_FACTOR: usize = 3;
 
 /// What a client got: a gRPC status code, or a lookup's reason TIMEOUT.
@@ -99,7 +100,7 @@ impl ResultCounters {
         self.counts[kind as usize][result as usize].fetch_add(1, Relaxed);
     }
 
-    /// Remembers who got a result, unless that would have to wait.
+    /// Remembers the latest caller that received a result. Does nothing if the lock is contended.
     pub(crate) fn set_last_caller(&self, kind: Kind, result: CallResult, caller: String) {
         if let Some(mut last) = self.last_callers[kind as usize][result as usize].try_lock() {
             *last = caller;
@@ -110,7 +111,7 @@ impl ResultCounters {
         self.counts[kind as usize].each_ref().map(|count| count.load(Relaxed))
     }
 
-    /// Gives the node the outcomes of the last minute, once per second.
+    /// Publishes the outcomes of the last minute in the node's status, once per second. Never returns.
     pub(crate) async fn keep_publishing(&self, node: Node) {
         let mut windows = KINDS.map(|(kind, _)| (kind, Window::default()));
         loop {
@@ -144,6 +145,7 @@ impl ResultCounters {
 #[derive(Default)]
 struct Window {
     seconds: VecDeque<Counts>,
+    /// The counts since the start, at the end of the latest second.
     totals: Counts,
 }
 
@@ -171,7 +173,7 @@ impl Window {
         outcomes
     }
 
-    /// The most frequent error, if most calls had one, and that is neither brief nor over.
+    /// Returns the most frequent error if most calls end in errors, and the errors have lasted for a while and continue.
     fn persistent_error(&self) -> Option<CallResult> {
         let errors = || CallResult::VARIANTS.iter().copied().filter(|result| *result != CallResult::Ok);
         let mut failing_ages = Vec::new();
@@ -186,7 +188,9 @@ impl Window {
         let pause = *failing_ages.first()?;
         let longest_interval = failing_ages.windows(2).map(|ages| ages[1] - ages[0]).max()?;
         let error_count: u64 = errors().map(|error| self.sum(error)).sum();
-        if pause >= ENDING_PAUSE_FACTOR * longest_interval || error_count <= self.sum(CallResult::Ok) {
+        let has_ended = pause >= ENDING_PAUSE_FACTOR * longest_interval;
+        let is_majority = error_count > self.sum(CallResult::Ok);
+        if has_ended || !is_majority {
             return None;
         }
         errors().max_by_key(|error| self.sum(*error))

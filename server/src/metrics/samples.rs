@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::Mutex;
 
-/// Age up to which all streams get the same samples.
+/// Time for which samples are cached, so that all streams share them.
 const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// Value of one series.
@@ -23,7 +23,12 @@ pub struct Sample {
 /// Latest samples of all metrics.
 pub struct MetricSamples {
     registry: Arc<Registry>,
-    latest: Mutex<Option<(Instant, Arc<[Sample]>)>>,
+    latest: Mutex<Option<Cached>>,
+}
+
+struct Cached {
+    taken_at: Instant,
+    samples: Arc<[Sample]>,
 }
 
 impl MetricSamples {
@@ -32,25 +37,30 @@ impl MetricSamples {
         Self { registry: Arc::new(registry), latest: Mutex::default() }
     }
 
-    /// Returns the current samples. They are computed once for callers that come at the same time.
+    /// Returns samples that are at most [`MAX_AGE`] old.
     pub async fn latest(&self) -> Arc<[Sample]> {
         let mut latest = self.latest.lock().await;
-        if let Some((since, samples)) = &*latest
-            && since.elapsed() < MAX_AGE
+        if let Some(Cached { taken_at, samples }) = &*latest
+            && taken_at.elapsed() < MAX_AGE
         {
             return Arc::clone(samples);
         }
         let registry = Arc::clone(&self.registry);
-        let samples = tokio::task::spawn_blocking(move || {
-            let mut page = String::new();
-            let is_encoded = prometheus_text::encode(&mut page, &registry).is_ok();
-            let now_us = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros());
-            if is_encoded { parse(&page, i64::try_from(now_us).unwrap_or(i64::MAX)) } else { Vec::new() }
-        });
+        let samples = tokio::task::spawn_blocking(move || collect(&registry));
         let samples: Arc<[Sample]> = samples.await.unwrap_or_default().into();
-        *latest = Some((Instant::now(), Arc::clone(&samples)));
+        *latest = Some(Cached { taken_at: Instant::now(), samples: Arc::clone(&samples) });
         samples
     }
+}
+
+/// Reads all series through the text format, because a registry can only be encoded. Blocking.
+fn collect(registry: &Registry) -> Vec<Sample> {
+    let mut page = String::new();
+    if prometheus_text::encode(&mut page, registry).is_err() {
+        return Vec::new();
+    }
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    parse(&page, i64::try_from(now.as_micros()).unwrap_or(i64::MAX))
 }
 
 /// Converts a page in the Prometheus text format.

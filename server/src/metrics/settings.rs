@@ -6,7 +6,9 @@ use prefixd_proto::finding::{Finding, Severity};
 /// How the settings file differs from the settings in use.
 #[derive(Debug, Default)]
 pub(crate) struct SettingsStatus {
+    /// Number of successful reloads.
     pub(crate) reloads: u64,
+    /// Number of rejected reloads.
     pub(crate) failures: u64,
     /// Why the latest content was rejected.
     pub(crate) error: Option<String>,

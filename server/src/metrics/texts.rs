@@ -1,12 +1,12 @@
 //! Metrics of the work on texts: tokenized prompts and rendered templates.
 
-use crate::metrics::family::counters;
+use crate::metrics::family::counters_by;
 use prefixd_tokenizer::TokenizeError;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Results of tokenizing the prompt text of a lookup, and their labels.
+/// Results of tokenizing the prompt text of a lookup, and their labels. `None` is success.
 const TOKENIZATIONS: [(Option<TokenizeError>, &str); 6] = [
     (None, "ok"),
     (Some(TokenizeError::UnknownModel), "unknown_model"),
@@ -48,36 +48,25 @@ pub struct TextCounters {
 }
 
 impl TextCounters {
-    /// Counts the prompt text of a lookup.
+    /// Counts the tokenization of a lookup's prompt, with its error if it failed.
     pub fn record_tokenization(&self, error: Option<TokenizeError>) {
-        if let Some((_, counter)) =
-            TOKENIZATIONS.iter().zip(&self.tokenizations).find(|((known, _), _)| *known == error)
-        {
-            counter.fetch_add(1, Relaxed);
+        if let Some(position) = TOKENIZATIONS.iter().position(|(result, _)| *result == error) {
+            self.tokenizations[position].fetch_add(1, Relaxed);
         }
     }
 
     /// Counts a call of RenderTemplate.
     pub fn record_rendering(&self, result: RenderResult) {
-        if let Some(counter) = self.renderings.get(result as usize) {
-            counter.fetch_add(1, Relaxed);
-        }
+        self.renderings[result as usize].fetch_add(1, Relaxed);
     }
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let tokenizations = TOKENIZATIONS.into_iter().zip(&self.tokenizations);
-        counters(
-            encoder,
-            "prefixd_tokenizations",
-            "Prompt texts of lookups by result of the tokenization",
-            tokenizations.map(|((_, result), n)| ([("result", result)], n.load(Relaxed))),
-        )?;
-        let renderings = RenderResult::ALL.into_iter().zip(&self.renderings);
-        counters(
-            encoder,
-            "prefixd_render_template_calls",
-            "RenderTemplate calls by reason_code",
-            renderings.map(|(result, n)| ([("reason_code", result.as_str())], n.load(Relaxed))),
-        )
+        let labels = TOKENIZATIONS.into_iter().map(|(_, label)| label);
+        let help = "Prompt texts of lookups by result of the tokenization";
+        counters_by(encoder, "prefixd_tokenizations", help, "result", labels.zip(&self.tokenizations))?;
+
+        let labels = RenderResult::ALL.into_iter().map(RenderResult::as_str);
+        let help = "RenderTemplate calls by reason_code";
+        counters_by(encoder, "prefixd_render_template_calls", help, "reason_code", labels.zip(&self.renderings))
     }
 }

@@ -1,5 +1,5 @@
-//! Lookups, their prompt tokens, and reports of the last hour, for the overview. Keeps a sample of the counters every
-//! [`INTERVAL`].
+//! The traffic of the last minute and the last hour, for the overview. The counters are sampled every [`INTERVAL`], and
+//! the traffic is the difference between samples. An extension keeps a [`TrafficHistory`] of its own.
 
 use crate::metrics::Metrics;
 use parking_lot::Mutex;
@@ -22,15 +22,15 @@ const INTERVALS: usize = 120;
 pub struct TrafficTotals {
     /// Prompt tokens that gateways asked about.
     pub asked: u64,
-    /// Those of them that a recommended engine was expected to have cached.
+    /// The part of `asked` that a recommended engine was expected to have cached.
     pub matched: u64,
-    /// Prompt tokens that the engines in the pools have looked for in their caches.
+    /// Prompt tokens that the engines of an extension have looked up in their caches.
     pub engines_queried: u64,
-    /// Those of them that they have found.
+    /// The part of `engines_queried` that the engines found cached.
     pub engines_found: u64,
-    /// Lookups.
+    /// Number of lookups.
     pub lookups: u64,
-    /// Lookups without a match by reason, in words for people.
+    /// Lookups without a match by human-readable reason.
     pub without_hint: BTreeMap<&'static str, u64>,
     /// LookupRoute calls by reason code.
     pub reason_codes: BTreeMap<&'static str, u64>,
@@ -58,13 +58,13 @@ pub struct LastMinute {
 pub struct LastHour {
     /// Length of an interval in seconds.
     pub interval_s: u64,
-    /// Prompt tokens that gateways asked about, by interval. The last one isn't over.
+    /// Prompt tokens that gateways asked about, by interval. The last interval is still in progress.
     pub asked: Vec<u64>,
-    /// Those of them that a recommended engine was expected to have cached.
+    /// The part of `asked` that a recommended engine was expected to have cached.
     pub matched: Vec<u64>,
-    /// Prompt tokens that the engines in the pools have looked for in their caches in the whole hour.
+    /// Prompt tokens that the engines of an extension have looked up in their caches in the whole hour.
     pub engines_queried: u64,
-    /// Those of them that they have found.
+    /// The part of `engines_queried` that the engines found cached.
     pub engines_found: u64,
     /// Lookups in the whole hour.
     pub lookups: u64,
@@ -81,7 +81,7 @@ pub struct LastHour {
 /// Number of lookups with one reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReasonCount {
-    /// Reason for people.
+    /// A reason code or a human-readable reason.
     pub reason: String,
     /// Number of lookups.
     pub count: u64,
@@ -131,7 +131,7 @@ impl TrafficHistory {
         }
     }
 
-    /// Adds a sample.
+    /// Adds a sample, and drops the one that is an hour old.
     fn record(&self, sample: Sample) {
         let mut samples = self.0.lock();
         if samples.len() == INTERVALS {
@@ -251,6 +251,7 @@ fn add_series<T: Copy + Default>(own: &mut Vec<T>, other: &[T], add: impl Fn(T, 
     }
 }
 
+/// Adds two rates. The sum is unknown only if both are.
 fn add_known(own: Option<f64>, other: Option<f64>) -> Option<f64> {
     match (own, other) {
         (Some(own), Some(other)) => Some(own + other),

@@ -1,4 +1,5 @@
-//! The HTTP ports answer from the start of the process, and get the node once it has loaded its state.
+//! The state behind the HTTP ports. The ports open before the node has loaded its index, so their handlers receive a
+//! [`LoadedNode`] later, through a `OnceLock`.
 
 use crate::extension::Extension;
 use crate::health::HealthSampler;

@@ -25,21 +25,49 @@ use prefixd_net::single_flight::SingleFlight;
 use prefixd_net::tls::ConnectionSlot;
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::registry::Registry;
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use tower_http::trace::TraceLayer;
 
-const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
-/// Bytes of metrics pages that clients haven't read yet. A page counts as at most a quarter of that, so that a large
-/// one can still be scraped.
+/// Maximum size of the metrics pages that clients haven't read yet.
 const UNSENT_PAGE_BYTES: usize = 8 << 20;
+/// One page is charged at most this much, so that a page of any size can be scraped.
+const MAX_PAGE_CHARGE: usize = UNSENT_PAGE_BYTES / 4;
+
+#[derive(Copy, Clone)]
+enum MetricsFormat {
+    Prometheus,
+    OpenMetrics,
+}
+
+impl MetricsFormat {
+    fn requested_by(headers: &HeaderMap) -> Self {
+        if accepts(headers, "application/openmetrics-text") { Self::OpenMetrics } else { Self::Prometheus }
+    }
+
+    fn content_type(self) -> &'static str {
+        match self {
+            Self::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
+            Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+        }
+    }
+
+    fn encode(self, registry: &Registry) -> Result<Bytes, fmt::Error> {
+        let mut page = String::new();
+        match self {
+            Self::Prometheus => prometheus_text::encode(&mut page, registry)?,
+            Self::OpenMetrics => text::encode(&mut page, registry)?,
+        }
+        Ok(page.into())
+    }
+}
 
 /// State of the request handlers.
 #[derive(Clone)]
 struct PublicState {
     loaded: Arc<OnceLock<LoadedNode>>,
-    plain: MetricsPages,
+    prometheus: MetricsPages,
     openmetrics: MetricsPages,
     unsent_pages: Budget<Option<IpAddr>>,
 }
@@ -47,11 +75,10 @@ struct PublicState {
 /// Metrics pages in one format; `None` if encoding failed.
 type MetricsPages = SingleFlight<Option<Bytes>>;
 
-/// Routes of the public port. `loaded` is set when the node has loaded its state. `is_loopback` is true if only this
-/// machine can connect.
-pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, is_loopback: bool) -> Router {
+/// Routes of the public port, which listens on `listen_ip`. `loaded` is set when the node has loaded its state.
+pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, listen_ip: IpAddr) -> Router {
     let refuse_other_sites = map_request(move |request: Request| async move {
-        match same_site::check(request.headers(), is_loopback) {
+        match same_site::check(request.headers(), listen_ip) {
             Err(reason) if request.uri().path() == "/metrics" => Err((StatusCode::FORBIDDEN, reason)),
             _ => Ok(request),
         }
@@ -61,14 +88,14 @@ pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, is_l
 
 /// The routes that an extension's ports may have too. `/health` is for load balancers that were set up for an engine.
 pub fn health_and_metrics(loaded: Arc<OnceLock<LoadedNode>>) -> Router {
-    let plain = MetricsPages::default();
-    let openmetrics = plain.with_same_permit();
+    let prometheus = MetricsPages::default();
+    let openmetrics = prometheus.with_same_permit();
     Router::new()
         .route("/healthz", get(async || "ok\n"))
         .route("/health", get(ready))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(PublicState { loaded, plain, openmetrics, unsent_pages: Budget::shared(UNSENT_PAGE_BYTES) })
+        .with_state(PublicState { loaded, prometheus, openmetrics, unsent_pages: Budget::shared(UNSENT_PAGE_BYTES) })
 }
 
 /// Opens a span for each request. Responses with status 503 are normal while a node starts and aren't logged as errors.
@@ -94,31 +121,28 @@ async fn metrics(
     connection: Option<Extension<ConnectionSlot>>,
     headers: HeaderMap,
 ) -> Response {
-    let PublicState { loaded, plain, openmetrics, unsent_pages } = public;
+    let PublicState { loaded, prometheus, openmetrics, unsent_pages } = public;
     if loaded.get().is_none() {
         return unready("loading");
     }
-    let is_openmetrics = headers
-        .get(ACCEPT)
-        .and_then(|accept| accept.to_str().ok())
-        .is_some_and(|accept| accept.contains("application/openmetrics-text"));
-    let (pages, content_type) = if is_openmetrics { (openmetrics, OPENMETRICS) } else { (plain, PLAIN) };
-    let page = pages.run(move || encode(&loaded.get()?.registry, is_openmetrics)).await;
-    let Some(page) = page.ok().flatten() else {
+    let format = MetricsFormat::requested_by(&headers);
+    let pages = match format {
+        MetricsFormat::Prometheus => prometheus,
+        MetricsFormat::OpenMetrics => openmetrics,
+    };
+    let encode = move || format.encode(&loaded.get()?.registry).ok();
+    let Ok(Some(page)) = pages.run(encode).await else {
         return (StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics\n").into_response();
     };
     let client = connection.map(|connection| connection.remote_addr().ip());
-    match unsent_pages.charge(client, page.len().min(UNSENT_PAGE_BYTES / 4)) {
-        Some(charge) => ([(CONTENT_TYPE, content_type)], hold_until_sent(page, charge)).into_response(),
+    match unsent_pages.charge(client, page.len().min(MAX_PAGE_CHARGE)) {
+        Some(charge) => ([(CONTENT_TYPE, format.content_type())], hold_until_sent(page, charge)).into_response(),
         None => (StatusCode::TOO_MANY_REQUESTS, "too many responses are unread\n").into_response(),
     }
 }
 
-fn encode(registry: &Registry, is_openmetrics: bool) -> Option<Bytes> {
-    let mut page = String::new();
-    let encoded = match is_openmetrics {
-        true => text::encode(&mut page, registry),
-        false => prometheus_text::encode(&mut page, registry),
-    };
-    encoded.ok().map(|()| page.into())
+/// True if the Accept header mentions a media type.
+fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
+    let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
+    accept.is_some_and(|accept| accept.contains(media_type))
 }

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// Time for which an overview is used again, so that many callers cost no more than one.
+/// Time for which an overview is cached, so that many callers cost no more than one.
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Maximum size of the names and addresses of the engines in bytes.
 const MAX_NAME_BYTES: usize = 4 << 20;
@@ -30,23 +30,34 @@ pub struct EncodedOverview {
     pub json: Bytes,
 }
 
-/// Makes overviews. Both HTTP ports share it.
+struct Cached {
+    built_at: Instant,
+    overview: EncodedOverview,
+}
+
+/// Builds and caches overviews. Both HTTP ports share one instance.
 pub struct Overviews {
     /// Set when the node has loaded its state.
     loaded: Arc<OnceLock<LoadedNode>>,
     metrics: Arc<Metrics>,
     events: parking_lot::Mutex<Events>,
-    /// One for each [`Window`].
-    latest: [Mutex<Option<(Instant, EncodedOverview)>>; 2],
+    recent: Mutex<Option<Cached>>,
+    hour: Mutex<Option<Cached>>,
 }
 
 impl Overviews {
-    /// Makes overviews of a node, which is set when it has loaded its state.
+    /// Creates an empty cache. `loaded` is set when the node has loaded its state.
     pub fn new(loaded: Arc<OnceLock<LoadedNode>>, metrics: Arc<Metrics>) -> Arc<Self> {
-        Arc::new(Self { loaded, metrics, events: parking_lot::Mutex::default(), latest: Default::default() })
+        Arc::new(Self {
+            loaded,
+            metrics,
+            events: parking_lot::Mutex::default(),
+            recent: Mutex::default(),
+            hour: Mutex::default(),
+        })
     }
 
-    /// Observes the nodes and the engines, also while nobody asks for an overview. It never ends.
+    /// Records the changes of the nodes and the engines, even while nobody requests an overview. Never returns.
     pub async fn record_events(self: Arc<Self>) {
         loop {
             tokio::time::sleep(EVENT_INTERVAL).await;
@@ -65,8 +76,13 @@ impl Overviews {
     /// Returns an overview that is at most a second old; `None` while the node loads its state.
     pub async fn latest(&self, window: Window) -> Option<EncodedOverview> {
         let node = &self.loaded.get()?.node;
-        let mut latest = self.latest[window as usize].lock().await;
-        if let Some((_, overview)) = latest.as_ref().filter(|(made_at, _)| made_at.elapsed() < MAX_AGE) {
+        let mut latest = match window {
+            Window::Recent => self.recent.lock().await,
+            Window::Hour => self.hour.lock().await,
+        };
+        if let Some(Cached { built_at, overview }) = &*latest
+            && built_at.elapsed() < MAX_AGE
+        {
             return Some(overview.clone());
         }
         let (members, activity) = tokio::join!(node.list_members(), ClusterActivity::ask_peers(node));
@@ -76,7 +92,7 @@ impl Overviews {
         // Thousands of engines take some milliseconds, and one thread serves both HTTP ports.
         let make = move || encode(loaded.get()?, &members, activity, &metrics, events, window);
         let overview = tokio::task::spawn_blocking(make).await.ok()??;
-        *latest = Some((Instant::now(), overview.clone()));
+        *latest = Some(Cached { built_at: Instant::now(), overview: overview.clone() });
         Some(overview)
     }
 }
@@ -121,7 +137,7 @@ fn encode(
 }
 
 fn node_row(member: &MemberStatus, leader: Option<u64>, activity: &ClusterActivity) -> NodeRow {
-    // A leader that has never heard from a member takes its log to be empty.
+    // A leader that has never heard from a member assumes that the member's log is empty.
     let is_lag_known = member.ready.is_some() || member.heard_ms.is_some();
     NodeRow {
         name: member.name.clone(),
@@ -136,39 +152,47 @@ fn node_row(member: &MemberStatus, leader: Option<u64>, activity: &ClusterActivi
 
 /// Returns the role of a member: leader, voter or learner.
 pub fn member_role(member: &MemberStatus, leader: Option<u64>) -> &'static str {
-    match (leader == Some(member.node_id), member.voter) {
-        (true, _) => "leader",
-        (false, true) => "voter",
-        (false, false) => "learner",
+    if leader == Some(member.node_id) {
+        "leader"
+    } else if member.voter {
+        "voter"
+    } else {
+        "learner"
     }
 }
 
-/// Rows of the first engines.
+/// Returns the rows of as many replicas as [`MAX_ENGINES`] and [`MAX_NAME_BYTES`] allow.
 fn engine_rows(replicas: Vec<ReplicaStatus>, now_us: u64) -> Vec<EngineRow> {
     let mut rows = Vec::new();
     let mut name_bytes = 0;
-    for replica in replicas {
+    for replica in replicas.into_iter().take(MAX_ENGINES) {
         let row = engine_row(replica, now_us);
         name_bytes +=
             row.tenant.len() + row.model.len() + row.replica.len() + row.address.len() + row.hash_scheme.len();
-        if rows.len() < MAX_ENGINES && name_bytes <= MAX_NAME_BYTES {
-            rows.push(row);
+        if name_bytes > MAX_NAME_BYTES {
+            break;
         }
+        rows.push(row);
     }
     rows
 }
 
 fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
     let ReplicaStatus { id, scheme, entries, stats, engine } = replica;
-    let state = match engine.as_ref().map(|engine| engine.state.status) {
+    let status = engine.as_ref().map(|engine| engine.state.status);
+    let state = match status {
         Some(EngineStatus::Active) => "active",
         Some(EngineStatus::Silent) => "silent",
         Some(EngineStatus::Leaving) => "leaving",
         None => "unregistered",
     };
-    let last_report_us = engine.as_ref().map(|engine| engine.state.last_report_us).or(stats.map(|(_, at_us)| at_us));
+    let (stats, stats_at_us) = stats.unzip();
+    let last_report_us = engine.as_ref().map(|engine| engine.state.last_report_us).or(stats_at_us);
     // The load of an engine that doesn't report any more is unknown.
-    let stats = stats.map(|(stats, _)| stats).filter(|_| state != "silent" && state != "leaving");
+    let stats = match status {
+        Some(EngineStatus::Silent | EngineStatus::Leaving) => None,
+        Some(EngineStatus::Active) | None => stats,
+    };
     let (info, conflict) = engine.map(|engine| (engine.engine.registration.info, engine.conflict)).unwrap_or_default();
     EngineRow {
         tenant: id.tenant,

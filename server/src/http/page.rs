@@ -2,13 +2,14 @@
 //! port serves only the status summary.
 
 use crate::advice::summary::StatusSummary;
+use crate::http::accepts;
 use crate::http::loaded::LoadedNode;
 use crate::http::overview::Overviews;
 use crate::overview::Window;
 use axum::Router;
 use axum::extract::Path;
 use axum::http::header::{
-    ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -16,10 +17,11 @@ use axum::routing::get;
 use prefixd_proto::finding::Severity;
 use std::sync::{Arc, OnceLock};
 
-/// Nothing is loaded from elsewhere, and no script or style may be in the HTML.
-const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
-                      form-action 'none'; frame-ancestors 'none'";
+/// Forbids resources from other origins, and inline scripts and styles.
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+                               img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+const TEXT: &str = "text/plain; charset=utf-8";
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -35,7 +37,7 @@ const FILES: [(&str, &str, &str); 9] = [
     ("/charts.js", SCRIPT, include_str!("page/charts.js")),
     ("/uplot/uPlot.iife.min.js", SCRIPT, include_str!("page/uplot/uPlot.iife.min.js")),
     ("/uplot/uPlot.min.css", CSS, include_str!("page/uplot/uPlot.min.css")),
-    ("/uplot/LICENSE", "text/plain; charset=utf-8", include_str!("page/uplot/LICENSE")),
+    ("/uplot/LICENSE", TEXT, include_str!("page/uplot/LICENSE")),
 ];
 
 /// Routes of the page on the internal port.
@@ -74,16 +76,15 @@ fn file(content_type: &'static str, content: impl IntoResponse) -> Response {
     (headers, content).into_response()
 }
 
-/// The status summary as HTML for browsers, as text for others. Without the next step, which may contain addresses.
+/// Returns the status summary, as HTML for browsers and as text otherwise. The next step is omitted, because it may
+/// contain addresses.
 async fn summary_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response {
     let summary =
         overviews.latest(Window::Recent).await.map_or_else(StatusSummary::loading, |overview| overview.summary);
     let title = summary.title();
     let explanation = summary.public_explanation();
-    let accepts_html =
-        headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).is_some_and(|accept| accept.contains("text/html"));
-    if !accepts_html {
-        return file("text/plain; charset=utf-8", format!("{title}\n{explanation}\n"));
+    if !accepts(&headers, "text/html") {
+        return file(TEXT, format!("{title}\n{explanation}\n"));
     }
     let class = match summary.severity() {
         None => "ok",

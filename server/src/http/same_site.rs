@@ -1,4 +1,4 @@
-//! Keeps the pages of other sites away from a port without tokens, which a browser would reach on their behalf.
+//! Protects a port without tokens from requests that a browser sends on behalf of another site.
 
 use axum::http::HeaderMap;
 use axum::http::header::{HOST, ORIGIN};
@@ -6,8 +6,8 @@ use axum::http::uri::Authority;
 use std::net::IpAddr;
 
 /// Checks that no page of another site has sent a request. Such a page can also point its own host name at a loopback
-/// address (DNS rebinding), so a port that `is_loopback` accepts only names that can't belong to another site.
-pub(super) fn check(headers: &HeaderMap, is_loopback: bool) -> Result<(), &'static str> {
+/// address (DNS rebinding), so a loopback port accepts only names that can't belong to another site.
+pub(super) fn check(headers: &HeaderMap, listen_ip: IpAddr) -> Result<(), &'static str> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = text(HOST.as_str());
     let is_foreign = match (text("sec-fetch-site"), text(ORIGIN.as_str())) {
@@ -18,7 +18,7 @@ pub(super) fn check(headers: &HeaderMap, is_loopback: bool) -> Result<(), &'stat
     if is_foreign {
         return Err("pages of other sites may not call this port");
     }
-    if is_loopback && !host.is_none_or(is_local_name) {
+    if listen_ip.is_loopback() && host.is_some_and(|host| !is_local_name(host)) {
         return Err("this port has no tokens, and must be called by its IP address or as localhost");
     }
     Ok(())
@@ -52,7 +52,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(HOST, HeaderValue::from_static(host));
             headers.insert(name, HeaderValue::from_static(value));
-            let passes = [true, false].map(|is_loopback| check(&headers, is_loopback).is_ok());
+            let passes = [[127, 0, 0, 1], [0, 0, 0, 0]].map(|ip| check(&headers, IpAddr::from(ip)).is_ok());
             assert_eq!(passes, [on_loopback, elsewhere], "{headers:?}");
         }
     }

@@ -19,7 +19,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct NodeActivity {
     applied_index: u64,
     entries: u64,
-    /// 0 for no limit.
+    /// Limit of the entries; 0 if there is none.
     max_entries: u64,
     index_bytes: u64,
     snapshot_age_s: Option<u64>,
@@ -59,10 +59,7 @@ impl ClusterActivity {
     /// Asks all other members at the same time.
     pub(crate) async fn ask_peers(node: &Node) -> Self {
         let (_, peers) = node.other_members().unwrap_or_default();
-        let mut calls = Vec::new();
-        for member in peers.into_keys() {
-            calls.push(ask_peer(node, member));
-        }
+        let calls = peers.into_keys().map(|member| ask_peer(node, member));
         let answers = join_all(calls).await;
         Self(answers.into_iter().flatten().collect())
     }
@@ -86,7 +83,7 @@ impl ClusterActivity {
         total
     }
 
-    /// Returns the sum of the nodes' rates. Every node has all entries, so the size is that of the most current node.
+    /// Returns the sum of the nodes' rates, and the size of the index on the most current node; `None` without nodes.
     pub(crate) fn index_summary(&self) -> Option<IndexSummary> {
         let most_current = self.0.values().max_by_key(|node| node.applied_index)?;
         let mut total = LastMinute::default();

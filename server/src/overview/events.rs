@@ -1,6 +1,7 @@
-//! Recent changes of the nodes and the engines, which a node finds by comparing its observations.
+//! Recent changes of the nodes and the engines. A node observes their state at an interval, and each difference between
+//! two observations becomes an event.
 
-use prefixd_index::engine::EngineStatus;
+use prefixd_index::engine::{EngineStatus, ReplicaId};
 use prefixd_raft::Node;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,17 +46,17 @@ impl EventLog {
 #[derive(Default)]
 pub(crate) struct Observation {
     time_s: u64,
+    /// Name of this node.
     node: String,
     leader: Option<String>,
     /// Names of the other members, each with whether this node is connected to it.
     peers: BTreeMap<String, bool>,
-    /// By tenant, model and replica id.
-    registrations: BTreeMap<[String; 3], Registration>,
+    registrations: BTreeMap<ReplicaId, Registration>,
 }
 
 struct Registration {
     epoch: u64,
-    /// Nodes also register an engine again when they hand it over to each other.
+    /// True if a node has registered the engine. A new epoch may then be a handover between nodes, and not a restart.
     is_from_node: bool,
     status: EngineStatus,
 }
@@ -63,12 +64,12 @@ struct Registration {
 /// The latest events, and the observation with which the next one is compared.
 #[derive(Default)]
 pub(crate) struct Events {
-    previous: Observation,
+    previous: Option<Observation>,
     log: EventLog,
 }
 
 impl Observation {
-    /// `connected` has the ids of the peers whose live state this node receives.
+    /// Reads the current state. `connected` has the ids of the peers whose live state this node receives.
     pub(crate) fn new(node: &Node, connected: &BTreeSet<u64>) -> Self {
         let status = node.status();
         let mut now = Self { time_s: status.wall_us / 1_000_000, node: status.node_name, ..Self::default() };
@@ -88,8 +89,7 @@ impl Observation {
                 is_from_node: replica.engine.registration.info.is_from_node,
                 status: replica.state.status,
             };
-            let id = replica.engine.registration.id;
-            now.registrations.insert([id.tenant, id.model, id.replica], registration);
+            now.registrations.insert(replica.engine.registration.id, registration);
         }
         now
     }
@@ -104,9 +104,6 @@ impl Observation {
 
     fn changes_of_nodes(&self, before: &Self) -> Vec<Event> {
         let mut events = Vec::new();
-        if before.node.is_empty() {
-            events.push(self.notice(format!("Node {} has started.", self.node)));
-        }
         for (name, is_connected) in &self.peers {
             match (before.peers.get(name), is_connected) {
                 (Some(true), false) => {
@@ -128,7 +125,7 @@ impl Observation {
     fn changes_of_engines(&self, before: &Self) -> Vec<Event> {
         let mut events = Vec::new();
         for (key, registration) in &self.registrations {
-            let [.., id] = key;
+            let id = &key.replica;
             let Some(old) = before.registrations.get(key) else { continue };
             if registration.epoch != old.epoch && !registration.is_from_node {
                 events.push(self.notice(format!("Engine {id} has registered again, probably after a restart.")));
@@ -147,10 +144,14 @@ impl Observation {
 impl Events {
     /// Adds the changes since the previous observation.
     pub(crate) fn observe(&mut self, now: Observation) {
-        for event in [now.changes_of_engines(&self.previous), now.changes_of_nodes(&self.previous)].concat() {
+        if self.previous.is_none() {
+            self.log.push(now.notice(format!("Node {} has started.", now.node)));
+        }
+        let before = self.previous.take().unwrap_or_default();
+        for event in [now.changes_of_engines(&before), now.changes_of_nodes(&before)].concat() {
             self.log.push(event);
         }
-        self.previous = now;
+        self.previous = Some(now);
     }
 
     /// The events, the newest first.

@@ -24,7 +24,7 @@ pub enum Window {
 /// JSON document of GET /overview. Unknown values are null.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Overview {
-    /// Node that made it.
+    /// Name of the node that built the overview.
     pub node: String,
     /// Release of the node.
     pub release: String,
@@ -33,11 +33,11 @@ pub struct Overview {
     /// All findings of this node, the worst first. `verdict` describes the first.
     #[serde(default)]
     pub findings: Vec<Finding>,
-    /// Nodes by name.
+    /// The members, sorted by name.
     pub nodes: Vec<NodeRow>,
-    /// Engines by tenant, model and name; at most 4,096.
+    /// At most [`MAX_ENGINES`] replicas, sorted by tenant, model and id.
     pub engines: Vec<EngineRow>,
-    /// Number of all engines.
+    /// Number of engines, including those that `engines` omits.
     pub engine_count: u64,
     /// Size and current traffic of the index. Absent in earlier releases.
     pub index_summary: Option<IndexSummary>,
@@ -106,7 +106,7 @@ pub struct NodeUsage {
 /// Member of the cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeRow {
-    /// Name.
+    /// Name of the node.
     pub name: String,
     /// leader, voter or learner.
     pub role: String,
@@ -114,7 +114,7 @@ pub struct NodeRow {
     pub ready: Option<bool>,
     /// Log entries behind the leader.
     pub lag: Option<u64>,
-    /// Staleness; unknown if the node hasn't caught up since its start.
+    /// Time by which the node's index may lag behind the leader's; unknown if the node hasn't caught up since its start.
     pub stale_ms: Option<u64>,
     /// Resident memory.
     pub memory_bytes: Option<u64>,
@@ -122,14 +122,14 @@ pub struct NodeRow {
     pub usage: Option<NodeUsage>,
 }
 
-/// Engine with its latest report.
+/// A replica of an engine, with its latest report.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct EngineRow {
-    /// Tenant.
+    /// Tenant for which the replica reports.
     pub tenant: String,
-    /// Model.
+    /// Model that the engine serves.
     pub model: String,
-    /// Name, as lookups return it.
+    /// Replica id, as lookups return it.
     pub replica: String,
     /// active, silent or leaving; unregistered if a producer reports for it without a registration. An extension
     /// may add engines with other states.
@@ -138,21 +138,21 @@ pub struct EngineRow {
     pub address: String,
     /// Hash scheme of the reports; empty if it is unknown.
     pub hash_scheme: String,
-    /// Requests that it works on.
+    /// Number of running requests.
     pub running: Option<u32>,
-    /// Requests in its queue.
+    /// Number of queued requests.
     pub waiting: Option<u32>,
     /// Used part of the KV cache, from 0 to 1.
     pub kv_usage: Option<f32>,
     /// Hit rate of its prefix cache, from 0 to 1.
     pub hit_rate: Option<f32>,
-    /// Blocks that the index has of it.
+    /// Number of the replica's entries in the index.
     pub blocks: u64,
     /// Seconds since its last report.
     pub last_report_s: Option<u64>,
-    /// Contradiction to other engines, for people.
+    /// Describes how the registration contradicts those of other engines.
     pub conflict: Option<String>,
-    /// Its id in requests, which its data-parallel ranks share; only an extension sets it.
+    /// The engine's id, which its data-parallel ranks share; only an extension sets it.
     pub engine: Option<String>,
     /// prefill, decode or both; only an extension sets it.
     pub role: Option<String>,

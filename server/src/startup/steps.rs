@@ -75,14 +75,14 @@ impl<'a> Startup<'a> {
         let connections =
             [("http", public_limits.connections.clone()), ("internal", internal_limits.connections.clone())];
         _ = self.metrics.connections.http.set(connections);
-        let public = http::public(Arc::clone(&loaded), Arc::clone(&overviews), settings.http_addr.ip().is_loopback());
+        let public = http::public(Arc::clone(&loaded), Arc::clone(&overviews), settings.http_addr.ip());
         let internal = http::internal::routes(
             Arc::clone(&loaded),
             overviews,
             Arc::clone(&self.metrics),
             Arc::clone(&self.credentials.http_tokens),
             internal_limits.timeout,
-            settings.internal_addr.ip().is_loopback(),
+            settings.internal_addr.ip(),
         );
         let internal_tls = self.credentials.internal.as_ref().map(PortCertificates::server_tls);
         let ports =

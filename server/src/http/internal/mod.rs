@@ -1,6 +1,9 @@
-//! Internal HTTP port. For the controller: GET /snapshot, POST or PUT /policy, POST /probe. For people: a page, which reads GET /overview,
-//! GET /requests/ID and POST /explain. The token of a call is checked before anything else; the page itself has no data and needs none. Policies are proposed to the
-//! Raft log; this module keeps no state of its own.
+//! The internal HTTP port.
+//!
+//! - The controller calls GET /snapshot, POST or PUT /policy, and POST /probe. These calls go to the audit log.
+//! - The overview page calls GET /overview, GET /requests/ID and POST /explain.
+//!
+//! The token of a call is checked first, even before its method. The static files of the page need no token.
 
 mod probe;
 pub(crate) mod snapshot;
@@ -30,6 +33,7 @@ use prefixd_proto::inferencecache::LookupRouteRequest;
 use prefixd_proto::json::lookup_request;
 use prefixd_proto::policy;
 use prefixd_raft::Node;
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -40,7 +44,7 @@ const MAX_PROBE_BYTES: usize = 4 << 10;
 const MAX_LOOKUP_BYTES: usize = 16 << 20;
 /// Maximum concurrent explanations.
 const MAX_EXPLANATIONS: usize = 2;
-/// Maximum bytes that are read and discarded of a body above its limit.
+/// Maximum number of excess bytes that are read from an oversized body.
 const MAX_DISCARDED_BYTES: usize = 8 << 20;
 /// Maximum concurrent probes, including those that are still removing their block.
 const MAX_PROBES: usize = 64;
@@ -60,18 +64,18 @@ struct InternalState {
     body_timeout: Duration,
     metrics: Arc<Metrics>,
     tokens: Arc<HttpTokens>,
-    is_loopback: bool,
+    listen_ip: IpAddr,
 }
 
 /// Routes of the internal port. `loaded` is set when the node has loaded its state. A request body must arrive within
-/// `body_timeout`. `is_loopback` is true if only this machine can connect.
+/// `body_timeout`. The port listens on `listen_ip`.
 pub fn routes(
     loaded: Arc<OnceLock<LoadedNode>>,
     overviews: Arc<Overviews>,
     metrics: Arc<Metrics>,
     tokens: Arc<HttpTokens>,
     body_timeout: Duration,
-    is_loopback: bool,
+    listen_ip: IpAddr,
 ) -> Router {
     let routes = Router::new()
         .route("/snapshot", any(|state, request| audited(state, request, InternalPath::Snapshot, get_snapshot)))
@@ -90,7 +94,7 @@ pub fn routes(
             body_timeout,
             metrics,
             tokens,
-            is_loopback,
+            listen_ip,
         });
     super::with_spans(routes)
 }
@@ -99,7 +103,8 @@ pub fn routes(
 struct ErrorResponse {
     status: StatusCode,
     reason: String,
-    allow: Option<&'static str>,
+    /// Value of the Allow header.
+    allow: Option<String>,
 }
 
 impl ErrorResponse {
@@ -126,8 +131,9 @@ impl InternalState {
             }
         };
         if self.tokens.allows_everyone() {
-            let checked = same_site::check(headers, self.is_loopback);
-            return checked.map(|()| None).map_err(|reason| ErrorResponse::new(StatusCode::FORBIDDEN, reason));
+            same_site::check(headers, self.listen_ip)
+                .map_err(|error| ErrorResponse::new(StatusCode::FORBIDDEN, error))?;
+            return Ok(None);
         }
         let header = headers.get(AUTHORIZATION).map(|value| value.as_bytes());
         let result = self.tokens.authorize(audience, header).await;
@@ -139,13 +145,13 @@ impl InternalState {
             AuthError::Forbidden => ErrorResponse::new(StatusCode::FORBIDDEN, "this token is not valid for this path"),
             AuthError::Unavailable(reason) => {
                 tracing::warn!(reason, "token review failed");
-                ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "the token reviewer is unavailable")
+                unavailable("the token reviewer is unavailable")
             }
         })
     }
 
     fn node(&self) -> Result<&Node, ErrorResponse> {
-        let loading = || ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "the node is still loading its state");
+        let loading = || unavailable("the node is still loading its state");
         self.loaded.get().map(|loaded| &loaded.node).ok_or_else(loading)
     }
 
@@ -166,7 +172,7 @@ impl InternalState {
     /// Reads the whole body within the timeout.
     async fn read_body(&self, request: Request<Body>, limit: usize) -> Result<Vec<u8>, ErrorResponse> {
         let late = |_| ErrorResponse::new(StatusCode::REQUEST_TIMEOUT, "timeout while reading the request body");
-        tokio::time::timeout(self.body_timeout, read_body(request, limit)).await.map_err(late)?
+        tokio::time::timeout(self.body_timeout, read_limited(request, limit)).await.map_err(late)?
     }
 }
 
@@ -192,7 +198,7 @@ async fn audited<F: Future<Output: IntoResponse>>(
 }
 
 async fn get_snapshot(state: InternalState, request: Request) -> Result<Response, ErrorResponse> {
-    check_method(&request, &[Method::GET], "GET")?;
+    check_method(&request, &[Method::GET])?;
     let node = state.node()?.clone();
     // Scanning and encoding a large index is slow, and one thread serves both HTTP ports.
     let scan = move || json(&snapshot::document(&node.view().summary()));
@@ -202,7 +208,8 @@ async fn get_snapshot(state: InternalState, request: Request) -> Result<Response
 
 async fn get_overview(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
     state.authorize(request.headers(), InternalPath::Overview).await?;
-    check_method(&request, &[Method::GET], "GET")?;
+    check_method(&request, &[Method::GET])?;
+    // Answers 503 while the node loads its state.
     state.node()?;
     let window = if request.uri().query() == Some("window=hour") { Window::Hour } else { Window::Recent };
     let overview =
@@ -216,7 +223,7 @@ async fn get_request(
     request: Request,
 ) -> Result<Response, ErrorResponse> {
     state.authorize(request.headers(), InternalPath::Overview).await?;
-    check_method(&request, &[Method::GET], "GET")?;
+    check_method(&request, &[Method::GET])?;
     let find = move || state.loaded.get()?.extension.as_ref()?.read_journal(Some(&id));
     let Some(document) = tokio::task::spawn_blocking(find).await.map_err(internal_error)? else {
         let reason = "the request is not among the latest or the slowest; see the access log";
@@ -226,20 +233,20 @@ async fn get_request(
 }
 
 async fn set_policy(state: InternalState, request: Request) -> Result<StatusCode, ErrorResponse> {
-    check_method(&request, &[Method::POST, Method::PUT], "POST, PUT")?;
+    check_method(&request, &[Method::POST, Method::PUT])?;
     let body = state.read_body(request, policy::MAX_BYTES).await?;
     state.node()?.policy_source().check_push().map_err(|reason| ErrorResponse::new(StatusCode::CONFLICT, reason))?;
-    let policies = policy::decode(&body).map_err(|reason| ErrorResponse::new(StatusCode::BAD_REQUEST, reason))?;
+    let policies = policy::decode(&body).map_err(bad_request)?;
     let proposed = state.node()?.propose(Command::SetPolicy(policies)).await;
-    proposed.map_err(|error| ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, error))?;
+    proposed.map_err(unavailable)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn run_probe(state: InternalState, request: Request) -> Result<Response, ErrorResponse> {
-    check_method(&request, &[Method::POST], "POST")?;
+    check_method(&request, &[Method::POST])?;
     let body = state.read_body(request, MAX_PROBE_BYTES).await?;
-    let probe = probe::decode(&body).map_err(|reason| ErrorResponse::new(StatusCode::BAD_REQUEST, reason))?;
-    let busy = |_| ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent probes");
+    let probe = probe::decode(&body).map_err(bad_request)?;
+    let busy = |_| unavailable("too many concurrent probes");
     let permit = state.probes.clone().try_acquire_owned().map_err(busy)?;
     // Runs in its own task, so that it removes its block even if the client disconnects.
     let report = tokio::spawn(probe::run(state.node()?.clone(), probe, permit)).await;
@@ -248,13 +255,12 @@ async fn run_probe(state: InternalState, request: Request) -> Result<Response, E
 
 async fn explain_lookup(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
     state.authorize(request.headers(), InternalPath::Explain).await?;
-    check_method(&request, &[Method::POST], "POST")?;
+    check_method(&request, &[Method::POST])?;
     let is_completion = request.uri().query() == Some("prompt=completion");
     let body = state.read_body(request, MAX_LOOKUP_BYTES).await?;
-    let invalid = |reason| ErrorResponse::new(StatusCode::BAD_REQUEST, reason);
-    let text = str::from_utf8(&body).map_err(|_| invalid("the request is not UTF-8 text".to_owned()))?;
-    let mut lookup = lookup_request(text).map_err(invalid)?;
-    let busy = |_| ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent explanations");
+    let text = str::from_utf8(&body).map_err(|_| bad_request("the request is not UTF-8 text"))?;
+    let mut lookup = lookup_request(text).map_err(bad_request)?;
+    let busy = |_| unavailable("too many concurrent explanations");
     let permit = state.explanations.clone().try_acquire_owned().map_err(busy)?;
     let node = state.node()?.clone();
     if !lookup.prompt_text.is_empty() && lookup.token_ids.is_empty() && lookup.block_hashes.is_empty() {
@@ -269,22 +275,23 @@ async fn explain_lookup(State(state): State<InternalState>, request: Request) ->
 }
 
 /// Rejects other methods with status 405 and an Allow header.
-fn check_method(request: &Request, methods: &[Method], list: &'static str) -> Result<(), ErrorResponse> {
+fn check_method(request: &Request, methods: &[Method]) -> Result<(), ErrorResponse> {
     if methods.contains(request.method()) {
         return Ok(());
     }
+    let list = methods.iter().map(Method::as_str).collect::<Vec<_>>().join(", ");
     let response = ErrorResponse::new(StatusCode::METHOD_NOT_ALLOWED, format!("allowed methods: {list}"));
     Err(ErrorResponse { allow: Some(list), ..response })
 }
 
 /// Reads the whole body. Above the limit more is read and discarded, so that the client receives the response instead
 /// of a broken pipe.
-async fn read_body(request: Request<Body>, limit: usize) -> Result<Vec<u8>, ErrorResponse> {
+async fn read_limited(request: Request<Body>, limit: usize) -> Result<Vec<u8>, ErrorResponse> {
     let mut read = 0;
     let mut body = Vec::new();
     let mut chunks = request.into_body().into_data_stream();
     while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|error| ErrorResponse::new(StatusCode::BAD_REQUEST, error))?;
+        let chunk = chunk.map_err(bad_request)?;
         read += chunk.len();
         if read <= limit {
             body.extend_from_slice(&chunk);
@@ -297,6 +304,14 @@ async fn read_body(request: Request<Body>, limit: usize) -> Result<Vec<u8>, Erro
         return Err(ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
     Ok(body)
+}
+
+fn bad_request(error: impl ToString) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::BAD_REQUEST, error)
+}
+
+fn unavailable(error: impl ToString) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::SERVICE_UNAVAILABLE, error)
 }
 
 fn internal_error(error: impl ToString) -> ErrorResponse {

@@ -23,7 +23,7 @@ pub(super) struct ProbeRequest {
     backend: String,
     model: String,
     hash_scheme: String,
-    /// Selects a tier-2 probe; this release has none.
+    /// Selects the probe of a second cache tier. It is accepted and ignored.
     #[serde(rename = "backendType")]
     _backend_type: Option<String>,
 }
@@ -34,6 +34,7 @@ pub(super) struct ProbeReport {
     backend: String,
     ingest: StageResult,
     routing: StageResult,
+    /// The probe of a second cache tier, which is always skipped.
     t2: StageResult,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     errors: Vec<StageError>,
@@ -90,9 +91,10 @@ pub(super) async fn run(node: Node, request: ProbeRequest, permit: OwnedSemaphor
             report.errors.push(StageError { stage: "ingest", message: error.to_string() });
         }
     }
-    // After a failed proposal too, since it may have been applied. The caller doesn't wait for the removal then.
+    // A failed proposal may still be applied, so its block is removed too, in the background.
     let removal = Command::Probe(Probe { present: false, ..block });
-    if report.ingest == StageResult::Failed || node.propose(removal.clone()).await.is_err() {
+    let is_removed = report.ingest == StageResult::Ok && node.propose(removal.clone()).await.is_ok();
+    if !is_removed {
         tokio::spawn(remove_later(node, removal, permit));
     }
     report

@@ -1,18 +1,19 @@
-//! The /snapshot document: index contents aggregated by replica and tenant, for the controller's status. Pure
-//! conversion of rows to JSON.
+//! The document of GET /snapshot: the contents of the index by replica and by tenant, for the controller. It is
+//! unrelated to Raft snapshots.
 
 use crate::http::internal::time;
 use prefixd_index::{IndexSummary, ReplicaSummary};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// JSON document.
+/// The response body.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Document {
     pub(crate) replicas: Vec<Replica>,
     pub(crate) tenants: Vec<Tenant>,
     pub(crate) total_prefixes: u64,
+    /// Always 0; the API requires the field.
     pub(crate) hot_prefixes: u64,
 }
 
@@ -46,6 +47,7 @@ pub(crate) struct Tenant {
     pub(crate) hit_rate: f64,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     hit_rate_reported: bool,
+    /// Always 0; the API requires the field.
     pub(crate) memory_used: u64,
 }
 
@@ -76,24 +78,37 @@ fn replica(row: &ReplicaSummary) -> Replica {
     }
 }
 
+#[derive(Default)]
+struct TenantTotals {
+    prefixes: u64,
+    hit_rates: Vec<f64>,
+}
+
 /// All tenants with prefixes or replicas. The hit rate is the mean of the replicas that reported stats.
 fn tenants(rows: &IndexSummary) -> Vec<Tenant> {
-    let mut by_name: BTreeMap<&str, (u64, Vec<f64>)> = BTreeMap::new();
+    let mut by_name: BTreeMap<&str, TenantTotals> = BTreeMap::new();
     for (tenant, prefixes) in &rows.tenants {
-        by_name.entry(tenant.as_ref()).or_default().0 = *prefixes;
+        by_name.entry(tenant.as_ref()).or_default().prefixes = *prefixes;
     }
     for row in &rows.replicas {
-        let rates = &mut by_name.entry(row.tenant.as_ref()).or_default().1;
-        rates.extend(row.stats.as_ref().map(|row| f64::from(row.stats.hit_rate)));
+        let totals = by_name.entry(row.tenant.as_ref()).or_default();
+        if let Some(latest) = &row.stats {
+            totals.hit_rates.push(latest.stats.hit_rate.into());
+        }
     }
-    let tenant = |(name, (index_entries, rates)): (&str, (u64, Vec<f64>))| Tenant {
-        tenant_id: name.into(),
-        index_entries,
-        hit_rate: if rates.is_empty() { 0.0 } else { rates.iter().sum::<f64>() / rates.len() as f64 },
-        hit_rate_reported: !rates.is_empty(),
-        memory_used: 0,
-    };
-    by_name.into_iter().map(tenant).collect()
+    let mut tenants = Vec::new();
+    for (name, TenantTotals { prefixes, hit_rates }) in by_name {
+        let hit_rate_reported = !hit_rates.is_empty();
+        let hit_rate = if hit_rate_reported { hit_rates.iter().sum::<f64>() / hit_rates.len() as f64 } else { 0.0 };
+        tenants.push(Tenant {
+            tenant_id: name.into(),
+            index_entries: prefixes,
+            hit_rate,
+            hit_rate_reported,
+            memory_used: 0,
+        });
+    }
+    tenants
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]

@@ -11,6 +11,7 @@ pub mod ingest;
 pub mod lookup_decoder;
 pub mod lookups;
 pub mod policy;
+mod status;
 pub mod strict_object;
 
 pub use prefixd_api::{

@@ -1,4 +1,4 @@
-//! Codes of the findings that the server makes. docs/findings.md describes each code.
+//! Codes of the findings that the server reports. docs/findings.md describes each code.
 
 use prefixd_proto::finding::Code;
 

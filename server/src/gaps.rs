@@ -1,5 +1,8 @@
 //! Samples lookups for *gaps*: a match ends at a block that the index lacks, although the replica holds a later block.
 //! An engine extends only a prefix that it holds, so a gap is direct evidence of a lost entry.
+//!
+//! The gaps of a model are *notable* if they are frequent enough for a finding. Each node evaluates its own samples, and
+//! shares the notable gaps with its peers.
 
 use parking_lot::Mutex;
 use prefixd_index::ReplicaDepth;
@@ -15,13 +18,14 @@ const SAMPLE_INTERVAL_US: u64 = 50_000;
 const QUEUE_LENGTH: usize = 64;
 /// Time for which a sample counts.
 const WINDOW: Duration = Duration::from_secs(60);
-/// Number and share of a model's samples with a gap from which the gaps are notable.
+/// Gaps are notable only if at least this many of a model's samples have one.
 const MIN_GAPS: u32 = 10;
+/// Gaps are notable only if at least this share of a model's samples have one.
 const MIN_SHARE: f64 = 0.05;
-/// Time for which an evaluation is shown. Nodes repeat their evaluations every second.
+/// Time for which an evaluation is valid. Nodes repeat their evaluations every second.
 const NOTABLE_FOR: Duration = Duration::from_secs(5);
 
-/// A lookup of which a replica holds at least one block.
+/// A sampled lookup. Some replica holds at least one block of its prompt.
 struct Sample {
     at: Instant,
     tenant: String,
@@ -30,6 +34,13 @@ struct Sample {
     gap: Option<ReplicaDepth>,
 }
 
+/// Notable gaps that some node has found.
+struct Evaluation {
+    gaps: ModelGaps,
+    received_at: Instant,
+}
+
+/// The samples of the last [`WINDOW`].
 struct Window {
     queue: mpsc::Receiver<Sample>,
     samples: VecDeque<Sample>,
@@ -41,8 +52,8 @@ pub(crate) struct Gaps {
     interval: AtomicU64,
     queue: mpsc::SyncSender<Sample>,
     window: Mutex<Window>,
-    /// By tenant and model, with the time of the evaluation.
-    notable: Mutex<BTreeMap<(String, String), (ModelGaps, Instant)>>,
+    /// The latest evaluation, by tenant and model.
+    notable: Mutex<BTreeMap<(String, String), Evaluation>>,
 }
 
 impl Default for Gaps {
@@ -57,19 +68,20 @@ impl Gaps {
     /// Returns true if the caller should sample the lookup that it runs at this time.
     pub(crate) fn should_sample(&self, now_us: u64) -> bool {
         let interval = now_us / SAMPLE_INTERVAL_US;
+        // The load keeps most lookups from writing to the shared cache line.
         self.interval.load(Ordering::Relaxed) != interval && self.interval.swap(interval, Ordering::Relaxed) != interval
     }
 
-    /// Records a sampled lookup, without a lock.
+    /// Records a sampled lookup, without a lock. The sample is dropped if the queue is full.
     pub(crate) fn record(&self, tenant: &str, model: &str, depths: Vec<ReplicaDepth>, now: Instant) {
         let gaps = depths.into_iter().filter(ReplicaDepth::has_gap);
         let gap = gaps.max_by_key(|gap| gap.deepest_block - gap.matched_blocks);
         _ = self.queue.try_send(Sample { at: now, tenant: tenant.into(), model: model.into(), gap });
     }
 
-    /// Returns the models with notable gaps among the recent samples of this node.
+    /// Forgets old samples and evaluations. Returns the notable gaps in this node's remaining samples.
     pub(crate) fn evaluate(&self, now: Instant) -> Vec<ModelGaps> {
-        self.notable.lock().retain(|_, (_, at)| now < *at + NOTABLE_FOR);
+        self.notable.lock().retain(|_, evaluation| now < evaluation.received_at + NOTABLE_FOR);
         let Window { queue, samples } = &mut *self.window.lock();
         samples.extend(queue.try_iter());
         samples.retain(|sample| now < sample.at + WINDOW);
@@ -80,14 +92,15 @@ impl Gaps {
         by_model.values().filter_map(|samples| summarize(samples)).filter(is_notable).collect()
     }
 
-    /// Shows the result of an evaluation on any node in [`Gaps::notable`].
+    /// Adds a result of [`Gaps::evaluate`], from this node or a peer, to [`Gaps::notable`].
     pub(crate) fn add_notable(&self, gaps: ModelGaps, now: Instant) {
-        self.notable.lock().insert((gaps.tenant_id.clone(), gaps.model_id.clone()), (gaps, now));
+        let key = (gaps.tenant_id.clone(), gaps.model_id.clone());
+        self.notable.lock().insert(key, Evaluation { gaps, received_at: now });
     }
 
     /// The models in whose lookups any node finds notable gaps.
     pub(crate) fn notable(&self) -> Vec<ModelGaps> {
-        self.notable.lock().values().map(|(gaps, _)| gaps.clone()).collect()
+        self.notable.lock().values().map(|evaluation| evaluation.gaps.clone()).collect()
     }
 }
 
@@ -95,7 +108,8 @@ impl Gaps {
 fn summarize(samples: &[&Sample]) -> Option<ModelGaps> {
     let mut gaps: Vec<&ReplicaDepth> = samples.iter().filter_map(|sample| sample.gap.as_ref()).collect();
     gaps.sort_by_key(|gap| &gap.replica);
-    let worst = gaps.chunk_by(|a, b| a.replica == b.replica).max_by_key(|of_replica| of_replica.len())?[0];
+    let by_replica = gaps.chunk_by(|a, b| a.replica == b.replica);
+    let worst = by_replica.max_by_key(|gaps| gaps.len())?.first()?;
     Some(ModelGaps {
         tenant_id: samples[0].tenant.clone(),
         model_id: samples[0].model.clone(),

@@ -35,9 +35,16 @@ pub struct HealthSampler {
     sample: ArcSwap<Sample>,
     readiness: watch::Sender<Readiness>,
     stopping: CancellationToken,
+    /// See [`HealthSampler::freeze`].
     is_frozen: AtomicBool,
-    /// Steps of the start for which the readiness waits, each with a token that is cancelled at its end.
-    steps: Mutex<Vec<(&'static str, CancellationToken)>>,
+    steps: Mutex<Vec<StartupStep>>,
+}
+
+/// A step that must end before the node is ready.
+#[derive(Debug)]
+struct StartupStep {
+    description: &'static str,
+    done: CancellationToken,
 }
 
 /// State of the node at one moment.
@@ -47,7 +54,8 @@ pub struct Sample {
     pub cluster: HeaderValue,
     /// Time since the node first became ready; `None` until then.
     pub ready_for: Option<Duration>,
-    /// See [`Node::has_disk_problem`].
+    /// True if the node can't write: it [has a disk problem](Node::has_disk_problem), or has left its data directory to
+    /// a successor.
     pub has_disk_problem: bool,
     leader_silence: Duration,
     taken_at: Instant,
@@ -65,9 +73,9 @@ impl Sample {
         }
     }
 
-    /// See [`Node::leader_silence`].
+    /// Returns [`Node::leader_silence`], extrapolated to the present.
     pub fn leader_silence(&self) -> Duration {
-        // The only voter never loses contact, however old the sample is.
+        // A sole voter reports zero. It never loses contact, however old the sample is.
         if self.leader_silence.is_zero() { Duration::ZERO } else { self.leader_silence + self.taken_at.elapsed() }
     }
 }
@@ -87,8 +95,12 @@ impl HealthSampler {
     /// Keeps the node unready until the returned token is cancelled. `step` is the reason that callers see meanwhile.
     pub fn delay_readiness(&self, step: &'static str) -> CancellationToken {
         let done = CancellationToken::new();
-        self.steps.lock().push((step, done.clone()));
+        self.steps.lock().push(StartupStep { description: step, done: done.clone() });
         done
+    }
+
+    fn pending_step(&self) -> Option<&'static str> {
+        self.steps.lock().iter().find(|step| !step.done.is_cancelled()).map(|step| step.description)
     }
 
     /// Returns the latest sample.
@@ -118,12 +130,12 @@ impl HealthSampler {
             if self.is_frozen.load(Ordering::Relaxed) {
                 continue;
             }
-            let pending = self.steps.lock().iter().find(|(_, done)| !done.is_cancelled()).map(|(step, _)| *step);
-            let current = readiness(&node, pending);
+            let current = readiness(&node, self.pending_step());
             if current == Readiness::Ready {
                 first_ready_at.get_or_insert_with(Instant::now);
             }
-            self.sample.store(Arc::new(Sample::take(&node, first_ready_at.map(|at| at.elapsed()))));
+            let ready_for = first_ready_at.map(|at| at.elapsed());
+            self.sample.store(Arc::new(Sample::take(&node, ready_for)));
             self.readiness.send_if_modified(|last| {
                 let changed = *last != current;
                 last.clone_from(&current);
@@ -142,7 +154,7 @@ pub async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
     _ = tokio::time::timeout(MAX_START_DELAY, readiness.wait_for(has_started)).await;
 }
 
-/// `pending` is the step of the start that hasn't ended yet.
+/// Combines the readiness of the Raft node with the `pending` startup step.
 fn readiness(node: &Node, pending: Option<&str>) -> Readiness {
     match node.readiness() {
         (true, _) => pending.map_or(Readiness::Ready, |step| Readiness::Unready(step.into())),

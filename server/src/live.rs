@@ -3,6 +3,8 @@
 //!
 //! The index service shares the heartbeats of registered engines, which carry their load and show that they are alive.
 //! It also shares the [gaps](crate::gaps) that a node finds in its lookups.
+//!
+//! A node subscribes to each peer. The peer sends a snapshot of its state, then the message `Synced`, and then updates.
 //! An extension adds its own messages to the same streams. `live.proto` defines the messages.
 
 use crate::gaps::Gaps;
@@ -27,8 +29,9 @@ use tokio_util::sync::CancellationToken;
 const OUTBOX_BYTES: usize = 4 << 20;
 /// Maximum time by which the state of the previous process delays the subscriptions, and so the readiness.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Difference from the wall clock above which a starting node sets its cluster time, and its longest wait for that.
+/// A starting node updates the cluster time if that differs from the wall clock by more than this.
 const MAX_CLOCK_LAG: Duration = Duration::from_millis(500);
+/// Time limit for updating the cluster time.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which the recent and the sampled lookups are reviewed.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +41,7 @@ pub(crate) struct Heartbeats {
     node: Node,
     health: Arc<HealthSampler>,
     outbox: Outbox,
-    /// The lookups that heartbeats have asked for.
+    /// The recent lookups, to which a heartbeat can subscribe.
     pub(crate) lookups: Arc<RecentLookups>,
     pub(crate) gaps: Arc<Gaps>,
 }
@@ -54,7 +57,7 @@ impl Heartbeats {
         })
     }
 
-    /// Forgets old lookups, and shares the notable gaps of this node with its peers. It never ends.
+    /// Forgets old lookups, and shares the notable gaps of this node with its peers. Never returns.
     pub(crate) async fn review_lookups(self: Arc<Self>) {
         loop {
             tokio::time::sleep(REVIEW_INTERVAL).await;
@@ -69,6 +72,7 @@ impl Heartbeats {
 
     /// Records a heartbeat that a producer has sent to this node, and publishes it.
     pub(crate) fn publish(&self, mut heartbeat: HeartbeatRequest) {
+        // Peers don't need these strings.
         if let Some(stats) = &mut heartbeat.stats {
             stats.replica_id.clear();
             stats.client_version.clear();
@@ -79,14 +83,14 @@ impl Heartbeats {
         }
     }
 
-    /// Returns false if the engine isn't registered with the heartbeat's epoch.
+    /// Stores a heartbeat beside the index. Returns false if the engine isn't registered with the heartbeat's epoch.
     fn record(&self, message: &Heartbeat) -> bool {
         let Some(heartbeat) = &message.heartbeat else { return false };
         let needs_lookups = heartbeat.needs_lookups;
         let now_us = self.node.now_us();
         let stale_us = self.node.stale_ms().saturating_mul(1_000);
         let (id, mut heartbeat) = engines::heartbeat(heartbeat, now_us.saturating_sub(message.age_us));
-        // The index of a node without a leader lacks the engine's changes, however well the sidecar delivers them.
+        // The engine's entries can't be more current than this node's index.
         heartbeat.current_us = heartbeat.current_us.min(now_us.saturating_sub(stale_us));
         let view = self.node.view();
         if needs_lookups && let Some(summary) = view.engine(&id) {
@@ -108,8 +112,8 @@ impl Heartbeats {
         Ok(false)
     }
 
-    /// Returns the latest heartbeat of each engine, and then the later heartbeats together with `others`.
-    fn with_frames(&self, others: Frames) -> Frames {
+    /// Returns a stream of the latest heartbeat of each engine, followed by all later updates merged with `others`.
+    fn snapshot_and_updates(&self, others: Frames) -> Frames {
         let updates = self.outbox.subscribe().boxed();
         let node = self.node.clone();
         let snapshot = async move { tokio::task::spawn_blocking(move || snapshot(&node)).await.unwrap_or_default() };
@@ -190,7 +194,7 @@ impl LiveState {
         state
     }
 
-    /// Takes the node through the steps of a [`Restore`], and then keeps it subscribed to its peers. It never ends.
+    /// Takes the node through the steps of a [`Restore`], and then keeps it subscribed to its peers. Never returns.
     pub(crate) async fn run(
         self: Arc<Self>,
         links: Arc<Links>,
@@ -210,7 +214,7 @@ impl LiveState {
     /// Returns the state of this process and all its later updates, for the [`Restore`] of its successor.
     pub(crate) fn updates_for_successor(&self, of_extension: Option<Frames>) -> Frames {
         let others = of_extension.unwrap_or_else(|| synced_until(stream::pending().boxed()));
-        self.heartbeats.with_frames(others)
+        self.heartbeats.snapshot_and_updates(others)
     }
 }
 
@@ -218,6 +222,7 @@ impl LiveState {
 /// end.
 fn synced_until(requests: Frames) -> Frames {
     let synced = encode(Kind::Synced(Synced { origin: 0, is_index_only: true }));
+    // Discards every request, and ends with them.
     let unanswered = requests.filter(|_| std::future::ready(false));
     stream::iter([synced]).chain(unanswered).boxed()
 }
@@ -228,7 +233,7 @@ impl SharedState for LiveState {
             Some(extension) => extension.serve(requests),
             None => synced_until(requests),
         };
-        self.heartbeats.with_frames(others)
+        self.heartbeats.snapshot_and_updates(others)
     }
 
     fn subscribe(&self, own_id: u64, member: u64) -> (Box<dyn Subscription>, Frames) {
@@ -245,6 +250,7 @@ impl SharedState for LiveState {
     }
 }
 
+/// Passes each frame of a peer to the extension and to the index service. Each ignores the messages of the other.
 struct PeerSubscription {
     heartbeats: Arc<Heartbeats>,
     extension: Option<Box<dyn Subscription>>,

@@ -1,7 +1,8 @@
 //! Remembers the hashes of recent lookups, in which a producer can find the ancestors of a stored block.
 //!
-//! A node remembers a lookup only while the producer of a registered engine in its scope asks for that. The hashes stay
-//! in memory, within a limit for each tenant. A lookup only adds to a queue, and takes no lock.
+//! A node remembers a lookup only while the producer of a registered engine *subscribes* to the lookup's [`Scope`]. The
+//! hashes stay in memory, within a limit for each tenant. A lookup takes no lock: it only adds to its tenant's
+//! [`Inbox`], which searches and a periodic task drain.
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -13,11 +14,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// Time for which a lookup is kept, and for which a producer's request for lookups lasts. It covers a request's wait
+/// Time for which a lookup is kept, and for which a subscription lasts. It must exceed the time that a prompt waits
 /// for its prefill.
 const KEPT_FOR: Duration = Duration::from_secs(60);
-/// Memory for the lookups of one tenant, and of all tenants. The queues can take as much again.
+/// Memory for the lookups of one tenant. Its inbox can take as much again.
 const MAX_TENANT_BYTES: usize = 4 << 20;
+/// Memory for the lookups of all tenants.
 const MAX_BYTES: usize = 16 << 20;
 /// Memory of a lookup besides its hashes and its adapter.
 const LOOKUP_OVERHEAD_BYTES: usize = 128;
@@ -36,7 +38,7 @@ pub struct RecentPrompt {
 struct Scope {
     model: String,
     scheme: String,
-    /// 0 if the engine hasn't sent an event yet.
+    /// Block size from the registration, which has 0 until the engine sends its first event.
     block_tokens: u32,
 }
 
@@ -49,7 +51,7 @@ impl Scope {
         }
     }
 
-    fn names(&self) -> (&str, &str) {
+    fn model_and_scheme(&self) -> (&str, &str) {
         (&self.model, &self.scheme)
     }
 }
@@ -66,9 +68,9 @@ impl Lookup {
     }
 }
 
-/// The part of a tenant that its lookups use.
+/// The lock-free part of a [`Tenant`], which receives new lookups.
 struct Inbox {
-    /// The scopes that are needed, sorted.
+    /// The scopes with a subscription, sorted.
     scopes: ArcSwap<Vec<Arc<Scope>>>,
     queue: mpsc::Sender<Lookup>,
     queued_bytes: AtomicUsize,
@@ -90,11 +92,13 @@ impl Inbox {
 struct Tenant {
     inbox: Arc<Inbox>,
     queue: mpsc::Receiver<Lookup>,
-    /// Time of the latest request for the lookups of each scope.
+    /// Time of the latest subscription to each scope.
     subscribed_at: BTreeMap<Arc<Scope>, Instant>,
     /// The oldest first.
     lookups: VecDeque<Lookup>,
+    /// Memory of `lookups`.
     bytes: usize,
+    /// Held while a search of the tenant waits or runs, so that its searches don't crowd out those of other tenants.
     search_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -119,7 +123,7 @@ impl Tenant {
     }
 
     /// Takes the lookups out of the queue, and forgets the oldest lookups. Counts those that don't fit in `dropped`.
-    fn update(&mut self, max_bytes: usize, now: Instant, dropped: &AtomicU64) {
+    fn drain_inbox(&mut self, max_bytes: usize, now: Instant, dropped: &AtomicU64) {
         let mut taken_bytes = 0;
         for lookup in self.queue.try_iter() {
             taken_bytes += lookup.bytes();
@@ -127,10 +131,12 @@ impl Tenant {
         }
         self.inbox.queued_bytes.fetch_sub(taken_bytes, Ordering::Relaxed);
         self.bytes += taken_bytes;
-        while let Some(oldest) = self.lookups.front()
-            && (self.bytes > max_bytes || oldest.at + KEPT_FOR < now)
-        {
-            if oldest.at + KEPT_FOR >= now {
+        while let Some(oldest) = self.lookups.front() {
+            let has_expired = oldest.at + KEPT_FOR < now;
+            if !has_expired {
+                if self.bytes <= max_bytes {
+                    break;
+                }
                 dropped.fetch_add(1, Ordering::Relaxed);
             }
             self.bytes -= oldest.bytes();
@@ -142,6 +148,7 @@ impl Tenant {
 /// The recent lookups of a node.
 #[derive(Default)]
 pub(crate) struct RecentLookups {
+    /// The inboxes of `tenants`, for access without the lock.
     inboxes: ArcSwap<BTreeMap<String, Arc<Inbox>>>,
     tenants: Mutex<BTreeMap<String, Tenant>>,
     /// Counts the lookups that were forgotten early for lack of memory.
@@ -153,13 +160,14 @@ impl RecentLookups {
         Self { dropped, ..Self::default() }
     }
 
-    /// Remembers the lookups in the scope of an engine from now on, for [`KEPT_FOR`]. Returns the lock that keeps a
-    /// tenant from having several searches in the node's queue.
+    /// Remembers the lookups in the scope of an engine from now on, for [`KEPT_FOR`]. Returns the
+    /// [`Tenant::search_lock`].
     pub(crate) fn subscribe(&self, engine: &Registration, now: Instant) -> Arc<tokio::sync::Mutex<()>> {
         let mut tenants = self.tenants.lock();
         let tenant = tenants.entry(engine.id.tenant.clone()).or_default();
         let search_lock = Arc::clone(&tenant.search_lock);
-        if tenant.subscribed_at.insert(Arc::new(Scope::of(engine)), now).is_none() {
+        let is_new_scope = tenant.subscribed_at.insert(Arc::new(Scope::of(engine)), now).is_none();
+        if is_new_scope {
             tenant.publish_scopes();
             self.publish_inboxes(&tenants);
         }
@@ -171,18 +179,17 @@ impl RecentLookups {
         let inboxes = self.inboxes.load();
         let Some(inbox) = inboxes.get(request.tenant) else { return };
         let scopes = inbox.scopes.load();
-        let names = (request.model, request.scheme);
-        let first = scopes.partition_point(|scope| scope.names() < names);
+        let wanted = (request.model, request.scheme);
+        let first = scopes.partition_point(|scope| scope.model_and_scheme() < wanted);
         // Only the hashes of token ids depend on the block size.
         let max_scopes = if request.block_hashes.is_empty() { MAX_BLOCK_SIZES } else { 1 };
-        for scope in scopes[first..].iter().take(max_scopes).filter(|scope| scope.names() == names) {
+        for scope in scopes[first..].iter().take(max_scopes).filter(|scope| scope.model_and_scheme() == wanted) {
             let hashes = prefix_hashes(request, scope.block_tokens);
             let has_ancestors = hashes.len() > 1;
             if has_ancestors {
                 let prompt = RecentPrompt { adapter: request.adapter.into(), hashes: hashes.into() };
-                if !inbox
-                    .push(Lookup { at: now, scope: Arc::clone(scope), prompt }, max_bytes_per_tenant(inboxes.len()))
-                {
+                let lookup = Lookup { at: now, scope: Arc::clone(scope), prompt };
+                if !inbox.push(lookup, max_bytes_per_tenant(inboxes.len())) {
                     self.dropped.fetch_add(1, Ordering::Relaxed);
                 }
             }
@@ -194,9 +201,10 @@ impl RecentLookups {
         let mut tenants = self.tenants.lock();
         let max_bytes = max_bytes_per_tenant(tenants.len());
         let Some(tenant) = tenants.get_mut(&engine.id.tenant) else { return Vec::new() };
-        tenant.update(max_bytes, now, &self.dropped);
+        tenant.drain_inbox(max_bytes, now, &self.dropped);
         let scope = Scope::of(engine);
-        let of_scope = tenant.lookups.iter().filter(|lookup| lookup.scope.names() == scope.names());
+        let of_scope =
+            tenant.lookups.iter().filter(|lookup| lookup.scope.model_and_scheme() == scope.model_and_scheme());
         of_scope.map(|lookup| lookup.prompt.clone()).collect()
     }
 
@@ -205,7 +213,7 @@ impl RecentLookups {
         let mut tenants = self.tenants.lock();
         let max_bytes = max_bytes_per_tenant(tenants.len());
         for tenant in tenants.values_mut() {
-            tenant.update(max_bytes, now, &self.dropped);
+            tenant.drain_inbox(max_bytes, now, &self.dropped);
             tenant.subscribed_at.retain(|_, at| now <= *at + KEPT_FOR);
             tenant.publish_scopes();
         }
@@ -219,19 +227,20 @@ impl RecentLookups {
     }
 }
 
-/// Memory of each tenant, if so many tenants need lookups.
+/// Divides the memory among the tenants that have subscriptions.
 fn max_bytes_per_tenant(tenants: usize) -> usize {
     MAX_TENANT_BYTES.min(MAX_BYTES / tenants.max(1))
 }
 
-/// The chain of a request, as far as its hashes have the format of [`fingerprint`].
+/// Returns the prefix hash of each block of a request, up to the first hash that isn't a [`fingerprint`].
 fn prefix_hashes<B: AsRef<[u8]>>(request: &LookupRequest<'_, B>, block_tokens: u32) -> Vec<u64> {
     if !request.block_hashes.is_empty() {
         let hashes = request.block_hashes.iter().map_while(|hash| hash.as_ref().try_into().ok());
         return hashes.map(u64::from_be_bytes).take(MAX_CHAIN_BLOCKS).collect();
     }
-    let tokens = match (request.token_ids, request.prompt) {
-        ([], Prompt::Tokens(tokens)) | (tokens, _) => tokens,
+    let tokens = match request.prompt {
+        Prompt::Tokens(tokens) if request.token_ids.is_empty() => tokens,
+        _ => request.token_ids,
     };
     let root = (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(request.cache_salt));
     fingerprint::chain_from(root, tokens, block_tokens as usize).take(MAX_CHAIN_BLOCKS).collect()

@@ -1,6 +1,9 @@
 //! Findings about blocks that the engines hold and the index lacks.
+//!
+//! A block is *unplaced* if the subscriber of an engine's events doesn't know the blocks before it, and so can't compute
+//! its prefix hash. A block is *missing* if lookups find a [gap](crate::gaps) in its place.
 
-use crate::advice::lookup::gap_fix;
+use crate::advice::lookup::{REGISTERED_GAP_FIX, UNREGISTERED_GAP_FIX};
 use crate::finding_codes as codes;
 use prefixd_index::delta::Heartbeat;
 use prefixd_index::engine::ReplicaId;
@@ -8,10 +11,11 @@ use prefixd_proto::finding::{Finding, Severity};
 use prefixd_proto::live::ModelGaps;
 use prefixd_raft::producer_names;
 
-/// Number and share of an engine's recently stored blocks from which its unplaced blocks are a finding.
+/// A finding needs at least this many unplaced blocks among an engine's recently stored blocks.
 const MIN_UNPLACED_BLOCKS: u32 = 16;
+/// A finding also needs at least this share of unplaced blocks.
 const MIN_UNPLACED_SHARE: f64 = 0.2;
-/// Age from which the counts in a heartbeat are no longer recent.
+/// Older heartbeats are ignored.
 const MAX_HEARTBEAT_AGE_US: u64 = 30_000_000;
 
 /// Share of an engine's recently stored blocks that its subscriber couldn't place; `None` if it is unknown.
@@ -56,6 +60,6 @@ pub(crate) fn missing_blocks(models: &[ModelGaps]) -> Option<Finding> {
         format!("{} of {} sampled lookups, most often for {replica}", gaps.lookups_with_gap, gaps.lookups)
     });
     let problem = format!("matches end at a missing block, although the index has later blocks: {replicas}");
-    let fix = gap_fix(models.iter().all(|gaps| gaps.is_registered));
+    let fix = if models.iter().all(|gaps| gaps.is_registered) { REGISTERED_GAP_FIX } else { UNREGISTERED_GAP_FIX };
     Some(Finding::new(Severity::Degraded, codes::BLOCKS_MISSING, problem, fix))
 }

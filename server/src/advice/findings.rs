@@ -1,5 +1,7 @@
-//! The list of findings that the status, the overview, the doctor and the metrics read. It joins the findings that a
-//! node has sent in its status with those that follow from the answers of the members and the counts of the engines.
+//! Assembles the *findings*, the current problems that the status, the overview, the doctor and the metrics show.
+//!
+//! A node sends some findings in its status. This module derives the others from the list of members and from the counts
+//! of the engines. A *silent* voter is one that doesn't answer.
 
 use crate::finding_codes as codes;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
@@ -8,11 +10,11 @@ use prefixd_raft::UNKNOWN_STALE_MS;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-/// Duration of consecutive log writes from which a disk is slow.
+/// A disk is slow if its recent log writes take at least this long.
 const SLOW_WRITE: Duration = Duration::from_millis(200);
-/// Duration of an unfinished log write from which a disk is stalled.
+/// A disk is stalled if a log write has been pending for this long.
 const STALLED_WRITE: Duration = Duration::from_secs(1);
-/// Staleness from which a member is behind, in milliseconds.
+/// A member is behind if its index is at least this stale.
 const BEHIND_MS: u64 = 5_000;
 
 /// Returns all findings of the node with this `status`, the worst first. Among findings of equal severity, those of
@@ -39,17 +41,12 @@ pub fn of_cluster(status: &StatusResponse, list: &ListMembersResponse) -> Vec<Fi
     findings.extend(list.members.iter().filter_map(slow_disk));
     if let Some(outage) = outage(status, list, &voters) {
         findings.insert(0, outage);
-        return findings.into_iter().map(Finding::public).collect();
-    }
-    findings.extend(missing_voters(&voters, list));
-    findings.extend(list.members.iter().filter_map(member_behind));
-    for member in &list.members {
-        if member.ready == Some(false) {
-            findings.push(unready_member(status, member));
-        }
-    }
-    for member in &list.members {
-        findings.extend(disk_problem(status, member));
+    } else {
+        findings.extend(missing_voters(&voters, list));
+        findings.extend(list.members.iter().filter_map(member_behind));
+        let unready = list.members.iter().filter(|member| member.ready == Some(false));
+        findings.extend(unready.map(|member| unready_member(status, member)));
+        findings.extend(list.members.iter().filter_map(|member| disk_problem(status, member)));
     }
     findings.into_iter().map(Finding::public).collect()
 }
@@ -129,13 +126,15 @@ fn fix_for_silent(silent: &[&MemberStatus], needed: usize, list: &ListMembersRes
     let mut cut_off = Vec::new();
     let mut unconfirmed = Vec::new();
     for &voter in silent {
+        // `cannot_call` lists only peers that are known to run.
         let is_running = list.members.iter().any(|other| other.cannot_call.contains(&voter.name));
-        if !is_running && !voter.unreachable {
+        let refuses_connections = !voter.unreachable;
+        if !is_running && refuses_connections {
             stopped.push(voter);
             continue;
         }
         cut_off.push(voter);
-        // A voter that doesn't answer the leader has a staleness if it answers the node that was asked.
+        // A known staleness also proves that the voter runs: it has answered the queried node, though not the leader.
         if !is_running && voter.stale_ms.is_none() {
             unconfirmed.push(voter);
         }
@@ -154,9 +153,14 @@ fn fix_for_silent(silent: &[&MemberStatus], needed: usize, list: &ListMembersRes
     steps.join(", and ")
 }
 
+/// True if the node at a member's address runs with another data directory than the member's.
+fn has_wrong_disk(member: &MemberStatus) -> bool {
+    !member.wrong_disk.is_empty()
+}
+
 fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
     let (intact, replaced): (Vec<&MemberStatus>, Vec<_>) =
-        voters.silent.iter().partition(|voter| voter.wrong_disk.is_empty());
+        voters.silent.iter().partition(|voter| !has_wrong_disk(voter));
     let missing = voters.quorum() - voters.answering.len();
     let mut problem = voters.describe();
     let mut fix = fix_for_silent(&intact, missing, list);
@@ -180,7 +184,7 @@ fn missing_voters(voters: &Voters<'_>, list: &ListMembersResponse) -> Option<Fin
     let has_margin = voters.answering.len() > voters.quorum();
     let consequence = if has_margin { "writes continue" } else { "writes stop if another voter fails" };
     let problem = format!("{}, {consequence}", voters.describe());
-    let fix = match voters.silent.iter().find(|voter| !voter.wrong_disk.is_empty()) {
+    let fix = match voters.silent.iter().find(|voter| has_wrong_disk(voter)) {
         Some(voter) => format!("{} {}: its log says whether it can join", voter.name, voter.wrong_disk),
         None => fix_for_silent(&voters.silent, voters.silent.len(), list),
     };
@@ -252,10 +256,10 @@ fn disk_problem(status: &StatusResponse, member: &MemberStatus) -> Option<Findin
     Some(Finding::new(Severity::Degraded, codes::DISK_PROBLEM, problem, fix))
 }
 
-/// A ready node gives a reason only if its disk has a problem.
+/// Describes the disk problem of the queried node, if it keeps serving despite one.
 fn own_disk_problem(status: &StatusResponse) -> Option<String> {
-    let has_problem = status.ready && !status.unready_reason.is_empty();
-    has_problem.then(|| format!("{} is ready, but {}", status.node_name, status.unready_reason))
+    let problem = status.disk_problem()?;
+    Some(format!("{} is ready, but {problem}", status.node_name))
 }
 
 fn no_engines(list: &ListMembersResponse, engines: &EngineCounts) -> Finding {
@@ -307,7 +311,7 @@ fn name_all(members: &[&MemberStatus]) -> String {
     }
 }
 
-/// Names members of which `count` are needed.
+/// Names members of which `count` are needed: `n1 or n2`, or `2 of n1, n2, n3`.
 fn name_any(members: &[&MemberStatus], count: usize) -> String {
     match count {
         _ if count >= members.len() => name_all(members),

@@ -1,11 +1,21 @@
-//! Explains why a lookup returned no PREFIX_MATCH, and suggests a fix.
+//! Explains why a lookup returned no PREFIX_MATCH, and suggests a fix. The cause is a [`Gate`], a condition that the
+//! lookup failed, or a [gap](crate::gaps) in the entries of a replica.
 
 use prefixd_index::Gate;
 use prefixd_proto::admin::ExplainRouteResponse;
 use prefixd_proto::explanations;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use serde_json::Value;
+use std::num::NonZero;
 use std::time::Duration;
+
+/// The fix for gaps in the entries of a registered engine.
+pub(crate) const REGISTERED_GAP_FIX: &str = "check that the index and the tenant's quota aren't full, and that the \
+    producer reports whole prompts; a sidecar that started beside a warm engine lacks the engine's offloaded blocks \
+    until they return to the GPU";
+/// The fix for gaps in the entries of other replicas.
+pub(crate) const UNREGISTERED_GAP_FIX: &str =
+    "start the nodes with --match-rule deepest-block, or let the producer report its blocks again within the TTL";
 
 /// Explains the answer to a lookup, and the blocks of its prompt that the index lacks.
 pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
@@ -15,22 +25,12 @@ pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> 
         gap.replica_id,
         gap.deepest_block,
         gap.matched_blocks + 1,
-        gap_fix(gap.registered)
+        if gap.registered { REGISTERED_GAP_FIX } else { UNREGISTERED_GAP_FIX }
     );
     if response.gate == Gate::NoMatch.as_str() {
         return missing;
     }
     format!("{} {missing}", gate_advice(request, response))
-}
-
-/// Says what to do about the gaps in the entries of a replica.
-pub(crate) fn gap_fix(is_registered: bool) -> &'static str {
-    if is_registered {
-        "check that the index and the tenant's quota aren't full, and that the producer reports whole prompts; a sidecar \
-         that started beside a warm engine lacks the engine's offloaded blocks until they return to the GPU"
-    } else {
-        "start the nodes with --match-rule deepest-block, or let the producer report its blocks again within the TTL"
-    }
 }
 
 /// Explains the gate that refused the lookup.
@@ -41,72 +41,64 @@ fn gate_advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) ->
     let Some(gate) = Gate::ALL.into_iter().find(|gate| gate.as_str() == response.gate) else {
         return "This version of prefixd doesn't recognize the gate. Use the same version as the node.".into();
     };
+    advice_for_gate(gate, request, response)
+}
+
+fn advice_for_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
     let LookupRouteRequest { tenant_id, model_id, hash_scheme, adapter_id, .. } = request;
-    let known = || match response.known_names.is_empty() {
-        true => "none".to_owned(),
-        false => response.known_names.join(", "),
-    };
-    let fixed = match gate {
-        Gate::Timeout => "The lookup took too long.",
-        Gate::ReservedTenant => "This tenant is reserved for the self-test. Use the tenant that the engines report.",
-        Gate::ChainRequired => "The tenant's policy has require_chain. Send block_hashes and block_token_counts.",
-        Gate::ChainMatchingOff => {
-            "The request has only block_hashes, and chain matching is off. Enable it in the tenant's policy, or send prefix_hash."
+    let known = if response.known_names.is_empty() { "none".to_owned() } else { response.known_names.join(", ") };
+    match gate {
+        Gate::Timeout => "The lookup took too long.".into(),
+        Gate::ReservedTenant => {
+            "This tenant is reserved for the self-test. Use the tenant that the engines report.".into()
         }
-        Gate::Untokenized => {
-            "The node couldn't tokenize the request's text, or the request exceeds the limit for token ids. See \
-             docs/index/tokenize-prompts.md for how to set up tokenization."
+        Gate::ChainRequired => {
+            "The tenant's policy has require_chain. Send block_hashes and block_token_counts.".into()
         }
-        Gate::NoFullBlock => "The token ids don't fill a block. Prompts shorter than one block get no hint.",
-        Gate::NoInput => "The request has no block_hashes, prefix_hash or token_ids. Send one of them.",
+        Gate::ChainMatchingOff => "The request has only block_hashes, and chain matching is off. Enable it in the \
+            tenant's policy, or send prefix_hash."
+            .into(),
+        Gate::Untokenized => "The node couldn't tokenize the request's text, or the request exceeds the limit for \
+            token ids. See docs/index/tokenize-prompts.md for how to set up tokenization."
+            .into(),
+        Gate::NoFullBlock => "The token ids don't fill a block. Prompts shorter than one block get no hint.".into(),
+        Gate::NoInput => "The request has no block_hashes, prefix_hash or token_ids. Send one of them.".into(),
         Gate::EmptyIndex => {
-            "The index is empty. No engine reports its cache to this cluster, or all entries have expired."
+            "The index is empty. No engine reports its cache to this cluster, or all entries have expired.".into()
         }
-        Gate::ZeroTokenCounts => {
-            "Replicas hold the first blocks, but their block_token_counts are 0. Send the number of tokens of each block."
-        }
-        Gate::InactiveReplica => {
-            "The replicas that hold the first blocks have stopped or are no longer reporting. `prefixd ctl replicas` \
-             shows their state."
-        }
-        Gate::ChainLengths => {
-            let (hashes, counts) = (request.block_hashes.len(), request.block_token_counts.len());
-            return format!(
-                "The request has {hashes} block_hashes and {counts} block_token_counts. Send one count for each hash."
-            );
-        }
-        Gate::EmptyTenant => return format!("The request has no tenant_id. Tenants in the index: {}.", known()),
-        Gate::EmptyModel => return format!("The request has no model_id. Models of the tenant: {}.", known()),
-        Gate::EmptyHashScheme => return format!("The request has no hash_scheme. Schemes of the model: {}.", known()),
+        Gate::ZeroTokenCounts => "Replicas hold the first blocks, but their block_token_counts are 0. Send the number \
+            of tokens of each block."
+            .into(),
+        Gate::InactiveReplica => "The replicas that hold the first blocks have stopped or are no longer reporting. \
+            `prefixd ctl replicas` shows their state."
+            .into(),
+        Gate::ChainLengths => format!(
+            "The request has {} block_hashes and {} block_token_counts. Send one count for each hash.",
+            request.block_hashes.len(),
+            request.block_token_counts.len()
+        ),
+        Gate::EmptyTenant => format!("The request has no tenant_id. Tenants in the index: {known}."),
+        Gate::EmptyModel => format!("The request has no model_id. Models of the tenant: {known}."),
+        Gate::EmptyHashScheme => format!("The request has no hash_scheme. Schemes of the model: {known}."),
         Gate::UnknownTenant => {
-            return format!("No engine reports for the tenant {tenant_id:?}. Tenants in the index: {}.", known());
+            format!("No engine reports for the tenant {tenant_id:?}. Tenants in the index: {known}.")
         }
-        Gate::UnknownModel => {
-            return format!("No engine reports the model {model_id:?} for this tenant. Its models: {}.", known());
-        }
+        Gate::UnknownModel => format!("No engine reports the model {model_id:?} for this tenant. Its models: {known}."),
         Gate::UnknownHashScheme => {
-            return format!(
-                "No engine reports hashes of the scheme {hash_scheme:?}. Schemes of the model: {}.",
-                known()
-            );
+            format!("No engine reports hashes of the scheme {hash_scheme:?}. Schemes of the model: {known}.")
         }
         Gate::UnknownAdapter => {
-            return format!(
-                "No engine reports the adapter {adapter_id:?}. Adapters of the model: {}.",
-                adapters(response)
-            );
+            format!("No engine reports the adapter {adapter_id:?}. Adapters of the model: {}.", adapters(response))
         }
-        Gate::MinimumPrefixTokens => {
-            return format!(
-                "The request covers {} tokens, and minimum_prefix_tokens is {}. Lower the limit in the tenant's policy if shorter prefixes are worth a hint.",
-                response.tokens, response.minimum_prefix_tokens
-            );
-        }
-        Gate::NoMatch => return no_match(response),
-        Gate::MinimumMatchedTokens => return too_few_tokens(response),
-        Gate::RoutingFloor => return low_score(response),
-    };
-    fixed.to_owned()
+        Gate::MinimumPrefixTokens => format!(
+            "The request covers {} tokens, and minimum_prefix_tokens is {}. Lower the limit in the tenant's policy if \
+             shorter prefixes are worth a hint.",
+            response.tokens, response.minimum_prefix_tokens
+        ),
+        Gate::NoMatch => no_match(response),
+        Gate::MinimumMatchedTokens => too_few_tokens(response),
+        Gate::RoutingFloor => low_score(response),
+    }
 }
 
 /// Formats an explanation with its advice as JSON.
@@ -154,33 +146,14 @@ fn adapters(response: &ExplainRouteResponse) -> String {
 fn no_match(response: &ExplainRouteResponse) -> String {
     let blocks = i32::try_from(response.blocks).unwrap_or(i32::MAX);
     let block_tokens = response.tokens.checked_div(blocks).unwrap_or(0);
-    let matching = response.matching_block_tokens;
-    let registered = response.registered_block_tokens;
-    let reported = response.reported_block_tokens;
-    if matching > 0 {
-        let advice = if registered == 0 && reported == 0 {
-            format!("Start the nodes with --engine-block-size={matching}.")
-        } else if registered == 0 && reported == matching {
-            "Start the nodes without --engine-block-size.".into()
-        } else {
-            "Start all engines of the model with the same block size.".into()
-        };
-        return format!(
-            "The token ids were hashed in blocks of {block_tokens}, but engines have reported them in blocks of {matching}. {advice}"
-        );
-    }
-    let of_engines = if registered > 0 { registered } else { reported };
-    if of_engines > 0 && i32::try_from(of_engines) != Ok(block_tokens) && response.input == "block_hashes" {
-        return format!(
-            "The request has blocks of {block_tokens} tokens, but the engines use blocks of {of_engines}. Hash the \
-             prompt in blocks of {of_engines} tokens, or send token_ids."
-        );
+    if let Some(advice) = block_size_mismatch(response, block_tokens) {
+        return advice;
     }
     if let Some(place) = response.known_elsewhere.first() {
-        let (scheme, adapter) = (&place.hash_scheme, &place.adapter_id);
         return format!(
-            "No replica holds the first block with the hash_scheme and adapter_id of the request, but some do with {scheme:?} and \
-             {adapter:?}."
+            "No replica holds the first block with the hash_scheme and adapter_id of the request, but some do with \
+             {:?} and {:?}.",
+            place.hash_scheme, place.adapter_id
         );
     }
     if let Some(expired) = response.replicas.iter().map(|found| found.expired_us).min() {
@@ -204,20 +177,46 @@ fn no_match(response: &ExplainRouteResponse) -> String {
     )
 }
 
+/// Returns advice if the engines use another block size than the lookup's `block_tokens`.
+fn block_size_mismatch(response: &ExplainRouteResponse, block_tokens: i32) -> Option<String> {
+    let registered = NonZero::new(response.registered_block_tokens);
+    let reported = NonZero::new(response.reported_block_tokens);
+    if let Some(matching) = NonZero::new(response.matching_block_tokens) {
+        let fix = match (registered, reported) {
+            (None, None) => format!("Start the nodes with --engine-block-size={matching}."),
+            (None, Some(reported)) if reported == matching => "Start the nodes without --engine-block-size.".into(),
+            _ => "Start all engines of the model with the same block size.".into(),
+        };
+        return Some(format!(
+            "The token ids were hashed in blocks of {block_tokens}, but engines have reported them in blocks of \
+             {matching}. {fix}"
+        ));
+    }
+    let expected = registered.or(reported)?.get();
+    if response.input != "block_hashes" || i32::try_from(expected) == Ok(block_tokens) {
+        return None;
+    }
+    Some(format!(
+        "The request has blocks of {block_tokens} tokens, but the engines use blocks of {expected}. Hash the prompt \
+         in blocks of {expected} tokens, or send token_ids."
+    ))
+}
+
 /// Says why no match is long enough.
 fn too_few_tokens(response: &ExplainRouteResponse) -> String {
     let matched = response.replicas.iter().map(|found| found.matched_tokens).max().unwrap_or(0);
     let reported = response.replicas.iter().map(|found| found.reported_tokens).max().unwrap_or(0);
-    let start = format!(
+    let problem = format!(
         "No replica holds more than {matched} tokens of the prompt, and minimum_matched_tokens is {}.",
         response.minimum_matched_tokens
     );
-    match reported > matched {
-        true => format!(
-            "{start} But the engines reported {reported} tokens for the same blocks: check the block_token_counts of the request."
-        ),
-        false => format!("{start} Lower the limit in the tenant's policy if shorter matches are worth a hint."),
+    if reported > matched {
+        return format!(
+            "{problem} But the engines reported {reported} tokens for the same blocks: check the block_token_counts \
+             of the request."
+        );
     }
+    format!("{problem} Lower the limit in the tenant's policy if shorter matches are worth a hint.")
 }
 
 /// Says why the best score is too low.
@@ -235,7 +234,7 @@ fn low_score(response: &ExplainRouteResponse) -> String {
     )
 }
 
-/// Formats a duration.
+/// Formats microseconds as whole milliseconds, seconds, minutes or hours, such as `5 min`.
 pub fn duration(us: u64) -> String {
     match Duration::from_micros(us).as_secs() {
         0 => format!("{} ms", us / 1_000),

@@ -34,7 +34,7 @@ impl StatusSummary {
         Self { findings: vec![finding.public()], when_healthy: String::new() }
     }
 
-    /// Status summary of a cluster and its engines. `status` is that of the node that was asked.
+    /// Status summary of a cluster and its engines. `status` is that of the queried node.
     pub fn of(status: &StatusResponse, list: &ListMembersResponse) -> Self {
         let mut when_healthy = describe_quorum(list);
         if let Some(engines) = &status.engines {
@@ -112,7 +112,7 @@ fn describe_engines(engines: &EngineCounts) -> String {
     }
 }
 
-/// The text names no pool, because callers without a token see it.
+/// Lists the routing policies. The text names no pool, because callers without a token see it.
 fn describe_policies(pools: &[PoolPolicy]) -> String {
     let distinct: BTreeSet<&str> = pools.iter().map(|pool| pool.policy.as_str()).collect();
     let names = Vec::from_iter(distinct);
@@ -121,7 +121,7 @@ fn describe_policies(pools: &[PoolPolicy]) -> String {
     format!("the routing {subject} {}{occasion}", names.join(" and "))
 }
 
-/// Adds a full stop, and begins with a capital letter unless the first word is a name with a digit.
+/// Capitalizes a text and adds a period. A first word with a digit, such as the node name `n0`, keeps its case.
 pub fn sentence(text: &str) -> String {
     let is_name = text.split(' ').next().is_some_and(|word| word.contains(|c: char| c.is_ascii_digit()));
     match text.chars().next() {

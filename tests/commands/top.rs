@@ -45,7 +45,7 @@ async fn the_overview_of_every_node_covers_the_nodes_that_answer() {
     for node in 0..3 {
         let overview = wait_overview(&cluster, node, "all lookups", |overview| overview.traffic.lookups == 3).await;
         assert_eq!(overview.traffic.reason_codes.iter().map(|row| row.count).sum::<u64>(), 3);
-        let index = overview.index_summary.unwrap();
+        let index = overview.index_summary;
         assert_eq!(index.entries, 1);
         assert!(index.rates.reports_per_s > 0.0 && index.rates.lookup_p99_us.is_some(), "{index:?}");
     }

@@ -126,7 +126,7 @@ fn encode(
         has_lookups: activity.has_lookups(),
         has_extension: loaded.extension.is_some(),
         events,
-        index_summary: activity.index_summary(),
+        index_summary: activity.index_summary()?,
         traffic: activity.last_hour(),
     };
     let json = match &loaded.extension {

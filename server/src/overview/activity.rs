@@ -1,5 +1,5 @@
 //! The traffic and the storage of every node. For an overview, a node asks its peers on the node port, and adds up
-//! their answers. A peer that is late, or whose release lacks the call, is left out.
+//! their answers. A peer that doesn't answer in time is left out.
 
 use crate::metrics::Metrics;
 use crate::metrics::traffic::{LastHour, LastMinute};

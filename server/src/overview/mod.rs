@@ -31,7 +31,6 @@ pub struct Overview {
     /// Status summary of the cluster and its engines.
     pub verdict: SummaryText,
     /// All findings of this node, the worst first. `verdict` describes the first.
-    #[serde(default)]
     pub findings: Vec<Finding>,
     /// The members, sorted by name.
     pub nodes: Vec<NodeRow>,
@@ -39,15 +38,13 @@ pub struct Overview {
     pub engines: Vec<EngineRow>,
     /// Number of engines, including those that `engines` omits.
     pub engine_count: u64,
-    /// Size and current traffic of the index. Absent in earlier releases.
-    pub index_summary: Option<IndexSummary>,
+    /// Size and current traffic of the index.
+    pub index_summary: IndexSummary,
     /// Traffic in the last hour, of all nodes whose [`NodeRow::usage`] is known.
     pub traffic: LastHour,
     /// True if gateways have made lookups at any node.
-    #[serde(default)]
     pub has_lookups: bool,
     /// True if the node has an extension, whose part of the page the browser then loads.
-    #[serde(default)]
     pub has_extension: bool,
     /// Recent changes of nodes and engines, the newest first.
     pub events: Vec<Event>,
@@ -118,7 +115,7 @@ pub struct NodeRow {
     pub stale_ms: Option<u64>,
     /// Resident memory.
     pub memory_bytes: Option<u64>,
-    /// Traffic and storage; unknown if the node doesn't answer, or runs an earlier release.
+    /// Traffic and storage; unknown if the node doesn't answer.
     pub usage: Option<NodeUsage>,
 }
 

@@ -117,7 +117,7 @@ pub(super) fn details(overview: &RouterOverview) -> String {
 
 /// Lines on the size and the current traffic of the index.
 fn index(overview: &RouterOverview) -> String {
-    let Some(index) = &overview.index.index_summary else { return String::new() };
+    let index = &overview.index.index_summary;
     let limit = match index.max_entries {
         Some(limit) => format!("{} of the limit of {limit}", share(index.entries, limit)),
         None => "no limit".to_owned(),

@@ -79,7 +79,7 @@ type MetricsPages = SingleFlight<Option<Bytes>>;
 pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, listen_ip: IpAddr) -> Router {
     let refuse_other_sites = map_request(move |request: Request| async move {
         match same_site::check(request.headers(), listen_ip) {
-            Err(reason) if request.uri().path() == "/metrics" => Err((StatusCode::FORBIDDEN, reason)),
+            Err(error) if request.uri().path() == "/metrics" => Err((StatusCode::FORBIDDEN, error.to_string())),
             _ => Ok(request),
         }
     });

@@ -5,9 +5,18 @@ use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
 use std::net::IpAddr;
 
+/// Why a request may come from another site.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CrossSiteError {
+    #[error("pages of other sites may not call this port")]
+    ForeignOrigin,
+    #[error("this port has no tokens, and must be called by its IP address or as localhost")]
+    PublicHostName,
+}
+
 /// Checks that no page of another site has sent a request. Such a page can also point its own host name at a loopback
 /// address (DNS rebinding), so a loopback port accepts only names that can't belong to another site.
-pub(super) fn check(headers: &HeaderMap, listen_ip: IpAddr) -> Result<(), &'static str> {
+pub(super) fn check(headers: &HeaderMap, listen_ip: IpAddr) -> Result<(), CrossSiteError> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = text(HOST.as_str());
     let is_foreign = match (text("sec-fetch-site"), text(ORIGIN.as_str())) {
@@ -16,10 +25,10 @@ pub(super) fn check(headers: &HeaderMap, listen_ip: IpAddr) -> Result<(), &'stat
         (None, None) => false,
     };
     if is_foreign {
-        return Err("pages of other sites may not call this port");
+        return Err(CrossSiteError::ForeignOrigin);
     }
     if listen_ip.is_loopback() && host.is_some_and(|host| !is_local_name(host)) {
-        return Err("this port has no tokens, and must be called by its IP address or as localhost");
+        return Err(CrossSiteError::PublicHostName);
     }
     Ok(())
 }

@@ -56,7 +56,7 @@ struct InternalState {
     loaded: Arc<OnceLock<LoadedNode>>,
     overviews: Arc<Overviews>,
     /// Scans of the whole index for /snapshot, one at a time.
-    scans: SingleFlight<Result<Bytes, String>>,
+    scans: SingleFlight<Result<Bytes, ErrorResponse>>,
     /// Permits of the running probes.
     probes: Arc<Semaphore>,
     /// Permits of the running explanations.
@@ -100,6 +100,7 @@ pub fn routes(
 }
 
 /// Error response with a reason for the caller.
+#[derive(Clone)]
 struct ErrorResponse {
     status: StatusCode,
     reason: String,
@@ -202,8 +203,8 @@ async fn get_snapshot(state: InternalState, request: Request) -> Result<Response
     let node = state.node()?.clone();
     // Scanning and encoding a large index is slow, and one thread serves both HTTP ports.
     let scan = move || json(&snapshot::document(&node.view().summary()));
-    let document = state.scans.run(scan).await.flatten();
-    document.map(json_response).map_err(internal_error)
+    let document = state.scans.run(scan).await.map_err(internal_error)?;
+    document.map(json_response)
 }
 
 async fn get_overview(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
@@ -250,7 +251,7 @@ async fn run_probe(state: InternalState, request: Request) -> Result<Response, E
     let permit = state.probes.clone().try_acquire_owned().map_err(busy)?;
     // Runs in its own task, so that it removes its block even if the client disconnects.
     let report = tokio::spawn(probe::run(state.node()?.clone(), probe, permit)).await;
-    json(&report.map_err(internal_error)?).map(json_response).map_err(internal_error)
+    json(&report.map_err(internal_error)?).map(json_response)
 }
 
 async fn explain_lookup(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
@@ -271,7 +272,7 @@ async fn explain_lookup(State(state): State<InternalState>, request: Request) ->
         json(&advice::lookup::to_json(&lookup, &node.explain(&lookup)))
     };
     let document = tokio::task::spawn_blocking(explain).await.map_err(internal_error)?;
-    document.map(json_response).map_err(internal_error)
+    document.map(json_response)
 }
 
 /// Rejects other methods with status 405 and an Allow header.
@@ -318,8 +319,8 @@ fn internal_error(error: impl ToString) -> ErrorResponse {
     ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, error)
 }
 
-fn json(value: &impl serde::Serialize) -> Result<Bytes, String> {
-    serde_json::to_vec(value).map(Bytes::from).map_err(|error| error.to_string())
+fn json(value: &impl serde::Serialize) -> Result<Bytes, ErrorResponse> {
+    serde_json::to_vec(value).map(Bytes::from).map_err(internal_error)
 }
 
 fn json_response(text: Bytes) -> Response {

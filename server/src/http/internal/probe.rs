@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
+/// The replica id of a probe is this prefix and the name of its backend.
 const REPLICA_PREFIX: &str = "__probe-";
+const MAX_FIELD_BYTES: usize = MAX_ID_BYTES - REPLICA_PREFIX.len();
 /// Attempts to remove the block; after them it expires like any other entry.
 const CLEANUP_ATTEMPTS: u32 = 30;
 /// Time between two attempts.
@@ -54,14 +56,22 @@ struct StageError {
     message: String,
 }
 
+/// An invalid request body.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DecodeError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("{field} must have 1 to {MAX_FIELD_BYTES} bytes")]
+    Length { field: &'static str },
+}
+
 /// Parses and validates a request body.
-pub(super) fn decode(text: &[u8]) -> Result<ProbeRequest, String> {
-    let StrictObject(request): StrictObject<ProbeRequest> =
-        serde_json::from_slice(text).map_err(|error| error.to_string())?;
+pub(super) fn decode(text: &[u8]) -> Result<ProbeRequest, DecodeError> {
+    let StrictObject(request): StrictObject<ProbeRequest> = serde_json::from_slice(text)?;
     let required = [("backend", &request.backend), ("model", &request.model), ("hashScheme", &request.hash_scheme)];
-    for (name, value) in required {
-        if value.is_empty() || value.len() > MAX_ID_BYTES - REPLICA_PREFIX.len() {
-            return Err(format!("{name} must have 1 to {} bytes", MAX_ID_BYTES - REPLICA_PREFIX.len()));
+    for (field, value) in required {
+        if value.is_empty() || value.len() > MAX_FIELD_BYTES {
+            return Err(DecodeError::Length { field });
         }
     }
     Ok(request)

@@ -12,6 +12,7 @@ use crate::health::{HealthSampler, SAMPLE_INTERVAL};
 use crate::recent_lookups::RecentLookups;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, Links, SharedState, Subscription, Transport, merge};
 use prefixd_net::outbox::Outbox;
 use prefixd_proto::engine::HeartbeatRequest;
@@ -19,7 +20,7 @@ use prefixd_proto::engines;
 use prefixd_proto::live::index_update::Kind;
 use prefixd_proto::live::{Heartbeat, IndexUpdate, Synced};
 use prefixd_raft::Node;
-use prost::Message;
+use prost::{DecodeError, Message};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -101,8 +102,8 @@ impl Heartbeats {
 
     /// Records the heartbeat or the gaps in a frame of another process. Returns true if the frame completes the
     /// snapshot of that process.
-    fn receive(&self, frame: Bytes) -> Result<bool, String> {
-        let update = IndexUpdate::decode(frame).map_err(|error| format!("sent an {error}"))?;
+    fn receive(&self, frame: Bytes) -> Result<bool, DecodeError> {
+        let update = IndexUpdate::decode(frame)?;
         match update.kind {
             Some(Kind::Synced(_)) => return Ok(true),
             Some(Kind::Heartbeat(message)) => _ = self.record(&message),
@@ -257,11 +258,11 @@ struct PeerSubscription {
 }
 
 impl Subscription for PeerSubscription {
-    fn receive(&mut self, frame: Bytes) -> Result<bool, String> {
+    fn receive(&mut self, frame: Bytes) -> Result<bool, BoxError> {
         if let Some(extension) = &mut self.extension {
             extension.receive(frame.clone())?;
         }
-        self.heartbeats.receive(frame)
+        Ok(self.heartbeats.receive(frame)?)
     }
 }
 
@@ -286,7 +287,7 @@ impl Transport for NodePort {
         self.0.other_members()
     }
 
-    async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, String> {
-        self.0.subscribe(member, requests).await
+    async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, BoxError> {
+        Ok(self.0.subscribe(member, requests).await?)
     }
 }

@@ -7,6 +7,7 @@ use crate::settings::{ENGINE_KEY_FLAG, RouterSettings};
 use crate::{engine_admin, pd_route};
 use futures::future::BoxFuture;
 use prefixd_index::engine::ReplicaId;
+use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::admin::{ListedReplica, ManageEnginesRequest, PoolPolicy, TenantModel};
 use prefixd_proto::finding::Finding;
@@ -89,8 +90,8 @@ impl Extension for RouterService {
         pd_route::choose(&self.router, request)
     }
 
-    fn check_engine_address(&self, tenant: &str, address: &str) -> Result<(), String> {
-        self.router.pools().check_registration(tenant, address)
+    fn check_engine_address(&self, tenant: &str, address: &str) -> Result<(), BoxError> {
+        Ok(self.router.pools().check_registration(tenant, address)?)
     }
 
     fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt> {

@@ -11,6 +11,7 @@ use crate::overview::{Overview, Window};
 use crate::recent_lookups::RecentPrompt;
 use futures::future::BoxFuture;
 use prefixd_index::engine::ReplicaId;
+use prefixd_net::BoxError;
 use prefixd_net::links::{Frames, SharedState};
 use prefixd_proto::finding::Finding;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse, LookupRouteRequest};
@@ -46,7 +47,7 @@ pub trait Extension: AdminExtension {
     ///
     /// # Errors
     /// Why the extension must not connect to this address.
-    fn check_engine_address(&self, tenant: &str, address: &str) -> Result<(), String>;
+    fn check_engine_address(&self, tenant: &str, address: &str) -> Result<(), BoxError>;
 
     /// Returns the prompts that the extension has recently sent to a replica, for FindAncestors.
     fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt>;

@@ -17,7 +17,7 @@ use crate::traces::spans;
 use prefixd_index::command::Command;
 use prefixd_index::delta::{Delta, EngineDelta, Heartbeat};
 use prefixd_index::engine::ReplicaId;
-use prefixd_net::{BaseUrl, is_link_local};
+use prefixd_net::{BaseUrl, BoxError, is_link_local};
 use prefixd_proto::engine as wire;
 use prefixd_proto::engine::engine_reports_server::EngineReports;
 use prefixd_proto::engine::report_response::Result as ReportResult;
@@ -74,10 +74,14 @@ impl EngineReports for EngineReportsService {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is a link-local address")]
+struct LinkLocalAddress(String);
+
 /// Checks an address that the index service only passes on to gateways.
-fn check_address_for_gateways(address: &str) -> Result<(), String> {
+fn check_address_for_gateways(address: &str) -> Result<(), BoxError> {
     let url = BaseUrl::parse_without_path(address)?;
-    if url.ip().is_some_and(is_link_local) { Err(format!("{address:?} is a link-local address")) } else { Ok(()) }
+    if url.ip().is_some_and(is_link_local) { Err(LinkLocalAddress(address.to_owned()).into()) } else { Ok(()) }
 }
 
 /// Who registers an engine.
@@ -89,8 +93,8 @@ pub enum Registrant {
     Sidecar,
 }
 
-/// Checks the address in a registration, given its tenant. The error says why the address is refused.
-pub type CheckAddress<'a> = &'a (dyn Fn(&str, &str) -> Result<(), String> + Sync);
+/// Checks the address in a registration. Its arguments are the tenant and the address.
+pub type CheckAddress<'a> = &'a (dyn Fn(&str, &str) -> Result<(), BoxError> + Sync);
 
 /// Takes the registrations, reports and heartbeats of engines, from the gRPC port and from within the process.
 pub struct EngineReporting {
@@ -119,12 +123,12 @@ impl EngineReporting {
         self.check_not_stopping()?;
         let cluster_id =
             self.node.cluster_id().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet"))?;
-        let mut registration = engines::registration(message, cluster_id).map_err(Status::invalid_argument)?;
+        let mut registration = engines::registration(message, cluster_id)?;
         registration.info.is_from_node = registrant == Registrant::Node;
         // A replica without an address is only found by lookups.
         if !registration.info.address.is_empty() {
             let checked = check_address(&registration.id.tenant, &registration.info.address);
-            checked.map_err(|why| Status::invalid_argument(format!("replica.address: {why}")))?;
+            checked.map_err(|error| Status::invalid_argument(format!("replica.address: {error}")))?;
         }
         let id = registration.id.clone();
         let number = registration.number;
@@ -174,7 +178,7 @@ impl EngineReporting {
         let mut drops = DropCounts::default();
         let report = engines::report(message, &mut drops);
         self.metrics.ingest.count_drops(&drops);
-        let report = report.map_err(Status::invalid_argument)?;
+        let report = report?;
         let id = report.replica_id();
         // Only for the findings: the response has no field for a warning.
         AckWarning::new(None).add_drops(&self.node, &id.tenant, &id.model, &id.replica, &drops);

@@ -51,7 +51,8 @@ fn call_error(status: Status) -> CallError {
 impl Cluster for OwnReports {
     fn register(&self, request: RegisterRequest) -> BoxFuture<'_, Result<RegisterResponse, CallError>> {
         Box::pin(async move {
-            let check_address = |tenant: &str, address: &str| self.router.pools().check_registration(tenant, address);
+            let check_address =
+                |tenant: &str, address: &str| Ok(self.router.pools().check_registration(tenant, address)?);
             let response = self.reporting.register(request, Registrant::Node, &check_address).await;
             // Another node has registered it at the same time.
             if response.as_ref().is_err_and(|status| status.code() == Code::Aborted) {

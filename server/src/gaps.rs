@@ -1,8 +1,8 @@
 //! Samples lookups for *gaps*: a match ends at a block that the index lacks, although the replica holds a later block.
 //! An engine extends only a prefix that it holds, so a gap is direct evidence of a lost entry.
 //!
-//! The gaps of a model are *notable* if they are frequent enough for a finding. Each node evaluates its own samples, and
-//! shares the notable gaps with its peers.
+//! The gaps of a model are *notable* if they are frequent enough for a finding. Each node evaluates its own samples,
+//! and shares the notable gaps with its peers.
 
 use parking_lot::Mutex;
 use prefixd_index::ReplicaDepth;

@@ -1,7 +1,7 @@
 //! Findings about blocks that the engines hold and the index lacks.
 //!
-//! A block is *unplaced* if the subscriber of an engine's events doesn't know the blocks before it, and so can't compute
-//! its prefix hash. A block is *missing* if lookups find a [gap](crate::gaps) in its place.
+//! A block is *unplaced* if the subscriber of an engine's events doesn't know the blocks before it, and so can't
+//! compute its prefix hash. A block is *missing* if lookups find a [gap](crate::gaps) in its place.
 
 use crate::advice::lookup::{REGISTERED_GAP_FIX, UNREGISTERED_GAP_FIX};
 use crate::finding_codes as codes;

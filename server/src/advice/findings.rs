@@ -1,7 +1,7 @@
 //! Assembles the *findings*, the current problems that the status, the overview, the doctor and the metrics show.
 //!
-//! A node sends some findings in its status. This module derives the others from the list of members and from the counts
-//! of the engines. A *silent* voter is one that doesn't answer.
+//! A node sends some findings in its status. This module derives the others from the list of members and from the
+//! counts of the engines. A *silent* voter is one that doesn't answer.
 
 use crate::finding_codes as codes;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};

@@ -1,5 +1,5 @@
-//! Limits the concurrent calls of the gRPC port. A call holds *slots* from the arrival of its headers until its response
-//! is sent. One slot stands for the memory of an ordinary call.
+//! Limits the concurrent calls of the gRPC port. A call holds *slots* from the arrival of its headers until its
+//! response is sent. One slot stands for the memory of an ordinary call.
 
 use crate::grpc::caller::Caller;
 use crate::grpc::method::Method;

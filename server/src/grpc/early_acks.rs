@@ -1,6 +1,6 @@
 //! Acknowledges removals *early*: once they are queued, before their commit. The API has one call for each evicted
-//! block, so a producer that waited for each commit couldn't keep up with its engine. With `--default-ack queued`, small
-//! reports are acknowledged early too.
+//! block, so a producer that waited for each commit couldn't keep up with its engine. With `--default-ack queued`,
+//! small reports are acknowledged early too.
 //!
 //! A caller still reads its own writes. A read on the same connection waits until those writes are *settled*, which
 //! means that this node has applied or abandoned them.

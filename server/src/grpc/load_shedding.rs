@@ -1,7 +1,7 @@
-//! Layer that checks the tenant token, and limits concurrent calls, their duration and their bytes. Calls without a valid
-//! token or above a limit are rejected before their body is read; none are queued. LookupRoute fails open: a lookup that
-//! is rejected or too slow gets a normal response with reason TIMEOUT. Health and reflection calls need no token, and are
-//! charged to their connection.
+//! Layer that checks the tenant token, and limits concurrent calls, their duration and their bytes. Calls without a
+//! valid token or above a limit are rejected before their body is read; none are queued. LookupRoute fails open: a
+//! lookup that is rejected or too slow gets a normal response with reason TIMEOUT. Health and reflection calls need no
+//! token, and are charged to their connection.
 
 use crate::auth::CallerToken;
 use crate::grpc::GrpcContext;

@@ -1,5 +1,5 @@
-//! LookupRoute. A lookup runs on the calling task and takes no lock. The index computes the answer; this module enforces
-//! the deadline, records metrics, and adds the headers that say how current the node is.
+//! LookupRoute. A lookup runs on the calling task and takes no lock. The index computes the answer; this module
+//! enforces the deadline, records metrics, and adds the headers that say how current the node is.
 
 use crate::grpc::call_bytes::AnswerBytes;
 use crate::grpc::caller::Caller;

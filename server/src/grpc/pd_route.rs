@@ -122,8 +122,8 @@ fn prompt_tokens(request: &LookupPdRouteRequest) -> u32 {
     u32::try_from(request.token_ids.len()).unwrap_or(u32::MAX)
 }
 
-/// Returns the engines of the request's model and adapter that are active, have an address and aren't drained. An engine
-/// that reports no load is assumed to have the mean load of the others.
+/// Returns the engines of the request's model and adapter that are active, have an address and aren't drained. An
+/// engine that reports no load is assumed to have the mean load of the others.
 fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
     let mut requests_by_replica = HashMap::new();
     for (replica, stats, _) in view.replica_stats(&request.tenant_id, &request.model_id) {

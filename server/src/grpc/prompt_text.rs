@@ -8,8 +8,8 @@ use prefixd_tokenizer::TokenizeError;
 use tonic::codegen::Bytes;
 
 impl GrpcContext {
-    /// Returns the token ids of a prompt; `None` if the lookup doesn't need them, or the tokenization fails. Expires the
-    /// timer if the tokenization takes too long.
+    /// Returns the token ids of a prompt; `None` if the lookup doesn't need them, or the tokenization fails. Expires
+    /// the timer if the tokenization takes too long.
     pub(super) async fn tokenize_prompt(
         &self,
         request: &LookupRequest<'_, Bytes>,

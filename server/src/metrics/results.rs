@@ -173,7 +173,8 @@ impl Window {
         outcomes
     }
 
-    /// Returns the most frequent error if most calls end in errors, and the errors have lasted for a while and continue.
+    /// Returns the most frequent error if most calls end in errors, and the errors have lasted for a while and
+    /// continue.
     fn persistent_error(&self) -> Option<CallResult> {
         let errors = || CallResult::VARIANTS.iter().copied().filter(|result| *result != CallResult::Ok);
         let mut failing_ages = Vec::new();

@@ -111,7 +111,8 @@ pub struct NodeRow {
     pub ready: Option<bool>,
     /// Log entries behind the leader.
     pub lag: Option<u64>,
-    /// Time by which the node's index may lag behind the leader's; unknown if the node hasn't caught up since its start.
+    /// Time by which the node's index may lag behind the leader's; unknown if the node hasn't caught up since its
+    /// start.
     pub stale_ms: Option<u64>,
     /// Resident memory.
     pub memory_bytes: Option<u64>,

@@ -123,7 +123,8 @@ impl IntoResponse for ErrorResponse {
 }
 
 impl InternalState {
-    /// Checks the token of a call and counts the result. Returns the name of the caller; `None` if no token is required.
+    /// Checks the token of a call and counts the result. Returns the name of the caller; `None` if no token is
+    /// required.
     async fn authorize(&self, headers: &HeaderMap, path: InternalPath) -> Result<Option<String>, ErrorResponse> {
         let audience = match path {
             InternalPath::Policy => Audience::Policy,

@@ -3,14 +3,40 @@
 use crate::config::Problem;
 use crate::config::parse::Parsed;
 use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+use std::path::PathBuf;
+
+/// Where the value of a setting comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// The table of settings.
+    Default,
+    /// The settings file with this path.
+    File(PathBuf),
+    /// An environment variable.
+    Environment,
+    /// The command line.
+    Flag,
+}
+
+impl Display for Source {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => formatter.write_str("default"),
+            Self::File(path) => write!(formatter, "file {}", path.display()),
+            Self::Environment => formatter.write_str("environment"),
+            Self::Flag => formatter.write_str("flag"),
+        }
+    }
+}
 
 /// Text and source of one setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawSetting {
-    /// The value as text.
+    /// The value as the user writes it. An empty text unsets an optional setting.
     pub text: String,
-    /// "default", "flag", "environment" or "file …".
-    pub source: String,
+    /// Where the value comes from.
+    pub source: Source,
 }
 
 /// Texts of the settings of all tables, by key.
@@ -37,9 +63,9 @@ impl RawSettings {
         self.get(key).map_or("", |setting| &setting.text)
     }
 
-    /// True if no source has the setting.
+    /// True if no flag, environment variable or file gives the setting.
     pub(super) fn is_default(&self, key: &str) -> bool {
-        self.get(key).is_none_or(|setting| setting.source == "default")
+        self.get(key).is_none_or(|setting| setting.source == Source::Default)
     }
 
     /// Replaces one setting by its value in `other`.

@@ -3,54 +3,70 @@
 use crate::config::Config;
 use crate::config::args::all_specs;
 use crate::config::parse::format_duration;
+use crate::config::raw::{RawSetting, Source};
+use crate::config::table::SettingSpec;
 use prefixd_raft::BootstrapMode;
-use std::fmt::Write;
 
 impl Config {
     /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments. The settings of an
     /// extension appear only if it runs, because their presence starts it.
     pub fn to_toml(&self) -> String {
-        let mut out = String::from("# Configuration of prefixd serve\n");
-        let mut group = "";
-        for spec in all_specs(self.extension_settings.filter(|_| self.extension.is_some())) {
-            if spec.group != group {
-                group = spec.group;
-                let _ = write!(out, "\n# {group}\n");
+        let running_extension = self.extension_settings.filter(|_| self.extension.is_some());
+        let specs = all_specs(running_extension);
+        let mut lines = vec!["# Configuration of prefixd serve".to_owned()];
+        for group in specs.chunk_by(|left, right| left.group == right.group) {
+            lines.push(format!("\n# {}", group[0].group));
+            for spec in group {
+                if let Some(setting) = self.raw.get(spec.key) {
+                    lines.push(self.toml_line(spec, setting));
+                }
             }
-            let (text, source) = self.effective(spec.key);
-            let line = match text.as_str() {
-                "" if (spec.default)().is_empty() => format!("# {} is not set", spec.key),
-                text => format!("{} = {}", spec.key, toml_literal(text)),
-            };
-            let _ = if source == "default" { writeln!(out, "{line}") } else { writeln!(out, "{line}  # {source}") };
         }
-        out
+        lines.join("\n") + "\n"
     }
 
-    /// Returns the text and the source of a setting, or of the default that was resolved for it.
-    fn effective(&self, key: &str) -> (String, &str) {
-        let (text, source) = self.raw.get(key).map(|s| (s.text.as_str(), s.source.as_str())).unwrap_or(("", "default"));
-        let stop_timeout = format_duration(self.stop_timeout());
-        let effective = match key {
-            "stop_timeout" => &stop_timeout,
-            "node_name" => self.node_name.as_str(),
-            "bootstrap" => match self.bootstrap {
-                BootstrapMode::Solo => "solo",
-                BootstrapMode::Peers => "peers",
-                BootstrapMode::Never => "never",
-            },
-            _ => text,
+    fn toml_line(&self, spec: &SettingSpec, setting: &RawSetting) -> String {
+        let key = spec.key;
+        let text = self.resolved_text(key).unwrap_or_else(|| setting.text.clone());
+        // An empty value that overrides a default must stay in the file.
+        let line = if text.is_empty() && (spec.default)().is_empty() {
+            format!("# {key} is not set")
+        } else {
+            format!("{key} = {}", toml_literal(&text))
         };
-        let is_resolved = text.is_empty() && !effective.is_empty();
-        (effective.to_owned(), if is_resolved { "derived from other settings" } else { source })
+        if setting.text.is_empty() && !text.is_empty() {
+            format!("{line}  # derived from other settings")
+        } else if setting.source == Source::Default {
+            line
+        } else {
+            format!("{line}  # {}", setting.source)
+        }
+    }
+
+    /// Returns the value in effect, if the default of this setting is derived from other settings.
+    fn resolved_text(&self, key: &str) -> Option<String> {
+        match key {
+            "stop_timeout" => Some(format_duration(self.stop_timeout())),
+            "node_name" => Some(self.node_name.clone()),
+            "bootstrap" => Some(bootstrap_name(self.bootstrap).to_owned()),
+            _ => None,
+        }
+    }
+}
+
+fn bootstrap_name(mode: BootstrapMode) -> &'static str {
+    match mode {
+        BootstrapMode::Solo => "solo",
+        BootstrapMode::Peers => "peers",
+        BootstrapMode::Never => "never",
     }
 }
 
 /// Formats a value for TOML: numbers and booleans plain, everything else quoted.
 fn toml_literal(text: &str) -> String {
-    let is_plain = matches!(text, "true" | "false")
-        || text.parse::<i64>().is_ok_and(|n| n.to_string() == text)
-        || text.parse::<f64>().is_ok_and(|n| n.is_finite() && text.contains('.') && !text.ends_with('.'))
-            && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
-    if is_plain { text.to_owned() } else { toml::Value::String(text.to_owned()).to_string() }
+    let is_boolean = matches!(text, "true" | "false");
+    let is_integer = text.parse::<i64>().is_ok_and(|number| number.to_string() == text);
+    let is_decimal = text.parse::<f64>().is_ok_and(|n| n.is_finite() && text.contains('.') && !text.ends_with('.'))
+        && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+    if is_boolean || is_integer || is_decimal { text.to_owned() } else { toml::Value::from(text).to_string() }
 }

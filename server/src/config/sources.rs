@@ -1,7 +1,7 @@
-//! Merges settings from all sources. Flags override environment variables, these override the TOML file, and that
-//! overrides the defaults. All values are merged as text, so that one parser handles all sources.
+//! Merges the sources of the settings. In order of precedence, they are flags, environment variables, the TOML file and
+//! the defaults. Values are merged as text, so that one parser handles all sources.
 
-use crate::config::raw::{RawSetting, RawSettings};
+use crate::config::raw::{RawSetting, RawSettings, Source};
 use crate::config::table::SettingSpec;
 use crate::config::{ConfigError, Problem};
 use std::collections::BTreeMap;
@@ -35,44 +35,53 @@ pub(super) fn merge(
     overrides: &Overrides,
     file: Option<(&Path, &str)>,
 ) -> Result<RawSettings, ConfigError> {
-    let mut table = Table::new();
-    let mut file_source = String::new();
-    if let Some((path, content)) = file {
-        table = toml::from_str(content)
-            .map_err(|error| ConfigError::File { path: path.into(), reason: error.to_string() })?;
-        reject_unknown_keys(specs, path, &table)?;
-        file_source = format!("file {}", path.display());
-    }
+    let table = match file {
+        Some((path, content)) => parse_file(specs, path, content)?,
+        None => Table::new(),
+    };
     let mut problems = Vec::new();
     let mut settings = BTreeMap::new();
     for spec in specs {
-        let (text, source) = if let Some(text) = overrides.flags.get(spec.key) {
-            (Some(text.clone()), "flag")
+        let setting = if let Some(text) = overrides.flags.get(spec.key) {
+            RawSetting { text: text.clone(), source: Source::Flag }
         } else if let Some(text) = overrides.environment.get(spec.key) {
-            (Some(text.clone()), "environment")
-        } else if let Some(value) = table.get(spec.key) {
-            (text_of(value), file_source.as_str())
+            RawSetting { text: text.clone(), source: Source::Environment }
+        } else if let Some((path, _)) = file
+            && let Some(value) = table.get(spec.key)
+        {
+            let source = Source::File(path.to_owned());
+            let Some(text) = text_of(value) else {
+                problems.push(Problem::new(spec.key, &format!("must be a plain value, not a table ({source})")));
+                continue;
+            };
+            RawSetting { text, source }
         } else {
-            (Some((spec.default)()), "default")
+            RawSetting { text: (spec.default)(), source: Source::Default }
         };
-        match text {
-            Some(text) => drop(settings.insert(spec.key, RawSetting { text, source: source.to_owned() })),
-            None => problems.push(Problem::new(spec.key, &format!("must be a plain value, not a table ({source})"))),
-        }
+        settings.insert(spec.key, setting);
     }
     if problems.is_empty() { Ok(RawSettings::new(settings)) } else { Err(ConfigError::Problems(problems)) }
 }
 
-fn reject_unknown_keys(specs: &[&SettingSpec], path: &Path, table: &Table) -> Result<(), ConfigError> {
-    let unknown = |key: &&String| !specs.iter().any(|spec| spec.key == key.as_str());
-    let problem = |key: &String| match &table[key.as_str()] {
-        Value::Table(_) => Problem::section(path, key),
-        _ => Problem::unknown_key(specs, path, key),
-    };
-    let problems: Vec<_> = table.keys().filter(unknown).map(problem).collect();
-    if problems.is_empty() { Ok(()) } else { Err(ConfigError::Problems(problems)) }
+/// Parses the TOML file, and rejects keys that aren't in `specs`.
+fn parse_file(specs: &[&SettingSpec], path: &Path, content: &str) -> Result<Table, ConfigError> {
+    let table: Table =
+        toml::from_str(content).map_err(|error| ConfigError::File { path: path.into(), reason: error.to_string() })?;
+    let mut problems = Vec::new();
+    for (key, value) in &table {
+        if specs.iter().any(|spec| spec.key == key) {
+            continue;
+        }
+        if value.is_table() {
+            problems.push(Problem::section(path, key));
+        } else {
+            problems.push(Problem::unknown_key(specs, path, key));
+        }
+    }
+    if problems.is_empty() { Ok(table) } else { Err(ConfigError::Problems(problems)) }
 }
 
+/// Converts a TOML value to the text that its flag would take. Returns `None` for tables and dates.
 fn text_of(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),

@@ -66,7 +66,7 @@ fn bootstrap_name(mode: BootstrapMode) -> &'static str {
 fn toml_literal(text: &str) -> String {
     let is_boolean = matches!(text, "true" | "false");
     let is_integer = text.parse::<i64>().is_ok_and(|number| number.to_string() == text);
-    let is_decimal = text.parse::<f64>().is_ok_and(|n| n.is_finite() && text.contains('.') && !text.ends_with('.'))
-        && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+    // Rust also parses `.5` and `01.5`, which TOML rejects. A name such as `1.10` would lose its zero as a number.
+    let is_decimal = text.contains('.') && text.parse::<f64>().is_ok_and(|number| number.to_string() == text);
     if is_boolean || is_integer || is_decimal { text.to_owned() } else { toml::Value::from(text).to_string() }
 }

@@ -116,6 +116,14 @@ fn output_of_check_is_a_valid_config_file() {
 }
 
 #[test]
+fn output_of_check_preserves_texts_that_resemble_numbers() {
+    for text in [".5", "01.5", "1.10", "1.5"] {
+        let shown = resolve(&format!("--pressure-weight {text} --node-name {text}")).unwrap().to_toml();
+        assert_eq!(with_file("", &shown).unwrap().node_name, text);
+    }
+}
+
+#[test]
 fn errors_name_the_value_its_source_and_the_expected_format() {
     let error = error_of("--sweep-interval 60");
     assert!(

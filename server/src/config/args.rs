@@ -54,7 +54,7 @@ impl ServeArgs {
     }
 
     /// Adds the settings in environment variables. Unknown PREFIXD_… variables are ignored: Kubernetes sets some for a
-    /// service of that name.
+    /// Service named `prefixd`.
     pub fn with_environment(mut self, variable: impl Fn(&str) -> Option<String>) -> Self {
         self.config = self.config.or_else(|| variable("PREFIXD_CONFIG").map(PathBuf::from));
         for spec in all_specs(self.extension) {
@@ -75,10 +75,14 @@ pub(super) fn all_specs(extension: Option<&'static ExtensionSettings>) -> Vec<&'
     tables(extension).flatten().collect()
 }
 
-/// The flag of a setting.
+/// Builds the flag of a setting.
 fn argument(spec: &SettingSpec) -> Arg {
-    let default = if (spec.default)().is_empty() { String::new() } else { format!(" [default: {}]", (spec.default)()) };
-    let summary = spec.help.split_once(". ").map_or(spec.help, |(first, _)| first).trim_end_matches('.');
+    let default = match (spec.default)().as_str() {
+        "" => String::new(),
+        value => format!(" [default: {value}]"),
+    };
+    let first_sentence = spec.help.split_once(". ").map_or(spec.help, |(first, _)| first);
+    let summary = first_sentence.trim_end_matches('.');
     let argument = Arg::new(spec.key)
         .long(spec.flag())
         .value_name(spec.value_name())

@@ -1,5 +1,5 @@
-//! The settings of an extension. They come from the same sources as those of the index service, and are validated and
-//! reloaded with them.
+//! The settings of an [extension](crate::extension), such as the router. They are merged, validated and reloaded
+//! together with the settings of the index service.
 
 use crate::config::Problem;
 use crate::config::raw::RawSettings;
@@ -24,13 +24,13 @@ pub struct ExtensionSettings {
 pub struct Requirements {
     /// Ports to bind and to pass on in an upgrade, each with the key of its setting.
     pub ports: Vec<(&'static str, SocketAddr)>,
-    /// Flags of the files with API keys, without their dashes. The node reloads these files with its certificates.
+    /// Flags of the files with API keys, such as `engine-key-file`. The node reloads these files when they change.
     pub key_flags: &'static [&'static str],
-    /// Files that the extension will write, each with its flag.
+    /// Files that the extension will write, each with its flag, such as `--access-log`.
     pub output_files: Vec<(&'static str, PathBuf)>,
     /// Default of `--stop-timeout`, if the extension needs more time to stop than the index service.
     pub stop_timeout: Option<Duration>,
-    /// True if callers must learn that the node stops before its ports close.
+    /// True if a stopping node must be unready for a while before it closes its ports, so that gateways notice.
     pub needs_stop_notice: bool,
     /// True if the extension serves clients that a single node must keep serving after its disk has failed.
     pub outlives_disk: bool,

@@ -8,10 +8,10 @@ use rustix::process::{Resource, getrlimit};
 use std::time::Duration;
 
 const MIB: usize = 1 << 20;
-/// Most connections of a port by default.
-const MAX_CONNECTIONS: usize = 8_192;
-/// File descriptors that a connection counts as: its own, that to its engine, that of one further HTTP/2 stream, and a
-/// reserve for files and other ports.
+/// Upper bound of the default for `--max-connections`.
+const MAX_DEFAULT_CONNECTIONS: usize = 8_192;
+/// File descriptors budgeted per connection: one for the client, two for connections to engines, and one in reserve for
+/// files and other ports.
 const DESCRIPTORS_PER_CONNECTION: u64 = 4;
 /// Memory of a gRPC call with a small request or response.
 const CALL_BYTES: usize = 32 << 10;
@@ -28,10 +28,10 @@ pub struct FixedLimits {
     pub max_concurrent_calls: usize,
     /// Maximum number of concurrent calls per gRPC connection.
     pub max_concurrent_streams: u32,
-    /// Maximum number of open ReportCacheState streams. They leave most calls to the lookups.
+    /// Maximum number of open ReportCacheState streams. The limit reserves capacity for lookups.
     pub max_ingest_streams: usize,
-    /// Least time after a peer has become ready until the clients are asked to reconnect. It exceeds the 30 s for which
-    /// DNS servers and gRPC libraries keep addresses.
+    /// Minimum delay between a peer becoming ready and asking clients to reconnect. It exceeds the 30 s for which DNS
+    /// servers and gRPC libraries cache addresses.
     pub rebalance_delay: Duration,
     /// Timeout of calls on the gRPC port, excluding ReportCacheState.
     pub call_timeout: Duration,
@@ -39,7 +39,7 @@ pub struct FixedLimits {
     pub max_unacked_bytes: usize,
     /// Maximum time that an ingest stream waits for a complete message.
     pub ingest_idle_timeout: Duration,
-    /// Time within which the reader of an event stream must take a page of a listing, with the changes before it.
+    /// Timeout for the client of an event stream to read one page of a listing and the changes queued before it.
     pub listing_page_timeout: Duration,
     /// Idle time of a gRPC connection before a keepalive ping. Pings detect clients that disappeared without closing
     /// the connection.
@@ -49,7 +49,7 @@ pub struct FixedLimits {
     pub max_http_connections: usize,
     /// Maximum number of running and queued tokenizations, of which one tenant can use half.
     pub max_tokenizations: usize,
-    /// Time for which a routed request with a small body waits for its tokens.
+    /// Maximum time that a routed request with a small body waits for its tokenization.
     pub tokens_wait: Duration,
     /// Timeout of a token review, after which the request fails with status 503.
     pub token_review_timeout: Duration,
@@ -57,7 +57,10 @@ pub struct FixedLimits {
 
 impl Default for FixedLimits {
     fn default() -> Self {
-        let max_concurrent_calls = (saturate(node_bytes()) / 8 / CALL_BYTES).min(16_384);
+        let memory = saturating_usize(node_bytes());
+        let memory_for_calls = memory / 8;
+        let memory_per_http_port = memory / 32;
+        let max_concurrent_calls = (memory_for_calls / CALL_BYTES).min(16_384);
         Self {
             max_concurrent_calls,
             max_concurrent_streams: (max_concurrent_calls / 8).clamp(128, 1_024) as u32,
@@ -68,7 +71,7 @@ impl Default for FixedLimits {
             ingest_idle_timeout: Duration::from_secs(60),
             listing_page_timeout: Duration::from_secs(30),
             grpc_keepalive_interval: Duration::from_secs(20),
-            max_http_connections: (saturate(node_bytes()) / 32 / CONNECTION_BYTES).min(512),
+            max_http_connections: (memory_per_http_port / CONNECTION_BYTES).min(512),
             max_tokenizations: 64,
             tokens_wait: Duration::from_millis(250),
             token_review_timeout: Duration::from_secs(5),
@@ -87,30 +90,32 @@ impl Config {
     /// Connection limit of each port for clients and gateways: the setting, or its default for this machine.
     pub fn max_connections(&self) -> usize {
         if let Some(limit) = self.settings.max_connections {
-            return saturate(limit);
+            return saturating_usize(limit);
         }
         let descriptors = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
         let by_memory = connections_for_memory(node_bytes());
-        MAX_CONNECTIONS.min(by_memory).min(saturate(descriptors / DESCRIPTORS_PER_CONNECTION))
+        let by_descriptors = saturating_usize(descriptors / DESCRIPTORS_PER_CONNECTION);
+        MAX_DEFAULT_CONNECTIONS.min(by_memory).min(by_descriptors)
     }
 
-    /// Bytes for the index: the setting, or its default for this machine.
+    /// Memory limit of the index: the setting, or its default for this machine.
     pub fn max_index_bytes(&self) -> u64 {
         self.settings.max_index_bytes.map_or_else(default_index_bytes, |bytes| bytes as u64)
     }
 
-    /// Bytes for the messages on the gRPC port: the setting, or its default for this machine.
+    /// Memory limit of the messages on the gRPC port: the setting, or its default for this machine.
     pub fn max_call_bytes(&self) -> usize {
-        let default = saturate(node_bytes() / 16).min(256 * MIB).max(2 * self.settings.max_message_bytes);
-        self.settings.max_call_bytes.unwrap_or(default)
+        let share_of_memory = saturating_usize(node_bytes() / 16).min(256 * MIB);
+        let two_messages = 2 * self.settings.max_message_bytes;
+        self.settings.max_call_bytes.unwrap_or(share_of_memory.max(two_messages))
     }
 
-    /// Bytes for the updates that wait for the log.
+    /// Memory limit of the reports that are queued for the Raft log.
     pub fn write_queue_bytes(&self) -> usize {
         self.max_call_bytes().clamp(16 * MIB, 64 * MIB)
     }
 }
 
-fn saturate(number: u64) -> usize {
+fn saturating_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }

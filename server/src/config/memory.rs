@@ -1,4 +1,4 @@
-//! The memory that a node may use.
+//! Reads the memory limit of the process from the machine and its cgroups, and checks settings and usage against it.
 
 use crate::config::Config;
 use prefixd_index::limits::MAX_INDEX_BYTES;
@@ -7,22 +7,23 @@ use std::fs::read_to_string;
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// Memory for the index by default, in percent. The rest is for calls, queues, caches and snapshots.
+const MIB: u64 = 1 << 20;
+/// Default share of the memory for the index. The rest is for calls, queues, caches and snapshots.
 const INDEX_PERCENT: u64 = 40;
-/// Use in percent from which the memory is exhausted.
+/// Share of the limit above which the memory counts as exhausted.
 const EXHAUSTED_PERCENT: u64 = 90;
 /// Memory that is assumed on systems other than Linux.
-const ASSUMED_BYTES: u64 = 4 << 30;
+const ASSUMED_BYTES: u64 = 4_096 * MIB;
 
-/// Least memory of a node.
-const MIN_BYTES: u64 = 256 << 20;
-/// Least memory beside the index, the write queue and the messages of calls.
-const BASE_BYTES: u64 = 96 << 20;
+/// Minimum memory of a node.
+const MIN_BYTES: u64 = 256 * MIB;
+/// Memory that a node needs in addition to the index, the write queue and the messages of calls.
+const BASE_BYTES: u64 = 96 * MIB;
 
 /// The node has less memory than its settings need.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TooLittleMemory {
-    #[error("this node has {mib} MiB of memory, but needs at least {} MiB: raise its memory limit", MIN_BYTES >> 20)]
+    #[error("this node has {mib} MiB of memory, but needs at least {} MiB: raise its memory limit", MIN_BYTES / MIB)]
     ForAnyNode { mib: u64 },
     #[error(
         "this node has {mib} MiB of memory, but its settings need at least {needed_mib} MiB: raise its memory limit, or \
@@ -38,10 +39,11 @@ pub(crate) fn check(config: &Config) -> Result<(), TooLittleMemory> {
 }
 
 fn check_bytes(node_bytes: u64, configured_bytes: u64) -> Result<(), TooLittleMemory> {
-    let mib = node_bytes >> 20;
+    let mib = node_bytes / MIB;
     let needed_bytes = configured_bytes + BASE_BYTES;
+    // If both requirements are missed, the error names the higher one.
     if needed_bytes > node_bytes.max(MIN_BYTES) {
-        return Err(TooLittleMemory::ForSettings { mib, needed_mib: needed_bytes.div_ceil(1 << 20) });
+        return Err(TooLittleMemory::ForSettings { mib, needed_mib: needed_bytes.div_ceil(MIB) });
     }
     if node_bytes < MIN_BYTES {
         return Err(TooLittleMemory::ForAnyNode { mib });
@@ -49,7 +51,7 @@ fn check_bytes(node_bytes: u64, configured_bytes: u64) -> Result<(), TooLittleMe
     Ok(())
 }
 
-/// The memory that this process may use.
+/// Returns the memory limit of this process.
 pub fn node_bytes() -> u64 {
     limit(Path::new("/")).unwrap_or(ASSUMED_BYTES)
 }
@@ -69,21 +71,35 @@ pub(super) fn default_index_bytes() -> u64 {
     (node_bytes() / 100 * INDEX_PERCENT).min(MAX_INDEX_BYTES)
 }
 
-/// The lowest of the machine's memory and the limits of this process's cgroup and its parents, in cgroups v1 or v2.
+/// Returns the lowest of the machine's memory and the limits of this process's cgroups, in the file system at `root`.
 fn limit(root: &Path) -> Option<u64> {
-    let machine = read_to_string(root.join("proc/meminfo")).ok()?;
-    let machine = machine.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let mut lowest = machine.trim_end_matches("kB").trim().parse::<u64>().ok()?.saturating_mul(1_024);
-    for line in read_to_string(root.join("proc/self/cgroup")).unwrap_or_default().lines() {
-        let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("sys/fs/cgroup", "memory.max", group),
-            [_, "memory", group] => ("sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
-            _ => continue,
-        };
-        let read = |group: &Path| read_to_string(root.join(mount).join(group).join(file)).ok()?.trim().parse().ok();
-        lowest = Path::new(group.trim_start_matches('/')).ancestors().filter_map(read).fold(lowest, u64::min);
-    }
-    Some(lowest)
+    let machine = machine_bytes(root)?;
+    let cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    Some(cgroups.lines().filter_map(|line| cgroup_limit(root, line)).fold(machine, u64::min))
+}
+
+fn machine_bytes(root: &Path) -> Option<u64> {
+    let meminfo = read_to_string(root.join("proc/meminfo")).ok()?;
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = total.trim_end_matches("kB").trim().parse().ok()?;
+    Some(kib.saturating_mul(1_024))
+}
+
+/// Returns the lowest memory limit of a cgroup and its ancestors. `line` is `ID:CONTROLLER:PATH`, as in cgroups(7).
+fn cgroup_limit(root: &Path, line: &str) -> Option<u64> {
+    let (_id, rest) = line.split_once(':')?;
+    let (controller, path) = rest.split_once(':')?;
+    let (mount, file) = match controller {
+        // Version 2 has a single hierarchy, and names no controller.
+        "" => ("sys/fs/cgroup", "memory.max"),
+        "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+        _ => return None,
+    };
+    let read_limit = |cgroup: &Path| {
+        let text = read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
+        text.trim().parse::<u64>().ok()
+    };
+    Path::new(path.trim_start_matches('/')).ancestors().filter_map(read_limit).min()
 }
 
 #[cfg(test)]

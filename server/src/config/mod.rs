@@ -18,11 +18,11 @@ pub mod sources;
 pub mod table;
 pub mod validate;
 
-use crate::config::policy_file::PolicyFile;
 pub use args::ServeArgs;
 use args::all_specs;
 use extension::{ExtensionSettings, Requirements};
 pub use limits::FixedLimits;
+use policy_file::PolicyFile;
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::BootstrapMode;
 use raw::{RawSetting, RawSettings};
@@ -42,7 +42,7 @@ pub struct Config {
     pub settings: Settings,
     /// The limits that no setting changes.
     pub limits: FixedLimits,
-    /// Start of a node with an empty data directory: the setting, or its default for this configuration.
+    /// How a node with an empty data directory becomes a member: the setting, or its default for this configuration.
     pub bootstrap: BootstrapMode,
     /// The name of this node: the setting, or its default for this configuration.
     pub node_name: String,
@@ -50,6 +50,7 @@ pub struct Config {
     pub policy_file: Option<PolicyFile>,
     /// What the extension needs of the node; `None` if the node runs the index service alone.
     pub extension: Option<Requirements>,
+    /// The table of the extension that the binary has, whether or not the extension runs.
     extension_settings: Option<&'static ExtensionSettings>,
     /// The settings file as it was at the start, if it can be read again.
     pub(crate) file: Option<SettingsFile>,
@@ -137,7 +138,7 @@ impl Config {
         let policy_file = settings.policy_file.clone().map(PolicyFile::open).transpose();
         let policy_file =
             policy_file.map_err(|error| ConfigError::Problems(vec![Problem::new("policy_file", &error)]))?;
-        // A pipe has its content only once.
+        // Only a regular file can be reloaded: a pipe can't be read twice.
         let file = file.filter(|(path, _)| path.is_file()).map(|(path, content)| SettingsFile {
             path: path.to_owned(),
             first_content: content.to_owned(),
@@ -163,8 +164,8 @@ impl Config {
 
     /// Time limit for a graceful shutdown: the setting, or its default for this configuration.
     pub fn stop_timeout(&self) -> Duration {
-        let of_extension = self.extension.as_ref().and_then(|extension| extension.stop_timeout);
-        self.settings.stop_timeout.or(of_extension).unwrap_or(NODE_STOP_TIMEOUT)
+        let extension_default = self.extension.as_ref().and_then(|extension| extension.stop_timeout);
+        self.settings.stop_timeout.or(extension_default).unwrap_or(NODE_STOP_TIMEOUT)
     }
 
     /// Who sets the policies: the setting, or its default for this configuration.
@@ -176,14 +177,16 @@ impl Config {
     /// True for a single node whose extension serves clients, and which therefore keeps running without its disk.
     pub fn is_standalone(&self) -> bool {
         let outlives_disk = self.extension.as_ref().is_some_and(|extension| extension.outlives_disk);
-        let has_peers = self.settings.peers.iter().any(|peer| peer.name != self.node_name);
-        outlives_disk && !has_peers && self.bootstrap != BootstrapMode::Never
+        outlives_disk && !self.has_other_peers() && self.bootstrap != BootstrapMode::Never
     }
 
     /// True if a node with an empty data directory would join its peers, and never create a cluster beside theirs.
     pub fn can_rejoin(&self) -> bool {
-        let has_peers = self.settings.peers.iter().any(|peer| peer.name != self.node_name);
-        has_peers && !matches!(self.bootstrap, BootstrapMode::Solo)
+        self.has_other_peers() && self.bootstrap != BootstrapMode::Solo
+    }
+
+    fn has_other_peers(&self) -> bool {
+        self.settings.peers.iter().any(|peer| peer.name != self.node_name)
     }
 }
 

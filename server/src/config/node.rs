@@ -53,7 +53,7 @@ impl Config {
         }
     }
 
-    /// Connection limit of the gRPC port.
+    /// Connection limit of the gRPC port. If callers authenticate, a full port evicts a connection of the largest caller.
     pub fn grpc_connections(&self) -> ConnectionLimiter {
         if self.settings.tenant_token_file.is_some() || self.settings.tls_client_ca_file.is_some() {
             ConnectionLimiter::evicting_largest_caller(self.max_connections())
@@ -68,7 +68,7 @@ impl Config {
         HttpLimits { connections, timeout: self.settings.http_timeout }
     }
 
-    /// Limits of the work on texts.
+    /// Limits for tokenizing prompts and rendering templates.
     pub fn token_limits(&self) -> TokenLimits {
         TokenLimits {
             max_bytes: MAX_PROMPT_BYTES,

@@ -65,8 +65,8 @@ pub fn whole(range: RangeInclusive<u64>) -> impl Fn(&str) -> Parsed<u64> {
     }
 }
 
-/// Parses a number of tokens: a whole number from 0 to `i32::MAX`.
-pub fn tokens(given: &str) -> Parsed<i32> {
+/// Parses a whole number from 0 to `i32::MAX`.
+pub fn non_negative(given: &str) -> Parsed<i32> {
     let n = whole(0..=i32::MAX as u64)(given)?;
     i32::try_from(n).map_err(|_| "a whole number".into())
 }
@@ -210,8 +210,8 @@ pub fn review_url(given: &str) -> Parsed<BaseUrl> {
         .ok_or_else(|| "a URL such as https://kubernetes.default.svc".into())
 }
 
-/// Parses the endpoint of an OTLP collector.
-pub fn endpoint(given: &str) -> Parsed<String> {
+/// Parses the URL of an OTLP collector.
+pub fn collector_url(given: &str) -> Parsed<String> {
     let is_url = given.contains("://") && given.parse::<BaseUrl>().is_ok();
     if is_url { Ok(given.into()) } else { Err("a URL such as http://127.0.0.1:4317".into()) }
 }
@@ -312,6 +312,6 @@ mod tests {
         for wrong in ["nan", "inf", "-0.1", "1.1", ""] {
             assert!(real(0.0..=1.0)(wrong).is_err(), "{wrong}");
         }
-        assert!(tokens("2147483648").is_err() && tokens("-1").is_err() && tokens("64") == Ok(64));
+        assert!(non_negative("2147483648").is_err() && non_negative("-1").is_err() && non_negative("64") == Ok(64));
     }
 }

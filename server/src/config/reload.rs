@@ -1,4 +1,6 @@
 //! Decides what a changed settings file means for a running node. [`crate::startup::reload`] applies the result.
+//!
+//! The *running* configuration is the one in use. The *wanted* configuration is the one that a restart would produce.
 
 use crate::config::args::all_specs;
 use crate::config::credentials::Credentials;
@@ -39,11 +41,8 @@ impl Change {
         if content.trim().is_empty() && !file.first_content.trim().is_empty() {
             return Err("the file is empty".to_owned());
         }
-        for spec in specs.iter().filter(|spec| spec.reloading == Reloading::UnsetExplicitly) {
-            let key = spec.key;
-            if wanted.is_default(key) && !running.raw.text(key).is_empty() {
-                return Err(format!("the key {key} is missing; to unset it, write {key} = \"\""));
-            }
+        if let Some(key) = implicitly_unset_key(&specs, &running.raw, &wanted) {
+            return Err(format!("the key {key} is missing; to unset it, write {key} = \"\""));
         }
         let wanted = running.with_values(wanted)?;
 
@@ -57,14 +56,12 @@ impl Change {
             let new = wanted.raw.text(key);
             let is_edited = !in_file.is_default(key) && in_file.get(key) != in_first_file.get(key);
             if is_edited && in_file.text(key) != new {
-                let has_flag = file.overrides.flags.contains_key(key);
-                let source = if has_flag { format!("--{}", spec.flag()) } else { spec.variable() };
-                overridden.push(format!("{key} is overridden by {source}"));
+                overridden.push(describe_override(spec, &file.overrides));
             }
             if old == new {
                 continue;
             }
-            if running.runs_part_with(key) && spec.reloading.allows(old, new) {
+            if spec.reloading.allows(old, new) && !running.belongs_to_stopped_extension(key) {
                 values.copy_from(&wanted.raw, key);
                 applied.push(key);
             } else {
@@ -98,21 +95,36 @@ impl Config {
     /// Their values may be the defaults.
     fn settings_that_toggle_extension(&self, first: &RawSettings, wanted: &RawSettings) -> Vec<&'static SettingSpec> {
         let Some(table) = self.extension_settings else { return Vec::new() };
-        if is_any_given(table, wanted) == self.extension.is_some() {
+        let would_run = is_any_given(table, wanted);
+        if would_run == self.extension.is_some() {
             return Vec::new();
         }
         table.specs.iter().filter(|spec| first.is_default(spec.key) != wanted.is_default(spec.key)).collect()
     }
 
-    /// False if `key` is a setting of an extension that doesn't run. Only a restart starts the extension.
-    fn runs_part_with(&self, key: &str) -> bool {
-        let is_of_extension =
-            self.extension_settings.is_some_and(|table| table.specs.iter().any(|spec| spec.key == key));
-        self.extension.is_some() || !is_of_extension
+    /// True if `key` is a setting of an extension that doesn't run. Only a restart starts the extension.
+    fn belongs_to_stopped_extension(&self, key: &str) -> bool {
+        let Some(table) = self.extension_settings else { return false };
+        self.extension.is_none() && table.specs.iter().any(|spec| spec.key == key)
     }
 }
 
-/// Opens the files that only the next start would read, so that no restart is advised that would fail.
+/// Returns a setting in use that `wanted` omits, although only an explicit empty value may unset it.
+fn implicitly_unset_key(specs: &[&SettingSpec], running: &RawSettings, wanted: &RawSettings) -> Option<&'static str> {
+    specs
+        .iter()
+        .filter(|spec| spec.reloading == Reloading::UnsetExplicitly)
+        .map(|spec| spec.key)
+        .find(|key| wanted.is_default(key) && !running.text(key).is_empty())
+}
+
+/// Names the flag or the environment variable that overrides a setting of the file.
+fn describe_override(spec: &SettingSpec, overrides: &Overrides) -> String {
+    let source = if overrides.flags.contains_key(spec.key) { format!("--{}", spec.flag()) } else { spec.variable() };
+    format!("{} is overridden by {source}", spec.key)
+}
+
+/// Opens the files that only the next start would read, so that the node never asks for a restart that would fail.
 fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> Result<(), String> {
     let has_key = |key: &str| needs_restart.iter().any(|spec| spec.key == key);
     if !needs_restart.is_empty() {
@@ -121,6 +133,7 @@ fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> R
     if has_key("data_dir") {
         check_data_dir(&wanted.settings)?;
     }
+    // A reloadable setting needs a restart if it turns TLS, authentication or the extension on or off.
     if needs_restart.iter().any(|spec| spec.reloading != Reloading::Never) {
         Credentials::open(wanted)?;
     }

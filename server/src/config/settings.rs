@@ -18,8 +18,6 @@ use std::time::Duration;
 
 /// Timeout of calls on the gRPC port. A call may wait for a write, so this is also the maximum of `--propose-timeout`.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-const NONE: Duration = Duration::ZERO;
-const MAX: u64 = u64::MAX;
 
 settings_table! {
     /// The values of the settings of the index service, each valid on its own.
@@ -105,7 +103,7 @@ settings_table! {
         log_format: &'static str = "text", parse::word(&["text", "json"]);
         /// OTLP collector that receives traces, such as `http://127.0.0.1:4317`. It overrides the endpoint in the
         /// standard `OTEL_*` variables.
-        otlp_endpoint: Option<String> = "", parse::optional(parse::endpoint);
+        otlp_endpoint: Option<String> = "", parse::optional(parse::collector_url);
     }
     "Index and policies" {
         /// File with the policy document, which sets the lookup rules and quotas of tenants. The format is JSON, or
@@ -137,20 +135,20 @@ settings_table! {
         /// each block only once, unless their models have sliding windows.
         match_rule: MatchRule = "leading-run", parse::match_rule;
         /// Omit replicas that match fewer tokens; 0 for no minimum. Applies to tenants without a policy.
-        minimum_matched_tokens: i32 = RankConfig::default().minimum_matched_tokens, parse::tokens;
+        minimum_matched_tokens: i32 = RankConfig::default().minimum_matched_tokens, parse::non_negative;
         /// Minimum score of the best replica for a PREFIX_MATCH; 0 or less for no minimum. The policy field
         /// `routingFloorScore` overrides this value.
         routing_floor_score: f32 = RankConfig::default().routing_floor_score, parse::real(-1e9..=1e9);
         /// Weight with which a replica's reported pressure lowers its score; 0 to ignore pressure.
         pressure_weight: f32 = RankConfig::default().pressure_weight, parse::real(0.0..=1e6);
         /// Lookups with a positive slo.ttft_ms below this value prefer replicas with fresher entries; 0 to disable.
-        slo_tight_ttft_ms: i32 = RankConfig::default().slo_tight_ttft_ms, parse::tokens;
+        slo_tight_ttft_ms: i32 = RankConfig::default().slo_tight_ttft_ms, parse::non_negative;
         /// Strength of the preference for fresher entries (see --slo-tight-ttft-ms); 0 to disable.
         slo_tight_bias: f32 = RankConfig::default().slo_tight_bias, parse::real(0.0..=1e6);
         /// Minimum cache hit rate of a replica for a TENANT_HOT hint.
         tenant_hot_min_hit_rate: f32 = RankConfig::default().tenant_hot_min_hit_rate, parse::real(0.0..=1.0);
         /// Maximum age of a replica's statistics for a TENANT_HOT hint; 0 to disable these hints.
-        tenant_hot_max_age: Duration = "5m", parse::duration(NONE..=days(365));
+        tenant_hot_max_age: Duration = "5m", parse::duration(ms(0)..=days(365));
         /// Directory with tokenizers and chat templates, which are loaded at startup. Each model has a subdirectory
         /// with the model's name, such as `Qwen/Qwen3-8B`. If unset, only engines tokenize prompts, and gRPC lookups by
         /// prompt_text return NO_HINT.
@@ -163,7 +161,7 @@ settings_table! {
         /// lowest value among all nodes applies. Default: 40% of the cgroup's memory limit or of the machine's memory.
         max_index_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=MAX_INDEX_BYTES));
         /// Maximum number of index entries; 0 to limit the index by --max-index-bytes only.
-        max_index_entries: u64 = "0", parse::whole(0..=MAX);
+        max_index_entries: u64 = "0", parse::whole(0..=u64::MAX);
         /// Maximum number of replicas per tenant; 0 for no limit. A replica is counted once per model, and replicas
         /// above the limit are ignored.
         tenant_max_replicas: u64 = "4096", parse::whole(0..=1_000_000);
@@ -184,7 +182,7 @@ settings_table! {
         http_timeout: Duration = "10s", parse::duration(ms(100)..=days(1));
         /// Minimum free disk space; 0 for no minimum. With less space, the node rejects writes but still serves
         /// lookups. Default: the size of one snapshot plus 128MiB.
-        disk_reserve_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=MAX));
+        disk_reserve_bytes: Option<usize> = "", parse::optional(parse::bytes(0..=u64::MAX));
     }
     "Cluster" {
         /// How a node with an empty data directory becomes a member. `solo` creates a single-node cluster. `peers`
@@ -200,14 +198,14 @@ settings_table! {
         /// enabled, otherwise 10s.
         stop_timeout: Option<Duration> = "", parse::optional(parse::duration(ms(100)..=days(1)));
         /// Interval at which the configuration, certificate, key and token files are checked for changes.
-        reload_interval: Duration = "2s", parse::duration(ms(10)..=ms(3_600_000));
+        reload_interval: Duration = "2s", parse::duration(ms(10)..=Duration::from_hours(1));
         /// Interval between the Raft leader's heartbeats, and between the calls with which followers check the leader.
-        heartbeat: Duration = "250ms", parse::duration(ms(10)..=ms(60_000));
+        heartbeat: Duration = "250ms", parse::duration(ms(10)..=Duration::from_mins(1));
         /// Time after which followers replace a leader that is silent or doesn't answer. It grows with the latency of
         /// the disk. A dead process is replaced at once.
-        election_min: Duration = "1s", parse::duration(ms(20)..=ms(600_000));
+        election_min: Duration = "1s", parse::duration(ms(20)..=Duration::from_mins(10));
         /// Lease of the leader, and the duration of a stalled log write after which the leader hands over.
-        election_max: Duration = "2s", parse::duration(ms(20)..=ms(600_000));
+        election_max: Duration = "2s", parse::duration(ms(20)..=Duration::from_mins(10));
         /// Staleness above which a node becomes unready, provided that it knows of a much fresher node.
         max_staleness: Duration = "10s", parse::duration(ms(100)..=days(1));
         /// Maximum time for a write to be committed and applied on this node. The write then fails, but may still take

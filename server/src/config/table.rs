@@ -10,7 +10,8 @@ pub enum Reloading {
     /// At the next reload, but only an explicit empty value unsets the setting. A file that was cut off between two
     /// lines is valid TOML, and requests would fail without such a setting.
     UnsetExplicitly,
-    /// The path may change, but TLS and authentication aren't turned on or off.
+    /// At the next reload, if the old and the new value are both set. A reload can thus replace a certificate or a
+    /// token file, but never turns TLS or authentication on or off.
     WhileSet,
     /// Only after a restart.
     Never,
@@ -47,7 +48,7 @@ pub struct SettingSpec {
 }
 
 impl SettingSpec {
-    /// The long flag without its dashes.
+    /// The long flag without the leading `--`.
     pub fn flag(&self) -> String {
         flag_of(self.key)
     }
@@ -64,7 +65,8 @@ impl SettingSpec {
 
     /// The placeholder for the value in the help text.
     pub(super) fn value_name(&self) -> &'static str {
-        match self.type_name.trim_start_matches("Option").trim_matches(['<', '>', ' ']) {
+        let inner_type = self.type_name.trim_start_matches("Option").trim_matches(['<', '>', ' ']);
+        match inner_type {
             _ if self.key.ends_with("_addr") => "HOST:PORT",
             _ if self.key.ends_with("_dir") => "DIR",
             _ if self.key.ends_with("_bytes") => "SIZE",
@@ -77,7 +79,7 @@ impl SettingSpec {
     }
 }
 
-/// Returns the long flag for a key, without its dashes.
+/// Returns the long flag for a key, without the leading `--`.
 pub fn flag_of(key: &str) -> String {
     key.replace('_', "-")
 }

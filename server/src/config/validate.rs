@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 pub(super) struct Valid {
     pub(super) settings: Settings,
     pub(super) extension: Option<Requirements>,
-    /// Start of a node with an empty data directory.
+    /// How a node with an empty data directory becomes a member.
     pub(super) bootstrap: BootstrapMode,
     /// The name of this node.
     pub(super) node_name: String,
@@ -31,28 +31,25 @@ pub(super) fn validate(
     if !problems.is_empty() {
         return Err(problems);
     }
-    let settings = &Settings::parse(raw).map_err(|problem| vec![problem])?;
-    let extension = match extension.map(|extension| (extension.validate)(raw, settings)).transpose() {
-        Ok(requirements) => requirements,
-        Err(violated) => {
-            problems = violated;
-            None
+    let settings = Settings::parse(raw).map_err(|problem| vec![problem])?;
+    let mut requirements = None;
+    if let Some(extension) = extension {
+        match (extension.validate)(raw, &settings) {
+            Ok(valid) => requirements = Some(valid),
+            Err(violations) => problems.extend(violations),
         }
-    };
-    check_timing(settings, &mut problems);
-    check_sizes(settings, &mut problems);
-    check_addresses(settings, extension.as_ref(), &mut problems);
-    check_certificates(settings, &mut problems);
-    check_tokens(settings, &mut problems);
-    check_exposure(settings, &mut problems);
-    if settings.policy_source.is_some_and(|source| (source == PolicySource::File) != settings.policy_file.is_some()) {
-        problems.push(Problem::new("policy_source", "must be file if and only if --policy-file is set"));
     }
-    let node_name = resolve_node_name(settings, host_name, &mut problems);
-    match resolve_bootstrap(settings, &mut problems) {
-        Some(bootstrap) if problems.is_empty() => {
-            Ok(Valid { settings: settings.clone(), extension, bootstrap, node_name })
-        }
+    check_timing(&settings, &mut problems);
+    check_sizes(&settings, &mut problems);
+    check_addresses(&settings, requirements.as_ref(), &mut problems);
+    check_certificates(&settings, &mut problems);
+    check_tokens(&settings, &mut problems);
+    check_exposure(&settings, &mut problems);
+    check_policy_source(&settings, &mut problems);
+    check_peers(&settings, &mut problems);
+    let node_name = resolve_node_name(&settings, host_name);
+    match resolve_bootstrap(&settings, &mut problems) {
+        Some(bootstrap) if problems.is_empty() => Ok(Valid { settings, extension: requirements, bootstrap, node_name }),
         _ => Err(problems),
     }
 }
@@ -157,38 +154,49 @@ fn check_exposure(settings: &Settings, problems: &mut Vec<Problem>) {
     }
 }
 
+fn check_policy_source(settings: &Settings, problems: &mut Vec<Problem>) {
+    let Some(source) = settings.policy_source else { return };
+    let needs_file = source == PolicySource::File;
+    if needs_file != settings.policy_file.is_some() {
+        problems.push(Problem::new("policy_source", "must be file if and only if --policy-file is set"));
+    }
+}
+
 fn first_repeated<'a>(mut texts: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let mut seen = BTreeSet::new();
     texts.find(|text| !seen.insert(*text))
 }
 
-fn resolve_node_name(settings: &Settings, host_name: Option<&str>, problems: &mut Vec<Problem>) -> String {
-    if let Some(name) = first_repeated(settings.peers.iter().map(|p| p.name.as_str())) {
+/// The list needn't contain this node, which then joins the cluster of the listed peers.
+fn check_peers(settings: &Settings, problems: &mut Vec<Problem>) {
+    if let Some(name) = first_repeated(settings.peers.iter().map(|peer| peer.name.as_str())) {
         problems.push(Problem::new("peers", &format!("has the name {name} twice")));
     }
-    if let Some(addr) = first_repeated(settings.peers.iter().map(|p| p.addr.as_str())) {
+    if let Some(addr) = first_repeated(settings.peers.iter().map(|peer| peer.addr.as_str())) {
         problems.push(Problem::new("peers", &format!("has the address {addr} twice")));
     }
     if settings.peers.len() > MEMBERS_MAX {
         problems.push(Problem::new("peers", &format!("has more than {MEMBERS_MAX} members")));
     }
-    let name = match (&settings.node_name, host_name) {
-        (Some(name), _) => name.as_str(),
-        (None, Some(host)) if !settings.peers.is_empty() => host,
-        (None, _) => "prefixd",
-    };
-    // A node that isn't in --peers joins the cluster of those that are.
-    name.to_owned()
 }
 
+fn resolve_node_name(settings: &Settings, host_name: Option<&str>) -> String {
+    match (&settings.node_name, host_name) {
+        (Some(name), _) => name.clone(),
+        (None, Some(host)) if !settings.peers.is_empty() => host.to_owned(),
+        (None, _) => "prefixd".to_owned(),
+    }
+}
+
+/// Returns the bootstrap mode, or adds a problem if no mode fits the settings.
 fn resolve_bootstrap(settings: &Settings, problems: &mut Vec<Problem>) -> Option<BootstrapMode> {
-    let has_no_peers = settings.peers.is_empty();
+    let has_peers = !settings.peers.is_empty();
     let problem = match settings.bootstrap {
         Some(BootstrapMode::Solo) if settings.peers.len() > 1 => "solo contradicts --peers with more than one member",
-        Some(BootstrapMode::Peers) if has_no_peers => "peers needs --peers",
-        Some(BootstrapMode::Never) if has_no_peers => "never needs --peers, the members to ask for joining",
+        Some(BootstrapMode::Peers) if !has_peers => "peers needs --peers",
+        Some(BootstrapMode::Never) if !has_peers => "never needs --peers, the members to ask for joining",
         Some(mode) => return Some(mode),
-        None if !has_no_peers => return Some(BootstrapMode::Peers),
+        None if has_peers => return Some(BootstrapMode::Peers),
         None if settings.node_addr.ip().is_loopback() => return Some(BootstrapMode::Solo),
         None => {
             "is required without --peers when --node-addr is not a loopback address; solo creates a one-node cluster"

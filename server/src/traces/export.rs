@@ -1,4 +1,4 @@
-//! Sends spans to an OTLP collector from a thread of its own. The library's queue drops spans when it is full, so a
+//! Sends spans to an OTLP collector from a thread of its own. The SDK's queue drops spans when it is full, so a
 //! collector never delays a call.
 
 use crate::finding_codes as codes;
@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tonic::transport::{Endpoint, Uri};
 
-/// Duration of an export from which the collector counts as slow.
+/// The collector counts as slow if an export takes at least this long.
 const SLOW_EXPORT: Duration = Duration::from_secs(2);
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
@@ -62,7 +62,7 @@ pub(crate) fn counts() -> [(&'static str, u64); 2] {
     [("ok", status.exported), ("error", status.failed)]
 }
 
-/// Says why spans are lost, until an export succeeds in time.
+/// Returns a finding if the configuration is invalid, or if the last export failed or was slow.
 pub(crate) fn finding() -> Option<Finding> {
     let problem = STATUS.lock().problem.clone()?;
     let fix = "check the collector, --otlp-endpoint and the OTEL_ variables";
@@ -79,14 +79,16 @@ fn resource(node_name: &str) -> Resource {
         ("service.instance.id", node_name),
     ];
     for (key, default) in defaults {
-        if detected.get(&Key::new(key)).is_none_or(|value| value.as_str().starts_with("unknown_service")) {
+        // The SDK substitutes `unknown_service` for a missing service name.
+        let is_unset = detected.get(&Key::new(key)).is_none_or(|value| value.as_str().starts_with("unknown_service"));
+        if is_unset {
             resource = resource.with_attribute(KeyValue::new(key, default.to_owned()));
         }
     }
     resource.build()
 }
 
-/// The library's exporter, on a runtime that serves nothing else.
+/// The SDK's exporter, on a runtime that serves nothing else.
 #[derive(Debug)]
 struct Exporter {
     otlp: Arc<opentelemetry_otlp::SpanExporter>,
@@ -96,7 +98,7 @@ struct Exporter {
 impl Exporter {
     fn new(destination: Destination) -> Result<Self, Box<dyn Error>> {
         let Destination { url, protocol, timeout, ca, identity } = destination;
-        // The library's error would quote the URL, which may have a password.
+        // Parsed here because the SDK's error would quote the URL, which may have a password.
         let uri: Uri = url.parse()?;
         let thread = PortRuntime::start("traces")?;
         let builder = opentelemetry_otlp::SpanExporter::builder();

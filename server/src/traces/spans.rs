@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tonic::Code;
 use tonic::codegen::http::Request;
 
-/// Longest name from a caller in an attribute, in characters.
+/// Maximum length of an attribute whose value comes from the caller.
 const MAX_NAME_CHARS: usize = 256;
 
 /// Starts the span of a call. Returns its context; `None` if the call isn't sampled.
@@ -47,12 +47,15 @@ pub(crate) fn end_call(call: &Context, code: Code, failure: Option<&'static str>
     span.end();
 }
 
+/// Returns the context of the current call, if the call is sampled.
 fn sampled_call() -> Option<Context> {
+    // Skips the thread-local lookup while tracing is off.
     tracer()?;
     Context::map_current(|current| current.span().is_recording().then(|| current.clone()))
 }
 
-fn name(key: &'static str, name: &str) -> KeyValue {
+/// Creates an attribute for a name that the caller chose, truncated to [`MAX_NAME_CHARS`].
+fn name_attribute(key: &'static str, name: &str) -> KeyValue {
     KeyValue::new(key, name.chars().take(MAX_NAME_CHARS).collect::<String>())
 }
 
@@ -61,9 +64,9 @@ pub(crate) fn describe_lookup(request: &LookupRouteRequest, response: &LookupRou
     let Some(call) = sampled_call() else { return };
     let matched_tokens = response.replica_scores.iter().map(|score| score.matched_tokens).max().unwrap_or(0);
     call.span().set_attributes([
-        name("prefixd.tenant", &request.tenant_id),
-        name("prefixd.model", &request.model_id),
-        name("prefixd.reason", &response.reason_code),
+        name_attribute("prefixd.tenant", &request.tenant_id),
+        name_attribute("prefixd.model", &request.model_id),
+        name_attribute("prefixd.reason", &response.reason_code),
         KeyValue::new("prefixd.matched_tokens", i64::from(matched_tokens)),
     ]);
 }
@@ -83,6 +86,7 @@ pub(crate) fn submit(
     });
     let submitted = node.submit_with_timeline(deltas, write.as_ref().map(|write| &write.timeline));
     async move {
+        // Dropped when the write completes or is cancelled.
         let _write = write;
         submitted.await
     }
@@ -99,7 +103,10 @@ struct TracedWrite {
 impl Drop for TracedWrite {
     fn drop(&mut self) {
         let now = Instant::now();
-        let Some(tracer) = tracer().filter(|_| now - self.began >= self.min_duration) else { return };
+        if now - self.began < self.min_duration {
+            return;
+        }
+        let Some(tracer) = tracer() else { return };
         let wall_now = SystemTime::now();
         let wall_time = |at| wall_now - now.saturating_duration_since(at);
         for (stage, time) in self.timeline.stages(self.began..now) {

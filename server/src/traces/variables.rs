@@ -1,5 +1,5 @@
-//! The `OTEL_*` variables that the library leaves to the program. It reads the sampler, the resource, the headers, the
-//! compression and the limits itself.
+//! The `OTEL_*` variables that the OpenTelemetry SDK leaves to the program. The SDK reads the sampler, the resource, the
+//! headers, the compression and the limits itself.
 //!
 //! Source: <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>.
 
@@ -8,14 +8,18 @@ use opentelemetry_sdk::trace::{BatchConfig, BatchConfigBuilder};
 use prefixd_net::FlagFile;
 use std::time::Duration;
 
+const DEFAULT_GRPC_PORT: u16 = 4317;
+const DEFAULT_HTTP_PORT: u16 = 4318;
 const TRACES_PATH: &str = "/v1/traces";
+/// Upper bound of the queue, which the SDK allocates up front.
 const MAX_QUEUED_SPANS: u64 = 65_536;
+/// Lower bound of the delay between exports. Without a delay, the SDK's thread would spin.
 const MIN_BATCH_DELAY: Duration = Duration::from_millis(10);
 
 /// Where spans are sent.
 #[derive(Debug)]
 pub(super) struct Destination {
-    /// The URL, for HTTP with its whole path.
+    /// The URL of the collector. For HTTP, it includes the path.
     pub(super) url: String,
     pub(super) protocol: Protocol,
     pub(super) timeout: Duration,
@@ -27,51 +31,83 @@ pub(super) struct Destination {
 impl Destination {
     /// Combines `--otlp-endpoint` with the environment. Returns `None` if tracing is off.
     pub(super) fn read(flag: Option<&str>, environment: impl Fn(&str) -> Option<String>) -> Option<Self> {
-        let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
-        // A variable for traces overrides the one for all signals.
-        let option = |name: &str| variable(&name.replace("OTLP_", "OTLP_TRACES_")).or_else(|| variable(name));
-        let is_true = |name| option(name).is_some_and(|value| value.eq_ignore_ascii_case("true"));
-        let file = |name| option(name).map(|path| FlagFile { flag: name, path: path.into() });
-
-        let exporters = variable("OTEL_TRACES_EXPORTER").unwrap_or_default().to_lowercase();
-        if is_true("OTEL_SDK_DISABLED") || !(exporters.is_empty() || exporters.contains("otlp")) {
+        let variables = Variables(&environment);
+        let exporters = variables.get("OTEL_TRACES_EXPORTER");
+        let selects_otlp = exporters.as_ref().is_some_and(|names| names.to_lowercase().contains("otlp"));
+        let selects_other_exporter = exporters.is_some() && !selects_otlp;
+        if variables.is_true("OTEL_SDK_DISABLED") || selects_other_exporter {
             return None;
         }
-        let endpoint = flag.map(str::to_owned).or_else(|| option("OTEL_EXPORTER_OTLP_ENDPOINT"));
-        let is_http = match option("OTEL_EXPORTER_OTLP_PROTOCOL") {
+
+        let endpoint = flag.map(str::to_owned).or_else(|| variables.for_traces("OTEL_EXPORTER_OTLP_ENDPOINT"));
+        let is_http = match variables.for_traces("OTEL_EXPORTER_OTLP_PROTOCOL") {
             Some(protocol) => protocol.to_lowercase().starts_with("http"),
             None => endpoint.as_deref().is_some_and(suggests_http),
         };
+        let default_port = if is_http { DEFAULT_HTTP_PORT } else { DEFAULT_GRPC_PORT };
         let mut url = match endpoint {
             Some(url) if url.contains("://") => url,
-            Some(address) if is_true("OTEL_EXPORTER_OTLP_INSECURE") => format!("http://{address}"),
+            Some(address) if variables.is_true("OTEL_EXPORTER_OTLP_INSECURE") => format!("http://{address}"),
             Some(address) => format!("https://{address}"),
-            None if exporters.contains("otlp") => format!("http://localhost:{}", if is_http { 4318 } else { 4317 }),
+            None if selects_otlp => format!("http://localhost:{default_port}"),
             None => return None,
         };
-        let has_whole_path = flag.is_none() && variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").is_some();
+        // The specification uses the endpoint for traces as it is, and the general endpoint as a base URL.
+        let has_whole_path = flag.is_none() && variables.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").is_some();
         if is_http && !has_whole_path && !url.ends_with(TRACES_PATH) {
             url = format!("{}{TRACES_PATH}", url.trim_end_matches('/'));
         }
-        let timeout_ms = option("OTEL_EXPORTER_OTLP_TIMEOUT").and_then(|text| text.parse().ok()).filter(|ms| *ms > 0);
+
+        let certificate = variables.file("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE");
+        let key = variables.file("OTEL_EXPORTER_OTLP_CLIENT_KEY");
         Some(Self {
             url,
             protocol: if is_http { Protocol::HttpBinary } else { Protocol::Grpc },
-            timeout: timeout_ms.map_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis),
-            ca: file("OTEL_EXPORTER_OTLP_CERTIFICATE"),
-            identity: file("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE").zip(file("OTEL_EXPORTER_OTLP_CLIENT_KEY")),
+            timeout: variables.timeout().unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT),
+            ca: variables.file("OTEL_EXPORTER_OTLP_CERTIFICATE"),
+            identity: certificate.zip(key),
         })
     }
 }
 
-/// The library's settings for batches, without the values at which it would spin, drop every span, or exhaust the memory.
+/// Reads environment variables by the rules of the specification.
+struct Variables<'a>(&'a dyn Fn(&str) -> Option<String>);
+
+impl Variables<'_> {
+    /// Returns a variable. An empty variable counts as unset.
+    fn get(&self, name: &str) -> Option<String> {
+        (self.0)(name).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the `OTLP_TRACES_` variant of a variable if it is set, and otherwise the variable itself.
+    fn for_traces(&self, name: &str) -> Option<String> {
+        self.get(&name.replace("OTLP_", "OTLP_TRACES_")).or_else(|| self.get(name))
+    }
+
+    fn is_true(&self, name: &str) -> bool {
+        self.for_traces(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    }
+
+    fn file(&self, name: &'static str) -> Option<FlagFile> {
+        self.for_traces(name).map(|path| FlagFile { flag: name, path: path.into() })
+    }
+
+    fn timeout(&self) -> Option<Duration> {
+        let ms = self.for_traces("OTEL_EXPORTER_OTLP_TIMEOUT")?.parse().ok()?;
+        (ms > 0).then(|| Duration::from_millis(ms))
+    }
+}
+
+/// Returns the SDK's batch settings, with the `OTEL_BSP_*` variables clamped to safe values.
 pub(super) fn batch_config() -> BatchConfig {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let mut config = BatchConfigBuilder::default();
-    if let Some(spans) = number("OTEL_BSP_MAX_QUEUE_SIZE") {
+    let queue_size = number("OTEL_BSP_MAX_QUEUE_SIZE");
+    if let Some(spans) = queue_size {
         config = config.with_max_queue_size(spans.clamp(1, MAX_QUEUED_SPANS) as usize);
     }
-    if number("OTEL_BSP_MAX_QUEUE_SIZE") == Some(0) || number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE") == Some(0) {
+    // The SDK has already capped the batch size at the queue size, and exports nothing with a batch size of 0.
+    if queue_size == Some(0) || number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE") == Some(0) {
         config = config.with_max_export_batch_size(1);
     }
     if let Some(ms) = number("OTEL_BSP_SCHEDULE_DELAY") {
@@ -83,7 +119,7 @@ pub(super) fn batch_config() -> BatchConfig {
 /// True for a URL with the standard port of OTLP over HTTP, or with a path, which gRPC can't have.
 fn suggests_http(url: &str) -> bool {
     let after_scheme = url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/');
-    after_scheme.ends_with(":4318") || after_scheme.contains('/')
+    after_scheme.ends_with(&format!(":{DEFAULT_HTTP_PORT}")) || after_scheme.contains('/')
 }
 
 #[cfg(test)]

@@ -49,17 +49,15 @@ impl HttpTokens {
     /// The reason why the call must be rejected.
     pub async fn authorize(&self, audience: Audience, header: Option<&[u8]>) -> Result<String, AuthError> {
         let token = header.and_then(bearer).ok_or(AuthError::Unauthenticated)?;
-        let (own, other) = match audience {
+        let (own_tokens, other_tokens) = match audience {
             Audience::Policy => (&self.policy, &self.controller),
             Audience::Controller => (&self.controller, &self.policy),
         };
-        let is_in =
-            |set: &Option<Arc<Reloadable<TokenSet>>>| set.as_ref().is_some_and(|set| set.current().contains(token));
-        if is_in(own) {
+        if contains(own_tokens.as_deref(), token) {
             let [first, second, ..] = token_hash(token);
             return Ok(format!("token {first:02x}{second:02x}"));
         }
-        if is_in(other) {
+        if contains(other_tokens.as_deref(), token) {
             return Err(AuthError::Forbidden);
         }
         let Some(reviewer) = &self.reviewer else { return Err(AuthError::Unauthenticated) };
@@ -70,4 +68,8 @@ impl HttpTokens {
             Err(reason) => Err(AuthError::Unavailable(reason)),
         }
     }
+}
+
+fn contains(tokens: Option<&Reloadable<TokenSet>>, token: &str) -> bool {
+    tokens.is_some_and(|tokens| tokens.current().contains(token))
 }

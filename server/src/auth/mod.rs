@@ -1,6 +1,6 @@
 //! Authentication: bearer tokens from files and from the Kubernetes TokenReview API for the internal HTTP port, and
 //! tenant tokens for the gRPC port. Tokens are kept only as hashes and are never logged or quoted in errors.
-//! docs/secure-a-cluster.md describes the whole.
+//! docs/secure-a-cluster.md explains how to set them up.
 
 pub mod http_tokens;
 pub mod tenant_file;

@@ -1,5 +1,6 @@
 //! The file of `--tenant-token-file`. Each line is `TOKEN [RIGHT:]TENANT,… [OPTION=VALUE]…`, and a token on several lines
-//! has the rights of all. docs/secure-a-cluster.md explains the rights and the options.
+//! has the rights of all of them. docs/secure-a-cluster.md explains the rights and the options. The rights and options
+//! of one token form its [`Key`].
 
 use crate::auth::{TokenHash, check_token, token_hash, token_lines};
 use prefixd_net::keys::{ANY_TENANT, ClientId, Key, Right};
@@ -11,8 +12,9 @@ use std::sync::Arc;
 const MAX_TOKENS: usize = 100_000;
 /// Maximum tenants in the file, summed over its lines.
 const MAX_TENANTS: usize = 1_000_000;
-/// The names of the rights. Without a colon, each would be a tenant with three other rights.
-const KEYWORDS: [&str; 5] = ["infer", "lookup", "report", "admin", "metrics"];
+/// The names of the rights. They are rejected as bare tenants, because the line `TOKEN metrics` would otherwise grant
+/// the default rights for a tenant named "metrics".
+const RIGHT_NAMES: [&str; 5] = ["infer", "lookup", "report", "admin", "metrics"];
 
 /// Content of the token file. Keyed by hash, so that the time of a lookup reveals nothing about the tokens.
 #[derive(Debug, Default)]
@@ -30,33 +32,28 @@ impl TenantTable {
             let (token, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
             check_token(number, token)?;
             let key = table.entry(token_hash(token)).or_insert_with(|| Arc::new(new_key(token)));
-            tenants += extend(Arc::make_mut(key), rest).map_err(|problem| format!("line {number} {problem}"))?;
+            tenants += add_line(Arc::make_mut(key), rest).map_err(|problem| format!("line {number} {problem}"))?;
             if table.len() > MAX_TOKENS || tenants > MAX_TENANTS {
                 return Err(format!("contains more than {MAX_TOKENS} tokens or {MAX_TENANTS} tenants"));
             }
         }
-        relate_keys(&mut table);
+        set_relative_fields(&mut table);
         if table.is_empty() { Err("contains no token".into()) } else { Ok(Self(table)) }
     }
 
     pub(super) fn get(&self, token: &TokenHash) -> Option<&Arc<Key>> {
         self.0.get(token)
     }
-
-    /// True if the token has a right for the tenant; `None` for an unknown token.
-    pub(super) fn allows(&self, token: &TokenHash, tenant: &str, right: Right) -> Option<bool> {
-        Some(self.get(token)?.allows(right, tenant))
-    }
 }
 
 /// Sets the fields of each key that depend on the other keys.
-fn relate_keys(table: &mut HashMap<TokenHash, Arc<Key>>) {
+fn set_relative_fields(table: &mut HashMap<TokenHash, Arc<Key>>) {
     let has_priorities = table.values().any(|key| key.priority.is_some());
     let inferring = table.values().filter(|key| key.tenants.contains_key(&Right::Infer));
     let clients: HashSet<ClientId> = inferring.map(|key| key.client).collect();
     for key in table.values_mut().map(Arc::make_mut) {
         key.has_rivals = clients.len() > 1;
-        // A header must not lift a key without a priority above the keys that have one.
+        // Without a priority of its own, a key could outrank the other keys through the priority header.
         if has_priorities {
             key.priority.get_or_insert(0);
         }
@@ -68,7 +65,7 @@ fn new_key(token: &str) -> Key {
 }
 
 /// Adds the tenants and the options of a line to a key, and returns the number of tenants.
-fn extend(key: &mut Key, text: &str) -> Result<usize, &'static str> {
+fn add_line(key: &mut Key, text: &str) -> Result<usize, &'static str> {
     let mut words = Vec::new();
     for word in text.split_whitespace().take_while(|word| !word.starts_with('#')) {
         match word.split_once('=') {
@@ -101,6 +98,7 @@ fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), &'static s
     Ok(())
 }
 
+/// Adds the rights of one `[RIGHT:]TENANT` item to a key.
 fn grant(key: &mut Key, item: &str) -> Result<(), &'static str> {
     let (rights, tenant): (&[Right], _) = match item.split_once(':') {
         Some(("infer", tenant)) => (&[Right::Infer], tenant),
@@ -112,7 +110,7 @@ fn grant(key: &mut Key, item: &str) -> Result<(), &'static str> {
             return Err("names a tenant for the metrics, which cover all tenants; expected metrics:*");
         }
         Some(_) => return Err("has an unknown right; expected infer:, lookup:, report:, admin: or metrics:"),
-        None if KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(item)) => {
+        None if RIGHT_NAMES.iter().any(|word| word.eq_ignore_ascii_case(item)) => {
             return Err("has a right without its tenant; expected RIGHT:TENANT");
         }
         None => (&[Right::Infer, Right::Lookup, Right::Report], item),
@@ -136,6 +134,11 @@ fn grant(key: &mut Key, item: &str) -> Result<(), &'static str> {
 mod tests {
     use super::*;
 
+    /// Returns `None` for an unknown token.
+    fn allows(table: &TenantTable, token: &str, tenant: &str, right: Right) -> Option<bool> {
+        Some(table.get(&token_hash(token))?.allows(right, tenant))
+    }
+
     #[test]
     fn parses_a_token_and_its_tenants_per_line() {
         let table = TenantTable::parse(b"# gateways\na t1, t2 # not, t4\nb *\na\tt3\n").unwrap();
@@ -148,7 +151,7 @@ mod tests {
             ("b", "anyone", Some(true)),
             ("c", "t1", None),
         ] {
-            assert_eq!(table.allows(&token_hash(token), tenant, Right::Report), allowed, "{token} {tenant}");
+            assert_eq!(allows(&table, token, tenant, Right::Report), allowed, "{token} {tenant}");
         }
     }
 
@@ -167,9 +170,8 @@ mod tests {
     #[test]
     fn a_prefix_gives_one_right() {
         let table = TenantTable::parse(b"gateway lookup:*\nsidecar report:t,u").unwrap();
-        let rights = |token, tenant| {
-            [Right::Lookup, Right::Report].map(|right| table.allows(&token_hash(token), tenant, right).unwrap())
-        };
+        let rights =
+            |token, tenant| [Right::Lookup, Right::Report].map(|right| allows(&table, token, tenant, right).unwrap());
         assert_eq!(
             [rights("gateway", "t"), rights("sidecar", "t"), rights("sidecar", "u")],
             [[true, false], [false, true], [true, true]]

@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
-/// Tenant of calls that concern all tenants. No tenant has this name, so the token must be one for all of them.
+/// The tenant to authorize for a call that concerns all tenants. A token file can't name the empty tenant, so only a
+/// token for `*` passes.
 pub const ALL_TENANTS: &str = "";
 
 /// Checks the tenant tokens of calls on the gRPC port, and counts the results.
@@ -25,7 +26,7 @@ pub struct TenantTokens {
 #[derive(Debug, Default)]
 struct Counts {
     ok: AtomicU64,
-    unauth: AtomicU64,
+    unauthenticated: AtomicU64,
     forbidden: AtomicU64,
 }
 
@@ -35,9 +36,10 @@ struct Counts {
 pub struct CallerToken(Option<TokenHash>);
 
 impl CallerToken {
-    /// A number that distinguishes this token from the others.
+    /// Returns the first 64 bits of the token's hash, which identify the caller. All callers without a token share 0.
     pub(crate) fn number(&self) -> u64 {
-        self.0.as_ref().and_then(|hash| hash.first_chunk()).map_or(0, |bytes| u64::from_le_bytes(*bytes))
+        let hash = self.0.unwrap_or_default();
+        hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 }
 
@@ -53,12 +55,12 @@ impl TenantTokens {
     /// UNAUTHENTICATED if the token is missing or unknown.
     pub fn authenticate(&self, headers: &HeaderMap) -> Result<CallerToken, Status> {
         match self.known_token(headers) {
-            None if self.table.is_some() => Err(self.unauthenticated()),
+            None if self.table.is_some() => Err(self.reject_token()),
             token => Ok(CallerToken(token)),
         }
     }
 
-    /// The keys of the file for the proxy; `None` without a file.
+    /// Returns a function that looks up the rights of a token, for the proxy. Returns `None` without a token file.
     pub fn keys(&self) -> Option<FindKey> {
         let table = self.table.clone()?;
         Some(Arc::new(move |token| table.current().get(&token_hash(token)).cloned()))
@@ -66,7 +68,9 @@ impl TenantTokens {
 
     /// The name that a token has in the file.
     pub(crate) fn name_of(&self, token: &CallerToken) -> Option<Arc<str>> {
-        Some(Arc::clone(&self.table.as_ref()?.current().get(&token.0?)?.name))
+        let table = self.table.as_ref()?.current();
+        let key = table.get(&token.0?)?;
+        Some(Arc::clone(&key.name))
     }
 
     /// True if the headers have a token of the file.
@@ -76,7 +80,9 @@ impl TenantTokens {
 
     fn known_token(&self, headers: &HeaderMap) -> Option<TokenHash> {
         let table = self.table.as_ref()?.current();
-        Some(token_hash(bearer(headers.get("authorization")?.as_bytes())?)).filter(|token| table.get(token).is_some())
+        let header = headers.get("authorization")?;
+        let hash = token_hash(bearer(header.as_bytes())?);
+        table.get(&hash).is_some().then_some(hash)
     }
 
     /// Checks that a call may use the tenant of one of its messages.
@@ -85,31 +91,29 @@ impl TenantTokens {
     /// PERMISSION_DENIED if the token may not use the tenant, UNAUTHENTICATED if the token was removed from the file.
     pub fn authorize(&self, token: &CallerToken, tenant: &str, right: Right) -> Result<(), Status> {
         let Some(table) = &self.table else { return Ok(()) };
-        match token.0.and_then(|token| table.current().allows(&token, tenant, right)) {
-            Some(true) => {
-                self.counts.ok.fetch_add(1, Ordering::Relaxed);
-                Ok(())
-            }
-            Some(false) => {
-                self.counts.forbidden.fetch_add(1, Ordering::Relaxed);
-                Err(Status::permission_denied(match right {
-                    Right::Report => "the token may not use this tenant_id for reports",
-                    _ => "the token may not use this tenant_id for lookups",
-                }))
-            }
-            None => Err(self.unauthenticated()),
+        let table = table.current();
+        let Some(key) = token.0.and_then(|hash| table.get(&hash)) else { return Err(self.reject_token()) };
+        if key.allows(right, tenant) {
+            self.counts.ok.fetch_add(1, Ordering::Relaxed);
+            return Ok(());
         }
+        self.counts.forbidden.fetch_add(1, Ordering::Relaxed);
+        Err(Status::permission_denied(match right {
+            Right::Report => "the token may not use this tenant_id for reports",
+            _ => "the token may not use this tenant_id for lookups",
+        }))
     }
 
-    fn unauthenticated(&self) -> Status {
-        self.counts.unauth.fetch_add(1, Ordering::Relaxed);
+    /// Counts a missing or unknown token, and returns the status for the caller.
+    fn reject_token(&self) -> Status {
+        self.counts.unauthenticated.fetch_add(1, Ordering::Relaxed);
         Status::unauthenticated("the authorization metadata must contain a valid tenant token")
     }
 
-    /// (result, count) pairs for the metrics.
+    /// Returns the number of checks for each value of the metric label `result`.
     pub fn counts(&self) -> [(&'static str, u64); 3] {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let Counts { ok, unauth, forbidden } = &self.counts;
-        [("ok", read(ok)), ("unauth", read(unauth)), ("forbidden", read(forbidden))]
+        let Counts { ok, unauthenticated, forbidden } = &self.counts;
+        [("ok", read(ok)), ("unauth", read(unauthenticated)), ("forbidden", read(forbidden))]
     }
 }

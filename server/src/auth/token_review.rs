@@ -28,8 +28,17 @@ const DEFAULT_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 pub enum Audience {
     /// Callers of /policy.
     Policy,
-    /// Callers of /snapshot and /probe.
+    /// Callers of the other paths, such as /snapshot and /probe.
     Controller,
+}
+
+impl Audience {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Policy => "inferencecache.io/policy",
+            Self::Controller => "inferencecache.io/controller",
+        }
+    }
 }
 
 /// Result of a token review.
@@ -45,7 +54,7 @@ pub enum ReviewResult {
 
 /// Configuration of a [`TokenReviewer`].
 pub struct TokenReviewConfig {
-    /// URL of the API server. Without a path, it is that of the TokenReview API.
+    /// URL of the API server. If it has no path, the standard path of the TokenReview API is used.
     pub url: BaseUrl,
     /// TLS configuration that trusts the API server's CA; required for https.
     pub ca: Option<Arc<Reloadable<Arc<rustls::ClientConfig>>>>,
@@ -60,15 +69,26 @@ pub struct TokenReviewConfig {
 /// A token and its audience.
 type CacheKey = (TokenHash, &'static str);
 
+/// The review of an allowed token.
+struct CachedReview {
+    user: String,
+    requested_at: Instant,
+}
+
+impl CachedReview {
+    fn is_fresh(&self) -> bool {
+        self.requested_at.elapsed() < CACHE_TTL
+    }
+}
+
 /// Reviews tokens and caches the allowed ones.
 pub struct TokenReviewer {
     config: TokenReviewConfig,
     permits: Semaphore,
-    /// Allowed tokens, each with its user and the start of its review.
-    cache: Mutex<HashMap<CacheKey, (String, Instant)>>,
+    cache: Mutex<HashMap<CacheKey, CachedReview>>,
 }
 
-/// Used fields of a TokenReview response.
+/// The fields of a TokenReview response that the node reads.
 #[derive(Debug, Default, Deserialize)]
 struct TokenReview {
     #[serde(default)]
@@ -100,26 +120,22 @@ impl TokenReviewer {
     /// # Errors
     /// The API server can't be reached, is too slow, or returns an error.
     pub async fn review(&self, audience: Audience, token: &str) -> Result<ReviewResult, String> {
-        let expected = match audience {
-            Audience::Policy => "inferencecache.io/policy",
-            Audience::Controller => "inferencecache.io/controller",
-        };
-        let key = (token_hash(token), expected);
+        let key = (token_hash(token), audience.name());
         if let Some(user) = self.cached_user(&key) {
             return Ok(ReviewResult::Allowed(user));
         }
-        let begun = Instant::now();
+        let requested_at = Instant::now();
         let request = async {
             let _permit = self.permits.acquire().await?;
-            self.request(token, expected).await
+            self.request(token, audience.name()).await
         };
         let review = tokio::time::timeout(self.config.timeout, request)
             .await
             .map_err(|_| format!("the token reviewer did not respond within {:?}", self.config.timeout))?
             .map_err(|error| format!("the token reviewer at {} failed: {error}", self.config.url))?;
-        let result = self.evaluate(&review.status, expected);
+        let result = self.evaluate(&review.status, audience.name());
         if let ReviewResult::Allowed(user) = &result {
-            self.add_to_cache(key, user, begun);
+            self.add_to_cache(key, user, requested_at);
         }
         Ok(result)
     }
@@ -128,25 +144,23 @@ impl TokenReviewer {
         if !status.authenticated || !status.audiences.iter().any(|returned| returned == audience) {
             return ReviewResult::Invalid;
         }
-        match self.config.users.contains(&status.user.username) {
-            true => ReviewResult::Allowed(status.user.username.clone()),
-            false => ReviewResult::UserNotListed,
-        }
+        let user = &status.user.username;
+        if self.config.users.contains(user) { ReviewResult::Allowed(user.clone()) } else { ReviewResult::UserNotListed }
     }
 
     fn cached_user(&self, key: &CacheKey) -> Option<String> {
         let cache = self.cache.lock();
-        let (user, begun) = cache.get(key)?;
-        (begun.elapsed() < CACHE_TTL).then(|| user.clone())
+        let review = cache.get(key)?;
+        review.is_fresh().then(|| review.user.clone())
     }
 
-    fn add_to_cache(&self, key: CacheKey, user: &str, begun: Instant) {
+    fn add_to_cache(&self, key: CacheKey, user: &str, requested_at: Instant) {
         let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED {
-            cache.retain(|_, (_, begun)| begun.elapsed() < CACHE_TTL);
+            cache.retain(|_, review| review.is_fresh());
         }
         if cache.len() < MAX_CACHED {
-            cache.insert(key, (user.to_owned(), begun));
+            cache.insert(key, CachedReview { user: user.to_owned(), requested_at });
         }
     }
 
@@ -160,7 +174,8 @@ impl TokenReviewer {
         let authorization = self.config.own_token.as_ref().map(|own| format!("Bearer {}", own.current()));
         // The CA may have changed since the last review.
         let client = HttpClient::with_tls(self.config.ca.as_ref().map(|ca| ca.current().as_ref().clone()));
-        let request = client.post(url, if url.path().is_empty() { DEFAULT_PATH } else { "" }, body.to_string());
+        let path_suffix = if url.path().is_empty() { DEFAULT_PATH } else { "" };
+        let request = client.post(url, path_suffix, body.to_string());
         let HttpResponse { status, body } =
             request.authorization(authorization.as_deref()).send(self.config.timeout).await?;
         if !status.is_success() {

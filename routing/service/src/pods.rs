@@ -205,13 +205,13 @@ fn engines(client: &Client, source: &PodSource, failures: &Failures) -> BoxStrea
     let failures = failures.clone();
     let what = format!("watch {}", source.text);
     let name = match &source.selection {
-        Selection::Labels(selector) => return selected(api, selector.clone(), (&failures, what)).boxed(),
+        Selection::Labels(selector) => return selected(api, selector.clone(), failures, what).boxed(),
         Selection::InferencePool(name) => name,
     };
     let kind = inference_pool();
-    let pools = (Api::namespaced_with(client.clone(), &source.namespace, &kind), kind);
+    let pools = Api::namespaced_with(client.clone(), &source.namespace, &kind);
     let by_name = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let selectors = lists(pools, by_name, |_| {}, (&failures, what.clone()))
+    let selectors = lists(pools, kind, by_name, |_| {}, failures.clone(), what)
         .map(|pools| resources::spec::<InferencePoolSpec>(pools.first()?).ok()?.selector())
         .boxed();
     let what = format!("watch the pods of {}", source.text);
@@ -226,7 +226,7 @@ fn engines(client: &Client, source: &PodSource, failures: &Failures) -> BoxStrea
                         let selector = selector?;
                         if current.as_ref() != Some(&selector) {
                             pods = match selector.clone() {
-                                Some(selector) => selected(api.clone(), selector, (&failures, what.clone())).boxed(),
+                                Some(selector) => selected(api.clone(), selector, failures.clone(), what.clone()).boxed(),
                                 None => stream::iter([Vec::new()]).chain(stream::pending()).boxed(),
                             };
                             current = Some(selector);
@@ -243,13 +243,15 @@ fn engines(client: &Client, source: &PodSource, failures: &Failures) -> BoxStrea
 fn selected(
     api: Api<Pod>,
     selector: PodSelector,
-    failures: (&Failures, String),
+    failures: Failures,
+    operation: String,
 ) -> impl Stream<Item = Vec<PodEngine>> + Send + use<> {
     let trim = |pod: &mut Pod| {
         pod.metadata.managed_fields = None;
         pod.metadata.annotations = None;
     };
-    lists((api, pod_kind()), watcher::Config::default().labels(&selector.labels), trim, failures).map(move |pods| {
+    let by_labels = watcher::Config::default().labels(&selector.labels);
+    lists(api, pod_kind(), by_labels, trim, failures, operation).map(move |pods| {
         let mut engines = Vec::new();
         for pod in &pods {
             let Some((ip, name)) = candidate(pod) else { continue };

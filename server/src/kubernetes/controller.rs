@@ -6,6 +6,8 @@ use crate::http::internal::time::rfc3339;
 use crate::kubernetes::resources::{self, Outcome, Outcomes};
 use crate::kubernetes::watch::{Failures, lists};
 use futures::StreamExt;
+use futures::stream::BoxStream;
+use hyper::StatusCode;
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams, PostParams};
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
@@ -14,19 +16,21 @@ use prefixd_net::audit;
 use prefixd_raft::Node;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// How often leadership is checked, and a failed proposal is repeated.
 const TICK: Duration = Duration::from_millis(500);
-/// Minimum time between two scans of the index for the totals, and its multiple of the time that a scan takes.
+/// Minimum time between two scans of the index for the totals.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after a scan is at least this multiple of its duration, which limits scans to 2% of a core.
 const SCAN_INTERVAL_FACTOR: u32 = 50;
 /// Time limit of a call to the API server.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Name of the CacheIndex.
 const INDEX_NAME: &str = "cluster-default";
-/// Maximum number of replicas and tenants in its status, since the API server limits the size of an object.
+/// Maximum number of replicas, and of tenants, in the CacheIndex. The API server limits the size of an object.
 const MAX_ROWS: usize = 2_000;
 
 struct Controller {
@@ -34,47 +38,53 @@ struct Controller {
     node: Node,
     node_name: String,
     failures: Failures,
-    /// CachePolicy and CacheTenant.
-    kinds: [ApiResource; 2],
 }
 
-/// Does the work whenever this node leads. It never returns.
+/// Runs the controller whenever this node leads. Never returns.
 pub(super) async fn run(client: Client, node: Node, node_name: String, failures: Failures) {
-    let kinds = [("CachePolicy", "cachepolicies"), ("CacheTenant", "cachetenants")];
-    let kinds = kinds.map(|(kind, plural)| resources::of_contract(kind, plural));
-    let controller = Controller { client, node, node_name, failures, kinds };
-    let until_leads = async |leads: bool| {
-        while controller.node.leads() != leads {
+    let controller = Controller { client, node, node_name, failures };
+    loop {
+        while !controller.node.leads() {
             tokio::time::sleep(TICK).await;
         }
-    };
-    loop {
-        until_leads(true).await;
-        let (applied, outcomes) = watch::channel(Default::default());
+        let (sender, receiver) = watch::channel(Outcomes::default());
         tokio::select! {
-            () = until_leads(false) => {}
-            () = controller.apply(applied) => {}
-            () = controller.write_statuses(outcomes) => {}
+            () = controller.leadership_lost() => {}
+            () = controller.apply_resources(sender) => {}
+            () = controller.write_statuses(receiver) => {}
         }
     }
 }
 
 impl Controller {
-    /// Keeps the replicated policies equal to the resources, and sends the outcomes once they are.
-    async fn apply(&self, applied: watch::Sender<[Outcomes; 2]>) {
-        let [mut policy_lists, mut tenant_lists] = self.kinds.clone().map(|kind| {
-            let (what, api) = (format!("watch the {}", kind.plural), Api::all_with(self.client.clone(), &kind));
-            let trim = |object: &mut DynamicObject| object.metadata.managed_fields = None;
-            lists((api, kind), watcher::Config::default(), trim, (&self.failures, what)).boxed()
-        });
-        let (mut policies, mut tenants, mut is_pending) = (None, None, false);
+    async fn leadership_lost(&self) {
+        while self.node.leads() {
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    /// Yields the objects of a kind in all namespaces, at first and after each change.
+    fn watch_all(&self, kind: ApiResource) -> BoxStream<'static, Vec<Arc<DynamicObject>>> {
+        let api = Api::all_with(self.client.clone(), &kind);
+        let operation = format!("watch the {}", kind.plural);
+        let trim = |object: &mut DynamicObject| object.metadata.managed_fields = None;
+        lists(api, kind, watcher::Config::default(), trim, self.failures.clone(), operation).boxed()
+    }
+
+    /// Keeps the replicated policies equal to the resources. Sends the outcomes after each successful proposal.
+    async fn apply_resources(&self, applied: watch::Sender<Outcomes>) {
+        let mut policy_lists = self.watch_all(resources::policy_kind());
+        let mut tenant_lists = self.watch_all(resources::tenant_kind());
+        let mut policies = None;
+        let mut tenants = None;
+        let mut must_retry = false;
         loop {
             tokio::select! {
                 list = policy_lists.next() => policies = list,
                 list = tenant_lists.next() => tenants = list,
-                () = tokio::time::sleep(TICK), if is_pending => {}
+                () = tokio::time::sleep(TICK), if must_retry => {}
             }
-            let Some((policies, tenants)) = policies.as_ref().zip(tenants.as_ref()) else { continue };
+            let (Some(policies), Some(tenants)) = (&policies, &tenants) else { continue };
             let (set, outcomes) = resources::policy_set(policies, tenants);
             let is_change = self.node.view().policies() != set;
             let proposed = self.node.propose(Command::SetPolicy(set)).await;
@@ -82,66 +92,94 @@ impl Controller {
                 tracing::info!(target: audit::TARGET, index, "replaced the policies by the resources in Kubernetes");
             }
             self.failures.record("apply the CachePolicy and CacheTenant resources", &proposed);
-            is_pending = proposed.is_err();
-            if !is_pending {
+            must_retry = proposed.is_err();
+            if proposed.is_ok() {
                 applied.send_replace(outcomes);
             }
         }
     }
 
-    async fn write_statuses(&self, mut outcomes: watch::Receiver<[Outcomes; 2]>) {
-        let (mut entries, mut written, mut scan_at) = (BTreeMap::new(), Value::Null, Instant::now());
+    /// Writes the statuses that have changed, after each scan of the index and whenever new outcomes arrive.
+    async fn write_statuses(&self, mut outcomes: watch::Receiver<Outcomes>) {
+        let mut entries_by_tenant = BTreeMap::new();
+        let mut written_index_status = None;
+        let mut next_scan = Instant::now();
         loop {
-            if Instant::now() >= scan_at {
-                let (view, started) = (self.node.view(), Instant::now());
+            if Instant::now() >= next_scan {
+                let view = self.node.view();
+                let started = Instant::now();
                 let scan = tokio::task::spawn_blocking(move || snapshot::document(&view.summary()));
                 let Ok(document) = scan.await else { return };
-                scan_at = Instant::now() + SCAN_INTERVAL.max(started.elapsed() * SCAN_INTERVAL_FACTOR);
-                entries = document.tenants.iter().map(|one| (one.tenant_id.clone(), one.index_entries)).collect();
+                next_scan = Instant::now() + SCAN_INTERVAL.max(started.elapsed() * SCAN_INTERVAL_FACTOR);
+                entries_by_tenant =
+                    document.tenants.iter().map(|tenant| (tenant.tenant_id.clone(), tenant.index_entries)).collect();
                 let status = index_status(&document);
-                if status != written && self.call("write the CacheIndex", self.write_index(status.clone())).await {
-                    written = status;
-                }
-            }
-            let current = outcomes.borrow_and_update().clone();
-            for ((kind, objects), entries) in self.kinds.iter().zip(current).zip([None, Some(&entries)]) {
-                for (object, outcome) in objects {
-                    let status = status(&object, &outcome, entries, &rfc3339(self.node.now_us()));
-                    if object.data["status"] != status {
-                        let api =
-                            Api::namespaced_with(self.client.clone(), &object.namespace().unwrap_or_default(), kind);
-                        let what = format!("write the status of the {}", kind.plural);
-                        self.call(&what, patch_status(&api, &object.name_any(), &status)).await;
+                if written_index_status.as_ref() != Some(&status) {
+                    let is_written = self.try_call("write the CacheIndex", self.write_index(status.clone())).await;
+                    if is_written {
+                        written_index_status = Some(status);
                     }
                 }
             }
-            // The objects that were just written return through the watch.
+            let current = outcomes.borrow_and_update().clone();
+            self.write_outcomes(&current, &entries_by_tenant).await;
+            // Lets the watches deliver the new statuses, so that the next round doesn't write them again.
             tokio::time::sleep(TICK).await;
-            _ = tokio::time::timeout_at(scan_at.into(), outcomes.changed()).await;
+            _ = tokio::time::timeout_at(next_scan.into(), outcomes.changed()).await;
         }
     }
 
+    async fn write_outcomes(&self, outcomes: &Outcomes, entries_by_tenant: &BTreeMap<String, u64>) {
+        let policy_kind = resources::policy_kind();
+        for (policy, outcome) in &outcomes.policies {
+            let status = ready_status(policy, outcome, self.node.now_us());
+            self.write_status_if_changed(&policy_kind, policy, &status).await;
+        }
+        let tenant_kind = resources::tenant_kind();
+        for (object, outcome) in &outcomes.tenants {
+            let entries = match outcome {
+                Outcome::Applied { tenant } => entries_by_tenant.get(tenant).copied().unwrap_or(0),
+                Outcome::Invalid { .. } | Outcome::Duplicate { .. } => 0,
+            };
+            let mut status = ready_status(object, outcome, self.node.now_us());
+            status["indexEntries"] = entries.into();
+            self.write_status_if_changed(&tenant_kind, object, &status).await;
+        }
+    }
+
+    async fn write_status_if_changed(&self, kind: &ApiResource, object: &DynamicObject, status: &Value) {
+        if object.data["status"] == *status {
+            return;
+        }
+        let api = Api::namespaced_with(self.client.clone(), &object.namespace().unwrap_or_default(), kind);
+        let operation = format!("write the status of the {}", kind.plural);
+        self.try_call(&operation, patch_status(&api, &object.name_any(), status)).await;
+    }
+
+    /// Writes the status of the CacheIndex, and creates the object if it doesn't exist.
     async fn write_index(&self, mut status: Value) -> kube::Result<()> {
-        let kind = resources::of_contract("CacheIndex", "cacheindices");
+        let kind = resources::index_kind();
         let api = Api::all_with(self.client.clone(), &kind);
         status["lastUpdated"] = rfc3339(self.node.now_us()).into();
         status["observedServer"] = self.node_name.as_str().into();
-        let object = DynamicObject::new(INDEX_NAME, &kind).data(json!({"spec": {}}));
         match patch_status(&api, INDEX_NAME, &status).await {
-            Err(kube::Error::Api(error)) if error.code == 404 => api.create(&PostParams::default(), &object).await?,
-            result => return result,
-        };
-        patch_status(&api, INDEX_NAME, &status).await
+            Err(kube::Error::Api(error)) if error.code == StatusCode::NOT_FOUND.as_u16() => {
+                let object = DynamicObject::new(INDEX_NAME, &kind).data(json!({"spec": {}}));
+                api.create(&PostParams::default(), &object).await?;
+                patch_status(&api, INDEX_NAME, &status).await
+            }
+            result => result,
+        }
     }
 
-    /// Makes a call with a time limit, and records its failure. Returns true if it succeeded.
-    async fn call(&self, what: &str, call: impl Future<Output = kube::Result<()>>) -> bool {
-        let result = match tokio::time::timeout(CALL_TIMEOUT, call).await {
-            Ok(result) => result.map_err(|error| error.to_string()),
-            Err(elapsed) => Err(elapsed.to_string()),
-        };
-        self.failures.record(what, &result);
-        result.is_ok()
+    /// Makes a call with a timeout, and records its result in `self.failures`. Returns true if the call succeeded.
+    async fn try_call(&self, operation: &str, call: impl Future<Output = kube::Result<()>>) -> bool {
+        let response = tokio::time::timeout(CALL_TIMEOUT, call).await;
+        match &response {
+            Ok(result) => self.failures.record(operation, result),
+            Err(_elapsed) => self.failures.record(operation, &response),
+        }
+        matches!(response, Ok(Ok(())))
     }
 }
 
@@ -150,41 +188,50 @@ async fn patch_status(api: &Api<DynamicObject>, name: &str, status: &Value) -> k
     api.patch_status(name, &PatchParams::default(), &patch).await.map(drop)
 }
 
-/// The status of a CachePolicy, or of a CacheTenant if the `entries` of all tenants are given.
-fn status(object: &DynamicObject, outcome: &Outcome, entries: Option<&BTreeMap<String, u64>>, now: &str) -> Value {
+/// Builds a status with the `Ready` condition of a CachePolicy or a CacheTenant.
+fn ready_status(object: &DynamicObject, outcome: &Outcome, now_us: u64) -> Value {
     let (ready, reason, message) = match outcome {
-        Outcome::Applied(tenant) => ("True", "Applied", format!("in effect for the tenant {tenant}")),
-        Outcome::Invalid(reason) => ("False", "Invalid", reason.clone()),
-        Outcome::Duplicate(older) => ("False", "Duplicate", format!("{older} is older and has the same tenant")),
+        Outcome::Applied { tenant } => ("True", "Applied", format!("in effect for the tenant {tenant}")),
+        Outcome::Invalid { message } => ("False", "Invalid", message.clone()),
+        Outcome::Duplicate { older } => ("False", "Duplicate", format!("{older} is older and has the same tenant")),
     };
-    let (old, generation) = (&object.data["status"]["conditions"][0], object.metadata.generation);
-    let since = old["lastTransitionTime"].as_str().filter(|_| old["status"] == ready).unwrap_or(now);
+    let previous = &object.data["status"]["conditions"][0];
+    let transition_time = match previous["lastTransitionTime"].as_str() {
+        Some(time) if previous["status"] == ready => time.to_owned(),
+        _ => rfc3339(now_us),
+    };
+    let generation = object.metadata.generation;
     let condition = json!({
-        "type": "Ready", "status": ready, "reason": reason, "message": message,
-        "observedGeneration": generation, "lastTransitionTime": since,
+        "type": "Ready",
+        "status": ready,
+        "reason": reason,
+        "message": message,
+        "observedGeneration": generation,
+        "lastTransitionTime": transition_time,
     });
-    let mut status = json!({"observedGeneration": generation, "conditions": [condition]});
-    if let Some(entries) = entries {
-        let count = if let Outcome::Applied(tenant) = outcome { entries.get(tenant).copied() } else { None };
-        status["indexEntries"] = count.unwrap_or(0).into();
-    }
-    status
+    json!({"observedGeneration": generation, "conditions": [condition]})
 }
 
-/// The status of the CacheIndex, without its time and its server.
+/// Builds the status of the CacheIndex, without `lastUpdated` and `observedServer`.
 fn index_status(document: &Document) -> Value {
-    // The list is keyed by the id alone, which replicas of different tenants may share.
-    let replicas: BTreeMap<_, _> = document.replicas.iter().map(|one| (&one.replica_id, one)).collect();
-    let replicas = replicas.into_values().take(MAX_ROWS).map(|one| {
+    // The schema requires unique ids, but replicas of different tenants may share an id.
+    let by_id: BTreeMap<_, _> = document.replicas.iter().map(|replica| (&replica.replica_id, replica)).collect();
+    let replicas = by_id.into_values().take(MAX_ROWS).map(|replica| {
         json!({
-            "id": one.replica_id, "tenant": one.tenant, "cacheMemoryBytes": one.cache_memory_bytes,
-            "hitRate": one.hit_rate.to_string(), "pressure": one.pressure.to_string(), "lastUpdate": one.last_update,
+            "id": replica.replica_id,
+            "tenant": replica.tenant,
+            "cacheMemoryBytes": replica.cache_memory_bytes,
+            "hitRate": replica.hit_rate.to_string(),
+            "pressure": replica.pressure.to_string(),
+            "lastUpdate": replica.last_update,
         })
     });
-    let tenants = document.tenants.iter().take(MAX_ROWS).map(|one| {
+    let tenants = document.tenants.iter().take(MAX_ROWS).map(|tenant| {
         json!({
-            "id": one.tenant_id, "indexEntries": one.index_entries, "memoryUsed": one.memory_used,
-            "hitRate": format!("{:.4}", one.hit_rate),
+            "id": tenant.tenant_id,
+            "indexEntries": tenant.index_entries,
+            "memoryUsed": tenant.memory_used,
+            "hitRate": format!("{:.4}", tenant.hit_rate),
         })
     });
     json!({

@@ -1,7 +1,7 @@
-//! The Kubernetes integration: reconciles the contract's custom resources (`controller`), using the watches of
-//! [`watch`].
+//! The Kubernetes integration, which reads the policies from custom resources and writes their status.
 //!
-//! It uses the service account of its pod, or else the kubeconfig. While a watch fails, its last result stays in use.
+//! The node uses the service account of its pod, or else the kubeconfig. While a watch fails, its last result stays in
+//! use.
 
 mod controller;
 pub mod resources;

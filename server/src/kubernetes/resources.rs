@@ -1,7 +1,8 @@
-//! The custom resources, and their conversion to policies. `deploy/statefulset/definitions` has the schemas of the
-//! contract's resources. Objects are watched without a type, so that a malformed object doesn't hide the others.
+//! The custom resources of the group `inferencecache.io`, and their conversion to policies. Their schemas are in
+//! `deploy/statefulset/definitions`. Objects are watched untyped, so that a malformed object doesn't hide the others.
 
 use crate::config::parse::parse_duration;
+use kube::ResourceExt;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use prefixd_index::limits::{MAX_ID_BYTES, RESERVED_TENANT};
 use prefixd_index::policy::{PolicySet, TenantPolicy};
@@ -10,14 +11,30 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 /// Version of the policy documents that specifications are converted to.
 const DOCUMENT_VERSION: u32 = 7;
+/// Values for the fields that a CachePolicy omits.
+const DEFAULT_MINIMUM_MATCHED_TOKENS: u32 = 64;
+const DEFAULT_ROUTING_FLOOR_SCORE: f64 = 0.1;
 
-/// A kind of the contract.
-pub(super) fn of_contract(kind: &str, plural: &str) -> ApiResource {
+/// CachePolicy, which sets the policy of the tenant that has the name of its namespace.
+pub(super) fn policy_kind() -> ApiResource {
+    custom_kind("CachePolicy", "cachepolicies")
+}
+
+/// CacheTenant, which sets the quota of a tenant.
+pub(super) fn tenant_kind() -> ApiResource {
+    custom_kind("CacheTenant", "cachetenants")
+}
+
+/// CacheIndex, whose status has the totals of the index.
+pub(super) fn index_kind() -> ApiResource {
+    custom_kind("CacheIndex", "cacheindices")
+}
+
+fn custom_kind(kind: &str, plural: &str) -> ApiResource {
     ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk("inferencecache.io", "v1alpha1", kind), plural)
 }
 
@@ -56,90 +73,115 @@ struct Quota {
     max_index_entries: Option<u64>,
 }
 
-/// What became of a CachePolicy or a CacheTenant.
+/// Whether a CachePolicy or a CacheTenant is in effect. It becomes the object's `Ready` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// It applies to this tenant.
-    Applied(String),
-    /// It is invalid, for this reason.
-    Invalid(String),
-    /// An older one for the same tenant applies, which has this name.
-    Duplicate(String),
+    Applied {
+        tenant: String,
+    },
+    Invalid {
+        message: String,
+    },
+    /// Another object applies to the same tenant. `older` is its namespace and name.
+    Duplicate {
+        older: String,
+    },
 }
 
-/// Objects, each with its outcome.
-pub(super) type Outcomes = Vec<(Arc<DynamicObject>, Outcome)>;
+/// Objects of one kind, each with its outcome.
+type ObjectOutcomes = Vec<(Arc<DynamicObject>, Outcome)>;
 
-/// The policy set of all CachePolicy and CacheTenant objects, and their outcomes.
-pub(super) fn policy_set(
-    policies: &[Arc<DynamicObject>],
-    tenants: &[Arc<DynamicObject>],
-) -> (PolicySet, [Outcomes; 2]) {
-    let ((policies, of_policies), (quotas, of_tenants)) =
-        (by_tenant(policies, tenant_policy), by_tenant(tenants, quota));
+/// The outcomes of all CachePolicy and CacheTenant objects.
+#[derive(Clone, Default)]
+pub(super) struct Outcomes {
+    pub(super) policies: ObjectOutcomes,
+    pub(super) tenants: ObjectOutcomes,
+}
+
+/// Converts all CachePolicy and CacheTenant objects to a policy set.
+pub(super) fn policy_set(policies: &[Arc<DynamicObject>], tenants: &[Arc<DynamicObject>]) -> (PolicySet, Outcomes) {
+    let (policies, policy_outcomes) = oldest_by_tenant(policies, tenant_policy);
+    let (quotas, tenant_outcomes) = oldest_by_tenant(tenants, tenant_quota);
     let quotas = quotas.into_iter().filter_map(|(tenant, quota)| Some((tenant, quota?))).collect();
-    (PolicySet { policies, quotas }, [of_policies, of_tenants])
+    (PolicySet { policies, quotas }, Outcomes { policies: policy_outcomes, tenants: tenant_outcomes })
 }
 
-/// For each tenant, the value of its oldest valid object.
-fn by_tenant<T>(
+/// Returns the value of each tenant's oldest valid object. `convert` returns the tenant and the value of an object.
+/// Objects that are being deleted are ignored.
+fn oldest_by_tenant<T>(
     objects: &[Arc<DynamicObject>],
     convert: fn(&DynamicObject) -> Result<(String, T), String>,
-) -> (BTreeMap<String, T>, Outcomes) {
-    let name = |object: &DynamicObject| {
-        let metadata = &object.metadata;
-        [&metadata.namespace, &metadata.name].map(|part| part.as_deref().unwrap_or_default()).join("/")
-    };
-    let mut objects: Vec<_> = objects.iter().filter(|one| one.metadata.deletion_timestamp.is_none()).cloned().collect();
-    objects.sort_by_cached_key(|object| (object.metadata.creation_timestamp.clone(), name(object)));
-    let mut applied = BTreeMap::new();
-    let outcome = |object: Arc<DynamicObject>| {
+) -> (BTreeMap<String, T>, ObjectOutcomes) {
+    let mut objects = objects.to_vec();
+    objects.retain(|object| object.metadata.deletion_timestamp.is_none());
+    objects.sort_by_cached_key(|object| (object.creation_timestamp(), qualified_name(object)));
+    let mut values = BTreeMap::new();
+    let mut applied_names: BTreeMap<String, String> = BTreeMap::new();
+    let mut outcomes = Vec::new();
+    for object in objects {
         let outcome = match convert(&object) {
-            Err(reason) => Outcome::Invalid(reason),
-            Ok((tenant, value)) => match applied.entry(tenant.clone()) {
-                Entry::Vacant(entry) => {
-                    entry.insert((name(&object), value));
-                    Outcome::Applied(tenant)
+            Err(error) => Outcome::Invalid { message: error.to_string() },
+            Ok((tenant, value)) => match applied_names.get(&tenant) {
+                Some(older) => Outcome::Duplicate { older: older.clone() },
+                None => {
+                    applied_names.insert(tenant.clone(), qualified_name(&object));
+                    values.insert(tenant.clone(), value);
+                    Outcome::Applied { tenant }
                 }
-                Entry::Occupied(older) => Outcome::Duplicate(older.get().0.clone()),
             },
         };
-        (object, outcome)
-    };
-    let outcomes = objects.into_iter().map(outcome).collect();
-    (applied.into_iter().map(|(tenant, (_, value))| (tenant, value)).collect(), outcomes)
+        outcomes.push((object, outcome));
+    }
+    (values, outcomes)
 }
 
-/// Converts a CachePolicy through a policy document, so that both have the same rules.
+fn qualified_name(object: &DynamicObject) -> String {
+    format!("{}/{}", object.namespace().unwrap_or_default(), object.name_any())
+}
+
+/// Converts a CachePolicy through a policy document, so that both are validated by the same rules.
 fn tenant_policy(object: &DynamicObject) -> Result<(String, TenantPolicy), String> {
     let spec: PolicySpec = spec(object)?;
-    let ttl_ns = spec.eviction_ttl.map(|text| {
-        let ns = parse_duration(&text).and_then(|ttl| i64::try_from(ttl.as_nanos()).ok());
-        ns.ok_or_else(|| format!("evictionTTL {text:.64} is not a duration from 0 to 292 years, such as 30m or 1h30m"))
-    });
-    let floor = spec.routing_floor_score.as_deref().unwrap_or("0.1").parse::<f64>().ok().filter(|n| n.is_finite());
+    let ttl_ns = spec.eviction_ttl.as_deref().map(parse_ttl_ns).transpose()?;
+    let floor_score = spec.routing_floor_score.as_deref().map(parse_floor_score).transpose()?;
     let policy = json!({
         "namespace": object.metadata.namespace,
         "eviction": spec.eviction.map(|name| name.to_lowercase()),
-        "evictionTTL": ttl_ns.transpose()?,
+        "evictionTTL": ttl_ns,
         "minimumPrefixTokens": spec.minimum_prefix_tokens,
-        "minimumMatchedTokens": spec.minimum_matched_tokens.unwrap_or(64),
-        "routingFloorScore": floor.ok_or("routingFloorScore is not a decimal number")?,
+        "minimumMatchedTokens": spec.minimum_matched_tokens.unwrap_or(DEFAULT_MINIMUM_MATCHED_TOKENS),
+        "routingFloorScore": floor_score.unwrap_or(DEFAULT_ROUTING_FLOOR_SCORE),
         "lookupTimeoutMs": spec.lookup_timeout_ms,
         "affinityRouting": spec.affinity_routing.as_deref() != Some("Disabled"),
         "strategy": spec.strategy,
     });
     let document = json!({"version": DOCUMENT_VERSION, "policies": [policy]});
-    policy::decode(document.to_string().as_bytes())?.policies.pop_first().ok_or_else(|| "it has no namespace".into())
+    let mut set = policy::decode(document.to_string().as_bytes())?;
+    set.policies.pop_first().ok_or_else(|| "it has no namespace".into())
 }
 
-fn quota(object: &DynamicObject) -> Result<(String, Option<u64>), String> {
-    let TenantSpec { tenant_id, quota } = spec(object)?;
-    match tenant_id.len() {
-        _ if tenant_id == RESERVED_TENANT => Err("this tenant is reserved for the self-test of the server".into()),
-        1..=MAX_ID_BYTES => Ok((tenant_id, quota.and_then(|quota| quota.max_index_entries))),
-        _ => Err(format!("tenantID must have 1 to {MAX_ID_BYTES} bytes")),
+fn parse_ttl_ns(text: &str) -> Result<i64, String> {
+    let ns = parse_duration(text).and_then(|ttl| i64::try_from(ttl.as_nanos()).ok());
+    ns.ok_or_else(|| format!("evictionTTL {text:.64} is not a duration from 0 to 292 years, such as 30m or 1h30m"))
+}
+
+fn parse_floor_score(text: &str) -> Result<f64, String> {
+    match text.parse::<f64>() {
+        Ok(score) if score.is_finite() => Ok(score),
+        _ => Err("routingFloorScore is not a decimal number".into()),
     }
+}
+
+/// Converts a CacheTenant to its tenant and its maximum number of entries.
+fn tenant_quota(object: &DynamicObject) -> Result<(String, Option<u64>), String> {
+    let TenantSpec { tenant_id, quota } = spec(object)?;
+    if tenant_id == RESERVED_TENANT {
+        return Err("this tenant is reserved for the self-test of the server".into());
+    }
+    if tenant_id.is_empty() || tenant_id.len() > MAX_ID_BYTES {
+        return Err(format!("tenantID must have 1 to {MAX_ID_BYTES} bytes"));
+    }
+    Ok((tenant_id, quota.and_then(|quota| quota.max_index_entries)))
 }
 
 #[cfg(test)]
@@ -171,8 +213,10 @@ mod tests {
         assert_eq!((policy.eviction, policy.ttl_us), (EvictionPolicy::Lfu, Some(3_600_000_000)));
         assert_eq!((policy.minimum_matched_tokens, policy.affinity_routing), (Some(64), Some(false)));
         assert_eq!((set.policies.len(), set.quotas), (1, [("t".to_owned(), 0)].into()));
-        let outcomes: Vec<_> = outcomes.iter().flatten().map(|(_, outcome)| format!("{outcome:?}")).collect();
-        let expected = ["evictionTTL soon", "Applied", r#"Duplicate("a/n2")"#, "requireChain", "t", "u", "reserved"];
+        let outcomes = outcomes.policies.iter().chain(&outcomes.tenants);
+        let outcomes: Vec<_> = outcomes.map(|(_, outcome)| format!("{outcome:?}")).collect();
+        let expected =
+            ["evictionTTL soon", "Applied", r#"Duplicate { older: "a/n2" }"#, "requireChain", "t", "u", "reserved"];
         assert!(outcomes.iter().zip(expected).all(|(outcome, part)| outcome.contains(part)), "{outcomes:?}");
     }
 }

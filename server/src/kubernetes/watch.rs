@@ -1,4 +1,4 @@
-//! Watches of resources, and their failures.
+//! Watches Kubernetes resources, and turns failed calls to the API server into log lines and findings.
 
 use crate::finding_codes as codes;
 use futures::{Stream, StreamExt};
@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 
 /// Time after which a watch is renewed, so that a connection to a dead API server is noticed.
 const WATCH_SECONDS: u32 = 30;
-/// Minimum wait after a failure. It is doubled at most, at random.
+/// Minimum delay after a failure. Random jitter adds up to the same time again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time after which a failure that wasn't repeated is over. A watch that resumes has no event that says so.
-const FAILURE_LIMIT: Duration = Duration::from_secs(45);
-/// Maximum number of events that are applied before the objects are listed again.
+/// Time after which a failure expires unless it recurs. It must expire, because a watch can resume without an event.
+const FAILURE_TTL: Duration = Duration::from_secs(45);
+/// Maximum number of events that are applied before the next list is yielded.
 const MAX_BATCH: usize = 1_024;
 
 /// Creates a client of the API server. `flag` is the setting that needs it.
@@ -31,57 +31,79 @@ pub async fn connect(flag: &str) -> Result<Client, String> {
     Client::try_default().await.map_err(|error| format!("{flag} needs access to Kubernetes: {error}"))
 }
 
-/// The calls to the API server that currently fail, by what they are for.
+/// The operations that currently fail. Clones share the same record.
+///
+/// An operation is named by a phrase that follows "can't" in messages, such as "watch the cachepolicies".
 #[derive(Clone, Default)]
-pub struct Failures(Arc<Mutex<BTreeMap<String, (String, Instant)>>>);
+pub struct Failures(Arc<Mutex<BTreeMap<String, Failure>>>);
+
+/// The latest failure of an operation.
+struct Failure {
+    summary: String,
+    at: Instant,
+}
 
 impl Failures {
-    /// Records the result of an attempt to do `what`, and logs a change.
-    pub(super) fn record<T>(&self, what: &str, result: &Result<T, impl Display>) {
+    /// Records the result of an operation, and logs when the operation begins to fail or recovers.
+    pub(super) fn record<T>(&self, operation: &str, result: &Result<T, impl Display>) {
         let mut failures = self.0.lock();
         match result {
-            Ok(_) if failures.remove(what).is_some() => tracing::info!("can {what} again"),
-            Err(error) if failures.insert(what.into(), (describe(error), Instant::now())).is_none() => {
-                tracing::warn!(error = describe(error), "can't {what}");
+            Ok(_) => {
+                if failures.remove(operation).is_some() {
+                    tracing::info!("can {operation} again");
+                }
             }
-            _ => {}
+            Err(error) => {
+                let summary = summarize(error);
+                if !failures.contains_key(operation) {
+                    tracing::warn!(error = summary, "can't {operation}");
+                }
+                failures.insert(operation.to_owned(), Failure { summary, at: Instant::now() });
+            }
         }
     }
 
-    /// Forgets the failures of a source that is no longer watched.
-    pub fn forget(&self, source: &str) {
-        self.0.lock().retain(|what, _| !what.ends_with(source));
+    /// Forgets the failures of a resource that is no longer watched: the operations whose names end with `resource`.
+    pub fn forget(&self, resource: &str) {
+        self.0.lock().retain(|operation, _| !operation.ends_with(resource));
     }
 
-    /// One finding for each failure.
+    /// Returns one finding for each failure that hasn't expired.
     pub fn findings(&self) -> Vec<Finding> {
         let mut failures = self.0.lock();
-        failures.retain(|_, (_, at)| at.elapsed() < FAILURE_LIMIT);
+        failures.retain(|_, failure| failure.at.elapsed() < FAILURE_TTL);
         let mut findings = Vec::new();
-        for (what, (error, _)) in failures.iter() {
-            let problem = format!("can't {what}, so the last known state stays in use: {error}");
+        for (operation, failure) in failures.iter() {
+            let problem = format!("can't {operation}, so the last known state stays in use: {}", failure.summary);
             findings.push(Finding::new(Severity::Degraded, codes::KUBERNETES_FAILING, problem, ""));
         }
         findings
     }
 }
 
-/// The first line of an error, without the dump of the API server's answer that follows its message.
-fn describe(error: &impl Display) -> String {
+/// Returns the first line of an error, without the dump of the API server's response that kube appends.
+fn summarize(error: &impl Display) -> String {
     let text = error.to_string();
-    match text.lines().next().and_then(|line| line.split(" (Status {").next()).unwrap_or_default() {
-        line if line.contains("404 page not found") => "its CustomResourceDefinition isn't installed".to_owned(),
-        line => line.to_owned(),
+    let first_line = text.lines().next().unwrap_or_default();
+    let message = first_line.split_once(" (Status {").map_or(first_line, |(message, _dump)| message);
+    if message.contains("404 page not found") {
+        return "its CustomResourceDefinition isn't installed".to_owned();
     }
+    message.to_owned()
 }
 
-/// The complete list of the objects that match `config`, at first and after each change. It never ends, and yields
-/// nothing while the API server fails. `trim` removes what needn't be kept of an object.
+/// Watches the objects that match `config`, and yields their complete list at first and after each change. `trim`
+/// removes unused fields from an object before it is stored.
+///
+/// The stream never ends. While the API server fails, the stream yields nothing, and records the errors in `failures`
+/// under the name `operation`.
 pub fn lists<K>(
-    (api, kind): (Api<K>, K::DynamicType),
+    api: Api<K>,
+    kind: K::DynamicType,
     config: watcher::Config,
     trim: fn(&mut K),
-    (failures, what): (&Failures, String),
+    failures: Failures,
+    operation: String,
 ) -> impl Stream<Item = Vec<Arc<K>>> + Send + use<K>
 where
     K: Resource<DynamicType: Clone + Eq + Hash + Send + Sync>
@@ -92,21 +114,20 @@ where
         + Sync
         + 'static,
 {
-    let (mut writer, mut is_complete) = (Writer::new(kind), false);
-    let failure = Arc::new((failures.clone(), what));
     let events = watcher(api, config.timeout(WATCH_SECONDS)).filter_map(move |event| {
-        let failure = Arc::clone(&failure);
+        // `Init` precedes the request, so it doesn't prove that the API server works.
+        if !matches!(event, Ok(Event::Init)) {
+            failures.record(&operation, &event);
+        }
         async move {
-            // `Init` comes before the call is made.
-            if !matches!(event, Ok(Event::Init)) {
-                failure.0.record(&failure.1, &event);
-            }
             if event.is_err() {
                 tokio::time::sleep(RETRY_DELAY.mul_f64(1.0 + rand::random::<f64>())).await;
             }
             event.ok()
         }
     });
+    let mut writer = Writer::new(kind);
+    let mut is_complete = false;
     events.ready_chunks(MAX_BATCH).filter_map(move |events| {
         for mut event in events {
             match &mut event {

@@ -1,12 +1,12 @@
-//! Environment variables for the memory allocator. It reads them before `main`, so that whoever starts a node must set
-//! them: the container image, `prefixd dev` and the benchmarks do. docs/operate-a-cluster.md, "Memory", explains each variable.
+//! Environment variables for the memory allocator. The allocator reads them before `main`, so whoever starts a node must
+//! set them: the container image, `prefixd dev` and the benchmarks do. See "Memory" in docs/operate-a-cluster.md.
 
 use std::ffi::OsStr;
 
 /// Names and values of the variables.
 pub const VARIABLES: [(&str, &str); 1] = [
-    // Milliseconds before freed memory is returned to the system. The default is a second, in which a snapshot frees
-    // several times the memory that it needs at a time.
+    // Milliseconds before freed memory is returned to the system. With the default of one second, the buffers that a
+    // snapshot has freed add up to several times its working set.
     ("MIMALLOC_PURGE_DELAY", "10"),
 ];
 

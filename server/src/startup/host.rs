@@ -30,17 +30,17 @@ pub struct Host<'a> {
     pub index: &'a IndexService,
     /// The phases of the node's start and stop.
     pub lifecycle: &'a Lifecycle,
-    /// Takes the tasks and threads that must end with the node.
+    /// The extension adds its tasks and threads here, so that they end with the node.
     pub tasks: &'a mut Tasks,
     /// The ports that the extension has asked for, in the same order, each with the key of its setting.
     pub listeners: Vec<(&'static str, TcpListener)>,
     /// The addresses of all ports of the node.
     pub own_ports: Vec<SocketAddr>,
-    /// The pages for health and metrics, for HTTP ports of the extension.
+    /// The routes for health checks and metrics, which the extension may also serve on its own ports.
     pub pages: axum::Router,
     /// The live state of the previous process.
     pub restore: Restore,
-    /// A stopping node waits until this is dropped, which is when the extension has sent its last response.
+    /// The extension drops this guard after its last response. A stopping node waits for the drop.
     pub responding: DropGuard,
 }
 
@@ -54,7 +54,7 @@ pub struct IndexService {
     pub credentials: Arc<Credentials>,
     /// The node's own tokenizers.
     pub tokenizers: Arc<Tokenizers>,
-    /// Takes the registrations and reports of engines.
+    /// Accepts the registrations and reports of engines.
     pub reporting: Arc<EngineReporting>,
 }
 
@@ -65,7 +65,7 @@ pub struct Lifecycle {
     pub accepting: AcceptPeriod,
     /// The node becomes unready.
     pub stopping: CancellationToken,
-    /// Another node leads: clients are told to use another connection, and calls in progress go on.
+    /// Leadership has been transferred. Clients are asked to reconnect, and calls in progress continue.
     pub draining: CancellationToken,
     /// The [`Tasks::writers`] save their state and end.
     pub writers_stopping: CancellationToken,
@@ -84,4 +84,16 @@ pub struct Tasks {
     pub writers: JoinSet<()>,
     /// Threads on which tasks run.
     pub threads: Vec<PortRuntime>,
+}
+
+impl Tasks {
+    /// Waits until all servers have ended, and ignores their results.
+    pub(super) async fn join_servers(&mut self) {
+        while self.servers.join_next().await.is_some() {}
+    }
+
+    /// Waits until all writers have ended.
+    pub(super) async fn join_writers(&mut self) {
+        while self.writers.join_next().await.is_some() {}
+    }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -23,11 +24,27 @@ pub(super) struct Port {
     pub(super) addr: SocketAddr,
 }
 
-/// Duplicates of the listening sockets, for a successor. A port stays open while its duplicate exists.
+/// Duplicates of the listening sockets, which an upgrade passes to the new process. A port stays open while its
+/// duplicate exists.
 #[derive(Clone, Default)]
-pub(crate) struct Sockets(pub(super) Vec<(Port, Arc<TcpListener>)>);
+pub(crate) struct Sockets(Vec<(Port, Arc<TcpListener>)>);
 
 impl Sockets {
+    /// Pairs each port with the socket that another process has passed for it.
+    pub(super) fn from_fds(ports: Vec<Port>, fds: Vec<OwnedFd>) -> Self {
+        let sockets = fds.into_iter().map(|fd| Arc::new(TcpListener::from(fd)));
+        Self(ports.into_iter().zip(sockets).collect())
+    }
+
+    pub(super) fn ports(&self) -> impl Iterator<Item = &Port> {
+        self.0.iter().map(|(port, _)| port)
+    }
+
+    /// Returns the file descriptors, in the order of [`Self::ports`].
+    pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.0.iter().map(|(_, socket)| socket.as_fd())
+    }
+
     /// Drops the sockets for clients, gateways and producers.
     pub(super) fn close_client_ports(&mut self) {
         self.0.retain(|(port, _)| OPERATOR_PORTS.contains(&port.flag.as_str()));
@@ -35,7 +52,8 @@ impl Sockets {
 
     fn take(&mut self, wanted: &Port) -> Option<Arc<TcpListener>> {
         let at = self.0.iter().position(|(port, _)| port == wanted)?;
-        Some(self.0.remove(at).1)
+        let (_, socket) = self.0.remove(at);
+        Some(socket)
     }
 }
 
@@ -78,10 +96,12 @@ impl Listeners {
     /// # Errors
     /// The first address that can't be bound; all ports are closed then.
     pub fn bind(config: &Config) -> Result<Self, String> {
-        Ok(Self::inherit(config, &mut Sockets::default())?.0)
+        let (listeners, _duplicates) = Self::inherit(config, &mut Sockets::default())?;
+        Ok(listeners)
     }
 
-    /// Takes the configured ports out of `inherited`, and binds those that it lacks. Also returns duplicates of all.
+    /// Takes the configured ports out of `inherited`, and binds the missing ones. Returns the listeners and their
+    /// duplicates.
     pub(super) fn inherit(config: &Config, inherited: &mut Sockets) -> Result<(Self, Sockets), String> {
         let settings = &config.settings;
         let mut binder = Binder { inherited, duplicates: Sockets::default() };
@@ -115,6 +135,7 @@ impl Listeners {
     }
 }
 
+/// Inherits or binds one port after another, and keeps a duplicate of each.
 struct Binder<'a> {
     inherited: &'a mut Sockets,
     duplicates: Sockets,

@@ -1,4 +1,5 @@
-//! Start and stop of a node. [`process`] reacts to signals and successors, and [`run`] starts and stops the parts in order.
+//! Start and stop of a node. [`process`] reacts to signals and successors, and [`run`] starts and stops the parts in
+//! order.
 
 pub mod allocator_env;
 mod handover;

@@ -1,10 +1,13 @@
 //! The life of a process: starts the node or takes it over, and serves until a signal, a failure or a successor.
+//!
+//! In an upgrade, the old process is the *predecessor* and the new process the *successor*. Their protocol is in
+//! [`crate::startup::handover`]. A *standalone* node is a single node whose extension keeps serving without the disk.
 
 use crate::config::Config;
 use crate::config::credentials::Credentials;
 use crate::health::{Readiness, SAMPLE_INTERVAL, wait_for_start};
 use crate::startup::handover::{
-    LiveStateWriter, Predecessor, ProcessExit, Successor, Successors, spawn_successor, take_ports,
+    LiveStateWriter, Predecessor, ProcessExit, Successor, SuccessorListener, TakenPorts, spawn_successor, take_ports,
 };
 use crate::startup::host::{BoxError, StartExtension};
 use crate::startup::listeners::{BoundAddrs, Listeners, Sockets};
@@ -24,19 +27,20 @@ use tokio_util::sync::CancellationToken;
 
 /// Exit code after a second signal: that of a process killed by SIGINT.
 const EXIT_SECOND_SIGNAL: i32 = 130;
-/// Time after SIGTERM for which a standalone node keeps its ports open for a successor, and the longer time while it has
-/// responses to finish anyway.
+/// Time after SIGTERM for which a standalone node keeps its ports open for a successor.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(1);
+/// Replaces [`SUCCESSOR_WAIT`] while the node has responses to finish anyway.
 const BUSY_SUCCESSOR_WAIT: Duration = Duration::from_secs(5);
 /// Time limit for releasing the data directory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a failed successor to exit, which unlocks the data directory.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for which a node that was started again may become ready, before it accepts connections all the same.
+/// Maximum wait for a restarted node to become ready. The node then accepts connections even if it is unready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time in which a ready successor must reach the engines of its predecessor's models.
 const MODELS_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Called with the addresses of the ports, once all are bound.
 type OnBound = fn(&Config, &BoundAddrs);
 
 /// Result of a run without an error.
@@ -59,6 +63,7 @@ pub fn serve(
     start_extension: Option<StartExtension>,
     on_bound: OnBound,
 ) -> LocalBoxFuture<'_, Result<Ended, BoxError>> {
+    // Boxed and never inlined, so that this large future is compiled here and not in the calling crate.
     Box::pin(run(config, credentials, start_extension, on_bound))
 }
 
@@ -96,14 +101,15 @@ async fn run(
     ended.and(stopped).map(|()| Ended::Stopped)
 }
 
-/// A running node, with what it takes to pass the node on or to start it again.
+/// A running node, and everything needed to hand it over or to restart it.
 struct Process<'a> {
     config: &'a Config,
     credentials: Arc<Credentials>,
     start_extension: Option<StartExtension>,
     running: RunningNode,
+    /// Shared by two futures of [`Self::drain`]: one closes the client ports, and the other offers the open ports.
     sockets: RefCell<Sockets>,
-    successors: Successors,
+    successors: SuccessorListener,
     /// Set once a successor serves.
     handed_over: Option<LiveStateWriter>,
     predecessor_exit: ProcessExit,
@@ -118,16 +124,16 @@ impl<'a> Process<'a> {
         start_extension: Option<StartExtension>,
         on_bound: OnBound,
     ) -> Result<Self, BoxError> {
-        let (listeners, sockets, mut predecessor) = take_ports(config).await?;
+        let TakenPorts { listeners, sockets, mut predecessor } = take_ports(config).await?;
         if let Some(path) = &config.settings.addr_file {
             listeners.bound.write_to(path)?;
         }
         on_bound(config, &listeners.bound);
-        let predecessor_exit = predecessor.as_ref().map(Predecessor::watch).unwrap_or_default();
+        let predecessor_exit = predecessor.as_ref().map(Predecessor::watch_exit).unwrap_or_default();
         let live_state = predecessor.as_mut().and_then(|predecessor| predecessor.live_state.take());
         let running =
             RunningNode::start_with(config, listeners, Arc::clone(&credentials), start_extension, live_state).await?;
-        let successors = Successors::listen(config).await;
+        let successors = SuccessorListener::listen(config).await;
         if let Some(predecessor) = predecessor {
             take_over_when_ready(&running, predecessor).await?;
         } else {
@@ -151,7 +157,7 @@ impl<'a> Process<'a> {
         })
     }
 
-    /// Serves until a successor does, the node fails, or it has drained after `stop`.
+    /// Serves until a successor takes over, the node fails, or the node has drained after `stop`.
     async fn serve(&mut self, stop: &CancellationToken, mut upgrade: Signal) -> Result<(), BoxError> {
         while self.handed_over.is_none() {
             let node = self.running.node.clone();
@@ -161,9 +167,9 @@ impl<'a> Process<'a> {
                     self.drain().await;
                     break;
                 }
-                message = must_exit(&node) => return Err(message.into()),
+                message = fatal_failure(&node) => return Err(message.into()),
                 error = self.running.server_ended() => return Err(error),
-                lost = node.recovery_requested() => self.recover(&lost, stop).await?,
+                lost_members = node.recovery_requested() => self.recover(&lost_members, stop).await?,
                 _ = upgrade.recv() => match spawn_successor() {
                     Ok(()) => tracing::info!("SIGUSR2: starting a successor"),
                     Err(error) => tracing::error!(%error, "SIGUSR2: can't start a successor"),
@@ -220,7 +226,7 @@ impl<'a> Process<'a> {
         }
         let data_dir = self.config.settings.data_dir.clone();
         _ = tokio::task::spawn_blocking(move || wait_until_unlocked(data_dir)).await;
-        self.successors = Successors::listen(self.config).await;
+        self.successors = SuccessorListener::listen(self.config).await;
     }
 
     /// Starts the node again after a failed upgrade. If that fails too, the stopped node goes on serving from memory.
@@ -238,9 +244,9 @@ impl<'a> Process<'a> {
     }
 
     /// Recovers the data directory, and starts the node again whatever the result. Lookups are answered meanwhile.
-    async fn recover(&mut self, lost: &[String], stop: &CancellationToken) -> Result<(), BoxError> {
+    async fn recover(&mut self, lost_members: &[String], stop: &CancellationToken) -> Result<(), BoxError> {
         tokio::time::timeout(RELEASE_TIMEOUT, self.running.release_data_dir()).await??;
-        match self.running.node.recover_data_dir(lost).await {
+        match self.running.node.recover_data_dir(lost_members).await {
             Ok(done) => {
                 tracing::warn!(entries = done.entries, "recovered this node as cluster {:032x}", done.cluster_id)
             }
@@ -253,11 +259,12 @@ impl<'a> Process<'a> {
 
     fn replace_node(&mut self, running: RunningNode, stop: &CancellationToken) {
         let former = std::mem::replace(&mut self.running, running);
-        // The former instance can't write, so it must not accept a connection until its task first runs.
+        // The former instance can't write, so it must stop accepting now, not only when its task first runs.
         former.lifecycle.accepting.hand_over();
         self.retiring.spawn(former.retire(self.config.stop_timeout(), stop.clone(), ProcessExit::default()));
     }
 
+    /// Starts a new instance of the node in this process, with the same ports and the current settings.
     async fn start_again(&self) -> Result<RunningNode, BoxError> {
         let config = self.running.current_config.load_full();
         let (listeners, _) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
@@ -271,11 +278,12 @@ impl<'a> Process<'a> {
         )
         .await?;
         let mut readiness = running.health.readiness();
-        _ = tokio::time::timeout(READY_TIMEOUT, readiness.wait_for(|now| *now == Readiness::Ready)).await;
+        _ = tokio::time::timeout(READY_TIMEOUT, readiness.wait_for(|state| *state == Readiness::Ready)).await;
         running.lifecycle.accepting.begin();
         Ok(running)
     }
 
+    /// Stops the node, or finishes its connections after a handover. Then waits for the earlier instances.
     async fn end(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         drop(self.sockets);
         self.successors.hold_until_exit();
@@ -292,11 +300,12 @@ impl<'a> Process<'a> {
     }
 }
 
-/// Begins to accept connections once this process serves as well as its predecessor, which limits the wait.
+/// Begins to accept connections once this process is as ready as its predecessor was, and serves the same models.
+/// The wait for readiness needs no timeout, because the predecessor kills a successor that takes too long.
 async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -> Result<(), BoxError> {
     let mut readiness = running.health.readiness();
     tokio::select! {
-        _ = readiness.wait_for(|now| *now == Readiness::Ready) => {}
+        _ = readiness.wait_for(|state| *state == Readiness::Ready) => {}
         () = wait_for_start(running.health.readiness()), if !predecessor.was_ready => {}
         () = predecessor.exited() => {}
         message = running.node.failed() => return Err(message.into()),
@@ -308,7 +317,7 @@ async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -
     running.lifecycle.accepting.begin();
     // systemd must know the new main process before the previous one exits.
     systemd::notify_ready();
-    predecessor.relieve().await;
+    predecessor.announce_serving().await;
     Ok(())
 }
 
@@ -328,6 +337,7 @@ async fn wait_for_models(running: &RunningNode, models: &[String]) -> Result<(),
     }
 }
 
+/// True while a stopping node should keep its ports open for a successor: for at most a fifth of `stop_timeout`.
 fn awaits_successor(running: &RunningNode, stop_timeout: Duration) -> bool {
     let wait = if running.upgrade_status().is_busy { BUSY_SUCCESSOR_WAIT } else { SUCCESSOR_WAIT };
     running.stopping_for() < wait.min(stop_timeout / 5)
@@ -338,7 +348,7 @@ fn wait_until_unlocked(data_dir: PathBuf) {
     let deadline = Instant::now() + UNLOCK_TIMEOUT;
     loop {
         let is_locked = matches!(DataDir::open(&data_dir), Err(DataDirError::InUse { .. }));
-        // Also after the last check: a process that exits closes its files one by one.
+        // Sleeps even if the lock is free, because the exiting process may still have other files open.
         std::thread::sleep(SAMPLE_INTERVAL);
         if !is_locked || Instant::now() >= deadline {
             return;
@@ -347,7 +357,7 @@ fn wait_until_unlocked(data_dir: PathBuf) {
 }
 
 /// Waits for a failure of the node that ends the process. A standalone node continues to serve without its disk.
-async fn must_exit(node: &Node) -> String {
+async fn fatal_failure(node: &Node) -> String {
     let message = node.failed().await;
     if !node.is_standalone() {
         return message;
@@ -379,7 +389,7 @@ fn watch_stop_signals() -> std::io::Result<CancellationToken> {
     Ok(stop)
 }
 
-/// Raises the limit of open files as far as it may be. The usual 1,024 are enough for a few hundred callers only.
+/// Raises the limit of open files to the hard limit. The usual 1,024 are enough for a few hundred callers only.
 fn raise_file_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {

@@ -1,4 +1,7 @@
 //! Starts the parts of a node in order, and stops them in order.
+//!
+//! In an upgrade, the old process is the *predecessor* and the new process the *successor*. A predecessor *retires*
+//! instead of stopping: it finishes its open connections while the successor accepts the new ones.
 
 use crate::config::credentials::Credentials;
 use crate::config::paths::{check_data_dir, check_paths};
@@ -6,7 +9,6 @@ use crate::config::{Config, NODE_STOP_TIMEOUT, ServeArgs, memory};
 use crate::extension::{Extension, UpgradeStatus};
 use crate::health::HealthSampler;
 use crate::http;
-use crate::http::loaded::LoadedNode;
 use crate::live::{LiveState, Restore};
 use crate::metrics::Metrics;
 use crate::startup::handover::ProcessExit;
@@ -25,8 +27,31 @@ use tokio_util::sync::CancellationToken;
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a stopping node checks whether reports are still in progress.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time for which a node still takes requests after it has said that it stops, if its extension needs that.
-const NOTICE: Duration = Duration::from_secs(2);
+/// Maximum time for which a stopping node is unready but keeps its ports open, so that gateways notice the stop.
+const MAX_NOTICE: Duration = Duration::from_secs(2);
+
+/// The shares of `--stop-timeout` for the steps of a stop. The responses in flight get the rest.
+struct StopBudget {
+    leadership_transfer: Duration,
+    /// Counted from the beginning of the stop. See [`MAX_NOTICE`].
+    notice: Duration,
+    /// Reserved for the steps that follow the responses: stopping the writes and the Raft node.
+    after_drain: Duration,
+    /// The part of `after_drain` for finishing the writes in progress.
+    writes: Duration,
+}
+
+impl StopBudget {
+    fn new(stop_timeout: Duration) -> Self {
+        let percent = |share: u32| stop_timeout.min(NODE_STOP_TIMEOUT) * share / 100;
+        Self {
+            leadership_transfer: percent(30),
+            notice: percent(20).min(MAX_NOTICE),
+            after_drain: percent(30),
+            writes: percent(10),
+        }
+    }
+}
 
 /// Reads and validates everything that doesn't need a port.
 ///
@@ -36,6 +61,7 @@ pub fn open_config(args: &ServeArgs) -> Result<(Config, Credentials), BoxError> 
     let config = Config::resolve(args, host_name().as_deref())?;
     memory::check(&config)?;
     let credentials = Credentials::open(&config)?;
+    // A standalone node starts even without a usable disk.
     if args.check || !config.is_standalone() {
         check_data_dir(&config.settings)?;
     }
@@ -80,8 +106,8 @@ impl RunningNode {
     /// /healthz answers from the start; lookups are answered as soon as the state is loaded, even while the node isn't
     /// ready.
     ///
-    /// With the live state of a predecessor, which serves in the meantime, the caller must begin
-    /// [`Lifecycle::accepting`].
+    /// `predecessor` is the live state of a process that still serves. If it is given, the node accepts no connections
+    /// until the caller begins [`Lifecycle::accepting`].
     pub(super) async fn start_with(
         config: &Config,
         listeners: Listeners,
@@ -132,13 +158,7 @@ impl RunningNode {
         startup.complete_admin_service(&index, kubernetes_failures, extension.as_ref());
         let stopping = &startup.lifecycle.stopping;
         let current_config = Reloader::start(config, &index, extension.clone(), &startup.metrics, stopping)?;
-        loaded.get_or_init(|| LoadedNode {
-            node: index.node.clone(),
-            health: Arc::clone(&index.health),
-            registry: startup.registry(&index.node, extension.as_deref()),
-            tokenizers: Arc::clone(&index.tokenizers),
-            extension: extension.clone(),
-        });
+        loaded.get_or_init(|| startup.loaded_node(&index, extension.clone()));
         startup.serve_grpc(listeners.grpc, &listeners.bound, &index, extension.clone())?;
         Ok(Self {
             node: index.node,
@@ -174,8 +194,8 @@ impl RunningNode {
         }
     }
 
-    /// Stops in order: readiness, leadership, the extension, ingest, then the Raft node, then the servers. Reports that arrive until then are
-    /// forwarded to the next leader, and calls in progress are answered.
+    /// Stops in order: readiness, leadership, the extension, ingest, then the Raft node, then the servers. Reports
+    /// that arrive in the meantime are forwarded to the next leader, and calls in progress are answered.
     ///
     /// # Errors
     /// A node that doesn't stop in time.
@@ -185,28 +205,26 @@ impl RunningNode {
         if !self.responses_ended.is_cancelled() {
             tracing::warn!("responses in flight will be cut off: raise --stop-timeout to let them finish");
         }
-        self.stop_writing(timeout.min(NODE_STOP_TIMEOUT) / 10).await;
+        self.stop_writing(StopBudget::new(timeout).writes).await;
         let left = timeout.saturating_sub(self.stopping_for());
         let stopped = tokio::time::timeout(left, self.node.stop_within(left)).await;
-        self.lifecycle.closing.cancel();
-        self.close(CLOSE_TIMEOUT).await;
+        self.close().await;
         stopped.map_err(|_| format!("the node did not stop within --stop-timeout ({timeout:?})"))?;
         Ok(())
     }
 
-    /// Time since the stop began, which is at the first call.
+    /// Returns the time since the stop began. Starts that clock if it isn't running yet.
     pub(super) fn stopping_for(&self) -> Duration {
         self.stopping_since.get_or_init(Instant::now).elapsed()
     }
 
     /// First step of a stop: becomes unready, transfers leadership, and gives callers time to notice. May be repeated.
     pub(super) async fn announce_stop(&self, timeout: Duration) {
-        // What `timeout` has beyond this is for the responses in flight.
-        let own = timeout.min(NODE_STOP_TIMEOUT);
+        let budget = StopBudget::new(timeout);
         if !self.lifecycle.stopping.is_cancelled() {
             self.stopping_since.get_or_init(Instant::now);
             self.lifecycle.stopping.cancel();
-            let _ = tokio::time::timeout(own * 3 / 10, self.node.transfer_leadership()).await;
+            _ = tokio::time::timeout(budget.leadership_transfer, self.node.transfer_leadership()).await;
         }
         let waits_for_clients = self.needs_notice || !self.responses_ended.is_cancelled();
         if waits_for_clients {
@@ -214,14 +232,14 @@ impl RunningNode {
             self.node.give_up_disk_if_failed();
         }
         if self.needs_notice {
-            tokio::time::sleep(NOTICE.min(own / 5).saturating_sub(self.stopping_for())).await;
+            tokio::time::sleep(budget.notice.saturating_sub(self.stopping_for())).await;
         }
     }
 
     /// Second step of a stop: closes the ports for clients, and waits for the responses in flight. May be repeated.
     pub(super) async fn drain(&self, timeout: Duration) {
         self.lifecycle.draining.cancel();
-        let reserved = timeout.min(NODE_STOP_TIMEOUT) * 3 / 10;
+        let reserved = StopBudget::new(timeout).after_drain;
         let left = timeout.saturating_sub(reserved + self.stopping_for());
         _ = tokio::time::timeout(left, self.responses_ended.cancelled()).await;
     }
@@ -230,7 +248,7 @@ impl RunningNode {
     async fn stop_writing(&mut self, timeout: Duration) {
         self.lifecycle.writers_stopping.cancel();
         let ended = async {
-            while self.tasks.writers.join_next().await.is_some() {}
+            self.tasks.join_writers().await;
             while self.metrics.ingest.open_streams() > 0 {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
@@ -242,8 +260,8 @@ impl RunningNode {
     /// Leaves the data directory and the node port to a successor. The other ports go on serving from memory.
     pub(super) async fn release_data_dir(&mut self) -> Result<(), String> {
         self.health.freeze(&self.node);
-        self.stop_writing(NODE_STOP_TIMEOUT / 10).await;
-        while self.tasks.writers.join_next().await.is_some() {}
+        self.stop_writing(StopBudget::new(NODE_STOP_TIMEOUT).writes).await;
+        self.tasks.join_writers().await;
         self.node.release_data_dir().await
     }
 
@@ -253,8 +271,9 @@ impl RunningNode {
         self.lifecycle.accepting.hand_over();
         self.lifecycle.stopping.cancel();
         let left = timeout.saturating_sub(self.stopping_for());
-        _ = tokio::time::timeout(left, async { while self.tasks.servers.join_next().await.is_some() {} }).await;
-        // The successor knows only of this process, and no drain may end while an earlier one has responses.
+        _ = tokio::time::timeout(left, self.tasks.join_servers()).await;
+        // The successor watches only this process. If this process exited before its own predecessor, the successor
+        // could report an engine as drained while that predecessor still relays responses from it.
         let responses = futures::future::join(self.responses_ended.cancelled(), earlier_process.wait());
         let mut ended = Box::pin(stop.run_until_cancelled(responses));
         if tokio::time::timeout(CLOSE_TIMEOUT, &mut ended).await.is_err() {
@@ -262,14 +281,13 @@ impl RunningNode {
             ended.as_mut().await;
         }
         drop(ended);
-        self.lifecycle.closing.cancel();
-        self.close(CLOSE_TIMEOUT).await;
+        self.close().await;
     }
 
-    /// Waits at most for `timeout` until the servers have ended, and flushes the output of the extension.
-    async fn close(&mut self, timeout: Duration) {
-        let close = async { while self.tasks.servers.join_next().await.is_some() {} };
-        if tokio::time::timeout(timeout, close).await.is_err() {
+    /// Ends the servers within [`CLOSE_TIMEOUT`], and flushes the output of the extension.
+    async fn close(&mut self) {
+        self.lifecycle.closing.cancel();
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.tasks.join_servers()).await.is_err() {
             tracing::info!("closing connections that are still open");
             self.tasks.servers.abort_all();
         }

@@ -1,4 +1,4 @@
-//! The steps that start the index service. [`crate::startup::run`] takes them in order.
+//! The steps that start the index service. [`crate::startup::run`] calls them in order.
 
 use crate::advice::accuracy;
 use crate::config::credentials::Credentials;
@@ -53,11 +53,11 @@ impl<'a> Startup<'a> {
 
     /// Runs a task on this thread until the node has stopped.
     pub(super) fn spawn_until_closed(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let task: futures::future::BoxFuture<'static, ()> = Box::pin(task);
-        tokio::spawn(self.lifecycle.closing.clone().run_until_cancelled_owned(task));
+        // Boxed, so that Tokio's task code is compiled once for all callers.
+        tokio::spawn(self.lifecycle.closing.clone().run_until_cancelled_owned(task.boxed()));
     }
 
-    /// Starts the public and the internal HTTP server. They answer only /healthz until the result is set.
+    /// Starts the public and the internal HTTP server. They answer only /healthz until the returned cell is set.
     pub(super) fn serve_http(
         &mut self,
         public_port: TcpListener,
@@ -68,7 +68,8 @@ impl<'a> Startup<'a> {
         let thread = PortRuntime::start("http")?;
         let loaded = Arc::new(OnceLock::new());
         let overviews = Overviews::new(Arc::clone(&loaded), Arc::clone(&self.metrics));
-        thread.handle().spawn(closing.clone().run_until_cancelled_owned(Arc::clone(&overviews).record_events()));
+        let record_events = Arc::clone(&overviews).record_events();
+        thread.handle().spawn(closing.clone().run_until_cancelled_owned(record_events));
 
         let public_limits = self.config.http_limits();
         let internal_limits = self.config.http_limits();
@@ -85,13 +86,13 @@ impl<'a> Startup<'a> {
             settings.internal_addr.ip(),
         );
         let internal_tls = self.credentials.internal.as_ref().map(PortCertificates::server_tls);
-        let ports =
-            [(public_port, None, public, public_limits), (internal_port, internal_tls, internal, internal_limits)];
-        for (port, tls, routes, limits) in ports {
+        let mut spawn_server = |port, tls, routes, limits| {
             let listener = self.lifecycle.accepting.listener(port);
             let server = http_server::serve(listener, tls, routes, limits, closing.clone());
             self.tasks.servers.spawn_on(async move { Ok(server.await?) }, thread.handle());
-        }
+        };
+        spawn_server(public_port, None, public, public_limits);
+        spawn_server(internal_port, internal_tls, internal, internal_limits);
         self.tasks.threads.push(thread);
         Ok(loaded)
     }
@@ -106,8 +107,9 @@ impl<'a> Startup<'a> {
         let lookups = RecentLookups::new(Arc::clone(&self.metrics.lookups.dropped_recent));
         let heartbeats = Heartbeats::new(node.clone(), Arc::clone(&health), lookups);
         self.spawn_until_closed(Arc::clone(&heartbeats).review_lookups());
-        let (metrics, published_on) = (Arc::clone(&self.metrics), node.clone());
-        self.spawn_until_closed(async move { metrics.results.keep_publishing(published_on).await });
+        let metrics = Arc::clone(&self.metrics);
+        let publishing_node = node.clone();
+        self.spawn_until_closed(async move { metrics.results.keep_publishing(publishing_node).await });
         let reporting = Arc::new(EngineReporting {
             node: node.clone(),
             health: Arc::clone(&health),
@@ -119,7 +121,7 @@ impl<'a> Startup<'a> {
         Ok(IndexService { node, health, credentials: Arc::clone(&self.credentials), tokenizers, reporting })
     }
 
-    /// Starts to follow the policy file or the resources in Kubernetes. Returns the record of failed calls to Kubernetes.
+    /// Starts to watch the policy file or the resources in Kubernetes. Returns the record of failed Kubernetes calls.
     pub(super) async fn start_policy_source(&mut self, node: &Node) -> Result<Failures, String> {
         if let Some(file) = self.config.policy_file.clone() {
             let node = node.clone();
@@ -170,7 +172,7 @@ impl<'a> Startup<'a> {
         });
     }
 
-    /// Answers the peers that make an overview.
+    /// Serves this node's recent traffic to the peers that assemble an overview of the cluster.
     fn serve_activity(&self, node: &Node, extension: Option<Weak<dyn Extension>>) {
         let metrics = Arc::clone(&self.metrics);
         node.set_activity_source(move |node: Node| {
@@ -185,8 +187,19 @@ impl<'a> Startup<'a> {
         });
     }
 
+    /// Returns the parts that the HTTP servers need to serve all their paths.
+    pub(super) fn loaded_node(&self, index: &IndexService, extension: Option<Arc<dyn Extension>>) -> LoadedNode {
+        LoadedNode {
+            node: index.node.clone(),
+            health: Arc::clone(&index.health),
+            registry: self.registry(&index.node, extension.as_deref()),
+            tokenizers: Arc::clone(&index.tokenizers),
+            extension,
+        }
+    }
+
     /// Returns the metrics of the index service and of the extension.
-    pub(super) fn registry(&self, node: &Node, extension: Option<&dyn Extension>) -> Registry {
+    fn registry(&self, node: &Node, extension: Option<&dyn Extension>) -> Registry {
         let mut registry = metrics::registry(Arc::clone(&self.metrics), node.clone(), Arc::clone(&self.credentials));
         if let Some(extension) = extension {
             extension.register_metrics(&mut registry);

@@ -13,7 +13,7 @@ pub(super) fn notify_ready() {
 
 /// Reports that the service stops, and asks systemd to wait for as long as that may take.
 pub(super) fn notify_stopping(timeout: Duration) {
-    // The library's own variant has 32 bits, which end after 71 minutes.
+    // `NotifyState::ExtendTimeoutUsec` takes a `u32`, which overflows at 71 minutes.
     let extend = format!("EXTEND_TIMEOUT_USEC={}", timeout.saturating_add(EXIT_MARGIN).as_micros());
     notify(&[NotifyState::Stopping, NotifyState::Custom(&extend)]);
 }

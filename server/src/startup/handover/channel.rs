@@ -1,4 +1,4 @@
-//! The Unix socket between two processes of a node, and its messages.
+//! The Unix socket between the two processes of a [handover](super), and its messages.
 
 use crate::startup::listeners::Port;
 use bytes::Bytes;
@@ -21,9 +21,10 @@ const ANCILLARY_BYTES: usize = 2 << 10;
 /// Time limit for reading the inode of the data directory, whose disk may be stalled.
 const STAT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A message from the old process (the predecessor) or from the new process (the successor).
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Message {
-    /// Carries a file descriptor for each port, and then one for the live state.
+    /// The predecessor offers its ports. Carries a file descriptor for each port, and then one for the live state.
     Offer {
         node_name: String,
         ports: Vec<Port>,
@@ -35,16 +36,20 @@ pub(super) enum Message {
         #[serde(default)]
         models: Vec<String>,
     },
-    Refused {
-        reason: String,
-    },
+    /// The predecessor can't hand over.
+    Refused { reason: String },
+    /// The successor asks for the data directory.
     Release,
+    /// The predecessor has unlocked the data directory.
     Released,
+    /// The successor accepts connections.
     Serving,
 }
 
-/// Address of the process that uses a data directory. It is abstract, so a crash leaves no file behind, and like the
-/// ports it belongs to the network namespace. It names the inode, since containers have equal paths.
+/// Returns the socket address of the process that uses a data directory.
+///
+/// The address is abstract, so a crash leaves no file behind, and it belongs to the same network namespace as the ports.
+/// It contains the inode instead of the path, because containers may mount different directories at the same path.
 pub(super) async fn address(data_dir: &Path) -> io::Result<PathBuf> {
     let metadata = tokio::time::timeout(STAT_TIMEOUT, tokio::fs::metadata(data_dir)).await??;
     Ok(format!("\0prefixd/{}/{}", metadata.dev(), metadata.ino()).into())
@@ -58,7 +63,7 @@ pub(super) struct Channel {
 }
 
 impl Channel {
-    /// Fails if the other process belongs to another user. An abstract address has no permissions.
+    /// Fails if the other process belongs to another user. Any user can connect to an abstract address.
     pub(super) fn new(socket: UnixSeqpacket) -> io::Result<Self> {
         let peer = socket.peer_cred()?;
         if peer.uid() != rustix::process::geteuid().as_raw() {
@@ -102,6 +107,7 @@ impl Channel {
     }
 }
 
+/// Converts a refusal, or a message that violates the protocol, to an error.
 pub(super) fn unexpected(message: Message) -> io::Error {
     match message {
         Message::Refused { reason } => io::Error::other(reason),
@@ -117,10 +123,11 @@ pub(super) async fn write_frames(stream: UnixStream, frames: Frames) {
     }
 }
 
-/// Returns what [`write_frames`] sends.
+/// Returns the frames that [`write_frames`] sends. The stream ends at the first error.
 pub(super) fn read_frames(fd: OwnedFd) -> io::Result<Frames> {
     let reader = LengthDelimitedCodec::builder().new_read(UnixStream::from_std(fd.into())?);
-    Ok(reader.scan((), |(), frame| std::future::ready(frame.ok().map(Bytes::from))).boxed())
+    let frames = tokio_stream::StreamExt::map_while(reader, Result::ok);
+    Ok(frames.map(Bytes::from).boxed())
 }
 
 #[cfg(test)]

@@ -14,5 +14,5 @@ mod channel;
 mod predecessor;
 mod successor;
 
-pub(super) use predecessor::{Predecessor, ProcessExit, take_ports};
-pub(super) use successor::{LiveStateWriter, Successor, Successors, spawn_successor};
+pub(super) use predecessor::{Predecessor, ProcessExit, TakenPorts, take_ports};
+pub(super) use successor::{LiveStateWriter, Successor, SuccessorListener, spawn_successor};

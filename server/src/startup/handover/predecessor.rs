@@ -1,4 +1,5 @@
-//! The predecessor, as a starting process sees it.
+//! The new process's side of a [handover](super): takes the ports and the data directory from the running process, its
+//! *predecessor*.
 
 use crate::config::Config;
 use crate::startup::handover::channel::{self, Channel, Message};
@@ -6,14 +7,15 @@ use crate::startup::listeners::{Listeners, Port, Sockets};
 use prefixd_net::links::Frames;
 use procfs::process::Process;
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio_seqpacket::UnixSeqpacket;
 
 /// Time limit for getting the data directory. The predecessor may have to finish a snapshot first.
-const TIMEOUT: Duration = Duration::from_secs(90);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time for a predecessor that is exiting to close its remaining files.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which [`ProcessExit`] checks its process.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A process that has released the data directory, and serves until this one does.
 pub(crate) struct Predecessor {
@@ -22,6 +24,7 @@ pub(crate) struct Predecessor {
     pub(crate) was_ready: bool,
     /// The models that it serves.
     pub(crate) models: Vec<String>,
+    /// Its live state and all later updates, until the starting node takes the stream.
     pub(crate) live_state: Option<Frames>,
 }
 
@@ -32,14 +35,14 @@ pub(crate) struct ProcessExit(Option<Process>);
 impl ProcessExit {
     pub(crate) async fn wait(self) {
         while self.0.as_ref().is_some_and(Process::is_alive) {
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 }
 
 impl Predecessor {
-    /// Watches the process beyond the end of the handover.
-    pub(crate) fn watch(&self) -> ProcessExit {
+    /// Returns a handle for the predecessor's exit, which stays usable after the handover has closed the channel.
+    pub(crate) fn watch_exit(&self) -> ProcessExit {
         ProcessExit(self.channel.pid.and_then(|pid| Process::new(pid).ok()))
     }
 
@@ -49,17 +52,24 @@ impl Predecessor {
     }
 
     /// Tells the predecessor to stop accepting connections.
-    pub(crate) async fn relieve(self) {
+    pub(crate) async fn announce_serving(self) {
         // A predecessor that has exited needs no message.
         _ = self.channel.send(&Message::Serving, &[]).await;
         tracing::info!(predecessor = self.channel.pid, "took over the node");
     }
 }
 
-type Taken = (Listeners, Sockets, Option<Predecessor>);
+/// The ports of a starting process.
+pub(crate) struct TakenPorts {
+    pub(crate) listeners: Listeners,
+    /// Duplicates of the listeners, for the next successor.
+    pub(crate) sockets: Sockets,
+    /// The process that passed the ports, if there is one.
+    pub(crate) predecessor: Option<Predecessor>,
+}
 
 /// Takes the ports and the data directory from the process that has them. Without such a process, binds the ports.
-pub(crate) async fn take_ports(config: &Config) -> Result<Taken, String> {
+pub(crate) async fn take_ports(config: &Config) -> Result<TakenPorts, String> {
     let data_dir = config.settings.data_dir.display();
     let in_use = |why: String| {
         format!("{data_dir}: the data directory is in use by another process, which this one can't replace: {why}")
@@ -74,9 +84,11 @@ pub(crate) async fn take_ports(config: &Config) -> Result<Taken, String> {
             }
         }
         let (listeners, sockets) = Listeners::inherit(config, &mut Sockets::default())?;
-        Ok((listeners, sockets, None))
+        Ok(TakenPorts { listeners, sockets, predecessor: None })
     };
-    tokio::time::timeout(TIMEOUT, attempts).await.map_err(|_| in_use(format!("no answer within {TIMEOUT:?}")))?
+    tokio::time::timeout(TAKEOVER_TIMEOUT, attempts)
+        .await
+        .map_err(|_| in_use(format!("no answer within {TAKEOVER_TIMEOUT:?}")))?
 }
 
 async fn connect(config: &Config) -> Option<Channel> {
@@ -85,7 +97,7 @@ async fn connect(config: &Config) -> Option<Channel> {
     Channel::new(socket).inspect_err(|error| tracing::warn!(%error, "can't take over from a running process")).ok()
 }
 
-async fn take_over(config: &Config, channel: Channel) -> io::Result<Taken> {
+async fn take_over(config: &Config, channel: Channel) -> io::Result<TakenPorts> {
     let (message, mut fds) = channel.receive().await?;
     let Message::Offer { node_name, ports, is_ready, has_tokens, models } = message else {
         return Err(channel::unexpected(message));
@@ -111,13 +123,14 @@ async fn take_over(config: &Config, channel: Channel) -> io::Result<Taken> {
         return Err(io::Error::other("some of its sockets did not arrive"));
     };
     let live_state = Some(channel::read_frames(live_state)?);
-    let mut offered = Sockets(ports.into_iter().zip(fds).map(|(port, fd)| (port, Arc::new(fd.into()))).collect());
+    let mut offered = Sockets::from_fds(ports, fds);
     let (listeners, sockets) = Listeners::inherit(config, &mut offered).map_err(io::Error::other)?;
-    // Other addresses suggest a second node that was given this directory by mistake.
-    if let Some((Port { flag, addr }, _)) = offered.0.first() {
+    // A port that is left over suggests a second node that was given this directory by mistake.
+    if let Some(Port { flag, addr }) = offered.ports().next() {
         return Err(io::Error::other(format!("it has {flag} {addr}. To change or remove a port, stop the node first")));
     }
     channel.send(&Message::Release, &[]).await?;
     channel.wait_for(&Message::Released).await?;
-    Ok((listeners, sockets, Some(Predecessor { channel, was_ready: is_ready, models, live_state })))
+    let predecessor = Predecessor { channel, was_ready: is_ready, models, live_state };
+    Ok(TakenPorts { listeners, sockets, predecessor: Some(predecessor) })
 }

@@ -1,4 +1,5 @@
-//! Successors, as a running process sees them.
+//! The running process's side of a [handover](super): offers the ports and the data directory to a new process, its
+//! *successor*.
 
 use crate::config::Config;
 use crate::extension::Extension;
@@ -35,19 +36,19 @@ const MAX_MODEL_BYTES: usize = 256;
 const DISK_REFUSAL: &str =
     "the running process can't close its files, since its disk is full, stalled or has failed. Stop it first";
 
-/// The socket to which successors connect. The default has none.
-#[derive(Default)]
-pub(crate) struct Successors(Option<UnixSeqpacketListener>);
+/// The socket to which successors connect. It is `None` if it couldn't be bound, and once a successor was accepted.
+pub(crate) struct SuccessorListener(Option<UnixSeqpacketListener>);
 
-impl Successors {
-    /// Listens for successors. If that fails, the node runs all the same.
+impl SuccessorListener {
+    /// Listens for successors. If that fails, the node still runs, but can't be upgraded in place.
     pub(crate) async fn listen(config: &Config) -> Self {
         let listener = channel::address(&config.settings.data_dir).await.and_then(UnixSeqpacketListener::bind);
         Self(listener.inspect_err(|error| tracing::warn!(%error, "this process can't hand over to a successor")).ok())
     }
 
-    /// Offers the sockets to each process that connects, until one asks for the data directory. That process listens
-    /// for the next successor, so this one stops listening. It must serve the models of `extension`, if there is one.
+    /// Offers the sockets to each process that connects, until one asks for the data directory. Then closes the
+    /// socket, so that the successor can bind its address. The offer requires the successor to serve the models of
+    /// `extension`. Without a socket, this never returns.
     pub(crate) async fn next(
         &mut self,
         config: &Config,
@@ -75,12 +76,14 @@ impl Successors {
         }
     }
 
-    /// Leaves successors waiting until this process has exited, which frees its ports and its data directory.
+    /// Leaks the socket. A new process that connects then waits until this process has exited, instead of failing on
+    /// ports and a data directory that are still in use.
     pub(crate) fn hold_until_exit(self) {
         std::mem::forget(self);
     }
 }
 
+/// Sends the offer to a process that has connected, and waits until that process asks for the data directory.
 async fn offer(
     socket: UnixSeqpacket,
     config: &Config,
@@ -90,14 +93,14 @@ async fn offer(
 ) -> io::Result<Successor> {
     let channel = Channel::new(socket)?;
     let status = extension.map(Extension::upgrade_status).unwrap_or_default();
-    if let Some(reason) = node.has_disk_problem().then_some(DISK_REFUSAL).or(status.refusal) {
+    let refusal = if node.has_disk_problem() { Some(DISK_REFUSAL) } else { status.refusal };
+    if let Some(reason) = refusal {
         channel.send(&Message::Refused { reason: reason.to_owned() }, &[]).await?;
         return Err(io::Error::other(reason));
     }
     let (live_state, reader) = UnixStream::pair()?;
-    let (ports, mut fds): (Vec<_>, Vec<_>) =
-        sockets.0.iter().map(|(port, socket)| (port.clone(), socket.as_fd())).unzip();
-    fds.push(reader.as_fd());
+    let ports = sockets.ports().cloned().collect();
+    let fds: Vec<_> = sockets.fds().chain([reader.as_fd()]).collect();
     let models = status.models.into_iter().filter(|name| name.len() <= MAX_MODEL_BYTES).take(MAX_MODELS).collect();
     let has_tokens = config.settings.tenant_token_file.is_some();
     let offer =
@@ -147,7 +150,8 @@ impl LiveStateWriter {
             let frame = tokio::select! {
                 biased;
                 frame = frames.next() => frame?,
-                () = finishing.cancelled() => unconstrained(frames.next()).now_or_never()??,
+                // Ends the stream once no frame is ready. Tokio's task budget must not make a ready frame seem pending.
+                () = finishing.cancelled() => unconstrained(frames.next()).now_or_never().flatten()?,
             };
             Some((frame, (frames, finishing)))
         });

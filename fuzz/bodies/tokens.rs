@@ -24,7 +24,7 @@ pub fn run(data: &[u8]) {
     let other: Vec<u8> = data.iter().zip(other).map(keep_lower_case).collect();
     let reason = TenantTable::parse(data).err();
     assert_eq!(reason, TenantTable::parse(&other).err(), "the message depends on the content of the file");
-    assert_ne!(reason.as_deref(), Some(""));
+    assert_ne!(reason.map(|error| error.to_string()).as_deref(), Some(""));
     if let Some(token) = bearer(data) {
         assert!(!token.is_empty() && token.len() <= MAX_TOKEN_BYTES && token.trim() == token);
     }

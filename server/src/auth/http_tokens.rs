@@ -2,21 +2,21 @@
 //! token file, and those that the token reviewer accepts. Without token files and a reviewer every call is allowed; the
 //! configuration then requires a loopback address.
 
-use crate::auth::token_review::{Audience, ReviewResult, TokenReviewer};
+use crate::auth::token_review::{Audience, ReviewError, ReviewResult, TokenReviewer};
 use crate::auth::token_set::TokenSet;
 use crate::auth::{bearer, token_hash};
 use prefixd_net::reload::Reloadable;
 use std::sync::Arc;
 
 /// Reason why a call was rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum AuthError {
     /// The call has no valid token for this audience.
     Unauthenticated,
     /// The token is valid, but not for this path.
     Forbidden,
     /// The token reviewer failed.
-    Unavailable(String),
+    Unavailable(ReviewError),
 }
 
 /// Tokens that the internal HTTP port accepts.
@@ -65,7 +65,7 @@ impl HttpTokens {
             Ok(ReviewResult::Allowed(user)) => Ok(user),
             Ok(ReviewResult::UserNotListed) => Err(AuthError::Forbidden),
             Ok(ReviewResult::Invalid) => Err(AuthError::Unauthenticated),
-            Err(reason) => Err(AuthError::Unavailable(reason)),
+            Err(error) => Err(AuthError::Unavailable(error)),
         }
     }
 }

@@ -5,6 +5,7 @@
 pub mod http_tokens;
 pub mod tenant_file;
 pub mod tenants;
+pub mod token_file;
 pub mod token_review;
 pub mod token_set;
 
@@ -20,26 +21,6 @@ type TokenHash = [u8; 32];
 
 fn token_hash(token: &str) -> TokenHash {
     Sha256::digest(token.as_bytes()).into()
-}
-
-/// Lines of a token file with their numbers from 1, without empty lines and comments.
-fn token_lines(content: &[u8]) -> Result<impl Iterator<Item = (usize, &str)>, String> {
-    let text = std::str::from_utf8(content).map_err(|_| "is not UTF-8".to_owned())?;
-    let numbered = text.lines().map(str::trim).enumerate().map(|(i, line)| (i + 1, line));
-    Ok(numbered.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')))
-}
-
-/// Checks that a token of a file can be sent in a header.
-fn check_token(number: usize, token: &str) -> Result<(), String> {
-    if token.len() > MAX_TOKEN_BYTES {
-        return Err(format!("line {number} is longer than {MAX_TOKEN_BYTES} bytes"));
-    }
-    match token.bytes().all(|b| b.is_ascii_graphic()) {
-        true => Ok(()),
-        false => {
-            Err(format!("line {number} is not a token: it contains a space or a character that is not visible ASCII"))
-        }
-    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //! has the rights of all of them. docs/secure-a-cluster.md explains the rights and the options. The rights and options
 //! of one token form its [`Key`].
 
-use crate::auth::{TokenHash, check_token, token_hash, token_lines};
+use crate::auth::token_file::{LineError, TokenFileError, check_token, token_lines};
+use crate::auth::{TokenHash, token_hash};
 use prefixd_net::keys::{ANY_TENANT, ClientId, Key, Right};
 use std::collections::{HashMap, HashSet};
 use std::num::NonZeroU16;
@@ -25,20 +26,24 @@ impl TenantTable {
     ///
     /// # Errors
     /// There is no token, too many, or an invalid line. The error never contains a token.
-    pub fn parse(content: &[u8]) -> Result<Self, String> {
+    pub fn parse(content: &[u8]) -> Result<Self, TokenFileError> {
         let mut table = HashMap::new();
         let mut tenants = 0;
         for (number, line) in token_lines(content)? {
             let (token, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-            check_token(number, token)?;
+            let in_line = |source| TokenFileError::Line { number, source };
+            check_token(token).map_err(in_line)?;
             let key = table.entry(token_hash(token)).or_insert_with(|| Arc::new(new_key(token)));
-            tenants += add_line(Arc::make_mut(key), rest).map_err(|problem| format!("line {number} {problem}"))?;
+            tenants += add_line(Arc::make_mut(key), rest).map_err(in_line)?;
             if table.len() > MAX_TOKENS || tenants > MAX_TENANTS {
-                return Err(format!("contains more than {MAX_TOKENS} tokens or {MAX_TENANTS} tenants"));
+                return Err(TokenFileError::TooManyTokensOrTenants {
+                    max_tokens: MAX_TOKENS,
+                    max_tenants: MAX_TENANTS,
+                });
             }
         }
         set_relative_fields(&mut table);
-        if table.is_empty() { Err("contains no token".into()) } else { Ok(Self(table)) }
+        if table.is_empty() { Err(TokenFileError::NoToken) } else { Ok(Self(table)) }
     }
 
     pub(super) fn get(&self, token: &TokenHash) -> Option<&Arc<Key>> {
@@ -65,7 +70,7 @@ fn new_key(token: &str) -> Key {
 }
 
 /// Adds the tenants and the options of a line to a key, and returns the number of tenants.
-fn add_line(key: &mut Key, text: &str) -> Result<usize, &'static str> {
+fn add_line(key: &mut Key, text: &str) -> Result<usize, LineError> {
     let mut words = Vec::new();
     for word in text.split_whitespace().take_while(|word| !word.starts_with('#')) {
         match word.split_once('=') {
@@ -74,7 +79,7 @@ fn add_line(key: &mut Key, text: &str) -> Result<usize, &'static str> {
         }
     }
     if words.is_empty() {
-        return Err("has no tenant; expected a token, a space and tenants");
+        return Err(LineError::NoTenant);
     }
     let list = words.join(" ");
     for item in list.split(',') {
@@ -83,7 +88,7 @@ fn add_line(key: &mut Key, text: &str) -> Result<usize, &'static str> {
     Ok(list.split(',').count())
 }
 
-fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), &'static str> {
+fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), LineError> {
     match option {
         "name" if !value.is_empty() => {
             key.name = value.into();
@@ -91,35 +96,33 @@ fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), &'static s
         }
         "salt" if !value.is_empty() => key.salt = Some(value.into()),
         "engines" if value == "own" => key.shares_engines = false,
-        "weight" => key.weight = value.parse().map(NonZeroU16::get).or(Err("has a weight outside 1 to 65535"))?,
-        "priority" => key.priority = Some(value.parse().or(Err("has a priority outside 0 to 255"))?),
-        _ => return Err("has an invalid option; expected name=NAME, salt=TEXT, weight=N, priority=N or engines=own"),
+        "weight" => key.weight = value.parse().map(NonZeroU16::get).map_err(|_| LineError::InvalidWeight)?,
+        "priority" => key.priority = Some(value.parse().map_err(|_| LineError::InvalidPriority)?),
+        _ => return Err(LineError::InvalidOption),
     }
     Ok(())
 }
 
 /// Adds the rights of one `[RIGHT:]TENANT` item to a key.
-fn grant(key: &mut Key, item: &str) -> Result<(), &'static str> {
+fn grant(key: &mut Key, item: &str) -> Result<(), LineError> {
     let (rights, tenant): (&[Right], _) = match item.split_once(':') {
         Some(("infer", tenant)) => (&[Right::Infer], tenant),
         Some(("lookup", tenant)) => (&[Right::Infer, Right::Lookup], tenant),
         Some(("report", tenant)) => (&[Right::Report], tenant),
         Some(("admin", tenant)) => (&[Right::Admin], tenant),
         Some(("metrics", ANY_TENANT)) => (&[Right::Metrics], ANY_TENANT),
-        Some(("metrics", _)) => {
-            return Err("names a tenant for the metrics, which cover all tenants; expected metrics:*");
-        }
-        Some(_) => return Err("has an unknown right; expected infer:, lookup:, report:, admin: or metrics:"),
+        Some(("metrics", _)) => return Err(LineError::MetricsForOneTenant),
+        Some(_) => return Err(LineError::UnknownRight),
         None if RIGHT_NAMES.iter().any(|word| word.eq_ignore_ascii_case(item)) => {
-            return Err("has a right without its tenant; expected RIGHT:TENANT");
+            return Err(LineError::RightWithoutTenant);
         }
         None => (&[Right::Infer, Right::Lookup, Right::Report], item),
     };
     if tenant.is_empty() {
-        return Err("has an empty tenant");
+        return Err(LineError::EmptyTenant);
     }
     if tenant.contains(' ') {
-        return Err("has a space within a tenant; separate tenants by commas, and write options as NAME=VALUE");
+        return Err(LineError::SpaceInTenant);
     }
     if key.name.is_empty() {
         key.name = tenant.into();
@@ -163,7 +166,9 @@ mod tests {
         let single = TenantTable::parse(b"a t\nb report:t").unwrap();
         assert!(a.has_rivals && !single.get(&token_hash("a")).unwrap().has_rivals);
         for option in ["weight=0", "weight=1.5", "priority=256"] {
-            assert!(TenantTable::parse(format!("a t {option}").as_bytes()).unwrap_err().contains("outside"));
+            assert!(
+                TenantTable::parse(format!("a t {option}").as_bytes()).unwrap_err().to_string().contains("outside")
+            );
         }
     }
 
@@ -203,7 +208,7 @@ mod tests {
             ("a infer:t salt:secret", "a space within"),
             ("a # t", "has no tenant"),
         ] {
-            let error = TenantTable::parse(content.as_bytes()).unwrap_err();
+            let error = TenantTable::parse(content.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(part) && !error.contains("secret"), "{error}");
         }
     }

@@ -3,14 +3,14 @@
 //! audience. Allowed tokens are cached for a short time, rejected ones never.
 
 use crate::auth::{TokenHash, token_hash};
+use hyper::StatusCode;
 use parking_lot::Mutex;
 use prefixd_net::BaseUrl;
-use prefixd_net::http_client::{HttpClient, HttpResponse};
+use prefixd_net::http_client::{HttpClient, HttpError, HttpResponse};
 use prefixd_net::reload::Reloadable;
 use serde::Deserialize;
 use serde_json::json;
 use std::collections::HashMap;
-use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -50,6 +50,21 @@ pub enum ReviewResult {
     UserNotListed,
     /// The token isn't valid for the audience.
     Invalid,
+}
+
+/// Why a token couldn't be reviewed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ReviewError {
+    #[error("the token reviewer did not respond within {0:?}")]
+    Timeout(Duration),
+    #[error("the token reviewer at {url} failed: {source}")]
+    Request { url: BaseUrl, source: HttpError },
+    #[error("the token reviewer at {url} failed: status {status}")]
+    Status { url: BaseUrl, status: StatusCode },
+    /// The parser's error is dropped, because it may quote the token.
+    #[error("the token reviewer at {url} failed: the response is not a TokenReview")]
+    InvalidResponse { url: BaseUrl },
 }
 
 /// Configuration of a [`TokenReviewer`].
@@ -119,20 +134,15 @@ impl TokenReviewer {
     ///
     /// # Errors
     /// The API server can't be reached, is too slow, or returns an error.
-    pub async fn review(&self, audience: Audience, token: &str) -> Result<ReviewResult, String> {
+    pub async fn review(&self, audience: Audience, token: &str) -> Result<ReviewResult, ReviewError> {
         let key = (token_hash(token), audience.name());
         if let Some(user) = self.cached_user(&key) {
             return Ok(ReviewResult::Allowed(user));
         }
         let requested_at = Instant::now();
-        let request = async {
-            let _permit = self.permits.acquire().await?;
-            self.request(token, audience.name()).await
-        };
-        let review = tokio::time::timeout(self.config.timeout, request)
-            .await
-            .map_err(|_| format!("the token reviewer did not respond within {:?}", self.config.timeout))?
-            .map_err(|error| format!("the token reviewer at {} failed: {error}", self.config.url))?;
+        let timeout = self.config.timeout;
+        let request = self.request(token, audience.name());
+        let review = tokio::time::timeout(timeout, request).await.map_err(|_| ReviewError::Timeout(timeout))??;
         let result = self.evaluate(&review.status, audience.name());
         if let ReviewResult::Allowed(user) = &result {
             self.add_to_cache(key, user, requested_at);
@@ -164,7 +174,9 @@ impl TokenReviewer {
         }
     }
 
-    async fn request(&self, token: &str, audience: &str) -> Result<TokenReview, Box<dyn Error + Send + Sync>> {
+    async fn request(&self, token: &str, audience: &str) -> Result<TokenReview, ReviewError> {
+        // The semaphore is never closed, so this always holds a permit.
+        let _permit = self.permits.acquire().await;
         let url = &self.config.url;
         let body = json!({
             "apiVersion": "authentication.k8s.io/v1",
@@ -176,12 +188,13 @@ impl TokenReviewer {
         let client = HttpClient::with_tls(self.config.ca.as_ref().map(|ca| ca.current().as_ref().clone()));
         let path_suffix = if url.path().is_empty() { DEFAULT_PATH } else { "" };
         let request = client.post(url, path_suffix, body.to_string());
+        let response = request.authorization(authorization.as_deref()).send(self.config.timeout).await;
         let HttpResponse { status, body } =
-            request.authorization(authorization.as_deref()).send(self.config.timeout).await?;
+            response.map_err(|source| ReviewError::Request { url: url.clone(), source })?;
         if !status.is_success() {
-            return Err(format!("status {status}").into());
+            return Err(ReviewError::Status { url: url.clone(), status });
         }
-        serde_json::from_slice(&body).map_err(|_| "the response is not a TokenReview".into())
+        serde_json::from_slice(&body).map_err(|_| ReviewError::InvalidResponse { url: url.clone() })
     }
 }
 

@@ -1,7 +1,8 @@
 //! File of bearer tokens, one per line, so that an old and a new token can both be valid during a rotation. Empty lines
 //! and lines that begin with # are ignored. Tokens are kept as hashes and compared in constant time.
 
-use crate::auth::{TokenHash, check_token, token_hash, token_lines};
+use crate::auth::token_file::{TokenFileError, check_token, token_lines};
+use crate::auth::{TokenHash, token_hash};
 use subtle::{Choice, ConstantTimeEq};
 
 /// Maximum tokens in one file.
@@ -16,16 +17,16 @@ impl TokenSet {
     ///
     /// # Errors
     /// There is no token, too many, or an invalid one. The error never contains a token.
-    pub fn parse(content: &[u8]) -> Result<Self, String> {
+    pub fn parse(content: &[u8]) -> Result<Self, TokenFileError> {
         let mut hashes = Vec::new();
         for (number, token) in token_lines(content)? {
-            check_token(number, token)?;
+            check_token(token).map_err(|source| TokenFileError::Line { number, source })?;
             if hashes.len() == MAX_TOKENS {
-                return Err(format!("contains more than {MAX_TOKENS} tokens"));
+                return Err(TokenFileError::TooManyTokens { max_tokens: MAX_TOKENS });
             }
             hashes.push(token_hash(token));
         }
-        if hashes.is_empty() { Err("contains no token".into()) } else { Ok(Self(hashes)) }
+        if hashes.is_empty() { Err(TokenFileError::NoToken) } else { Ok(Self(hashes)) }
     }
 
     /// True if the set contains the token. Takes the same time for every token.
@@ -59,7 +60,7 @@ mod tests {
             (b"s\xc3\xa9cret", "line 1"),
             (b"\xff", "UTF-8"),
         ] {
-            let error = TokenSet::parse(content).unwrap_err();
+            let error = TokenSet::parse(content).unwrap_err().to_string();
             assert!(error.contains(part) && !error.contains("ret"), "{error}");
         }
         assert!(TokenSet::parse("t\n".repeat(MAX_TOKENS + 1).as_bytes()).is_err());

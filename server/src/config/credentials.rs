@@ -3,16 +3,17 @@
 
 use crate::advice::lookup::duration;
 use crate::auth::tenant_file::TenantTable;
+use crate::auth::token_file::TokenFileError;
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
 use crate::auth::token_set::TokenSet;
 use crate::auth::{HttpTokens, TenantTokens};
 use crate::config::Config;
 use crate::finding_codes as codes;
+use anyhow::anyhow;
 use prefixd_net::certificates::{self, PortCertificates};
-use prefixd_net::reload::{Commit, Reload, Reloadable, reload_periodically};
-use prefixd_net::{FileContent, FlagFile};
+use prefixd_net::reload::{Commit, LoadError, Reload, Reloadable, reload_periodically};
+use prefixd_net::{BoxError, FileContent, FileError, FlagFile};
 use prefixd_proto::finding::{Finding, Severity};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -30,20 +31,63 @@ pub struct Credentials {
     pub http_tokens: Arc<HttpTokens>,
     /// Tokens of tenants for the gRPC port.
     pub tenants: Arc<TenantTokens>,
-    /// The API keys of the extension, by flag. Each exists without a file too, because a reload may name one.
-    keys: Vec<(&'static str, Arc<Reloadable<Option<String>>>)>,
-    reloadable: Vec<Arc<dyn Reload>>,
-    interval: Duration,
+    /// The API keys of the extension.
+    api_keys: Vec<ApiKey>,
+    watched: WatchedFiles,
+    reload_interval: Duration,
+}
+
+/// An API key that the extension sends. It exists even if its flag is unset, because a reload may set the flag.
+struct ApiKey {
+    flag: &'static str,
+    /// The value of the Authorization header; `None` while the flag is unset.
+    header: Arc<Reloadable<Option<String>>>,
+}
+
+impl ApiKey {
+    fn open(config: &Config, flag: &'static str) -> Result<Self, LoadError> {
+        let files = configured_files(config, [flag]);
+        Ok(Self { flag, header: Reloadable::open(files, parse_authorization)? })
+    }
+
+    fn current_header(&self) -> Option<String> {
+        Option::clone(&self.header.current())
+    }
+}
+
+/// The certificates and token files that were opened at the start. A reload can change their paths, but not add any.
+#[derive(Default)]
+struct WatchedFiles(Vec<Arc<dyn Reload>>);
+
+impl WatchedFiles {
+    /// Opens and watches the file of a flag. Returns `None` if the flag is unset.
+    fn open<T: Send + Sync + 'static, E: Into<BoxError> + 'static>(
+        &mut self,
+        config: &Config,
+        flag: &'static str,
+        parse: fn(&[u8]) -> Result<T, E>,
+    ) -> Result<Option<Arc<Reloadable<T>>>, LoadError> {
+        let files = configured_files(config, [flag]);
+        if files.is_empty() {
+            return Ok(None);
+        }
+        let value = Reloadable::open(files, move |contents: &[FileContent]| match contents {
+            [content] => Ok(parse(&content.bytes).map_err(|error| content.error(error))?),
+            _ => Err(anyhow!("--{flag}: expected one file")),
+        })?;
+        self.0.push(value.clone());
+        Ok(Some(value))
+    }
 }
 
 impl Credentials {
     /// Opens all files of the configuration.
     ///
     /// # Errors
-    /// The first file that can't be read or is invalid, by its flag.
-    pub fn open(config: &Config) -> Result<Self, String> {
+    /// The first file that can't be read or is invalid. The message names its flag.
+    pub fn open(config: &Config) -> Result<Self, LoadError> {
         let settings = &config.settings;
-        let mut reloadable: Vec<Arc<dyn Reload>> = Vec::new();
+        let mut watched = WatchedFiles::default();
         let grpc = match (settings.tls_cert_file.clone(), settings.tls_key_file.clone()) {
             (Some(cert), Some(key)) => Some(PortCertificates::grpc(cert, key, settings.tls_client_ca_file.clone())?),
             _ => None,
@@ -58,68 +102,58 @@ impl Credentials {
             _ => None,
         };
         for port in grpc.iter().chain(&internal).chain(&node) {
-            reloadable.push(port.configs.clone());
+            watched.0.push(port.configs.clone());
         }
-        let policy = settings.policy_token_file.as_ref();
-        let policy = open("policy-token-file", policy, TokenSet::parse, &mut reloadable)?;
-        let controller = settings.controller_token_file.as_ref();
-        let controller = open("controller-token-file", controller, TokenSet::parse, &mut reloadable)?;
-        let http_tokens = HttpTokens::new(policy, controller, open_token_reviewer(config, &mut reloadable)?);
-        let tenants = settings.tenant_token_file.as_ref();
-        let tenants = open("tenant-token-file", tenants, TenantTable::parse, &mut reloadable)?;
-        let mut keys = Vec::new();
+        let policy = watched.open(config, "policy-token-file", TokenSet::parse)?;
+        let controller = watched.open(config, "controller-token-file", TokenSet::parse)?;
+        let reviewer = open_token_reviewer(config, &mut watched)?;
+        let tenants = watched.open(config, "tenant-token-file", TenantTable::parse)?;
+        let mut api_keys = Vec::new();
         for flag in config.extension.iter().flat_map(|extension| extension.key_flags) {
-            keys.push((*flag, Reloadable::open(key_files(config, flag), parse_authorization)?));
+            api_keys.push(ApiKey::open(config, flag)?);
         }
         Ok(Self {
             grpc,
             internal,
             node,
-            http_tokens: Arc::new(http_tokens),
+            http_tokens: Arc::new(HttpTokens::new(policy, controller, reviewer)),
             tenants: TenantTokens::new(tenants),
-            keys,
-            reloadable,
-            interval: settings.reload_interval,
+            api_keys,
+            watched,
+            reload_interval: settings.reload_interval,
         })
     }
 
     /// Returns the current Authorization header for the key file of an extension's flag; `None` if the flag isn't set.
     pub fn authorization(&self, flag: &str) -> Option<String> {
-        let (_, key) = self.keys.iter().find(|(own_flag, _)| *own_flag == flag)?;
-        Option::clone(&key.current())
+        self.api_keys.iter().find(|key| key.flag == flag)?.current_header()
     }
 
-    fn values(&self) -> impl Iterator<Item = Arc<dyn Reload>> {
-        let keys = self.keys.iter().map(|(_, key)| key.clone() as Arc<dyn Reload>);
-        self.reloadable.iter().cloned().chain(keys)
+    fn reloadables(&self) -> impl Iterator<Item = Arc<dyn Reload>> {
+        let api_keys = self.api_keys.iter().map(|key| key.header.clone() as Arc<dyn Reload>);
+        self.watched.0.iter().cloned().chain(api_keys)
     }
 
     /// Reloads the files that have changed. Blocking.
     pub(crate) fn reload(&self) {
-        for value in self.values() {
+        for value in self.reloadables() {
             value.reload();
         }
     }
 
-    /// Opens the files for which `config` has other paths. Nothing changes until the results are called. Blocking.
+    /// Opens the files whose paths differ in `config`. They take effect when the returned commits run. Blocking.
     ///
     /// # Errors
-    /// The first file that can't be read or is invalid, by its flag.
-    pub(crate) fn prepare(&self, config: &Config) -> Result<Vec<Commit>, String> {
-        let configured =
-            |file: &FlagFile| FlagFile { flag: file.flag, path: config.raw.text(&file.flag.replace('-', "_")).into() };
+    /// The first file that can't be read or is invalid. The message names its flag.
+    pub(crate) fn prepare(&self, config: &Config) -> Result<Vec<Commit>, LoadError> {
         let mut commits = Vec::new();
-        let mut prepare = |value: Arc<dyn Reload>, files: Vec<FlagFile>| {
-            if *value.files() != files {
-                commits.push(value.prepare(files)?);
-            }
-            Ok::<(), String>(())
-        };
-        for value in &self.reloadable {
-            prepare(value.clone(), value.files().iter().map(configured).collect())?;
+        for value in &self.watched.0 {
+            let files = configured_files(config, value.files().iter().map(|file| file.flag));
+            commits.extend(prepare_if_moved(value.clone(), files)?);
         }
-        for (flag, key) in &self.keys {
-            prepare(key.clone(), key_files(config, flag))?;
+        for key in &self.api_keys {
+            let files = configured_files(config, [key.flag]);
+            commits.extend(prepare_if_moved(key.header.clone(), files)?);
         }
         Ok(commits)
     }
@@ -142,14 +176,14 @@ impl Credentials {
             }
         }
         if let Some(failures) = self.grpc.as_ref().and_then(PortCertificates::failing_handshakes) {
-            // Anybody can fail a handshake, so a certificate that has worked is no reason for an alarm.
+            // Any client can fail a handshake, so failures are severe only if the certificate has never worked.
             let severity = if failures.has_certificate_worked { Severity::Degraded } else { Severity::Failing };
             let problem = format!("{} of the last {} TLS handshakes failed", failures.failed, failures.total);
             let fix = "check that clients trust the certificate in --tls-cert-file, and that it has the name that \
                        they use";
             findings.push(Finding::new(severity, codes::HANDSHAKES_FAILING, problem, fix));
         }
-        for error in self.values().filter_map(|value| value.error()) {
+        for error in self.reloadables().filter_map(|value| value.error()) {
             let problem = format!("{error}; the previous content stays in use");
             findings.push(Finding::new(Severity::Degraded, codes::FILE_REJECTED, problem, ""));
         }
@@ -158,12 +192,12 @@ impl Credentials {
 
     /// Starts a task that reloads changed files until `stopping` is cancelled.
     pub fn watch(&self, stopping: CancellationToken) {
-        tokio::spawn(reload_periodically(self.values().collect(), self.interval, stopping));
+        tokio::spawn(reload_periodically(self.reloadables().collect(), self.reload_interval, stopping));
     }
 
     /// Returns the flag, the number of reloads and the number of failed reloads of each watched value.
     pub fn reloads(&self) -> Vec<(&'static str, u64, u64)> {
-        self.values().filter(|value| !value.files().is_empty()).map(|value| value.counts()).collect()
+        self.reloadables().filter(|value| !value.files().is_empty()).map(|value| value.counts()).collect()
     }
 
     /// Returns the ports that use TLS, by name.
@@ -176,12 +210,17 @@ impl Credentials {
     pub fn log_warnings(&self, config: &Config) {
         let settings = &config.settings;
         let is_exposed = |addr: std::net::SocketAddr| !addr.ip().is_loopback();
-        let (grpc, internal, node) = (settings.grpc_addr, settings.internal_addr, settings.node_addr);
+        let grpc = settings.grpc_addr;
+        let internal = settings.internal_addr;
+        let node = settings.node_addr;
         if is_exposed(grpc) && self.grpc.is_none() && settings.tenant_token_file.is_some() {
             tracing::warn!(addr = %grpc, "--grpc-addr has no TLS: tenants' tokens are sent unencrypted");
         }
         if is_exposed(grpc) && settings.tenant_token_file.is_none() && settings.tls_client_ca_file.is_none() {
-            tracing::warn!(addr = %grpc, "--grpc-addr has no authentication: anyone who can connect can read and change all entries");
+            tracing::warn!(
+                addr = %grpc,
+                "--grpc-addr has no authentication: anyone who can connect can read and change all entries"
+            );
         }
         if is_exposed(internal) && self.http_tokens.allows_everyone() {
             tracing::warn!(addr = %internal, "--internal-addr needs no token: anyone who can connect can set policies");
@@ -195,34 +234,30 @@ impl Credentials {
     }
 }
 
-fn open<T: Send + Sync + 'static>(
-    flag: &'static str,
-    path: Option<&PathBuf>,
-    parse: impl Fn(&[u8]) -> Result<T, String> + Send + Sync + 'static,
-    reloadable: &mut Vec<Arc<dyn Reload>>,
-) -> Result<Option<Arc<Reloadable<T>>>, String> {
-    let Some(path) = path else { return Ok(None) };
-    let file = FlagFile { flag, path: path.clone() };
-    let build = move |contents: &[FileContent]| match contents {
-        [content] => parse(&content.bytes).map_err(|reason| content.error(&reason)),
-        _ => Err(format!("--{flag}: expected one file")),
+/// Returns the files that `config` names for these flags. Flags that are unset are skipped.
+fn configured_files(config: &Config, flags: impl IntoIterator<Item = &'static str>) -> Vec<FlagFile> {
+    let file_of = |flag: &'static str| {
+        let path = config.raw.text(&flag.replace('-', "_"));
+        (!path.is_empty()).then(|| FlagFile { flag, path: path.into() })
     };
-    let value = Reloadable::open(vec![file], build)?;
-    reloadable.push(value.clone());
-    Ok(Some(value))
+    flags.into_iter().filter_map(file_of).collect()
 }
 
-fn open_token_reviewer(
-    config: &Config,
-    reloadable: &mut Vec<Arc<dyn Reload>>,
-) -> Result<Option<TokenReviewer>, String> {
+fn prepare_if_moved(value: Arc<dyn Reload>, files: Vec<FlagFile>) -> Result<Option<Commit>, LoadError> {
+    if *value.files() == files { Ok(None) } else { value.prepare(files).map(Some) }
+}
+
+fn open_token_reviewer(config: &Config, watched: &mut WatchedFiles) -> Result<Option<TokenReviewer>, LoadError> {
     let settings = &config.settings;
     let Some(url) = settings.token_review_url.clone() else { return Ok(None) };
-    let ca = settings.token_review_ca_file.as_ref().filter(|_| url.is_https());
-    let own_token = settings.token_review_token_file.as_ref();
+    let ca = if url.is_https() {
+        watched.open(config, "token-review-ca-file", certificates::client_config_from_ca)?
+    } else {
+        None
+    };
     let config = TokenReviewConfig {
-        ca: open("token-review-ca-file", ca, certificates::client_config_from_ca, reloadable)?,
-        own_token: open("token-review-token-file", own_token, parse_own_token, reloadable)?,
+        ca,
+        own_token: watched.open(config, "token-review-token-file", parse_own_token)?,
         users: settings.token_review_users.clone(),
         timeout: config.limits.token_review_timeout,
         url,
@@ -234,25 +269,19 @@ fn open_token_reviewer(
 ///
 /// # Errors
 /// The file can't be read, or contains no key.
-pub fn read_authorization(config: &Config, flag: &'static str) -> Result<Option<String>, String> {
-    let key = Reloadable::open(key_files(config, flag), parse_authorization)?;
-    Ok(Option::clone(&key.current()))
+pub fn read_authorization(config: &Config, flag: &'static str) -> Result<Option<String>, LoadError> {
+    Ok(ApiKey::open(config, flag)?.current_header())
 }
 
-fn key_files(config: &Config, flag: &'static str) -> Vec<FlagFile> {
-    let path = config.raw.text(&flag.replace('-', "_"));
-    if path.is_empty() { Vec::new() } else { vec![FlagFile { flag, path: path.into() }] }
-}
-
-fn parse_authorization(contents: &[FileContent]) -> Result<Option<String>, String> {
+fn parse_authorization(contents: &[FileContent]) -> Result<Option<String>, FileError> {
     let Some(content) = contents.first() else { return Ok(None) };
-    let key = parse_own_token(&content.bytes).map_err(|reason| content.error(&reason))?;
+    let key = parse_own_token(&content.bytes).map_err(|error| content.error(error))?;
     Ok(Some(format!("Bearer {key}")))
 }
 
-/// Parses a token that authenticates this node, to the Kubernetes API server or with an API key.
-fn parse_own_token(content: &[u8]) -> Result<String, String> {
+/// Parses a file with one token that this node sends: its service account token, or an API key.
+fn parse_own_token(content: &[u8]) -> Result<String, TokenFileError> {
     let token = std::str::from_utf8(content).unwrap_or_default().trim();
     let is_valid = !token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic());
-    is_valid.then(|| token.to_owned()).ok_or_else(|| "contains no token".into())
+    is_valid.then(|| token.to_owned()).ok_or(TokenFileError::NoToken)
 }

@@ -22,15 +22,16 @@ pub use args::ServeArgs;
 use args::all_specs;
 use extension::{ExtensionSettings, Requirements};
 pub use limits::FixedLimits;
-use policy_file::PolicyFile;
+use policy_file::{PolicyFile, PolicyFileError};
 use prefixd_proto::policy::PolicySource;
 use prefixd_raft::BootstrapMode;
 use raw::{RawSetting, RawSettings};
-pub use settings::Settings;
+pub use settings::{LogFormat, Settings};
 use sources::SettingsFile;
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
-use table::SettingSpec;
+use table::flag_of;
 
 /// The time that the index service may take to stop, and the default of `--stop-timeout`.
 pub const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,61 +58,61 @@ pub struct Config {
     raw: RawSettings,
 }
 
-/// An error of the configuration.
+/// Why there is no valid configuration.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum ConfigError {
-    /// The file can't be read, or isn't TOML.
-    #[error("--config {}: {reason}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The reason.
-        reason: String,
-    },
-    /// Invalid settings.
+    /// The settings file can't be read.
+    #[error("--config {}: {source}", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    /// The settings file isn't TOML.
+    #[error("--config {}: {source}", path.display())]
+    Syntax { path: PathBuf, source: toml::de::Error },
+    /// Some settings are invalid. The message has one line for each problem.
     #[error("{}", join_lines(.0))]
     Problems(Vec<Problem>),
+    /// The policy file can't be read or is invalid.
+    #[error("--policy-file: {0}")]
+    PolicyFile(#[from] PolicyFileError),
 }
 
-/// Error message about one setting.
+/// A problem with one setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Problem(String);
+#[expect(missing_docs, reason = "the messages describe the fields")]
+pub enum Problem {
+    /// A value can't be parsed.
+    #[error("--{}: expected {expected}, got {:?} (from {})", flag_of(key), given.text, given.source)]
+    InvalidValue { key: String, given: RawSetting, expected: String },
+    /// The settings file has a key that no table has.
+    #[error("{}: unknown key {key:?}; {}", path.display(), suggestion(*similar_key))]
+    UnknownKey { path: PathBuf, key: String, similar_key: Option<&'static str> },
+    /// The settings file has a TOML section.
+    #[error(
+        "{}: remove the line [{name}]: the file has no sections, only lines such as data_dir = \"/data\"",
+        path.display()
+    )]
+    Section { path: PathBuf, name: String },
+    /// A setting violates a rule, such as one of [`validate`].
+    #[error("--{}: {reason}", flag_of(key))]
+    Rule { key: String, reason: String },
+}
 
 impl Problem {
-    /// Message for a value that can't be parsed.
-    fn invalid(key: &str, setting: &RawSetting, expected: &str) -> Self {
-        let flag = key.replace('_', "-");
-        Self(format!("--{flag}: expected {expected}, got {:?} (from {})", setting.text, setting.source))
-    }
-
-    fn unknown_key(specs: &[&SettingSpec], path: &Path, key: &str) -> Self {
-        Self(format!("{}: unknown key {key:?}{}", path.display(), suggestion(specs, key)))
-    }
-
-    fn section(path: &Path, name: &str) -> Self {
-        Self(format!(
-            "{}: remove the line [{name}]: the file has no sections, only lines such as data_dir = \"/data\"",
-            path.display()
-        ))
-    }
-
-    /// Message for the setting with this key. `reason` is the end of a sentence that begins with the flag.
+    /// Reports that a setting violates a rule. `reason` is the end of a sentence that begins with the flag.
     pub fn new(key: &str, reason: &str) -> Self {
-        Self(format!("--{}: {reason}", key.replace('_', "-")))
+        Self::Rule { key: key.to_owned(), reason: reason.to_owned() }
     }
 }
 
 fn join_lines(problems: &[Problem]) -> String {
-    problems.iter().map(|p| p.0.as_str()).collect::<Vec<_>>().join("\n")
+    problems.iter().map(Problem::to_string).collect::<Vec<_>>().join("\n")
 }
 
-/// Suggests the known key that is most similar to an unknown one.
-fn suggestion(specs: &[&SettingSpec], key: &str) -> String {
-    let plain = key.replace('-', "_");
-    let keys = specs.iter().map(|spec| (strsim::jaro_winkler(spec.key, &plain), spec.key));
-    let best = keys.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(similarity, _)| *similarity > 0.8);
-    best.map_or_else(|| "; see `prefixd serve --help`".into(), |(_, known)| format!("; did you mean {known:?}?"))
+fn suggestion(similar_key: Option<&str>) -> String {
+    match similar_key {
+        Some(key) => format!("did you mean {key:?}?"),
+        None => "see `prefixd serve --help`".to_owned(),
+    }
 }
 
 /// True if a flag, a variable or the file has one of an extension's settings, even with its default value.
@@ -125,25 +126,15 @@ impl Config {
     /// # Errors
     /// Every invalid setting, by its flag.
     pub fn resolve(args: &ServeArgs, host_name: Option<&str>) -> Result<Self, ConfigError> {
-        let read = |path: &PathBuf| match std::fs::read_to_string(path) {
-            Ok(content) => Ok((path.clone(), content)),
-            Err(error) => Err(ConfigError::File { path: path.clone(), reason: error.to_string() }),
-        };
-        let file = args.config.as_ref().map(read).transpose()?;
-        let file = file.as_ref().map(|(path, content)| (path.as_path(), content.as_str()));
-        let raw = sources::merge(&all_specs(args.extension), &args.overrides, file)?;
+        let file = args.config.as_deref().map(|path| SettingsFile::read(path, &args.overrides)).transpose()?;
+        let path_and_content = file.as_ref().map(|file| (file.path.as_path(), file.first_content.as_str()));
+        let raw = sources::merge(&all_specs(args.extension), &args.overrides, path_and_content)?;
         let running_extension = args.extension.filter(|extension| is_any_given(extension, &raw));
         let valid = validate::validate(&raw, running_extension, host_name).map_err(ConfigError::Problems)?;
         let settings = valid.settings;
-        let policy_file = settings.policy_file.clone().map(PolicyFile::open).transpose();
-        let policy_file =
-            policy_file.map_err(|error| ConfigError::Problems(vec![Problem::new("policy_file", &error)]))?;
+        let policy_file = settings.policy_file.clone().map(PolicyFile::open).transpose()?;
         // Only a regular file can be reloaded: a pipe can't be read twice.
-        let file = file.filter(|(path, _)| path.is_file()).map(|(path, content)| SettingsFile {
-            path: path.to_owned(),
-            first_content: content.to_owned(),
-            overrides: args.overrides.clone(),
-        });
+        let file = file.filter(|file| file.path.is_file());
         Ok(Self {
             settings,
             limits: FixedLimits::default(),

@@ -3,20 +3,55 @@
 
 #![expect(clippy::missing_errors_doc, reason = "all parsers fail in the same way, see above")]
 
-use prefixd_index::MatchRule;
 use prefixd_net::BaseUrl;
-use prefixd_proto::policy::PolicySource;
-use prefixd_raft::{BootstrapMode, DefaultAck, Peer};
+use prefixd_raft::Peer;
+use std::fmt::Display;
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// A parsed value, or a description of the expected one.
-pub type Parsed<T> = Result<T, String>;
+pub type Parsed<T> = Result<T, Expected>;
 
+/// The values that a parser accepts. The message is meant to follow the word "expected".
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Expected {
+    /// A value with a fixed description, such as "a path".
+    #[error("{0}")]
+    Format(&'static str),
+    #[error("{}", alternatives(.0))]
+    OneOf(Vec<&'static str>),
+    #[error("a whole number from {} to {}", .0.start(), .0.end())]
+    WholeNumber(RangeInclusive<u64>),
+    #[error("a number from {} to {}", .0.start(), .0.end())]
+    Number(RangeInclusive<f32>),
+    #[error(
+        "a duration from {} to {} with a unit (us, ms, s, m, h, d), such as 30m, 500ms or 1h30m",
+        format_duration(*min),
+        format_duration(*max)
+    )]
+    Duration { min: Duration, max: Duration },
+    #[error(
+        "a size from {} to {} with a unit (B, KiB, MiB, GiB, TiB), such as 8MiB",
+        format_bytes(*min),
+        format_bytes(*max)
+    )]
+    Size { min: u64, max: u64 },
+    #[error("members as name=host:port, separated by commas ({item:?}: missing '=')")]
+    MemberSeparator { item: String },
+    #[error("members as name=host:port, separated by commas ({item:?}: expected {source})")]
+    MemberPart { item: String, source: Box<Expected> },
+}
+
+/// Maximum length of a member's name, which is that of a DNS name.
+const MAX_NAME_BYTES: usize = 253;
+/// The units of durations, in seconds.
 const DURATION_UNITS: [(&str, f64); 8] =
     [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0)];
+/// The units of sizes, largest first.
 const BYTE_UNITS: [(&str, u64); 5] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 /// A number of milliseconds, as the bound of a range.
@@ -29,166 +64,122 @@ pub const fn days(count: u64) -> Duration {
     Duration::from_secs(count * 86_400)
 }
 
+/// Makes a parser return `None` for an empty text.
+pub fn optional<T, E>(parse: impl Fn(&str) -> Result<T, E>) -> impl Fn(&str) -> Result<Option<T>, E> {
+    move |given| if given.is_empty() { Ok(None) } else { parse(given).map(Some) }
+}
+
+/// Adapts a parser to [`clap`], by putting "expected" before its error.
+pub fn argument<T, E: Display>(parse: fn(&str) -> Result<T, E>) -> impl Fn(&str) -> Result<T, String> + Clone {
+    move |given| parse(given).map_err(|expected| format!("expected {expected}"))
+}
+
 /// Parses a text that isn't empty.
 pub fn text(given: &str) -> Parsed<String> {
-    if given.is_empty() { Err("a text that isn't empty".into()) } else { Ok(given.into()) }
+    if given.is_empty() { Err(Expected::Format("a text that isn't empty")) } else { Ok(given.into()) }
 }
 
 /// Parses a path.
 pub fn path(given: &str) -> Parsed<PathBuf> {
-    if given.is_empty() { Err("a path".into()) } else { Ok(given.into()) }
-}
-
-/// Makes a parser return `None` for an empty text.
-pub fn optional<T>(parse: impl Fn(&str) -> Parsed<T>) -> impl Fn(&str) -> Parsed<Option<T>> {
-    move |given| if given.is_empty() { Ok(None) } else { parse(given).map(Some) }
-}
-
-/// Turns a parser into one for [`clap`], whose errors don't say that something was expected.
-///
-/// # Errors
-/// The parser that is returned fails for the same values as the given one.
-pub fn argument<T>(parse: fn(&str) -> Parsed<T>) -> impl Fn(&str) -> Result<T, String> + Clone {
-    move |given| parse(given).map_err(|expected| format!("expected {expected}"))
+    if given.is_empty() { Err(Expected::Format("a path")) } else { Ok(given.into()) }
 }
 
 /// Parses `true` or `false`.
 pub fn switch(given: &str) -> Parsed<bool> {
-    given.parse().map_err(|_| "true or false".into())
+    given.parse().map_err(|_| Expected::Format("true or false"))
+}
+
+/// Parses one of the names in `choices`, and returns its value.
+pub fn one_of<T: Copy>(choices: &'static [(&'static str, T)]) -> impl Fn(&str) -> Parsed<T> {
+    move |given| match choices.iter().find(|(name, _)| *name == given) {
+        Some((_, value)) => Ok(*value),
+        None => Err(Expected::OneOf(choices.iter().map(|(name, _)| *name).collect())),
+    }
 }
 
 /// Parses a whole number in a range.
 pub fn whole(range: RangeInclusive<u64>) -> impl Fn(&str) -> Parsed<u64> {
-    move |given| {
-        let expected = || format!("a whole number from {} to {}", range.start(), range.end());
-        given.replace('_', "").parse().ok().filter(|n| range.contains(n)).ok_or_else(expected)
+    move |given| match given.replace('_', "").parse() {
+        Ok(number) if range.contains(&number) => Ok(number),
+        _ => Err(Expected::WholeNumber(range.clone())),
     }
 }
 
 /// Parses a whole number from 0 to `i32::MAX`.
 pub fn non_negative(given: &str) -> Parsed<i32> {
-    let n = whole(0..=i32::MAX as u64)(given)?;
-    i32::try_from(n).map_err(|_| "a whole number".into())
+    whole(0..=i32::MAX as u64)(given).map(|number| number as i32)
 }
 
 /// Parses a finite decimal number in a range.
 pub fn real(range: RangeInclusive<f32>) -> impl Fn(&str) -> Parsed<f32> {
-    move |given| {
-        let expected = || format!("a number from {} to {}", range.start(), range.end());
-        given.parse().ok().filter(|n: &f32| n.is_finite() && range.contains(n)).ok_or_else(expected)
+    move |given| match given.parse::<f32>() {
+        Ok(number) if number.is_finite() && range.contains(&number) => Ok(number),
+        _ => Err(Expected::Number(range.clone())),
     }
 }
 
 /// Parses a duration with a unit, such as 30m, 500ms or 1h30m. Only 0 needs no unit.
 pub fn duration(range: RangeInclusive<Duration>) -> impl Fn(&str) -> Parsed<Duration> {
-    move |given| {
-        let expected = || {
-            let (low, high) = (format_duration(*range.start()), format_duration(*range.end()));
-            format!("a duration from {low} to {high} with a unit (us, ms, s, m, h, d), such as 30m, 500ms or 1h30m")
-        };
-        parse_duration(given).filter(|d| range.contains(d)).ok_or_else(expected)
+    move |given| match parse_duration(given) {
+        Some(duration) if range.contains(&duration) => Ok(duration),
+        _ => Err(Expected::Duration { min: *range.start(), max: *range.end() }),
     }
 }
 
 /// Parses a number of bytes with or without a unit, such as 8MiB.
 pub fn bytes(range: RangeInclusive<u64>) -> impl Fn(&str) -> Parsed<usize> {
-    move |given| {
-        let expected = || {
-            let (low, high) = (format_bytes(*range.start()), format_bytes(*range.end()));
-            format!("a size from {low} to {high} with a unit (B, KiB, MiB, GiB, TiB), such as 8MiB")
-        };
-        let unit = BYTE_UNITS.iter().find_map(|(name, size)| Some((given.strip_suffix(name)?, *size)));
-        let (digits, size) = unit.unwrap_or((given, 1));
-        let n = digits.trim().replace('_', "").parse::<u64>().ok().and_then(|n| n.checked_mul(size));
-        n.filter(|n| range.contains(n)).and_then(|n| usize::try_from(n).ok()).ok_or_else(expected)
+    move |given| match parse_bytes(given) {
+        Some(bytes) if range.contains(&(bytes as u64)) => Ok(bytes),
+        _ => Err(Expected::Size { min: *range.start(), max: *range.end() }),
     }
 }
 
 /// Parses an address to bind: ip:port, or localhost:port.
 pub fn bind_addr(given: &str) -> Parsed<SocketAddr> {
-    let numeric = given.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
-    numeric
-        .as_deref()
-        .unwrap_or(given)
-        .parse()
-        .map_err(|_| "an address as ip:port, such as 127.0.0.1:9090, 0.0.0.0:9090, [::]:9090 or localhost:0".into())
-}
-
-/// Parses the source of the policies.
-pub fn policy_source(given: &str) -> Parsed<PolicySource> {
-    let source = PolicySource::ALL.into_iter().find(|source| source.to_string() == given);
-    source.ok_or_else(|| "push, file or kubernetes".into())
+    let parsed = match given.strip_prefix("localhost:") {
+        Some(port) => format!("127.0.0.1:{port}").parse(),
+        None => given.parse(),
+    };
+    let expected = "an address as ip:port, such as 127.0.0.1:9090, 0.0.0.0:9090, [::]:9090 or localhost:0";
+    parsed.map_err(|_| Expected::Format(expected))
 }
 
 /// Parses an address to connect to: host:port.
 pub fn host_port(given: &str) -> Parsed<String> {
-    let good = given.rsplit_once(':').is_some_and(|(host, port)| {
-        let is_forbidden = |c: char| matches!(c, '/' | ',' | '=') || c.is_whitespace() || c.is_control();
-        !host.is_empty() && !host.contains(is_forbidden) && port.parse::<u16>().is_ok_and(|p| p != 0)
-    });
-    if good { Ok(given.into()) } else { Err("an address as host:port".into()) }
+    let is_forbidden = |c: char| matches!(c, '/' | ',' | '=') || c.is_whitespace() || c.is_control();
+    let is_host = |host: &str| !host.is_empty() && !host.contains(is_forbidden);
+    match given.rsplit_once(':') {
+        Some((host, port)) if is_host(host) && port.parse::<NonZeroU16>().is_ok() => Ok(given.into()),
+        _ => Err(Expected::Format("an address as host:port")),
+    }
 }
 
 /// Parses members as name=host:port, separated by commas; an empty text has none.
 pub fn peers(given: &str) -> Parsed<Vec<Peer>> {
-    let one = |item: &str| {
-        let error = |why: &str| format!("members as name=host:port, separated by commas ({item:?}: {why})");
-        let (name, addr) = item.trim().split_once('=').ok_or_else(|| error("missing '='"))?;
-        let name = member_name(name).map_err(|expected| error(&format!("expected {expected}")))?;
-        let addr = host_port(addr).map_err(|expected| error(&format!("expected {expected}")))?;
-        Ok(Peer { name, addr })
-    };
-    if given.is_empty() { Ok(Vec::new()) } else { given.split(',').map(one).collect() }
+    if given.is_empty() { Ok(Vec::new()) } else { given.split(',').map(peer).collect() }
+}
+
+fn peer(item: &str) -> Parsed<Peer> {
+    let (name, addr) = item.trim().split_once('=').ok_or_else(|| Expected::MemberSeparator { item: item.into() })?;
+    let in_item = |expected| Expected::MemberPart { item: item.into(), source: Box::new(expected) };
+    Ok(Peer { name: member_name(name).map_err(in_item)?, addr: host_port(addr).map_err(in_item)? })
 }
 
 /// Parses the name of a member. It may contain the characters of host names, and so is safe in lists, labels and paths.
 pub fn member_name(given: &str) -> Parsed<String> {
-    let good = (1..=253).contains(&given.len())
-        && given.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'));
-    if good { Ok(given.into()) } else { Err("a name of letters, digits, '-', '_' and '.'".into()) }
-}
-
-/// Parses a bootstrap mode.
-pub fn bootstrap(given: &str) -> Parsed<BootstrapMode> {
-    match given {
-        "solo" => Ok(BootstrapMode::Solo),
-        "peers" => Ok(BootstrapMode::Peers),
-        "never" => Ok(BootstrapMode::Never),
-        _ => Err("solo, peers or never".into()),
-    }
-}
-
-/// Parses the name of a match rule.
-pub fn match_rule(given: &str) -> Parsed<MatchRule> {
-    match given {
-        "leading-run" => Ok(MatchRule::LeadingRun),
-        "deepest-block" => Ok(MatchRule::DeepestBlock),
-        _ => Err("leading-run or deepest-block".into()),
-    }
-}
-
-/// Parses when reports are acknowledged.
-pub fn default_ack(given: &str) -> Parsed<DefaultAck> {
-    match given {
-        "commit" => Ok(DefaultAck::Commit),
-        "queued" => Ok(DefaultAck::Queued),
-        _ => Err("commit or queued".into()),
-    }
-}
-
-/// Parses one of the given words.
-pub fn word(words: &'static [&'static str]) -> impl Fn(&str) -> Parsed<&'static str> {
-    move |given| words.iter().copied().find(|word| *word == given).ok_or_else(|| words.join(" or "))
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let is_valid = (1..=MAX_NAME_BYTES).contains(&given.len()) && given.chars().all(is_allowed);
+    if is_valid { Ok(given.into()) } else { Err(Expected::Format("a name of letters, digits, '-', '_' and '.'")) }
 }
 
 /// Parses a log filter of `tracing_subscriber::EnvFilter`.
 pub fn log_level(given: &str) -> Parsed<String> {
-    // A filter takes any other single word, such as a misspelt level, for the name of a module.
+    // `EnvFilter` would accept a misspelled level as the name of a module, so a bare word must be a level.
     let is_level = |word: &str| word.parse::<tracing::level_filters::LevelFilter>().is_ok();
     let has_levels = given.split(',').all(|part| part.contains(['=', '[']) || is_level(part.trim()));
     match tracing_subscriber::EnvFilter::try_new(given) {
         Ok(_) if !given.is_empty() && has_levels => Ok(given.into()),
-        _ => Err("error, warn, info, debug, trace, or a filter such as info,prefixd=debug".into()),
+        _ => Err(Expected::Format("error, warn, info, debug, trace, or a filter such as info,prefixd=debug")),
     }
 }
 
@@ -197,45 +188,60 @@ pub fn words(given: &str) -> Parsed<Vec<String>> {
     if given.is_empty() {
         return Ok(Vec::new());
     }
-    let one = |word: &str| Some(word.trim().to_owned()).filter(|word| !word.is_empty());
-    given.split(',').map(one).collect::<Option<_>>().ok_or_else(|| "words separated by commas".into())
+    let words: Vec<String> = given.split(',').map(|word| word.trim().to_owned()).collect();
+    if words.iter().any(String::is_empty) { Err(Expected::Format("words separated by commas")) } else { Ok(words) }
 }
 
 /// Parses the URL of a Kubernetes API server.
 pub fn review_url(given: &str) -> Parsed<BaseUrl> {
-    given
-        .parse()
-        .ok()
-        .filter(|_| given.contains("://"))
-        .ok_or_else(|| "a URL such as https://kubernetes.default.svc".into())
+    url_with_scheme(given).ok_or(Expected::Format("a URL such as https://kubernetes.default.svc"))
 }
 
 /// Parses the URL of an OTLP collector.
 pub fn collector_url(given: &str) -> Parsed<String> {
-    let is_url = given.contains("://") && given.parse::<BaseUrl>().is_ok();
-    if is_url { Ok(given.into()) } else { Err("a URL such as http://127.0.0.1:4317".into()) }
+    url_with_scheme(given).ok_or(Expected::Format("a URL such as http://127.0.0.1:4317"))?;
+    Ok(given.into())
 }
 
-/// Parses a duration as Go does, such as `1h30m`, but not a negative one.
+fn url_with_scheme(given: &str) -> Option<BaseUrl> {
+    if given.contains("://") { given.parse().ok() } else { None }
+}
+
+fn parse_bytes(given: &str) -> Option<usize> {
+    let with_unit = BYTE_UNITS.iter().find_map(|(name, size)| Some((given.strip_suffix(name)?, *size)));
+    let (digits, unit_bytes) = with_unit.unwrap_or((given, 1));
+    let count: u64 = digits.trim().replace('_', "").parse().ok()?;
+    count.checked_mul(unit_bytes)?.try_into().ok()
+}
+
+/// Parses a duration in the syntax of Go and Kubernetes, such as `1h30m`. It also accepts days, but no sign.
 pub fn parse_duration(given: &str) -> Option<Duration> {
+    if given.is_empty() {
+        return None;
+    }
     if given == "0" {
         return Some(Duration::ZERO);
     }
     let mut rest = given;
     let mut seconds = 0.0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, tail) = rest.split_at(digits);
+        let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let (number, tail) = rest.split_at(number_end);
         let unit_end = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
         let (unit, next) = tail.split_at(unit_end);
-        let scale = DURATION_UNITS.iter().find(|(name, _)| *name == unit)?.1;
-        seconds += number.parse::<f64>().ok()? * scale;
+        let (_, unit_seconds) = DURATION_UNITS.iter().find(|(name, _)| *name == unit)?;
+        seconds += number.parse::<f64>().ok()? * unit_seconds;
         rest = next;
     }
-    if given.is_empty() {
-        return None;
-    }
     Duration::try_from_secs_f64(seconds).ok()
+}
+
+/// Formats names as "a, b or c".
+fn alternatives(names: &[&str]) -> String {
+    match names.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} or {last}", others.join(", ")),
+        _ => names.concat(),
+    }
 }
 
 /// Formats a number of bytes in the largest unit that needs no fraction.
@@ -250,9 +256,8 @@ pub fn format_duration(duration: Duration) -> String {
     if us == 0 {
         return "0".into();
     }
-    for (unit, size) in
-        [("d", 86_400_000_000), ("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000)]
-    {
+    let units_in_us = [("d", 86_400_000_000), ("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000)];
+    for (unit, size) in units_in_us {
         if us.is_multiple_of(size) {
             return format!("{}{unit}", us / size);
         }
@@ -288,7 +293,7 @@ mod tests {
         }
         for wrong in ["0", "9MiB", "1GB", "1TiB", "MiB", "-1", "99999999999999999GiB"] {
             let expected = "a size from 1B to 8MiB with a unit (B, KiB, MiB, GiB, TiB), such as 8MiB";
-            assert_eq!(some(wrong), Err(expected.into()), "{wrong}");
+            assert_eq!(some(wrong).unwrap_err().to_string(), expected, "{wrong}");
         }
     }
 

@@ -1,39 +1,49 @@
 //! Checks the files and directories that a node will open, without creating anything.
 
 use crate::config::{Config, Settings};
+use anyhow::{Context, ensure};
 use rustix::fs::{Access, access};
 use std::path::Path;
 
 /// Checks the files that the node writes besides its data, and the directory of the tokenizers.
-pub(crate) fn check_paths(config: &Config) -> Result<(), String> {
+pub(crate) fn check_paths(config: &Config) -> anyhow::Result<()> {
     let settings = &config.settings;
-    let mut files = config.extension.as_ref().map(|extension| extension.output_files.clone()).unwrap_or_default();
-    files.extend(settings.addr_file.clone().map(|path| ("--addr-file", path)));
-    for (flag, file) in &files {
-        if file.is_dir() {
-            return Err(format!("{flag}: {} is a directory", file.display()));
-        }
-        if file.exists() {
-            access(file, Access::WRITE_OK).map_err(|error| format!("{flag}: {}: {error}", file.display()))?;
-        } else if let Some(dir) = file.parent().filter(|dir| !settings.data_dir.starts_with(dir) || dir.exists()) {
-            check_writable(flag, dir)?;
+    if let Some(extension) = &config.extension {
+        for (flag, file) in &extension.output_files {
+            check_output_file(file, &settings.data_dir).context(*flag)?;
         }
     }
-    match &settings.tokenizer_models_dir {
-        Some(dir) if !dir.is_dir() => Err(format!("--tokenizer-models-dir: {} is not a directory", dir.display())),
-        _ => Ok(()),
+    if let Some(file) = &settings.addr_file {
+        check_output_file(file, &settings.data_dir).context("--addr-file")?;
     }
+    if let Some(dir) = &settings.tokenizer_models_dir {
+        ensure!(dir.is_dir(), "--tokenizer-models-dir: {} is not a directory", dir.display());
+    }
+    Ok(())
 }
 
 /// Checks that the data directory is writable, or can be created.
-pub(crate) fn check_data_dir(settings: &Settings) -> Result<(), String> {
+pub(crate) fn check_data_dir(settings: &Settings) -> anyhow::Result<()> {
     let existing = settings.data_dir.ancestors().find(|path| path.exists());
-    check_writable("--data-dir", existing.unwrap_or(Path::new(".")))
+    check_writable_dir(existing.unwrap_or(Path::new("."))).context("--data-dir")
 }
 
-fn check_writable(flag: &str, dir: &Path) -> Result<(), String> {
-    if !dir.is_dir() {
-        return Err(format!("{flag}: {} is not a directory", dir.display()));
+/// Checks that a file is writable, or can be created.
+fn check_output_file(file: &Path, data_dir: &Path) -> anyhow::Result<()> {
+    ensure!(!file.is_dir(), "{} is a directory", file.display());
+    if file.exists() {
+        return check_access(file, Access::WRITE_OK);
     }
-    access(dir, Access::WRITE_OK | Access::EXEC_OK).map_err(|error| format!("{flag}: {}: {error}", dir.display()))
+    let Some(dir) = file.parent() else { return Ok(()) };
+    let is_created_with_data_dir = !dir.exists() && data_dir.starts_with(dir);
+    if is_created_with_data_dir { Ok(()) } else { check_writable_dir(dir) }
+}
+
+fn check_writable_dir(dir: &Path) -> anyhow::Result<()> {
+    ensure!(dir.is_dir(), "{} is not a directory", dir.display());
+    check_access(dir, Access::WRITE_OK | Access::EXEC_OK)
+}
+
+fn check_access(path: &Path, needed: Access) -> anyhow::Result<()> {
+    access(path, needed).with_context(|| path.display().to_string())
 }

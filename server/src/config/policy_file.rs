@@ -1,13 +1,14 @@
-//! The policy file, for clusters without a controller. Each node reads and watches its own; the leader proposes the
-//! content to the cluster whenever it differs from the replicated policy set. That set alone is in effect.
+//! The policy file, for clusters without a controller. Each node watches its own copy, but only the replicated policy
+//! set takes effect. The leader proposes the content of its file whenever that differs from the replicated set.
 
 use prefixd_index::command::Command;
 use prefixd_index::policy::PolicySet;
 use prefixd_net::audit;
 use prefixd_net::read_limited;
-use prefixd_proto::policy::{self, PolicyDocument};
+use prefixd_proto::policy::{self, PolicyDocument, PolicyError};
 use prefixd_raft::Node;
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
@@ -16,12 +17,36 @@ use tokio_util::sync::CancellationToken;
 /// Interval at which the file and the replicated policy set are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A policy file that can't be read or is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {source}", path.display())]
+pub struct PolicyFileError {
+    path: PathBuf,
+    source: Cause,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Cause {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error(transparent)]
+    Yaml(#[from] serde_yaml_ng::Error),
+    #[error(transparent)]
+    Policy(#[from] PolicyError),
+}
+
+impl PolicyFileError {
+    fn new(path: &Path, source: impl Into<Cause>) -> Self {
+        Self { path: path.to_owned(), source: source.into() }
+    }
+}
+
 /// A policy file that was valid when it was opened.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PolicyFile {
     path: PathBuf,
-    /// Result of the last read, valid or not.
-    last_read: Result<Vec<u8>, String>,
+    /// Result of the last read, valid or not, so that each change is reported once.
+    last_read: Result<Vec<u8>, io::ErrorKind>,
     /// The last valid policy set.
     set: PolicySet,
 }
@@ -31,7 +56,6 @@ pub struct PolicyFile {
 enum Check {
     Unchanged,
     Changed,
-    Invalid(String),
 }
 
 impl PolicyFile {
@@ -39,33 +63,29 @@ impl PolicyFile {
     ///
     /// # Errors
     /// A file that can't be read or parsed; the message starts with its path.
-    pub fn open(path: PathBuf) -> Result<Self, String> {
-        let content = read(&path)?;
+    pub fn open(path: PathBuf) -> Result<Self, PolicyFileError> {
+        let content = read(&path).map_err(|error| PolicyFileError::new(&path, error))?;
         let set = parse(&path, &content)?;
         Ok(Self { path, last_read: Ok(content), set })
     }
 
-    /// Reads the file again, and parses it if it has changed.
-    fn check(&mut self) -> Check {
+    /// Reads the file again, and parses it if it has changed. After an error, the last valid set stays in use.
+    fn check(&mut self) -> Result<Check, PolicyFileError> {
         let content = read(&self.path);
-        if content == self.last_read {
-            return Check::Unchanged;
+        let this_read = content.as_ref().cloned().map_err(io::Error::kind);
+        if this_read == self.last_read {
+            return Ok(Check::Unchanged);
         }
-        self.last_read = content;
-        let parsed = self.last_read.as_ref().map_err(String::clone).and_then(|content| parse(&self.path, content));
-        match parsed {
-            Ok(set) => {
-                self.set = set;
-                Check::Changed
-            }
-            Err(error) => Check::Invalid(error),
-        }
+        self.last_read = this_read;
+        let content = content.map_err(|error| PolicyFileError::new(&self.path, error))?;
+        self.set = parse(&self.path, &content)?;
+        Ok(Check::Changed)
     }
 
     /// Watches the file until the node stops. While this node leads, proposes the file's policy set if it differs from
-    /// the replicated one. `on_read` is told whether each new content is valid.
-    pub async fn run(mut self, node: Node, on_read: impl Fn(bool), stopping: CancellationToken) {
-        on_read(true);
+    /// the replicated one. `record_validity` is told whether each new content is valid.
+    pub async fn run(mut self, node: Node, record_validity: impl Fn(bool), stopping: CancellationToken) {
+        record_validity(true);
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stopping.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -76,24 +96,19 @@ impl PolicyFile {
             // The check doesn't panic, and is cancelled only together with the runtime.
             let Ok((file, check)) = checked.await else { return };
             self = file;
-            self.log_check(&check, &on_read);
+            match check {
+                Ok(Check::Unchanged) => {}
+                Ok(Check::Changed) => {
+                    record_validity(true);
+                    tracing::info!(file = %self.path.display(), "policy file changed");
+                }
+                Err(error) => {
+                    record_validity(false);
+                    tracing::error!(%error, "policy file is invalid, keeping its previous content");
+                }
+            }
             if node.leads() && node.view().policies() != self.set {
                 self.propose(&node).await;
-            }
-        }
-    }
-
-    fn log_check(&self, check: &Check, on_read: impl Fn(bool)) {
-        let file = self.path.display();
-        match check {
-            Check::Unchanged => {}
-            Check::Changed => {
-                on_read(true);
-                tracing::info!(%file, "policy file changed");
-            }
-            Check::Invalid(error) => {
-                on_read(false);
-                tracing::error!(%error, "policy file is invalid, keeping its previous content");
             }
         }
     }
@@ -110,25 +125,24 @@ impl PolicyFile {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let content = File::open(path).and_then(|file| read_limited(file, policy::MAX_BYTES));
-    content.map_err(|error| format!("{}: {error}", path.display()))
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    read_limited(File::open(path)?, policy::MAX_BYTES)
 }
 
 /// Parses the content of a policy file: YAML if the path ends in .yaml or .yml, otherwise JSON.
 ///
 /// # Errors
 /// Invalid content; the message starts with the path.
-pub fn parse(path: &Path, content: &[u8]) -> Result<PolicySet, String> {
+pub fn parse(path: &Path, content: &[u8]) -> Result<PolicySet, PolicyFileError> {
     let is_yaml = path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
     let set = if is_yaml {
-        serde_yaml_ng::from_slice::<PolicyDocument>(content)
-            .map_err(|error| error.to_string())
-            .and_then(PolicyDocument::into_set)
+        let document: PolicyDocument =
+            serde_yaml_ng::from_slice(content).map_err(|error| PolicyFileError::new(path, error))?;
+        document.into_set()
     } else {
         policy::decode(content)
     };
-    set.map_err(|reason| format!("{}: {reason}", path.display()))
+    set.map_err(|error| PolicyFileError::new(path, error))
 }
 
 #[cfg(test)]
@@ -147,7 +161,7 @@ mod tests {
         let json = parse(Path::new("p.json"), JSON.as_bytes()).unwrap();
         assert_eq!(json.quotas.get("team-a"), Some(&100));
         for name in ["p.yaml", "p.yml"] {
-            assert_eq!(parse(Path::new(name), YAML.as_bytes()).as_ref(), Ok(&json), "{name}");
+            assert_eq!(parse(Path::new(name), YAML.as_bytes()).unwrap(), json, "{name}");
         }
         assert!(parse(Path::new("policy"), YAML.as_bytes()).is_err(), "without .yaml or .yml it is JSON");
     }
@@ -168,7 +182,7 @@ mod tests {
             "version: 7\npolicies:\n- {namespace: t, routingFloorScore: .inf}",
             "version: 7\n\tpolicies: []",
         ] {
-            let error = parse(Path::new("p.yaml"), wrong.as_bytes()).unwrap_err();
+            let error = parse(Path::new("p.yaml"), wrong.as_bytes()).unwrap_err().to_string();
             assert!(error.starts_with("p.yaml: "), "{wrong}: {error}");
         }
     }
@@ -180,32 +194,32 @@ mod tests {
         std::fs::write(&path, JSON).unwrap();
         let mut file = PolicyFile::open(path.clone()).unwrap();
         let valid = file.set.clone();
-        assert_eq!(file.check(), Check::Unchanged);
+        assert_eq!(file.check().unwrap(), Check::Unchanged);
         for invalid in ["{", r#"{"version":9}"#] {
             std::fs::write(&path, invalid).unwrap();
-            assert!(matches!(file.check(), Check::Invalid(_)), "{invalid}");
-            assert_eq!((file.check(), &file.set), (Check::Unchanged, &valid));
+            assert!(file.check().is_err(), "{invalid}");
+            assert_eq!((file.check().unwrap(), &file.set), (Check::Unchanged, &valid));
         }
         std::fs::remove_file(&path).unwrap();
-        assert!(matches!(file.check(), Check::Invalid(_)));
-        assert_eq!((file.check(), &file.set), (Check::Unchanged, &valid));
+        assert!(file.check().is_err());
+        assert_eq!((file.check().unwrap(), &file.set), (Check::Unchanged, &valid));
         std::fs::write(&path, JSON).unwrap();
-        assert_eq!((file.check(), &file.set), (Check::Changed, &valid));
+        assert_eq!((file.check().unwrap(), &file.set), (Check::Changed, &valid));
         std::fs::write(&path, r#"{"version":7}"#).unwrap();
-        assert_eq!((file.check(), file.set), (Check::Changed, PolicySet::default()));
+        assert_eq!((file.check().unwrap(), file.set), (Check::Changed, PolicySet::default()));
     }
 
     #[test]
     fn errors_name_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("policy.json");
-        let error = PolicyFile::open(path.clone()).unwrap_err();
+        let error = PolicyFile::open(path.clone()).unwrap_err().to_string();
         assert!(error.contains("policy.json: No such file"), "{error}");
         std::fs::write(&path, vec![b' '; policy::MAX_BYTES + 1]).unwrap();
-        let error = PolicyFile::open(path.clone()).unwrap_err();
+        let error = PolicyFile::open(path.clone()).unwrap_err().to_string();
         assert!(error.contains("policy.json: larger than 1048576 bytes"), "{error}");
         std::fs::write(&path, r#"{"version":7,"policy":[]}"#).unwrap();
-        let error = PolicyFile::open(path).unwrap_err();
+        let error = PolicyFile::open(path).unwrap_err().to_string();
         assert!(error.contains("policy.json: unknown field `policy`"), "{error}");
     }
 }

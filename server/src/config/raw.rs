@@ -1,7 +1,6 @@
 //! Settings as text, before they are parsed. Each keeps its source for error messages and for `--check`.
 
 use crate::config::Problem;
-use crate::config::parse::Parsed;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::path::PathBuf;
@@ -49,13 +48,17 @@ impl RawSettings {
         Self(settings)
     }
 
-    /// Parses one setting.
+    /// Parses one setting. The error of `parse` must describe the expected value, as in [`crate::config::parse`].
     ///
     /// # Errors
     /// The value is invalid, or no table has the key.
-    pub fn parse<T>(&self, key: &str, parse: impl Fn(&str) -> Parsed<T>) -> Result<T, Problem> {
+    pub fn parse<T, E: Display>(&self, key: &str, parse: impl Fn(&str) -> Result<T, E>) -> Result<T, Problem> {
         let setting = self.0.get(key).ok_or_else(|| Problem::new(key, "is not a setting of this node"))?;
-        parse(&setting.text).map_err(|expected| Problem::invalid(key, setting, &expected))
+        parse(&setting.text).map_err(|expected| Problem::InvalidValue {
+            key: key.to_owned(),
+            given: setting.clone(),
+            expected: expected.to_string(),
+        })
     }
 
     /// Returns the text of one setting, which is empty if the setting is unset.

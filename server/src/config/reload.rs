@@ -11,6 +11,7 @@ use crate::config::sources::{Overrides, SettingsFile, merge};
 use crate::config::table::{Reloading, SettingSpec};
 use crate::config::validate::validate;
 use crate::config::{Config, ConfigError, is_any_given};
+use anyhow::{anyhow, bail};
 
 /// The effect of a valid settings file on a running node.
 #[derive(Debug)]
@@ -30,7 +31,7 @@ impl Change {
     ///
     /// # Errors
     /// The content is invalid or seems incomplete.
-    pub(crate) fn new(running: &Config, file: &SettingsFile, content: &str) -> Result<Self, String> {
+    pub(crate) fn new(running: &Config, file: &SettingsFile, content: &str) -> anyhow::Result<Self> {
         let specs = all_specs(running.extension_settings);
         let parse = |overrides: &Overrides, content: &str| {
             merge(&specs, overrides, Some((&file.path, content))).map_err(one_line)
@@ -39,10 +40,10 @@ impl Change {
         let in_file = parse(&Overrides::default(), content)?;
         let in_first_file = parse(&Overrides::default(), &file.first_content)?;
         if content.trim().is_empty() && !file.first_content.trim().is_empty() {
-            return Err("the file is empty".to_owned());
+            bail!("the file is empty");
         }
         if let Some(key) = implicitly_unset_key(&specs, &running.raw, &wanted) {
-            return Err(format!("the key {key} is missing; to unset it, write {key} = \"\""));
+            bail!("the key {key} is missing; to unset it, write {key} = \"\"");
         }
         let wanted = running.with_values(wanted)?;
 
@@ -75,7 +76,7 @@ impl Change {
         }
         check_files_for_restart(&wanted, &needs_restart)?;
         let needs_restart: Vec<_> = needs_restart.iter().map(|spec| spec.key).collect();
-        let conflict = |error| format!("{error}, until a restart changes {}", needs_restart.join(", "));
+        let conflict = |error| anyhow!("{error}, until a restart changes {}", needs_restart.join(", "));
         let config = running.with_values(values).map_err(conflict)?;
         Ok(Self { config, applied, needs_restart, overridden })
     }
@@ -84,7 +85,7 @@ impl Change {
 impl Config {
     /// Returns this configuration with other values, which are validated as a whole. An extension that runs keeps
     /// running, even without any of its settings.
-    fn with_values(&self, raw: RawSettings) -> Result<Self, String> {
+    fn with_values(&self, raw: RawSettings) -> anyhow::Result<Self> {
         let extension = self.extension_settings.filter(|table| self.extension.is_some() || is_any_given(table, &raw));
         let valid = validate(&raw, extension, Some(&self.node_name));
         let valid = valid.map_err(|problems| one_line(ConfigError::Problems(problems)))?;
@@ -125,7 +126,7 @@ fn describe_override(spec: &SettingSpec, overrides: &Overrides) -> String {
 }
 
 /// Opens the files that only the next start would read, so that the node never asks for a restart that would fail.
-fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> Result<(), String> {
+fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> anyhow::Result<()> {
     let has_key = |key: &str| needs_restart.iter().any(|spec| spec.key == key);
     if !needs_restart.is_empty() {
         check_paths(wanted)?;
@@ -140,17 +141,17 @@ fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> R
     if has_key("policy_file")
         && let Some(path) = &wanted.settings.policy_file
     {
-        PolicyFile::open(path.clone()).map_err(|error| format!("--policy-file: {error}"))?;
+        PolicyFile::open(path.clone()).map_err(ConfigError::PolicyFile)?;
     }
     Ok(())
 }
 
-/// Formats an error for the log and the status, without the excerpt that the TOML parser draws.
-fn one_line(error: ConfigError) -> String {
+/// Flattens an error to one line for the log and the status, without the excerpt that the TOML parser draws.
+fn one_line(error: ConfigError) -> anyhow::Error {
     let is_excerpt = |line: &str| line.trim_start_matches(|c: char| c.is_ascii_digit() || c == ' ').starts_with('|');
     let text = error.to_string();
     let lines: Vec<&str> = text.lines().filter(|line| !is_excerpt(line)).collect();
-    lines.join("; ")
+    anyhow!(lines.join("; "))
 }
 
 #[cfg(test)]
@@ -158,6 +159,7 @@ mod tests {
     use super::*;
     use crate::config::extension::{ExtensionSettings, Requirements};
     use crate::config::{Problem, ServeArgs, Settings, parse};
+    use prefixd_net::error_chain;
 
     crate::settings_table! {
         /// Settings of an extension.
@@ -187,7 +189,7 @@ mod tests {
         Example::parse(change.config.raw()).unwrap().servers
     }
 
-    fn change(first: &str, second: &str) -> Result<Change, String> {
+    fn change(first: &str, second: &str) -> anyhow::Result<Change> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, first).unwrap();
         let args = ServeArgs { config: Some(file.path().into()), extension: Some(&EXAMPLE), ..ServeArgs::default() };
@@ -202,7 +204,7 @@ mod tests {
         for length in 0..=content.len() {
             match change(content, &content[..length]) {
                 Ok(change) => assert_eq!(servers(&change).len(), 2, "{length}"),
-                Err(error) => assert!(length < content.len() && !error.contains('\n'), "{error}"),
+                Err(error) => assert!(length < content.len() && !error_chain(&*error).contains('\n'), "{error}"),
             }
         }
         assert!(servers(&change(content, "servers = ''").unwrap()).is_empty());
@@ -220,7 +222,7 @@ mod tests {
 
     #[test]
     fn new_values_must_fit_the_settings_that_stay_until_a_restart() {
-        let error = change("servers = 'a'\nfavorite = 'a'", "servers = 'b'").unwrap_err();
+        let error = change("servers = 'a'\nfavorite = 'a'", "servers = 'b'").unwrap_err().to_string();
         assert!(error.ends_with("until a restart changes favorite"), "{error}");
     }
 

@@ -19,6 +19,23 @@ use std::time::Duration;
 /// Timeout of calls on the gRPC port. A call may wait for a write, so this is also the maximum of `--propose-timeout`.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+pub(super) const BOOTSTRAP_MODES: &[(&str, BootstrapMode)] =
+    &[("solo", BootstrapMode::Solo), ("peers", BootstrapMode::Peers), ("never", BootstrapMode::Never)];
+const DEFAULT_ACKS: &[(&str, DefaultAck)] = &[("commit", DefaultAck::Commit), ("queued", DefaultAck::Queued)];
+const LOG_FORMATS: &[(&str, LogFormat)] = &[("text", LogFormat::Text), ("json", LogFormat::Json)];
+const MATCH_RULES: &[(&str, MatchRule)] =
+    &[("leading-run", MatchRule::LeadingRun), ("deepest-block", MatchRule::DeepestBlock)];
+const POLICY_SOURCES: &[(&str, PolicySource)] =
+    &[("push", PolicySource::Push), ("file", PolicySource::File), ("kubernetes", PolicySource::Kubernetes)];
+
+/// The format of log lines.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[expect(missing_docs, reason = "clap would add the comments of the variants to the help text")]
+pub enum LogFormat {
+    Text,
+    Json,
+}
+
 settings_table! {
     /// The values of the settings of the index service, each valid on its own.
     pub struct Settings;
@@ -100,7 +117,7 @@ settings_table! {
     }
     "Logs and traces" {
         /// Log format: text or json.
-        log_format: &'static str = "text", parse::word(&["text", "json"]);
+        log_format: LogFormat = "text", parse::one_of(LOG_FORMATS);
         /// OTLP collector that receives traces, such as `http://127.0.0.1:4317`. It overrides the endpoint in the
         /// standard `OTEL_*` variables.
         otlp_endpoint: Option<String> = "", parse::optional(parse::collector_url);
@@ -112,11 +129,11 @@ settings_table! {
         /// Source of the policy document: `push` (POST /policy and `prefixd ctl policy set`), `file` (--policy-file),
         /// or `kubernetes` (CachePolicy and CacheTenant resources). Default: `file` if --policy-file is set, otherwise
         /// `push`.
-        policy_source: Option<PolicySource> = "", parse::optional(parse::policy_source);
+        policy_source: Option<PolicySource> = "", parse::optional(parse::one_of(POLICY_SOURCES));
         /// When a report of up to 512 blocks is acknowledged: `commit` once it is durable, or `queued` once this node
         /// has queued it. Queued reports share disk writes, but a crash can lose them. Calls with the header
         /// `x-prefixd-ack: commit` and registered engines always wait for the commit.
-        default_ack: DefaultAck = "commit", parse::default_ack;
+        default_ack: DefaultAck = "commit", parse::one_of(DEFAULT_ACKS);
         /// Time to live of index entries and replica statistics, unless the tenant's policy overrides it. The entries
         /// of a registered engine do not expire while the engine is active.
         default_ttl: Duration = "30m", parse::duration(ms(1)..=days(36_500));
@@ -133,7 +150,7 @@ settings_table! {
         /// How much of a prompt a replica without a registration matches: leading-run ends at the first block that the
         /// index lacks, and deepest-block at the last block that the index has. Use deepest-block if producers report
         /// each block only once, unless their models have sliding windows.
-        match_rule: MatchRule = "leading-run", parse::match_rule;
+        match_rule: MatchRule = "leading-run", parse::one_of(MATCH_RULES);
         /// Omit replicas that match fewer tokens; 0 for no minimum. Applies to tenants without a policy.
         minimum_matched_tokens: i32 = RankConfig::default().minimum_matched_tokens, parse::non_negative;
         /// Minimum score of the best replica for a PREFIX_MATCH; 0 or less for no minimum. The policy field
@@ -189,7 +206,7 @@ settings_table! {
         /// creates a cluster of all --peers, or joins that cluster if it exists. `never` only joins an existing
         /// cluster. Default: `peers` if --peers is set, `solo` if --node-addr is a loopback address; otherwise the
         /// setting is required.
-        bootstrap: Option<BootstrapMode> = "", parse::optional(parse::bootstrap);
+        bootstrap: Option<BootstrapMode> = "", parse::optional(parse::one_of(BOOTSTRAP_MODES));
         /// All nodes that should be members, in the format of --peers. The leader removes any other member once no node
         /// has heard of it for 10s, and a listed node that was removed joins again at its start. No cluster is created
         /// until all of them answer. If unset, only `prefixd ctl member remove` removes a member.

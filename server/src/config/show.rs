@@ -4,8 +4,8 @@ use crate::config::Config;
 use crate::config::args::all_specs;
 use crate::config::parse::format_duration;
 use crate::config::raw::{RawSetting, Source};
+use crate::config::settings::BOOTSTRAP_MODES;
 use crate::config::table::SettingSpec;
-use prefixd_raft::BootstrapMode;
 
 impl Config {
     /// Returns the configuration as TOML that `--config` accepts. Unset settings are comments. The settings of an
@@ -48,17 +48,12 @@ impl Config {
         match key {
             "stop_timeout" => Some(format_duration(self.stop_timeout())),
             "node_name" => Some(self.node_name.clone()),
-            "bootstrap" => Some(bootstrap_name(self.bootstrap).to_owned()),
+            "bootstrap" => {
+                let &(name, _) = BOOTSTRAP_MODES.iter().find(|(_, mode)| *mode == self.bootstrap)?;
+                Some(name.to_owned())
+            }
             _ => None,
         }
-    }
-}
-
-fn bootstrap_name(mode: BootstrapMode) -> &'static str {
-    match mode {
-        BootstrapMode::Solo => "solo",
-        BootstrapMode::Peers => "peers",
-        BootstrapMode::Never => "never",
     }
 }
 

@@ -26,6 +26,16 @@ pub(crate) struct SettingsFile {
     pub(super) overrides: Overrides,
 }
 
+impl SettingsFile {
+    pub(super) fn read(path: &Path, overrides: &Overrides) -> Result<Self, ConfigError> {
+        let path = path.to_owned();
+        match std::fs::read_to_string(&path) {
+            Ok(first_content) => Ok(Self { path, first_content, overrides: overrides.clone() }),
+            Err(source) => Err(ConfigError::Read { path, source }),
+        }
+    }
+}
+
 /// Merges all sources. `file` is the path and the content of the TOML file.
 ///
 /// # Errors
@@ -65,20 +75,30 @@ pub(super) fn merge(
 
 /// Parses the TOML file, and rejects keys that aren't in `specs`.
 fn parse_file(specs: &[&SettingSpec], path: &Path, content: &str) -> Result<Table, ConfigError> {
-    let table: Table =
-        toml::from_str(content).map_err(|error| ConfigError::File { path: path.into(), reason: error.to_string() })?;
+    let table: Table = toml::from_str(content).map_err(|source| ConfigError::Syntax { path: path.into(), source })?;
     let mut problems = Vec::new();
     for (key, value) in &table {
         if specs.iter().any(|spec| spec.key == key) {
             continue;
         }
         if value.is_table() {
-            problems.push(Problem::section(path, key));
+            problems.push(Problem::Section { path: path.into(), name: key.clone() });
         } else {
-            problems.push(Problem::unknown_key(specs, path, key));
+            let similar_key = most_similar_key(specs, key);
+            problems.push(Problem::UnknownKey { path: path.into(), key: key.clone(), similar_key });
         }
     }
     if problems.is_empty() { Ok(table) } else { Err(ConfigError::Problems(problems)) }
+}
+
+/// Returns the known key of which `unknown` is most likely a misspelling.
+fn most_similar_key(specs: &[&SettingSpec], unknown: &str) -> Option<&'static str> {
+    const MIN_SIMILARITY: f64 = 0.8;
+    let unknown = unknown.replace('-', "_");
+    let similarity = |key: &str| strsim::jaro_winkler(key, &unknown);
+    let keys = specs.iter().map(|spec| spec.key);
+    let best = keys.max_by(|left, right| similarity(left).total_cmp(&similarity(right)))?;
+    (similarity(best) > MIN_SIMILARITY).then_some(best)
 }
 
 /// Converts a TOML value to the text that its flag would take. Returns `None` for tables and dates.

@@ -1,6 +1,7 @@
 //! Tables of settings. Each part of a node declares its settings with [`settings_table`].
 
-use crate::config::parse::Parsed;
+use crate::config::Problem;
+use crate::config::raw::RawSettings;
 
 /// When a running node applies a new value of a setting.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -37,8 +38,8 @@ pub struct SettingSpec {
     pub group: &'static str,
     /// Returns the default value as text; empty for an optional setting.
     pub default: fn() -> String,
-    /// Checks that a text is a valid value.
-    pub check: fn(&str) -> Parsed<()>,
+    /// Checks that the value of this setting can be parsed.
+    pub check: fn(&RawSettings) -> Result<(), Problem>,
     /// The help text.
     pub help: &'static str,
     /// When a running node applies a new value.
@@ -110,7 +111,7 @@ macro_rules! settings_table {
             key: stringify!($key),
             group: $group,
             default: || $default.to_string(),
-            check: |text| $parse(text).map(drop),
+            check: |raw| raw.parse(stringify!($key), $parse).map(drop),
             help: concat!($($help),+).trim_ascii(),
             reloading: $crate::config::table::settings_table!(@reloading $($reloading)?),
             type_name: stringify!($type),

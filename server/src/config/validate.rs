@@ -27,7 +27,7 @@ pub(super) fn validate(
     host_name: Option<&str>,
 ) -> Result<Valid, Vec<Problem>> {
     let specs = all_specs(extension);
-    let mut problems: Vec<_> = specs.iter().filter_map(|spec| raw.parse(spec.key, spec.check).err()).collect();
+    let mut problems: Vec<_> = specs.iter().filter_map(|spec| (spec.check)(raw).err()).collect();
     if !problems.is_empty() {
         return Err(problems);
     }

@@ -173,7 +173,10 @@ async fn reports_an_invalid_certificate_file_with_its_flag() {
         for (flag, path) in files.into_iter().chain(ca) {
             args.overrides.flags.insert(flag, path.into());
         }
-        prefixd_server::config::credentials::Credentials::open(&Config::resolve(&args, None).unwrap()).err().unwrap()
+        prefixd_server::config::credentials::Credentials::open(&Config::resolve(&args, None).unwrap())
+            .err()
+            .unwrap()
+            .to_string()
     };
     for (cert, key, at_fault, part) in [
         (&missing, &key, "cert", "No such file"),

@@ -5,9 +5,12 @@ use prefixd_routing::api::proxy::InferencePaths;
 use prefixd_routing::engines::config::DefinedPools;
 use prefixd_routing::engines::networks::Networks;
 use prefixd_routing::pick::Policy;
-use prefixd_server::config::parse::{Parsed, bind_addr};
+use prefixd_server::config::parse::bind_addr;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+
+/// The value of a flag, or a description of the expected value.
+type Parsed<T> = Result<T, String>;
 
 /// Parses pools of engines; an empty text has none.
 pub(super) fn pools(given: &str) -> Parsed<DefinedPools> {

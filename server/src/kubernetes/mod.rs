@@ -16,9 +16,9 @@ use watch::Failures;
 ///
 /// # Errors
 /// No API server is configured, or the thread can't be created.
-pub(crate) async fn start_controller(node: Node, node_name: String, failures: Failures) -> Result<PortRuntime, String> {
+pub(crate) async fn start_controller(node: Node, node_name: String, failures: Failures) -> anyhow::Result<PortRuntime> {
     let client = watch::connect("--policy-source").await?;
-    let thread = PortRuntime::start("kubernetes").map_err(|error| error.to_string())?;
+    let thread = PortRuntime::start("kubernetes")?;
     thread.handle().spawn(controller::run(client, node, node_name, failures));
     Ok(thread)
 }

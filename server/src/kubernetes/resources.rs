@@ -6,7 +6,7 @@ use kube::ResourceExt;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use prefixd_index::limits::{MAX_ID_BYTES, RESERVED_TENANT};
 use prefixd_index::policy::{PolicySet, TenantPolicy};
-use prefixd_proto::policy;
+use prefixd_proto::policy::{self, PolicyError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -42,8 +42,8 @@ fn custom_kind(kind: &str, plural: &str) -> ApiResource {
 ///
 /// # Errors
 /// The specification doesn't have the shape of `T`.
-pub fn spec<T: DeserializeOwned>(object: &DynamicObject) -> Result<T, String> {
-    T::deserialize(object.data.get("spec").unwrap_or(&json!({}))).map_err(|error| error.to_string())
+pub fn spec<T: DeserializeOwned>(object: &DynamicObject) -> serde_json::Result<T> {
+    T::deserialize(object.data.get("spec").unwrap_or(&json!({})))
 }
 
 #[derive(Deserialize)]
@@ -71,6 +71,25 @@ struct TenantSpec {
 #[serde(rename_all = "camelCase")]
 struct Quota {
     max_index_entries: Option<u64>,
+}
+
+/// Why the specification of an object is invalid.
+#[derive(Debug, thiserror::Error)]
+enum SpecError {
+    #[error(transparent)]
+    Shape(#[from] serde_json::Error),
+    #[error(transparent)]
+    Policy(#[from] PolicyError),
+    #[error("it has no namespace")]
+    NoNamespace,
+    #[error("evictionTTL {text:.64} is not a duration from 0 to 292 years, such as 30m or 1h30m")]
+    Ttl { text: String },
+    #[error("routingFloorScore is not a decimal number")]
+    FloorScore,
+    #[error("this tenant is reserved for the self-test of the server")]
+    ReservedTenant,
+    #[error("tenantID must have 1 to {MAX_ID_BYTES} bytes")]
+    TenantIdLength,
 }
 
 /// Whether a CachePolicy or a CacheTenant is in effect. It becomes the object's `Ready` condition.
@@ -110,7 +129,7 @@ pub(super) fn policy_set(policies: &[Arc<DynamicObject>], tenants: &[Arc<Dynamic
 /// Objects that are being deleted are ignored.
 fn oldest_by_tenant<T>(
     objects: &[Arc<DynamicObject>],
-    convert: fn(&DynamicObject) -> Result<(String, T), String>,
+    convert: fn(&DynamicObject) -> Result<(String, T), SpecError>,
 ) -> (BTreeMap<String, T>, ObjectOutcomes) {
     let mut objects = objects.to_vec();
     objects.retain(|object| object.metadata.deletion_timestamp.is_none());
@@ -140,7 +159,7 @@ fn qualified_name(object: &DynamicObject) -> String {
 }
 
 /// Converts a CachePolicy through a policy document, so that both are validated by the same rules.
-fn tenant_policy(object: &DynamicObject) -> Result<(String, TenantPolicy), String> {
+fn tenant_policy(object: &DynamicObject) -> Result<(String, TenantPolicy), SpecError> {
     let spec: PolicySpec = spec(object)?;
     let ttl_ns = spec.eviction_ttl.as_deref().map(parse_ttl_ns).transpose()?;
     let floor_score = spec.routing_floor_score.as_deref().map(parse_floor_score).transpose()?;
@@ -157,29 +176,29 @@ fn tenant_policy(object: &DynamicObject) -> Result<(String, TenantPolicy), Strin
     });
     let document = json!({"version": DOCUMENT_VERSION, "policies": [policy]});
     let mut set = policy::decode(document.to_string().as_bytes())?;
-    set.policies.pop_first().ok_or_else(|| "it has no namespace".into())
+    set.policies.pop_first().ok_or(SpecError::NoNamespace)
 }
 
-fn parse_ttl_ns(text: &str) -> Result<i64, String> {
+fn parse_ttl_ns(text: &str) -> Result<i64, SpecError> {
     let ns = parse_duration(text).and_then(|ttl| i64::try_from(ttl.as_nanos()).ok());
-    ns.ok_or_else(|| format!("evictionTTL {text:.64} is not a duration from 0 to 292 years, such as 30m or 1h30m"))
+    ns.ok_or_else(|| SpecError::Ttl { text: text.to_owned() })
 }
 
-fn parse_floor_score(text: &str) -> Result<f64, String> {
+fn parse_floor_score(text: &str) -> Result<f64, SpecError> {
     match text.parse::<f64>() {
         Ok(score) if score.is_finite() => Ok(score),
-        _ => Err("routingFloorScore is not a decimal number".into()),
+        _ => Err(SpecError::FloorScore),
     }
 }
 
 /// Converts a CacheTenant to its tenant and its maximum number of entries.
-fn tenant_quota(object: &DynamicObject) -> Result<(String, Option<u64>), String> {
+fn tenant_quota(object: &DynamicObject) -> Result<(String, Option<u64>), SpecError> {
     let TenantSpec { tenant_id, quota } = spec(object)?;
     if tenant_id == RESERVED_TENANT {
-        return Err("this tenant is reserved for the self-test of the server".into());
+        return Err(SpecError::ReservedTenant);
     }
     if tenant_id.is_empty() || tenant_id.len() > MAX_ID_BYTES {
-        return Err(format!("tenantID must have 1 to {MAX_ID_BYTES} bytes"));
+        return Err(SpecError::TenantIdLength);
     }
     Ok((tenant_id, quota.and_then(|quota| quota.max_index_entries)))
 }

@@ -1,6 +1,7 @@
 //! Watches Kubernetes resources, and turns failed calls to the API server into log lines and findings.
 
 use crate::finding_codes as codes;
+use anyhow::Context;
 use futures::{Stream, StreamExt};
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event, watcher};
@@ -27,8 +28,8 @@ const MAX_BATCH: usize = 1_024;
 ///
 /// # Errors
 /// There is neither a service account nor a kubeconfig.
-pub async fn connect(flag: &str) -> Result<Client, String> {
-    Client::try_default().await.map_err(|error| format!("{flag} needs access to Kubernetes: {error}"))
+pub async fn connect(flag: &str) -> anyhow::Result<Client> {
+    Client::try_default().await.with_context(|| format!("{flag} needs access to Kubernetes"))
 }
 
 /// The operations that currently fail. Clones share the same record.

@@ -22,7 +22,7 @@ use prefixd_routing_protocols::tls_any_name::{self, AnyNameConfig};
 use prefixd_server::config::{Config, memory};
 use prefixd_server::grpc::MAX_OPEN_MESSAGE_BYTES;
 use prefixd_server::health::{Readiness, wait_for_start};
-use prefixd_server::startup::host::{BoxError, IndexService, Lifecycle, Tasks};
+use prefixd_server::startup::host::{IndexService, Lifecycle, Tasks};
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ pub(crate) struct Frontends<'a> {
 /// The threads that all ports share, and the servers on them. Each port has one server on each thread.
 struct Servers<'a> {
     threads: Vec<Handle>,
-    tasks: &'a mut JoinSet<Result<(), BoxError>>,
+    tasks: &'a mut JoinSet<anyhow::Result<()>>,
     /// Held by each server through which responses pass.
     responding: Arc<DropGuard>,
 }
@@ -88,7 +88,7 @@ impl Frontends<'_> {
         pages: axum::Router,
         responding: DropGuard,
         tasks: &mut Tasks,
-    ) -> Result<(), BoxError> {
+    ) -> anyhow::Result<()> {
         if listeners.is_empty() {
             return Ok(());
         }
@@ -110,7 +110,7 @@ impl Frontends<'_> {
                 "endpoint_picker_addr" => self.serve_picker(listener, None, health.clone(), &mut servers)?,
                 "pool_picker_addrs" => self.serve_picker(listener, pools.next(), health.clone(), &mut servers)?,
                 "endpoint_picker_health_addr" => self.serve_grpc(listener, None, &health, &mut servers)?,
-                _ => return Err(format!("the router has no port for the setting {key}").into()),
+                _ => anyhow::bail!("the router has no port for the setting {key}"),
             }
         }
         Ok(())
@@ -178,7 +178,7 @@ impl Frontends<'_> {
         pool: Option<String>,
         health: Routes,
         servers: &mut Servers<'_>,
-    ) -> Result<(), BoxError> {
+    ) -> anyhow::Result<()> {
         let settings = self.settings;
         let authorize = self.authorize(settings.insecure_anonymous_clients || settings.insecure_endpoint_picker);
         let draining = self.lifecycle.draining.clone();
@@ -283,7 +283,7 @@ async fn health(mut readiness: watch::Receiver<Readiness>, draining: Cancellatio
 }
 
 /// TLS with a new certificate that nobody has signed. Gateways don't verify it, but some insist on TLS.
-fn self_signed() -> Result<PortTls, BoxError> {
-    let config = AnyNameConfig::new(Identity::self_signed("prefixd")?, None)?;
+fn self_signed() -> anyhow::Result<PortTls> {
+    let config = AnyNameConfig::new(Identity::self_signed("prefixd")?, None).map_err(anyhow::Error::msg)?;
     Ok(PortTls { server: Arc::new(move || config.clone().into()), handshakes: Arc::default() })
 }

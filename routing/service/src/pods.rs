@@ -100,7 +100,7 @@ impl PodWatches {
         data_dir: &Path,
         pods: Pods,
         runtime: &Handle,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let path = data_dir.join(FILE);
         if pools.pod_sources().next().is_some() {
             let mut saved = tokio::time::timeout(LOAD_TIMEOUT, load(path.clone())).await.unwrap_or_default();
@@ -119,7 +119,7 @@ impl PodWatches {
     ///
     /// # Errors
     /// No API server is configured, or a new source wasn't listed in time. Its watch continues, for the next attempt.
-    pub(crate) async fn prepare(&mut self, current: &DefinedPools, next: &DefinedPools) -> Result<(), String> {
+    pub(crate) async fn prepare(&mut self, current: &DefinedPools, next: &DefinedPools) -> anyhow::Result<()> {
         self.retain(&[current, next]).await;
         self.add(next).await?;
         self.wait_for_lists(current).await
@@ -140,7 +140,7 @@ impl PodWatches {
         }
     }
 
-    async fn add(&mut self, pools: &DefinedPools) -> Result<(), String> {
+    async fn add(&mut self, pools: &DefinedPools) -> anyhow::Result<()> {
         if self.client.is_none() && pools.pod_sources().next().is_some() {
             self.client = Some(connect("--engines").await?);
         }
@@ -175,12 +175,12 @@ impl PodWatches {
     }
 
     /// Waits for the first list of each source that isn't in `except`.
-    async fn wait_for_lists(&self, except: &DefinedPools) -> Result<(), String> {
+    async fn wait_for_lists(&self, except: &DefinedPools) -> anyhow::Result<()> {
         let deadline = Instant::now() + FIRST_LIST_TIMEOUT;
         for (source, watch) in &self.by_source {
             if !has_source(except, source) && tokio::time::timeout_at(deadline, watch.listed.cancelled()).await.is_err()
             {
-                return Err(format!("--engines: can't list the pods of {source}"));
+                anyhow::bail!("--engines: can't list the pods of {source}");
             }
         }
         Ok(())

@@ -132,13 +132,13 @@ impl Extension for RouterService {
         self.router.live().updates_for_successor()
     }
 
-    fn prepare_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, Result<(), String>> {
+    fn prepare_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async move {
-            let old_pools = RouterSettings::parse(old.raw()).map_err(|problem| problem.to_string())?.engines;
-            let new_pools = RouterSettings::parse(new.raw()).map_err(|problem| problem.to_string())?.engines;
+            let old_pools = RouterSettings::parse(old.raw())?.engines;
+            let new_pools = RouterSettings::parse(new.raw())?.engines;
             let new = new.clone();
             let read_key = tokio::task::spawn_blocking(move || read_authorization(&new, ENGINE_KEY_FLAG));
-            let key = read_key.await.map_err(|error| error.to_string())??;
+            let key = read_key.await??;
             let mut pod_watches = self.pod_watches.lock().await;
             pod_watches.prepare(&old_pools, &new_pools).await?;
             // Removing all engines counts as forced, since it takes an explicit empty value.
@@ -147,7 +147,7 @@ impl Extension for RouterService {
                 && let Err(error) = self.router.pools().check_replacement(&new_pools, key.as_deref()).await
             {
                 pod_watches.retain(&[&old_pools]).await;
-                return Err(error);
+                anyhow::bail!(error);
             }
             Ok(())
         })

@@ -8,6 +8,7 @@ use crate::service::RouterService;
 use crate::settings::{ENGINE_KEY_FLAG, RouterSettings};
 use crate::subscribe::Subscribers;
 use crate::{engine_admin, warm_up};
+use anyhow::Context;
 use futures::future::BoxFuture;
 use prefixd_net::port_runtime::PortRuntime;
 use prefixd_routing::engines::config::EngineConfig;
@@ -18,7 +19,7 @@ use prefixd_server::config::memory::node_bytes;
 use prefixd_server::extension::Extension;
 use prefixd_server::health::MAX_START_DELAY;
 use prefixd_server::live::Restore;
-use prefixd_server::startup::host::{BoxError, Host};
+use prefixd_server::startup::host::Host;
 use prefixd_sidecar::Replicas;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,11 +33,11 @@ const REGISTRATIONS_TRUSTED_FOR: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// A thread, a certificate, the trace or the access log can't be created, or a pool needs Kubernetes and there is none.
-pub fn start(host: Host<'_>) -> BoxFuture<'_, Result<Arc<dyn Extension>, BoxError>> {
+pub fn start(host: Host<'_>) -> BoxFuture<'_, anyhow::Result<Arc<dyn Extension>>> {
     Box::pin(start_parts(host))
 }
 
-async fn start_parts(host: Host<'_>) -> Result<Arc<dyn Extension>, BoxError> {
+async fn start_parts(host: Host<'_>) -> anyhow::Result<Arc<dyn Extension>> {
     let settings = RouterSettings::parse(host.config.raw())?;
     let data_dir = &host.config.settings.data_dir;
     let engines_thread = PortRuntime::start("engines")?;
@@ -88,9 +89,9 @@ async fn start_parts(host: Host<'_>) -> Result<Arc<dyn Extension>, BoxError> {
 }
 
 /// Converts the settings, and opens the access log and the trace.
-fn router_config(host: &Host<'_>, settings: &RouterSettings, pods: &Pods) -> Result<RouterConfig, String> {
-    let open_log = |path| AccessLog::open(path).map_err(|error| format!("--access-log: {error}"));
-    let record = |path| TraceRecorder::start(path).map_err(|error| format!("--record-trace: {error}"));
+fn router_config(host: &Host<'_>, settings: &RouterSettings, pods: &Pods) -> anyhow::Result<RouterConfig> {
+    let open_log = |path| AccessLog::open(path).context("--access-log");
+    let record = |path| TraceRecorder::start(path).context("--record-trace");
     let credentials = Arc::clone(&host.index.credentials);
     Ok(RouterConfig {
         engines: EngineConfig {

@@ -68,7 +68,7 @@ pub trait Extension: AdminExtension {
     ///
     /// # Errors
     /// Why the settings of `new` can't replace those of `old`.
-    fn prepare_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, Result<(), String>>;
+    fn prepare_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, anyhow::Result<()>>;
 
     /// Applies settings that [`Self::prepare_reload`] has accepted.
     fn apply_reload<'a>(&'a self, old: &'a Config, new: &'a Config) -> BoxFuture<'a, ()>;

@@ -16,11 +16,8 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// An error that ends the node.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
 /// Starts an extension. A process calls it again if it takes its node back after a failed upgrade.
-pub type StartExtension = fn(Host<'_>) -> BoxFuture<'_, Result<Arc<dyn Extension>, BoxError>>;
+pub type StartExtension = fn(Host<'_>) -> BoxFuture<'_, anyhow::Result<Arc<dyn Extension>>>;
 
 /// A node that has loaded its state, and doesn't serve its gRPC port yet.
 pub struct Host<'a> {
@@ -79,7 +76,7 @@ pub struct Lifecycle {
 #[derive(Default)]
 pub struct Tasks {
     /// The servers of the ports. The node fails if one ends before the node stops.
-    pub servers: JoinSet<Result<(), BoxError>>,
+    pub servers: JoinSet<anyhow::Result<()>>,
     /// Tasks that write to the data directory. The node waits for them before it releases the directory.
     pub writers: JoinSet<()>,
     /// Threads on which tasks run.

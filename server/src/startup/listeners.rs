@@ -2,6 +2,7 @@
 
 use crate::config::Config;
 use crate::config::table::flag_of;
+use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -95,14 +96,14 @@ impl Listeners {
     ///
     /// # Errors
     /// The first address that can't be bound; all ports are closed then.
-    pub fn bind(config: &Config) -> Result<Self, String> {
+    pub fn bind(config: &Config) -> anyhow::Result<Self> {
         let (listeners, _duplicates) = Self::inherit(config, &mut Sockets::default())?;
         Ok(listeners)
     }
 
     /// Takes the configured ports out of `inherited`, and binds the missing ones. Returns the listeners and their
     /// duplicates.
-    pub(super) fn inherit(config: &Config, inherited: &mut Sockets) -> Result<(Self, Sockets), String> {
+    pub(super) fn inherit(config: &Config, inherited: &mut Sockets) -> anyhow::Result<(Self, Sockets)> {
         let settings = &config.settings;
         let mut binder = Binder { inherited, duplicates: Sockets::default() };
         let (grpc, grpc_addr) = binder.bind("grpc_addr", settings.grpc_addr)?;
@@ -143,9 +144,9 @@ struct Binder<'a> {
 
 impl Binder<'_> {
     /// Returns the listener for the setting with this key, and its actual address.
-    fn bind(&mut self, key: &str, addr: SocketAddr) -> Result<(TcpListener, SocketAddr), String> {
+    fn bind(&mut self, key: &str, addr: SocketAddr) -> anyhow::Result<(TcpListener, SocketAddr)> {
         let flag = format!("--{}", flag_of(key));
-        self.listen(Port { flag: flag.clone(), addr }).map_err(|error| format!("{flag} {addr}: {error}"))
+        self.listen(Port { flag: flag.clone(), addr }).with_context(|| format!("{flag} {addr}"))
     }
 
     fn listen(&mut self, port: Port) -> io::Result<(TcpListener, SocketAddr)> {
@@ -168,7 +169,7 @@ impl BoundAddrs {
     ///
     /// # Errors
     /// A file that can't be written.
-    pub fn write_to(&self, path: &Path) -> Result<(), String> {
+    pub fn write_to(&self, path: &Path) -> anyhow::Result<()> {
         let write = || -> io::Result<()> {
             let mut name = path.file_name().unwrap_or_default().to_owned();
             name.push(format!(".{}.tmp", std::process::id()));
@@ -178,7 +179,7 @@ impl BoundAddrs {
             file.write_all(b"\n")?;
             std::fs::rename(&temporary, path)
         };
-        write().map_err(|error| format!("--addr-file {}: {error}", path.display()))
+        write().with_context(|| format!("--addr-file {}", path.display()))
     }
 }
 
@@ -186,6 +187,7 @@ impl BoundAddrs {
 mod tests {
     use super::*;
     use crate::config::ServeArgs;
+    use prefixd_net::error_chain;
 
     fn config(flags: &[(&str, String)]) -> Config {
         let mut args = ServeArgs::default();
@@ -203,7 +205,7 @@ mod tests {
         let in_use = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = in_use.local_addr().unwrap().to_string();
         let error = Listeners::bind(&config(&[("http_addr", addr.clone())])).unwrap_err();
-        assert!(error.starts_with(&format!("--http-addr {addr}: ")), "{error}");
+        assert!(error_chain(&*error).starts_with(&format!("--http-addr {addr}: ")), "{error}");
     }
 
     #[test]
@@ -224,6 +226,6 @@ mod tests {
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "the temporary file is gone");
         let error = listeners.bound.write_to(Path::new("/nonexistent/addrs.json")).unwrap_err();
-        assert!(error.starts_with("--addr-file /nonexistent/addrs.json: "), "{error}");
+        assert!(error_chain(&*error).starts_with("--addr-file /nonexistent/addrs.json: "), "{error}");
     }
 }

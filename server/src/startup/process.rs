@@ -9,11 +9,13 @@ use crate::health::{Readiness, SAMPLE_INTERVAL, wait_for_start};
 use crate::startup::handover::{
     LiveStateWriter, Predecessor, ProcessExit, Successor, SuccessorListener, TakenPorts, spawn_successor, take_ports,
 };
-use crate::startup::host::{BoxError, StartExtension};
+use crate::startup::host::StartExtension;
 use crate::startup::listeners::{BoundAddrs, Listeners, Sockets};
 use crate::startup::run::RunningNode;
 use crate::startup::systemd;
+use anyhow::{Context, anyhow, bail};
 use futures::future::LocalBoxFuture;
+use prefixd_net::error_chain;
 use prefixd_raft::Node;
 use prefixd_storage::{DataDir, DataDirError};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -62,7 +64,7 @@ pub fn serve(
     credentials: Credentials,
     start_extension: Option<StartExtension>,
     on_bound: OnBound,
-) -> LocalBoxFuture<'_, Result<Ended, BoxError>> {
+) -> LocalBoxFuture<'_, anyhow::Result<Ended>> {
     // Boxed and never inlined, so that this large future is compiled here and not in the calling crate.
     Box::pin(run(config, credentials, start_extension, on_bound))
 }
@@ -72,7 +74,7 @@ async fn run(
     credentials: Credentials,
     start_extension: Option<StartExtension>,
     on_bound: OnBound,
-) -> Result<Ended, BoxError> {
+) -> anyhow::Result<Ended> {
     credentials.log_warnings(config);
     raise_file_limit();
     let stop = watch_stop_signals()?;
@@ -89,10 +91,13 @@ async fn run(
         && node.is_disk_rejected()
         && config.can_rejoin()
     {
-        tracing::error!("{error}");
+        tracing::error!("{}", error_chain(&**error));
         match prefixd_storage::move_aside(&config.settings.data_dir) {
             Ok(kept) => {
-                tracing::warn!(kept = %kept.display(), "moved the rejected data directory aside; restarting to rejoin with an empty one");
+                tracing::warn!(
+                    kept = %kept.display(),
+                    "moved the rejected data directory aside; restarting to rejoin with an empty one"
+                );
                 return Ok(Ended::MustRejoin);
             }
             Err(error) => tracing::error!(%error, "could not move the rejected data directory aside"),
@@ -123,7 +128,7 @@ impl<'a> Process<'a> {
         credentials: Arc<Credentials>,
         start_extension: Option<StartExtension>,
         on_bound: OnBound,
-    ) -> Result<Self, BoxError> {
+    ) -> anyhow::Result<Self> {
         let TakenPorts { listeners, sockets, mut predecessor } = take_ports(config).await?;
         if let Some(path) = &config.settings.addr_file {
             listeners.bound.write_to(path)?;
@@ -158,7 +163,7 @@ impl<'a> Process<'a> {
     }
 
     /// Serves until a successor takes over, the node fails, or the node has drained after `stop`.
-    async fn serve(&mut self, stop: &CancellationToken, mut upgrade: Signal) -> Result<(), BoxError> {
+    async fn serve(&mut self, stop: &CancellationToken, mut upgrade: Signal) -> anyhow::Result<()> {
         while self.handed_over.is_none() {
             let node = self.running.node.clone();
             let extension = self.running.extension.clone();
@@ -167,7 +172,7 @@ impl<'a> Process<'a> {
                     self.drain().await;
                     break;
                 }
-                message = fatal_failure(&node) => return Err(message.into()),
+                error = fatal_failure(&node) => return Err(error),
                 error = self.running.server_ended() => return Err(error),
                 lost_members = node.recovery_requested() => self.recover(&lost_members, stop).await?,
                 _ = upgrade.recv() => match spawn_successor() {
@@ -207,10 +212,16 @@ impl<'a> Process<'a> {
         }
     }
 
+    async fn release_data_dir(&mut self) -> anyhow::Result<()> {
+        match tokio::time::timeout(RELEASE_TIMEOUT, self.running.release_data_dir()).await {
+            Ok(result) => result,
+            Err(_elapsed) => bail!("its files were not closed within {RELEASE_TIMEOUT:?}"),
+        }
+    }
+
     /// Releases the data directory, and waits until the successor serves or has failed.
     async fn hand_over(&mut self, successor: Successor) {
-        let released = tokio::time::timeout(RELEASE_TIMEOUT, self.running.release_data_dir()).await;
-        match released.unwrap_or_else(|_| Err(format!("its files were not closed within {RELEASE_TIMEOUT:?}"))) {
+        match self.release_data_dir().await {
             Ok(()) => match successor.start(self.running.updates_for_successor()).await {
                 Ok(writer) => {
                     tracing::info!("the successor serves; finishing the open connections");
@@ -220,6 +231,7 @@ impl<'a> Process<'a> {
                 Err(error) => tracing::error!(%error, "the upgrade failed: see the log of the successor"),
             },
             Err(error) => {
+                let error = error_chain(&*error);
                 tracing::error!(error, "the upgrade failed: can't release the data directory");
                 successor.refuse(error).await;
             }
@@ -237,15 +249,16 @@ impl<'a> Process<'a> {
                 tracing::info!("took the data directory back");
             }
             Err(error) => tracing::error!(
-                %error,
-                "can't take the data directory back: this process serves from memory, but writes fail until a successor is started"
+                error = %error_chain(&*error),
+                "can't take the data directory back: this process serves from memory, but writes fail until a \
+                 successor is started"
             ),
         }
     }
 
     /// Recovers the data directory, and starts the node again whatever the result. Lookups are answered meanwhile.
-    async fn recover(&mut self, lost_members: &[String], stop: &CancellationToken) -> Result<(), BoxError> {
-        tokio::time::timeout(RELEASE_TIMEOUT, self.running.release_data_dir()).await??;
+    async fn recover(&mut self, lost_members: &[String], stop: &CancellationToken) -> anyhow::Result<()> {
+        self.release_data_dir().await.context("can't release the data directory")?;
         match self.running.node.recover_data_dir(lost_members).await {
             Ok(done) => {
                 tracing::warn!(entries = done.entries, "recovered this node as cluster {:032x}", done.cluster_id)
@@ -265,7 +278,7 @@ impl<'a> Process<'a> {
     }
 
     /// Starts a new instance of the node in this process, with the same ports and the current settings.
-    async fn start_again(&self) -> Result<RunningNode, BoxError> {
+    async fn start_again(&self) -> anyhow::Result<RunningNode> {
         let config = self.running.current_config.load_full();
         let (listeners, _) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
         let live_state = Some(self.running.updates_for_successor());
@@ -284,7 +297,7 @@ impl<'a> Process<'a> {
     }
 
     /// Stops the node, or finishes its connections after a handover. Then waits for the earlier instances.
-    async fn end(mut self, stop: CancellationToken) -> Result<(), BoxError> {
+    async fn end(mut self, stop: CancellationToken) -> anyhow::Result<()> {
         drop(self.sockets);
         self.successors.hold_until_exit();
         let timeout = self.config.stop_timeout();
@@ -302,13 +315,13 @@ impl<'a> Process<'a> {
 
 /// Begins to accept connections once this process is as ready as its predecessor was, and serves the same models.
 /// The wait for readiness needs no timeout, because the predecessor kills a successor that takes too long.
-async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -> Result<(), BoxError> {
+async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -> anyhow::Result<()> {
     let mut readiness = running.health.readiness();
     tokio::select! {
         _ = readiness.wait_for(|state| *state == Readiness::Ready) => {}
         () = wait_for_start(running.health.readiness()), if !predecessor.was_ready => {}
         () = predecessor.exited() => {}
-        message = running.node.failed() => return Err(message.into()),
+        failure = running.node.failed() => bail!(failure),
     }
     tokio::select! {
         served = wait_for_models(running, &predecessor.models) => served?,
@@ -322,16 +335,16 @@ async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -
 }
 
 /// Waits for a limited time until this process has a healthy engine for each model.
-async fn wait_for_models(running: &RunningNode, models: &[String]) -> Result<(), String> {
+async fn wait_for_models(running: &RunningNode, models: &[String]) -> anyhow::Result<()> {
     let deadline = Instant::now() + MODELS_TIMEOUT;
     loop {
         let served = running.upgrade_status().models;
         let Some(missing) = models.iter().find(|model| !served.contains(*model)) else { return Ok(()) };
         if Instant::now() >= deadline {
-            return Err(format!(
+            bail!(
                 "the running process serves {missing:?}, but this one has no healthy engine for it: check the \
                  engines and the engine key in its settings, or remove the model's engines before the upgrade"
-            ));
+            );
         }
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
@@ -357,10 +370,10 @@ fn wait_until_unlocked(data_dir: PathBuf) {
 }
 
 /// Waits for a failure of the node that ends the process. A standalone node continues to serve without its disk.
-async fn fatal_failure(node: &Node) -> String {
-    let message = node.failed().await;
+async fn fatal_failure(node: &Node) -> anyhow::Error {
+    let failure = node.failed().await;
     if !node.is_standalone() {
-        return message;
+        return anyhow!(failure);
     }
     node.give_up_disk_if_failed();
     std::future::pending().await

@@ -14,21 +14,28 @@ use crate::startup::host::IndexService;
 use crate::startup::telemetry;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use prefixd_net::FlagFile;
+use prefixd_net::{FlagFile, error_chain};
 use prefixd_raft::Node;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 /// Time for which a changed file must stay the same before it is applied. Many editors truncate a file and then write.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
-/// Maximum number of waits for that. A file that still changes is left to the next check.
+/// Maximum number of waits of [`SETTLE_TIME`]. A file that still changes is left to the next check.
 const MAX_SETTLE_ROUNDS: usize = 10;
 
-/// The text of the settings file, or the reason why it can't be read.
-type Content = Result<String, String>;
+/// What caused a check of the settings file.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Trigger {
+    /// The file is applied only if it has changed, or was rejected before.
+    Timer,
+    /// SIGHUP applies the file in any case.
+    Hangup,
+}
 
 /// Keeps SIGHUP from ending this process from now on, and logs `message` for each. Must run in a Tokio runtime.
 ///
@@ -48,8 +55,8 @@ pub fn catch_hangups(message: &'static str) -> io::Result<()> {
 pub(super) struct Reloader {
     /// The configuration in use.
     config: Arc<ArcSwap<Config>>,
-    /// The content that was last applied or rejected.
-    last_content: Option<Content>,
+    /// The content that was last applied or rejected; `None` if the file couldn't be read.
+    last_content: Option<String>,
     node: Node,
     credentials: Arc<Credentials>,
     extension: Option<Arc<dyn Extension>>,
@@ -69,7 +76,7 @@ impl Reloader {
         let hangups = signal(SignalKind::hangup())?;
         let reloader = Self {
             config: Arc::clone(&current),
-            last_content: config.file.as_ref().map(|file| Ok(file.first_content.clone())),
+            last_content: config.file.as_ref().map(|file| file.first_content.clone()),
             node: index.node.clone(),
             credentials: Arc::clone(&index.credentials),
             extension,
@@ -82,19 +89,19 @@ impl Reloader {
     async fn run(mut self, mut hangups: Signal) {
         // A signal may have arrived while the node was starting.
         self.reload_credentials().await;
-        let mut is_requested = false;
+        let mut trigger = Trigger::Timer;
         loop {
             let config = self.config.load_full();
             match config.file.clone() {
-                Some(file) => self.check(file, is_requested).await,
-                None if is_requested => tracing::info!("there is no settings file to reload (--config)"),
+                Some(file) => self.check(file, trigger).await,
+                None if trigger == Trigger::Hangup => tracing::info!("there is no settings file to reload (--config)"),
                 None => {}
             }
-            is_requested = tokio::select! {
-                Some(()) = hangups.recv() => true,
-                () = tokio::time::sleep(config.settings.reload_interval) => false,
+            trigger = tokio::select! {
+                Some(()) = hangups.recv() => Trigger::Hangup,
+                () = tokio::time::sleep(config.settings.reload_interval) => Trigger::Timer,
             };
-            if is_requested {
+            if trigger == Trigger::Hangup {
                 self.reload_credentials().await;
             }
         }
@@ -102,21 +109,25 @@ impl Reloader {
 
     async fn reload_credentials(&self) {
         let credentials = Arc::clone(&self.credentials);
-        if let Err(error) = blocking(move || credentials.reload()).await {
-            tracing::error!(error, "could not reload keys and certificates");
+        if let Err(error) = spawn_blocking(move || credentials.reload()).await {
+            tracing::error!(%error, "could not reload keys and certificates");
         }
     }
 
-    /// Applies the file if it has changed or a reload is requested. A rejected file is tried at each check, because a
-    /// file or an engine that it names may have appeared since.
-    async fn check(&mut self, file: SettingsFile, is_requested: bool) {
-        let Some(content) = self.read_settled(&file).await else { return };
-        let is_new = is_requested || self.last_content.as_ref() != Some(&content);
+    /// Applies the file if necessary, and records the result. A rejected file is retried at each check, because a file
+    /// or an engine that it names may have appeared since.
+    async fn check(&mut self, file: SettingsFile, trigger: Trigger) {
+        let Some(read_result) = self.read_settled(&file).await else { return };
+        let content = read_result.as_ref().ok().cloned();
+        let is_new = trigger == Trigger::Hangup || content != self.last_content;
         if !is_new && self.status.lock().error.is_none() {
             return;
         }
-        self.last_content = Some(content.clone());
-        let result = self.apply(file, content).await;
+        self.last_content = content;
+        let result = match read_result {
+            Ok(content) => self.apply(file, content).await,
+            Err(error) => Err(error),
+        };
         let mut status = self.status.lock();
         match result {
             Ok(change) => {
@@ -129,24 +140,30 @@ impl Reloader {
                     tracing::warn!("{finding}");
                 }
             }
-            Err(error) if is_new || status.error.as_ref() != Some(&error) => {
+            Err(error) => {
+                let message = error_chain(&*error);
+                let is_reported = !is_new && status.error.as_ref() == Some(&message);
+                if is_reported {
+                    return;
+                }
                 status.failures += 1;
-                status.error = Some(error);
+                status.error = Some(message);
                 for finding in status.findings() {
                     tracing::error!("{finding}");
                 }
             }
-            Err(_) => {}
         }
     }
 
-    /// Reads the file until two reads agree. Contents are compared, not times: Kubernetes replaces symbolic links.
-    async fn read_settled(&self, file: &SettingsFile) -> Option<Content> {
+    /// Reads the file until two consecutive reads agree, and returns the last read. Returns `None` if the file keeps
+    /// changing. It compares contents instead of modification times, because Kubernetes replaces symbolic links.
+    async fn read_settled(&self, file: &SettingsFile) -> Option<anyhow::Result<String>> {
         let mut previous = self.last_content.clone();
         for _ in 0..MAX_SETTLE_ROUNDS {
-            let content = Some(read(file).await);
+            let read_result = read(file).await;
+            let content = read_result.as_ref().ok().cloned();
             if content == previous {
-                return content;
+                return Some(read_result);
             }
             previous = content;
             tokio::time::sleep(SETTLE_TIME).await;
@@ -154,16 +171,16 @@ impl Reloader {
         None
     }
 
-    async fn apply(&self, file: SettingsFile, content: Content) -> Result<Change, String> {
+    async fn apply(&self, file: SettingsFile, content: String) -> anyhow::Result<Change> {
         let old = self.config.load_full();
         let running = Arc::clone(&old);
         let credentials = Arc::clone(&self.credentials);
         let prepare = move || {
-            let change = Change::new(&running, &file, &content?)?;
+            let change = Change::new(&running, &file, &content)?;
             let commits = credentials.prepare(&change.config)?;
-            Ok::<_, String>((change, commits))
+            anyhow::Ok((change, commits))
         };
-        let (change, commits) = blocking(prepare).await??;
+        let (change, commits) = spawn_blocking(prepare).await??;
         let new = &change.config;
         let log_filter = telemetry::log_filter(&new.settings.log_level)?;
         if let Some(extension) = &self.extension {
@@ -171,7 +188,7 @@ impl Reloader {
         }
 
         for commit in commits {
-            blocking(commit).await?;
+            spawn_blocking(commit).await?;
         }
         if new.settings.log_level != old.settings.log_level {
             telemetry::set_log_filter(log_filter);
@@ -185,12 +202,8 @@ impl Reloader {
     }
 }
 
-async fn read(file: &SettingsFile) -> Content {
+async fn read(file: &SettingsFile) -> anyhow::Result<String> {
     let file = FlagFile { flag: "config", path: file.path.clone() };
-    blocking(move || String::from_utf8(file.read()?.bytes).map_err(|_| file.error("not UTF-8"))).await?
-}
-
-/// Runs work that reads files, away from the thread of Raft.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())
+    let content = spawn_blocking(move || file.read()).await??;
+    Ok(String::from_utf8(content.bytes).map_err(|_| content.file.error("not UTF-8"))?)
 }

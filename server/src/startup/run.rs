@@ -12,10 +12,11 @@ use crate::http;
 use crate::live::{LiveState, Restore};
 use crate::metrics::Metrics;
 use crate::startup::handover::ProcessExit;
-use crate::startup::host::{BoxError, Host, Lifecycle, StartExtension, Tasks};
+use crate::startup::host::{Host, Lifecycle, StartExtension, Tasks};
 use crate::startup::listeners::Listeners;
 use crate::startup::reload::Reloader;
 use crate::startup::steps::Startup;
+use anyhow::{anyhow, ensure};
 use arc_swap::ArcSwap;
 use prefixd_net::links::Frames;
 use prefixd_raft::Node;
@@ -56,8 +57,8 @@ impl StopBudget {
 /// Reads and validates everything that doesn't need a port.
 ///
 /// # Errors
-/// An invalid setting, or a file or directory that it names, by its flag.
-pub fn open_config(args: &ServeArgs) -> Result<(Config, Credentials), BoxError> {
+/// A setting is invalid, or names an unusable file or directory. The message names the flag.
+pub fn open_config(args: &ServeArgs) -> anyhow::Result<(Config, Credentials)> {
     let config = Config::resolve(args, host_name().as_deref())?;
     memory::check(&config)?;
     let credentials = Credentials::open(&config)?;
@@ -98,7 +99,7 @@ impl RunningNode {
         config: &Config,
         listeners: Listeners,
         start_extension: Option<StartExtension>,
-    ) -> Result<Self, BoxError> {
+    ) -> anyhow::Result<Self> {
         Self::start_with(config, listeners, Arc::new(Credentials::open(config)?), start_extension, None).await
     }
 
@@ -114,7 +115,7 @@ impl RunningNode {
         credentials: Arc<Credentials>,
         start_extension: Option<StartExtension>,
         predecessor: Option<Frames>,
-    ) -> Result<Self, BoxError> {
+    ) -> anyhow::Result<Self> {
         let mut startup = Startup::new(config, credentials);
         if predecessor.is_none() {
             startup.lifecycle.accepting.begin();
@@ -186,11 +187,11 @@ impl RunningNode {
     }
 
     /// Waits until one of the servers ends, which happens only after a failure.
-    pub(super) async fn server_ended(&mut self) -> BoxError {
+    pub(super) async fn server_ended(&mut self) -> anyhow::Error {
         match self.tasks.servers.join_next().await {
             Some(Ok(Err(error))) => error,
             Some(Err(panicked)) => panicked.into(),
-            Some(Ok(Ok(()))) | None => "a server ended unexpectedly".into(),
+            Some(Ok(Ok(()))) | None => anyhow!("a server ended unexpectedly"),
         }
     }
 
@@ -199,7 +200,7 @@ impl RunningNode {
     ///
     /// # Errors
     /// A node that doesn't stop in time.
-    pub async fn stop(mut self, timeout: Duration) -> Result<(), BoxError> {
+    pub async fn stop(mut self, timeout: Duration) -> anyhow::Result<()> {
         self.announce_stop(timeout).await;
         self.drain(timeout).await;
         if !self.responses_ended.is_cancelled() {
@@ -209,7 +210,7 @@ impl RunningNode {
         let left = timeout.saturating_sub(self.stopping_for());
         let stopped = tokio::time::timeout(left, self.node.stop_within(left)).await;
         self.close().await;
-        stopped.map_err(|_| format!("the node did not stop within --stop-timeout ({timeout:?})"))?;
+        ensure!(stopped.is_ok(), "the node did not stop within --stop-timeout ({timeout:?})");
         Ok(())
     }
 
@@ -258,11 +259,11 @@ impl RunningNode {
     }
 
     /// Leaves the data directory and the node port to a successor. The other ports go on serving from memory.
-    pub(super) async fn release_data_dir(&mut self) -> Result<(), String> {
+    pub(super) async fn release_data_dir(&mut self) -> anyhow::Result<()> {
         self.health.freeze(&self.node);
         self.stop_writing(StopBudget::new(NODE_STOP_TIMEOUT).writes).await;
         self.tasks.join_writers().await;
-        self.node.release_data_dir().await
+        Ok(self.node.release_data_dir().await?)
     }
 
     /// Leaves new connections to the successor, and serves the accepted ones until they end or `timeout` has passed.

@@ -14,7 +14,7 @@ use crate::live::Heartbeats;
 use crate::metrics::{self, Metrics};
 use crate::overview::activity::NodeActivity;
 use crate::recent_lookups::RecentLookups;
-use crate::startup::host::{BoxError, IndexService, Lifecycle, Tasks};
+use crate::startup::host::{IndexService, Lifecycle, Tasks};
 use crate::startup::listeners::BoundAddrs;
 use crate::startup::local_models;
 use crate::{grpc, http, kubernetes, traces};
@@ -98,7 +98,7 @@ impl<'a> Startup<'a> {
     }
 
     /// Loads the tokenizers, and starts the Raft node, which loads the index.
-    pub(super) async fn start_index(&self, node_port: TcpListener) -> Result<IndexService, BoxError> {
+    pub(super) async fn start_index(&self, node_port: TcpListener) -> anyhow::Result<IndexService> {
         let models = local_models::load(self.config.settings.tokenizer_models_dir.clone()).await?;
         let tokenizers = Arc::new(Tokenizers::new(models, self.config.token_limits()));
         let tls = self.credentials.node.as_ref().and_then(PortCertificates::node_tls);
@@ -122,7 +122,7 @@ impl<'a> Startup<'a> {
     }
 
     /// Starts to watch the policy file or the resources in Kubernetes. Returns the record of failed Kubernetes calls.
-    pub(super) async fn start_policy_source(&mut self, node: &Node) -> Result<Failures, String> {
+    pub(super) async fn start_policy_source(&mut self, node: &Node) -> anyhow::Result<Failures> {
         if let Some(file) = self.config.policy_file.clone() {
             let node = node.clone();
             let metrics = Arc::clone(&self.metrics);
@@ -214,7 +214,7 @@ impl<'a> Startup<'a> {
         bound: &BoundAddrs,
         index: &IndexService,
         extension: Option<Arc<dyn Extension>>,
-    ) -> Result<(), BoxError> {
+    ) -> anyhow::Result<()> {
         let parts = grpc::GrpcParts {
             registry: self.registry(&index.node, extension.as_deref()),
             extension,

@@ -1,6 +1,8 @@
 //! Logs and traces. Logs go to standard error through a queue; traces are sent only if an OTLP endpoint is configured.
 
+use crate::config::LogFormat;
 use crate::traces::export;
+use anyhow::Context;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use prefixd_net::log_writer::STDERR;
 use prefixd_net::{audit, escape};
@@ -10,13 +12,16 @@ use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use tracing_subscriber::field::RecordFields;
-use tracing_subscriber::filter::{ParseError, Targets};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
-/// Replaces the filter of the log, of which a process has one.
+/// Libraries whose logs are off by default, because prefixd logs their relevant events itself.
+const SILENCED_LIBRARIES: [&str; 4] = ["kube_client", "kube_runtime", "openraft", "zeromq"];
+
+/// The handle through which a reload replaces the log filter of the process.
 static LOG_FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// The running trace exporter.
@@ -28,20 +33,21 @@ pub struct Telemetry {
 /// Sets up the log of a process.
 ///
 /// # Errors
-/// An invalid filter.
-pub fn start_logging(format: &str, level: &str) -> Result<(), String> {
+/// `level` is an invalid filter, or the process has already set up its log.
+pub fn start_logging(format: LogFormat, level: &str) -> anyhow::Result<()> {
     let (filter, handle) = reload::Layer::new(log_filter(level)?);
     let logs = tracing_subscriber::fmt::layer().with_writer(|| &*STDERR);
+    let has_colors = std::io::stderr().is_terminal();
     let logs = match format {
-        "json" => logs.json().with_filter(filter).boxed(),
-        _ => logs.fmt_fields(EscapedFields).with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed(),
+        LogFormat::Json => logs.json().with_filter(filter).boxed(),
+        LogFormat::Text => logs.fmt_fields(EscapedFields).with_ansi(has_colors).with_filter(filter).boxed(),
     };
     let spans = export::tracer().map(|tracer| {
         let targets = Targets::new().with_target("prefixd", tracing::Level::DEBUG);
         tracing_opentelemetry::layer().with_tracer(tracer.clone()).with_filter(targets)
     });
     let subscriber = tracing_subscriber::registry().with(logs).with(spans);
-    subscriber.try_init().map_err(|error| format!("logging is already set up: {error}"))?;
+    subscriber.try_init().context("logging is already set up")?;
     _ = LOG_FILTER.set(handle);
     std::panic::set_hook(Box::new(log_panic));
     Ok(())
@@ -51,8 +57,8 @@ impl Telemetry {
     /// Sets up the log of a node, and traces if `otlp_endpoint` or the `OTEL_*` variables name a collector.
     ///
     /// # Errors
-    /// An invalid filter.
-    pub fn start(format: &str, level: &str, otlp_endpoint: Option<&str>, node_name: &str) -> Result<Self, String> {
+    /// `level` is an invalid filter, or the process has already set up its log.
+    pub fn start(format: LogFormat, level: &str, otlp_endpoint: Option<&str>, node_name: &str) -> anyhow::Result<Self> {
         let traces = export::start(otlp_endpoint, node_name);
         start_logging(format, level)?;
         if let Some(finding) = export::finding() {
@@ -71,7 +77,7 @@ impl Telemetry {
     }
 }
 
-/// Formats the message and the fields of an event as one line, whatever names they contain.
+/// Formats the message and the fields of an event as one line, so that a name from a caller can't forge log lines.
 struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
@@ -104,18 +110,16 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     STDERR.flush_until(Instant::now() + FLUSH_TIMEOUT);
 }
 
-/// Parses the log filter. Logs of these libraries are off unless the filter names them: prefixd logs what operators need.
-/// The audit log is on unless the filter names it.
-pub(super) fn log_filter(level: &str) -> Result<EnvFilter, String> {
-    let invalid = |error: ParseError| format!("--log-level: {error}");
-    let mut filter = EnvFilter::try_new(level).map_err(invalid)?;
-    for library in
-        ["kube_client", "kube_runtime", "openraft", "zeromq"].into_iter().filter(|library| !level.contains(library))
-    {
-        filter = filter.add_directive(format!("{library}=off").parse().map_err(invalid)?);
+/// Parses the log filter. Unless the filter names them, [`SILENCED_LIBRARIES`] are off and the audit log is on.
+pub(super) fn log_filter(level: &str) -> anyhow::Result<EnvFilter> {
+    let mut filter = EnvFilter::try_new(level).context("--log-level")?;
+    for library in SILENCED_LIBRARIES {
+        if !level.contains(library) {
+            filter = filter.add_directive(format!("{library}=off").parse()?);
+        }
     }
     if !level.contains(audit::TARGET) {
-        filter = filter.add_directive(format!("{}=info", audit::TARGET).parse().map_err(invalid)?);
+        filter = filter.add_directive(format!("{}=info", audit::TARGET).parse()?);
     }
     Ok(filter)
 }

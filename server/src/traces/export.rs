@@ -14,9 +14,8 @@ use opentelemetry_sdk::trace::{BatchSpanProcessor, SdkTracer, SdkTracerProvider,
 use parking_lot::Mutex;
 use prefixd_net::http_stream::connector;
 use prefixd_net::port_runtime::PortRuntime;
-use prefixd_net::{ALPN_GRPC, ALPN_HTTP};
+use prefixd_net::{ALPN_GRPC, ALPN_HTTP, error_chain};
 use prefixd_proto::finding::{Finding, Severity};
-use std::error::Error;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tonic::transport::{Endpoint, Uri};
@@ -40,6 +39,7 @@ pub(crate) fn start(endpoint_flag: Option<&str>, node_name: &str) -> Option<SdkT
     let exporter = match Exporter::new(destination) {
         Ok(exporter) => exporter,
         Err(error) => {
+            let error = error_chain(&*error);
             STATUS.lock().problem = Some(format!("tracing is off because of its configuration: {error}"));
             return None;
         }
@@ -96,7 +96,7 @@ struct Exporter {
 }
 
 impl Exporter {
-    fn new(destination: Destination) -> Result<Self, Box<dyn Error>> {
+    fn new(destination: Destination) -> anyhow::Result<Self> {
         let Destination { url, protocol, timeout, ca, identity } = destination;
         // Parsed here because the SDK's error would quote the URL, which may have a password.
         let uri: Uri = url.parse()?;

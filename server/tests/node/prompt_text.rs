@@ -58,5 +58,6 @@ async fn a_node_does_not_start_with_a_damaged_model() {
     write_model(&dir.path().join("vendor/m"));
     std::fs::write(dir.path().join("vendor/m/tokenizer_config.json"), "{").unwrap();
     let error = prefixd_server::startup::local_models::load(Some(dir.path().to_owned())).await.unwrap_err();
+    let error = prefixd_net::error_chain(&*error);
     assert!(error.contains("--tokenizer-models-dir") && error.contains("vendor/m/tokenizer_config.json"), "{error}");
 }

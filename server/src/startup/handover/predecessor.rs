@@ -4,6 +4,7 @@
 use crate::config::Config;
 use crate::startup::handover::channel::{self, Channel, Message};
 use crate::startup::listeners::{Listeners, Port, Sockets};
+use anyhow::{Context, anyhow, bail};
 use prefixd_net::links::Frames;
 use procfs::process::Process;
 use std::io::{self, ErrorKind};
@@ -69,65 +70,72 @@ pub(crate) struct TakenPorts {
 }
 
 /// Takes the ports and the data directory from the process that has them. Without such a process, binds the ports.
-pub(crate) async fn take_ports(config: &Config) -> Result<TakenPorts, String> {
+pub(crate) async fn take_ports(config: &Config) -> anyhow::Result<TakenPorts> {
     let data_dir = config.settings.data_dir.display();
-    let in_use = |why: String| {
-        format!("{data_dir}: the data directory is in use by another process, which this one can't replace: {why}")
-    };
+    let in_use =
+        || format!("{data_dir}: the data directory is in use by another process, which this one can't replace");
     let attempts = async {
         while let Some(channel) = connect(config).await {
             match take_over(config, channel).await {
-                Err(error) if matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                taken => return taken.map_err(|error| in_use(error.to_string())),
+                Err(error) if is_disconnect(&error) => tokio::time::sleep(RETRY_DELAY).await,
+                taken => return taken.with_context(in_use),
             }
         }
         let (listeners, sockets) = Listeners::inherit(config, &mut Sockets::default())?;
         Ok(TakenPorts { listeners, sockets, predecessor: None })
     };
-    tokio::time::timeout(TAKEOVER_TIMEOUT, attempts)
-        .await
-        .map_err(|_| in_use(format!("no answer within {TAKEOVER_TIMEOUT:?}")))?
+    match tokio::time::timeout(TAKEOVER_TIMEOUT, attempts).await {
+        Ok(taken) => taken,
+        Err(_elapsed) => Err(anyhow!("no answer within {TAKEOVER_TIMEOUT:?}").context(in_use())),
+    }
 }
 
+/// True if the predecessor has closed the channel, usually because it is exiting.
+fn is_disconnect(error: &anyhow::Error) -> bool {
+    let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+    matches!(kind, Some(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe))
+}
+
+/// Connects to the process that uses the data directory, if there is one.
 async fn connect(config: &Config) -> Option<Channel> {
     let address = channel::address(&config.settings.data_dir).await.ok()?;
     let socket = UnixSeqpacket::connect(address).await.ok()?;
     Channel::new(socket).inspect_err(|error| tracing::warn!(%error, "can't take over from a running process")).ok()
 }
 
-async fn take_over(config: &Config, channel: Channel) -> io::Result<TakenPorts> {
+/// Checks that this process can replace the predecessor, inherits its ports, and waits for the data directory.
+async fn take_over(config: &Config, channel: Channel) -> anyhow::Result<TakenPorts> {
     let (message, mut fds) = channel.receive().await?;
     let Message::Offer { node_name, ports, is_ready, has_tokens, models } = message else {
-        return Err(channel::unexpected(message));
+        return Err(channel::unexpected(message).into());
     };
     if node_name != config.node_name {
-        return Err(io::Error::other(format!("its --node-name is {node_name:?}")));
+        bail!("its --node-name is {node_name:?}");
     }
     if has_tokens && config.settings.tenant_token_file.is_none() {
-        return Err(io::Error::other("it has --tenant-token-file. To serve without keys, stop the node first"));
+        bail!("it has --tenant-token-file. To serve without keys, stop the node first");
     }
     if let Some(model) = models.first()
         && config.extension.is_none()
     {
-        return Err(io::Error::other(format!(
+        bail!(
             "its router serves {model:?}, but this process has no setting of the router. To run the index service alone, \
              stop the node first"
-        )));
+        );
     }
     if ports.iter().all(|port| port.addr.port() == 0) {
-        return Err(io::Error::other("it has no fixed port"));
+        bail!("it has no fixed port");
     }
+    // The last descriptor is the live state, and the others are the ports.
     let Some(live_state) = fds.pop().filter(|_| fds.len() == ports.len()) else {
-        return Err(io::Error::other("some of its sockets did not arrive"));
+        bail!("some of its sockets did not arrive");
     };
     let live_state = Some(channel::read_frames(live_state)?);
     let mut offered = Sockets::from_fds(ports, fds);
-    let (listeners, sockets) = Listeners::inherit(config, &mut offered).map_err(io::Error::other)?;
+    let (listeners, sockets) = Listeners::inherit(config, &mut offered)?;
     // A port that is left over suggests a second node that was given this directory by mistake.
     if let Some(Port { flag, addr }) = offered.ports().next() {
-        return Err(io::Error::other(format!("it has {flag} {addr}. To change or remove a port, stop the node first")));
+        bail!("it has {flag} {addr}. To change or remove a port, stop the node first");
     }
     channel.send(&Message::Release, &[]).await?;
     channel.wait_for(&Message::Released).await?;

@@ -3,10 +3,11 @@
 
 use crate::error::usage;
 use crate::print;
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result};
 use clap::{ArgMatches, Command};
+use prefixd_net::error_chain;
 use prefixd_routing_service::settings::{RouterSettings, SETTINGS as ROUTER_SETTINGS};
-use prefixd_server::config::{Config, ServeArgs};
+use prefixd_server::config::{Config, LogFormat, ServeArgs};
 use prefixd_server::startup::host::StartExtension;
 use prefixd_server::startup::listeners::BoundAddrs;
 use prefixd_server::startup::local_models;
@@ -14,6 +15,7 @@ use prefixd_server::startup::process::{Ended, serve};
 use prefixd_server::startup::reload::catch_hangups;
 use prefixd_server::startup::run::{CLOSE_TIMEOUT, open_config};
 use prefixd_server::startup::telemetry::Telemetry;
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
@@ -69,36 +71,31 @@ pub(super) async fn run(Args(args): Args) -> Result<ExitCode> {
     }
     let settings = &config.settings;
     let endpoint = settings.otlp_endpoint.as_deref();
-    let telemetry = Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name)
-        .map_err(|error| anyhow!("{error}"))?;
+    let telemetry = Telemetry::start(settings.log_format, &settings.log_level, endpoint, &config.node_name)?;
     if let Some(finding) = router.missing_frontend() {
         tracing::warn!("{finding}");
     }
     router.log_open_ports(settings);
     let start_router = config.extension.is_some().then_some(prefixd_routing_service::start as StartExtension);
-    let mut rejoins = false;
-    let code = match serve(&config, credentials, start_router, print_addresses).await {
-        Ok(Ended::Stopped) => ExitCode::SUCCESS,
-        Ok(Ended::MustRejoin) => {
-            rejoins = true;
-            ExitCode::FAILURE
-        }
-        Err(error) => {
-            tracing::error!("prefixd is exiting: {error}");
-            ExitCode::FAILURE
-        }
-    };
-    let sent = tokio::task::spawn_blocking(move || telemetry.stop());
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, sent).await;
-    if rejoins {
-        prefixd_net::log_writer::flush_standard_streams();
-        // Replaces this process by a new one with the same arguments, and returns only if that fails.
-        let mut arguments = std::env::args_os();
-        let name = arguments.next().unwrap_or_default();
-        let error = std::process::Command::new("/proc/self/exe").arg0(name).args(arguments).exec();
-        bail!("the node could not restart itself: {error}");
+    let ended = serve(&config, credentials, start_router, print_addresses).await;
+    if let Err(error) = &ended {
+        tracing::error!("prefixd is exiting: {}", error_chain(&**error));
     }
-    Ok(code)
+    let spans_sent = tokio::task::spawn_blocking(move || telemetry.stop());
+    _ = tokio::time::timeout(CLOSE_TIMEOUT, spans_sent).await;
+    match ended {
+        Ok(Ended::Stopped) => Ok(ExitCode::SUCCESS),
+        Ok(Ended::MustRejoin) => Err(restart_process()).context("the node could not restart itself"),
+        Err(_) => Ok(ExitCode::FAILURE),
+    }
+}
+
+/// Replaces this process by a new one with the same arguments. Returns only if that fails.
+fn restart_process() -> io::Error {
+    prefixd_net::log_writer::flush_standard_streams();
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    std::process::Command::new("/proc/self/exe").arg0(name).args(arguments).exec()
 }
 
 /// Prints a valid configuration, and the warnings with which a node would start.
@@ -113,32 +110,36 @@ async fn check(config: &Config, router: &RouterSettings) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Flags that `prefixd ctl` needs on this machine if the node port uses TLS. A certificate for a name isn't valid for
-/// the address that is printed.
+/// Returns the flags that `prefixd ctl` needs on this machine if the node port uses TLS, each with a leading space.
 fn ctl_tls_flags(config: &Config) -> String {
     let settings = &config.settings;
-    if settings.node_tls_cert_file.is_none() {
-        return String::new();
+    let files = (&settings.node_tls_ca_file, &settings.node_tls_cert_file, &settings.node_tls_key_file);
+    let (Some(ca), Some(cert), Some(key)) = files else { return String::new() };
+    let mut flags = format!(" --tls-ca {} --tls-cert {} --tls-key {}", ca.display(), cert.display(), key.display());
+    // A certificate for a host name isn't valid for the IP address that is printed.
+    if let Some(name) = advertised_host_name(config) {
+        flags += &format!(" --tls-server-name {name}");
     }
-    let listed = settings.peers.iter().find(|peer| peer.name == config.node_name).map(|peer| &peer.addr);
-    let host =
-        settings.node_advertise_addr.as_ref().or(listed).and_then(|addr| addr.rsplit_once(':')).map(|(host, _)| host);
-    let name = host.filter(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_err());
-    let files = [
-        ("tls-ca", &settings.node_tls_ca_file),
-        ("tls-cert", &settings.node_tls_cert_file),
-        ("tls-key", &settings.node_tls_key_file),
-    ];
-    let files = files.iter().filter_map(|(flag, file)| Some(format!(" --{flag} {}", file.as_ref()?.display())));
-    files.chain(name.map(|name| format!(" --tls-server-name {name}"))).collect()
+    flags
+}
+
+/// Returns the host name at which the other nodes reach this node; `None` if they use an IP address.
+fn advertised_host_name(config: &Config) -> Option<&str> {
+    let settings = &config.settings;
+    let own_entry = settings.peers.iter().find(|peer| peer.name == config.node_name);
+    let addr = settings.node_advertise_addr.as_ref().or(own_entry.map(|peer| &peer.addr))?;
+    let (host, _port) = addr.rsplit_once(':')?;
+    let is_ip = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    (!is_ip).then_some(host)
 }
 
 /// Prints the address and the purpose of each port; with JSON logs, as a log line.
 fn print_addresses(config: &Config, bound: &BoundAddrs) {
-    let (node, data) = (&config.node_name, config.settings.data_dir.display());
+    let node = &config.node_name;
+    let data = config.settings.data_dir.display();
     let BoundAddrs { grpc, http, internal, node: node_port, .. } = bound;
     let version = env!("CARGO_PKG_VERSION");
-    if config.settings.log_format == "json" {
+    if config.settings.log_format == LogFormat::Json {
         tracing::info!(version, node, %data, %grpc, %http, %internal, %node_port, "listening");
         return;
     }

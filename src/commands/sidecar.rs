@@ -6,6 +6,7 @@ use crate::input::read_engine_key;
 use anyhow::{Context, Result, bail};
 use prefixd_client::flags::Target;
 use prefixd_proto::inferencecache::registered_replica::Role;
+use prefixd_server::config::LogFormat;
 use prefixd_server::config::memory::node_bytes;
 use prefixd_server::startup::reload::catch_hangups;
 use prefixd_server::startup::telemetry::start_logging;
@@ -82,8 +83,8 @@ pub struct Args {
     #[arg(long)]
     check: bool,
     /// Log format: text or json
-    #[arg(long, value_name = "FORMAT", env = "PREFIXD_LOG_FORMAT", default_value = "text", value_parser = ["text", "json"])]
-    pub log_format: String,
+    #[arg(long, value_name = "FORMAT", env = "PREFIXD_LOG_FORMAT", default_value = "text")]
+    pub log_format: LogFormat,
     /// Log level: error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", env = "PREFIXD_LOG_LEVEL", default_value = "info")]
     pub log_level: String,
@@ -150,7 +151,7 @@ impl Args {
 /// Runs the subcommand until SIGTERM or SIGINT.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
     catch_hangups("ignoring SIGHUP: a sidecar has no settings file")?;
-    start_logging(&args.log_format, &args.log_level).map_err(usage)?;
+    start_logging(args.log_format, &args.log_level).map_err(usage)?;
     let engines = args.engines().map_err(usage)?;
     let cluster = RemoteCluster::new(args.target).map_err(usage)?;
     if args.check {

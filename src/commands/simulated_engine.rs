@@ -5,6 +5,7 @@ use crate::error::usage;
 use crate::print;
 use anyhow::{Context, Result};
 use prefixd_client::flags::Target;
+use prefixd_server::config::LogFormat;
 use prefixd_server::startup::telemetry::start_logging;
 use prefixd_sidecar::engine_http::EngineApi;
 use prefixd_sidecar::{EngineSettings, RemoteCluster};
@@ -57,7 +58,7 @@ pub struct Args {
 
 /// Runs the engine and its sidecar until SIGTERM or SIGINT.
 pub(super) async fn run(args: Args) -> Result<ExitCode> {
-    start_logging("text", "warn").map_err(usage)?;
+    start_logging(LogFormat::Text, "warn").map_err(usage)?;
     let Args { addr, target, tenant, model, cache_tokens, prefill_rate, decode_rate, no_sidecar } = args;
     let settings =
         EngineSettings { tenant, ..EngineSettings::new(EngineApi::new(&addr.to_string(), None).map_err(usage)?) };

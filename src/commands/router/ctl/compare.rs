@@ -39,7 +39,7 @@ pub(crate) struct Compare {
     stop: bool,
 }
 
-fn time(text: &str) -> Result<Duration, String> {
+fn time(text: &str) -> parse::Parsed<Duration> {
     parse::duration(Duration::from_secs(1)..=Duration::from_hours(7 * 24))(text)
 }
 

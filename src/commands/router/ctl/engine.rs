@@ -260,7 +260,7 @@ impl EngineArgs {
     }
 }
 
-fn deadline(text: &str) -> Result<Duration, String> {
+fn deadline(text: &str) -> parse::Parsed<Duration> {
     parse::duration(Duration::ZERO..=Duration::from_hours(24))(text)
 }
 

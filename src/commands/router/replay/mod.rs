@@ -12,6 +12,7 @@ use prefixd_client::Client;
 use prefixd_client::flags::{Target, with_next_step_for_own_tenants};
 use prefixd_proto::inferencecache as pb;
 use prefixd_replay::{Cluster, Lookups, Options, PolicyResult, Recording, Results, Scope, trace};
+use prefixd_server::config::LogFormat;
 use prefixd_server::startup::telemetry::start_logging;
 use prefixd_simulator::model::LLAMA_70B;
 use std::io::IsTerminal;
@@ -151,7 +152,7 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 
 /// Runs the subcommand.
 pub(crate) async fn run(args: Args) -> Result<ExitCode> {
-    start_logging("text", "warn").map_err(usage)?;
+    start_logging(LogFormat::Text, "warn").map_err(usage)?;
     let (trace, recording) = read_trace(&args).with_context(|| args.trace.display().to_string()).map_err(usage)?;
     let mut basis = tokio::task::block_in_place(|| Basis::new(&args, &trace, recording.as_ref()));
     let trace = trace.requests;

@@ -34,7 +34,7 @@ impl TargetFlags {
     }
 }
 
-fn target(text: &str) -> Result<Duration, String> {
+fn target(text: &str) -> parse::Parsed<Duration> {
     parse::duration(Duration::from_millis(1)..=Duration::from_hours(1))(text)
 }
 

@@ -146,7 +146,7 @@ impl InternalState {
             }
             AuthError::Forbidden => ErrorResponse::new(StatusCode::FORBIDDEN, "this token is not valid for this path"),
             AuthError::Unavailable(reason) => {
-                tracing::warn!(reason, "token review failed");
+                tracing::warn!(%reason, "token review failed");
                 unavailable("the token reviewer is unavailable")
             }
         })

@@ -19,7 +19,7 @@ use prefixd_routing::journal::RECENT;
 use prefixd_routing::router::{Router, UnregisteredReplica};
 use prefixd_server::config::Config;
 use prefixd_server::config::credentials::read_authorization;
-use prefixd_server::extension::{Extension, UpgradeStatus};
+use prefixd_server::extension::{Extension, PromptKind, UpgradeStatus};
 use prefixd_server::metrics::traffic::LastHour;
 use prefixd_server::overview::{Overview, Window};
 use prefixd_server::recent_lookups::RecentPrompt;
@@ -102,9 +102,9 @@ impl Extension for RouterService {
             .collect()
     }
 
-    fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, is_completion: bool) -> BoxFuture<'a, Option<Vec<u32>>> {
+    fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, kind: PromptKind) -> BoxFuture<'a, Option<Vec<u32>>> {
         Box::pin(async move {
-            let body = if is_completion {
+            let body = if kind == PromptKind::Completion {
                 json!({"model": lookup.model_id, "prompt": lookup.prompt_text})
             } else {
                 json!({"model": lookup.model_id, "messages": [{"role": "user", "content": lookup.prompt_text}]})

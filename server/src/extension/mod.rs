@@ -1,8 +1,8 @@
 //! The interface between the index service and another part that runs in the same node. The binary plugs the router
-//! in here, and this crate depends on nothing of it.
+//! in here, so this crate doesn't depend on the router.
 //!
 //! An extension declares its settings in [`crate::config::extension`], is started with a
-//! [`Host`](crate::startup::host::Host), and is then called through [`Extension`]. Every call of the contract also
+//! [`Host`](crate::startup::host::Host), and is then called through [`Extension`]. Every call of the gRPC API also
 //! works without an extension.
 
 use crate::config::Config;
@@ -25,7 +25,7 @@ pub trait Extension: AdminExtension {
     /// Returns the current problems of the extension.
     fn findings(&self) -> Vec<Finding>;
 
-    /// Adds the metrics of the extension to a page.
+    /// Adds the metrics of the extension to a registry.
     fn register_metrics(&self, registry: &mut Registry);
 
     /// Returns the extension's traffic on this node, which overviews add to the lookups. Blocking.
@@ -52,10 +52,11 @@ pub trait Extension: AdminExtension {
     /// Returns the prompts that the extension has recently sent to a replica, for FindAncestors.
     fn recent_prompts(&self, replica: &ReplicaId) -> Vec<RecentPrompt>;
 
-    /// Returns the token ids of a lookup's `prompt_text`, as a completion or else as a message of a chat.
-    fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, is_completion: bool) -> BoxFuture<'a, Option<Vec<u32>>>;
+    /// Returns the token ids of a lookup's `prompt_text`; `None` if the text can't be tokenized.
+    fn token_ids<'a>(&'a self, lookup: &'a LookupRouteRequest, kind: PromptKind) -> BoxFuture<'a, Option<Vec<u32>>>;
 
-    /// Returns the state that the extension shares with other nodes. Its snapshot must end with `Synced`.
+    /// Returns the state that the extension shares with other nodes. The initial state that it sends to a peer
+    /// must end with a `Synced` frame.
     fn shared_state(&self) -> Arc<dyn SharedState>;
 
     /// Returns what the old and the new process of an upgrade must know of the extension.
@@ -77,12 +78,21 @@ pub trait Extension: AdminExtension {
     fn flush(&self);
 }
 
-/// The state of an extension that matters to an upgrade in place. The default is that of a node without one.
+/// How the text of a lookup becomes a prompt.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum PromptKind {
+    /// The text is the whole prompt.
+    Completion,
+    /// The text is a user's message, to which the model's chat template is applied.
+    ChatMessage,
+}
+
+/// The state of an extension that matters to an upgrade in place. The default describes a node without an extension.
 #[derive(Debug, Default)]
 pub struct UpgradeStatus {
     /// The models that this process serves. Its successor must serve them before it takes over.
     pub models: BTreeSet<String>,
-    /// Why no other process may take over now.
+    /// The message with which a successor is refused, while the extension can't be handed over.
     pub refusal: Option<&'static str>,
     /// True while responses to clients are in flight.
     pub is_busy: bool,

@@ -11,6 +11,7 @@ pub mod time;
 
 use crate::advice;
 use crate::auth::{Audience, AuthError, HttpTokens};
+use crate::extension::PromptKind;
 use crate::http::loaded::LoadedNode;
 use crate::http::overview::Overviews;
 use crate::http::{page, same_site};
@@ -157,18 +158,20 @@ impl InternalState {
         self.loaded.get().map(|loaded| &loaded.node).ok_or_else(loading)
     }
 
-    /// Returns the token ids of a lookup's text, which is the text of a completion or else a message of a chat.
-    async fn token_ids(&self, lookup: &LookupRouteRequest, is_completion: bool) -> Option<Vec<u32>> {
+    /// Returns the token ids of a lookup's text.
+    async fn token_ids(&self, lookup: &LookupRouteRequest, kind: PromptKind) -> Option<Vec<u32>> {
         let LoadedNode { extension, tokenizers, .. } = self.loaded.get()?;
         if let Some(extension) = extension {
-            return extension.token_ids(lookup, is_completion).await;
+            return extension.token_ids(lookup, kind).await;
         }
         let LookupRouteRequest { tenant_id, model_id, prompt_text, .. } = lookup;
         let deadline = tokio::time::Instant::now() + tokenizers.limits().timeout;
-        if is_completion {
-            return tokenizers.completion_tokens(tenant_id, model_id, prompt_text, deadline).await.ok();
+        match kind {
+            PromptKind::Completion => {
+                tokenizers.completion_tokens(tenant_id, model_id, prompt_text, deadline).await.ok()
+            }
+            PromptKind::ChatMessage => tokenizers.message_tokens(tenant_id, model_id, prompt_text, deadline).await.ok(),
         }
-        tokenizers.message_tokens(tenant_id, model_id, prompt_text, deadline).await.ok()
     }
 
     /// Reads the whole body within the timeout.
@@ -258,7 +261,10 @@ async fn run_probe(state: InternalState, request: Request) -> Result<Response, E
 async fn explain_lookup(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
     state.authorize(request.headers(), InternalPath::Explain).await?;
     check_method(&request, &[Method::POST])?;
-    let is_completion = request.uri().query() == Some("prompt=completion");
+    let kind = match request.uri().query() {
+        Some("prompt=completion") => PromptKind::Completion,
+        _ => PromptKind::ChatMessage,
+    };
     let body = state.read_body(request, MAX_LOOKUP_BYTES).await?;
     let text = str::from_utf8(&body).map_err(|_| bad_request("the request is not UTF-8 text"))?;
     let mut lookup = lookup_request(text).map_err(bad_request)?;
@@ -266,7 +272,7 @@ async fn explain_lookup(State(state): State<InternalState>, request: Request) ->
     let permit = state.explanations.clone().try_acquire_owned().map_err(busy)?;
     let node = state.node()?.clone();
     if !lookup.prompt_text.is_empty() && lookup.token_ids.is_empty() && lookup.block_hashes.is_empty() {
-        lookup.token_ids = state.token_ids(&lookup, is_completion).await.unwrap_or_default();
+        lookup.token_ids = state.token_ids(&lookup, kind).await.unwrap_or_default();
     }
     let explain = move || {
         let _permit = permit;

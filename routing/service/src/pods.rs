@@ -226,7 +226,9 @@ fn engines(client: &Client, source: &PodSource, failures: &Failures) -> BoxStrea
                         let selector = selector?;
                         if current.as_ref() != Some(&selector) {
                             pods = match selector.clone() {
-                                Some(selector) => selected(api.clone(), selector, failures.clone(), what.clone()).boxed(),
+                                Some(selector) => {
+                                    selected(api.clone(), selector, failures.clone(), what.clone()).boxed()
+                                }
                                 None => stream::iter([Vec::new()]).chain(stream::pending()).boxed(),
                             };
                             current = Some(selector);

@@ -1,6 +1,6 @@
-//! The file of `--tenant-token-file`. Each line is `TOKEN [RIGHT:]TENANT,… [OPTION=VALUE]…`, and a token on several lines
-//! has the rights of all of them. docs/secure-a-cluster.md explains the rights and the options. The rights and options
-//! of one token form its [`Key`].
+//! The file of `--tenant-token-file`. Each line is `TOKEN [RIGHT:]TENANT,… [OPTION=VALUE]…`, and a token on several
+//! lines has the rights of all of them. docs/secure-a-cluster.md explains the rights and the options. The rights and
+//! options of one token form its [`Key`].
 
 use crate::auth::token_file::{LineError, TokenFileError, check_token, token_lines};
 use crate::auth::{TokenHash, token_hash};

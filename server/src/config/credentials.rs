@@ -226,7 +226,10 @@ impl Credentials {
             tracing::warn!(addr = %internal, "--internal-addr needs no token: anyone who can connect can set policies");
         }
         if is_exposed(internal) && self.internal.is_none() && !self.http_tokens.allows_everyone() {
-            tracing::warn!(addr = %internal, "--internal-addr has no TLS: the controller's tokens are sent unencrypted");
+            tracing::warn!(
+                addr = %internal,
+                "--internal-addr has no TLS: the controller's tokens are sent unencrypted"
+            );
         }
         if is_exposed(node) && self.node.is_none() {
             tracing::warn!(addr = %node, "--node-addr has no TLS: anyone who can connect can change all data");

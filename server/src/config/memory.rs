@@ -26,8 +26,8 @@ pub(crate) enum TooLittleMemory {
     #[error("this node has {mib} MiB of memory, but needs at least {} MiB: raise its memory limit", MIN_BYTES / MIB)]
     ForAnyNode { mib: u64 },
     #[error(
-        "this node has {mib} MiB of memory, but its settings need at least {needed_mib} MiB: raise its memory limit, or \
-         lower --max-index-bytes, --max-call-bytes or --max-message-bytes"
+        "this node has {mib} MiB of memory, but its settings need at least {needed_mib} MiB: raise its memory limit, \
+         or lower --max-index-bytes, --max-call-bytes or --max-message-bytes"
     )]
     ForSettings { mib: u64, needed_mib: u64 },
 }

@@ -53,7 +53,8 @@ impl Config {
         }
     }
 
-    /// Connection limit of the gRPC port. If callers authenticate, a full port evicts a connection of the largest caller.
+    /// Connection limit of the gRPC port. If callers authenticate, a full port evicts a connection of the largest
+    /// caller.
     pub fn grpc_connections(&self) -> ConnectionLimiter {
         if self.settings.tenant_token_file.is_some() || self.settings.tls_client_ca_file.is_some() {
             ConnectionLimiter::evicting_largest_caller(self.max_connections())

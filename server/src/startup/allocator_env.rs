@@ -1,5 +1,5 @@
-//! Environment variables for the memory allocator. The allocator reads them before `main`, so whoever starts a node must
-//! set them: the container image, `prefixd dev` and the benchmarks do. See "Memory" in docs/operate-a-cluster.md.
+//! Environment variables for the memory allocator. The allocator reads them before `main`, so whoever starts a node
+//! must set them: the container image, `prefixd dev` and the benchmarks do. See "Memory" in docs/operate-a-cluster.md.
 
 use std::ffi::OsStr;
 

@@ -86,7 +86,8 @@ pub struct BoundAddrs {
     pub internal: SocketAddr,
     /// gRPC between nodes.
     pub node: SocketAddr,
-    /// The ports of the extension, by the key of their setting without `_addr`. Settings with several ports are omitted.
+    /// The ports of the extension, by the key of their setting without `_addr`. Settings with several ports are
+    /// omitted.
     #[serde(flatten)]
     pub extension: BTreeMap<String, SocketAddr>,
 }

@@ -267,7 +267,8 @@ impl RunningNode {
     }
 
     /// Leaves new connections to the successor, and serves the accepted ones until they end or `timeout` has passed.
-    /// Until `stop`, it also waits for the responses of the extension and for `earlier_process`, however long they take.
+    /// Until `stop`, it also waits for the responses of the extension and for `earlier_process`, however long they
+    /// take.
     pub(super) async fn retire(mut self, timeout: Duration, stop: CancellationToken, earlier_process: ProcessExit) {
         self.lifecycle.accepting.hand_over();
         self.lifecycle.stopping.cancel();

@@ -1,5 +1,5 @@
-//! Reads and writes the W3C trace context in HTTP headers. Without an exporter, spans are disabled, and the headers stay
-//! as they are.
+//! Reads and writes the W3C trace context in HTTP headers. Without an exporter, spans are disabled, and the headers
+//! stay as they are.
 
 use axum::http::HeaderMap;
 use opentelemetry::Context;

@@ -1,5 +1,5 @@
-//! The `OTEL_*` variables that the OpenTelemetry SDK leaves to the program. The SDK reads the sampler, the resource, the
-//! headers, the compression and the limits itself.
+//! The `OTEL_*` variables that the OpenTelemetry SDK leaves to the program. The SDK reads the sampler, the resource,
+//! the headers, the compression and the limits itself.
 //!
 //! Source: <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>.
 

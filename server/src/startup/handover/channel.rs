@@ -48,8 +48,9 @@ pub(super) enum Message {
 
 /// Returns the socket address of the process that uses a data directory.
 ///
-/// The address is abstract, so a crash leaves no file behind, and it belongs to the same network namespace as the ports.
-/// It contains the inode instead of the path, because containers may mount different directories at the same path.
+/// The address is abstract, so a crash leaves no file behind, and it belongs to the same network namespace as the
+/// ports. It contains the inode instead of the path, because containers may mount different directories at the same
+/// path.
 pub(super) async fn address(data_dir: &Path) -> io::Result<PathBuf> {
     let metadata = tokio::time::timeout(STAT_TIMEOUT, tokio::fs::metadata(data_dir)).await??;
     Ok(format!("\0prefixd/{}/{}", metadata.dev(), metadata.ino()).into())

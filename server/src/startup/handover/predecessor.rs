@@ -119,8 +119,8 @@ async fn take_over(config: &Config, channel: Channel) -> anyhow::Result<TakenPor
         && config.extension.is_none()
     {
         bail!(
-            "its router serves {model:?}, but this process has no setting of the router. To run the index service alone, \
-             stop the node first"
+            "its router serves {model:?}, but this process has no setting of the router. To run the index service \
+             alone, stop the node first"
         );
     }
     if ports.iter().all(|port| port.addr.port() == 0) {

@@ -123,7 +123,8 @@ impl Successor {
         _ = self.channel.send(&Message::Refused { reason }, &[]).await;
     }
 
-    /// Lets the successor open the data directory, and waits until it serves. A successor that takes too long is killed.
+    /// Lets the successor open the data directory, and waits until it serves. A successor that takes too long is
+    /// killed.
     pub(crate) async fn start(self, live_state: Frames) -> io::Result<LiveStateWriter> {
         let writer = LiveStateWriter::spawn(self.live_state, live_state);
         self.channel.send(&Message::Released, &[]).await?;

@@ -15,6 +15,7 @@ from prefixd._proto import inferencecache_pb2 as pb
 _REQUESTS: dict[str, type[Message]] = {
     "LookupRoute": pb.LookupRouteRequest,
     "GetCacheState": pb.GetCacheStateRequest,
+    "ReportCacheState": pb.CacheStateUpdate,
     "PublishEvent": pb.CacheEvent,
     "Register": engine_pb.RegisterRequest,
     "Report": engine_pb.ReportRequest,
@@ -32,6 +33,7 @@ class FakeNode(grpc.GenericRpcHandler):
     events: Callable[[pb.StreamEventsRequest], Iterator[pb.CacheEvent]] = lambda _request: iter(())
     code: grpc.StatusCode | None = None
     hangs: bool = False
+    max_calls: int | None = None
     stops_after_events: bool = False
     credentials: grpc.ServerCredentials | None = None
     requests: list[Any] = field(default_factory=list)
@@ -39,7 +41,7 @@ class FakeNode(grpc.GenericRpcHandler):
     released: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self) -> None:
-        self._server = grpc.server(ThreadPoolExecutor(16), handlers=[self])
+        self._server = grpc.server(ThreadPoolExecutor(16), handlers=[self], maximum_concurrent_rpcs=self.max_calls)
         if self.credentials is None:
             port = self._server.add_insecure_port("127.0.0.1:0")
         else:

@@ -1,5 +1,6 @@
 """What the client does when nodes fail."""
 
+import asyncio
 import time
 from collections.abc import Callable
 from typing import Any
@@ -56,6 +57,21 @@ async def test_a_node_that_never_answers_leaves_time_for_the_others(connect: Con
     for _ in range(4):
         assert (await result(client.lookup_route("m", [1]))).reason == "good"
     assert len(stuck.requests) == 1
+
+
+async def test_a_busy_event_loop_retries_a_report_that_a_node_refuses_unread(fake_node: Fake) -> None:
+    async def block_the_loop() -> None:
+        while True:
+            time.sleep(0.003)  # noqa: ASYNC251
+            await asyncio.sleep(0)
+
+    overloaded = fake_node(max_calls=0)
+    blocker = asyncio.create_task(block_the_loop())
+    async with prefixd.AsyncClient(overloaded.address, write_timeout=0.5) as client:
+        reports = [client.report_blocks("r", "m", [bytes(8)], 16) for _ in range(20)]
+        errors = await asyncio.gather(*reports, return_exceptions=True)
+    blocker.cancel()
+    assert {type(error) for error in errors} == {prefixd.UnavailableError}
 
 
 async def test_a_lookup_never_raises_because_of_the_cluster(connect: Connect, fake_node: Fake, unused_address: str) -> None:

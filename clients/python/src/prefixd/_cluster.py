@@ -38,13 +38,14 @@ class _Connection:
         self._channel: Any = None
         self._calls: dict[str, Any] = {}
 
-    def _stub(self, method: Method[Response], kind: str) -> Any:
+    def _stub(self, method: Method[Response]) -> Any:
         with self._lock:
             if method.path not in self._calls:
                 if self._channel is None:
                     self._channel = self._create_channel()
                     self._on_channel()
-                self._calls[method.path] = getattr(self._channel, kind)(
+                create_stub = self._channel.unary_stream if method.streams_responses else self._channel.unary_unary
+                self._calls[method.path] = create_stub(
                     method.path, request_serializer=_serialize, response_deserializer=method.response.FromString
                 )
             return self._calls[method.path]
@@ -59,12 +60,6 @@ class _Connection:
 
     def _on_channel(self) -> None:
         """Called after the channel was created."""
-
-    def _prepare(self, method: Method[Response], request: Message) -> tuple[Any, Any]:
-        """Returns the stub of a method, and its argument."""
-        if method.streams_requests:
-            return self._stub(method, "stream_unary"), iter([request])
-        return self._stub(method, "unary_stream" if method.streams_responses else "unary_unary"), request
 
 
 class Node(_Connection):
@@ -95,14 +90,14 @@ class Node(_Connection):
 
     def start(self, method: Method[Response], request: Message, timeout: float, on_outcome: Callable[[Any], None]) -> Any:
         """Starts a call. Passes it to `on_outcome` when it has ended, or when the node has accepted its stream."""
-        stub, argument = self._prepare(method, request)
+        stub = self._stub(method)
         metadata = self._config.metadata(method.kind)
         if not method.streams_responses:
-            call = stub.future(argument, timeout=timeout, metadata=metadata)
+            call = stub.future(request, timeout=timeout, metadata=metadata)
             call.add_done_callback(on_outcome)
             return call
         with _untraced():
-            stream = stub(argument, metadata=metadata)
+            stream = stub(request, metadata=metadata)
 
         def wait_for_headers() -> None:
             stream.initial_metadata()
@@ -123,12 +118,12 @@ class AsyncNode(_Connection):
 
     def start(self, method: Method[Response], request: Message, timeout: float) -> Any:
         """Starts a call. The timeout doesn't apply to streams."""
-        stub, argument = self._prepare(method, request)
+        stub = self._stub(method)
         metadata = self._config.metadata(method.kind)
         if not method.streams_responses:
-            return stub(argument, timeout=timeout, metadata=metadata)
+            return stub(request, timeout=timeout, metadata=metadata)
         with _untraced():
-            return stub(argument, metadata=metadata)
+            return stub(request, metadata=metadata)
 
     async def close(self) -> None:
         """Closes the connection."""

@@ -21,14 +21,15 @@ class Method(Generic[Response]):
     path: str
     response: type[Response]
     kind: Kind = Kind.READ
-    streams_requests: bool = False
     streams_responses: bool = False
 
 
 _CACHE, _ENGINES = "/inferencecache.v1alpha1.InferenceCache/", "/prefixd.engine.v1.EngineReports/"
 LOOKUP_ROUTE = Method(_CACHE + "LookupRoute", pb.LookupRouteResponse)
 GET_CACHE_STATE = Method(_CACHE + "GetCacheState", pb.GetCacheStateResponse)
-REPORT_CACHE_STATE = Method(_CACHE + "ReportCacheState", pb.Ack, Kind.WRITE, streams_requests=True)
+# On the wire, a stream of one update is a unary call. If a node fails a request stream early, grpc.aio can replace the
+# node's status with CANCELLED or INTERNAL, which would prevent the retry.
+REPORT_CACHE_STATE = Method(_CACHE + "ReportCacheState", pb.Ack, Kind.WRITE)
 PUBLISH_EVENT = Method(_CACHE + "PublishEvent", pb.Ack, Kind.WRITE)
 STREAM_CACHE_EVENTS = Method(_CACHE + "StreamCacheEvents", pb.CacheEvent, streams_responses=True)
 STREAM_METRICS = Method(_CACHE + "StreamMetrics", pb.Metric, streams_responses=True)

@@ -59,6 +59,11 @@ ci *PARTS:
 nightly *PARTS:
     .ci/nightly {{ PARTS }}
 
+# Run a deployment like production for two hours, with random faults
+[group('check')]
+endurance *FLAGS:
+    tests/endurance/run.sh {{ FLAGS }}
+
 # Check the Go client
 [group('check')]
 check-go:

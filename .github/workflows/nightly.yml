@@ -23,6 +23,7 @@ jobs:
           - seeds
           - rustdoc
           - chaos
+          - endurance
           - losses
           - upgrade
           - elections

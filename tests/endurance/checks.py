@@ -1,0 +1,62 @@
+"""The checks after each fault. They run while the traffic continues, and raise `Failure`."""
+
+import functools
+import pathlib
+
+from deployment import Failure, eventually
+
+# A comparison that has to skip more of the entries proves too little.
+MAX_CHANGED_SHARE = 0.25
+
+
+def check_processes(processes):
+    for process in processes:
+        if process.child.poll() is not None:
+            raise Failure(f"{process.name} has exited with {process.child.returncode}")
+        if "panicked" in pathlib.Path(f"{process.name}.log").read_text():
+            raise Failure(f"{process.name} has panicked")
+
+
+async def check_digests(nodes):
+    """Waits until all nodes have applied what any node has applied, and compares their digests at that log index."""
+    index = max([(await node.query("digest"))["index"] for node in nodes])
+    digests = {}
+    for node in nodes:
+        response = await eventually(functools.partial(node.query, "digest", f"--at={index}"))
+        digests[node.name] = response["digest"]
+    if len(set(digests.values())) > 1:
+        raise Failure(f"the digests at log index {index} differ: {digests}")
+
+
+async def check_entries(nodes, tenant, durable_reports, watcher):
+    """Compares the entries of a tenant with the acknowledged reports and with the watcher's copy."""
+    await wait_for_watcher(durable_reports, watcher)
+    watcher.changed.clear()
+    acknowledged = durable_reports.unexpired_entries()
+    # If the digests agree, the entries of one node stand for those of all nodes.
+    await check_digests(nodes)
+    listing = await nodes[0].query("entries", f"--tenant={tenant}", "--limit=1000000")
+    listed = {(entry["replica"], bytes.fromhex(entry["hash"])) for entry in listing["entries"]}
+    lost = acknowledged - listed
+    if lost:
+        raise Failure(f"{len(lost)} of {len(acknowledged)} acknowledged reports are lost, such as {lost.pop()}")
+
+    # An entry that changed during the listing may or may not be listed.
+    await wait_for_watcher(durable_reports, watcher)
+    if len(watcher.changed) > MAX_CHANGED_SHARE * len(listed):
+        raise Failure(f"{len(watcher.changed)} of the watcher's entries changed while {len(listed)} were listed")
+    missing = listed - watcher.entries - watcher.changed
+    surplus = watcher.entries - listed - watcher.changed
+    if missing or surplus:
+        raise Failure(f"the watcher lacks {len(missing)} of {len(listed)} entries, and has {len(surplus)} others")
+
+
+async def wait_for_watcher(durable_reports, watcher):
+    """Waits until the watcher has received all changes that were committed before this call."""
+    marker = await durable_reports.report()
+
+    async def check_received():
+        if not watcher.is_complete or marker not in watcher.entries:
+            raise Failure("the watcher doesn't receive a new entry")
+
+    await eventually(check_received)

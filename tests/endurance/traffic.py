@@ -1,0 +1,136 @@
+"""The users of the index: gateways, a watcher, and a producer that remembers which reports were acknowledged."""
+
+import asyncio
+import collections
+import dataclasses
+import random
+import time
+
+from prefixd import EventType, UnavailableError
+
+from engines import BLOCK_TOKENS, HASH_BYTES, MODEL, Segment
+
+# The default TTL, less the time that a check may take.
+GUARANTEED_SECONDS = 25 * 60
+
+
+@dataclasses.dataclass(slots=True)
+class Lookup:
+    """The blocks of one prompt that an engine had cached, and the blocks that the index found for that engine."""
+
+    time: float
+    producer: str
+    cached: int
+    found: int
+    has_failed: bool
+
+
+class Gateway:
+    """Plays the conversations of one tenant. Each turn is looked up, and then computed by the conversation's engine."""
+
+    def __init__(self, client, engines, turn_blocks):
+        self.client = client
+        self.engines = engines
+        self.turn_blocks = turn_blocks
+        self.system_prompts = [Segment(8), Segment(24)]
+        self.finished = collections.deque(maxlen=4000)
+        # The lookups of all turns but the first of each conversation.
+        self.turn_lookups = []
+        # The lookups of finished conversations, many of which the engines have evicted.
+        self.late_lookups = []
+
+    async def play_conversations(self):
+        while True:
+            engine = random.choice(self.engines)
+            prompt = [random.choice(self.system_prompts)]
+            for turn in range(random.randint(2, 8)):
+                await asyncio.sleep(random.uniform(5, 25))
+                prompt.append(Segment(random.randint(2, 2 * self.turn_blocks), parent=prompt[-1]))
+                lookup = await self.look_up(engine, prompt)
+                if turn > 0:
+                    self.turn_lookups.append(lookup)
+                engine.compute(prompt)
+            self.finished.append((engine, prompt))
+
+    async def look_up_finished_conversations(self):
+        while True:
+            await asyncio.sleep(0.5)
+            if self.finished:
+                engine, prompt = random.choice(self.finished)
+                self.late_lookups.append(await self.look_up(engine, prompt))
+
+    async def look_up(self, engine, prompt):
+        tokens = []
+        for segment in prompt:
+            tokens += segment.tokens()
+        cached = engine.cached_blocks(prompt)
+        route = await self.client.lookup_route(MODEL, tokens)
+        found_tokens = sum(score.matched_tokens for score in route.replicas if score.replica_id == engine.name)
+        return Lookup(time.monotonic(), engine.producer, cached, found_tokens // BLOCK_TOKENS, route.error is not None)
+
+
+class Watcher:
+    """Keeps a copy of one tenant's entries from the event stream. An entry is a pair of a replica and a hash."""
+
+    def __init__(self, client):
+        self.client = client
+        self.entries = set()
+        # The entries that events have named since a check last cleared this set.
+        self.changed = set()
+        self.is_complete = False
+
+    async def watch(self):
+        async for event in self.client.stream_cache_events(initial_entries=True):
+            entry = (event.replica_id, event.prefix_hash)
+            match event.type:
+                case EventType.LISTING_STARTED:
+                    self.is_complete = False
+                    self.remove(set(self.entries))
+                case EventType.LISTING_FINISHED:
+                    self.is_complete = True
+                case EventType.PREFIX_ADDED:
+                    self.entries.add(entry)
+                    self.changed.add(entry)
+                case EventType.PREFIX_EVICTED:
+                    self.remove({entry})
+                case EventType.ALL_CLEARED:
+                    self.remove({(replica, block) for replica, block in self.entries if replica == event.replica_id})
+
+    def remove(self, entries):
+        self.entries -= entries
+        self.changed |= entries
+
+
+class DurableReports:
+    """Reports entries that nobody reports again, so a lost report stays lost."""
+
+    REPLICA = "durable"
+
+    def __init__(self, client):
+        self.client = client
+        # The time at which each acknowledged entry was sent.
+        self.acknowledged = {}
+        # Held during a repair that discards the latest reports by design, such as the restore of a backup.
+        self.pause = asyncio.Lock()
+
+    async def report_continuously(self):
+        while True:
+            await asyncio.sleep(0.25)
+            async with self.pause:
+                try:
+                    await self.report()
+                except UnavailableError:
+                    pass
+
+    async def report(self):
+        """Reports a new entry, and returns it."""
+        block = random.randbytes(HASH_BYTES)
+        sent_at = time.monotonic()
+        await self.client.report_blocks(self.REPLICA, "durable", [block], BLOCK_TOKENS)
+        entry = (self.REPLICA, block)
+        self.acknowledged[entry] = sent_at
+        return entry
+
+    def unexpired_entries(self):
+        oldest = time.monotonic() - GUARANTEED_SECONDS
+        return {entry for entry, sent_at in self.acknowledged.items() if sent_at > oldest}

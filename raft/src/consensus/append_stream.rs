@@ -23,26 +23,26 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// Unanswered requests per stream. The flow control of HTTP/2 limits their size.
-const IN_FLIGHT: usize = 32;
+const MAX_IN_FLIGHT: usize = 32;
 /// Name of the call in errors and log lines.
-const WHAT: &str = "append";
+const CALL_NAME: &str = "append";
 
 type Answer = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 /// Stream that openraft expects: answers in the order of the requests.
-pub(crate) type Appending<'s> = Result<BoxStream<'s, Answer>, RPCError<TypeConfig>>;
+pub(crate) type AnswerStreamResult<'s> = Result<BoxStream<'s, Answer>, RPCError<TypeConfig>>;
 
 /// Request without an answer yet.
-struct Sent {
+struct PendingRequest {
     prev: Option<LogId>,
     last: Option<LogId>,
     has_entries: bool,
-    limit: Duration,
+    timeout: Duration,
 }
 
-impl Sent {
-    fn new(rpc: &AppendEntriesRequest<TypeConfig>, limit: Duration) -> Self {
+impl PendingRequest {
+    fn new(rpc: &AppendEntriesRequest<TypeConfig>, timeout: Duration) -> Self {
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        Self { prev: rpc.prev_log_id, last, has_entries: !rpc.entries.is_empty(), limit }
+        Self { prev: rpc.prev_log_id, last, has_entries: !rpc.entries.is_empty(), timeout }
     }
 }
 
@@ -53,13 +53,17 @@ struct Session<'s, S> {
     /// `None` once there is nothing more to send.
     sending: Option<(S, mpsc::Sender<wire::AppendEntriesRequest>)>,
     answers: Streaming<wire::AppendEntriesResponse>,
-    pending: VecDeque<Sent>,
+    pending: VecDeque<PendingRequest>,
     /// Time since which the first of `pending` has been the oldest unanswered request.
     waiting_since: Instant,
 }
 
 /// Sends requests as they come. The time limit of a request begins when the one before it is answered.
-pub(crate) fn append<'s, S>(link: &'s mut PeerLink, mut input: S, option: RPCOption) -> BoxFuture<'s, Appending<'s>>
+pub(crate) fn append<'s, S>(
+    link: &'s mut PeerLink,
+    mut input: S,
+    option: RPCOption,
+) -> BoxFuture<'s, AnswerStreamResult<'s>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
 {
@@ -68,17 +72,17 @@ where
         if first.entries.is_empty() {
             return stream_append_sequential(link, stream::iter([first]), option).await;
         }
-        let (send, outgoing) = mpsc::channel(IN_FLIGHT);
+        let (send, outgoing) = mpsc::channel(MAX_IN_FLIGHT);
         let message = append_to_wire(&link.network.me, link.target, &first)?;
-        let limit = link.append_timeout(&message);
-        let pending = VecDeque::from([Sent::new(&first, limit)]);
+        let timeout = link.append_timeout(&message);
+        let pending = VecDeque::from([PendingRequest::new(&first, timeout)]);
         // Can't fail: the channel has room for all unanswered requests.
         let _sent = send.try_send(message);
         let mut client = link.client(Purpose::Raft)?;
-        let answers = match tokio::time::timeout(limit, client.stream_append(ReceiverStream::new(outgoing))).await {
+        let answers = match tokio::time::timeout(timeout, client.stream_append(ReceiverStream::new(outgoing))).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Err(link.status_error(WHAT, &status).into()),
-            Err(_) => return Err(link.timeout_error(WHAT, limit).into()),
+            Ok(Err(status)) => return Err(link.status_error(CALL_NAME, &status).into()),
+            Err(_) => return Err(link.timeout_error(CALL_NAME, timeout).into()),
         };
         let session = Session { link, sending: Some((input, send)), answers, pending, waiting_since: Instant::now() };
         Ok(stream::unfold(Some(session), |session| async { session?.next().await }).boxed())
@@ -92,15 +96,15 @@ where
     /// Waits for the next answer. Also returns the session if the stream continues.
     async fn next(mut self) -> Option<(Answer, Option<Self>)> {
         loop {
-            let has_room = self.pending.len() < IN_FLIGHT;
+            let has_room = self.pending.len() < MAX_IN_FLIGHT;
             let sending = self.sending.as_mut().filter(|_| has_room);
             let is_sending = sending.is_some();
             let next = async { sending?.0.next().await };
-            let limit = self.pending.front().map(|sent| sent.limit);
+            let timeout = self.pending.front().map(|sent| sent.timeout);
             let waiting_since = self.waiting_since;
             let late = async {
-                tokio::time::sleep_until(waiting_since + limit?).await;
-                limit
+                tokio::time::sleep_until(waiting_since + timeout?).await;
+                timeout
             };
             tokio::select! {
                 biased;
@@ -121,7 +125,7 @@ where
                     }
                 }
                 Some(missed) = late => {
-                    return Some((Err(self.link.timeout_error(WHAT, missed).into()), None));
+                    return Some((Err(self.link.timeout_error(CALL_NAME, missed).into()), None));
                 }
             }
         }
@@ -130,31 +134,31 @@ where
     fn send(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), RPCError<TypeConfig>> {
         let message = append_to_wire(&self.link.network.me, self.link.target, rpc)?;
         let Some((_, send)) = &self.sending else { return Ok(()) };
-        let limit = self.link.append_timeout(&message);
+        let timeout = self.link.append_timeout(&message);
         // Fails if the connection is closed; then the answers contain the error.
         let _sent = send.try_send(message);
         if self.pending.is_empty() {
             self.waiting_since = Instant::now();
         }
-        self.pending.push_back(Sent::new(rpc, limit));
+        self.pending.push_back(PendingRequest::new(rpc, timeout));
         Ok(())
     }
 
     fn next_result(mut self, answer: Result<Option<wire::AppendEntriesResponse>, Status>) -> (Answer, Option<Self>) {
         let message = match answer {
             Ok(Some(message)) => message,
-            Ok(None) => return (Err(self.link.failed(WHAT, "the peer closed the stream").into()), None),
-            Err(status) => return (Err(self.link.status_error(WHAT, &status).into()), None),
+            Ok(None) => return (Err(self.link.call_error(CALL_NAME, "the peer closed the stream").into()), None),
+            Err(status) => return (Err(self.link.status_error(CALL_NAME, &status).into()), None),
         };
         let Some(sent) = self.pending.pop_front() else {
-            return (Err(self.link.failed(WHAT, "answer without a request").into()), None);
+            return (Err(self.link.call_error(CALL_NAME, "answer without a request").into()), None);
         };
         self.waiting_since = Instant::now();
         self.link.record_answer();
         if sent.has_entries {
             self.link.record_accepted();
         }
-        let result = match self.link.append_answer(&message, sent.prev, sent.last) {
+        let result = match self.link.decode_append_answer(&message, sent.prev, sent.last) {
             Ok(result) => result,
             Err(error) => return (Err(error.into()), None),
         };

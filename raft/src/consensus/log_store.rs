@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Most bytes of entries in one AppendEntries request. A single larger entry is still sent.
-const READ_BYTES: usize = 4 << 20;
+const MAX_APPEND_BYTES: usize = 4 << 20;
 
 /// Log for openraft. Clones share the store.
 #[derive(Clone)]
@@ -111,7 +111,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end, READ_BYTES).await
+        self.read(start, end, MAX_APPEND_BYTES).await
     }
 }
 

@@ -1,6 +1,6 @@
 //! openraft's network traits over the links to peers.
 
-use crate::consensus::append_stream::{self, Appending};
+use crate::consensus::append_stream::{self, AnswerStreamResult};
 use crate::consensus::peer_link::{Network, PeerLink, append_to_wire};
 use crate::state::snapshot_codec::SnapshotFile;
 use crate::transport::channels::Purpose;
@@ -44,7 +44,7 @@ impl PeerLink {
         let term = request.vote.as_ref().map_or(0, |vote| vote.term);
         let mut client = self.client(Purpose::Requests)?;
         let answer = self.call(self.network.call_timeout, "vote", client.vote(request)).await?;
-        let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing("a vote"))?;
+        let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing_field_error("a vote"))?;
         if answer.granted && !pre_vote {
             self.network.disk_history.record_vote(self.target, term);
         }
@@ -61,19 +61,19 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let request = append_to_wire(&self.network.me, self.target, &rpc)?;
-        let limit = self.append_timeout(&request);
+        let timeout = self.append_timeout(&request);
         // A heartbeat must not wait behind log entries.
         let purpose = if rpc.entries.is_empty() { Purpose::Requests } else { Purpose::Raft };
         let mut client = self.client(purpose)?;
-        let answer = self.call(limit, "append", client.append_entries(request)).await?;
+        let answer = self.call(timeout, "append", client.append_entries(request)).await?;
         if !rpc.entries.is_empty() {
             self.record_accepted();
         }
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        self.append_answer(&answer, rpc.prev_log_id, last).map_err(Into::into)
+        self.decode_append_answer(&answer, rpc.prev_log_id, last).map_err(Into::into)
     }
 
-    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, Appending<'s>>
+    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, AnswerStreamResult<'s>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -95,7 +95,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let limit = SNAPSHOT_TIMEOUT + transfer_time(snapshot.snapshot.bytes());
+        let timeout = SNAPSHOT_TIMEOUT + transfer_time(snapshot.snapshot.bytes());
         let head = wire::SnapshotHead {
             header: self.header(),
             vote: Some(wire_vote(&vote)),
@@ -103,13 +103,13 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         };
         let mut client = self.client(Purpose::Bulk)?;
         let chunks = snapshot.snapshot.chunks(head, Some(self.network.snapshots.clone()));
-        let sent = self.call(limit, "snapshot", client.install_snapshot(chunks));
+        let sent = self.call(timeout, "snapshot", client.install_snapshot(chunks));
         let answer = tokio::select! {
             answer = sent => answer?,
             closed = cancel => return Err(closed.into()),
         };
         self.record_accepted();
-        let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing("a vote"))?;
+        let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing_field_error("a vote"))?;
         Ok(SnapshotResponse::new(vote))
     }
 

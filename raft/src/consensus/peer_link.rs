@@ -66,17 +66,17 @@ impl PeerLink {
 
     pub(crate) async fn call<T>(
         &self,
-        limit: Duration,
-        what: &'static str,
+        timeout: Duration,
+        call_name: &'static str,
         call: impl Future<Output = Result<tonic::Response<T>, Status>>,
     ) -> Result<T, Unreachable<TypeConfig>> {
-        match tokio::time::timeout(limit, call).await {
+        match tokio::time::timeout(timeout, call).await {
             Ok(Ok(response)) => {
                 self.record_answer();
                 Ok(response.into_inner())
             }
-            Ok(Err(status)) => Err(self.status_error(what, &status)),
-            Err(_) => Err(self.timeout_error(what, limit)),
+            Ok(Err(status)) => Err(self.status_error(call_name, &status)),
+            Err(_) => Err(self.timeout_error(call_name, timeout)),
         }
     }
 
@@ -87,32 +87,32 @@ impl PeerLink {
     }
 
     /// Error for openraft about a call that ended with a gRPC status.
-    pub(crate) fn status_error(&self, what: &'static str, status: &Status) -> Unreachable<TypeConfig> {
+    pub(crate) fn status_error(&self, call_name: &'static str, status: &Status) -> Unreachable<TypeConfig> {
         if is_no_space(status) {
-            return self.failed(what, self.record_no_space(status));
+            return self.call_error(call_name, self.record_no_space(status));
         }
-        self.call_failed(what, status.code() == Code::FailedPrecondition, describe_error(status))
+        self.call_failed(call_name, status.code() == Code::FailedPrecondition, describe_error(status))
     }
 
     /// Error for openraft about a call that timed out.
-    pub(crate) fn timeout_error(&self, what: &'static str, limit: Duration) -> Unreachable<TypeConfig> {
-        self.call_failed(what, false, format!("no answer within {limit:?}"))
+    pub(crate) fn timeout_error(&self, call_name: &'static str, timeout: Duration) -> Unreachable<TypeConfig> {
+        self.call_failed(call_name, false, format!("no answer within {timeout:?}"))
     }
 
-    pub(crate) fn failed(&self, what: &'static str, why: impl Display) -> Unreachable<TypeConfig> {
-        Unreachable::new(&AnyError::error(format!("{what} to {} ({}): {why}", self.node.name, self.target)))
+    pub(crate) fn call_error(&self, call_name: &'static str, why: impl Display) -> Unreachable<TypeConfig> {
+        Unreachable::new(&AnyError::error(format!("{call_name} to {} ({}): {why}", self.node.name, self.target)))
     }
 
-    fn call_failed(&self, what: &'static str, is_refusal: bool, why: String) -> Unreachable<TypeConfig> {
+    fn call_failed(&self, call_name: &'static str, is_refusal: bool, why: String) -> Unreachable<TypeConfig> {
         if is_refusal {
             self.network.dialer.forget(&self.network.dialer.addr(&self.node.name, &self.node.addr));
         }
         let logged = self.network.unreachable.lock().get(&self.target).copied();
         if logged.is_none_or(|was_refusal| is_refusal && !was_refusal) {
             self.network.unreachable.lock().insert(self.target, is_refusal);
-            tracing::warn!(peer = self.node.name, call = what, why, "peer unreachable (repeats suppressed)");
+            tracing::warn!(peer = self.node.name, call = call_name, why, "peer unreachable (repeats suppressed)");
         }
-        self.failed(what, why)
+        self.call_error(call_name, why)
     }
 
     /// Records that the peer refuses entries because its disk is full.
@@ -133,12 +133,12 @@ impl PeerLink {
         }
     }
 
-    pub(crate) fn missing(&self, what: &str) -> Unreachable<TypeConfig> {
-        Unreachable::new(&AnyError::error(format!("the answer of {} lacks {what}", self.node.name)))
+    pub(crate) fn missing_field_error(&self, field: &str) -> Unreachable<TypeConfig> {
+        Unreachable::new(&AnyError::error(format!("the answer of {} lacks {field}", self.node.name)))
     }
 
     /// Decodes the answer to an append whose entries follow `prev` and end at `last`.
-    pub(crate) fn append_answer(
+    pub(crate) fn decode_append_answer(
         &self,
         answer: &wire::AppendEntriesResponse,
         prev: Option<LogId>,
@@ -149,14 +149,14 @@ impl PeerLink {
             Outcome::Success => Ok(last),
             Outcome::Partial => Ok(pos_from_wire(answer.matched)),
             Outcome::Conflict => {
-                let log_id = prev.ok_or_else(|| self.missing("an entry that could conflict"))?;
+                let log_id = prev.ok_or_else(|| self.missing_field_error("an entry that could conflict"))?;
                 Err(AppendError::Conflict { log_id, hint: None })
             }
             Outcome::HigherVote => {
-                let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing("the higher vote"))?;
+                let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing_field_error("the higher vote"))?;
                 Err(AppendError::HigherVote(vote))
             }
-            Outcome::Unspecified => return Err(self.missing("an outcome")),
+            Outcome::Unspecified => return Err(self.missing_field_error("an outcome")),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Implements openraft's state machine on the apply thread and the snapshot store.
 
-use crate::state::apply_thread::{AppliedState, ApplyHandle, SnapshotChunkError, SnapshotPoint};
+use crate::state::apply_thread::{AppliedState, ApplyHandle, SliceError, SnapshotPoint};
 use crate::state::snapshot_codec::{self, SnapshotFile, blocking};
 use crate::types::{Entry, Reply, StoredMembership, TypeConfig, log_id};
 use futures::{Stream, TryStreamExt};
@@ -17,7 +17,7 @@ const APPLY_ENTRIES: usize = 64;
 /// Index entries per slice of a snapshot.
 pub(crate) const SLICE_ENTRIES: usize = 4_096;
 /// Pause before a snapshot is started again because too many entries changed.
-pub(crate) const OVERTAKEN_PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const RESTART_PAUSE: Duration = Duration::from_millis(200);
 /// Pause before a snapshot is started again after an error.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
@@ -86,8 +86,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         // Begin the snapshot here, in order with apply: it must not contain entries that openraft doesn't know as
         // applied.
-        let cut = self.state.begin_snapshot(self.preimage_entries).await;
-        SnapshotBuilder { machine: self.clone(), cut: Some(cut) }
+        let point = self.state.begin_snapshot(self.preimage_entries).await;
+        SnapshotBuilder { machine: self.clone(), point: Some(point) }
     }
 
     async fn install_snapshot(
@@ -120,22 +120,22 @@ fn ended() -> io::Error {
 /// Writes a snapshot while log entries are applied.
 pub(crate) struct SnapshotBuilder {
     machine: StateMachine,
-    cut: Option<io::Result<SnapshotPoint>>,
+    point: Option<io::Result<SnapshotPoint>>,
 }
 
 impl SnapshotBuilder {
     /// Writes the records of a snapshot. Returns `None` if too many entries changed meanwhile.
-    fn write(machine: &StateMachine, cut: &SnapshotPoint) -> io::Result<Option<SnapshotFile>> {
+    fn write(machine: &StateMachine, point: &SnapshotPoint) -> io::Result<Option<SnapshotFile>> {
         let mut writer = machine.snapshots.begin().map_err(io::Error::other)?;
         loop {
             if machine.state.instance.is_cancelled() {
                 return Err(ended());
             }
-            let slice = match machine.state.next_chunk(cut, SLICE_ENTRIES) {
+            let slice = match machine.state.next_slice(point, SLICE_ENTRIES) {
                 Ok(slice) => slice,
-                Err(SnapshotChunkError::Overflow) => return Ok(None),
-                Err(SnapshotChunkError::Ended) => return Err(io::Error::other("the snapshot was aborted")),
-                Err(SnapshotChunkError::Gone) => return Err(io::Error::other("the apply thread has ended")),
+                Err(SliceError::TooManyChanges) => return Ok(None),
+                Err(SliceError::Aborted) => return Err(io::Error::other("the snapshot was aborted")),
+                Err(SliceError::ThreadEnded) => return Err(io::Error::other("the apply thread has ended")),
             };
             for record in &slice.records {
                 writer.put(&snapshot_codec::encode_record(record)?).map_err(io::Error::other)?;
@@ -145,7 +145,7 @@ impl SnapshotBuilder {
                 break;
             }
         }
-        let manifest = snapshot_codec::manifest(machine.cluster_id, cut, writer.records())?;
+        let manifest = snapshot_codec::manifest(machine.cluster_id, point, writer.records())?;
         snapshot_codec::publish(writer, manifest).map(Some)
     }
 }
@@ -162,10 +162,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, SnapshotFile>, io::Error> {
-        let mut cut = self.cut.take();
+        let mut point = self.point.take();
         let mut preimage_entries = self.machine.preimage_entries;
         loop {
-            let begun = match cut.take() {
+            let begun = match point.take() {
                 Some(begun) => begun?,
                 None => self.machine.state.begin_snapshot(preimage_entries).await?,
             };
@@ -183,7 +183,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 Ok(None) => {
                     preimage_entries = preimage_entries.saturating_mul(2);
                     tracing::warn!(preimage_entries, "too many entries changed during a snapshot; starting again");
-                    self.pause(OVERTAKEN_PAUSE).await?;
+                    self.pause(RESTART_PAUSE).await?;
                 }
                 // The log is intact, so the node can continue. It just can't purge the log until a snapshot succeeds.
                 Err(error) => {

@@ -17,10 +17,10 @@ use stored_command::StoredCommand;
 
 /// Highest feature level that this release reads and writes.
 pub const FEATURE_MAX: u32 = 3;
-const COMMAND: [u8; 4] = *b"PXCM";
-const MEMBERSHIP: [u8; 4] = *b"PXMB";
-const BLANK: [u8; 4] = *b"PXBL";
-const FORWARD: [u8; 4] = *b"PXFW";
+const COMMAND_MAGIC: [u8; 4] = *b"PXCM";
+const MEMBERSHIP_MAGIC: [u8; 4] = *b"PXMB";
+const BLANK_MAGIC: [u8; 4] = *b"PXBL";
+const FORWARD_MAGIC: [u8; 4] = *b"PXFW";
 /// Version of all envelopes of this module.
 const VERSION: u16 = 1;
 /// Maximum size of an encoded command: the largest message of the gRPC port, and what the log adds to it.
@@ -58,7 +58,7 @@ fn invalid(message: impl Into<String>) -> io::Error {
 /// The command is larger than 32 MiB.
 pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError> {
     let stored = (stamped.stamp_us, StoredCommand::new(&stamped.command));
-    codec::encode_within(COMMAND, VERSION, &stored, MAX_COMMAND_BYTES).map(Into::into)
+    codec::encode_within(COMMAND_MAGIC, VERSION, &stored, MAX_COMMAND_BYTES).map(Into::into)
 }
 
 /// Decodes a command from the log. Accepts any bytes, and trusts no length in them.
@@ -66,18 +66,18 @@ pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError>
 /// # Errors
 /// The bytes are damaged, no command, or of a later version. The message has the version.
 pub fn decode_command(body: &[u8]) -> Result<StampedCommand, CodecError> {
-    let (stamp_us, command) = codec::decode_within(COMMAND, VERSION..=VERSION, body, MAX_COMMAND_BYTES)?;
+    let (stamp_us, command) = codec::decode_within(COMMAND_MAGIC, VERSION..=VERSION, body, MAX_COMMAND_BYTES)?;
     Ok(StampedCommand { stamp_us, command: from_stored(command)? })
 }
 
 /// Encodes a command that is forwarded to the leader, which adds the timestamp.
 pub(crate) fn encode_forward(command: &Command) -> Result<Vec<u8>, CodecError> {
-    codec::encode_within(FORWARD, VERSION, &StoredCommand::new(command), MAX_COMMAND_BYTES)
+    codec::encode_within(FORWARD_MAGIC, VERSION, &StoredCommand::new(command), MAX_COMMAND_BYTES)
 }
 
 /// Decodes a forwarded command.
 pub(crate) fn decode_forward(bytes: &[u8]) -> Result<Command, CodecError> {
-    from_stored(codec::decode_within(FORWARD, VERSION..=VERSION, bytes, MAX_COMMAND_BYTES)?)
+    from_stored(codec::decode_within(FORWARD_MAGIC, VERSION..=VERSION, bytes, MAX_COMMAND_BYTES)?)
 }
 
 fn from_stored(command: StoredCommand<'_>) -> Result<Command, CodecError> {
@@ -86,13 +86,13 @@ fn from_stored(command: StoredCommand<'_>) -> Result<Command, CodecError> {
 
 /// Encodes a membership for the manifest of a snapshot, with the position of its log entry.
 pub(crate) fn encode_members(at: Option<LogPos>, membership: &Membership) -> Result<Vec<u8>, CodecError> {
-    codec::encode(MEMBERSHIP, VERSION, &(at, StoredMembers::of(membership)))
+    codec::encode(MEMBERSHIP_MAGIC, VERSION, &(at, StoredMembers::of(membership)))
 }
 
 /// Decodes the result of [`encode_members`].
 pub(crate) fn decode_members(bytes: &[u8]) -> io::Result<(Option<LogPos>, Membership)> {
     let (at, members): (Option<LogPos>, StoredMembers) =
-        codec::decode(MEMBERSHIP, VERSION..=VERSION, bytes).map_err(|e| invalid(e.to_string()))?;
+        codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, bytes).map_err(|e| invalid(e.to_string()))?;
     Ok((at, members.into_membership()?))
 }
 
@@ -100,8 +100,8 @@ pub(crate) fn decode_members(bytes: &[u8]) -> io::Result<(Option<LogPos>, Member
 pub(crate) fn encode_payload(payload: &Payload) -> io::Result<Arc<[u8]>> {
     let encoded = match payload {
         Payload::Normal(proposal) => return Ok(proposal.0.clone()),
-        Payload::Blank => codec::encode(BLANK, VERSION, &()),
-        Payload::Membership(membership) => codec::encode(MEMBERSHIP, VERSION, &StoredMembers::of(membership)),
+        Payload::Blank => codec::encode(BLANK_MAGIC, VERSION, &()),
+        Payload::Membership(membership) => codec::encode(MEMBERSHIP_MAGIC, VERSION, &StoredMembers::of(membership)),
     };
     encoded.map(Into::into).map_err(|e| invalid(e.to_string()))
 }
@@ -110,13 +110,13 @@ pub(crate) fn encode_payload(payload: &Payload) -> io::Result<Arc<[u8]>> {
 pub(crate) fn decode_entry(pos: LogPos, body: Arc<[u8]>) -> io::Result<Entry> {
     let at = |e: CodecError| invalid(format!("log record {} of term {}: {e}", pos.index, pos.term));
     let payload = match body.get(..4) {
-        Some(magic) if magic == COMMAND => Payload::Normal(Proposal(body)),
-        Some(magic) if magic == BLANK => {
-            codec::decode::<()>(BLANK, VERSION..=VERSION, &body).map_err(at)?;
+        Some(magic) if magic == COMMAND_MAGIC => Payload::Normal(Proposal(body)),
+        Some(magic) if magic == BLANK_MAGIC => {
+            codec::decode::<()>(BLANK_MAGIC, VERSION..=VERSION, &body).map_err(at)?;
             Payload::Blank
         }
         _ => {
-            let members: StoredMembers = codec::decode(MEMBERSHIP, VERSION..=VERSION, &body).map_err(at)?;
+            let members: StoredMembers = codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, &body).map_err(at)?;
             Payload::Membership(members.into_membership()?)
         }
     };
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn rejects_a_later_version_and_names_both() {
-        let later = codec::encode(COMMAND, 9, &stamped()).unwrap();
+        let later = codec::encode(COMMAND_MAGIC, 9, &stamped()).unwrap();
         let said = decode_command(&later).unwrap_err().to_string();
         assert!(said.contains('9') && said.contains('1'), "{said}");
     }

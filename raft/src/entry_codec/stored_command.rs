@@ -167,7 +167,7 @@ impl<'a> StoredCommand<'a> {
 
 impl StoredDelta<'_> {
     fn into_delta(self, names: &[Arc<str>]) -> Option<Delta> {
-        let name = |index| shared(names, index).map(|name| name.to_string());
+        let name = |index| name_at(names, index).map(|name| name.to_string());
         Some(match self {
             Self::Update(update) => Delta::Update(update.into_update(names)?),
             Self::Event { replica, tenant, model, kind } => {
@@ -176,7 +176,7 @@ impl StoredDelta<'_> {
             }
             Self::Engine { epoch, sequence, period_us, is_cleared, removed, update, is_leaving } => {
                 let removed = removed.into_iter().map(|(adapter, hashes)| {
-                    Some(RemovedHashes { adapter: shared(names, adapter)?, hashes: hashes.into_owned() })
+                    Some(RemovedHashes { adapter: name_at(names, adapter)?, hashes: hashes.into_owned() })
                 });
                 let removed = removed.collect::<Option<_>>()?;
                 let update = update.into_update(names)?;
@@ -196,10 +196,10 @@ impl StoredDelta<'_> {
 
 impl StoredUpdate<'_> {
     fn into_update(self, names: &[Arc<str>]) -> Option<Update> {
-        let name = |index| shared(names, index).map(|name| name.to_string());
+        let name = |index| name_at(names, index).map(|name| name.to_string());
         let entries = self.entries.into_iter().map(|group| {
             Some(EntryGroup {
-                adapter: shared(names, group.adapter)?,
+                adapter: name_at(names, group.adapter)?,
                 tier: group.tier,
                 chain: group.chain.map(Cow::into_owned),
                 singles: group.singles.into_owned(),
@@ -217,6 +217,6 @@ impl StoredUpdate<'_> {
     }
 }
 
-fn shared(names: &[Arc<str>], index: NameIndex) -> Option<Arc<str>> {
+fn name_at(names: &[Arc<str>], index: NameIndex) -> Option<Arc<str>> {
     names.get(index as usize).cloned()
 }

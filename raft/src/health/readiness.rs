@@ -1,6 +1,6 @@
 //! Readiness of this node, from everything that can make it unready.
 
-use crate::health::readiness_tracker::{Observed, ReadinessLimits, ReadinessTracker};
+use crate::health::readiness_tracker::{Observation, ReadinessLimits, ReadinessTracker};
 use crate::health::state::Health;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -75,22 +75,22 @@ impl Health {
             return (false, reason);
         }
         let mut leader_commit = context.leader_contact().commit;
-        let mut learner = false;
+        let mut is_learner = false;
         if let Some((_, raft)) = raft {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
-            learner = metrics.state == ServerState::Learner;
+            is_learner = metrics.state == ServerState::Learner;
             if metrics.state == ServerState::Leader {
                 leader_commit = metrics.cluster_committed.as_ref().map(|id| id.index());
             }
         }
         let mut tracker = self.tracker.lock();
         let Some((tracker, started)) = &mut *tracker else { return (false, "starting".into()) };
-        let status = tracker.observe(&Observed {
+        let status = tracker.observe(&Observation {
             since_start: started.elapsed(),
             applied: context.state.published.applied_index(),
             leader_commit,
-            learner,
+            is_learner,
             staleness: Duration::from_millis(context.stale_ms()),
             peer_staleness: context.peer_staleness(),
             peers_have_leader: self.membership.peers_have_leader(),

@@ -24,7 +24,7 @@ pub struct ReadinessLimits {
 
 /// Observations at one moment.
 #[derive(Copy, Clone, Debug)]
-pub struct Observed {
+pub struct Observation {
     /// Time since Raft was started.
     pub since_start: Duration,
     /// Applied log index; 0 if there is none.
@@ -32,7 +32,7 @@ pub struct Observed {
     /// Commit index from the leader, or this node's own if it leads; `None` if no leader was heard since the start.
     pub leader_commit: Option<u64>,
     /// True if the node has no vote.
-    pub learner: bool,
+    pub is_learner: bool,
     /// Staleness of this node.
     pub staleness: Duration,
     /// Time since any peer was known to be current.
@@ -57,8 +57,8 @@ pub struct ReadinessTracker {
     /// Log index that must be applied before the node is ready for the first time.
     target: u64,
     /// True if a leader was heard, so that `target` includes its commit index.
-    heard: bool,
-    /// Value of [`Observed::since_start`] from which a ready node has been too stale.
+    has_heard_leader: bool,
+    /// Value of [`Observation::since_start`] from which a ready node has been too stale.
     too_stale_since: Option<Duration>,
     phase: Phase,
 }
@@ -73,15 +73,21 @@ enum Phase {
 impl ReadinessTracker {
     /// Creates a tracker. `committed` is the commit index known from the disk; 0 if there is none.
     pub fn new(limits: ReadinessLimits, committed: u64) -> ReadinessTracker {
-        ReadinessTracker { limits, target: committed, heard: false, too_stale_since: None, phase: Phase::Loading }
+        ReadinessTracker {
+            limits,
+            target: committed,
+            has_heard_leader: false,
+            too_stale_since: None,
+            phase: Phase::Loading,
+        }
     }
 
     /// Processes an observation and returns the new status.
-    pub fn observe(&mut self, observed: &Observed) -> ReadinessStatus {
+    pub fn observe(&mut self, observed: &Observation) -> ReadinessStatus {
         if let Some(commit) = observed.leader_commit
-            && !self.heard
+            && !self.has_heard_leader
         {
-            self.heard = true;
+            self.has_heard_leader = true;
             self.target = self.target.max(commit);
         }
         let reason = match self.phase {
@@ -97,12 +103,12 @@ impl ReadinessTracker {
         ReadinessStatus { ready: reason.is_none(), reason: reason.unwrap_or_default() }
     }
 
-    fn still_loading(&self, observed: &Observed) -> Option<String> {
-        let what = if observed.learner { "learner" } else { "node" };
+    fn still_loading(&self, observed: &Observation) -> Option<String> {
+        let what = if observed.is_learner { "learner" } else { "node" };
         if observed.applied < self.target {
             return Some(format!("this {what} has applied {} of {} log entries", observed.applied, self.target));
         }
-        if self.heard {
+        if self.has_heard_leader {
             return None;
         }
         if observed.peers_have_leader {
@@ -111,10 +117,10 @@ impl ReadinessTracker {
                           member update` changes it";
             return Some(reason.into());
         }
-        if !observed.learner && observed.since_start >= self.limits.leader_wait {
+        if !observed.is_learner && observed.since_start >= self.limits.leader_wait {
             return None;
         }
-        if observed.learner {
+        if observed.is_learner {
             return Some("this learner has not yet received its replication lag from a leader".into());
         }
         let left = self.limits.leader_wait.saturating_sub(observed.since_start);
@@ -122,7 +128,7 @@ impl ReadinessTracker {
     }
 
     /// Returns why a ready node becomes unready.
-    fn fallen_behind(&mut self, observed: &Observed) -> Option<String> {
+    fn fallen_behind(&mut self, observed: &Observation) -> Option<String> {
         if observed.staleness <= self.limits.max_staleness || !self.has_fresher_peer(observed) {
             self.too_stale_since = None;
             return None;
@@ -136,7 +142,7 @@ impl ReadinessTracker {
     }
 
     /// Returns why an unready node stays unready.
-    fn still_behind(&self, observed: &Observed) -> Option<String> {
+    fn still_behind(&self, observed: &Observation) -> Option<String> {
         if observed.staleness <= self.limits.max_staleness / 2 {
             return None;
         }
@@ -145,7 +151,7 @@ impl ReadinessTracker {
         (is_starting || self.has_fresher_peer(observed)).then(|| describe_staleness(observed.staleness))
     }
 
-    fn has_fresher_peer(&self, observed: &Observed) -> bool {
+    fn has_fresher_peer(&self, observed: &Observation) -> bool {
         observed.peer_staleness <= self.limits.max_staleness && observed.peer_staleness <= observed.staleness / 2
     }
 }

@@ -19,7 +19,7 @@ impl Health {
         } else if self.is_overdue_to_join() {
             refusal = Some(Refusal::NoCluster);
         }
-        self.write.router.set_refusal(refusal);
+        self.write.dispatcher.set_refusal(refusal);
     }
 
     /// True if a node with an empty disk has waited for its cluster for as long as a write would.

@@ -202,9 +202,9 @@ impl Node {
         if let Some(reason) = self.inner.membership.removal_reason() {
             return Err(SubmitError::Unavailable(reason));
         }
-        let router = &self.inner.write.router;
-        let refused = router.next_refusal();
-        if let Some(error) = router.disk_space_error().or_else(|| router.refusal_error()) {
+        let dispatcher = &self.inner.write.dispatcher;
+        let refused = dispatcher.next_refusal();
+        if let Some(error) = dispatcher.disk_space_error().or_else(|| dispatcher.refusal_error()) {
             return Err(error);
         }
         tokio::select! {

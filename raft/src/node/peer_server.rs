@@ -120,7 +120,7 @@ impl NodeService {
         if required_index > applied_index {
             // Entries that Raft has rejected are never applied.
             let until = Instant::now() + call_timeout(&context.config.timing);
-            self.0.write.router.applied(required_index, until).await;
+            self.0.write.dispatcher.applied(required_index, until).await;
         }
     }
 
@@ -308,7 +308,7 @@ impl Node for NodeService {
         let mut response = wire::ForwardResponse::default();
         let bytes = request.command.len();
         let outcome = match entry_codec::decode_forward(&request.command) {
-            Ok(command) => self.0.write.router.propose_as_leader(command, bytes).await,
+            Ok(command) => self.0.write.dispatcher.propose_as_leader(command, bytes).await,
             Err(error) => Err(ProposeError::Invalid(error.to_string())),
         };
         let outcome = match outcome {

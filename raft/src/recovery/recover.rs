@@ -165,7 +165,7 @@ impl Survey {
         let node = MemberNode { name, addr: addr.unwrap_or_default() };
         let membership =
             Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)])).map_err(StartError::disk)?;
-        let cut = SnapshotPoint::of_index(&mut self.state.index, at, membership);
+        let point = SnapshotPoint::of_index(&mut self.state.index, at, membership);
         let mut writer = self.snapshots.begin().map_err(StartError::disk)?;
         loop {
             let slice = self.state.index.snapshot_slice(SLICE_ENTRIES).map_err(StartError::disk)?;
@@ -179,7 +179,7 @@ impl Survey {
             }
         }
         self.state.index.abort_snapshot();
-        let manifest = snapshot_codec::manifest(cluster_id, &cut, writer.records()).map_err(StartError::disk)?;
+        let manifest = snapshot_codec::manifest(cluster_id, &point, writer.records()).map_err(StartError::disk)?;
         snapshot_codec::publish(writer, manifest).map_err(StartError::disk)?;
         Ok(at)
     }

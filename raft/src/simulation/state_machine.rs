@@ -6,7 +6,7 @@ use crate::simulation::SimConfig;
 use crate::simulation::disk::{Disk, StoredSnapshot};
 use crate::simulation::executor;
 use crate::simulation::world::{PlantedBug, World};
-use crate::state::apply_thread::{AppliedState, ApplyHandle, SnapshotChunkError, SnapshotPoint};
+use crate::state::apply_thread::{AppliedState, ApplyHandle, SliceError, SnapshotPoint};
 use crate::state::snapshot_codec;
 use crate::types::{Entry, LogId, Payload, Proposal, SnapshotMeta, StoredMembership, log_id, log_pos};
 use futures::{Stream, StreamExt};
@@ -106,8 +106,8 @@ impl RaftStateMachine<SimConfig> for SimStateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SimSnapshotBuilder {
-        let cut = self.core.begin_snapshot(PREIMAGE_ENTRIES).await;
-        SimSnapshotBuilder { machine: self.clone(), cut: Some(cut) }
+        let point = self.core.begin_snapshot(PREIMAGE_ENTRIES).await;
+        SimSnapshotBuilder { machine: self.clone(), point: Some(point) }
     }
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: Arc<StoredSnapshot>) -> Result<(), io::Error> {
@@ -131,16 +131,16 @@ impl RaftStateMachine<SimConfig> for SimStateMachine {
 /// Takes one snapshot while entries are applied.
 pub(super) struct SimSnapshotBuilder {
     machine: SimStateMachine,
-    cut: Option<io::Result<SnapshotPoint>>,
+    point: Option<io::Result<SnapshotPoint>>,
 }
 
 impl SimSnapshotBuilder {
-    async fn records(&self, cut: &SnapshotPoint) -> io::Result<Option<Vec<Vec<u8>>>> {
+    async fn records(&self, point: &SnapshotPoint) -> io::Result<Option<Vec<Vec<u8>>>> {
         let mut records = Vec::new();
         loop {
-            let slice = match self.machine.core.next_chunk_async(cut, SLICE_ENTRIES).await {
+            let slice = match self.machine.core.next_slice_async(point, SLICE_ENTRIES).await {
                 Ok(slice) => slice,
-                Err(SnapshotChunkError::Overflow) => return Ok(None),
+                Err(SliceError::TooManyChanges) => return Ok(None),
                 Err(error) => return Err(io::Error::other(format!("{error:?}"))),
             };
             for record in &slice.records {
@@ -159,10 +159,10 @@ impl RaftSnapshotBuilder<SimConfig> for SimSnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<SimConfig, Arc<StoredSnapshot>>, io::Error> {
         let (world, node) = (self.machine.world.clone(), self.machine.node);
-        let mut cut = self.cut.take();
+        let mut point = self.point.take();
         let mut preimage_entries = PREIMAGE_ENTRIES;
         loop {
-            let begun = match cut.take() {
+            let begun = match point.take() {
                 Some(begun) => begun?,
                 None => self.machine.core.begin_snapshot(preimage_entries).await?,
             };

@@ -34,7 +34,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 1_024;
 /// Most tenants with their own count of evictions by quota.
 const MAX_COUNTED_TENANTS: usize = 10_000;
 /// (log index, digest) pairs that are kept for audits and operators.
-const DIGEST_RING: usize = 16_384;
+const MAX_DIGESTS: usize = 16_384;
 
 /// Point of the log at which a snapshot was begun, with the state's digest and sizes.
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ impl SnapshotPoint {
 }
 
 /// Records of a snapshot in progress.
-pub(crate) struct SnapshotChunk {
+pub(crate) struct TimedSlice {
     pub(crate) records: Vec<SnapshotRecord>,
     pub(crate) done: bool,
     /// Longest time so far that this snapshot has blocked the thread.
@@ -79,13 +79,13 @@ pub(crate) struct SnapshotChunk {
 
 /// Error of a snapshot in progress.
 #[derive(Debug)]
-pub(crate) enum SnapshotChunkError {
+pub(crate) enum SliceError {
     /// Too many entries changed. Begin again.
-    Overflow,
+    TooManyChanges,
     /// The snapshot was aborted, because another one was begun or a received one was installed.
-    Ended,
+    Aborted,
     /// The thread has ended.
-    Gone,
+    ThreadEnded,
 }
 
 /// State that the thread starts with or gets from a snapshot.
@@ -126,7 +126,7 @@ type LoadState = Box<dyn FnOnce() -> io::Result<AppliedState> + Send>;
 enum Job {
     Apply(Vec<Entry>, oneshot::Sender<io::Result<Vec<Reply>>>),
     BeginSnapshot(SnapshotRequest, oneshot::Sender<Option<SnapshotPoint>>),
-    NextChunk(u64, usize, oneshot::Sender<Result<SnapshotChunk, SnapshotChunkError>>),
+    NextSlice(u64, usize, oneshot::Sender<Result<TimedSlice, SliceError>>),
     EndSnapshot(u64),
     Install(LoadState, oneshot::Sender<io::Result<()>>),
     List(Box<Listing>, usize, oneshot::Sender<ListingPage>),
@@ -167,13 +167,13 @@ pub(crate) struct StateSummary {
 }
 
 /// Returns the process's monotonic clock in microseconds, from any origin.
-pub(crate) type Monotonic = Box<dyn Fn() -> u64 + Send + Sync>;
+pub(crate) type MonotonicClock = Box<dyn Fn() -> u64 + Send + Sync>;
 
 /// State that readers see.
 pub(crate) struct Published {
     pub(crate) view: ArcSwap<View>,
     pub(crate) clock: ClusterClock,
-    mono: Monotonic,
+    mono: MonotonicClock,
     applied: watch::Sender<u64>,
     summary: Mutex<StateSummary>,
     digests: Mutex<VecDeque<(u64, u128)>>,
@@ -215,8 +215,8 @@ impl Published {
 
     /// Digest after a log index was applied, if it is still kept.
     pub(crate) fn digest_at(&self, index: u64) -> Option<u128> {
-        let ring = self.digests.lock();
-        ring.binary_search_by_key(&index, |(at, _)| *at).ok().and_then(|i| ring.get(i)).map(|(_, digest)| *digest)
+        let digests = self.digests.lock();
+        digests.binary_search_by_key(&index, |(at, _)| *at).ok().and_then(|i| digests.get(i)).map(|(_, digest)| *digest)
     }
 }
 
@@ -249,11 +249,11 @@ fn thread_ended() -> io::Error {
 }
 
 impl ApplyHandle {
-    /// Starts the thread. `on_end` is called if it panics.
+    /// Starts the thread. `on_panic` is called if it panics.
     pub(crate) fn start(
         start: AppliedState,
         limits: &Limits,
-        on_end: impl FnOnce(String) + Send + 'static,
+        on_panic: impl FnOnce(String) + Send + 'static,
     ) -> io::Result<Self> {
         let started = Instant::now();
         let mono = move || u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -263,7 +263,7 @@ impl ApplyHandle {
             if let Err(panic) = std::panic::catch_unwind(handle_job) {
                 let payload = panic.downcast_ref::<String>().cloned();
                 let payload = payload.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-                on_end(format!("the apply thread panicked: {}", payload.unwrap_or_default()));
+                on_panic(format!("the apply thread panicked: {}", payload.unwrap_or_default()));
             }
         })?;
         Ok(handle)
@@ -280,7 +280,7 @@ impl ApplyHandle {
     }
 
     /// Creates the handle and the thread's state, without starting a thread.
-    pub(crate) fn prepare(start: AppliedState, limits: &Limits, mono: Monotonic) -> (Self, ApplyThread) {
+    pub(crate) fn prepare(start: AppliedState, limits: &Limits, mono: MonotonicClock) -> (Self, ApplyThread) {
         let published = Arc::new(Published {
             view: ArcSwap::from_pointee(start.index.view()),
             clock: ClusterClock::default(),
@@ -325,20 +325,16 @@ impl ApplyHandle {
     }
 
     /// Returns the next records of a snapshot. Blocking.
-    pub(crate) fn next_chunk(
-        &self,
-        cut: &SnapshotPoint,
-        max_entries: usize,
-    ) -> Result<SnapshotChunk, SnapshotChunkError> {
+    pub(crate) fn next_slice(&self, point: &SnapshotPoint, max_entries: usize) -> Result<TimedSlice, SliceError> {
         let (send, receive) = oneshot::channel();
-        self.jobs.blocking_send(Job::NextChunk(cut.id, max_entries, send)).map_err(|_| SnapshotChunkError::Gone)?;
-        receive.blocking_recv().map_err(|_| SnapshotChunkError::Gone)?
+        self.jobs.blocking_send(Job::NextSlice(point.id, max_entries, send)).map_err(|_| SliceError::ThreadEnded)?;
+        receive.blocking_recv().map_err(|_| SliceError::ThreadEnded)?
     }
 
     /// Ends a snapshot, complete or not.
-    pub(crate) async fn end_snapshot(&self, cut: &SnapshotPoint) {
+    pub(crate) async fn end_snapshot(&self, point: &SnapshotPoint) {
         // If the thread has ended there is nothing to do.
-        let _gone = self.jobs.send(Job::EndSnapshot(cut.id)).await;
+        let _gone = self.jobs.send(Job::EndSnapshot(point.id)).await;
     }
 
     /// Reads the next page of a listing, after all jobs sent so far.
@@ -431,7 +427,7 @@ impl ApplyThread {
                     self.end_snapshot();
                 }
             }
-            Job::NextChunk(id, max, reply) => reply.send(self.chunk(id, max)).unwrap_or_else(drop),
+            Job::NextSlice(id, max, reply) => reply.send(self.next_slice(id, max)).unwrap_or_else(drop),
             Job::EndSnapshot(id) if self.snapshot == Some(id) => self.end_snapshot(),
             Job::EndSnapshot(_) => {}
             Job::Install(load, reply) => reply.send(self.install(load)).unwrap_or_else(drop),
@@ -462,7 +458,7 @@ impl ApplyThread {
                     self.state.membership_at = Some(pos);
                     Reply::default()
                 }
-                Payload::Normal(proposal) => self.command(pos, &proposal)?,
+                Payload::Normal(proposal) => self.apply_command(pos, &proposal)?,
             });
             self.state.applied = Some(pos);
             self.remember_digest(pos.index);
@@ -471,7 +467,7 @@ impl ApplyThread {
         Ok(replies)
     }
 
-    fn command(&mut self, pos: LogPos, proposal: &Proposal) -> io::Result<Reply> {
+    fn apply_command(&mut self, pos: LogPos, proposal: &Proposal) -> io::Result<Reply> {
         let stamped = entry_codec::decode_command(&proposal.0).map_err(|error| {
             io::Error::other(format!(
                 "log entry {} can't be decoded by this release ({}): {error}. Start a newer release; \
@@ -491,7 +487,7 @@ impl ApplyThread {
             Command::ClusterMeta(_) => self.counters.meta_was_set = true,
             _ => {}
         }
-        self.count(&applied);
+        self.update_counters(&applied);
         Ok(Reply { removed: removed_entries(&applied), wants_sweep: self.state.index.wants_sweep() })
     }
 
@@ -512,7 +508,7 @@ impl ApplyThread {
         }
     }
 
-    fn count(&mut self, applied: &Applied) {
+    fn update_counters(&mut self, applied: &Applied) {
         let repeats = applied.batches.iter().filter(|batch| **batch == BatchOutcome::Duplicate).count();
         self.counters.duplicate_batches += repeats as u64;
         self.counters.refused_updates += applied.refused;
@@ -541,11 +537,11 @@ impl ApplyThread {
     }
 
     fn remember_digest(&self, index: u64) {
-        let mut ring = self.published.digests.lock();
-        if ring.len() == DIGEST_RING {
-            ring.pop_front();
+        let mut digests = self.published.digests.lock();
+        if digests.len() == MAX_DIGESTS {
+            digests.pop_front();
         }
-        ring.push_back((index, self.state.index.digest()));
+        digests.push_back((index, self.state.index.digest()));
     }
 
     fn begin_snapshot(&mut self, request: &SnapshotRequest) -> Option<SnapshotPoint> {
@@ -563,23 +559,23 @@ impl ApplyThread {
         Some(SnapshotPoint::new(self.snapshots, start, info, self.state.index.meta().feature_level))
     }
 
-    fn chunk(&mut self, id: u64, max: usize) -> Result<SnapshotChunk, SnapshotChunkError> {
+    fn next_slice(&mut self, id: u64, max: usize) -> Result<TimedSlice, SliceError> {
         if self.snapshot != Some(id) {
-            return Err(SnapshotChunkError::Ended);
+            return Err(SliceError::Aborted);
         }
         let began_us = self.published.mono_us();
-        let chunk = self.state.index.snapshot_slice(max);
+        let slice = self.state.index.snapshot_slice(max);
         self.longest_stop_us = self.longest_stop_us.max(self.published.mono_us().saturating_sub(began_us));
         let longest_stop_us = self.longest_stop_us;
-        let chunk = match chunk {
-            Ok(chunk) => Ok(SnapshotChunk { records: chunk.records, done: chunk.done, longest_stop_us }),
-            Err(SnapshotAborted::TooManyChanges { .. }) => Err(SnapshotChunkError::Overflow),
-            Err(SnapshotAborted::NotStarted) => Err(SnapshotChunkError::Ended),
+        let slice = match slice {
+            Ok(slice) => Ok(TimedSlice { records: slice.records, done: slice.done, longest_stop_us }),
+            Err(SnapshotAborted::TooManyChanges { .. }) => Err(SliceError::TooManyChanges),
+            Err(SnapshotAborted::NotStarted) => Err(SliceError::Aborted),
         };
-        if chunk.as_ref().map_or(true, |chunk| chunk.done) {
+        if slice.as_ref().map_or(true, |slice| slice.done) {
             self.end_snapshot();
         }
-        chunk
+        slice
     }
 
     fn end_snapshot(&mut self) {
@@ -649,14 +645,14 @@ mod tests {
 
     impl ApplyHandle {
         /// Returns the next records of a snapshot, without blocking, for simulations.
-        pub(crate) async fn next_chunk_async(
+        pub(crate) async fn next_slice_async(
             &self,
-            cut: &SnapshotPoint,
+            point: &SnapshotPoint,
             max_entries: usize,
-        ) -> Result<SnapshotChunk, SnapshotChunkError> {
+        ) -> Result<TimedSlice, SliceError> {
             let (send, receive) = oneshot::channel();
-            self.jobs.send(Job::NextChunk(cut.id, max_entries, send)).await.map_err(|_| SnapshotChunkError::Gone)?;
-            receive.await.map_err(|_| SnapshotChunkError::Gone)?
+            self.jobs.send(Job::NextSlice(point.id, max_entries, send)).await.map_err(|_| SliceError::ThreadEnded)?;
+            receive.await.map_err(|_| SliceError::ThreadEnded)?
         }
     }
 

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_stream::wrappers::ReceiverStream;
 
-const RECORD: [u8; 4] = *b"PXSR";
-const MANIFEST: [u8; 4] = *b"PXSM";
+const RECORD_MAGIC: [u8; 4] = *b"PXSR";
+const MANIFEST_MAGIC: [u8; 4] = *b"PXSM";
 const VERSION: u16 = 1;
 /// Largest encoded record.
 const MAX_RECORD_BYTES: usize = 1 << 20;
@@ -174,17 +174,17 @@ pub(crate) fn log_set_aside(bad: &[SetAside]) {
 
 /// Encodes a manifest for the network.
 pub(crate) fn encode_manifest(manifest: &SnapshotManifest) -> io::Result<Vec<u8>> {
-    codec::encode(MANIFEST, VERSION, manifest).map_err(invalid)
+    codec::encode(MANIFEST_MAGIC, VERSION, manifest).map_err(invalid)
 }
 
 /// Decodes a manifest from the network.
 pub(crate) fn decode_manifest(bytes: &[u8]) -> io::Result<SnapshotManifest> {
-    codec::decode(MANIFEST, VERSION..=VERSION, bytes).map_err(invalid)
+    codec::decode(MANIFEST_MAGIC, VERSION..=VERSION, bytes).map_err(invalid)
 }
 
 /// Decodes a record of a generation or a backup.
 pub(crate) fn decode_record(bytes: &[u8]) -> io::Result<SnapshotRecord> {
-    codec::decode_within(RECORD, VERSION..=VERSION, bytes, MAX_RECORD_BYTES).map_err(invalid)
+    codec::decode_within(RECORD_MAGIC, VERSION..=VERSION, bytes, MAX_RECORD_BYTES).map_err(invalid)
 }
 
 /// Makes a written snapshot the latest generation, if its digest is that of the manifest. Blocking.
@@ -197,13 +197,20 @@ pub(crate) fn publish(writer: SnapshotWriter, manifest: SnapshotManifest) -> io:
 
 /// Encodes a record of the index.
 pub(crate) fn encode_record(record: &SnapshotRecord) -> io::Result<Vec<u8>> {
-    codec::encode_within(RECORD, VERSION, record, MAX_RECORD_BYTES).map_err(invalid)
+    codec::encode_within(RECORD_MAGIC, VERSION, record, MAX_RECORD_BYTES).map_err(invalid)
 }
 
 /// Manifest of a snapshot.
-pub(crate) fn manifest(cluster_id: u128, cut: &SnapshotPoint, records: u64) -> io::Result<SnapshotManifest> {
-    let membership = entry_codec::encode_members(cut.membership_at, &cut.membership).map_err(invalid)?;
-    Ok(SnapshotManifest { cluster_id, last: cut.at, membership, records, digest: cut.digest, taken_at_us: cut.time_us })
+pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, records: u64) -> io::Result<SnapshotManifest> {
+    let membership = entry_codec::encode_members(point.membership_at, &point.membership).map_err(invalid)?;
+    Ok(SnapshotManifest {
+        cluster_id,
+        last: point.at,
+        membership,
+        records,
+        digest: point.digest,
+        taken_at_us: point.time_us,
+    })
 }
 
 /// Receives a snapshot and stores it as a generation. Returns an error unless its cluster, number of records,

@@ -5,7 +5,7 @@ use prefixd_index::delta::Delta;
 use std::collections::{BTreeMap, HashMap};
 
 /// Size of a delta apart from its blocks, in blocks.
-const DELTA_BLOCKS: u64 = 8;
+const DELTA_OVERHEAD_BLOCKS: u64 = 8;
 /// Microseconds for a block of a tenant that hasn't been measured.
 const ASSUMED_US_PER_BLOCK: f64 = 2.0;
 /// Time constant with which measurements decay, in microseconds.
@@ -22,15 +22,20 @@ struct Work {
     took_us: f64,
     /// Blocks that this node has submitted.
     own_blocks: f64,
-    at_us: u64,
+    updated_at_us: u64,
 }
 
 impl Work {
     fn decay(&mut self, now_us: u64) -> &mut Self {
         // The ratios must survive a long pause.
-        let kept = (-(now_us.saturating_sub(self.at_us) as f64) / DECAY_US).exp().max(1e-3);
+        let kept = (-(now_us.saturating_sub(self.updated_at_us) as f64) / DECAY_US).exp().max(1e-3);
         let Self { blocks, took_us, own_blocks, .. } = *self;
-        *self = Self { blocks: blocks * kept, took_us: took_us * kept, own_blocks: own_blocks * kept, at_us: now_us };
+        *self = Self {
+            blocks: blocks * kept,
+            took_us: took_us * kept,
+            own_blocks: own_blocks * kept,
+            updated_at_us: now_us,
+        };
         self
     }
 }
@@ -39,7 +44,7 @@ impl Work {
 #[derive(Debug, Default)]
 pub(crate) struct TenantCosts {
     tenants: HashMap<String, Work>,
-    expired_us: u64,
+    pruned_at_us: u64,
 }
 
 impl TenantCosts {
@@ -47,7 +52,7 @@ impl TenantCosts {
     pub(crate) fn record(&mut self, batches: &[Batch], began_us: u64, now_us: u64) {
         let mut sizes: BTreeMap<&str, f64> = BTreeMap::new();
         for delta in batches.iter().flat_map(|batch| &batch.deltas) {
-            *sizes.entry(delta.names().0).or_default() += blocks(delta) as f64;
+            *sizes.entry(delta.names().0).or_default() += cost_in_blocks(delta) as f64;
         }
         let estimated: f64 = sizes.iter().map(|(tenant, blocks)| blocks * self.us_per_block(tenant)).sum();
         for (tenant, blocks) in sizes {
@@ -81,9 +86,9 @@ impl TenantCosts {
     }
 
     fn work(&mut self, tenant: &str, now_us: u64) -> Option<&mut Work> {
-        if now_us >= self.expired_us + ACTIVE_US / 8 {
-            self.tenants.retain(|_, work| now_us < work.at_us + ACTIVE_US);
-            self.expired_us = now_us;
+        if now_us >= self.pruned_at_us + ACTIVE_US / 8 {
+            self.tenants.retain(|_, work| now_us < work.updated_at_us + ACTIVE_US);
+            self.pruned_at_us = now_us;
         }
         if !self.tenants.contains_key(tenant) && self.tenants.len() < MAX_TENANTS {
             self.tenants.insert(tenant.to_owned(), Work::default());
@@ -93,7 +98,7 @@ impl TenantCosts {
 }
 
 /// Size of a delta in blocks, to which its cost is taken to be proportional.
-pub(crate) fn blocks(delta: &Delta) -> u64 {
+pub(crate) fn cost_in_blocks(delta: &Delta) -> u64 {
     let blocks = match delta {
         Delta::Update(update) => update.blocks(),
         Delta::Event(_) => 0,
@@ -101,5 +106,5 @@ pub(crate) fn blocks(delta: &Delta) -> u64 {
             report.update.blocks() + report.removed.iter().map(|removed| removed.hashes.len()).sum::<usize>()
         }
     };
-    DELTA_BLOCKS + blocks as u64
+    DELTA_OVERHEAD_BLOCKS + blocks as u64
 }

@@ -1,13 +1,13 @@
 //! Admission of commands on the leader, by disk space.
 
+use crate::write::dispatcher::Dispatcher;
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
-use crate::write::routing::Router;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
 use prefixd_index::command::Command;
 use tokio::time::Instant;
 
-impl Router {
+impl Dispatcher {
     /// Error for writes if the disk of this node is the reason to reject them.
     pub(crate) fn disk_space_error(&self) -> Option<SubmitError> {
         let problem = self.context.disk_space.problem()?;

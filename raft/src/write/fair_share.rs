@@ -5,7 +5,7 @@
 //! further deltas wait here, in order. A tenant that is alone has no limit.
 
 use crate::state::apply_thread::Published;
-use crate::state::tenant_costs::blocks;
+use crate::state::tenant_costs::cost_in_blocks;
 use crate::write::early_acks::EarlyAck;
 use crate::write::error::SubmitError;
 use crate::write::ingest_queue::{IngestQueues, PendingDelta, estimated_bytes};
@@ -88,7 +88,7 @@ impl FairShare {
         if lanes.get(&tenant).is_some_and(|lane| lane.bytes > 0) {
             return Err(deltas);
         }
-        let blocks = deltas.iter().map(blocks).sum();
+        let blocks = deltas.iter().map(cost_in_blocks).sum();
         let ack = self.queues.submit_early(deltas, Instant::now())?;
         self.published.costs.lock().record_own(&tenant, blocks, self.published.mono_us());
         Ok(ack)
@@ -113,7 +113,7 @@ impl FairShare {
         let is_alone = lane_bytes.is_none_or(|bytes| bytes == 0) && !self.published.costs.lock().has_others(&tenant);
         // The queues reject what can never fit.
         if is_alone || bytes > self.limit_bytes {
-            let blocks = deltas.iter().map(|pending| blocks(&pending.delta)).sum();
+            let blocks = deltas.iter().map(|pending| cost_in_blocks(&pending.delta)).sum();
             self.published.costs.lock().record_own(&tenant, blocks, self.published.mono_us());
             return self.queues.submit(deltas).boxed();
         }
@@ -151,10 +151,10 @@ impl FairShare {
         let (mut deltas, mut callers, mut size, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
         while let Some((next, ..)) = lane.waiting.front()
             && (lane.in_flight.1 + deltas.len() == 0
-                || lane.in_flight.0 + (size + blocks(&next.delta)) as f64 * us_per_block <= window_us)
+                || lane.in_flight.0 + (size + cost_in_blocks(&next.delta)) as f64 * us_per_block <= window_us)
             && let Some((pending, delta_bytes, caller)) = lane.waiting.pop_front()
         {
-            (size, bytes) = (size + blocks(&pending.delta), bytes + delta_bytes);
+            (size, bytes) = (size + cost_in_blocks(&pending.delta), bytes + delta_bytes);
             deltas.push(pending);
             callers.push(caller);
         }
@@ -211,7 +211,7 @@ async fn highest(outcomes: Vec<impl Future<Output = Outcome>>) -> Outcome {
 
 /// Divides an update with many single hashes or groups into consecutive ones. The last one has the stats.
 fn divide(delta: Delta) -> Vec<Delta> {
-    let is_large = blocks(&delta) > 2 * PART_BLOCKS as u64;
+    let is_large = cost_in_blocks(&delta) > 2 * PART_BLOCKS as u64;
     let mut update = match delta {
         Delta::Update(update) if is_large => update,
         other => return vec![other],

@@ -42,10 +42,10 @@ pub(crate) trait CommandSubmitter: Runtime {
         &self,
         command: Command,
         bytes: usize,
-        until: Instant,
+        deadline: Instant,
     ) -> impl Future<Output = Result<CommittedCommand, ProposeError>> + Send;
-    /// Waits until this node has applied the log up to `index`. Returns false if `until` comes first.
-    fn applied(&self, index: u64, until: Instant) -> impl Future<Output = bool> + Send;
+    /// Waits until this node has applied the log up to `index`. Returns false if `deadline` comes first.
+    fn applied(&self, index: u64, deadline: Instant) -> impl Future<Output = bool> + Send;
     /// Returns a future that resolves when a different node becomes the leader. It ends the pause after a failed attempt.
     fn next_leader(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
@@ -120,12 +120,12 @@ pub(crate) struct IngestLimits {
 }
 
 impl IngestQueues {
-    /// Starts the queues; they run until `ended`. `session` returns a new session id.
+    /// Starts the queues; they run until `stopped`. `session` returns a new session id.
     pub(crate) fn start<C: CommandSubmitter>(
         submitter: Arc<C>,
         limits: IngestLimits,
         mut session: impl FnMut() -> u128,
-        ended: &CancellationToken,
+        stopped: &CancellationToken,
     ) -> Self {
         let shared = Arc::new(Shared {
             limits,
@@ -146,12 +146,12 @@ impl IngestQueues {
                 shared: shared.clone(),
                 session: session(),
                 sequence: 0,
-                held: None,
+                carried_over: None,
             };
-            let ended = ended.clone();
+            let stopped = stopped.clone();
             submitter.spawn(async move {
                 // The queue was either cancelled, or all of its senders were dropped.
-                let _ended = ended.run_until_cancelled(queue.run()).await;
+                let _ended = stopped.run_until_cancelled(queue.run()).await;
             });
         }
         Self { queues, shared }
@@ -206,11 +206,11 @@ impl IngestQueues {
         let bytes: usize = deltas.iter().map(estimated_bytes).sum();
         // Early acknowledgments leave room for the callers that wait.
         let has_room = self.waiting_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
-        let has_places = self.queues[queue].submissions.capacity() > QUEUE_SUBMISSIONS / 2;
-        if !is_one_replica || !has_room || !has_places {
+        let has_free_slots = self.queues[queue].submissions.capacity() > QUEUE_SUBMISSIONS / 2;
+        if !is_one_replica || !has_room || !has_free_slots {
             return Err(deltas);
         }
-        let Ok(place) = self.queues[queue].submissions.try_reserve() else { return Err(deltas) };
+        let Ok(permit) = self.queues[queue].submissions.try_reserve() else { return Err(deltas) };
         let Some(write) = self.early_acks().open(queue, &deltas, now, self.shared.limits.default_ack) else {
             return Err(deltas);
         };
@@ -219,7 +219,7 @@ impl IngestQueues {
         withdrawal.disarm();
         self.shared.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.shared.unanswered.send_modify(|unanswered| *unanswered += 1);
-        place.send(Submission { deltas, bytes, caller: Caller::Acknowledged(write) });
+        permit.send(Submission { deltas, bytes, caller: Caller::Acknowledged(write) });
         Ok(ack)
     }
 
@@ -229,9 +229,9 @@ impl IngestQueues {
         for pending in deltas {
             let bytes = estimated_bytes(&pending.delta);
             total += bytes;
-            let (queue, held) = by_queue.entry(queue_of(&pending.delta)).or_default();
+            let (queue, carried_over) = by_queue.entry(queue_of(&pending.delta)).or_default();
             queue.push(pending);
-            *held += bytes;
+            *carried_over += bytes;
         }
         let Shared { limits, waiting_bytes, unanswered, .. } = &*self.shared;
         let limit = limits.queue_bytes;
@@ -241,20 +241,20 @@ impl IngestQueues {
             )));
         }
         let full = |what| SubmitError::QueueFull(format!("this node's {what}"));
-        let mut places = Vec::with_capacity(by_queue.len());
+        let mut permits = Vec::with_capacity(by_queue.len());
         for queue in by_queue.keys() {
-            let place = self.queues[*queue].submissions.try_reserve();
-            places.push(place.map_err(|_| full("queue has reached its limit in submissions"))?);
+            let permit = self.queues[*queue].submissions.try_reserve();
+            permits.push(permit.map_err(|_| full("queue has reached its limit in submissions"))?);
         }
         if waiting_bytes.fetch_add(total, Ordering::Relaxed).saturating_add(total) > limit {
             waiting_bytes.fetch_sub(total, Ordering::Relaxed);
             return Err(full("queue has reached its limit in bytes"));
         }
-        unanswered.send_modify(|unanswered| *unanswered += places.len());
-        let mut outcomes = Vec::with_capacity(places.len());
-        for ((queue, (deltas, bytes)), place) in by_queue.into_iter().zip(places) {
+        unanswered.send_modify(|unanswered| *unanswered += permits.len());
+        let mut outcomes = Vec::with_capacity(permits.len());
+        for ((queue, (deltas, bytes)), permit) in by_queue.into_iter().zip(permits) {
             let (reply, outcome) = oneshot::channel();
-            place.send(Submission { deltas, bytes, caller: Caller::Waiting(reply) });
+            permit.send(Submission { deltas, bytes, caller: Caller::Waiting(reply) });
             self.queues[queue].is_awaited.send_replace(true);
             outcomes.push(outcome);
         }
@@ -285,14 +285,14 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     submitter: &C,
     command: impl Fn() -> Command,
     bytes: usize,
-    until: Instant,
+    deadline: Instant,
 ) -> Result<CommittedCommand, SubmitError> {
     let mut backoff = BACKOFF;
     let mut last = SubmitError::Unavailable("the time limit passed before it was sent to the leader".into());
     // The process may have been paused at any point, so the time is checked before each attempt.
-    while submitter.now() < until {
+    while submitter.now() < deadline {
         let next_leader = submitter.next_leader();
-        last = match submitter.submit_once(command(), bytes, until).await {
+        last = match submitter.submit_once(command(), bytes, deadline).await {
             Ok(done) => return Ok(done),
             Err(ProposeError::Invalid(reason)) => return Err(SubmitError::Rejected(reason)),
             // Another attempt wouldn't help. Report it now, so that the caller can try another node.
@@ -301,7 +301,7 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
             Err(ProposeError::Submit(error)) => error,
         };
         let pause = backoff.pause(submitter.random_fraction());
-        if submitter.now() + pause >= until {
+        if submitter.now() + pause >= deadline {
             break;
         }
         tokio::select! {
@@ -315,14 +315,14 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
 
 /// Submissions that share a batch.
 #[derive(Default)]
-struct Gathered {
+struct PendingBatch {
     deltas: Vec<PendingDelta>,
     bytes: usize,
     replies: Vec<oneshot::Sender<Outcome>>,
     writes: Vec<OpenWrite>,
 }
 
-impl Gathered {
+impl PendingBatch {
     fn add(&mut self, submission: Submission) {
         self.deltas.extend(submission.deltas);
         self.bytes += submission.bytes;
@@ -353,7 +353,7 @@ struct IngestQueue<C> {
     session: u128,
     sequence: u64,
     /// Submission that was taken from the queue but didn't fit into the last batch.
-    held: Option<Submission>,
+    carried_over: Option<Submission>,
 }
 
 impl<C: CommandSubmitter> IngestQueue<C> {
@@ -368,22 +368,22 @@ impl<C: CommandSubmitter> IngestQueue<C> {
                 Some(write) => write.accepted_at,
                 None => self.submitter.now(),
             };
-            let until = began + self.shared.limits.timeout;
+            let deadline = began + self.shared.limits.timeout;
             self.sequence += 1;
-            let outcome = self.commit(&batch, until).await;
+            let outcome = self.commit(&batch, deadline).await;
             if let Err(error) = &outcome
                 && !batch.writes.is_empty()
             {
                 self.give_up_writes(&mut batch, error);
             }
             self.shared.waiting_bytes.fetch_sub(batch.bytes, Ordering::Relaxed);
-            self.answer(batch, outcome, until);
+            self.answer(batch, outcome, deadline);
         }
     }
 
     async fn next(&mut self) -> Option<Submission> {
-        match self.held.take() {
-            Some(held) => Some(held),
+        match self.carried_over.take() {
+            Some(carried_over) => Some(carried_over),
             None => self.submissions.recv().await,
         }
     }
@@ -406,13 +406,13 @@ impl<C: CommandSubmitter> IngestQueue<C> {
     }
 
     /// Joins the waiting submissions into one batch.
-    fn gather(&mut self, first: Submission) -> Gathered {
+    fn gather(&mut self, first: Submission) -> PendingBatch {
         self.is_awaited.send_replace(false);
-        let mut batch = Gathered::default();
+        let mut batch = PendingBatch::default();
         batch.add(first);
         while let Ok(next) = self.submissions.try_recv() {
             if batch.bytes + next.bytes > self.shared.limits.batch_bytes {
-                self.held = Some(next);
+                self.carried_over = Some(next);
                 break;
             }
             batch.add(next);
@@ -423,7 +423,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
     /// Has a batch committed. The log index is 0 if all its callers have already given up.
     ///
     /// An attempt that has begun continues without its callers. Its work counts against the limits until it ends.
-    async fn commit(&self, batch: &Gathered, until: Instant) -> Outcome {
+    async fn commit(&self, batch: &PendingBatch, deadline: Instant) -> Outcome {
         if batch.is_withdrawn() {
             return Ok(0);
         }
@@ -436,7 +436,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         for timeline in timelines() {
             timeline.sent(sent_at);
         }
-        let committed = submit_with_retry(&*self.submitter, command, batch.bytes, until).await;
+        let committed = submit_with_retry(&*self.submitter, command, batch.bytes, deadline).await;
         self.shared.early_acks.record_batch(committed.is_ok());
         let committed = committed?;
         for timeline in timelines() {
@@ -447,9 +447,9 @@ impl<C: CommandSubmitter> IngestQueue<C> {
 
     /// Counts the writes of a failed batch as lost. The submissions that wait behind them fail too, because an
     /// acknowledgment would claim that the writes were committed.
-    fn give_up_writes(&mut self, batch: &mut Gathered, error: &SubmitError) {
-        if let Some(held) = self.held.take() {
-            batch.add(held);
+    fn give_up_writes(&mut self, batch: &mut PendingBatch, error: &SubmitError) {
+        if let Some(carried_over) = self.carried_over.take() {
+            batch.add(carried_over);
         }
         for _ in 0..self.submissions.len() {
             if let Ok(next) = self.submissions.try_recv() {
@@ -461,13 +461,13 @@ impl<C: CommandSubmitter> IngestQueue<C> {
     }
 
     /// Answers the callers once this node has applied the batch. The queue continues meanwhile.
-    fn answer(&self, batch: Gathered, outcome: Outcome, until: Instant) {
-        let Gathered { replies, writes, .. } = batch;
+    fn answer(&self, batch: PendingBatch, outcome: Outcome, deadline: Instant) {
+        let PendingBatch { replies, writes, .. } = batch;
         let submitter = self.submitter.clone();
         let shared = self.shared.clone();
         self.submitter.spawn(async move {
             let outcome = match outcome {
-                Ok(index) if !submitter.applied(index, until).await => {
+                Ok(index) if !submitter.applied(index, deadline).await => {
                     Err(SubmitError::Unavailable("committed, but not applied on this node in time".into()))
                 }
                 other => other,

@@ -6,6 +6,7 @@
 //! ```
 
 pub(crate) mod admission;
+pub(crate) mod dispatcher;
 pub(crate) mod early_acks;
 pub(crate) mod error;
 mod fair_share;
@@ -16,7 +17,6 @@ mod linger;
 pub(crate) mod path;
 pub(crate) mod proposer;
 pub(crate) mod refusal;
-pub(crate) mod routing;
 pub(crate) mod timeline;
 pub(crate) mod timestamps;
 pub(crate) mod voter_clocks;

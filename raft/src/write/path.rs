@@ -3,11 +3,11 @@
 use crate::context::Context;
 use crate::entry_codec;
 use crate::node_status::Histogram;
+use crate::write::dispatcher::Dispatcher;
 use crate::write::early_acks::EarlyAck;
 use crate::write::error::{CommittedCommand, SubmitError};
 use crate::write::fair_share::FairShare;
 use crate::write::ingest_queue::{CommandSubmitter, IngestLimits, IngestQueues, PendingDelta, submit_with_retry};
-use crate::write::routing::Router;
 use crate::write::timeline::Timeline;
 use parking_lot::RwLock;
 use prefixd_index::command::Command;
@@ -21,7 +21,7 @@ const BACKGROUND_COMMAND_BYTES: usize = 256;
 
 /// Takes in writes and has them committed.
 pub(crate) struct WritePath {
-    pub(crate) router: Arc<Router>,
+    pub(crate) dispatcher: Arc<Dispatcher>,
     ingest: Arc<FairShare>,
     /// Held for reading from the check that the node isn't stopping until a write is queued.
     pub(crate) acknowledging_early: RwLock<()>,
@@ -38,10 +38,10 @@ impl WritePath {
             default_ack: config.default_ack,
         };
         let (stopped, published) = (context.stopped.clone(), context.state.published.clone());
-        let router = Router::start(context);
-        let ingest_queues = IngestQueues::start(router.clone(), limits, rand::random, &stopped);
+        let dispatcher = Dispatcher::start(context);
+        let ingest_queues = IngestQueues::start(dispatcher.clone(), limits, rand::random, &stopped);
         Self {
-            router,
+            dispatcher,
             ingest: FairShare::new(ingest_queues, published, limits.queue_bytes),
             acknowledging_early: RwLock::default(),
         }
@@ -54,8 +54,8 @@ impl WritePath {
         deltas: Vec<Delta>,
         timeline: Option<&Timeline>,
     ) -> Result<impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<>, SubmitError> {
-        let refused = self.router.next_refusal();
-        if let Some(error) = self.router.disk_space_error().or_else(|| self.router.refusal_error()) {
+        let refused = self.dispatcher.next_refusal();
+        if let Some(error) = self.dispatcher.disk_space_error().or_else(|| self.dispatcher.refusal_error()) {
             return Err(error);
         }
         let (mut deltas, withdrawal) = PendingDelta::of_caller(deltas);
@@ -75,10 +75,14 @@ impl WritePath {
 
     /// See [`crate::Node::submit_early`].
     pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
-        let context = &self.router.context;
+        let context = &self.dispatcher.context;
         let is_in_contact = context.leader_silence() < context.config.timing.election_min;
-        let is_refusing = self.router.refusal_error().is_some();
-        if is_refusing || !is_in_contact || context.reachable_leader().is_none() || self.router.rejection().is_some() {
+        let is_refusing = self.dispatcher.refusal_error().is_some();
+        if is_refusing
+            || !is_in_contact
+            || context.reachable_leader().is_none()
+            || self.dispatcher.rejection().is_some()
+        {
             return Err(deltas);
         }
         self.ingest.submit_early(deltas)
@@ -96,14 +100,14 @@ impl WritePath {
         command: Command,
         deadline: Option<Instant>,
     ) -> Result<CommittedCommand, SubmitError> {
-        if let Some(error) = self.router.disk_space_error() {
+        if let Some(error) = self.dispatcher.disk_space_error() {
             return Err(error);
         }
-        let limit = Instant::now() + self.router.context.config.timing.propose_timeout;
-        let until = deadline.map_or(limit, |deadline| limit.min(deadline));
+        let limit = Instant::now() + self.dispatcher.context.config.timing.propose_timeout;
+        let deadline = deadline.map_or(limit, |deadline| limit.min(deadline));
         let bytes = entry_codec::encode_forward(&command).map_or(0, |bytes| bytes.len());
-        let committed = submit_with_retry(&*self.router, || command.clone(), bytes, until).await?;
-        match self.router.applied(committed.index, until).await {
+        let committed = submit_with_retry(&*self.dispatcher, || command.clone(), bytes, deadline).await?;
+        match self.dispatcher.applied(committed.index, deadline).await {
             true => Ok(committed),
             false => Err(SubmitError::Unavailable("committed, but not applied on this node in time".into())),
         }
@@ -112,8 +116,8 @@ impl WritePath {
     /// Proposes a command of a background task, if this node leads. Returns true if another one of its kind would have more to
     /// do. Errors are only logged: the task will try again, here or on the next leader.
     pub(crate) async fn propose_in_background(&self, command: Command) -> bool {
-        let limit = self.router.context.config.timing.propose_timeout;
-        let proposed = self.router.propose_as_leader(command, BACKGROUND_COMMAND_BYTES);
+        let limit = self.dispatcher.context.config.timing.propose_timeout;
+        let proposed = self.dispatcher.propose_as_leader(command, BACKGROUND_COMMAND_BYTES);
         match tokio::time::timeout(limit, proposed).await {
             Ok(Ok(committed)) => committed.reply.wants_sweep,
             Ok(Err(error)) => {
@@ -136,6 +140,6 @@ impl WritePath {
 
     /// Time from the proposal of log entries until they are applied.
     pub(crate) fn proposal_latency(&self) -> Histogram {
-        self.router.proposer.latency()
+        self.dispatcher.proposer.latency()
     }
 }

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 /// Commands that may wait for the task.
 const QUEUE_COMMANDS: usize = 4_096;
 /// Most log entries in flight.
-const IN_FLIGHT: usize = 4;
+const MAX_IN_FLIGHT: usize = 4;
 
 struct QueuedCommand {
     command: Command,
@@ -103,31 +103,31 @@ impl Proposer {
 }
 
 /// Commands that will share a log entry, with their callers.
-struct EntryBatch {
-    items: Vec<QueuedCommand>,
+struct PendingEntry {
+    commands: Vec<QueuedCommand>,
     bytes: usize,
     has_only_engine_reports: bool,
 }
 
-impl EntryBatch {
-    fn is_joinable(&self) -> bool {
-        self.items.first().is_some_and(|item| matches!(item.command, Command::Deltas(_)))
+impl PendingEntry {
+    fn has_deltas(&self) -> bool {
+        self.commands.first().is_some_and(|queued| matches!(queued.command, Command::Deltas(_)))
     }
 
     fn reporting_replicas(&self) -> impl Iterator<Item = &str> {
-        self.items.iter().flat_map(|item| reporting_replicas(&item.command))
+        self.commands.iter().flat_map(|queued| reporting_replicas(&queued.command))
     }
 
     /// Joins the commands into one.
     fn into_command(self) -> Option<(Command, Vec<oneshot::Sender<ProposeResult>>)> {
-        let mut replies = Vec::with_capacity(self.items.len());
+        let mut replies = Vec::with_capacity(self.commands.len());
         let mut combined: Option<Command> = None;
-        for mut item in self.items {
-            match (&mut combined, &mut item.command) {
+        for mut queued in self.commands {
+            match (&mut combined, &mut queued.command) {
                 (Some(Command::Deltas(batches)), Command::Deltas(more)) => batches.append(more),
-                _ => combined = Some(item.command),
+                _ => combined = Some(queued.command),
             }
-            replies.push(item.reply);
+            replies.push(queued.reply);
         }
         combined.map(|command| (command, replies))
     }
@@ -151,18 +151,18 @@ impl LastReports {
 impl ProposerTask {
     /// Runs until the last handle is dropped.
     pub(crate) async fn run(mut self, node: Arc<impl RaftWriter>) {
-        let mut batches: VecDeque<EntryBatch> = VecDeque::new();
-        let mut in_flight = InFlight::new(IN_FLIGHT);
+        let mut pending: VecDeque<PendingEntry> = VecDeque::new();
+        let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
         let mut last_reports = LastReports::default();
-        while in_flight.wait(&mut self.queue, |item| add_to_batch(&mut batches, item, self.entry_bytes)).await {
+        while in_flight.wait(&mut self.queue, |queued| add_command(&mut pending, queued, self.entry_bytes)).await {
             if in_flight.count() == 0 {
-                self.wait_for_queued_reports(&*node, &mut batches).await;
-                self.wait_for_reports(&*node, &mut batches, &mut last_reports).await;
+                self.wait_for_queued_reports(&*node, &mut pending).await;
+                self.wait_for_engine_reports(&*node, &mut pending, &mut last_reports).await;
             }
-            while self.may_send(&batches, &in_flight) {
-                let Some(batch) = batches.pop_front() else { break };
-                let (bytes, stamp_us) = (batch.bytes, node.timestamp().await);
-                if let Some(writing) = self.prepare_write(&node, batch, stamp_us) {
+            while self.may_send(&pending, &in_flight) {
+                let Some(entry) = pending.pop_front() else { break };
+                let (bytes, stamp_us) = (entry.bytes, node.timestamp().await);
+                if let Some(writing) = self.prepare_write(&node, entry, stamp_us) {
                     let guard = in_flight.begin(bytes);
                     node.spawn(async move {
                         writing.await;
@@ -174,17 +174,17 @@ impl ProposerTask {
     }
 
     /// Adds the deltas that arrive while the nodes send their queued reports, until the entry is large.
-    async fn wait_for_queued_reports(&mut self, runtime: &impl Runtime, batches: &mut VecDeque<EntryBatch>) {
+    async fn wait_for_queued_reports(&mut self, runtime: &impl Runtime, pending: &mut VecDeque<PendingEntry>) {
         let entry_bytes = self.entry_bytes;
-        let has_room = |batches: &VecDeque<EntryBatch>| {
-            batches.len() == 1 && batches[0].is_joinable() && batches[0].bytes < entry_bytes / 4
+        let has_room = |pending: &VecDeque<PendingEntry>| {
+            pending.len() == 1 && pending[0].has_deltas() && pending[0].bytes < entry_bytes / 4
         };
-        if has_room(batches)
+        if has_room(pending)
             && let Some(time) = rest_of_window(runtime, LEADER_WINDOW)
         {
-            let take = |item| {
-                add_to_batch(batches, item, entry_bytes);
-                has_room(batches)
+            let take = |queued| {
+                add_command(pending, queued, entry_bytes);
+                has_room(pending)
             };
             linger(runtime, time, &mut self.queue, take).await;
         }
@@ -192,52 +192,52 @@ impl ProposerTask {
 
     /// Adds the commands that arrive until the next entry with reports of engines is due. Returns at once if anything
     /// else waits.
-    async fn wait_for_reports(
+    async fn wait_for_engine_reports(
         &mut self,
         runtime: &impl Runtime,
-        batches: &mut VecDeque<EntryBatch>,
+        pending: &mut VecDeque<PendingEntry>,
         last: &mut LastReports,
     ) {
         let entry_bytes = self.entry_bytes;
         let large_entry_bytes = entry_bytes / 4;
-        if !are_reports_below(batches, large_entry_bytes) {
+        if !is_one_report_entry_below(pending, large_entry_bytes) {
             return;
         }
         let time = last.time_left(runtime, REPORT_SPACING).max(LEADER_LINGER);
-        let take = |item| {
-            add_to_batch(batches, item, entry_bytes);
-            are_reports_below(batches, large_entry_bytes)
+        let take = |queued| {
+            add_command(pending, queued, entry_bytes);
+            is_one_report_entry_below(pending, large_entry_bytes)
         };
         linger(runtime, time, &mut self.queue, take).await;
 
         // Producers that wait for each report can't add anything once all of them have reported again.
         let mut awaited = std::mem::take(&mut last.replicas);
-        for replica in batches.iter().flat_map(EntryBatch::reporting_replicas) {
+        for replica in pending.iter().flat_map(PendingEntry::reporting_replicas) {
             awaited.remove(replica);
         }
         let small_entry_bytes = SMALL_ENTRY_BYTES.min(large_entry_bytes);
         let time = last.time_left(runtime, SMALL_ENTRY_SPACING);
-        if !time.is_zero() && !awaited.is_empty() && are_reports_below(batches, small_entry_bytes) {
-            let take = |item: QueuedCommand| {
-                for replica in reporting_replicas(&item.command) {
+        if !time.is_zero() && !awaited.is_empty() && is_one_report_entry_below(pending, small_entry_bytes) {
+            let take = |queued: QueuedCommand| {
+                for replica in reporting_replicas(&queued.command) {
                     awaited.remove(replica);
                 }
-                add_to_batch(batches, item, entry_bytes);
-                !awaited.is_empty() && are_reports_below(batches, small_entry_bytes)
+                add_command(pending, queued, entry_bytes);
+                !awaited.is_empty() && is_one_report_entry_below(pending, small_entry_bytes)
             };
             linger(runtime, time, &mut self.queue, take).await;
         }
 
         last.sent_at = Some(runtime.now());
-        last.replicas = batches.iter().flat_map(EntryBatch::reporting_replicas).map(str::to_owned).collect();
+        last.replicas = pending.iter().flat_map(PendingEntry::reporting_replicas).map(str::to_owned).collect();
     }
 
-    fn may_send(&self, batches: &VecDeque<EntryBatch>, in_flight: &InFlight) -> bool {
-        match batches.front() {
+    fn may_send(&self, pending: &VecDeque<PendingEntry>, in_flight: &InFlight) -> bool {
+        match pending.front() {
             None => false,
             Some(_) if in_flight.count() == 0 => true,
             // An entry costs each node more than the wait, unless it is full.
-            Some(first) => in_flight.has_room() && (batches.len() > 1 || first.bytes >= self.entry_bytes),
+            Some(first) => in_flight.has_room() && (pending.len() > 1 || first.bytes >= self.entry_bytes),
         }
     }
 
@@ -246,13 +246,14 @@ impl ProposerTask {
     fn prepare_write<N: RaftWriter>(
         &self,
         node: &Arc<N>,
-        mut batch: EntryBatch,
+        mut entry: PendingEntry,
         stamp_us: u64,
     ) -> Option<impl Future<Output = ()> + Send + use<N>> {
-        let given_up = batch.items.extract_if(.., |item| item.reply.is_closed()).map(|item| item.bytes).sum();
+        let given_up =
+            entry.commands.extract_if(.., |queued| queued.reply.is_closed()).map(|queued| queued.bytes).sum();
         self.waiting_bytes.fetch_sub(given_up, Ordering::Relaxed);
-        let bytes = batch.bytes - given_up;
-        let (command, replies) = batch.into_command()?;
+        let bytes = entry.bytes - given_up;
+        let (command, replies) = entry.into_command()?;
         let encoded = entry_codec::encode_command(&StampedCommand { stamp_us, command }).map(Proposal);
         let waiting_bytes = self.waiting_bytes.clone();
         let latency = self.latency.clone();
@@ -276,25 +277,25 @@ impl ProposerTask {
 }
 
 /// True if one group waits, which has only reports of engines, and less than `max_bytes`.
-fn are_reports_below(batches: &VecDeque<EntryBatch>, max_bytes: usize) -> bool {
-    batches.len() == 1 && batches[0].has_only_engine_reports && batches[0].bytes < max_bytes
+fn is_one_report_entry_below(pending: &VecDeque<PendingEntry>, max_bytes: usize) -> bool {
+    pending.len() == 1 && pending[0].has_only_engine_reports && pending[0].bytes < max_bytes
 }
 
 /// Adds a command to the last group if both are deltas and it has room, and otherwise starts a new group.
-fn add_to_batch(batches: &mut VecDeque<EntryBatch>, item: QueuedCommand, entry_bytes: usize) {
-    let bytes = item.bytes;
-    let has_only_engine_reports = matches!(&item.command, Command::Deltas(batches) if are_engine_reports(batches));
-    if matches!(item.command, Command::Deltas(_))
-        && let Some(last) = batches.back_mut()
-        && last.is_joinable()
+fn add_command(pending: &mut VecDeque<PendingEntry>, queued: QueuedCommand, entry_bytes: usize) {
+    let bytes = queued.bytes;
+    let has_only_engine_reports = matches!(&queued.command, Command::Deltas(batches) if are_engine_reports(batches));
+    if matches!(queued.command, Command::Deltas(_))
+        && let Some(last) = pending.back_mut()
+        && last.has_deltas()
         && last.bytes.saturating_add(bytes) <= entry_bytes
     {
         last.bytes += bytes;
         last.has_only_engine_reports &= has_only_engine_reports;
-        last.items.push(item);
+        last.commands.push(queued);
         return;
     }
-    batches.push_back(EntryBatch { items: vec![item], bytes, has_only_engine_reports });
+    pending.push_back(PendingEntry { commands: vec![queued], bytes, has_only_engine_reports });
 }
 
 fn observe(latency: &Mutex<Histogram>, took: Duration) {
@@ -396,13 +397,14 @@ mod tests {
     #[test]
     fn small_entries_wait_for_those_in_flight() {
         let (_proposer, task) = Proposer::new(10_000, 100_000);
-        let batch = |bytes| VecDeque::from([EntryBatch { items: Vec::new(), bytes, has_only_engine_reports: false }]);
-        let mut in_flight = InFlight::new(IN_FLIGHT);
-        assert!(task.may_send(&batch(1), &in_flight), "an idle cluster sends at once");
-        let _guards: Vec<_> = (1..IN_FLIGHT).map(|_| in_flight.begin(1)).collect();
-        assert!(!task.may_send(&batch(9_999), &in_flight));
-        assert!(task.may_send(&batch(10_000), &in_flight));
+        let entry =
+            |bytes| VecDeque::from([PendingEntry { commands: Vec::new(), bytes, has_only_engine_reports: false }]);
+        let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
+        assert!(task.may_send(&entry(1), &in_flight), "an idle cluster sends at once");
+        let _guards: Vec<_> = (1..MAX_IN_FLIGHT).map(|_| in_flight.begin(1)).collect();
+        assert!(!task.may_send(&entry(9_999), &in_flight));
+        assert!(task.may_send(&entry(10_000), &in_flight));
         let _last = in_flight.begin(1);
-        assert!(!task.may_send(&batch(10_000), &in_flight), "the limit holds for full entries too");
+        assert!(!task.may_send(&entry(10_000), &in_flight), "the limit holds for full entries too");
     }
 }

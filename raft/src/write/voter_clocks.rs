@@ -3,11 +3,11 @@
 use crate::runtime::wall_us;
 use crate::state::apply_thread::Published;
 use crate::state::cluster_clock::median_wall_us;
-use crate::write::routing::Router;
+use crate::write::dispatcher::Dispatcher;
 use crate::write::timestamps::Clocks;
 use futures::StreamExt;
 
-impl Clocks for Router {
+impl Clocks for Dispatcher {
     fn term(&self) -> u64 {
         self.context.term()
     }

@@ -12,12 +12,12 @@ type Row = (u64, u64, Option<u64>, bool, Result<(), &'static str>);
 fn run(committed: u64, rows: &[Row]) {
     let mut readiness = ReadinessTracker::new(LIMITS, committed);
     for (at, row) in rows.iter().enumerate() {
-        let (ms, applied, leader_commit, learner, expected) = *row;
-        let observed = Observed {
+        let (ms, applied, leader_commit, is_learner, expected) = *row;
+        let observed = Observation {
             since_start: Duration::from_millis(ms),
             applied,
             leader_commit,
-            learner,
+            is_learner,
             staleness: if leader_commit.is_some() { Duration::ZERO } else { UNKNOWN },
             peer_staleness: Duration::MAX,
             peers_have_leader: false,
@@ -116,11 +116,11 @@ fn a_stale_node_is_unready_while_a_peer_is_much_fresher() {
         (111, 32, 10, Some("32 s behind")),
         (112, 33, 11, None),
     ] {
-        let status = readiness.observe(&Observed {
+        let status = readiness.observe(&Observation {
             since_start: Duration::from_secs(now),
             applied: 10,
             leader_commit: Some(10),
-            learner: false,
+            is_learner: false,
             staleness: Duration::from_secs(own),
             peer_staleness: Duration::from_secs(peer),
             peers_have_leader: true,
@@ -133,11 +133,11 @@ fn a_stale_node_is_unready_while_a_peer_is_much_fresher() {
 #[test]
 fn a_restarted_node_waits_for_the_leader_of_its_peers() {
     let mut readiness = ReadinessTracker::new(LIMITS, 10);
-    let mut observed = Observed {
+    let mut observed = Observation {
         since_start: Duration::from_secs(500),
         applied: 10,
         leader_commit: None,
-        learner: false,
+        is_learner: false,
         staleness: Duration::ZERO,
         peer_staleness: Duration::ZERO,
         peers_have_leader: true,

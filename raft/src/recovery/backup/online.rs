@@ -59,7 +59,7 @@ impl Restores {
         line: AuditLine,
     ) -> BoxStream<'static, Result<RestoreProgress, Status>> {
         let (progress, latest) = watch::channel(RestoreProgress::default());
-        let context = Arc::clone(&self.write.router.context);
+        let context = Arc::clone(&self.write.dispatcher.context);
         let restore = Restore { context, write: Arc::clone(&self.write), runtime: Handle::current(), progress };
         let turn = Arc::clone(&self.turn);
         let task = tokio::spawn(async move {

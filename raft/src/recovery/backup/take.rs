@@ -3,11 +3,11 @@
 //!
 //! So a slow receiver needs no memory and does not delay snapshots.
 
-use crate::consensus::state_machine::{OVERTAKEN_PAUSE, SLICE_ENTRIES};
+use crate::consensus::state_machine::{RESTART_PAUSE, SLICE_ENTRIES};
 use crate::context::Context;
 use crate::entry_codec;
 use crate::runtime::wall_us;
-use crate::state::apply_thread::{ApplyHandle, SnapshotChunkError, SnapshotPoint};
+use crate::state::apply_thread::{ApplyHandle, SliceError, SnapshotPoint};
 use crate::state::snapshot_codec::encode_record;
 use prefixd_proto::admin as wire;
 use prefixd_storage::{BackupError, BackupHeader, BackupWriter, disk_free_bytes};
@@ -27,7 +27,7 @@ const PART_BYTES: usize = 256 << 10;
 /// Messages queued for the receiver.
 const PARTS_AHEAD: usize = 4;
 /// Attempts to write the index.
-const MAX_WALKS: u32 = 8;
+const MAX_ATTEMPTS: u32 = 8;
 /// Number of times that the limit of pre-images is doubled after too many changes.
 const MAX_DOUBLINGS: u32 = 3;
 /// Longest wait of a backup for a snapshot to be finished.
@@ -45,7 +45,7 @@ const SPOOL_NAME: &str = "backup.spool";
 
 /// The parts of a backup file.
 pub(crate) type Parts = ReceiverStream<Result<wire::BackupPart, Status>>;
-pub(super) type Sender = mpsc::Sender<Result<wire::BackupPart, Status>>;
+pub(super) type PartSender = mpsc::Sender<Result<wire::BackupPart, Status>>;
 
 /// Takes backups of a running node, one at a time.
 pub(crate) struct Backups {
@@ -66,14 +66,14 @@ impl Backups {
                 "another backup of this node is in progress; retry when it has finished",
             ));
         };
-        let (send, receive) = mpsc::channel(PARTS_AHEAD);
+        let (parts, receive) = mpsc::channel(PARTS_AHEAD);
         let context = self.context.clone();
         tokio::spawn(async move {
-            let taken = context.stopping.run_until_cancelled(take(&context, &send)).await;
+            let taken = context.stopping.run_until_cancelled(take(&context, &parts)).await;
             if let Err(status) = taken.unwrap_or_else(|| Err(Status::unavailable("this node is stopping"))) {
                 tracing::warn!(code = ?status.code(), why = status.message(), "backup failed");
                 // Fails if the receiver is gone.
-                let _gone = send.send(Err(status)).await;
+                let _gone = parts.send(Err(status)).await;
             }
             drop(one_at_a_time);
         });
@@ -81,66 +81,71 @@ impl Backups {
     }
 }
 
-fn backup_header(context: &Context, cluster_id: u128, cut: &SnapshotPoint) -> Result<BackupHeader, Status> {
-    let last = cut.at.ok_or_else(|| Status::failed_precondition("nothing was applied on this node yet"))?;
-    let membership = entry_codec::encode_members(cut.membership_at, &cut.membership);
+fn backup_header(context: &Context, cluster_id: u128, point: &SnapshotPoint) -> Result<BackupHeader, Status> {
+    let last = point.at.ok_or_else(|| Status::failed_precondition("nothing was applied on this node yet"))?;
+    let membership = entry_codec::encode_members(point.membership_at, &point.membership);
     Ok(BackupHeader {
         cluster_id,
         last,
         membership: membership.map_err(|e| Status::internal(e.to_string()))?,
-        digest: cut.digest,
-        time_us: cut.time_us,
+        digest: point.digest,
+        time_us: point.time_us,
         taken_at_us: wall_us(),
-        feature_level: cut.feature_level,
-        entries: cut.totals.entries,
-        prefixes: cut.totals.prefixes,
-        dead_entries: cut.totals.dead_entries,
-        stats_rows: cut.totals.stats_rows,
-        sessions: cut.totals.sessions,
+        feature_level: point.feature_level,
+        entries: point.totals.entries,
+        prefixes: point.totals.prefixes,
+        dead_entries: point.totals.dead_entries,
+        stats_rows: point.totals.stats_rows,
+        sessions: point.totals.sessions,
         node_name: context.config.node_name.clone(),
         release: env!("CARGO_PKG_VERSION").into(),
     })
 }
 
-async fn take(context: &Context, send: &Sender) -> Result<(), Status> {
+async fn take(context: &Context, parts: &PartSender) -> Result<(), Status> {
     let cluster_id = context.raft().map(|(me, _)| me.cluster_id).ok_or_else(|| {
         Status::failed_precondition(format!("this node belongs to no cluster yet: {}", context.readiness().1))
     })?;
     check_disk_space(context)?;
     let path = context.config.data_dir.join(SPOOL_NAME);
-    let mut preimages = context.config.limits.snapshot_preimage_entries;
-    let most_preimages = preimages.saturating_mul(1 << MAX_DOUBLINGS);
-    for _ in 0..MAX_WALKS {
-        let cut = begin(&context.state, preimages, send).await?;
-        let header = backup_header(context, cluster_id, &cut)?;
-        let (state, at, spool, progress) = (context.state.clone(), cut.clone(), path.clone(), send.clone());
-        let walked = tokio::task::spawn_blocking(move || write(&state, &at, &header, &spool, &progress)).await;
-        context.state.end_snapshot(&cut).await;
+    let mut preimage_limit = context.config.limits.snapshot_preimage_entries;
+    let max_preimage_limit = preimage_limit.saturating_mul(1 << MAX_DOUBLINGS);
+    for _ in 0..MAX_ATTEMPTS {
+        let point = begin(&context.state, preimage_limit, parts).await?;
+        let header = backup_header(context, cluster_id, &point)?;
+        let (state, at, spool, parts) = (context.state.clone(), point.clone(), path.clone(), parts.clone());
+        let walked = tokio::task::spawn_blocking(move || write_spool(&state, &at, &header, &spool, &parts)).await;
+        context.state.end_snapshot(&point).await;
         match walked.map_err(|e| Status::internal(e.to_string()))?.map_err(|e| spool_status(&path, &e))? {
             SpoolResult::Complete(file) => {
-                tracing::info!(index = cut.at.map(|pos| pos.index), entries = cut.totals.entries, "a backup is sent");
-                let send = send.clone();
-                let sent = tokio::task::spawn_blocking(move || send_file(file, &send)).await;
+                tracing::info!(
+                    index = point.at.map(|pos| pos.index),
+                    entries = point.totals.entries,
+                    "a backup is sent"
+                );
+                let parts = parts.clone();
+                let sent = tokio::task::spawn_blocking(move || send_file(file, &parts)).await;
                 return sent.map_err(|e| Status::internal(e.to_string()))?.map_err(|e| spool_status(&path, &e));
             }
-            SpoolResult::Overflowed => preimages = preimages.saturating_mul(2).min(most_preimages),
+            SpoolResult::TooManyChanges => preimage_limit = preimage_limit.saturating_mul(2).min(max_preimage_limit),
             SpoolResult::Preempted => {}
         }
-        tokio::time::sleep(OVERTAKEN_PAUSE).await;
+        tokio::time::sleep(RESTART_PAUSE).await;
     }
     Err(Status::aborted(format!(
-        "too much changed while the index was walked, {MAX_WALKS} times in a row; take the backup from a node that is \
+        "too much changed while the index was walked, {MAX_ATTEMPTS} times in a row; take the backup from a node that is \
          less busy"
     )))
 }
 
 /// Starts to read the index, when no snapshot is being written.
-async fn begin(state: &ApplyHandle, preimages: usize, send: &Sender) -> Result<SnapshotPoint, Status> {
+async fn begin(state: &ApplyHandle, preimage_limit: usize, parts: &PartSender) -> Result<SnapshotPoint, Status> {
     let began = tokio::time::Instant::now();
-    while began.elapsed() < MAX_IDLE_WAIT && !send.is_closed() {
-        let cut = state.begin_snapshot_if_idle(preimages).await.map_err(|e| Status::unavailable(e.to_string()))?;
-        if let Some(cut) = cut {
-            return Ok(cut);
+    while began.elapsed() < MAX_IDLE_WAIT && !parts.is_closed() {
+        let point =
+            state.begin_snapshot_if_idle(preimage_limit).await.map_err(|e| Status::unavailable(e.to_string()))?;
+        if let Some(point) = point {
+            return Ok(point);
         }
         tokio::time::sleep(IDLE_POLL).await;
     }
@@ -163,14 +168,14 @@ fn check_disk_space(context: &Context) -> Result<(), Status> {
 }
 
 fn spool_status(path: &Path, error: &io::Error) -> Status {
-    let said = format!("{}: {error}", path.display());
+    let message = format!("{}: {error}", path.display());
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             Status::resource_exhausted(format!("{said}; take the backup from another node"))
         }
         io::ErrorKind::TimedOut => Status::deadline_exceeded(format!("the receiver read no data for {MAX_STALL:?}")),
         io::ErrorKind::BrokenPipe => Status::cancelled("the receiver has gone"),
-        _ => Status::internal(said),
+        _ => Status::internal(message),
     }
 }
 
@@ -178,37 +183,37 @@ fn spool_status(path: &Path, error: &io::Error) -> Status {
 pub(super) enum SpoolResult {
     Complete(File),
     /// Too many entries changed meanwhile.
-    Overflowed,
+    TooManyChanges,
     /// A snapshot was started, which has priority.
     Preempted,
 }
 
-pub(super) fn write(
+pub(super) fn write_spool(
     state: &ApplyHandle,
-    cut: &SnapshotPoint,
+    point: &SnapshotPoint,
     header: &BackupHeader,
     path: &Path,
-    progress: &Sender,
+    parts: &PartSender,
 ) -> io::Result<SpoolResult> {
     let spool = BufWriter::with_capacity(PART_BYTES, unlinked_file(path)?);
     let mut writer = BackupWriter::begin(spool, path, header).map_err(into_io_error)?;
     let mut walked = 0u64;
     loop {
-        if progress.is_closed() {
+        if parts.is_closed() {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let slice = match state.next_chunk(cut, SLICE_ENTRIES) {
+        let slice = match state.next_slice(point, SLICE_ENTRIES) {
             Ok(slice) => slice,
-            Err(SnapshotChunkError::Overflow) => return Ok(SpoolResult::Overflowed),
-            Err(SnapshotChunkError::Ended) => return Ok(SpoolResult::Preempted),
-            Err(SnapshotChunkError::Gone) => return Err(io::Error::other("the index thread has ended")),
+            Err(SliceError::TooManyChanges) => return Ok(SpoolResult::TooManyChanges),
+            Err(SliceError::Aborted) => return Ok(SpoolResult::Preempted),
+            Err(SliceError::ThreadEnded) => return Err(io::Error::other("the index thread has ended")),
         };
         for record in &slice.records {
             writer.put(&encode_record(record)?).map_err(into_io_error)?;
         }
         walked += SLICE_ENTRIES as u64;
         // Progress for the receiver; may be lost.
-        let _full = progress.try_send(Ok(wire::BackupPart { data: Vec::new(), walked_entries: walked }));
+        let _full = parts.try_send(Ok(wire::BackupPart { data: Vec::new(), walked_entries: walked }));
         if slice.done {
             break;
         }
@@ -232,7 +237,7 @@ fn into_io_error(error: BackupError) -> io::Error {
     }
 }
 
-fn send_file(mut file: File, send: &Sender) -> io::Result<()> {
+fn send_file(mut file: File, parts: &PartSender) -> io::Result<()> {
     file.rewind()?;
     let runtime = tokio::runtime::Handle::current();
     loop {
@@ -241,7 +246,7 @@ fn send_file(mut file: File, send: &Sender) -> io::Result<()> {
             return Ok(());
         }
         let part = wire::BackupPart { data, walked_entries: 0 };
-        match runtime.block_on(send.send_timeout(Ok(part), MAX_STALL)) {
+        match runtime.block_on(parts.send_timeout(Ok(part), MAX_STALL)) {
             Ok(()) => {}
             Err(SendTimeoutError::Timeout(_)) => return Err(io::ErrorKind::TimedOut.into()),
             Err(SendTimeoutError::Closed(_)) => return Err(io::ErrorKind::BrokenPipe.into()),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::entry_codec::{self, encode_command};
-use crate::recovery::backup::take::{SpoolResult, write};
+use crate::recovery::backup::take::{SpoolResult, write_spool};
 use crate::runtime::wall_us;
 use crate::state::apply_thread::{AppliedState, ApplyHandle};
 use crate::suite::{PATIENCE, config, ready, started};
@@ -98,20 +98,20 @@ async fn core_at(chains: u64, time_us: u64) -> ApplyHandle {
     state
 }
 
-fn header(cut: &crate::state::apply_thread::SnapshotPoint) -> BackupHeader {
+fn header(point: &crate::state::apply_thread::SnapshotPoint) -> BackupHeader {
     BackupHeader {
         cluster_id: CLUSTER,
-        last: cut.at.unwrap(),
-        membership: entry_codec::encode_members(cut.membership_at, &cut.membership).unwrap(),
-        digest: cut.digest,
-        time_us: cut.time_us,
+        last: point.at.unwrap(),
+        membership: entry_codec::encode_members(point.membership_at, &point.membership).unwrap(),
+        digest: point.digest,
+        time_us: point.time_us,
         taken_at_us: 1_700_000_009_000_000,
-        feature_level: cut.feature_level,
-        entries: cut.totals.entries,
-        prefixes: cut.totals.prefixes,
-        dead_entries: cut.totals.dead_entries,
-        stats_rows: cut.totals.stats_rows,
-        sessions: cut.totals.sessions,
+        feature_level: point.feature_level,
+        entries: point.totals.entries,
+        prefixes: point.totals.prefixes,
+        dead_entries: point.totals.dead_entries,
+        stats_rows: point.totals.stats_rows,
+        sessions: point.totals.sessions,
         node_name: "n1".into(),
         release: "0.1.0".into(),
     }
@@ -125,10 +125,10 @@ async fn backed_up(chains: u64) -> (TempDir, PathBuf, ApplyHandle) {
 /// A backup of a state whose time starts at `time_us`.
 pub(crate) async fn written(chains: u64, time_us: u64) -> (TempDir, PathBuf, ApplyHandle) {
     let (dir, state) = (tempfile::tempdir().unwrap(), core_at(chains, time_us).await);
-    let cut = state.begin_snapshot_if_idle(1_000).await.unwrap().unwrap();
-    let (at, walked, spool) = (header(&cut), state.clone(), dir.path().join("spool"));
+    let point = state.begin_snapshot_if_idle(1_000).await.unwrap().unwrap();
+    let (at, walked, spool) = (header(&point), state.clone(), dir.path().join("spool"));
     let (send, _receive) = tokio::sync::mpsc::channel(1);
-    let walked = tokio::task::spawn_blocking(move || write(&walked, &cut, &at, &spool, &send)).await.unwrap();
+    let walked = tokio::task::spawn_blocking(move || write_spool(&walked, &point, &at, &spool, &send)).await.unwrap();
     let SpoolResult::Complete(mut file) = walked.unwrap() else {
         panic!("nothing changed, yet the walk was not whole")
     };
@@ -272,7 +272,7 @@ async fn waits_for_snapshots_and_yields_to_them() {
     let dir = tempfile::tempdir().unwrap();
     let spool = dir.path().join("spool");
     let (send, _receive) = tokio::sync::mpsc::channel(1);
-    let walked = tokio::task::spawn_blocking(move || write(&walked, &backup, &at, &spool, &send)).await.unwrap();
+    let walked = tokio::task::spawn_blocking(move || write_spool(&walked, &backup, &at, &spool, &send)).await.unwrap();
     assert!(matches!(walked.unwrap(), SpoolResult::Preempted));
 }
 

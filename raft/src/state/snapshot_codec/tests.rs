@@ -85,12 +85,12 @@ async fn rejects_truncated_foreign_and_altered_snapshots() {
         got.err().map(|error| error.to_string()).unwrap_or_default()
     };
     assert!(refused(CLUSTER + 1, &manifest, whole.clone()).await.contains("belongs to cluster"));
-    let mut cut = whole.clone();
-    cut[0].as_mut().unwrap().records.pop();
-    assert!(refused(CLUSTER, &manifest, cut).await.contains("ended after"));
+    let mut point = whole.clone();
+    point[0].as_mut().unwrap().records.pop();
+    assert!(refused(CLUSTER, &manifest, point).await.contains("ended after"));
     let mut other = sent.0.manifest().clone();
     other.digest ^= 1;
-    let other = codec::encode(MANIFEST, VERSION, &other).unwrap();
+    let other = codec::encode(MANIFEST_MAGIC, VERSION, &other).unwrap();
     assert!(refused(CLUSTER, &other, whole.clone()).await.contains("digest"));
     let mut doubled = whole.clone();
     let records = &mut doubled[0].as_mut().unwrap().records;
@@ -106,9 +106,9 @@ async fn rejects_truncated_foreign_and_altered_snapshots() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn applies_entries_while_a_snapshot_is_taken() {
     let (_dir, source) = machine(500).await;
-    let cut = source.state.begin_snapshot(1_000_000).await.unwrap();
+    let point = source.state.begin_snapshot(1_000_000).await.unwrap();
     let digest = source.state.published.summary().digest;
-    let (state, begun) = (source.state.clone(), cut.clone());
+    let (state, begun) = (source.state.clone(), point.clone());
     let more = (501..=600).map(|index| {
         let deltas = vec![Delta::Update(update(index % 50))];
         let batch = Batch { session: 1, sequence: index, deltas };
@@ -119,16 +119,16 @@ async fn applies_entries_while_a_snapshot_is_taken() {
         }
     });
     let first =
-        tokio::task::spawn_blocking(move || state.next_chunk(&begun, 64).map(|slice| (state, slice))).await.unwrap();
+        tokio::task::spawn_blocking(move || state.next_slice(&begun, 64).map(|slice| (state, slice))).await.unwrap();
     let Ok((state, first)) = first else { panic!("no first chunk") };
     assert!(!first.done);
     state.apply(more.collect()).await.unwrap();
     assert_ne!(source.state.published.summary().digest, digest);
-    let begun = cut.clone();
+    let begun = point.clone();
     let rest = tokio::task::spawn_blocking(move || {
         let mut records = first.records;
         loop {
-            let slice = state.next_chunk(&begun, 64).ok()?;
+            let slice = state.next_slice(&begun, 64).ok()?;
             records.extend(slice.records);
             if slice.done {
                 return Some(records);
@@ -139,7 +139,7 @@ async fn applies_entries_while_a_snapshot_is_taken() {
     for record in rest.await.unwrap().unwrap() {
         sum.push(&record).unwrap();
     }
-    assert_eq!((sum.finish(), cut.digest, cut.at.unwrap().index), (digest, digest, 500));
+    assert_eq!((sum.finish(), point.digest, point.at.unwrap().index), (digest, digest, 500));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

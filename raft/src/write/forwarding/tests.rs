@@ -32,20 +32,20 @@ fn batch(sequence: u64) -> Vec<Batch> {
 }
 
 /// Sizes of the first batches: each large enough to be sent in a call of its own.
-const ALONE: [usize; IN_FLIGHT] = [40, 40, 40, 60];
+const ALONE: [usize; MAX_IN_FLIGHT] = [40, 40, 40, 60];
 
 /// Forwards batches while all calls are in flight. Returns the calls and the outcome of each batch.
 async fn sent(items: &[(u64, u64, usize)]) -> (Vec<(u64, Vec<u64>)>, Vec<ProposeResult>) {
     let gate = Arc::new(Gate { open: Semaphore::new(0), seen: Mutex::default() });
     let (forward_queue, task) = ForwardQueue::new(100);
     let running = tokio::spawn(task.run(gate.clone()));
-    let until = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(20);
     let mut sending = Vec::new();
     for (sent, (sequence, leader, bytes)) in (1..).zip(items.iter().copied()) {
         let forward_queue = forward_queue.clone();
-        sending.push(tokio::spawn(async move { forward_queue.send(leader, batch(sequence), bytes, until).await }));
+        sending.push(tokio::spawn(async move { forward_queue.send(leader, batch(sequence), bytes, deadline).await }));
         // One batch after the other, so that each of the first ones gets a call of its own.
-        while sent <= IN_FLIGHT && gate.seen.lock().unwrap().len() < sent {
+        while sent <= MAX_IN_FLIGHT && gate.seen.lock().unwrap().len() < sent {
             tokio::task::yield_now().await;
         }
         for _ in 0..100 {
@@ -73,7 +73,7 @@ async fn batches_waiting_commands_per_leader() {
     assert_eq!(seen, alone.chain(together).collect::<Vec<_>>());
     let indexes: Vec<Option<u64>> =
         outcomes.iter().map(|outcome| outcome.as_ref().ok().map(|done| done.index)).collect();
-    assert_eq!(indexes[IN_FLIGHT..], [Some(71), Some(71), Some(71), Some(72), Some(72), None]);
+    assert_eq!(indexes[MAX_IN_FLIGHT..], [Some(71), Some(71), Some(71), Some(72), Some(72), None]);
 }
 
 #[tokio::test]
@@ -82,16 +82,16 @@ async fn respects_deadlines_and_skips_cancelled_callers() {
     let (forward_queue, task) = ForwardQueue::new(100);
     let running = tokio::spawn(task.run(gate.clone()));
     for (number, bytes) in (0..).zip(ALONE.into_iter().chain([1, 1])) {
-        let until = Instant::now() + Duration::from_millis(50);
-        let outcome = forward_queue.send(1, batch(number), bytes, until).await;
+        let deadline = Instant::now() + Duration::from_millis(50);
+        let outcome = forward_queue.send(1, batch(number), bytes, deadline).await;
         assert!(matches!(outcome, Err(ProposeError::Submit(SubmitError::Unavailable(_)))), "{outcome:?}");
     }
     gate.open.add_permits(100);
-    let until = Instant::now() + Duration::from_secs(20);
-    assert!(forward_queue.send(1, batch(99), 1, until).await.is_ok());
+    let deadline = Instant::now() + Duration::from_secs(20);
+    assert!(forward_queue.send(1, batch(99), 1, deadline).await.is_ok());
     drop(forward_queue);
     running.await.unwrap();
     let seen = gate.seen.lock().unwrap().clone();
     let numbers: Vec<u64> = seen.into_iter().flat_map(|(_, numbers)| numbers).collect();
-    assert_eq!(numbers, (0..IN_FLIGHT as u64).chain([99]).collect::<Vec<_>>());
+    assert_eq!(numbers, (0..MAX_IN_FLIGHT as u64).chain([99]).collect::<Vec<_>>());
 }

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 const LEADER_WAIT: Duration = Duration::from_millis(200);
 
 /// Sends commands to the leader.
-pub(crate) struct Router {
+pub(crate) struct Dispatcher {
     pub(crate) context: Arc<Context>,
     pub(crate) proposer: Proposer,
     forward_queue: ForwardQueue,
@@ -35,14 +35,14 @@ pub(crate) struct Router {
     refusal: watch::Sender<Option<Refusal>>,
 }
 
-impl Router {
+impl Dispatcher {
     /// Starts the proposer and the forwarding task, which run until the node has stopped.
     pub(crate) fn start(context: Arc<Context>) -> Arc<Self> {
         let limits = &context.config.limits;
         let (proposer, proposer_task) = Proposer::new(limits.entry_bytes, limits.queue_bytes);
         let (forward_queue, forward_task) = ForwardQueue::new(limits.entry_bytes);
         let stopped = context.stopped.clone();
-        let router = Arc::new(Self {
+        let dispatcher = Arc::new(Self {
             context,
             proposer,
             forward_queue,
@@ -50,11 +50,11 @@ impl Router {
             refusal: watch::Sender::new(None),
         });
         // The tasks hold the router, which holds their queues: without `stopped` they would never end.
-        let (ended, task) = (stopped.clone(), proposer_task.run(router.clone()));
+        let (ended, task) = (stopped.clone(), proposer_task.run(dispatcher.clone()));
         tokio::spawn(async move { ended.run_until_cancelled(task).await });
-        let task = forward_task.run(router.clone());
+        let task = forward_task.run(dispatcher.clone());
         tokio::spawn(async move { stopped.run_until_cancelled(task).await });
-        router
+        dispatcher
     }
 
     /// Sets why this node refuses writes, and logs a change.
@@ -89,14 +89,14 @@ impl Router {
     }
 }
 
-impl Runtime for Router {
+impl Runtime for Dispatcher {
     fn queued_reports_clock_us(&self) -> Option<u64> {
         // Cluster time lags by the delay with which a node applies entries, so the wall clocks agree better.
         (self.context.config.default_ack == DefaultAck::Queued).then(wall_us)
     }
 }
 
-impl RaftWriter for Router {
+impl RaftWriter for Dispatcher {
     async fn write(&self, proposal: Proposal) -> ProposeResult {
         match self.context.raft() {
             Some((_, raft)) => proposer::write(&raft, proposal).await,
@@ -109,8 +109,8 @@ impl RaftWriter for Router {
     }
 }
 
-impl CommandSubmitter for Router {
-    async fn submit_once(&self, command: Command, bytes: usize, until: Instant) -> ProposeResult {
+impl CommandSubmitter for Dispatcher {
+    async fn submit_once(&self, command: Command, bytes: usize, deadline: Instant) -> ProposeResult {
         let Some((me, raft)) = self.context.raft() else {
             return Err(unavailable(self.context.no_raft_reason()));
         };
@@ -121,25 +121,25 @@ impl CommandSubmitter for Router {
             None => {
                 // After a change or the timeout, the metrics are read again.
                 let _changed =
-                    tokio::time::timeout_at(until.min(Instant::now() + LEADER_WAIT), watched.changed()).await;
+                    tokio::time::timeout_at(deadline.min(Instant::now() + LEADER_WAIT), watched.changed()).await;
                 watched.borrow_watched().current_leader.ok_or(ProposeError::NotLeader(None))?
             }
         };
         if leader != me.node_id {
-            let Command::Deltas(batches) = command else { return self.forward(leader, command, until).await };
+            let Command::Deltas(batches) = command else { return self.forward(leader, command, deadline).await };
             // Refused callers continue on another node, so their deltas must not reach the leader later.
             return tokio::select! {
-                result = self.forward_queue.send(leader, batches, bytes, until) => result,
+                result = self.forward_queue.send(leader, batches, bytes, deadline) => result,
                 error = self.next_refusal() => Err(ProposeError::Submit(error)),
             };
         }
-        let proposed = tokio::time::timeout_at(until, self.propose_as_leader(command, bytes)).await;
+        let proposed = tokio::time::timeout_at(deadline, self.propose_as_leader(command, bytes)).await;
         proposed.unwrap_or_else(|_| Err(unavailable("not committed by a quorum in time")))
     }
 
-    async fn applied(&self, index: u64, until: Instant) -> bool {
+    async fn applied(&self, index: u64, deadline: Instant) -> bool {
         let mut applied = self.context.state.published.applied();
-        let reached = tokio::time::timeout_at(until, applied.wait_for(|at| *at >= index)).await;
+        let reached = tokio::time::timeout_at(deadline, applied.wait_for(|at| *at >= index)).await;
         matches!(reached, Ok(Ok(_)))
     }
 
@@ -157,8 +157,8 @@ impl CommandSubmitter for Router {
     }
 }
 
-impl LeaderForwarder for Router {
-    async fn forward(&self, leader: u64, command: Command, until: Instant) -> ProposeResult {
+impl LeaderForwarder for Dispatcher {
+    async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> ProposeResult {
         let Some((me, raft)) = self.context.raft() else { return Err(ProposeError::NotLeader(None)) };
         let addr = self.context.addr_of(&raft.metrics().borrow_watched(), leader);
         let addr = addr.ok_or(ProposeError::NotLeader(None))?;
@@ -169,12 +169,12 @@ impl LeaderForwarder for Router {
         let mut client = client.map_err(|why| unavailable(format!("{addr} {why}")))?;
         let mut request =
             tonic::Request::new(wire::ForwardRequest { header: Some(me.header(leader)), command: command.into() });
-        request.set_timeout(until.saturating_duration_since(Instant::now()));
+        request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         let response = tokio::select! {
             response = client.forward(request) => response,
             _ = leader_changed => return Err(ProposeError::NotLeader(None)),
             error = self.next_refusal() => return Err(ProposeError::Submit(error)),
-            () = tokio::time::sleep_until(until) => return Err(unavailable("the leader did not answer in time")),
+            () = tokio::time::sleep_until(deadline) => return Err(unavailable("the leader did not answer in time")),
         };
         let response = response.map_err(|error| {
             self.context.election.report_broken_connection();

@@ -7,7 +7,8 @@
 use crate::context::Context;
 use crate::finding_codes as codes;
 use crate::health::capacity::{is_half_full, lower_limit};
-use crate::state::apply_thread::{Measurement, StateSummary};
+use crate::state::apply_thread::Measurement;
+use crate::state::published::StateSummary;
 use crate::write::path::WritePath;
 use prefixd_index::IndexStatus;
 use prefixd_index::command::{ClusterMeta, Command};

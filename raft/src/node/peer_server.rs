@@ -13,7 +13,7 @@ use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
 use crate::transport::limits::call_timeout;
 use crate::types::{TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
 use crate::write::error::{ProposeError, SubmitError};
-use crate::write::ingest_queue::CommandSubmitter;
+use crate::write::submitter::CommandSubmitter;
 use futures::stream::{BoxStream, StreamExt};
 use futures::{FutureExt, stream};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};

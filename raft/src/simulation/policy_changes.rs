@@ -6,7 +6,7 @@ use crate::simulation::checker::{HASHES, hash_bytes, replica, tenant};
 use crate::simulation::clients::{CLIENTS, random_node};
 use crate::simulation::executor;
 use crate::simulation::world::World;
-use crate::write::ingest_queue::CommandSubmitter;
+use crate::write::submitter::CommandSubmitter;
 use prefixd_index::command::{Command, EntryAccesses};
 use prefixd_index::delta::PackedHashes;
 use prefixd_index::policy::{EvictionPolicy, PolicySet, TenantPolicy};

@@ -4,6 +4,7 @@ pub(crate) mod apply_thread;
 pub(crate) mod change_history;
 pub(crate) mod cluster_clock;
 pub(crate) mod dropped_reports;
+pub(crate) mod published;
 pub(crate) mod snapshot_codec;
 pub(crate) mod snapshot_load;
 pub(crate) mod tenant_costs;

@@ -4,7 +4,7 @@
 //! *window*: the estimated time to apply what it has in flight is at most a share of the time that a commit takes. Its
 //! further deltas wait here, in order. A tenant that is alone has no limit.
 
-use crate::state::apply_thread::Published;
+use crate::state::published::Published;
 use crate::state::tenant_costs::cost_in_blocks;
 use crate::write::early_acks::EarlyAck;
 use crate::write::error::SubmitError;

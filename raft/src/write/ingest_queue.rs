@@ -6,11 +6,10 @@
 //! for them.
 
 use crate::config::DefaultAck;
-use crate::retry::Backoff;
-use crate::runtime::Runtime;
 use crate::write::early_acks::{EarlyAck, EarlyAcks, OpenWrite};
-use crate::write::error::{CommittedCommand, ProposeError, SubmitError};
+use crate::write::error::SubmitError;
 use crate::write::linger::{QUEUED_INTERVAL, time_in_interval};
+use crate::write::submitter::{CommandSubmitter, submit_with_retry};
 use crate::write::timeline::Timeline;
 use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::Delta;
@@ -28,29 +27,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 const QUEUES: usize = 64;
 /// Submissions that may wait in a queue. There is also a limit in bytes.
 const QUEUE_SUBMISSIONS: usize = 8_192;
-/// Pauses between the attempts to submit a batch.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 /// Writes are acknowledged early only while the queues use less than this fraction of their limit in bytes.
 const EARLY_ACK_BYTES_DIVISOR: usize = 4;
 /// Estimated size of a delta without its hashes.
 const DELTA_OVERHEAD_BYTES: usize = 64;
-
-/// Sends a command to the leader, wherever it is, once. Waits for a leader for a short time.
-pub(crate) trait CommandSubmitter: Runtime {
-    /// Makes one attempt.
-    fn submit_once(
-        &self,
-        command: Command,
-        bytes: usize,
-        deadline: Instant,
-    ) -> impl Future<Output = Result<CommittedCommand, ProposeError>> + Send;
-    /// Waits until this node has applied the log up to `index`. Returns false if `deadline` comes first.
-    fn applied(&self, index: u64, deadline: Instant) -> impl Future<Output = bool> + Send;
-    /// Returns a future that resolves when a different node becomes the leader. It ends the pause after a failed attempt.
-    fn next_leader(&self) -> impl Future<Output = ()> + Send {
-        std::future::pending()
-    }
-}
 
 /// A delta on its way to the log.
 pub(crate) struct PendingDelta {
@@ -278,39 +258,6 @@ pub(super) fn estimated_bytes(delta: &Delta) -> usize {
         }
         Delta::Engine(report) => DELTA_OVERHEAD_BYTES + report.estimated_bytes(),
     }
-}
-
-/// Submits a command until it is committed or the time is up. `command` returns the command of each attempt.
-pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
-    submitter: &C,
-    command: impl Fn() -> Command,
-    bytes: usize,
-    deadline: Instant,
-) -> Result<CommittedCommand, SubmitError> {
-    let mut backoff = BACKOFF;
-    let mut last = SubmitError::Unavailable("the time limit passed before it was sent to the leader".into());
-    // The process may have been paused at any point, so the time is checked before each attempt.
-    while submitter.now() < deadline {
-        let next_leader = submitter.next_leader();
-        last = match submitter.submit_once(command(), bytes, deadline).await {
-            Ok(done) => return Ok(done),
-            Err(ProposeError::Invalid(reason)) => return Err(SubmitError::Rejected(reason)),
-            // Another attempt wouldn't help. Report it now, so that the caller can try another node.
-            Err(ProposeError::Submit(error @ SubmitError::NoDiskSpace(_))) => return Err(error),
-            Err(ProposeError::NotLeader(_)) => SubmitError::Unavailable("no leader accepted it".into()),
-            Err(ProposeError::Submit(error)) => error,
-        };
-        let pause = backoff.pause(submitter.random_fraction());
-        if submitter.now() + pause >= deadline {
-            break;
-        }
-        tokio::select! {
-            biased;
-            () = next_leader => backoff.reset(),
-            () = submitter.sleep(pause) => {}
-        }
-    }
-    Err(last)
 }
 
 /// Submissions that share a batch.

@@ -17,6 +17,7 @@ mod linger;
 pub(crate) mod path;
 pub(crate) mod proposer;
 pub(crate) mod refusal;
+pub(crate) mod submitter;
 pub(crate) mod timeline;
 pub(crate) mod timestamps;
 pub(crate) mod voter_clocks;

@@ -3,8 +3,8 @@
 //! doesn't move the cluster ahead.
 
 use crate::runtime::Runtime;
-use crate::state::apply_thread::Published;
 use crate::state::cluster_clock::ClusterTimeSource;
+use crate::state::published::Published;
 use std::future::Future;
 use std::time::Duration;
 use tokio::sync::Mutex;

@@ -1,8 +1,8 @@
 //! Wall clocks of the voters, from the statuses that this node has of its peers.
 
 use crate::runtime::wall_us;
-use crate::state::apply_thread::Published;
 use crate::state::cluster_clock::median_wall_us;
+use crate::state::published::Published;
 use crate::write::dispatcher::Dispatcher;
 use crate::write::timestamps::Clocks;
 use futures::StreamExt;

@@ -1,7 +1,9 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::*;
+use crate::runtime::Runtime;
 use crate::write::early_acks::{MAX_OPEN_BLOCKS, MAX_OPEN_TIME};
+use crate::write::error::{CommittedCommand, ProposeError};
 use prefixd_index::delta::{EntryGroup, Event, EventKind, Update};
 use std::sync::Mutex;
 

@@ -1,0 +1,94 @@
+//! What the apply thread publishes for readers: the view of the index, the cluster time, recent digests and counters.
+//! Readers never wait for a job of that thread.
+
+use crate::state::change_history::ChangeHistory;
+use crate::state::cluster_clock::ClusterClock;
+use crate::state::dropped_reports::DroppedReports;
+use crate::state::tenant_costs::TenantCosts;
+use crate::types::Membership;
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use prefixd_index::command::ClusterMeta;
+use prefixd_index::{EvictionCounts, Totals, View};
+use prefixd_storage::LogPos;
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicBool;
+use tokio::sync::watch;
+
+/// State and counters for status and metrics, published after each job.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StateSummary {
+    pub(crate) applied: Option<LogPos>,
+    pub(crate) membership_at: Option<LogPos>,
+    pub(crate) membership: Membership,
+    pub(crate) digest: u128,
+    pub(crate) totals: Totals,
+    pub(crate) meta: ClusterMeta,
+    pub(crate) has_weights: bool,
+    pub(crate) wants_sweep: bool,
+    /// True once a ClusterMeta command was applied or a snapshot was loaded.
+    pub(crate) meta_was_set: bool,
+    /// Bytes of the commands that were applied since the start, each with [`ENTRY_OVERHEAD_BYTES`].
+    pub(crate) applied_bytes: u64,
+    pub(crate) sweeps: u64,
+    pub(crate) audit_mismatches: u64,
+    pub(crate) last_mismatch: Option<u64>,
+    pub(crate) duplicate_batches: u64,
+    pub(crate) refused_updates: u64,
+    pub(crate) stale_reports: u64,
+    pub(crate) evictions: EvictionCounts,
+}
+
+/// Returns the process's monotonic clock in microseconds, from any origin.
+pub(crate) type MonotonicClock = Box<dyn Fn() -> u64 + Send + Sync>;
+
+/// State that readers see.
+pub(crate) struct Published {
+    pub(crate) view: ArcSwap<View>,
+    pub(crate) clock: ClusterClock,
+    pub(super) mono: MonotonicClock,
+    pub(super) applied: watch::Sender<u64>,
+    pub(super) summary: Mutex<StateSummary>,
+    pub(super) digests: Mutex<VecDeque<(u64, u128)>>,
+    pub(crate) changes: ChangeHistory,
+    pub(crate) costs: Mutex<TenantCosts>,
+    pub(crate) dropped_reports: Mutex<DroppedReports>,
+    /// True while this node leads. All nodes evict the same entries, so only the leader counts them.
+    pub(crate) counts_evictions: AtomicBool,
+}
+
+impl Published {
+    /// Monotonic clock of the process in microseconds.
+    pub(crate) fn mono_us(&self) -> u64 {
+        (self.mono)()
+    }
+
+    /// Current cluster time.
+    pub(crate) fn now_us(&self) -> u64 {
+        self.clock.now_us(self.mono_us())
+    }
+
+    /// Watches the applied log index.
+    pub(crate) fn applied(&self) -> watch::Receiver<u64> {
+        self.applied.subscribe()
+    }
+
+    pub(crate) fn applied_index(&self) -> u64 {
+        *self.applied.borrow()
+    }
+
+    pub(crate) fn summary(&self) -> StateSummary {
+        self.summary.lock().clone()
+    }
+
+    /// Latest log index with its digest.
+    pub(crate) fn latest_digest(&self) -> Option<(u64, u128)> {
+        self.digests.lock().back().copied()
+    }
+
+    /// Digest after a log index was applied, if it is still kept.
+    pub(crate) fn digest_at(&self, index: u64) -> Option<u128> {
+        let digests = self.digests.lock();
+        digests.binary_search_by_key(&index, |(at, _)| *at).ok().and_then(|i| digests.get(i)).map(|(_, digest)| *digest)
+    }
+}

@@ -29,7 +29,7 @@ use crate::recovery::backup::take::Backups;
 use crate::state::change_history::LatestChanges;
 use crate::state::published::Published;
 use crate::write::early_acks::EarlyAck;
-use crate::write::error::{CommittedCommand, SubmitError};
+use crate::write::error::{CommittedCommand, SubmitError, Unavailable};
 use crate::write::path::WritePath;
 use crate::write::timeline::Timeline;
 use admin_extension::AdminExtension;
@@ -147,10 +147,8 @@ impl Node {
         timeline: Option<&Timeline>,
     ) -> impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<> {
         let submitted = match self.inner.membership.removal_reason() {
-            Some(reason) => Err(SubmitError::Unavailable(reason)),
-            None if self.inner.context.stopping.is_cancelled() => {
-                Err(SubmitError::Unavailable("this node is stopping".into()))
-            }
+            Some(reason) => Err(Unavailable::NotReplicating { status: reason }.into()),
+            None if self.inner.context.stopping.is_cancelled() => Err(Unavailable::Stopping.into()),
             None => self.inner.write.submit(deltas, timeline),
         };
         async move { submitted?.await }
@@ -200,13 +198,11 @@ impl Node {
     /// The command was refused, or not committed in time. In the second case it may still be applied.
     pub async fn propose(&self, command: Command) -> Result<u64, SubmitError> {
         if let Some(reason) = self.inner.membership.removal_reason() {
-            return Err(SubmitError::Unavailable(reason));
+            return Err(Unavailable::NotReplicating { status: reason }.into());
         }
         let dispatcher = &self.inner.write.dispatcher;
         let refused = dispatcher.next_refusal();
-        if let Some(error) = dispatcher.disk_space_error().or_else(|| dispatcher.refusal_error()) {
-            return Err(error);
-        }
+        dispatcher.check_local()?;
         tokio::select! {
             biased;
             committed = self.inner.write.propose(command, None) => Ok(committed?.index),
@@ -221,7 +217,7 @@ impl Node {
         deadline: Option<Instant>,
     ) -> Result<CommittedCommand, SubmitError> {
         match self.inner.membership.removal_reason() {
-            Some(reason) => Err(SubmitError::Unavailable(reason)),
+            Some(reason) => Err(Unavailable::NotReplicating { status: reason }.into()),
             None => self.inner.write.propose(command, deadline).await,
         }
     }

@@ -12,7 +12,7 @@ use crate::state::snapshot_codec;
 use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
 use crate::transport::limits::call_timeout;
 use crate::types::{TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
-use crate::write::error::{ProposeError, SubmitError};
+use crate::write::error::{ProposeError, Rejected, SubmitError};
 use crate::write::submitter::CommandSubmitter;
 use futures::stream::{BoxStream, StreamExt};
 use futures::{FutureExt, stream};
@@ -309,7 +309,7 @@ impl Node for NodeService {
         let bytes = request.command.len();
         let outcome = match entry_codec::decode_forward(&request.command) {
             Ok(command) => self.0.write.dispatcher.propose_as_leader(command, bytes).await,
-            Err(error) => Err(ProposeError::Invalid(error.to_string())),
+            Err(error) => Err(Rejected::Codec(error).into()),
         };
         let outcome = match outcome {
             Ok(done) => {
@@ -325,19 +325,19 @@ impl Node for NodeService {
                 Outcome::NotLeader
             }
             Err(ProposeError::Submit(SubmitError::QueueFull(reason))) => {
-                response.reason = reason;
+                response.reason = reason.to_string();
                 Outcome::QueueFull
             }
             Err(ProposeError::Submit(SubmitError::Unavailable(reason))) => {
-                response.reason = reason;
+                response.reason = reason.to_string();
                 Outcome::Unavailable
             }
             Err(ProposeError::Submit(SubmitError::NoDiskSpace(reason))) => {
-                response.reason = reason;
+                response.reason = reason.to_string();
                 Outcome::NoDiskSpace
             }
-            Err(ProposeError::Invalid(reason) | ProposeError::Submit(SubmitError::Rejected(reason))) => {
-                response.reason = reason;
+            Err(ProposeError::Submit(SubmitError::Rejected(reason))) => {
+                response.reason = reason.to_string();
                 Outcome::Refused
             }
         };

@@ -26,7 +26,7 @@ use crate::state::cluster_clock::median_wall_us;
 use crate::state::published::Published;
 use crate::transport::limits::call_timeout;
 use crate::types::{Proposal, current_members};
-use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
+use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, Rejected, Unavailable};
 use crate::write::ingest_queue::{IngestLimits, IngestQueues};
 use crate::write::proposer::{self, Proposer, RaftWriter};
 use crate::write::submitter::CommandSubmitter;
@@ -262,7 +262,7 @@ impl Clocks for Node {
 }
 
 fn unavailable(why: impl Into<String>) -> ProposeError {
-    ProposeError::Submit(SubmitError::Unavailable(why.into()))
+    Unavailable::FromLeader(why.into()).into()
 }
 
 impl CommandSubmitter for Node {
@@ -348,7 +348,7 @@ impl Node {
 
     /// Sends a command to the leader once. Gives up as soon as another node leads.
     async fn forward(&self, leader: u64, command: &Command, left: Duration) -> Result<CommittedCommand, ProposeError> {
-        let bytes = entry_codec::encode_forward(command).map_err(|e| ProposeError::Invalid(e.to_string()))?;
+        let bytes = entry_codec::encode_forward(command).map_err(Rejected::Codec)?;
         let mut watched = self.raft().metrics();
         let another_leads = async {
             while watched.changed().await.is_ok() {

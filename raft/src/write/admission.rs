@@ -1,65 +1,74 @@
-//! Admission of commands on the leader, by disk space.
+//! Decides whether a write is accepted: first on the node that receives it, and then on the leader.
 
+use crate::member::quorum;
 use crate::write::dispatcher::Dispatcher;
-use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
+use crate::write::error::{CommittedCommand, NoDiskSpace, ProposeError, ProposeResult, SubmitError, Unavailable};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
 use prefixd_index::command::Command;
 use tokio::time::Instant;
 
 impl Dispatcher {
-    /// Error for writes if the disk of this node is the reason to reject them.
-    pub(crate) fn disk_space_error(&self) -> Option<SubmitError> {
-        let problem = self.context.disk_space.problem()?;
+    /// Fails if this node's disk can't store a write, or if the node [refuses](crate::write::refusal) writes.
+    pub(crate) fn check_local(&self) -> Result<(), SubmitError> {
+        self.check_local_disk()?;
+        match self.refusal() {
+            Some(refusal) => Err(Unavailable::Refused(refusal).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if this node's disk is low on space or has failed.
+    pub(super) fn check_local_disk(&self) -> Result<(), SubmitError> {
+        let Some(problem) = self.context.disk_space.problem() else { return Ok(()) };
         if self.context.disk_space.has_failed() {
-            return Some(SubmitError::Unavailable(problem));
+            return Err(Unavailable::NotReplicating { status: problem }.into());
         }
-        Some(SubmitError::NoDiskSpace(problem))
+        Err(NoDiskSpace::Local { problem }.into())
     }
 
-    /// Has a command committed by this node as the leader, if there is enough disk space.
-    pub(crate) async fn propose_as_leader(&self, command: Command, bytes: usize) -> ProposeResult {
-        match self.rejection() {
-            Some(error) => Err(error),
-            None if self.is_policy_in_force(&command).await => {
-                let index = self.context.state.published.applied_index();
-                Ok(CommittedCommand { index, ..CommittedCommand::default() })
-            }
-            None => self.proposer.propose(command, bytes).await,
-        }
-    }
-
-    /// True for a policy set that is already in force. Controllers push theirs again and again; the log doesn't
-    /// need an entry for each.
-    async fn is_policy_in_force(&self, command: &Command) -> bool {
-        let (Command::SetPolicy(set), Some((_, raft))) = (command, self.context.raft()) else { return false };
-        let is_current = || self.context.state.published.view.load().policies() == *set;
-        is_current() && raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok() && is_current()
-    }
-
-    /// Why this node, as the leader, accepts no command.
-    pub(super) fn rejection(&self) -> Option<ProposeError> {
+    /// Fails unless this node and a quorum of the voters have disk space, as far as this node knows.
+    pub(super) fn check_quorum_disks(&self) -> Result<(), ProposeError> {
         let context = &self.context;
         if let Some(problem) = context.disk_space.problem() {
-            // While this leader looks for a voter that has space, another attempt may find that one leading.
-            if !context.disk_space.no_peer_has_space() {
-                return Some(ProposeError::NotLeader(None));
+            if context.disk_space.no_peer_has_space() {
+                return Err(NoDiskSpace::AllVoters { problem }.into());
             }
-            let why = format!("on the leader, {problem}, and no other member has space");
-            return Some(ProposeError::Submit(SubmitError::NoDiskSpace(why)));
+            // Leadership is about to move to a voter that has space, so the caller should retry.
+            return Err(ProposeError::NotLeader(None));
         }
         if context.peers_without_space.is_empty() {
-            return None;
+            return Ok(());
         }
-        let (_, raft) = context.raft()?;
+        let Some((_, raft)) = context.raft() else { return Ok(()) };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let voters = membership.voter_ids().count();
         let without_space = context.peers_without_space.count(membership.voter_ids(), Instant::now());
-        ((voters - without_space) * 2 <= voters).then(|| {
-            let why = format!("the disks of {without_space} of {voters} members are low on space");
-            ProposeError::Submit(SubmitError::NoDiskSpace(why))
-        })
+        if voters - without_space < quorum(voters) {
+            return Err(NoDiskSpace::TooManyVoters { without_space, voters }.into());
+        }
+        Ok(())
+    }
+
+    /// Commits a command of about `bytes` bytes with this node as the leader, if there is enough disk space.
+    pub(crate) async fn propose_as_leader(&self, command: Command, bytes: usize) -> ProposeResult {
+        self.check_quorum_disks()?;
+        if self.repeats_current_policies(&command).await {
+            let index = self.context.state.published.applied_index();
+            return Ok(CommittedCommand { index, ..CommittedCommand::default() });
+        }
+        self.proposer.propose(command, bytes).await
+    }
+
+    /// True if a command sets the policies that are already in force. Controllers push their policies periodically,
+    /// and a repetition needs no log entry.
+    async fn repeats_current_policies(&self, command: &Command) -> bool {
+        let Command::SetPolicy(policies) = command else { return false };
+        let Some((_, raft)) = self.context.raft() else { return false };
+        let is_current = || self.context.state.published.view.load().policies() == *policies;
+        // Only the comparison after the linearizable read is reliable. The first one saves that read for a change.
+        is_current() && raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok() && is_current()
     }
 }

@@ -4,9 +4,11 @@ use crate::config::DefaultAck;
 use crate::context::Context;
 use crate::entry_codec;
 use crate::runtime::{Runtime, wall_us};
-use crate::transport::channels::{Purpose, describe_error};
+use crate::transport::channels::Purpose;
 use crate::types::{Proposal, Reply, TypeConfig};
-use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
+use crate::write::error::{
+    CommittedCommand, NoDiskSpace, ProposeError, ProposeResult, QueueFull, Rejected, SubmitError, Unavailable,
+};
 use crate::write::forwarding::{ForwardQueue, LeaderForwarder};
 use crate::write::proposer::{self, Proposer, RaftWriter};
 use crate::write::refusal::Refusal;
@@ -18,6 +20,7 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use prefixd_index::command::Command;
 use prefixd_proto::node as wire;
+use prefixd_proto::node::forward_response::Outcome;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -32,6 +35,7 @@ pub(crate) struct Dispatcher {
     pub(crate) proposer: Proposer,
     forward_queue: ForwardQueue,
     timestamps: Timestamps,
+    /// Why this node currently refuses writes, if it does.
     refusal: watch::Sender<Option<Refusal>>,
 }
 
@@ -49,17 +53,16 @@ impl Dispatcher {
             timestamps: Timestamps::default(),
             refusal: watch::Sender::new(None),
         });
-        // The tasks hold the router, which holds their queues: without `stopped` they would never end.
-        let (ended, task) = (stopped.clone(), proposer_task.run(dispatcher.clone()));
-        tokio::spawn(async move { ended.run_until_cancelled(task).await });
-        let task = forward_task.run(dispatcher.clone());
-        tokio::spawn(async move { stopped.run_until_cancelled(task).await });
+        // The tasks hold the dispatcher, which keeps their queues open, so only `stopped` can end them.
+        tokio::spawn(stopped.clone().run_until_cancelled_owned(proposer_task.run(dispatcher.clone())));
+        tokio::spawn(stopped.run_until_cancelled_owned(forward_task.run(dispatcher.clone())));
         dispatcher
     }
 
     /// Sets why this node refuses writes, and logs a change.
     pub(crate) fn set_refusal(&self, refusal: Option<Refusal>) {
-        if !self.refusal.send_if_modified(|current| std::mem::replace(current, refusal) != refusal) {
+        let has_changed = self.refusal.send_if_modified(|current| std::mem::replace(current, refusal) != refusal);
+        if !has_changed {
             return;
         }
         match refusal {
@@ -68,10 +71,9 @@ impl Dispatcher {
         }
     }
 
-    /// Error for writes while this node refuses them.
-    pub(crate) fn refusal_error(&self) -> Option<SubmitError> {
-        let refusal = (*self.refusal.borrow())?;
-        Some(SubmitError::Unavailable(refusal.to_string()))
+    /// Returns why this node refuses writes, if it does.
+    pub(super) fn refusal(&self) -> Option<Refusal> {
+        *self.refusal.borrow()
     }
 
     /// Returns a future that resolves when this node next begins to refuse writes.
@@ -81,7 +83,7 @@ impl Dispatcher {
             while refusals.changed().await.is_ok() {
                 let refusal = *refusals.borrow_and_update();
                 if let Some(refusal) = refusal {
-                    return SubmitError::Unavailable(refusal.to_string());
+                    return Unavailable::Refused(refusal).into();
                 }
             }
             std::future::pending().await
@@ -112,17 +114,16 @@ impl RaftWriter for Dispatcher {
 impl CommandSubmitter for Dispatcher {
     async fn submit_once(&self, command: Command, bytes: usize, deadline: Instant) -> ProposeResult {
         let Some((me, raft)) = self.context.raft() else {
-            return Err(unavailable(self.context.no_raft_reason()));
+            return Err(Unavailable::NotReplicating { status: self.context.no_raft_reason() }.into());
         };
-        let mut watched = raft.metrics();
-        let known = watched.borrow_watched().current_leader;
+        let mut metrics = raft.metrics();
+        let known = metrics.borrow_watched().current_leader;
         let leader = match known {
             Some(leader) => leader,
             None => {
-                // After a change or the timeout, the metrics are read again.
-                let _changed =
-                    tokio::time::timeout_at(deadline.min(Instant::now() + LEADER_WAIT), watched.changed()).await;
-                watched.borrow_watched().current_leader.ok_or(ProposeError::NotLeader(None))?
+                let wait_until = deadline.min(Instant::now() + LEADER_WAIT);
+                _ = tokio::time::timeout_at(wait_until, metrics.changed()).await;
+                metrics.borrow_watched().current_leader.ok_or(ProposeError::NotLeader(None))?
             }
         };
         if leader != me.node_id {
@@ -134,7 +135,7 @@ impl CommandSubmitter for Dispatcher {
             };
         }
         let proposed = tokio::time::timeout_at(deadline, self.propose_as_leader(command, bytes)).await;
-        proposed.unwrap_or_else(|_| Err(unavailable("not committed by a quorum in time")))
+        proposed.unwrap_or_else(|_| Err(Unavailable::NoQuorum.into()))
     }
 
     async fn applied(&self, index: u64, deadline: Instant) -> bool {
@@ -144,11 +145,11 @@ impl CommandSubmitter for Dispatcher {
     }
 
     fn next_leader(&self) -> impl Future<Output = ()> + Send {
-        let watched = self.context.raft().map(|(_, raft)| raft.server_metrics());
-        let leader = watched.as_ref().and_then(|watched| watched.borrow_watched().current_leader);
+        let metrics = self.context.raft().map(|(_, raft)| raft.server_metrics());
+        let leader = metrics.as_ref().and_then(|metrics| metrics.borrow_watched().current_leader);
         async move {
-            if let Some(watched) = watched
-                && another_leader(watched, leader).await
+            if let Some(metrics) = metrics
+                && another_leader(metrics, leader).await
             {
                 return;
             }
@@ -164,9 +165,10 @@ impl LeaderForwarder for Dispatcher {
         let addr = addr.ok_or(ProposeError::NotLeader(None))?;
         // The full metrics change with each entry and would wake each pending call.
         let leader_changed = another_leader(raft.server_metrics(), Some(leader));
-        let command = entry_codec::encode_forward(&command).map_err(|e| ProposeError::Invalid(e.to_string()))?;
+        let command = entry_codec::encode_forward(&command).map_err(Rejected::Codec)?;
         let client = self.context.dialer.node_client(&addr, Purpose::Requests);
-        let mut client = client.map_err(|why| unavailable(format!("{addr} {why}")))?;
+        let mut client =
+            client.map_err(|error| Unavailable::LeaderAddress { addr: addr.clone(), source: Arc::new(error) })?;
         let mut request =
             tonic::Request::new(wire::ForwardRequest { header: Some(me.header(leader)), command: command.into() });
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -174,48 +176,49 @@ impl LeaderForwarder for Dispatcher {
             response = client.forward(request) => response,
             _ = leader_changed => return Err(ProposeError::NotLeader(None)),
             error = self.next_refusal() => return Err(ProposeError::Submit(error)),
-            () = tokio::time::sleep_until(deadline) => return Err(unavailable("the leader did not answer in time")),
+            () = tokio::time::sleep_until(deadline) => return Err(Unavailable::LeaderTimeout.into()),
         };
-        let response = response.map_err(|error| {
-            self.context.election.report_broken_connection();
-            unavailable(format!("call to the last known leader at {addr}: {}", describe_error(&error)))
-        })?;
-        let response = response.into_inner();
-        use wire::forward_response::Outcome;
-        match response.outcome() {
-            Outcome::Committed => Ok(CommittedCommand {
-                index: response.index,
-                reply: Reply { removed: response.removed, wants_sweep: response.wants_sweep },
-                times: LeaderTimes {
-                    commit: Duration::from_micros(response.commit_us),
-                    apply: Duration::from_micros(response.apply_us),
-                },
-            }),
-            Outcome::NotLeader | Outcome::Unspecified => Err(ProposeError::NotLeader(response.leader)),
-            Outcome::QueueFull => Err(ProposeError::Submit(SubmitError::QueueFull(response.reason))),
-            Outcome::Unavailable => Err(unavailable(response.reason)),
-            Outcome::NoDiskSpace => Err(ProposeError::Submit(SubmitError::NoDiskSpace(response.reason))),
-            Outcome::Refused => Err(ProposeError::Invalid(response.reason)),
+        match response {
+            Ok(response) => result_from_wire(response.into_inner()),
+            Err(source) => {
+                self.context.election.report_broken_connection();
+                Err(Unavailable::LeaderCall { addr, source }.into())
+            }
         }
     }
 }
 
-/// Waits until another node than `leader` leads. Returns false if Raft ends first.
+/// Decodes the leader's answer to a forwarded command.
+fn result_from_wire(response: wire::ForwardResponse) -> ProposeResult {
+    match response.outcome() {
+        Outcome::Committed => Ok(CommittedCommand {
+            index: response.index,
+            reply: Reply { removed: response.removed, wants_sweep: response.wants_sweep },
+            times: LeaderTimes {
+                commit: Duration::from_micros(response.commit_us),
+                apply: Duration::from_micros(response.apply_us),
+            },
+        }),
+        Outcome::NotLeader | Outcome::Unspecified => Err(ProposeError::NotLeader(response.leader)),
+        Outcome::QueueFull => Err(QueueFull::FromLeader(response.reason).into()),
+        Outcome::Unavailable => Err(Unavailable::FromLeader(response.reason).into()),
+        Outcome::NoDiskSpace => Err(NoDiskSpace::FromLeader(response.reason).into()),
+        Outcome::Refused => Err(Rejected::FromLeader(response.reason).into()),
+    }
+}
+
+/// Waits until a node other than `leader` leads. Returns false if Raft ends first.
 async fn another_leader(
-    mut watched: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     leader: Option<u64>,
 ) -> bool {
     loop {
-        let current = watched.borrow_watched().current_leader;
+        let current = metrics.borrow_watched().current_leader;
         if current.is_some() && current != leader {
             return true;
         }
-        if watched.changed().await.is_err() {
+        if metrics.changed().await.is_err() {
             return false;
         }
     }
-}
-
-fn unavailable(why: impl Into<String>) -> ProposeError {
-    ProposeError::Submit(SubmitError::Unavailable(why.into()))
 }

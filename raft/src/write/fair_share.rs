@@ -1,15 +1,16 @@
 //! Shares the log and the apply thread between tenants.
 //!
-//! The log is applied in order, so a report waits for everything before it. While several tenants report, each has a
-//! *window*: the estimated time to apply what it has in flight is at most a share of the time that a commit takes. Its
-//! further deltas wait here, in order. A tenant that is alone has no limit.
+//! The log is applied in order, so a report waits for everything before it. While several tenants report, each tenant
+//! therefore has a *window*: a limit on the estimated time to apply its deltas in flight. The window is a share of the
+//! time that a commit takes. Further deltas wait in the tenant's *lane*, in order, and leave it for the ingest queues
+//! in groups called *parts*. A tenant that is alone has no limit.
 
 use crate::state::published::Published;
 use crate::state::tenant_costs::cost_in_blocks;
 use crate::write::early_acks::EarlyAck;
-use crate::write::error::SubmitError;
+use crate::write::error::{QueueFull, SubmitResult, Unavailable};
 use crate::write::ingest_queue::{IngestQueues, PendingDelta, estimated_bytes};
-use futures::future::{BoxFuture, FutureExt, try_join_all};
+use futures::future::{BoxFuture, FutureExt, Shared, try_join_all};
 use parking_lot::Mutex;
 use prefixd_index::delta::{Delta, EntryGroup, Update};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -18,36 +19,97 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// Smallest and largest window in microseconds.
+/// Smallest window in microseconds.
 const MIN_WINDOW_US: f64 = 1_000.0;
+/// Largest window in microseconds.
 const MAX_WINDOW_US: f64 = 25_000.0;
-/// Least share of a tenant's reports that is assumed to come through this node.
+/// Smallest share of a tenant's reports that is assumed to come through this node.
 const MIN_OWN_SHARE: f64 = 0.2;
-/// Single hashes from which an update is divided. Chains and reports of engines are applied as a whole.
-const PART_BLOCKS: usize = 1_024;
+/// Windows are computed as if at least this many lanes had waiting deltas.
+const MIN_WAITING_LANES: usize = 2;
+/// Target size of the updates into which a large update is split, in blocks.
+const SPLIT_BLOCKS: usize = 1_024;
 
-type Outcome = Result<u64, SubmitError>;
+/// The result of a part, shared by all submissions that have deltas in it.
+type PartResult = Shared<BoxFuture<'static, SubmitResult>>;
 
-/// A delta with its estimated bytes. The last one of a submission has its caller.
-type Waiting = (PendingDelta, usize, Option<oneshot::Sender<Vec<Part>>>);
+/// A delta in a lane.
+struct WaitingDelta {
+    pending: PendingDelta,
+    /// Estimated size in the log.
+    bytes: usize,
+    /// Set on the last delta of a submission. Receives the results of all parts with deltas of that submission.
+    caller: Option<oneshot::Sender<Vec<PartResult>>>,
+}
 
-/// Waiting deltas of a tenant.
+/// Consecutive deltas that leave a lane together.
+#[derive(Default)]
+struct Part {
+    deltas: Vec<PendingDelta>,
+    blocks: u64,
+    bytes: usize,
+    /// The callers whose submissions end in this part.
+    callers: Vec<oneshot::Sender<Vec<PartResult>>>,
+    /// True if the submission of the last delta continues in the next part.
+    ends_within_submission: bool,
+}
+
+impl Part {
+    fn push(&mut self, waiting: WaitingDelta) {
+        self.blocks += cost_in_blocks(&waiting.pending.delta);
+        self.bytes += waiting.bytes;
+        self.deltas.push(waiting.pending);
+        self.ends_within_submission = waiting.caller.is_none();
+        self.callers.extend(waiting.caller);
+    }
+}
+
+/// A part in the ingest queues.
+struct PartInFlight {
+    tenant: String,
+    /// Estimated time to apply the part.
+    cost_us: f64,
+    began_us: u64,
+    result: PartResult,
+}
+
+/// The waiting deltas of a tenant, and the usage of its window.
 #[derive(Default)]
 struct Lane {
-    waiting: VecDeque<Waiting>,
-    bytes: usize,
-    /// Parts of the submission that is at the front.
-    parts: Vec<Part>,
-    /// Estimated microseconds of the parts in flight, and their number.
-    in_flight: (f64, usize),
-    /// Duration of the last commit in microseconds.
+    waiting: VecDeque<WaitingDelta>,
+    waiting_bytes: usize,
+    /// Results of the parts that have already left with deltas of the oldest waiting submission.
+    partial_results: Vec<PartResult>,
+    parts_in_flight: usize,
+    /// Estimated time to apply the parts in flight.
+    in_flight_us: f64,
+    /// Duration of the last commit.
     commit_us: f64,
 }
 
-/// Outcome of deltas that were submitted together.
-type Part = futures::future::Shared<BoxFuture<'static, Outcome>>;
+impl Lane {
+    fn has_waiting(&self) -> bool {
+        self.waiting_bytes > 0
+    }
 
-/// The way into the ingest queues.
+    /// Takes as many deltas as fit into the window, and at least one if nothing is in flight.
+    fn take_part(&mut self, window_us: f64, us_per_block: f64) -> Part {
+        let mut part = Part::default();
+        while let Some(next) = self.waiting.pop_front() {
+            let is_idle = self.parts_in_flight == 0 && part.deltas.is_empty();
+            let blocks = part.blocks + cost_in_blocks(&next.pending.delta);
+            let fits = self.in_flight_us + blocks as f64 * us_per_block <= window_us;
+            if !is_idle && !fits {
+                self.waiting.push_front(next);
+                break;
+            }
+            part.push(next);
+        }
+        part
+    }
+}
+
+/// The lanes of all tenants, in front of the ingest queues.
 pub(crate) struct FairShare {
     pub(crate) queues: IngestQueues,
     published: Arc<Published>,
@@ -61,12 +123,18 @@ pub(crate) struct FairShare {
 impl FairShare {
     /// At most `limit_bytes` wait here and in the queues.
     pub(crate) fn new(queues: IngestQueues, published: Arc<Published>, limit_bytes: usize) -> Arc<Self> {
-        let (lanes, waiting_bytes) = Default::default();
-        Arc::new(Self { queues, published, runtime: Handle::current(), limit_bytes, lanes, waiting_bytes })
+        Arc::new(Self {
+            queues,
+            published,
+            runtime: Handle::current(),
+            limit_bytes,
+            lanes: Mutex::default(),
+            waiting_bytes: watch::Sender::new(0),
+        })
     }
 
-    /// See [`IngestQueues::submit`].
-    pub(crate) fn submit(self: &Arc<Self>, deltas: Vec<PendingDelta>) -> BoxFuture<'static, Outcome> {
+    /// Queues deltas after the earlier deltas of their tenants. The future resolves once all are applied on this node.
+    pub(crate) fn submit(self: &Arc<Self>, deltas: Vec<PendingDelta>) -> BoxFuture<'static, SubmitResult> {
         let mut by_tenant: BTreeMap<String, Vec<PendingDelta>> = BTreeMap::new();
         for pending in deltas {
             let (tenant, ..) = pending.delta.names();
@@ -75,17 +143,18 @@ impl FairShare {
                 None => _ = by_tenant.insert(tenant.to_owned(), vec![pending]),
             }
         }
-        let all: Vec<_> = by_tenant.into_iter().map(|(tenant, deltas)| self.submit_of(tenant, deltas)).collect();
-        highest(all).boxed()
+        let results = by_tenant.into_iter().map(|(tenant, deltas)| self.submit_for_tenant(tenant, deltas)).collect();
+        highest_index(results).boxed()
     }
 
     /// See [`IngestQueues::submit_early`]. Writes must not overtake the deltas that wait here, so a tenant that exceeds
     /// its window gets no early acknowledgment.
     pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         let Some(first) = deltas.first() else { return Err(deltas) };
-        let tenant = first.names().0.to_owned();
+        let (tenant, ..) = first.names();
+        let tenant = tenant.to_owned();
         let lanes = self.lanes.lock();
-        if lanes.get(&tenant).is_some_and(|lane| lane.bytes > 0) {
+        if lanes.get(&tenant).is_some_and(Lane::has_waiting) {
             return Err(deltas);
         }
         let blocks = deltas.iter().map(cost_in_blocks).sum();
@@ -106,131 +175,161 @@ impl FairShare {
         self.queues.drained().await;
     }
 
-    fn submit_of(self: &Arc<Self>, tenant: String, deltas: Vec<PendingDelta>) -> BoxFuture<'static, Outcome> {
+    fn submit_for_tenant(
+        self: &Arc<Self>,
+        tenant: String,
+        deltas: Vec<PendingDelta>,
+    ) -> BoxFuture<'static, SubmitResult> {
         let mut lanes = self.lanes.lock();
-        let lane_bytes = lanes.get(&tenant).map(|lane| lane.bytes);
+        let lane_bytes = lanes.get(&tenant).map_or(0, |lane| lane.waiting_bytes);
         let bytes: usize = deltas.iter().map(|pending| estimated_bytes(&pending.delta)).sum();
-        let is_alone = lane_bytes.is_none_or(|bytes| bytes == 0) && !self.published.costs.lock().has_others(&tenant);
-        // The queues reject what can never fit.
+        let is_alone = lane_bytes == 0 && !self.published.costs.lock().has_others(&tenant);
+        // The queues reject a submission that can never fit.
         if is_alone || bytes > self.limit_bytes {
             let blocks = deltas.iter().map(|pending| cost_in_blocks(&pending.delta)).sum();
             self.published.costs.lock().record_own(&tenant, blocks, self.published.mono_us());
             return self.queues.submit(deltas).boxed();
         }
-        // No tenant takes more than it leaves for the others.
-        if self.waiting_bytes() + lane_bytes.unwrap_or(0) + bytes > self.limit_bytes {
-            let full = SubmitError::QueueFull("this node's queue has reached its limit in bytes for the tenant".into());
-            return std::future::ready(Err(full)).boxed();
+        // The tenant's own lane counts twice, so that no tenant takes more room than it leaves for the others.
+        if self.waiting_bytes() + lane_bytes + bytes > self.limit_bytes {
+            return std::future::ready(Err(QueueFull::TenantBytes.into())).boxed();
         }
-        let (lane, (reply, parts)) = (lanes.entry(tenant.clone()).or_default(), oneshot::channel());
+
+        let lane = lanes.entry(tenant.clone()).or_default();
         for PendingDelta { delta, withdrawn, timeline } in deltas {
-            for delta in divide(delta) {
+            for delta in split_if_large(delta) {
                 let bytes = estimated_bytes(&delta);
-                lane.bytes += bytes;
+                lane.waiting_bytes += bytes;
                 self.waiting_bytes.send_modify(|waiting| *waiting += bytes);
-                let part = PendingDelta { delta, withdrawn: withdrawn.clone(), timeline: timeline.clone() };
-                lane.waiting.push_back((part, bytes, None));
+                let pending = PendingDelta { delta, withdrawn: withdrawn.clone(), timeline: timeline.clone() };
+                lane.waiting.push_back(WaitingDelta { pending, bytes, caller: None });
             }
         }
-        if let Some((.., caller)) = lane.waiting.back_mut() {
-            *caller = Some(reply);
+        let (caller, results) = oneshot::channel();
+        if let Some(last) = lane.waiting.back_mut() {
+            last.caller = Some(caller);
         }
-        self.release(&mut lanes, &tenant);
-        async { highest(parts.await.map_err(|_| SubmitError::Unavailable("this node is stopping".into()))?).await }
-            .boxed()
+        self.send_next_part(&mut lanes, &tenant);
+        Box::pin(async move {
+            let results = results.await.map_err(|_| Unavailable::Stopping)?;
+            highest_index(results).await
+        })
     }
 
-    /// Submits as many deltas of a tenant as its window has room for, and at least one if none is in flight.
-    fn release(self: &Arc<Self>, lanes: &mut HashMap<String, Lane>, tenant: &str) {
-        // With one share for those that don't wait.
-        let shares = 1.0 + lanes.values().filter(|lane| lane.bytes > 0).count().max(2) as f64;
+    /// Moves as many deltas of a tenant to the ingest queues as its window allows.
+    fn send_next_part(self: &Arc<Self>, lanes: &mut HashMap<String, Lane>, tenant: &str) {
+        let waiting_lanes = lanes.values().filter(|lane| lane.has_waiting()).count();
+        // One more share is reserved for the tenants that have no waiting deltas.
+        let shares = waiting_lanes.max(MIN_WAITING_LANES) + 1;
         let Some(lane) = lanes.get_mut(tenant) else { return };
+
         let mut costs = self.published.costs.lock();
-        let (us_per_block, own_share) = (costs.us_per_block(tenant), costs.own_share(tenant).max(MIN_OWN_SHARE));
-        let window_us = (lane.commit_us * own_share / shares).clamp(MIN_WINDOW_US, MAX_WINDOW_US);
-        let (mut deltas, mut callers, mut size, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
-        while let Some((next, ..)) = lane.waiting.front()
-            && (lane.in_flight.1 + deltas.len() == 0
-                || lane.in_flight.0 + (size + cost_in_blocks(&next.delta)) as f64 * us_per_block <= window_us)
-            && let Some((pending, delta_bytes, caller)) = lane.waiting.pop_front()
-        {
-            (size, bytes) = (size + cost_in_blocks(&pending.delta), bytes + delta_bytes);
-            deltas.push(pending);
-            callers.push(caller);
-        }
-        if deltas.is_empty() {
+        let us_per_block = costs.us_per_block(tenant);
+        let own_share = costs.own_share(tenant).max(MIN_OWN_SHARE);
+        let window_us = (lane.commit_us * own_share / shares as f64).clamp(MIN_WINDOW_US, MAX_WINDOW_US);
+        let mut part = lane.take_part(window_us, us_per_block);
+        if part.deltas.is_empty() {
             return;
         }
-        let (cost_us, began_us) = (size as f64 * us_per_block, self.published.mono_us());
-        costs.record_own(tenant, size, began_us);
+        let cost_us = part.blocks as f64 * us_per_block;
+        let began_us = self.published.mono_us();
+        costs.record_own(tenant, part.blocks, began_us);
         drop(costs);
-        let part = self.queues.submit(deltas).boxed().shared();
-        lane.in_flight = (lane.in_flight.0 + cost_us, lane.in_flight.1 + 1);
-        self.hand_out(lane, bytes, callers, &part);
-        let (share, tenant) = (Arc::clone(self), tenant.to_owned());
-        self.runtime.spawn(async move {
-            let outcome = part.clone().await;
-            share.finish(&tenant, cost_us, began_us, outcome.is_err().then_some(&part));
-        });
+
+        let result = self.queues.submit(std::mem::take(&mut part.deltas)).boxed().shared();
+        lane.in_flight_us += cost_us;
+        lane.parts_in_flight += 1;
+        self.assign_result(lane, part, &result);
+        let in_flight = PartInFlight { tenant: tenant.to_owned(), cost_us, began_us, result };
+        self.runtime.spawn(Arc::clone(self).finish_part(in_flight));
     }
 
-    /// Accounts for deltas that have left a lane, and tells the callers of complete submissions which parts they are in.
-    fn hand_out(&self, lane: &mut Lane, bytes: usize, callers: Vec<Option<oneshot::Sender<Vec<Part>>>>, part: &Part) {
-        lane.bytes -= bytes;
-        self.waiting_bytes.send_modify(|waiting| *waiting -= bytes);
-        let continues = callers.last().is_some_and(Option::is_none);
-        for caller in callers.into_iter().flatten() {
-            lane.parts.push(part.clone());
+    /// Accounts for a part that has left its lane, and passes `result` to the submissions that have deltas in it.
+    fn assign_result(&self, lane: &mut Lane, part: Part, result: &PartResult) {
+        lane.waiting_bytes -= part.bytes;
+        self.waiting_bytes.send_modify(|waiting| *waiting -= part.bytes);
+        for caller in part.callers {
+            let mut results = std::mem::take(&mut lane.partial_results);
+            results.push(result.clone());
             // The caller may have given up.
-            _ = caller.send(std::mem::take(&mut lane.parts));
+            _ = caller.send(results);
         }
-        lane.parts.extend(continues.then(|| part.clone()));
+        if part.ends_within_submission {
+            lane.partial_results.push(result.clone());
+        }
     }
 
-    /// Ends a part. If it has failed, so do all deltas that wait, which would each take as long to find that out.
-    fn finish(self: &Arc<Self>, tenant: &str, cost_us: f64, began_us: u64, failed: Option<&Part>) {
+    /// Waits for the result of a part, frees its room in the window, and sends the next part.
+    async fn finish_part(self: Arc<Self>, part: PartInFlight) {
+        let has_failed = part.result.clone().await.is_err();
         let mut lanes = self.lanes.lock();
-        let Some(lane) = lanes.get_mut(tenant) else { return };
-        lane.in_flight = (lane.in_flight.0 - cost_us, lane.in_flight.1 - 1);
-        lane.commit_us = self.published.mono_us().saturating_sub(began_us) as f64;
-        if let Some(part) = failed {
-            let (bytes, callers) = (lane.bytes, lane.waiting.drain(..).map(|(.., caller)| caller).collect());
-            self.hand_out(lane, bytes, callers, part);
+        let Some(lane) = lanes.get_mut(&part.tenant) else { return };
+        lane.in_flight_us -= part.cost_us;
+        lane.parts_in_flight -= 1;
+        lane.commit_us = self.published.mono_us().saturating_sub(part.began_us) as f64;
+        if has_failed {
+            // The waiting deltas get the same error now. Otherwise their parts would time out one after the other.
+            let mut rest = Part::default();
+            for waiting in lane.waiting.drain(..) {
+                rest.push(waiting);
+            }
+            self.assign_result(lane, rest, &part.result);
         }
-        match lane.waiting.is_empty() && lane.in_flight.1 == 0 {
-            true => drop(lanes.remove(tenant)),
-            false => self.release(&mut lanes, tenant),
+        if lane.waiting.is_empty() && lane.parts_in_flight == 0 {
+            lanes.remove(&part.tenant);
+        } else {
+            self.send_next_part(&mut lanes, &part.tenant);
         }
     }
 }
 
-/// The highest log index of some outcomes, or their first error.
-async fn highest(outcomes: Vec<impl Future<Output = Outcome>>) -> Outcome {
-    Ok(try_join_all(outcomes).await?.into_iter().max().unwrap_or(0))
+/// Returns the highest log index of some results, or their first error.
+async fn highest_index(results: Vec<impl Future<Output = SubmitResult>>) -> SubmitResult {
+    let indexes = try_join_all(results).await?;
+    Ok(indexes.into_iter().max().unwrap_or(0))
 }
 
-/// Divides an update with many single hashes or groups into consecutive ones. The last one has the stats.
-fn divide(delta: Delta) -> Vec<Delta> {
-    let is_large = cost_in_blocks(&delta) > 2 * PART_BLOCKS as u64;
-    let mut update = match delta {
+/// Splits a large update into consecutive updates, of which the last has the stats. A chain stays whole, and so does
+/// the report of an engine.
+fn split_if_large(delta: Delta) -> Vec<Delta> {
+    let is_large = cost_in_blocks(&delta) > 2 * SPLIT_BLOCKS as u64;
+    let mut template = match delta {
         Delta::Update(update) if is_large => update,
         other => return vec![other],
     };
-    let (groups, stats) = (std::mem::take(&mut update.entries), update.stats.take());
-    let (mut parts, mut size): (Vec<Update>, _) = (Vec::new(), PART_BLOCKS);
+    let groups = std::mem::take(&mut template.entries);
+    let stats = template.stats.take();
+    let mut splitter = Splitter { current: template.clone(), current_blocks: 0, template, finished: Vec::new() };
     for EntryGroup { adapter, tier, chain, singles } in groups {
-        let chains = chain.into_iter().map(|chain| (chain.len(), Some(chain), None));
-        for (blocks, chain, single) in chains.chain(singles.iter().map(|single| (1, None, Some(single)))) {
-            if size >= PART_BLOCKS {
-                parts.push(update.clone());
-                size = 0;
-            }
-            size += blocks;
-            if let Some(part) = parts.last_mut() {
-                EntryGroup::add(&mut part.entries, &adapter, tier, chain, single);
-            }
+        if let Some(chain) = chain {
+            EntryGroup::add(splitter.reserve(chain.len()), &adapter, tier, Some(chain), None);
+        }
+        for single in singles.iter() {
+            EntryGroup::add(splitter.reserve(1), &adapter, tier, None, Some(single));
         }
     }
-    parts.last_mut().into_iter().for_each(|last| last.stats = stats);
-    parts.into_iter().map(Delta::Update).collect()
+    splitter.finished.push(Delta::Update(Update { stats, ..splitter.current }));
+    splitter.finished
+}
+
+/// Collects the entries of a large update in updates of about [`SPLIT_BLOCKS`] blocks.
+struct Splitter {
+    /// The large update without its entries and stats.
+    template: Update,
+    finished: Vec<Delta>,
+    current: Update,
+    current_blocks: usize,
+}
+
+impl Splitter {
+    /// Returns the entries to which the next `blocks` blocks must be added.
+    fn reserve(&mut self, blocks: usize) -> &mut Vec<EntryGroup> {
+        if self.current_blocks >= SPLIT_BLOCKS {
+            let full = std::mem::replace(&mut self.current, self.template.clone());
+            self.finished.push(Delta::Update(full));
+            self.current_blocks = 0;
+        }
+        self.current_blocks += blocks;
+        &mut self.current.entries
+    }
 }

@@ -3,19 +3,19 @@
 //! sent twice, the leader recognises it by its (session, sequence).
 
 use crate::runtime::Runtime;
-use crate::write::error::{ProposeError, ProposeResult, SubmitError};
+use crate::write::error::{ProposeResult, Unavailable};
 use crate::write::in_flight::InFlight;
 use crate::write::linger::{FOLLOWER_LINGER, FOLLOWER_WINDOW, are_engine_reports, linger, rest_of_window};
 use prefixd_index::command::{Batch, Command};
 use std::collections::VecDeque;
-use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 /// Batches that may wait for the task.
 const QUEUE_BATCHES: usize = 64;
-/// Most calls in flight.
+/// Maximum number of unanswered calls to the leader.
 const MAX_IN_FLIGHT: usize = 4;
 
 /// Sends one command to another node, once.
@@ -24,6 +24,7 @@ pub(crate) trait LeaderForwarder: Runtime {
     fn forward(&self, leader: u64, command: Command, deadline: Instant) -> impl Future<Output = ProposeResult> + Send;
 }
 
+/// Batches that one caller wants forwarded.
 struct Request {
     leader: u64,
     batches: Vec<Batch>,
@@ -51,7 +52,7 @@ impl ForwardQueue {
         (Self { queue: send }, ForwardTask { queue, call_bytes })
     }
 
-    /// Has batches committed by the leader, and waits for the outcome.
+    /// Sends batches of about `bytes` bytes to the leader, and waits for the outcome.
     pub(crate) async fn send(
         &self,
         leader: u64,
@@ -59,16 +60,13 @@ impl ForwardQueue {
         bytes: usize,
         deadline: Instant,
     ) -> ProposeResult {
-        let unavailable = |why: &str| ProposeError::Submit(SubmitError::Unavailable(why.into()));
         let (reply, receive) = oneshot::channel();
         let outcome = async {
             let request = Request { leader, batches, bytes, deadline, reply };
-            let stopping = || unavailable("this node is stopping");
-            self.queue.send(request).await.map_err(|_| stopping())?;
-            receive.await.unwrap_or_else(|_| Err(stopping()))
+            self.queue.send(request).await.map_err(|_| Unavailable::Stopping)?;
+            receive.await.unwrap_or_else(|_| Err(Unavailable::Stopping.into()))
         };
-        let late = || unavailable("the leader did not answer in time");
-        tokio::time::timeout_at(deadline, outcome).await.unwrap_or_else(|_| Err(late()))
+        tokio::time::timeout_at(deadline, outcome).await.unwrap_or_else(|_| Err(Unavailable::LeaderTimeout.into()))
     }
 }
 
@@ -78,10 +76,8 @@ impl ForwardTask {
         let mut waiting: VecDeque<Request> = VecDeque::new();
         let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
         while in_flight.wait(&mut self.queue, |request| waiting.push_back(request)).await {
-            let are_reports = !waiting.is_empty() && waiting.iter().all(|request| are_engine_reports(&request.batches));
-            let time = rest_of_window(&*forwarder, FOLLOWER_WINDOW).or(are_reports.then_some(FOLLOWER_LINGER));
             if in_flight.count() == 0
-                && let Some(time) = time
+                && let Some(time) = linger_time(&*forwarder, &waiting)
             {
                 let take = |request| {
                     waiting.push_back(request);
@@ -91,11 +87,12 @@ impl ForwardTask {
             }
             while in_flight.has_room()
                 && in_flight.is_large_enough(waiting.iter().map(|request| request.bytes).sum())
-                && let Some(call) = take(&mut waiting, self.call_bytes)
+                && let Some(call) = next_call(&mut waiting, self.call_bytes)
             {
-                let (guard, to) = (in_flight.begin(call.bytes), forwarder.clone());
+                let guard = in_flight.begin(call.bytes);
+                let task_forwarder = forwarder.clone();
                 forwarder.spawn(async move {
-                    call.send_to(&*to).await;
+                    call.send(&*task_forwarder).await;
                     drop(guard);
                 });
             }
@@ -103,22 +100,29 @@ impl ForwardTask {
     }
 }
 
-/// Takes the next call's batches from the queue: the first ones for the same leader, up to `call_bytes`. Batches
-/// whose caller has given up are dropped.
-fn take(waiting: &mut VecDeque<Request>, call_bytes: usize) -> Option<Call> {
+/// Returns how long an idle task waits for more requests; `None` to send at once.
+fn linger_time(runtime: &impl Runtime, waiting: &VecDeque<Request>) -> Option<Duration> {
+    if let Some(rest) = rest_of_window(runtime, FOLLOWER_WINDOW) {
+        return Some(rest);
+    }
+    let has_only_engine_reports =
+        !waiting.is_empty() && waiting.iter().all(|request| are_engine_reports(&request.batches));
+    has_only_engine_reports.then_some(FOLLOWER_LINGER)
+}
+
+/// Combines the oldest requests for the same leader into a call of up to `call_bytes`. Requests whose caller has given
+/// up are dropped.
+fn next_call(waiting: &mut VecDeque<Request>, call_bytes: usize) -> Option<Call> {
     let mut call: Option<Call> = None;
     while let Some(request) = waiting.front() {
-        let fits = call
-            .as_ref()
-            .is_none_or(|call| call.leader == request.leader && call.bytes.saturating_add(request.bytes) <= call_bytes);
-        if !fits {
+        if call.as_ref().is_some_and(|call| !call.can_take(request, call_bytes)) {
             break;
         }
         let Some(request) = waiting.pop_front() else { break };
         if request.reply.is_closed() {
             continue;
         }
-        let call = call.get_or_insert_with(|| Call::to(request.leader, request.deadline));
+        let call = call.get_or_insert_with(|| Call::new(request.leader, request.deadline));
         call.bytes = call.bytes.saturating_add(request.bytes);
         call.deadline = call.deadline.max(request.deadline);
         call.batches.extend(request.batches);
@@ -127,6 +131,7 @@ fn take(waiting: &mut VecDeque<Request>, call_bytes: usize) -> Option<Call> {
     call
 }
 
+/// Requests that are combined into one call to the leader.
 struct Call {
     leader: u64,
     deadline: Instant,
@@ -136,15 +141,19 @@ struct Call {
 }
 
 impl Call {
-    fn to(leader: u64, deadline: Instant) -> Self {
+    fn new(leader: u64, deadline: Instant) -> Self {
         Self { leader, deadline, batches: Vec::new(), bytes: 0, replies: Vec::new() }
     }
 
-    async fn send_to(self, forwarder: &impl LeaderForwarder) {
+    fn can_take(&self, request: &Request, max_bytes: usize) -> bool {
+        self.leader == request.leader && self.bytes.saturating_add(request.bytes) <= max_bytes
+    }
+
+    async fn send(self, forwarder: &impl LeaderForwarder) {
         let outcome = forwarder.forward(self.leader, Command::Deltas(self.batches), self.deadline).await;
         for reply in self.replies {
             // The caller may have given up.
-            let _gone = reply.send(outcome.clone());
+            _ = reply.send(outcome.clone());
         }
     }
 }

@@ -7,14 +7,13 @@
 
 use crate::config::DefaultAck;
 use crate::write::early_acks::{EarlyAck, EarlyAcks, OpenWrite};
-use crate::write::error::SubmitError;
+use crate::write::error::{QueueFull, Rejected, SubmitError, SubmitResult, Unavailable};
 use crate::write::linger::{QUEUED_INTERVAL, time_in_interval};
 use crate::write::submitter::{CommandSubmitter, submit_with_retry};
 use crate::write::timeline::Timeline;
 use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::Delta;
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,10 +26,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 const QUEUES: usize = 64;
 /// Submissions that may wait in a queue. There is also a limit in bytes.
 const QUEUE_SUBMISSIONS: usize = 8_192;
-/// Writes are acknowledged early only while the queues use less than this fraction of their limit in bytes.
+/// Writes are acknowledged early only while the queues hold at most their limit in bytes divided by this.
 const EARLY_ACK_BYTES_DIVISOR: usize = 4;
 /// Estimated size of a delta without its hashes.
 const DELTA_OVERHEAD_BYTES: usize = 64;
+/// Estimated size of an event without its names.
+const EVENT_BYTES: usize = 128;
 
 /// A delta on its way to the log.
 pub(crate) struct PendingDelta {
@@ -52,18 +53,23 @@ impl PendingDelta {
     }
 }
 
-/// The log index of a submission, or why it wasn't committed.
-type Outcome = Result<u64, SubmitError>;
-
+/// The deltas of one caller for one queue.
 struct Submission {
     deltas: Vec<PendingDelta>,
     bytes: usize,
     caller: Caller,
 }
 
+/// Deltas with the sum of their estimated sizes.
+#[derive(Default)]
+struct SizedDeltas {
+    deltas: Vec<PendingDelta>,
+    bytes: usize,
+}
+
 enum Caller {
     /// The caller waits for the outcome.
-    Waiting(oneshot::Sender<Outcome>),
+    Waiting(oneshot::Sender<SubmitResult>),
     /// The caller already has its acknowledgment.
     Acknowledged(OpenWrite),
 }
@@ -93,8 +99,11 @@ struct Shared {
 /// Limits of the ingest queues.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct IngestLimits {
+    /// Target size of a batch.
     pub(crate) batch_bytes: usize,
+    /// Maximum size of the deltas that wait or are in flight, in all queues together.
     pub(crate) queue_bytes: usize,
+    /// Time limit for a batch to be committed and applied on this node.
     pub(crate) timeout: Duration,
     pub(crate) default_ack: DefaultAck,
 }
@@ -131,7 +140,7 @@ impl IngestQueues {
             let stopped = stopped.clone();
             submitter.spawn(async move {
                 // The queue was either cancelled, or all of its senders were dropped.
-                let _ended = stopped.run_until_cancelled(queue.run()).await;
+                _ = stopped.run_until_cancelled(queue.run()).await;
             });
         }
         Self { queues, shared }
@@ -150,10 +159,10 @@ impl IngestQueues {
     pub(crate) async fn drained(&self) {
         // Can't fail: `self` holds the sender.
         let mut unanswered = self.shared.unanswered.subscribe();
-        let _ended = unanswered.wait_for(|unanswered| *unanswered == 0).await;
+        _ = unanswered.wait_for(|unanswered| *unanswered == 0).await;
     }
 
-    /// Sends the open writes at once, and waits until those up to `ack` are settled.
+    /// Sends the acknowledged writes at once, and waits until those up to `ack` are applied or given up.
     pub(crate) async fn flush(&self, ack: EarlyAck) {
         for queue in self.early_acks().open_queues() {
             self.queues[queue].is_awaited.send_replace(true);
@@ -163,13 +172,16 @@ impl IngestQueues {
 
     /// Queues deltas at once, after those submitted before. The future returns the highest log index that contains
     /// any of them.
-    pub(crate) fn submit(&self, deltas: Vec<PendingDelta>) -> impl Future<Output = Outcome> + Send + 'static + use<> {
+    pub(crate) fn submit(
+        &self,
+        deltas: Vec<PendingDelta>,
+    ) -> impl Future<Output = SubmitResult> + Send + 'static + use<> {
         let enqueued = self.enqueue(deltas);
         async move {
             let mut index = 0;
             for receive in enqueued? {
-                let stopping = || SubmitError::Unavailable("this node is stopping".into());
-                index = index.max(receive.await.unwrap_or_else(|_| Err(stopping()))?);
+                let outcome = receive.await.map_err(|_| Unavailable::Stopping)?;
+                index = index.max(outcome?);
             }
             Ok(index)
         }
@@ -203,36 +215,34 @@ impl IngestQueues {
         Ok(ack)
     }
 
-    fn enqueue(&self, deltas: Vec<PendingDelta>) -> Result<Vec<oneshot::Receiver<Outcome>>, SubmitError> {
-        let mut by_queue: BTreeMap<usize, (Vec<PendingDelta>, usize)> = BTreeMap::new();
+    /// Adds all deltas to their queues, or none. Returns a receiver for each queue that got deltas.
+    fn enqueue(&self, deltas: Vec<PendingDelta>) -> Result<Vec<oneshot::Receiver<SubmitResult>>, SubmitError> {
+        let mut by_queue: BTreeMap<usize, SizedDeltas> = BTreeMap::new();
         let mut total = 0;
         for pending in deltas {
             let bytes = estimated_bytes(&pending.delta);
             total += bytes;
-            let (queue, carried_over) = by_queue.entry(queue_of(&pending.delta)).or_default();
-            queue.push(pending);
-            *carried_over += bytes;
+            let group = by_queue.entry(queue_of(&pending.delta)).or_default();
+            group.deltas.push(pending);
+            group.bytes += bytes;
         }
         let Shared { limits, waiting_bytes, unanswered, .. } = &*self.shared;
         let limit = limits.queue_bytes;
         if total > limit {
-            return Err(SubmitError::Rejected(format!(
-                "an update takes {total} bytes, but the queue limit is {limit}"
-            )));
+            return Err(Rejected::TooLarge { bytes: total, limit }.into());
         }
-        let full = |what| SubmitError::QueueFull(format!("this node's {what}"));
         let mut permits = Vec::with_capacity(by_queue.len());
         for queue in by_queue.keys() {
             let permit = self.queues[*queue].submissions.try_reserve();
-            permits.push(permit.map_err(|_| full("queue has reached its limit in submissions"))?);
+            permits.push(permit.map_err(|_| QueueFull::LocalSubmissions)?);
         }
         if waiting_bytes.fetch_add(total, Ordering::Relaxed).saturating_add(total) > limit {
             waiting_bytes.fetch_sub(total, Ordering::Relaxed);
-            return Err(full("queue has reached its limit in bytes"));
+            return Err(QueueFull::LocalBytes.into());
         }
         unanswered.send_modify(|unanswered| *unanswered += permits.len());
         let mut outcomes = Vec::with_capacity(permits.len());
-        for ((queue, (deltas, bytes)), permit) in by_queue.into_iter().zip(permits) {
+        for ((queue, SizedDeltas { deltas, bytes }), permit) in by_queue.into_iter().zip(permits) {
             let (reply, outcome) = oneshot::channel();
             permit.send(Submission { deltas, bytes, caller: Caller::Waiting(reply) });
             self.queues[queue].is_awaited.send_replace(true);
@@ -242,11 +252,11 @@ impl IngestQueues {
     }
 }
 
-/// Queue of a replica. It may differ between processes.
+/// Returns the queue of a delta's replica. The result may differ between processes.
 fn queue_of(delta: &Delta) -> usize {
     let mut hasher = DefaultHasher::new();
     delta.names().hash(&mut hasher);
-    usize::try_from(hasher.finish() % QUEUES as u64).unwrap_or(0)
+    (hasher.finish() % QUEUES as u64) as usize
 }
 
 /// Estimated size of a delta in the log.
@@ -254,7 +264,7 @@ pub(super) fn estimated_bytes(delta: &Delta) -> usize {
     match delta {
         Delta::Update(update) => DELTA_OVERHEAD_BYTES + update.estimated_bytes(),
         Delta::Event(event) => {
-            DELTA_OVERHEAD_BYTES + event.replica.len() + event.tenant.len() + event.model.len() + 128
+            DELTA_OVERHEAD_BYTES + event.replica.len() + event.tenant.len() + event.model.len() + EVENT_BYTES
         }
         Delta::Engine(report) => DELTA_OVERHEAD_BYTES + report.estimated_bytes(),
     }
@@ -265,7 +275,9 @@ pub(super) fn estimated_bytes(delta: &Delta) -> usize {
 struct PendingBatch {
     deltas: Vec<PendingDelta>,
     bytes: usize,
-    replies: Vec<oneshot::Sender<Outcome>>,
+    /// The callers that wait for the outcome.
+    replies: Vec<oneshot::Sender<SubmitResult>>,
+    /// The submissions that were acknowledged early.
     writes: Vec<OpenWrite>,
 }
 
@@ -291,6 +303,7 @@ impl PendingBatch {
     }
 }
 
+/// The task of one queue.
 struct IngestQueue<C> {
     submissions: mpsc::Receiver<Submission>,
     /// See [`QueueHandle::is_awaited`].
@@ -339,11 +352,11 @@ impl<C: CommandSubmitter> IngestQueue<C> {
     /// their batches can share a log entry.
     async fn wait_for_more(&self, accepted_at: Instant) {
         let age = self.submitter.now().saturating_duration_since(accepted_at);
-        let clock = match self.submitter.queued_reports_clock_us() {
+        let clock_when_accepted = match self.submitter.queued_reports_clock_us() {
             Some(now_us) => Duration::from_micros(now_us).saturating_sub(age),
             None => accepted_at.saturating_duration_since(self.shared.started_at),
         };
-        let due = accepted_at + (QUEUED_INTERVAL - time_in_interval(clock));
+        let due = accepted_at + (QUEUED_INTERVAL - time_in_interval(clock_when_accepted));
         let mut is_awaited = self.is_awaited.subscribe();
         tokio::select! {
             biased;
@@ -367,10 +380,10 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         batch
     }
 
-    /// Has a batch committed. The log index is 0 if all its callers have already given up.
+    /// Commits a batch. If all its callers have given up, sends nothing and returns log index 0, which is always applied.
     ///
     /// An attempt that has begun continues without its callers. Its work counts against the limits until it ends.
-    async fn commit(&self, batch: &PendingBatch, deadline: Instant) -> Outcome {
+    async fn commit(&self, batch: &PendingBatch, deadline: Instant) -> SubmitResult {
         if batch.is_withdrawn() {
             return Ok(0);
         }
@@ -392,8 +405,8 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         Ok(committed.index)
     }
 
-    /// Counts the writes of a failed batch as lost. The submissions that wait behind them fail too, because an
-    /// acknowledgment would claim that the writes were committed.
+    /// Counts the writes of a failed batch as lost. The submissions that wait behind them fail too, because
+    /// their success would imply that the earlier writes were committed.
     fn give_up_writes(&mut self, batch: &mut PendingBatch, error: &SubmitError) {
         if let Some(carried_over) = self.carried_over.take() {
             batch.add(carried_over);
@@ -408,22 +421,20 @@ impl<C: CommandSubmitter> IngestQueue<C> {
     }
 
     /// Answers the callers once this node has applied the batch. The queue continues meanwhile.
-    fn answer(&self, batch: PendingBatch, outcome: Outcome, deadline: Instant) {
+    fn answer(&self, batch: PendingBatch, outcome: SubmitResult, deadline: Instant) {
         let PendingBatch { replies, writes, .. } = batch;
         let submitter = self.submitter.clone();
         let shared = self.shared.clone();
         self.submitter.spawn(async move {
             let outcome = match outcome {
-                Ok(index) if !submitter.applied(index, deadline).await => {
-                    Err(SubmitError::Unavailable("committed, but not applied on this node in time".into()))
-                }
+                Ok(index) if !submitter.applied(index, deadline).await => Err(Unavailable::NotApplied.into()),
                 other => other,
             };
             let answered = replies.len() + writes.len();
             shared.early_acks.settle(writes);
             for reply in replies {
                 // The caller may have given up.
-                let _gone = reply.send(outcome.clone());
+                _ = reply.send(outcome.clone());
             }
             shared.unanswered.send_modify(|unanswered| *unanswered -= answered);
         });

@@ -1,8 +1,8 @@
-//! The path of a write:
+//! The path of a write, from its submission on any node to its log entry. Start reading at [`path`].
 //!
 //! ```text
-//! submit -> fair_share -> ingest_queue -> routing -> admission -> proposer -> Raft      (this node leads)
-//!                                                 -> forwarding -> leader's admission   (another node leads)
+//! path -> fair_share -> ingest_queue -> dispatcher -> admission -> proposer -> Raft      (this node leads)
+//!                                                  -> forwarding -> leader's admission   (another node leads)
 //! ```
 
 pub(crate) mod admission;

@@ -1,11 +1,12 @@
-//! The write path of a node, put together.
+//! The entry point for the writes of a node. Deltas are batched in the ingest queues; other commands go directly to the
+//! leader.
 
 use crate::context::Context;
 use crate::entry_codec;
 use crate::node_status::Histogram;
 use crate::write::dispatcher::Dispatcher;
 use crate::write::early_acks::EarlyAck;
-use crate::write::error::{CommittedCommand, SubmitError};
+use crate::write::error::{CommittedCommand, SubmitError, SubmitResult, Unavailable};
 use crate::write::fair_share::FairShare;
 use crate::write::ingest_queue::{IngestLimits, IngestQueues, PendingDelta};
 use crate::write::submitter::{CommandSubmitter, submit_with_retry};
@@ -13,18 +14,18 @@ use crate::write::timeline::Timeline;
 use parking_lot::RwLock;
 use prefixd_index::command::Command;
 use prefixd_index::delta::Delta;
-use std::future::Future;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Size that a background command counts for in the queue of the proposer.
+/// Assumed size of a background command in the queue of the proposer.
 const BACKGROUND_COMMAND_BYTES: usize = 256;
 
-/// Takes in writes and has them committed.
+/// Accepts writes and commits them through the leader.
 pub(crate) struct WritePath {
     pub(crate) dispatcher: Arc<Dispatcher>,
     ingest: Arc<FairShare>,
-    /// Held for reading from the check that the node isn't stopping until a write is queued.
+    /// Locked for reading during an early acknowledgment. A stopping node locks it for writing before it drains the
+    /// queues, so that no acknowledged write is queued after the drain.
     pub(crate) acknowledging_early: RwLock<()>,
 }
 
@@ -38,7 +39,8 @@ impl WritePath {
             timeout: config.timing.propose_timeout,
             default_ack: config.default_ack,
         };
-        let (stopped, published) = (context.stopped.clone(), context.state.published.clone());
+        let stopped = context.stopped.clone();
+        let published = context.state.published.clone();
         let dispatcher = Dispatcher::start(context);
         let ingest_queues = IngestQueues::start(dispatcher.clone(), limits, rand::random, &stopped);
         Self {
@@ -48,17 +50,16 @@ impl WritePath {
         }
     }
 
-    /// Queues deltas in order of submission and returns a future of their log index. It resolves once they are committed and
-    /// applied on this node. Dropping it withdraws the deltas that haven't been sent to the leader. So does a refusal.
+    /// Queues deltas in order of submission. The future returns their log index once they are committed, and applied on
+    /// this node. If it is dropped, or if this node begins to refuse writes, the deltas that haven't been sent to the
+    /// leader are withdrawn.
     pub(crate) fn submit(
         &self,
         deltas: Vec<Delta>,
         timeline: Option<&Timeline>,
-    ) -> Result<impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<>, SubmitError> {
+    ) -> Result<impl Future<Output = SubmitResult> + Send + 'static + use<>, SubmitError> {
         let refused = self.dispatcher.next_refusal();
-        if let Some(error) = self.dispatcher.disk_space_error().or_else(|| self.dispatcher.refusal_error()) {
-            return Err(error);
-        }
+        self.dispatcher.check_local()?;
         let (mut deltas, withdrawal) = PendingDelta::of_caller(deltas);
         for pending in &mut deltas {
             pending.timeline = timeline.cloned();
@@ -74,19 +75,21 @@ impl WritePath {
         })
     }
 
-    /// See [`crate::Node::submit_early`].
+    /// Queues the deltas of one replica for a caller that doesn't wait for their commit. Returns the deltas instead if
+    /// this node doesn't expect to commit them promptly.
     pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
-        let context = &self.dispatcher.context;
-        let is_in_contact = context.leader_silence() < context.config.timing.election_min;
-        let is_refusing = self.dispatcher.refusal_error().is_some();
-        if is_refusing
-            || !is_in_contact
-            || context.reachable_leader().is_none()
-            || self.dispatcher.rejection().is_some()
-        {
+        if !self.expects_prompt_commit() {
             return Err(deltas);
         }
         self.ingest.submit_early(deltas)
+    }
+
+    fn expects_prompt_commit(&self) -> bool {
+        let context = &self.dispatcher.context;
+        context.leader_silence() < context.config.timing.election_min
+            && self.dispatcher.refusal().is_none()
+            && context.reachable_leader().is_some()
+            && self.dispatcher.check_quorum_disks().is_ok()
     }
 
     /// The ingest queues, which track the early acknowledgments.
@@ -94,32 +97,31 @@ impl WritePath {
         &self.ingest.queues
     }
 
-    /// Has a command committed, and waits until it is applied on this node. `deadline` can only shorten the configured time
-    /// limit.
+    /// Commits a command, and waits until it is applied on this node. `deadline` can only shorten the configured
+    /// timeout.
     pub(crate) async fn propose(
         &self,
         command: Command,
         deadline: Option<Instant>,
     ) -> Result<CommittedCommand, SubmitError> {
-        if let Some(error) = self.dispatcher.disk_space_error() {
-            return Err(error);
-        }
-        let limit = Instant::now() + self.dispatcher.context.config.timing.propose_timeout;
-        let deadline = deadline.map_or(limit, |deadline| limit.min(deadline));
-        let bytes = entry_codec::encode_forward(&command).map_or(0, |bytes| bytes.len());
+        self.dispatcher.check_local_disk()?;
+        let latest = Instant::now() + self.dispatcher.context.config.timing.propose_timeout;
+        let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
+        // If the command can't be encoded, the attempt to submit it reports the error.
+        let bytes = entry_codec::encode_forward(&command).map_or(0, |encoded| encoded.len());
         let committed = submit_with_retry(&*self.dispatcher, || command.clone(), bytes, deadline).await?;
-        match self.dispatcher.applied(committed.index, deadline).await {
-            true => Ok(committed),
-            false => Err(SubmitError::Unavailable("committed, but not applied on this node in time".into())),
+        if !self.dispatcher.applied(committed.index, deadline).await {
+            return Err(Unavailable::NotApplied.into());
         }
+        Ok(committed)
     }
 
-    /// Proposes a command of a background task, if this node leads. Returns true if another one of its kind would have more to
-    /// do. Errors are only logged: the task will try again, here or on the next leader.
+    /// Proposes a command of a background task, if this node leads. Returns true if the command was committed and a
+    /// sweep would now remove entries. Errors are only logged: the task will try again, here or on the next leader.
     pub(crate) async fn propose_in_background(&self, command: Command) -> bool {
-        let limit = self.dispatcher.context.config.timing.propose_timeout;
+        let timeout = self.dispatcher.context.config.timing.propose_timeout;
         let proposed = self.dispatcher.propose_as_leader(command, BACKGROUND_COMMAND_BYTES);
-        match tokio::time::timeout(limit, proposed).await {
+        match tokio::time::timeout(timeout, proposed).await {
             Ok(Ok(committed)) => committed.reply.wants_sweep,
             Ok(Err(error)) => {
                 tracing::debug!(?error, "background command not committed");

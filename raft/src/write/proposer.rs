@@ -1,12 +1,14 @@
-//! The leader's side of a write: gives commands their timestamp and joins them into log entries of limited size.
-//! Commands only wait to be joined while another entry is in flight. So an idle cluster commits as fast as its
-//! disks, and a busy one writes large entries. Reports of engines are the exception (`linger`).
+//! The leader's side of a write: combines commands into log entries of limited size, and gives each entry a timestamp.
+//!
+//! Only deltas can share an entry. They wait for each other while another entry is in flight, so an idle cluster commits
+//! as fast as its disks allow, and a busy cluster writes large entries. Some reports also [wait](super::linger) in an
+//! idle cluster.
 
 use crate::entry_codec;
 use crate::node_status::Histogram;
 use crate::runtime::Runtime;
 use crate::types::{Proposal, Reply};
-use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError};
+use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, QueueFull, Rejected, Unavailable};
 use crate::write::in_flight::InFlight;
 use crate::write::linger::{
     LEADER_LINGER, LEADER_WINDOW, REPORT_SPACING, SMALL_ENTRY_BYTES, SMALL_ENTRY_SPACING, are_engine_reports, linger,
@@ -21,7 +23,6 @@ use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use prefixd_index::command::{Command, StampedCommand};
 use std::collections::{BTreeSet, VecDeque};
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -31,8 +32,10 @@ use tokio::time::Instant;
 
 /// Commands that may wait for the task.
 const QUEUE_COMMANDS: usize = 4_096;
-/// Most log entries in flight.
+/// Maximum number of log entries that are proposed but not applied.
 const MAX_IN_FLIGHT: usize = 4;
+/// Upper bounds of the buckets of the latency histogram, in seconds.
+const LATENCY_BUCKETS: &[f64] = &[0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 struct QueuedCommand {
     command: Command,
@@ -42,7 +45,7 @@ struct QueuedCommand {
 
 /// Parts of the node that the task needs.
 pub(crate) trait RaftWriter: Runtime {
-    /// Has Raft commit a log entry, and waits until it is applied here.
+    /// Commits a log entry, and waits until it is applied here.
     fn write(&self, proposal: Proposal) -> impl Future<Output = ProposeResult> + Send;
     /// Returns the timestamp for a command proposed now. After an election this first reads the clocks of the other
     /// voters.
@@ -67,33 +70,32 @@ pub(crate) struct ProposerTask {
 }
 
 impl Proposer {
+    /// Creates the handle and the task. `entry_bytes` is the target size of a log entry. Commands are rejected while
+    /// more than `limit_bytes` are queued or in flight.
     pub(crate) fn new(entry_bytes: usize, limit_bytes: usize) -> (Self, ProposerTask) {
         let (send, queue) = mpsc::channel(QUEUE_COMMANDS);
         let waiting_bytes = Arc::new(AtomicUsize::new(0));
-        let bounds = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
-        let latency = Arc::new(Mutex::new(Histogram::new(&bounds)));
+        let latency = Arc::new(Mutex::new(Histogram::new(LATENCY_BUCKETS)));
         let proposer =
             Self { queue: send, waiting_bytes: waiting_bytes.clone(), limit_bytes, latency: latency.clone() };
         (proposer, ProposerTask { queue, waiting_bytes, latency, entry_bytes })
     }
 
-    /// Has a command committed and applied here, if this node is the leader.
+    /// Commits a command of about `bytes` bytes, and waits until it is applied here. Fails unless this node leads.
     pub(crate) async fn propose(&self, command: Command, bytes: usize) -> ProposeResult {
-        let full = |what: &str| ProposeError::Submit(SubmitError::QueueFull(format!("the leader's {what}")));
         if self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > self.limit_bytes {
             self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(full("queue has reached its limit in bytes"));
+            return Err(QueueFull::ProposerBytes.into());
         }
         let (reply, receive) = oneshot::channel();
-        let stopping = || ProposeError::Submit(SubmitError::Unavailable("this node is stopping".into()));
         if let Err(error) = self.queue.try_send(QueuedCommand { command, bytes, reply }) {
             self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(match error {
-                TrySendError::Full(_) => full("queue has reached its limit in commands"),
-                TrySendError::Closed(_) => stopping(),
+                TrySendError::Full(_) => QueueFull::ProposerCommands.into(),
+                TrySendError::Closed(_) => Unavailable::Stopping.into(),
             });
         }
-        receive.await.unwrap_or_else(|_| Err(stopping()))
+        receive.await.unwrap_or_else(|_| Err(Unavailable::Stopping.into()))
     }
 
     /// Latencies of all proposals since the start.
@@ -118,7 +120,7 @@ impl PendingEntry {
         self.commands.iter().flat_map(|queued| reporting_replicas(&queued.command))
     }
 
-    /// Joins the commands into one.
+    /// Combines the commands into one, and returns it with the channels of their callers; `None` without commands.
     fn into_command(self) -> Option<(Command, Vec<oneshot::Sender<ProposeResult>>)> {
         let mut replies = Vec::with_capacity(self.commands.len());
         let mut combined: Option<Command> = None;
@@ -161,7 +163,8 @@ impl ProposerTask {
             }
             while self.may_send(&pending, &in_flight) {
                 let Some(entry) = pending.pop_front() else { break };
-                let (bytes, stamp_us) = (entry.bytes, node.timestamp().await);
+                let bytes = entry.bytes;
+                let stamp_us = node.timestamp().await;
                 if let Some(writing) = self.prepare_write(&node, entry, stamp_us) {
                     let guard = in_flight.begin(bytes);
                     node.spawn(async move {
@@ -173,11 +176,17 @@ impl ProposerTask {
         }
     }
 
+    /// Size from which an entry is sent without waiting for more reports.
+    fn large_entry_bytes(&self) -> usize {
+        self.entry_bytes / 4
+    }
+
     /// Adds the deltas that arrive while the nodes send their queued reports, until the entry is large.
     async fn wait_for_queued_reports(&mut self, runtime: &impl Runtime, pending: &mut VecDeque<PendingEntry>) {
         let entry_bytes = self.entry_bytes;
+        let large_entry_bytes = self.large_entry_bytes();
         let has_room = |pending: &VecDeque<PendingEntry>| {
-            pending.len() == 1 && pending[0].has_deltas() && pending[0].bytes < entry_bytes / 4
+            pending.len() == 1 && pending[0].has_deltas() && pending[0].bytes < large_entry_bytes
         };
         if has_room(pending)
             && let Some(time) = rest_of_window(runtime, LEADER_WINDOW)
@@ -199,7 +208,7 @@ impl ProposerTask {
         last: &mut LastReports,
     ) {
         let entry_bytes = self.entry_bytes;
-        let large_entry_bytes = entry_bytes / 4;
+        let large_entry_bytes = self.large_entry_bytes();
         if !is_one_report_entry_below(pending, large_entry_bytes) {
             return;
         }
@@ -210,7 +219,8 @@ impl ProposerTask {
         };
         linger(runtime, time, &mut self.queue, take).await;
 
-        // Producers that wait for each report can't add anything once all of them have reported again.
+        // A small entry waits longer, but only for the replicas of the previous entry. A producer has one report in
+        // flight, so nothing more can be expected once all of them have reported again.
         let mut awaited = std::mem::take(&mut last.replicas);
         for replica in pending.iter().flat_map(PendingEntry::reporting_replicas) {
             awaited.remove(replica);
@@ -232,16 +242,17 @@ impl ProposerTask {
         last.replicas = pending.iter().flat_map(PendingEntry::reporting_replicas).map(str::to_owned).collect();
     }
 
+    /// True if the oldest pending entry should be proposed now.
     fn may_send(&self, pending: &VecDeque<PendingEntry>, in_flight: &InFlight) -> bool {
         match pending.front() {
             None => false,
             Some(_) if in_flight.count() == 0 => true,
-            // An entry costs each node more than the wait, unless it is full.
+            // Only an entry that can't grow any further is worth an additional write on every node.
             Some(first) => in_flight.has_room() && (pending.len() > 1 || first.bytes >= self.entry_bytes),
         }
     }
 
-    /// Returns a future that writes a group to the log. Commands whose caller has given up are dropped: the caller
+    /// Returns a future that writes an entry to the log. Commands whose caller has given up are dropped: the caller
     /// was told that it failed, and a leader that was isolated for long must not commit them later.
     fn prepare_write<N: RaftWriter>(
         &self,
@@ -249,10 +260,10 @@ impl ProposerTask {
         mut entry: PendingEntry,
         stamp_us: u64,
     ) -> Option<impl Future<Output = ()> + Send + use<N>> {
-        let given_up =
+        let abandoned_bytes =
             entry.commands.extract_if(.., |queued| queued.reply.is_closed()).map(|queued| queued.bytes).sum();
-        self.waiting_bytes.fetch_sub(given_up, Ordering::Relaxed);
-        let bytes = entry.bytes - given_up;
+        self.waiting_bytes.fetch_sub(abandoned_bytes, Ordering::Relaxed);
+        let bytes = entry.bytes - abandoned_bytes;
         let (command, replies) = entry.into_command()?;
         let encoded = entry_codec::encode_command(&StampedCommand { stamp_us, command }).map(Proposal);
         let waiting_bytes = self.waiting_bytes.clone();
@@ -261,27 +272,28 @@ impl ProposerTask {
         Some(async move {
             let began = node.now();
             let outcome = match encoded {
-                Err(error) => Err(ProposeError::Invalid(error.to_string())),
+                Err(error) => Err(Rejected::Codec(error).into()),
                 Ok(proposal) => node.write(proposal).await,
             };
             if outcome.is_ok() {
-                observe(&latency, node.now().saturating_duration_since(began));
+                let took = node.now().saturating_duration_since(began);
+                latency.lock().observe(took.as_secs_f64());
             }
             waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
             for reply in replies {
                 // The caller may have given up.
-                let _gone = reply.send(outcome.clone());
+                _ = reply.send(outcome.clone());
             }
         })
     }
 }
 
-/// True if one group waits, which has only reports of engines, and less than `max_bytes`.
+/// True if exactly one entry is pending, and it has only reports of engines and is smaller than `max_bytes`.
 fn is_one_report_entry_below(pending: &VecDeque<PendingEntry>, max_bytes: usize) -> bool {
     pending.len() == 1 && pending[0].has_only_engine_reports && pending[0].bytes < max_bytes
 }
 
-/// Adds a command to the last group if both are deltas and it has room, and otherwise starts a new group.
+/// Adds a command to the last entry if both have deltas and the entry has room. Otherwise starts a new entry.
 fn add_command(pending: &mut VecDeque<PendingEntry>, queued: QueuedCommand, entry_bytes: usize) {
     let bytes = queued.bytes;
     let has_only_engine_reports = matches!(&queued.command, Command::Deltas(batches) if are_engine_reports(batches));
@@ -298,11 +310,6 @@ fn add_command(pending: &mut VecDeque<PendingEntry>, queued: QueuedCommand, entr
     pending.push_back(PendingEntry { commands: vec![queued], bytes, has_only_engine_reports });
 }
 
-fn observe(latency: &Mutex<Histogram>, took: Duration) {
-    let mut latency = latency.lock();
-    latency.observe(took.as_secs_f64());
-}
-
 /// Writes a proposal through Raft.
 pub(crate) async fn write<C, M>(raft: &openraft::Raft<C, M>, proposal: Proposal) -> ProposeResult
 where
@@ -310,10 +317,9 @@ where
     C: RaftTypeConfig<Responder<ClientWriteResult<C>> = ProgressResponder<C, ClientWriteResult<C>>>,
     M: RaftStateMachine<C>,
 {
-    let unavailable = |why: String| ProposeError::Submit(SubmitError::Unavailable(why));
     let (responder, committed, applied) = ProgressResponder::new();
     let proposed_at = Instant::now();
-    raft.client_write_ff(proposal, Some(responder)).await.map_err(|fatal| unavailable(fatal.to_string()))?;
+    raft.client_write_ff(proposal, Some(responder)).await.map_err(|fatal| Unavailable::Raft(Arc::new(fatal)))?;
     // If the entry isn't committed, `applied` has the reason.
     _ = committed.await;
     let committed_at = Instant::now();
@@ -323,8 +329,8 @@ where
             Ok(CommittedCommand { index: response.log_id.index(), reply: response.data, times })
         }
         Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader(to.leader_id)),
-        Ok(Err(other)) => Err(unavailable(other.to_string())),
-        Err(_) => Err(unavailable("Raft has stopped".into())),
+        Ok(Err(other)) => Err(Unavailable::Raft(Arc::new(other)).into()),
+        Err(_) => Err(Unavailable::RaftStopped.into()),
     }
 }
 

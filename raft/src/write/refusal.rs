@@ -15,7 +15,7 @@ const WRITE_TIME_FACTOR: u32 = 4;
 
 /// The reason why a node refuses writes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub enum Refusal {
     #[error("this node has no leader, and no quorum answers it; use another node")]
     CutOff,
     #[error("this node does not keep up with the leader; use another node")]

@@ -2,23 +2,23 @@
 
 use crate::retry::Backoff;
 use crate::runtime::Runtime;
-use crate::write::error::{CommittedCommand, ProposeError, SubmitError};
+use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, SubmitError, Unavailable};
 use prefixd_index::command::Command;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Pauses between the attempts to submit a batch.
+/// Pauses between the attempts to submit a command.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
-/// Sends a command to the leader, wherever it is, once. Waits for a leader for a short time.
+/// A node's access to the leader, which may be the node itself. The simulation has its own implementation.
 pub(crate) trait CommandSubmitter: Runtime {
-    /// Makes one attempt.
+    /// Makes one attempt to commit a command of about `bytes` bytes. If no leader is known, waits briefly for one.
     fn submit_once(
         &self,
         command: Command,
         bytes: usize,
         deadline: Instant,
-    ) -> impl Future<Output = Result<CommittedCommand, ProposeError>> + Send;
+    ) -> impl Future<Output = ProposeResult> + Send;
     /// Waits until this node has applied the log up to `index`. Returns false if `deadline` comes first.
     fn applied(&self, index: u64, deadline: Instant) -> impl Future<Output = bool> + Send;
     /// Returns a future that resolves when a different node becomes the leader. It ends the pause after a failed attempt.
@@ -27,7 +27,7 @@ pub(crate) trait CommandSubmitter: Runtime {
     }
 }
 
-/// Submits a command until it is committed or the time is up. `command` returns the command of each attempt.
+/// Submits a command until it is committed or `deadline` has passed. `command` returns the command of each attempt.
 pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     submitter: &C,
     command: impl Fn() -> Command,
@@ -35,16 +35,17 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     deadline: Instant,
 ) -> Result<CommittedCommand, SubmitError> {
     let mut backoff = BACKOFF;
-    let mut last = SubmitError::Unavailable("the time limit passed before it was sent to the leader".into());
+    let mut last_error = SubmitError::Unavailable(Unavailable::NotSent);
     // The process may have been paused at any point, so the time is checked before each attempt.
     while submitter.now() < deadline {
         let next_leader = submitter.next_leader();
-        last = match submitter.submit_once(command(), bytes, deadline).await {
-            Ok(done) => return Ok(done),
-            Err(ProposeError::Invalid(reason)) => return Err(SubmitError::Rejected(reason)),
-            // Another attempt wouldn't help. Report it now, so that the caller can try another node.
-            Err(ProposeError::Submit(error @ SubmitError::NoDiskSpace(_))) => return Err(error),
-            Err(ProposeError::NotLeader(_)) => SubmitError::Unavailable("no leader accepted it".into()),
+        last_error = match submitter.submit_once(command(), bytes, deadline).await {
+            Ok(committed) => return Ok(committed),
+            // Another attempt wouldn't help.
+            Err(ProposeError::Submit(error @ (SubmitError::Rejected(_) | SubmitError::NoDiskSpace(_)))) => {
+                return Err(error);
+            }
+            Err(ProposeError::NotLeader(_)) => Unavailable::NoLeader.into(),
             Err(ProposeError::Submit(error)) => error,
         };
         let pause = backoff.pause(submitter.random_fraction());
@@ -57,5 +58,5 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
             () = submitter.sleep(pause) => {}
         }
     }
-    Err(last)
+    Err(last_error)
 }

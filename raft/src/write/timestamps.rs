@@ -5,7 +5,6 @@
 use crate::runtime::Runtime;
 use crate::state::cluster_clock::ClusterTimeSource;
 use crate::state::published::Published;
-use std::future::Future;
 use std::time::Duration;
 use tokio::sync::Mutex;
 

@@ -1,9 +1,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::*;
-use crate::write::error::CommittedCommand;
+use crate::write::error::{CommittedCommand, ProposeError, SubmitError};
 use std::sync::Mutex;
-use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// Leader that answers when it is allowed to, and records the calls.
@@ -16,7 +15,7 @@ impl Runtime for Gate {}
 
 impl LeaderForwarder for Gate {
     async fn forward(&self, leader: u64, command: Command, _until: Instant) -> ProposeResult {
-        let Command::Deltas(batches) = command else { return Err(ProposeError::Invalid("no deltas".into())) };
+        let Command::Deltas(batches) = command else { panic!("no deltas") };
         let numbers = batches.iter().map(|batch| batch.sequence).collect();
         self.seen.lock().unwrap().push((leader, numbers));
         self.open.acquire().await.unwrap().forget();

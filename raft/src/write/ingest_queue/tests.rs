@@ -25,7 +25,7 @@ impl CommandSubmitter for Script {
         _bytes: usize,
         _until: Instant,
     ) -> Result<CommittedCommand, ProposeError> {
-        let Command::Deltas(batches) = command else { return Err(ProposeError::Invalid("no deltas".into())) };
+        let Command::Deltas(batches) = command else { panic!("no deltas") };
         if let Some(gate) = &self.gate {
             gate.acquire().await.unwrap().forget();
         }
@@ -103,12 +103,12 @@ fn sessions() -> impl FnMut() -> u128 {
 
 #[tokio::test]
 async fn retries_keep_their_sequence_number_and_order() {
-    let lost = || Err(ProposeError::Submit(SubmitError::Unavailable("the answer was lost".into())));
+    let lost = || Err(ProposeError::Submit(SubmitError::Unavailable(Unavailable::LeaderTimeout)));
     let script = Arc::new(Script { answers: Mutex::new(vec![Ok(9), Ok(8), lost(), lost()]), ..Script::default() });
     let queues = IngestQueues::start(script.clone(), limits(1 << 20), sessions(), &CancellationToken::new());
     let first = submit(&queues, vec![delta("r")]);
-    assert_eq!(first.await, Ok(8));
-    assert_eq!(submit(&queues, vec![delta("r")]).await, Ok(9));
+    assert_eq!(first.await.ok(), Some(8));
+    assert_eq!(submit(&queues, vec![delta("r")]).await.ok(), Some(9));
     let seen = script.seen.lock().unwrap().clone();
     let numbers: Vec<u64> = seen.iter().map(|(_, sequence, _)| *sequence).collect();
     assert_eq!(numbers, [1, 1, 1, 2]);
@@ -124,7 +124,7 @@ async fn joins_waiting_submissions_and_keeps_replica_order() {
     let waiting: Vec<_> = (0..50).map(|_| submit(&queues, vec![delta("r"), delta("r")])).collect();
     gate.add_permits(1_000);
     for submitted in waiting {
-        assert_eq!(submitted.await, Ok(1));
+        assert_eq!(submitted.await.ok(), Some(1));
     }
     let seen = script.seen.lock().unwrap().clone();
     assert_eq!(seen.iter().map(|(_, _, deltas)| deltas).sum::<usize>(), 100);
@@ -142,12 +142,15 @@ async fn rejects_submissions_when_full() {
     assert!(matches!(submit(&queues, vec![delta("r")]).await, Err(SubmitError::QueueFull(_))));
     gate.add_permits(1_000);
     for submitted in taken {
-        assert_eq!(submitted.await, Ok(1));
+        assert_eq!(submitted.await.ok(), Some(1));
     }
     assert_eq!(queues.waiting_bytes(), 0);
-    assert_eq!(submit(&queues, vec![delta("r")]).await, Ok(1));
+    assert_eq!(submit(&queues, vec![delta("r")]).await.ok(), Some(1));
     let too_large = submit(&queues, vec![delta("r"); 4]).await;
-    assert!(matches!(&too_large, Err(SubmitError::Rejected(why)) if why.contains("queue limit")), "{too_large:?}");
+    assert!(
+        matches!(&too_large, Err(SubmitError::Rejected(why)) if why.to_string().contains("queue limit")),
+        "{too_large:?}"
+    );
 }
 
 #[tokio::test]
@@ -169,7 +172,7 @@ async fn removals_share_a_batch_until_somebody_waits_for_them() {
         submit_early(&queues).unwrap();
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(submit(&queues, vec![delta("r")]).await, Ok(1));
+    assert_eq!(submit(&queues, vec![delta("r")]).await.ok(), Some(1));
     let ack = submit_early(&queues).unwrap();
     assert!(!queues.early_acks().is_settled(ack));
     queues.flush(ack).await;
@@ -210,7 +213,7 @@ async fn a_lost_removal_is_counted_and_fails_the_reports_behind_it() {
     assert!(matches!(report.await, Err(SubmitError::Unavailable(_))));
     assert_eq!(queues.early_acks().lost_blocks(), 1);
     assert_eq!(submit_early(&queues), None, "nothing was committed since the failure");
-    assert_eq!(submit(&queues, vec![delta("r")]).await, Ok(1));
+    assert_eq!(submit(&queues, vec![delta("r")]).await.ok(), Some(1));
     assert!(submit_early(&queues).is_some());
 }
 
@@ -224,7 +227,7 @@ async fn deltas_whose_caller_has_given_up_are_not_proposed_again() {
     assert_eq!(sizes(&script)[0], 3);
     script.seen.lock().unwrap().clear();
     script.answers.lock().unwrap().clear();
-    assert_eq!(patient.await, Ok(1));
+    assert_eq!(patient.await.ok(), Some(1));
     drop(submit(&queues, vec![delta("r")]));
     queues.drained().await;
     assert_eq!(sizes(&script), [1]);

@@ -6,6 +6,7 @@
 //! succeed promptly, and only a limited number of blocks is open at a time.
 
 use crate::config::DefaultAck;
+use crate::write::error::{CommittedCommand, SubmitError};
 use parking_lot::Mutex;
 use prefixd_index::delta::{Delta, Event, EventKind, Update};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,9 +14,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Open blocks of one tenant. They bypass the tenant's [window](super::fair_share), and take a few milliseconds to apply.
+/// Maximum number of open blocks of one tenant. They bypass its [fair share](super::fair_share) of the log, so they must
+/// take only a few milliseconds to apply.
 pub(super) const MAX_OPEN_BLOCKS: u64 = 4_096;
-/// Age of the oldest open write from which a node acknowledges no further writes early.
+/// A node stops acknowledging early while a write has been open for this long.
 pub(crate) const MAX_OPEN_TIME: Duration = Duration::from_secs(1);
 
 /// The number of an early acknowledgment. Later acknowledgments of a node have higher numbers.
@@ -32,8 +34,18 @@ pub(super) struct OpenWrite {
     evictions: Vec<Eviction>,
 }
 
-/// An ingest queue and an evicted hash.
-type Eviction = (usize, Vec<u8>);
+/// The eviction of a hash by a write in an ingest queue.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Eviction {
+    queue: usize,
+    hash: Vec<u8>,
+}
+
+/// When and into which ingest queue an open write was accepted.
+struct Acceptance {
+    at: Instant,
+    queue: usize,
+}
 
 /// The early acknowledgments of a node.
 #[derive(Default)]
@@ -46,8 +58,7 @@ pub(crate) struct EarlyAcks {
 #[derive(Default)]
 struct State {
     last: EarlyAck,
-    /// The time at which each open write was accepted, and its ingest queue.
-    open: BTreeMap<EarlyAck, (Instant, usize)>,
+    open: BTreeMap<EarlyAck, Acceptance>,
     /// Open blocks by tenant, for the tenants that have any.
     open_blocks: BTreeMap<String, u64>,
     /// The latest open write that evicts each hash.
@@ -59,12 +70,12 @@ struct State {
 
 impl State {
     /// True if an update names a hash with an open eviction. The index still has that entry, so the update seems to
-    /// move it, but would in fact add it again.
+    /// only move it to another tier. But the eviction is applied first, and the update then adds the entry again.
     fn restores_evicted_entry(&self, queue: usize, update: &Update) -> bool {
         for group in &update.entries {
             let chained = group.chain.iter().flat_map(|chain| chain.blocks());
             for (hash, _) in chained.chain(group.singles.iter()) {
-                if self.open_evictions.contains_key(&(queue, hash.to_vec())) {
+                if self.open_evictions.contains_key(&Eviction { queue, hash: hash.to_vec() }) {
                     return true;
                 }
             }
@@ -74,7 +85,7 @@ impl State {
 }
 
 impl EarlyAcks {
-    /// Opens the write that some deltas of one replica make. Returns `None` if the caller must wait for the commit.
+    /// Opens a write with the deltas of one replica. Returns `None` if the caller must wait for the commit.
     pub(super) fn open(
         &self,
         queue: usize,
@@ -86,25 +97,27 @@ impl EarlyAcks {
         let blocks = deltas.iter().map(counted_blocks).sum();
         let mut state = self.state.lock();
         let oldest = state.open.values().next();
-        let is_slow = oldest.is_some_and(|(oldest, _)| now.saturating_duration_since(*oldest) >= MAX_OPEN_TIME);
+        let is_slow = oldest.is_some_and(|oldest| now.saturating_duration_since(oldest.at) >= MAX_OPEN_TIME);
         let open_blocks = state.open_blocks.get(tenant).unwrap_or(&0) + blocks;
         if state.is_failing || is_slow || open_blocks > MAX_OPEN_BLOCKS {
             return None;
         }
-        let may_add = default_ack == DefaultAck::Queued;
+        let may_add_entries = default_ack == DefaultAck::Queued;
         let mut evictions = Vec::new();
         for delta in deltas {
             match delta {
                 Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, .. }) => {
-                    evictions.push((queue, hash.clone()))
+                    evictions.push(Eviction { queue, hash: hash.clone() });
                 }
-                Delta::Update(update) if !may_add && state.restores_evicted_entry(queue, update) => return None,
+                Delta::Update(update) if !may_add_entries && state.restores_evicted_entry(queue, update) => {
+                    return None;
+                }
                 _ => {}
             }
         }
         let ack = EarlyAck(state.last.0 + 1);
         state.last = ack;
-        state.open.insert(ack, (now, queue));
+        state.open.insert(ack, Acceptance { at: now, queue });
         state.open_blocks.insert(tenant.to_owned(), open_blocks);
         for eviction in &evictions {
             state.open_evictions.insert(eviction.clone(), ack);
@@ -112,9 +125,9 @@ impl EarlyAcks {
         Some(OpenWrite { ack, accepted_at: now, tenant: tenant.to_owned(), blocks, evictions })
     }
 
-    /// Records whether a batch of any kind was committed.
-    pub(super) fn record_batch(&self, is_committed: bool) {
-        self.state.lock().is_failing = !is_committed;
+    /// Records the result of a batch, whether or not it contained open writes.
+    pub(super) fn record_batch(&self, result: &Result<CommittedCommand, SubmitError>) {
+        self.state.lock().is_failing = result.is_err();
     }
 
     /// Counts writes that this node has given up, and returns their number of blocks.
@@ -151,7 +164,7 @@ impl EarlyAcks {
 
     /// Returns the ingest queues that have open writes.
     pub(super) fn open_queues(&self) -> BTreeSet<usize> {
-        self.state.lock().open.values().map(|(_, queue)| *queue).collect()
+        self.state.lock().open.values().map(|accepted| accepted.queue).collect()
     }
 
     /// True if a write and all earlier ones are settled.

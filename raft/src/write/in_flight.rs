@@ -3,37 +3,34 @@
 
 use tokio::sync::mpsc;
 
-/// A new request must carry at least half of the bytes in flight; smaller ones wait to be batched. Under load, many
-/// small requests cost more than the wait.
-const MIN_SHARE: usize = 2;
-
 /// Requests in flight of one loop.
 pub(crate) struct InFlight {
     limit: usize,
     count: usize,
     bytes: usize,
-    done: mpsc::Sender<usize>,
-    finished: mpsc::Receiver<usize>,
+    /// Each guard sends the size of its request here when it is dropped.
+    ended_tx: mpsc::Sender<usize>,
+    ended_rx: mpsc::Receiver<usize>,
 }
 
 /// Guard of a request in flight.
 pub(crate) struct InFlightGuard {
-    done: mpsc::Sender<usize>,
+    ended_tx: mpsc::Sender<usize>,
     bytes: usize,
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         // Can't fail while the loop exists: the channel has room for all requests.
-        let _told = self.done.try_send(self.bytes);
+        _ = self.ended_tx.try_send(self.bytes);
     }
 }
 
 impl InFlight {
     /// Creates a counter with a limit on the number of requests.
     pub(crate) fn new(limit: usize) -> Self {
-        let (done, finished) = mpsc::channel(limit);
-        Self { limit, count: 0, bytes: 0, done, finished }
+        let (ended_tx, ended_rx) = mpsc::channel(limit);
+        Self { limit, count: 0, bytes: 0, ended_tx, ended_rx }
     }
 
     /// Number of requests in flight.
@@ -41,9 +38,10 @@ impl InFlight {
         self.count
     }
 
-    /// True if a request of this size shouldn't wait for more to be batched.
+    /// True if a request has at least half as many bytes as are in flight. A smaller request should wait and grow,
+    /// because under load many small requests cost more than the wait.
     pub(crate) fn is_large_enough(&self, bytes: usize) -> bool {
-        bytes.saturating_mul(MIN_SHARE) >= self.bytes
+        bytes.saturating_mul(2) >= self.bytes
     }
 
     /// True if the limit allows another request.
@@ -55,7 +53,7 @@ impl InFlight {
     pub(crate) fn begin(&mut self, bytes: usize) -> InFlightGuard {
         self.count += 1;
         self.bytes += bytes;
-        InFlightGuard { done: self.done.clone(), bytes }
+        InFlightGuard { ended_tx: self.ended_tx.clone(), bytes }
     }
 
     /// Waits until a request has ended or an item was received, and then takes all items that are in the queue.
@@ -63,7 +61,7 @@ impl InFlight {
     pub(crate) async fn wait<T>(&mut self, queue: &mut mpsc::Receiver<T>, mut take: impl FnMut(T)) -> bool {
         tokio::select! {
             biased;
-            Some(bytes) = self.finished.recv() => {
+            Some(bytes) = self.ended_rx.recv() => {
                 self.count -= 1;
                 self.bytes -= bytes;
             }

@@ -397,7 +397,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
             timeline.sent(sent_at);
         }
         let committed = submit_with_retry(&*self.submitter, command, batch.bytes, deadline).await;
-        self.shared.early_acks.record_batch(committed.is_ok());
+        self.shared.early_acks.record_batch(&committed);
         let committed = committed?;
         for timeline in timelines() {
             timeline.committed(sent_at..self.submitter.now().into_std(), committed.times);

@@ -1,6 +1,9 @@
-//! Lets the reports of engines wait briefly for each other. All engines are reported at the same times, and a log entry
-//! costs much more than a report: see "What a log entry costs" in docs/index/storage.md. Queued reports share log entries
-//! in the same way.
+//! Delays reports briefly so that they share a log entry, which costs much more than a report (see "What a log entry
+//! costs" in docs/index/storage.md). Two kinds of reports are delayed:
+//!
+//! - *Engine reports* come from registered engines, which all report at about the same times.
+//! - *Queued reports* were acknowledged before their commit. All nodes send them at the start of each
+//!   [`QUEUED_INTERVAL`], and collect them for a short *window* from then on.
 
 use crate::runtime::Runtime;
 use prefixd_index::command::{Batch, Command};
@@ -8,23 +11,27 @@ use prefixd_index::delta::Delta;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Wait of a follower for its own further reports, and of the leader for those of the followers.
+/// How long a follower waits for further engine reports before it forwards them.
 pub(crate) const FOLLOWER_LINGER: Duration = Duration::from_millis(1);
+/// How long the leader waits for the engine reports of the followers.
 pub(crate) const LEADER_LINGER: Duration = Duration::from_millis(4);
-/// Least time between two log entries with reports of engines, unless they are large.
+/// Minimum time between two log entries with engine reports, unless the second entry is large.
 pub(crate) const REPORT_SPACING: Duration = Duration::from_millis(25);
 
-/// Least time between two such entries while the second is small, and an engine of the first has not reported again. It
-/// is below the interval of a sidecar's reports.
+/// Replaces [`REPORT_SPACING`] while an entry is small, and a replica of the previous entry hasn't reported again.
+/// Shorter than the interval of a sidecar's reports.
 pub(crate) const SMALL_ENTRY_SPACING: Duration = Duration::from_millis(80);
-/// Size below which an entry is a small part of the pages that its commit writes.
+/// An entry below this size is small: most of what its commit writes to the disk is overhead.
 pub(crate) const SMALL_ENTRY_BYTES: usize = 8 << 10;
 
-/// Interval at which the ingest queues send the deltas for which nobody waits.
+/// Interval at which the ingest queues send queued reports.
 pub(crate) const QUEUED_INTERVAL: Duration = Duration::from_millis(100);
-/// Time from the start of that interval in which a follower, or the leader, collects queued reports.
+/// Window in which a follower collects its own queued reports.
 pub(crate) const FOLLOWER_WINDOW: Duration = Duration::from_millis(5);
+/// Window in which the leader collects the queued reports of all nodes.
 pub(crate) const LEADER_WINDOW: Duration = Duration::from_millis(30);
+/// A window opens this much before its interval, because the clock of another node may be ahead.
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
 
 /// Returns the time since the start of the current [`QUEUED_INTERVAL`], given the reading of a clock.
 pub(crate) fn time_in_interval(clock: Duration) -> Duration {
@@ -33,12 +40,12 @@ pub(crate) fn time_in_interval(clock: Duration) -> Duration {
 
 /// Returns the time until the end of a window; `None` outside of it, or if this node queues no reports.
 pub(crate) fn rest_of_window(runtime: &impl Runtime, window: Duration) -> Option<Duration> {
-    // The clock of another node may be slightly ahead.
-    let clock = Duration::from_micros(runtime.queued_reports_clock_us()?) + FOLLOWER_WINDOW;
-    (window + FOLLOWER_WINDOW).checked_sub(time_in_interval(clock))
+    let clock = Duration::from_micros(runtime.queued_reports_clock_us()?);
+    let open_for = time_in_interval(clock + CLOCK_TOLERANCE);
+    (window + CLOCK_TOLERANCE).checked_sub(open_for)
 }
 
-/// True if batches have reports of engines, and nothing else.
+/// True if `batches` contain at least one engine report, and nothing else.
 pub(crate) fn are_engine_reports(batches: &[Batch]) -> bool {
     let mut deltas = batches.iter().flat_map(|batch| &batch.deltas).peekable();
     deltas.peek().is_some() && deltas.all(|delta| matches!(delta, Delta::Engine(_)))
@@ -56,17 +63,22 @@ pub(crate) fn reporting_replicas(command: &Command) -> impl Iterator<Item = &str
     })
 }
 
-/// Takes the items that come within a time, as long as `take` returns true.
+/// Passes the items of `queue` to `take`, until `time` has passed or `take` returns false.
 pub(crate) async fn linger<T>(
     runtime: &impl Runtime,
     time: Duration,
     queue: &mut mpsc::Receiver<T>,
     mut take: impl FnMut(T) -> bool,
 ) {
-    let mut over = std::pin::pin!(runtime.sleep(time));
-    while tokio::select! {
-        biased;
-        Some(item) = queue.recv() => take(item),
-        () = &mut over => false,
-    } {}
+    let mut timer = std::pin::pin!(runtime.sleep(time));
+    loop {
+        let item = tokio::select! {
+            biased;
+            Some(item) = queue.recv() => item,
+            () = &mut timer => return,
+        };
+        if !take(item) {
+            return;
+        }
+    }
 }

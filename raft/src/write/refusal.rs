@@ -1,16 +1,17 @@
-//! Decides when a node refuses writes instead of letting them wait. Pure.
+//! Decides when a node refuses writes instead of letting them wait. The caller supplies all observations and times.
 //!
 //! Waiting is right while the whole cluster is without a leader or slow, because no other node would do better. A node
 //! therefore refuses only with evidence that the fault is its own: it is cut off, or a peer is current and it is not.
+//! A node is *current* when it has applied all committed entries; its *staleness* is the time since it last was.
 
 use crate::config::Timing;
 use crate::context::staleness::UNKNOWN_STALE_MS;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Gap between two observations that shows a pause of this process. The peers need time to answer afterwards.
-const PAUSE: Duration = Duration::from_millis(500);
-/// Log writes of a healthy peer by which the time limits grow.
+/// A longer gap between two observations means that this process was paused.
+const MAX_OBSERVATION_GAP: Duration = Duration::from_millis(500);
+/// The time limits grow by this multiple of a healthy peer's log write time, to allow for slow disks.
 const WRITE_TIME_FACTOR: u32 = 4;
 
 /// The reason why a node refuses writes.
@@ -68,13 +69,14 @@ impl RefusalRules {
     /// Advances the timers, and returns why the node refuses writes, if it does.
     pub(crate) fn observe(&mut self, own: &Observation, now: Instant) -> Option<Refusal> {
         let Timing { heartbeat, election_min, election_max, propose_timeout, .. } = self.timing;
-        if now - self.observed_at > PAUSE {
+        if now - self.observed_at > MAX_OBSERVATION_GAP {
             self.running_since = now;
         }
         self.observed_at = now;
 
         let is_a_peer_current = own.peer_staleness < election_max;
-        let is_behind = is_a_peer_current && own.staleness >= election_min.max(own.peer_staleness * 2);
+        let is_much_staler = own.staleness >= election_min && own.staleness >= own.peer_staleness * 2;
+        let is_behind = is_a_peer_current && is_much_staler;
         let behind_for = time_while(is_behind, &mut self.behind_since, now);
         let is_unreachable = is_a_peer_current && own.is_leader_unreachable;
         let unreachable_for = time_while(is_unreachable, &mut self.unreachable_since, now);
@@ -83,15 +85,18 @@ impl RefusalRules {
         let was_never_current = own.staleness >= Duration::from_millis(UNKNOWN_STALE_MS);
         let awaits_peers = was_never_current && now - self.started_at < propose_timeout;
         let is_stale = own.staleness >= election_max;
-        let limit = election_min + own.peer_write_time * WRITE_TIME_FACTOR;
-        self.refusal = if self.refusal.is_none() && now - self.running_since < election_max {
+        let behind_limit = election_min + own.peer_write_time * WRITE_TIME_FACTOR;
+        // The extra heartbeats give the cluster time to replace a leader that no follower can call.
+        let unreachable_limit = behind_limit + heartbeat * 2;
+        // After a start or a pause, the peers need time to answer.
+        let has_just_resumed = now - self.running_since < election_max;
+        self.refusal = if self.refusal.is_none() && has_just_resumed {
             None
         } else if is_stale && !own.reaches_quorum && !awaits_peers {
             Some(Refusal::CutOff)
-        } else if is_stale && behind_for >= limit {
+        } else if is_stale && behind_for >= behind_limit {
             Some(Refusal::Behind)
-        } else if unreachable_for >= limit + heartbeat * 2 {
-            // A leader that no follower can call has been replaced by now.
+        } else if unreachable_for >= unreachable_limit {
             Some(Refusal::LeaderUnreachable)
         } else {
             None

@@ -1,5 +1,5 @@
-//! The times at which a write passes its stages, for traces. Writes share batches and log entries, so the leader returns
-//! durations, and the node of the client describes each write afterwards.
+//! The times at which a write passes its stages, for traces. The leader measures each log entry and returns durations.
+//! The node that received the write converts them to times on its own clock.
 
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -15,33 +15,46 @@ pub(crate) struct LeaderTimes {
     pub(crate) apply: Duration,
 }
 
-/// The progress of one write. Clones share it. Of a write in several batches, it has the one that was changed last.
+/// The beginning of a stage, which ends when the next stage begins.
+#[derive(Copy, Clone, Debug)]
+struct Stage {
+    name: &'static str,
+    start: Instant,
+}
+
+/// The progress of one write, shared by all clones. If the write is split into several batches, the timeline shows the
+/// batch that made progress last.
 #[derive(Clone, Debug, Default)]
-pub struct Timeline(Arc<Mutex<Vec<(&'static str, Instant)>>>);
+pub struct Timeline(Arc<Mutex<Vec<Stage>>>);
 
 impl Timeline {
     /// Records that the write has left the queue of this node.
     pub(super) fn sent(&self, at: Instant) {
-        *self.0.lock() = vec![("leader", at)];
+        *self.0.lock() = vec![Stage { name: "leader", start: at }];
     }
 
-    /// Records the answer of the leader.
+    /// Records the answer of the leader. Its durations are counted back from the end of the `call`.
     pub(super) fn committed(&self, call: Range<Instant>, times: LeaderTimes) {
-        let before = |end: Instant, duration| end.checked_sub(duration).unwrap_or(call.start).max(call.start);
-        let committed_at = before(call.end, times.apply);
-        let proposed_at = before(committed_at, times.commit);
-        *self.0.lock() = vec![("leader", call.start), ("commit", proposed_at), ("apply", committed_at)];
+        let count_back = |end: Instant, duration: Duration| end - duration.min(end.duration_since(call.start));
+        let committed_at = count_back(call.end, times.apply);
+        let proposed_at = count_back(committed_at, times.commit);
+        *self.0.lock() = vec![
+            Stage { name: "leader", start: call.start },
+            Stage { name: "commit", start: proposed_at },
+            Stage { name: "apply", start: committed_at },
+        ];
     }
 
-    /// Divides the time of the whole write into the stages that it has reached: `queue`, `leader`, `commit` and `apply`.
+    /// Divides the time of the `whole` write into the stages that it has reached, and returns the name and the time of
+    /// each: `queue`, `leader`, `commit` and `apply`.
     pub fn stages(&self, whole: Range<Instant>) -> Vec<(&'static str, Range<Instant>)> {
         let mut stages = Vec::new();
-        let mut current = ("queue", whole.start);
-        for &(name, start) in self.0.lock().iter() {
-            stages.push((current.0, current.1..start));
-            current = (name, start);
+        let mut current = Stage { name: "queue", start: whole.start };
+        for &next in self.0.lock().iter() {
+            stages.push((current.name, current.start..next.start));
+            current = next;
         }
-        stages.push((current.0, current.1..whole.end));
+        stages.push((current.name, current.start..whole.end));
         stages
     }
 }

@@ -24,17 +24,25 @@ impl Clocks for Dispatcher {
         let others = self.context.other_voters()?;
         let voters = others.len() + 1;
         let statuses = &self.context.peer_statuses;
-        // Add the time since the clock was read.
-        let recent = others.iter().filter_map(|(_, addr)| statuses.recent(addr)).map(|sample| {
-            let since_us = u64::try_from(sample.at.elapsed().as_micros()).unwrap_or(u64::MAX);
-            sample.status.wall_us.saturating_add(since_us)
-        });
-        let clocks: Vec<u64> = recent.chain([wall_us()]).collect();
+
+        let mut clocks = Vec::new();
+        for sample in others.iter().filter_map(|(_, addr)| statuses.recent(addr)) {
+            let age_us = u64::try_from(sample.at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            clocks.push(sample.status.wall_us.saturating_add(age_us));
+        }
+        clocks.push(wall_us());
         if let Some(median_us) = median_wall_us(&clocks, voters) {
             return Some(median_us);
         }
+
+        // The recent statuses don't cover a quorum, so ask the voters now.
         let answers: Vec<_> = statuses.ask_all(others).collect().await;
-        let clocks = answers.into_iter().filter_map(|(_, answer)| Some(answer.ok()?.wall_us));
-        median_wall_us(&clocks.chain([wall_us()]).collect::<Vec<_>>(), voters)
+        let mut clocks = vec![wall_us()];
+        for (_, answer) in answers {
+            if let Ok(status) = answer {
+                clocks.push(status.wall_us);
+            }
+        }
+        median_wall_us(&clocks, voters)
     }
 }

@@ -19,7 +19,7 @@ pub(crate) trait Clocks: Runtime {
     fn published(&self) -> &Published;
     /// Wall clock of this node.
     fn wall_us(&self) -> u64;
-    /// Median wall clock of the voters that answer, including this node; `None` if they are no quorum.
+    /// Median wall clock of the voters that answer, including this node; `None` if fewer than a quorum answer.
     fn median_wall_clock(&self) -> impl Future<Output = Option<u64>> + Send;
 }
 
@@ -29,6 +29,7 @@ pub(crate) struct Timestamps {
     leader_term: Mutex<LeaderTerm>,
 }
 
+/// The clock of the latest term in which this node has proposed a command.
 #[derive(Default)]
 struct LeaderTerm {
     /// Term that `time_source` was created in.
@@ -43,13 +44,12 @@ impl Timestamps {
         let term = node.term();
         if leader_term.term != term {
             let published = node.published();
-            let mut time_source = ClusterTimeSource::new(published.now_us(), published.mono_us());
-            time_source.elected(None, published.mono_us());
+            let time_source = ClusterTimeSource::new(published.now_us(), published.mono_us());
             *leader_term = LeaderTerm { term, time_source };
         }
         while leader_term.time_source.wants_median() && node.term() == term {
             if let Some(median_us) = node.median_wall_clock().await {
-                leader_term.time_source.median(median_us, node.published().mono_us());
+                leader_term.time_source.set_median(median_us, node.published().mono_us());
             } else if node.published().now_us() > 0 {
                 // Cluster time continues without a correction; the next call tries again.
                 break;

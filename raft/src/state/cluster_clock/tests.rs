@@ -9,31 +9,6 @@ const SECOND: u64 = 1_000_000;
 /// Wall clock in 2023.
 const WALL: u64 = 1_700_000_000 * SECOND;
 
-impl ClusterTimeSource {
-    /// Records the timestamp of an applied command. On the leader this can only move the time forward, since its own
-    /// timestamps are applied after some delay.
-    fn applied(&mut self, stamp_us: u64, mono_us: u64) {
-        if self.leads {
-            self.time_us = self.advance(mono_us).max(stamp_us);
-        } else {
-            self.time_us = stamp_us;
-            self.mono_us = self.mono_us.max(mono_us);
-        }
-    }
-
-    /// Makes this node a follower.
-    fn deposed(&mut self) {
-        self.leads = false;
-        self.may_step = false;
-    }
-
-    /// Wall clock minus cluster time in microseconds.
-    fn skew_us(&self, wall_us: u64, mono_us: u64) -> i64 {
-        let now = self.time_us.saturating_add(mono_us.saturating_sub(self.mono_us));
-        i64::try_from(i128::from(wall_us) - i128::from(now)).unwrap_or(if wall_us > now { i64::MAX } else { i64::MIN })
-    }
-}
-
 impl ClusterClock {
     /// Creates a clock that continues from the timestamp of the loaded state (0 if it is empty).
     fn new(stamp_us: u64, mono_us: u64) -> ClusterClock {
@@ -46,7 +21,7 @@ impl ClusterClock {
 #[test]
 fn moves_with_the_monotonic_clock_and_slews_by_one_percent() {
     let mut time_source = ClusterTimeSource::new(WALL, 0);
-    time_source.elected(Some(WALL), 0);
+    time_source.set_median(WALL, 0);
     // (monotonic clock, wall clock minus true time, expected cluster time minus true time)
     let rows = [
         (SECOND, 0, 0),
@@ -67,24 +42,18 @@ fn moves_with_the_monotonic_clock_and_slews_by_one_percent() {
 fn tolerates_any_wall_clock() {
     for wall in [0, 1, u64::MAX] {
         let mut time_source = ClusterTimeSource::new(0, 7);
-        time_source.elected(Some(wall), 7);
+        time_source.set_median(wall, 7);
         let first = time_source.stamp(wall, 7);
         assert_eq!(first, wall);
         assert!(time_source.stamp(0, u64::MAX) >= first);
-        time_source.skew_us(u64::MAX, u64::MAX);
-        time_source.skew_us(0, u64::MAX);
     }
 }
 
 #[test]
 fn slew_does_not_depend_on_the_call_rate() {
     let mut often = ClusterTimeSource::new(WALL, 0);
-    often.elected(None, 0);
     for mono in (0..=SECOND).step_by(7) {
-        let stamp = often.stamp(WALL * 2, mono);
-        // The leader's own timestamps are applied in between.
-        often.applied(stamp, mono);
-        often.applied(stamp, mono + 3);
+        often.stamp(WALL * 2, mono);
     }
     let gained = often.stamp(WALL * 2, SECOND + 100) - (WALL + SECOND + 100);
     assert_eq!(gained, (SECOND + 100) / 100);
@@ -92,31 +61,19 @@ fn slew_does_not_depend_on_the_call_rate() {
 
 #[test]
 fn steps_forward_only_after_an_election() {
-    let mut time_source = ClusterTimeSource::default();
-    time_source.applied(WALL, 10);
-    // A follower ignores the median, and takes over applied timestamps, even lower ones.
-    time_source.median(WALL * 2, 10);
-    assert_eq!(time_source.skew_us(WALL, 10), 0);
-    time_source.applied(WALL - 5, 11);
-    assert_eq!(time_source.skew_us(WALL, 11), 5);
     // After an election only the first median has an effect.
-    time_source.elected(None, 12);
+    let mut time_source = ClusterTimeSource::new(WALL - 4, 12);
     assert!(time_source.wants_median());
     assert_eq!(time_source.stamp(WALL, 12), WALL - 4);
-    time_source.median(WALL + 77, 12);
+    time_source.set_median(WALL + 77, 12);
     assert!(!time_source.wants_median());
     assert_eq!(time_source.stamp(WALL, 12), WALL + 77);
-    time_source.median(WALL + 999, 12);
+    time_source.set_median(WALL + 999, 12);
     assert_eq!(time_source.stamp(WALL, 12), WALL + 77);
     // The median never moves the time backwards.
-    time_source.deposed();
-    time_source.elected(Some(WALL - SECOND), 12);
+    time_source = ClusterTimeSource::new(WALL + 77, 12);
+    time_source.set_median(WALL - SECOND, 12);
     assert_eq!(time_source.stamp(WALL, 12), WALL + 77);
-    // The leader's own timestamps are applied late and don't move its clock back; a higher one moves it forward.
-    time_source.applied(WALL, 500);
-    assert_eq!(time_source.stamp(WALL + 565, 500), WALL + 565);
-    time_source.applied(WALL + SECOND, 501);
-    assert_eq!(time_source.stamp(WALL + 565, 501), WALL + SECOND);
 }
 
 #[test]
@@ -175,11 +132,14 @@ fn walk(seed: u64) {
         let wall = (WALL + mono).saturating_add_signed(rng.random_range(-100 * SECOND as i64..100 * SECOND as i64));
         match rng.random_range(0..10) {
             0 => {
-                time_source.elected(rng.random_bool(0.5).then_some(wall), mono);
+                time_source = ClusterTimeSource::new(clock.now_us(mono), mono);
+                if rng.random_bool(0.5) {
+                    time_source.set_median(wall, mono);
+                }
                 last = None;
             }
             1 => {
-                time_source.median(wall, mono);
+                time_source.set_median(wall, mono);
                 last = None;
             }
             2..=5 => {
@@ -195,11 +155,6 @@ fn walk(seed: u64) {
             _ => {
                 if let Some(stamp) = in_flight.pop_front() {
                     clock.applied(stamp, mono);
-                    time_source.applied(stamp, mono);
-                    // A follower's clock follows. An entry of an earlier leader may also be ahead of this one's time.
-                    if !time_source.leads || last.is_some_and(|(highest, _)| stamp > highest) {
-                        last = None;
-                    }
                 }
             }
         }

@@ -27,19 +27,23 @@ use tokio_util::sync::CancellationToken;
 
 /// Jobs that may wait for the thread.
 const QUEUE_JOBS: usize = 64;
-/// Bytes that take as long to replay as an empty log entry.
+/// Fixed cost of replaying a log entry, expressed as a size. It is added to [`StateSummary::applied_bytes`].
 const ENTRY_OVERHEAD_BYTES: u64 = 1_024;
-/// Most tenants with their own count of evictions by quota.
+/// Maximum number of tenants with their own count of evictions by quota.
 const MAX_COUNTED_TENANTS: usize = 10_000;
-/// (log index, digest) pairs that are kept for audits and operators.
+/// The name under which all further tenants are counted. No valid tenant has it.
+const OTHER_TENANTS: &str = "";
+/// Number of recent digests that are kept for audits and operators.
 const MAX_DIGESTS: usize = 16_384;
 
 /// Point of the log at which a snapshot was begun, with the state's digest and sizes.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotPoint {
-    /// Number of the snapshot. Only one is in progress at a time.
+    /// Id of the snapshot. Only one is in progress at a time.
     id: u64,
+    /// The last log entry that the snapshot includes.
     pub(crate) at: Option<LogPos>,
+    /// The log entry that set `membership`.
     pub(crate) membership_at: Option<LogPos>,
     pub(crate) membership: Membership,
     pub(crate) digest: u128,
@@ -51,19 +55,9 @@ pub(crate) struct SnapshotPoint {
 impl SnapshotPoint {
     /// Begins a snapshot of an index that isn't owned by the thread, with the given log position and membership.
     pub(crate) fn of_index(index: &mut Index, at: LogPos, membership: Membership) -> Self {
-        let info = index.begin_snapshot(usize::MAX);
-        let start = (Some(at), Some(at), membership);
-        Self::new(0, start, info, index.meta().feature_level)
-    }
-
-    fn new(
-        id: u64,
-        (at, membership_at, membership): (Option<LogPos>, Option<LogPos>, Membership),
-        info: SnapshotInfo,
-        feature_level: u32,
-    ) -> Self {
-        let SnapshotInfo { digest, time_us, totals } = info;
-        Self { id, at, membership_at, membership, digest, time_us, totals, feature_level }
+        let SnapshotInfo { digest, time_us, totals } = index.begin_snapshot(usize::MAX);
+        let feature_level = index.meta().feature_level;
+        Self { id: 0, at: Some(at), membership_at: Some(at), membership, digest, time_us, totals, feature_level }
     }
 }
 
@@ -76,13 +70,15 @@ pub(crate) struct TimedSlice {
 }
 
 /// Error of a snapshot in progress.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum SliceError {
-    /// Too many entries changed. Begin again.
+    /// The limit of pre-images was reached. The caller should begin again.
+    #[error("too many entries changed")]
     TooManyChanges,
-    /// The snapshot was aborted, because another one was begun or a received one was installed.
+    /// Another snapshot was begun, or a received snapshot was installed.
+    #[error("the snapshot was aborted")]
     Aborted,
-    /// The thread has ended.
+    #[error("the apply thread has ended")]
     ThreadEnded,
 }
 
@@ -113,23 +109,25 @@ impl AppliedState {
 
 /// Request to begin a snapshot.
 struct SnapshotRequest {
+    /// The snapshot fails once it has to keep the old values (pre-images) of more changed entries than this.
     preimage_limit: usize,
-    /// True to abort a snapshot in progress; otherwise the request is refused then.
+    /// If a snapshot is in progress: true to abort it, false to refuse this request.
     displaces: bool,
 }
 
 /// Loads the state of a snapshot.
 type LoadState = Box<dyn FnOnce() -> io::Result<AppliedState> + Send>;
 
+/// Work for the thread. The method of [`ApplyHandle`] with the same name describes each job.
 enum Job {
-    Apply(Vec<Entry>, oneshot::Sender<io::Result<Vec<Reply>>>),
-    BeginSnapshot(SnapshotRequest, oneshot::Sender<Option<SnapshotPoint>>),
-    NextSlice(u64, usize, oneshot::Sender<Result<TimedSlice, SliceError>>),
-    EndSnapshot(u64),
-    Install(LoadState, oneshot::Sender<io::Result<()>>),
-    List(Box<Listing>, usize, oneshot::Sender<ListingPage>),
-    Measure(oneshot::Sender<Measurement>),
-    Retire(oneshot::Sender<()>),
+    Apply { entries: Vec<Entry>, reply: oneshot::Sender<io::Result<Vec<Reply>>> },
+    BeginSnapshot { request: SnapshotRequest, reply: oneshot::Sender<Option<SnapshotPoint>> },
+    NextSlice { id: u64, max_entries: usize, reply: oneshot::Sender<Result<TimedSlice, SliceError>> },
+    EndSnapshot { id: u64 },
+    Install { load: LoadState, reply: oneshot::Sender<io::Result<()>> },
+    List { listing: Box<Listing>, max_entries: usize, reply: oneshot::Sender<ListingPage> },
+    Measure { reply: oneshot::Sender<Measurement> },
+    Retire { reply: oneshot::Sender<()> },
 }
 
 /// The memory of the index and of its tenants, at one log index.
@@ -147,10 +145,9 @@ pub(crate) struct RaftInstanceGuard(Weak<CancellationToken>);
 impl RaftInstanceGuard {
     /// Tells the instance to stop. Returns false once none of its tasks holds an [`ApplyHandle`].
     pub(crate) fn cancel(&self) -> bool {
-        self.0.upgrade().is_some_and(|instance| {
-            instance.cancel();
-            true
-        })
+        let Some(instance) = self.0.upgrade() else { return false };
+        instance.cancel();
+        true
     }
 }
 
@@ -179,8 +176,8 @@ impl ApplyHandle {
         let mono = move || u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
         let (handle, thread) = Self::prepare(start, limits, Box::new(mono));
         std::thread::Builder::new().name("prefixd-index".into()).spawn(move || {
-            let handle_job = std::panic::AssertUnwindSafe(|| thread.run());
-            if let Err(panic) = std::panic::catch_unwind(handle_job) {
+            let run = std::panic::AssertUnwindSafe(|| thread.run());
+            if let Err(panic) = std::panic::catch_unwind(run) {
                 let payload = panic.downcast_ref::<String>().cloned();
                 let payload = payload.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
                 on_panic(format!("the apply thread panicked: {}", payload.unwrap_or_default()));
@@ -220,11 +217,16 @@ impl ApplyHandle {
         (Self { jobs, published, instance: Arc::default() }, thread)
     }
 
+    /// Sends a job to the thread, and waits for its reply.
+    async fn call<T>(&self, job: impl FnOnce(oneshot::Sender<T>) -> Job) -> io::Result<T> {
+        let (reply, receive) = oneshot::channel();
+        self.jobs.send(job(reply)).await.map_err(|_| thread_ended())?;
+        receive.await.map_err(|_| thread_ended())
+    }
+
     /// Applies committed log entries in order and returns one reply for each.
     pub(crate) async fn apply(&self, entries: Vec<Entry>) -> io::Result<Vec<Reply>> {
-        let (send, receive) = oneshot::channel();
-        self.jobs.send(Job::Apply(entries, send)).await.map_err(|_| thread_ended())?;
-        receive.await.map_err(|_| thread_ended())?
+        self.call(|reply| Job::Apply { entries, reply }).await?
     }
 
     /// Begins a snapshot of the state after all jobs sent so far. Aborts one that is in progress.
@@ -239,43 +241,38 @@ impl ApplyHandle {
     }
 
     async fn begin(&self, request: SnapshotRequest) -> io::Result<Option<SnapshotPoint>> {
-        let (send, receive) = oneshot::channel();
-        self.jobs.send(Job::BeginSnapshot(request, send)).await.map_err(|_| thread_ended())?;
-        receive.await.map_err(|_| thread_ended())
+        self.call(|reply| Job::BeginSnapshot { request, reply }).await
     }
 
     /// Returns the next records of a snapshot. Blocking.
     pub(crate) fn next_slice(&self, point: &SnapshotPoint, max_entries: usize) -> Result<TimedSlice, SliceError> {
-        let (send, receive) = oneshot::channel();
-        self.jobs.blocking_send(Job::NextSlice(point.id, max_entries, send)).map_err(|_| SliceError::ThreadEnded)?;
+        let (reply, receive) = oneshot::channel();
+        let job = Job::NextSlice { id: point.id, max_entries, reply };
+        self.jobs.blocking_send(job).map_err(|_| SliceError::ThreadEnded)?;
         receive.blocking_recv().map_err(|_| SliceError::ThreadEnded)?
     }
 
     /// Ends a snapshot, complete or not.
     pub(crate) async fn end_snapshot(&self, point: &SnapshotPoint) {
         // If the thread has ended there is nothing to do.
-        let _gone = self.jobs.send(Job::EndSnapshot(point.id)).await;
+        _ = self.jobs.send(Job::EndSnapshot { id: point.id }).await;
     }
 
     /// Reads the next page of a listing, after all jobs sent so far.
     pub(crate) async fn list(&self, listing: Listing, max_entries: usize) -> io::Result<ListingPage> {
-        let (send, receive) = oneshot::channel();
-        self.jobs.send(Job::List(Box::new(listing), max_entries, send)).await.map_err(|_| thread_ended())?;
-        receive.await.map_err(|_| thread_ended())
+        self.call(|reply| Job::List { listing: Box::new(listing), max_entries, reply }).await
     }
 
     /// Measures the index after all jobs sent so far.
     pub(crate) async fn measure(&self) -> io::Result<Measurement> {
-        let (send, receive) = oneshot::channel();
-        self.jobs.send(Job::Measure(send)).await.map_err(|_| thread_ended())?;
-        receive.await.map_err(|_| thread_ended())
+        self.call(|reply| Job::Measure { reply }).await
     }
 
-    /// Makes room for the index of a successor in this process. Raft must have stopped.
+    /// Frees the index unless the memory has room for a second index, which the caller is about to load. Raft must have
+    /// stopped.
     pub(crate) async fn retire(&self) {
-        let (done, ended) = oneshot::channel();
-        _ = self.jobs.send(Job::Retire(done)).await;
-        _ = ended.await;
+        // If the thread has ended there is nothing to do.
+        _ = self.call(|reply| Job::Retire { reply }).await;
     }
 
     /// Replaces the whole state by the result of `load`, which runs on the apply thread. After an error, the thread may
@@ -284,9 +281,7 @@ impl ApplyHandle {
         &self,
         load: impl FnOnce() -> io::Result<AppliedState> + Send + 'static,
     ) -> io::Result<()> {
-        let (send, receive) = oneshot::channel();
-        self.jobs.send(Job::Install(Box::new(load), send)).await.map_err(|_| thread_ended())?;
-        receive.await.map_err(|_| thread_ended())?
+        self.call(|reply| Job::Install { load: Box::new(load), reply }).await?
     }
 }
 
@@ -301,10 +296,12 @@ fn removed_entries(applied: &Applied) -> u64 {
 pub(crate) struct ApplyThread {
     state: AppliedState,
     published: Arc<Published>,
+    /// Holds the counters of the summary. [`ApplyThread::publish`] fills in its other fields.
     counters: StateSummary,
-    /// Number of the snapshot in progress, and number of snapshots so far.
+    /// Id of the snapshot in progress.
     snapshot: Option<u64>,
-    snapshots: u64,
+    last_snapshot_id: u64,
+    /// Longest time for which the current snapshot has blocked this thread.
     longest_stop_us: u64,
     /// See [`Limits::second_index_bytes`].
     second_index_bytes: u64,
@@ -319,7 +316,7 @@ impl ApplyThread {
             published,
             counters,
             snapshot: None,
-            snapshots: 0,
+            last_snapshot_id: 0,
             longest_stop_us: 0,
             second_index_bytes: limits.second_index_bytes(),
             queue,
@@ -341,20 +338,27 @@ impl ApplyThread {
     fn handle_job(&mut self, job: Job) {
         // Callers may have given up, so failed replies are ignored.
         match job {
-            Job::Apply(entries, reply) => reply.send(self.apply(entries)).unwrap_or_else(drop),
-            Job::BeginSnapshot(request, reply) => {
+            Job::Apply { entries, reply } => _ = reply.send(self.apply(entries)),
+            Job::BeginSnapshot { request, reply } => {
                 if reply.send(self.begin_snapshot(&request)).is_err() {
                     self.end_snapshot();
                 }
             }
-            Job::NextSlice(id, max, reply) => reply.send(self.next_slice(id, max)).unwrap_or_else(drop),
-            Job::EndSnapshot(id) if self.snapshot == Some(id) => self.end_snapshot(),
-            Job::EndSnapshot(_) => {}
-            Job::Install(load, reply) => reply.send(self.install(load)).unwrap_or_else(drop),
-            Job::List(listing, max, reply) => reply.send(self.state.index.list(*listing, max)).unwrap_or_else(drop),
-            Job::Measure(reply) => reply.send(self.measure()).unwrap_or_else(drop),
-            Job::Retire(_done) if self.has_room_for_second_index() => {}
-            Job::Retire(_done) => self.drop_entries(),
+            Job::NextSlice { id, max_entries, reply } => _ = reply.send(self.next_slice(id, max_entries)),
+            Job::EndSnapshot { id } => {
+                if self.snapshot == Some(id) {
+                    self.end_snapshot();
+                }
+            }
+            Job::Install { load, reply } => _ = reply.send(self.install(load)),
+            Job::List { listing, max_entries, reply } => _ = reply.send(self.state.index.list(*listing, max_entries)),
+            Job::Measure { reply } => _ = reply.send(self.measure()),
+            Job::Retire { reply } => {
+                if !self.has_room_for_second_index() {
+                    self.drop_entries();
+                }
+                _ = reply.send(());
+            }
         }
     }
 
@@ -371,7 +375,7 @@ impl ApplyThread {
         let mut replies = Vec::with_capacity(entries.len());
         for entry in entries {
             let pos = log_pos(&entry.log_id);
-            replies.push(match entry.payload {
+            let reply = match entry.payload {
                 Payload::Blank => Reply::default(),
                 Payload::Membership(membership) => {
                     self.state.membership = membership;
@@ -379,7 +383,8 @@ impl ApplyThread {
                     Reply::default()
                 }
                 Payload::Normal(proposal) => self.apply_command(pos, &proposal)?,
-            });
+            };
+            replies.push(reply);
             self.state.applied = Some(pos);
             self.remember_digest(pos.index);
         }
@@ -411,26 +416,26 @@ impl ApplyThread {
         Ok(Reply { removed: removed_entries(&applied), wants_sweep: self.state.index.wants_sweep() })
     }
 
+    /// Compares the leader's `digest` at a log index with that of this node, if it is still kept.
     fn audit(&mut self, index: u64, digest: u128) {
-        match self.published.digest_at(index) {
-            Some(ours) if ours != digest => {
-                tracing::error!(
-                    index,
-                    ours = format!("{ours:032x}"),
-                    leader = format!("{digest:032x}"),
-                    "the index of this node has diverged from the leader's (their digests differ) and gives wrong answers; \
-                     move its data directory away and start it empty with --bootstrap=never"
-                );
-                self.counters.audit_mismatches += 1;
-                self.counters.last_mismatch = Some(index);
-            }
-            Some(_) | None => {}
+        if let Some(ours) = self.published.digest_at(index)
+            && ours != digest
+        {
+            tracing::error!(
+                index,
+                ours = format!("{ours:032x}"),
+                leader = format!("{digest:032x}"),
+                "the index of this node has diverged from the leader's (their digests differ) and gives wrong answers; \
+                 move its data directory away and start it empty with --bootstrap=never"
+            );
+            self.counters.audit_mismatches += 1;
+            self.counters.last_mismatch = Some(index);
         }
     }
 
     fn update_counters(&mut self, applied: &Applied) {
-        let repeats = applied.batches.iter().filter(|batch| **batch == BatchOutcome::Duplicate).count();
-        self.counters.duplicate_batches += repeats as u64;
+        let duplicates = applied.batches.iter().filter(|batch| **batch == BatchOutcome::Duplicate).count();
+        self.counters.duplicate_batches += duplicates as u64;
         self.counters.refused_updates += applied.refused;
         for (id, &count) in &applied.over_replica_limit {
             let producer = Producer::new(&id.tenant, &id.model, &id.replica, None);
@@ -450,8 +455,7 @@ impl ApplyThread {
         for (tenant, prefixes) in &new.over_quota {
             let is_counted =
                 evictions.over_quota.len() < MAX_COUNTED_TENANTS || evictions.over_quota.contains_key(tenant);
-            // Tenants beyond the limit are counted together under "", which is no valid tenant.
-            let tenant = if is_counted { tenant.clone() } else { String::new() };
+            let tenant = if is_counted { tenant.clone() } else { OTHER_TENANTS.to_owned() };
             *evictions.over_quota.entry(tenant).or_default() += prefixes;
         }
     }
@@ -470,21 +474,29 @@ impl ApplyThread {
         }
         let began_us = self.published.mono_us();
         // A larger index takes longer, and more of it changes meanwhile.
-        let half = usize::try_from(self.state.index.totals().entries / 2).unwrap_or(usize::MAX);
-        let info = self.state.index.begin_snapshot(request.preimage_limit.max(half));
-        self.snapshots += 1;
-        self.snapshot = Some(self.snapshots);
-        let start = (self.state.applied, self.state.membership_at, self.state.membership.clone());
+        let half_of_entries = usize::try_from(self.state.index.totals().entries / 2).unwrap_or(usize::MAX);
+        let info = self.state.index.begin_snapshot(request.preimage_limit.max(half_of_entries));
+        self.last_snapshot_id += 1;
+        self.snapshot = Some(self.last_snapshot_id);
         self.longest_stop_us = self.published.mono_us().saturating_sub(began_us);
-        Some(SnapshotPoint::new(self.snapshots, start, info, self.state.index.meta().feature_level))
+        Some(SnapshotPoint {
+            id: self.last_snapshot_id,
+            at: self.state.applied,
+            membership_at: self.state.membership_at,
+            membership: self.state.membership.clone(),
+            digest: info.digest,
+            time_us: info.time_us,
+            totals: info.totals,
+            feature_level: self.state.index.meta().feature_level,
+        })
     }
 
-    fn next_slice(&mut self, id: u64, max: usize) -> Result<TimedSlice, SliceError> {
+    fn next_slice(&mut self, id: u64, max_entries: usize) -> Result<TimedSlice, SliceError> {
         if self.snapshot != Some(id) {
             return Err(SliceError::Aborted);
         }
         let began_us = self.published.mono_us();
-        let slice = self.state.index.snapshot_slice(max);
+        let slice = self.state.index.snapshot_slice(max_entries);
         self.longest_stop_us = self.longest_stop_us.max(self.published.mono_us().saturating_sub(began_us));
         let longest_stop_us = self.longest_stop_us;
         let slice = match slice {
@@ -492,7 +504,8 @@ impl ApplyThread {
             Err(SnapshotAborted::TooManyChanges { .. }) => Err(SliceError::TooManyChanges),
             Err(SnapshotAborted::NotStarted) => Err(SliceError::Aborted),
         };
-        if slice.as_ref().map_or(true, |slice| slice.done) {
+        let has_more = slice.as_ref().is_ok_and(|slice| !slice.done);
+        if !has_more {
             self.end_snapshot();
         }
         slice
@@ -514,6 +527,7 @@ impl ApplyThread {
         self.state = AppliedState::empty(0);
     }
 
+    /// Frees the index, and then loads its replacement.
     fn load_in_place(&mut self, load: LoadState) -> io::Result<AppliedState> {
         self.drop_entries();
         let loaded = load();
@@ -570,8 +584,9 @@ mod tests {
             point: &SnapshotPoint,
             max_entries: usize,
         ) -> Result<TimedSlice, SliceError> {
-            let (send, receive) = oneshot::channel();
-            self.jobs.send(Job::NextSlice(point.id, max_entries, send)).await.map_err(|_| SliceError::ThreadEnded)?;
+            let (reply, receive) = oneshot::channel();
+            let job = Job::NextSlice { id: point.id, max_entries, reply };
+            self.jobs.send(job).await.map_err(|_| SliceError::ThreadEnded)?;
             receive.await.map_err(|_| SliceError::ThreadEnded)?
         }
     }

@@ -1,12 +1,12 @@
-//! Latest changes of the replicas' caches, for streams of events. Readers take what they need; one that is too slow misses changes, and
-//! delays nobody.
+//! A bounded history of the changes to the replicas' caches, for watchers. Each watcher reads at its own pace. A slow
+//! watcher misses changes, and never delays the apply thread.
 
 use parking_lot::Mutex;
 use prefixd_index::{CacheChange, RecordedChanges};
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 
-/// Changes that are kept, unless a single log entry has more. There is also a limit in bytes.
+/// Maximum number of changes that are kept, unless a single log entry has more. There is also a limit in bytes.
 const MAX_CHANGES: usize = 250_000;
 
 /// Changes of one log entry.
@@ -27,13 +27,13 @@ impl EntryChanges {
 
 /// Changes after a log index.
 pub struct LatestChanges {
-    /// Log index up to which changes are missing.
+    /// Set if requested changes are no longer kept: the last log index whose changes are missing.
     pub missing_until: Option<u64>,
     /// The next log entries with changes.
     pub entries: Vec<Arc<EntryChanges>>,
 }
 
-/// The latest changes.
+/// The changes of the latest log entries, oldest first.
 pub(crate) struct ChangeHistory {
     retained: Mutex<RetainedChanges>,
     max_bytes: usize,
@@ -53,11 +53,12 @@ impl ChangeHistory {
         Self { retained: Mutex::default(), max_bytes }
     }
 
-    /// Removes all changes, after the state was replaced by that at a log index.
+    /// Removes all changes, after the state was replaced by a snapshot at log index `index`.
     pub(crate) fn reset(&self, index: u64) {
         *self.retained.lock() = RetainedChanges { missing_until: index, ..RetainedChanges::default() };
     }
 
+    /// Adds the changes of a log entry, and drops the oldest entries that exceed the limits.
     pub(crate) fn push(&self, index: u64, recorded: RecordedChanges) {
         if recorded.is_empty() {
             return;
@@ -75,7 +76,7 @@ impl ChangeHistory {
         }
     }
 
-    /// Returns the changes of the next `limit` log entries from `from` on.
+    /// Returns the changes of up to `limit` log entries, starting at log index `from`.
     pub(crate) fn since(&self, from: u64, limit: usize) -> LatestChanges {
         let history = self.retained.lock();
         let first = history.entries.partition_point(|entry| entry.index < from);

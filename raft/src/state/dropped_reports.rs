@@ -31,7 +31,7 @@ pub(crate) enum DropCause {
 }
 
 impl DropCause {
-    /// The label of `prefixd_ingest_drops_total`, or a similar name.
+    /// The name in logs and findings. For an invalid report, it is also the label of `prefixd_ingest_drops_total`.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Invalid(reason) => reason.as_str(),
@@ -163,9 +163,8 @@ impl DroppedReports {
     /// One finding for each cause, which names the producers with the most drops.
     pub(crate) fn findings(&self, now_us: u64) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for cause in
-            DropReason::ALL.map(DropCause::Invalid).into_iter().chain([DropCause::ReplicaLimit, DropCause::Expired])
-        {
+        let invalid = DropReason::ALL.into_iter().map(DropCause::Invalid);
+        for cause in invalid.chain([DropCause::ReplicaLimit, DropCause::Expired]) {
             let mut records: Vec<&Record> = self.recent(cause, now_us).collect();
             if records.is_empty() {
                 continue;

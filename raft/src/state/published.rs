@@ -19,19 +19,24 @@ use tokio::sync::watch;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StateSummary {
     pub(crate) applied: Option<LogPos>,
+    /// The log entry that set `membership`.
     pub(crate) membership_at: Option<LogPos>,
     pub(crate) membership: Membership,
     pub(crate) digest: u128,
     pub(crate) totals: Totals,
     pub(crate) meta: ClusterMeta,
+    /// True if the entries of some tenants count as more or less than one toward the cap.
     pub(crate) has_weights: bool,
+    /// True if a sweep would remove entries.
     pub(crate) wants_sweep: bool,
     /// True once a ClusterMeta command was applied or a snapshot was loaded.
     pub(crate) meta_was_set: bool,
-    /// Bytes of the commands that were applied since the start, each with [`ENTRY_OVERHEAD_BYTES`].
+    /// Bytes of the commands that were applied since the start, plus a fixed overhead for each.
     pub(crate) applied_bytes: u64,
     pub(crate) sweeps: u64,
+    /// Audits in which the digest of this node differed from the leader's.
     pub(crate) audit_mismatches: u64,
+    /// Log index of the last differing digest.
     pub(crate) last_mismatch: Option<u64>,
     pub(crate) duplicate_batches: u64,
     pub(crate) refused_updates: u64,
@@ -49,6 +54,7 @@ pub(crate) struct Published {
     pub(super) mono: MonotonicClock,
     pub(super) applied: watch::Sender<u64>,
     pub(super) summary: Mutex<StateSummary>,
+    /// Recent log indexes in ascending order, each with the digest of the state after it.
     pub(super) digests: Mutex<VecDeque<(u64, u128)>>,
     pub(crate) changes: ChangeHistory,
     pub(crate) costs: Mutex<TenantCosts>,
@@ -73,6 +79,7 @@ impl Published {
         self.applied.subscribe()
     }
 
+    /// The applied log index; 0 before the first entry.
     pub(crate) fn applied_index(&self) -> u64 {
         *self.applied.borrow()
     }
@@ -89,6 +96,8 @@ impl Published {
     /// Digest after a log index was applied, if it is still kept.
     pub(crate) fn digest_at(&self, index: u64) -> Option<u128> {
         let digests = self.digests.lock();
-        digests.binary_search_by_key(&index, |(at, _)| *at).ok().and_then(|i| digests.get(i)).map(|(_, digest)| *digest)
+        let position = digests.binary_search_by_key(&index, |(at, _)| *at).ok()?;
+        let (_, digest) = digests[position];
+        Some(digest)
     }
 }

@@ -1,5 +1,6 @@
-//! Converts snapshots between the index, the disk and the network. On disk a snapshot is a generation of the storage
-//! crate, with one encoded index record each; its manifest has the log position and membership.
+//! Converts snapshots between the index, the disk and the network. On disk, a snapshot is a *generation* of the storage
+//! crate: the encoded records of the index, and a manifest with the log position and the membership. On the network,
+//! it is a stream of *chunks*, of which the first has the manifest.
 
 use crate::entry_codec;
 use crate::state::apply_thread::SnapshotPoint;
@@ -10,9 +11,11 @@ use prefixd_index::{Index, RecordDigest, SnapshotLoader, SnapshotRecord};
 use prefixd_proto::node as wire;
 use prefixd_storage::codec;
 use prefixd_storage::{Generation, SetAside, SnapshotError, SnapshotManifest, SnapshotStore, SnapshotWriter};
+use std::error::Error;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 const RECORD_MAGIC: [u8; 4] = *b"PXSR";
@@ -31,11 +34,14 @@ const CHUNKS_AHEAD: usize = 4;
 #[derive(Clone)]
 pub(crate) struct SnapshotFile(pub(crate) Arc<Generation>);
 
-fn invalid(error: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, error.to_string())
+type BoxError = Box<dyn Error + Send + Sync>;
+
+fn invalid(error: impl Into<BoxError>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 impl SnapshotFile {
+    /// Total size of the records.
     pub(crate) fn bytes(&self) -> u64 {
         self.0.record_bytes()
     }
@@ -57,40 +63,14 @@ impl SnapshotFile {
         head: wire::SnapshotHead,
         store: Option<Arc<SnapshotStore>>,
     ) -> impl Stream<Item = wire::SnapshotChunk> + use<> {
-        let (send, receive) = tokio::sync::mpsc::channel(CHUNKS_AHEAD);
+        let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let generation = self.0.clone();
-        let unreadable = {
-            let generation = generation.clone();
-            move |error: &SnapshotError| unreadable(store.as_deref(), &generation, error)
-        };
         tokio::task::spawn_blocking(move || {
-            if send.blocking_send(wire::SnapshotChunk { head: Some(head), records: Vec::new() }).is_err() {
-                return;
+            if let Err(error) = send_chunks(&generation, head, &sender) {
+                handle_unreadable(store.as_deref(), &generation, &error);
             }
-            let mut chunk = wire::SnapshotChunk::default();
-            let mut bytes = 0;
-            let records = match generation.records() {
-                Ok(records) => records,
-                Err(error) => return unreadable(&error),
-            };
-            for record in records {
-                let record = match record {
-                    Ok(record) => record,
-                    Err(error) => return unreadable(&error),
-                };
-                bytes += record.len();
-                chunk.records.push(record.into());
-                if bytes >= CHUNK_BYTES {
-                    bytes = 0;
-                    if send.blocking_send(std::mem::take(&mut chunk)).is_err() {
-                        return;
-                    }
-                }
-            }
-            // The receiver may be gone.
-            let _gone = send.blocking_send(chunk);
         });
-        ReceiverStream::new(receive)
+        ReceiverStream::new(receiver)
     }
 
     /// Copies the snapshot into a store. Blocking.
@@ -108,6 +88,32 @@ impl SnapshotFile {
     }
 }
 
+/// Sends the head and then all records of a snapshot. Stops early if the receiver is gone. Blocking.
+fn send_chunks(
+    generation: &Arc<Generation>,
+    head: wire::SnapshotHead,
+    sender: &mpsc::Sender<wire::SnapshotChunk>,
+) -> Result<(), SnapshotError> {
+    if sender.blocking_send(wire::SnapshotChunk { head: Some(head), records: Vec::new() }).is_err() {
+        return Ok(());
+    }
+    let mut chunk = wire::SnapshotChunk::default();
+    let mut bytes = 0;
+    for record in generation.records()? {
+        let record = record?;
+        bytes += record.len();
+        chunk.records.push(record.into());
+        if bytes >= CHUNK_BYTES {
+            bytes = 0;
+            if sender.blocking_send(std::mem::take(&mut chunk)).is_err() {
+                return Ok(());
+            }
+        }
+    }
+    _ = sender.blocking_send(chunk);
+    Ok(())
+}
+
 /// Metadata for openraft, from a manifest.
 pub(crate) fn meta(manifest: &SnapshotManifest) -> io::Result<SnapshotMeta> {
     let (at, membership) = entry_codec::decode_members(&manifest.membership)?;
@@ -118,26 +124,28 @@ pub(crate) fn meta(manifest: &SnapshotManifest) -> io::Result<SnapshotMeta> {
 }
 
 /// Builds the index from records. Returns an error if its digest isn't that of the manifest.
-pub(crate) fn load<E: std::fmt::Display>(
+pub(crate) fn load<E: Into<BoxError>>(
     records: impl IntoIterator<Item = Result<Vec<u8>, E>>,
     manifest: &SnapshotManifest,
     hash_seed: u64,
 ) -> io::Result<Index> {
     let mut loader = SnapshotLoader::new(hash_seed);
     for record in records {
-        loader.push(decode_record(&record.map_err(invalid)?)?).map_err(invalid)?;
+        let record = decode_record(&record.map_err(invalid)?)?;
+        loader.push(record).map_err(invalid)?;
     }
     loader.finish(manifest.last.map_or(0, |pos| pos.index), manifest.digest).map_err(invalid)
 }
 
 /// Returns an error if the digest of the records isn't the expected one.
-pub(crate) fn verify_digest<E: std::fmt::Display>(
+pub(crate) fn verify_digest<E: Into<BoxError>>(
     records: impl IntoIterator<Item = Result<Vec<u8>, E>>,
     expected: u128,
 ) -> io::Result<()> {
     let mut digest = RecordDigest::default();
     for record in records {
-        digest.push(&decode_record(&record.map_err(invalid)?)?).map_err(invalid)?;
+        let record = decode_record(&record.map_err(invalid)?)?;
+        digest.push(&record).map_err(invalid)?;
     }
     let found = digest.finish();
     if found != expected {
@@ -148,13 +156,13 @@ pub(crate) fn verify_digest<E: std::fmt::Display>(
 
 /// Handles a snapshot that became unreadable while it was sent. The stream then has fewer records than the manifest
 /// says, so the receiver refuses it.
-fn unreadable(store: Option<&SnapshotStore>, generation: &Arc<Generation>, error: &SnapshotError) {
+fn handle_unreadable(store: Option<&SnapshotStore>, generation: &Arc<Generation>, error: &SnapshotError) {
     tracing::error!(%error, "snapshot became unreadable while it was sent");
-    if let Some(store) = store.filter(|_| error.is_damage()) {
-        set_aside(store, generation, &error.to_string()).unwrap_or_else(|error| {
-            tracing::error!(%error, "could not set the unreadable snapshot aside");
-            0
-        });
+    if error.is_damage()
+        && let Some(store) = store
+        && let Err(error) = set_aside(store, generation, &error.to_string())
+    {
+        tracing::error!(%error, "could not set the unreadable snapshot aside");
     }
 }
 
@@ -166,8 +174,8 @@ pub(crate) fn set_aside(store: &SnapshotStore, generation: &Arc<Generation>, why
 }
 
 /// Logs which generations were set aside, and why.
-pub(crate) fn log_set_aside(bad: &[SetAside]) {
-    for bad in bad {
+pub(crate) fn log_set_aside(generations: &[SetAside]) {
+    for bad in generations {
         tracing::error!(snapshot = %bad.path.display(), reason = bad.reason, "set an invalid snapshot aside");
     }
 }
@@ -200,7 +208,7 @@ pub(crate) fn encode_record(record: &SnapshotRecord) -> io::Result<Vec<u8>> {
     codec::encode_within(RECORD_MAGIC, VERSION, record, MAX_RECORD_BYTES).map_err(invalid)
 }
 
-/// Manifest of a snapshot.
+/// Creates the manifest of a snapshot that was begun at `point`, and has `records` records.
 pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, records: u64) -> io::Result<SnapshotManifest> {
     let membership = entry_codec::encode_members(point.membership_at, &point.membership).map_err(invalid)?;
     Ok(SnapshotManifest {
@@ -215,7 +223,7 @@ pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, records: u64) ->
 
 /// Receives a snapshot and stores it as a generation. Returns an error unless its cluster, number of records,
 /// checksum and digest are right, or if the sender stalls for [`CHUNK_TIMEOUT`].
-pub(crate) async fn receive<E: std::fmt::Display>(
+pub(crate) async fn receive<E: Into<BoxError>>(
     store: Arc<SnapshotStore>,
     cluster_id: u128,
     manifest: &[u8],

@@ -1,24 +1,31 @@
-//! What the reports of each tenant cost the apply thread of this node. It is measured, and no part of the state.
+//! Measures how long the apply thread takes for the deltas of each tenant, so that the write path can share that thread
+//! fairly. The measurements are local to this node, and not part of the replicated state.
 
 use prefixd_index::command::Batch;
 use prefixd_index::delta::Delta;
 use std::collections::{BTreeMap, HashMap};
 
-/// Size of a delta apart from its blocks, in blocks.
+/// Fixed cost of a delta, expressed in blocks.
 const DELTA_OVERHEAD_BLOCKS: u64 = 8;
 /// Microseconds for a block of a tenant that hasn't been measured.
 const ASSUMED_US_PER_BLOCK: f64 = 2.0;
 /// Time constant with which measurements decay, in microseconds.
 const DECAY_US: f64 = 1e6;
+/// Smallest factor of one decay. The sums must not reach 0 during a long pause, or their ratios would be lost.
+const MIN_DECAY_FACTOR: f64 = 1e-3;
 /// Time after its last report for which a tenant counts as active, in microseconds.
 const ACTIVE_US: u64 = 60_000_000;
-/// Most tenants that are measured.
+/// Interval at which inactive tenants are removed, in microseconds.
+const PRUNE_INTERVAL_US: u64 = ACTIVE_US / 8;
+/// Maximum number of tenants that are measured.
 const MAX_TENANTS: usize = 10_000;
 
 /// Recent work of a tenant, as sums that decay.
 #[derive(Copy, Clone, Debug, Default)]
 struct Work {
+    /// Blocks that were applied, whichever node submitted them.
     blocks: f64,
+    /// Time that applying them took.
     took_us: f64,
     /// Blocks that this node has submitted.
     own_blocks: f64,
@@ -26,17 +33,13 @@ struct Work {
 }
 
 impl Work {
-    fn decay(&mut self, now_us: u64) -> &mut Self {
-        // The ratios must survive a long pause.
-        let kept = (-(now_us.saturating_sub(self.updated_at_us) as f64) / DECAY_US).exp().max(1e-3);
-        let Self { blocks, took_us, own_blocks, .. } = *self;
-        *self = Self {
-            blocks: blocks * kept,
-            took_us: took_us * kept,
-            own_blocks: own_blocks * kept,
-            updated_at_us: now_us,
-        };
-        self
+    fn decay(&mut self, now_us: u64) {
+        let elapsed_us = now_us.saturating_sub(self.updated_at_us) as f64;
+        let factor = (-elapsed_us / DECAY_US).exp().max(MIN_DECAY_FACTOR);
+        self.blocks *= factor;
+        self.took_us *= factor;
+        self.own_blocks *= factor;
+        self.updated_at_us = now_us;
     }
 }
 
@@ -48,15 +51,17 @@ pub(crate) struct TenantCosts {
 }
 
 impl TenantCosts {
-    /// Records the time of a log entry. It is divided between its tenants by their estimated costs.
+    /// Records the time that a log entry took, and divides it among its tenants in proportion to their estimated costs.
     pub(crate) fn record(&mut self, batches: &[Batch], began_us: u64, now_us: u64) {
         let mut sizes: BTreeMap<&str, f64> = BTreeMap::new();
         for delta in batches.iter().flat_map(|batch| &batch.deltas) {
-            *sizes.entry(delta.names().0).or_default() += cost_in_blocks(delta) as f64;
+            let (tenant, ..) = delta.names();
+            *sizes.entry(tenant).or_default() += cost_in_blocks(delta) as f64;
         }
-        let estimated: f64 = sizes.iter().map(|(tenant, blocks)| blocks * self.us_per_block(tenant)).sum();
+        let entry_us = now_us.saturating_sub(began_us) as f64;
+        let estimated_us: f64 = sizes.iter().map(|(tenant, blocks)| blocks * self.us_per_block(tenant)).sum();
         for (tenant, blocks) in sizes {
-            let took_us = now_us.saturating_sub(began_us) as f64 * blocks * self.us_per_block(tenant) / estimated;
+            let took_us = entry_us * blocks * self.us_per_block(tenant) / estimated_us;
             if let Some(work) = self.work(tenant, now_us) {
                 work.blocks += blocks;
                 work.took_us += took_us;
@@ -66,7 +71,9 @@ impl TenantCosts {
 
     /// Records that this node submits blocks of a tenant.
     pub(crate) fn record_own(&mut self, tenant: &str, blocks: u64, now_us: u64) {
-        self.work(tenant, now_us).into_iter().for_each(|work| work.own_blocks += blocks as f64);
+        if let Some(work) = self.work(tenant, now_us) {
+            work.own_blocks += blocks as f64;
+        }
     }
 
     /// Microseconds that a block of a tenant takes; above 0.
@@ -77,23 +84,27 @@ impl TenantCosts {
 
     /// Share of a tenant's blocks that come through this node.
     pub(crate) fn own_share(&self, tenant: &str) -> f64 {
-        self.tenants.get(tenant).map_or(0.0, |work| (work.own_blocks / work.blocks.max(1.0)).min(1.0))
+        let Some(work) = self.tenants.get(tenant) else { return 0.0 };
+        (work.own_blocks / work.blocks.max(1.0)).min(1.0)
     }
 
-    /// True if another tenant than this one is active.
+    /// True if any other tenant is active.
     pub(crate) fn has_others(&self, tenant: &str) -> bool {
         self.tenants.len() > usize::from(self.tenants.contains_key(tenant))
     }
 
+    /// Returns the work of a tenant, decayed until `now_us`; `None` if there is no room for another tenant.
     fn work(&mut self, tenant: &str, now_us: u64) -> Option<&mut Work> {
-        if now_us >= self.pruned_at_us + ACTIVE_US / 8 {
+        if now_us >= self.pruned_at_us + PRUNE_INTERVAL_US {
             self.tenants.retain(|_, work| now_us < work.updated_at_us + ACTIVE_US);
             self.pruned_at_us = now_us;
         }
         if !self.tenants.contains_key(tenant) && self.tenants.len() < MAX_TENANTS {
             self.tenants.insert(tenant.to_owned(), Work::default());
         }
-        self.tenants.get_mut(tenant).map(|work| work.decay(now_us))
+        let work = self.tenants.get_mut(tenant)?;
+        work.decay(now_us);
+        Some(work)
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Unanswered requests per stream. The flow control of HTTP/2 limits their size.
+/// Maximum number of unanswered requests per stream. The flow control of HTTP/2 limits their size.
 const MAX_IN_FLIGHT: usize = 32;
 /// Name of the call in errors and log lines.
 const CALL_NAME: &str = "append";
@@ -33,7 +33,9 @@ pub(crate) type AnswerStreamResult<'s> = Result<BoxStream<'s, Answer>, RPCError<
 
 /// Request without an answer yet.
 struct PendingRequest {
+    /// The log entry before those of the request.
     prev: Option<LogId>,
+    /// The last log entry of the request, or `prev` if it has none.
     last: Option<LogId>,
     has_entries: bool,
     timeout: Duration,
@@ -46,12 +48,19 @@ impl PendingRequest {
     }
 }
 
+/// The sending half of a stream.
+struct Sending<S> {
+    /// Requests from openraft.
+    input: S,
+    to_peer: mpsc::Sender<wire::AppendEntriesRequest>,
+}
+
 /// Leader's end of a stream. openraft polls it for requests and answers together. It must not run in a task of its
 /// own, because openraft holds locks while it waits for the next request.
 struct Session<'s, S> {
     link: &'s PeerLink,
     /// `None` once there is nothing more to send.
-    sending: Option<(S, mpsc::Sender<wire::AppendEntriesRequest>)>,
+    sending: Option<Sending<S>>,
     answers: Streaming<wire::AppendEntriesResponse>,
     pending: VecDeque<PendingRequest>,
     /// Time since which the first of `pending` has been the oldest unanswered request.
@@ -72,20 +81,21 @@ where
         if first.entries.is_empty() {
             return stream_append_sequential(link, stream::iter([first]), option).await;
         }
-        let (send, outgoing) = mpsc::channel(MAX_IN_FLIGHT);
+        let (to_peer, outgoing) = mpsc::channel(MAX_IN_FLIGHT);
         let message = append_to_wire(&link.network.me, link.target, &first)?;
         let timeout = link.append_timeout(&message);
         let pending = VecDeque::from([PendingRequest::new(&first, timeout)]);
         // Can't fail: the channel has room for all unanswered requests.
-        let _sent = send.try_send(message);
+        _ = to_peer.try_send(message);
         let mut client = link.client(Purpose::Raft)?;
         let answers = match tokio::time::timeout(timeout, client.stream_append(ReceiverStream::new(outgoing))).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return Err(link.status_error(CALL_NAME, &status).into()),
             Err(_) => return Err(link.timeout_error(CALL_NAME, timeout).into()),
         };
-        let session = Session { link, sending: Some((input, send)), answers, pending, waiting_since: Instant::now() };
-        Ok(stream::unfold(Some(session), |session| async { session?.next().await }).boxed())
+        let sending = Some(Sending { input, to_peer });
+        let session = Session { link, sending, answers, pending, waiting_since: Instant::now() };
+        Ok(session.into_stream())
     })
 }
 
@@ -93,50 +103,57 @@ impl<'s, S> Session<'s, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
 {
-    /// Waits for the next answer. Also returns the session if the stream continues.
-    async fn next(mut self) -> Option<(Answer, Option<Self>)> {
-        loop {
-            let has_room = self.pending.len() < MAX_IN_FLIGHT;
-            let sending = self.sending.as_mut().filter(|_| has_room);
-            let is_sending = sending.is_some();
-            let next = async { sending?.0.next().await };
-            let timeout = self.pending.front().map(|sent| sent.timeout);
-            let waiting_since = self.waiting_since;
-            let late = async {
-                tokio::time::sleep_until(waiting_since + timeout?).await;
-                timeout
+    /// Returns the answers. The session is dropped with the last answer, or with the first that isn't a success.
+    fn into_stream(self) -> BoxStream<'s, Answer> {
+        let answers = stream::unfold(Some(self), |session| async {
+            let mut session = session?;
+            let answer = session.next_answer().await?;
+            let continues = matches!(answer, Ok(Ok(_))) && !session.is_finished();
+            Some((answer, continues.then_some(session)))
+        });
+        answers.boxed()
+    }
+
+    /// True once all requests are sent and answered.
+    fn is_finished(&self) -> bool {
+        self.sending.is_none() && self.pending.is_empty()
+    }
+
+    /// Sends requests until an answer arrives or is overdue. Returns `None` if the session is finished.
+    async fn next_answer(&mut self) -> Option<Answer> {
+        while !self.is_finished() {
+            let may_send = self.sending.is_some() && self.pending.len() < MAX_IN_FLIGHT;
+            let next_request = async { self.sending.as_mut()?.input.next().await };
+            let oldest_timed_out = async {
+                let timeout = self.pending.front()?.timeout;
+                tokio::time::sleep_until(self.waiting_since + timeout).await;
+                Some(timeout)
             };
             tokio::select! {
                 biased;
-                answer = self.answers.message() => return Some(self.next_result(answer)),
-                rpc = next, if is_sending => {
-                    let failed = match rpc {
-                        Some(rpc) => self.send(&rpc).err(),
-                        None => {
-                            self.sending = None;
-                            None
+                received = self.answers.message() => return Some(self.handle_answer(received)),
+                request = next_request, if may_send => match request {
+                    Some(rpc) => {
+                        if let Err(error) = self.send(&rpc) {
+                            return Some(Err(error));
                         }
-                    };
-                    if let Some(error) = failed {
-                        return Some((Err(error), None));
                     }
-                    if self.sending.is_none() && self.pending.is_empty() {
-                        return None;
-                    }
-                }
-                Some(missed) = late => {
-                    return Some((Err(self.link.timeout_error(CALL_NAME, missed).into()), None));
+                    None => self.sending = None,
+                },
+                Some(timeout) = oldest_timed_out => {
+                    return Some(Err(self.link.timeout_error(CALL_NAME, timeout).into()));
                 }
             }
         }
+        None
     }
 
     fn send(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), RPCError<TypeConfig>> {
         let message = append_to_wire(&self.link.network.me, self.link.target, rpc)?;
-        let Some((_, send)) = &self.sending else { return Ok(()) };
+        let Some(Sending { to_peer, .. }) = &self.sending else { return Ok(()) };
         let timeout = self.link.append_timeout(&message);
         // Fails if the connection is closed; then the answers contain the error.
-        let _sent = send.try_send(message);
+        _ = to_peer.try_send(message);
         if self.pending.is_empty() {
             self.waiting_since = Instant::now();
         }
@@ -144,26 +161,18 @@ where
         Ok(())
     }
 
-    fn next_result(mut self, answer: Result<Option<wire::AppendEntriesResponse>, Status>) -> (Answer, Option<Self>) {
-        let message = match answer {
-            Ok(Some(message)) => message,
-            Ok(None) => return (Err(self.link.call_error(CALL_NAME, "the peer closed the stream").into()), None),
-            Err(status) => return (Err(self.link.status_error(CALL_NAME, &status).into()), None),
-        };
-        let Some(sent) = self.pending.pop_front() else {
-            return (Err(self.link.call_error(CALL_NAME, "answer without a request").into()), None);
-        };
+    /// Matches a received message with the oldest pending request.
+    fn handle_answer(&mut self, received: Result<Option<wire::AppendEntriesResponse>, Status>) -> Answer {
+        let link = self.link;
+        let message = received.map_err(|status| link.status_error(CALL_NAME, &status))?;
+        let message = message.ok_or_else(|| link.call_error(CALL_NAME, "the peer closed the stream"))?;
+        let request = self.pending.pop_front().ok_or_else(|| link.call_error(CALL_NAME, "answer without a request"))?;
         self.waiting_since = Instant::now();
-        self.link.record_answer();
-        if sent.has_entries {
-            self.link.record_accepted();
+        link.record_answer();
+        if request.has_entries {
+            link.record_accepted();
         }
-        let result = match self.link.decode_append_answer(&message, sent.prev, sent.last) {
-            Ok(result) => result,
-            Err(error) => return (Err(error.into()), None),
-        };
-        let goes_on = result.is_ok() && (self.sending.is_some() || !self.pending.is_empty());
-        (Ok(result), goes_on.then_some(self))
+        Ok(link.decode_append_answer(&message, request.prev, request.last)?)
     }
 }
 

@@ -10,18 +10,17 @@ use prefixd_storage::{LogError, LogRecord, LogStore};
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-/// Most bytes of entries in one AppendEntries request. A single larger entry is still sent.
+/// Maximum size of the entries in one AppendEntries request. A single larger entry is still sent.
 const MAX_APPEND_BYTES: usize = 4 << 20;
 
 /// Log for openraft. Clones share the store.
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     store: Arc<dyn LogStore>,
-    /// First committed entry that a leader replaced; 0 for none.
-    replaced_committed: Arc<AtomicU64>,
+    /// Index of the first committed entry that a leader replaced.
+    replaced_committed: Arc<OnceLock<u64>>,
 }
 
 impl RaftLog {
@@ -34,9 +33,10 @@ impl RaftLog {
         Self { store, ..self.clone() }
     }
 
-    /// Index of the first committed entry that a leader replaced since the start. Only a cluster that lost committed entries does that.
+    /// Index of the first committed entry that a leader replaced since the start. That happens only if the cluster
+    /// has lost committed entries.
     pub(crate) fn replaced_committed(&self) -> Option<u64> {
-        Some(self.replaced_committed.load(Ordering::Relaxed)).filter(|index| *index > 0)
+        self.replaced_committed.get().copied()
     }
 
     pub(crate) fn store(&self) -> &Arc<dyn LogStore> {
@@ -51,7 +51,7 @@ impl RaftLog {
         tokio::task::spawn_blocking(move || call(&*store))
             .await
             .map_err(|e| io::Error::other(format!("a log operation failed unexpectedly: {e}")))?
-            .map_err(failed)
+            .map_err(io::Error::other)
     }
 
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
@@ -82,10 +82,6 @@ impl CurrentLog {
     pub(crate) fn store(&self) -> Arc<dyn LogStore> {
         self.0.load().store.clone()
     }
-}
-
-fn failed(error: LogError) -> io::Error {
-    io::Error::other(error.to_string())
 }
 
 impl RaftLogReader<TypeConfig> for RaftLog {
@@ -138,11 +134,10 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        // Earlier releases could store a commit index beyond the end of the log. Ignore it: the leader will send the
-        // right one.
+        // openraft can't start with a commit index beyond the end of the log. The leader will send the index again.
         let state = self.store.state();
-        let is_held = state.committed.map(|pos| pos.index) <= state.last.map(|pos| pos.index);
-        Ok(state.committed.filter(|_| is_held).map(log_id))
+        let is_in_log = state.committed.map(|pos| pos.index) <= state.last.map(|pos| pos.index);
+        Ok(state.committed.filter(|_| is_in_log).map(log_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
@@ -150,16 +145,15 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I: IntoIterator<Item = <TypeConfig as RaftTypeConfig>::Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let records = entries
-            .into_iter()
-            .map(|entry| {
-                let body = entry_codec::encode_payload(&entry.payload)?;
-                Ok(LogRecord { pos: log_pos(&entry.log_id), body })
-            })
-            .collect::<io::Result<Vec<_>>>()?;
-        let done = Box::new(move |result: Result<(), LogError>| callback.io_completed(result.map_err(failed)));
+        let mut records = Vec::new();
+        for entry in entries {
+            let body = entry_codec::encode_payload(&entry.payload)?;
+            records.push(LogRecord { pos: log_pos(&entry.log_id), body });
+        }
+        let done =
+            Box::new(move |result: Result<(), LogError>| callback.io_completed(result.map_err(io::Error::other)));
         if self.store.has_capacity() {
-            return self.store.append(records, done).map_err(failed);
+            return self.store.append(records, done).map_err(io::Error::other);
         }
         // The log's queue is full. This wait is the only backpressure, and must only block Raft.
         self.blocking(move |store| store.append(records, done)).await
@@ -167,14 +161,15 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let index = last.map(|id| id.index());
-        let first = index.map_or(0, |index| index + 1);
+        let first_removed = index.map_or(0, |index| index + 1);
         let state = self.store.state();
-        if state.committed.min(state.last).is_some_and(|committed| committed.index >= first) {
+        let last_committed = state.committed.min(state.last);
+        if last_committed.is_some_and(|committed| committed.index >= first_removed) {
             tracing::error!(
-                index = first,
+                index = first_removed,
                 "the leader replaces a log entry that was committed: another node runs with an older copy of its disk"
             );
-            let _ = self.replaced_committed.compare_exchange(0, first.max(1), Ordering::Relaxed, Ordering::Relaxed);
+            self.replaced_committed.get_or_init(|| first_removed);
         }
         self.blocking(move |store| store.truncate_after(index)).await
     }

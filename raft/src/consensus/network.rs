@@ -1,4 +1,5 @@
-//! openraft's network traits over the links to peers.
+//! Implements openraft's network traits: converts its requests to the messages of the node port, and sends them over a
+//! [`PeerLink`].
 
 use crate::consensus::append_stream::{self, AnswerStreamResult};
 use crate::consensus::peer_link::{Network, PeerLink, append_to_wire};
@@ -11,11 +12,12 @@ use openraft::base::BoxFuture;
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
+use openraft::type_config::alias::SnapshotOf;
 use openraft::{AnyError, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use prefixd_proto::node as wire;
-use std::future::Future;
 use std::time::Duration;
 
 /// Time for a peer to store, load and install a snapshot, in addition to its transfer.
@@ -31,21 +33,28 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 type VoteResult = Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>>;
 
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum VoteKind {
+    /// Asks whether the peer would grant its vote, without changing its state.
+    PreVote,
+    Vote,
+}
+
 impl PeerLink {
     /// Sends a vote or pre-vote request.
-    async fn request_vote(&self, rpc: VoteRequest<TypeConfig>, pre_vote: bool) -> VoteResult {
+    async fn request_vote(&self, rpc: VoteRequest<TypeConfig>, kind: VoteKind) -> VoteResult {
         let request = wire::VoteRequest {
             header: self.header(),
             vote: Some(wire_vote(&rpc.vote)),
             last: rpc.last_log_id.as_ref().map(wire_pos),
-            pre_vote,
+            pre_vote: kind == VoteKind::PreVote,
             leadership_transfer: rpc.leadership_transfer_from.is_some(),
         };
         let term = request.vote.as_ref().map_or(0, |vote| vote.term);
         let mut client = self.client(Purpose::Requests)?;
         let answer = self.call(self.network.call_timeout, "vote", client.vote(request)).await?;
         let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing_field_error("a vote"))?;
-        if answer.granted && !pre_vote {
+        if answer.granted && kind == VoteKind::Vote {
             self.network.disk_history.record_vote(self.target, term);
         }
         Ok(VoteResponse::new(vote, pos_from_wire(answer.last), answer.granted))
@@ -81,17 +90,17 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> VoteResult {
-        self.request_vote(rpc, false).await
+        self.request_vote(rpc, VoteKind::Vote).await
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> VoteResult {
-        self.request_vote(rpc, true).await
+        self.request_vote(rpc, VoteKind::PreVote).await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: RaftVote,
-        snapshot: openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>,
+        snapshot: SnapshotOf<TypeConfig, SnapshotFile>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -115,20 +124,20 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
 
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<TypeConfig>,
+        rpc: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<openraft::raft::TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let request = wire::TransferLeaderRequest {
             header: self.header(),
-            from: Some(wire_vote(req.from_leader())),
-            successor: *req.to_node_id(),
-            last: req.last_log_id().map(wire_pos),
+            from: Some(wire_vote(rpc.from_leader())),
+            successor: *rpc.to_node_id(),
+            last: rpc.last_log_id().map(wire_pos),
         };
         let mut client = self.client(Purpose::Requests)?;
         let answer = self.call(self.network.call_timeout, "transfer", client.transfer_leader(request)).await?;
-        match answer.accepted {
-            true => Ok(Ok(())),
-            false => Err(Unreachable::new(&AnyError::error(format!("declined: {}", answer.reason))).into()),
+        if !answer.accepted {
+            return Err(Unreachable::new(&AnyError::error(format!("declined: {}", answer.reason))).into());
         }
+        Ok(Ok(()))
     }
 }

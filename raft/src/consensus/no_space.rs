@@ -29,12 +29,12 @@ pub(crate) fn is_no_space(status: &Status) -> bool {
 pub(crate) struct PeersWithoutSpace(Mutex<BTreeMap<u64, Instant>>);
 
 impl PeersWithoutSpace {
-    /// Records a rejection. Returns true if the peer accepted the entries before.
+    /// Records a rejection. Returns true if it is the peer's first since it last accepted entries.
     pub(crate) fn record_rejection(&self, peer: u64, now: Instant) -> bool {
         self.0.lock().insert(peer, now).is_none()
     }
 
-    /// Records that the peer accepted entries. Returns true if it rejected the ones before.
+    /// Records that the peer accepted entries. Returns true if that ends a series of rejections.
     pub(crate) fn record_accepted(&self, peer: u64) -> bool {
         self.0.lock().remove(&peer).is_some()
     }

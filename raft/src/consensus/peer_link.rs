@@ -16,12 +16,20 @@ use prefixd_proto::node::node_client::NodeClient;
 use prefixd_storage::SnapshotStore;
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
+
+/// The kinds of failed calls, from the less to the more serious.
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum CallFailure {
+    /// A timeout or a broken connection, for example.
+    Transient,
+    /// The peer refuses calls from this node, which an operator must resolve.
+    Refused,
+}
 
 /// Creates the links to other nodes.
 #[derive(Clone)]
@@ -30,10 +38,9 @@ pub(crate) struct Network {
     pub(crate) dialer: Arc<Dialer>,
     /// Time limit of a call, in addition to the time for the transfer of its entries.
     pub(crate) call_timeout: Duration,
-    /// Peers whose last call failed, and whether they refused it. Logged when it begins, when a timeout becomes a
-    /// refusal (which an operator must resolve), and when it ends.
-    pub(crate) unreachable: Arc<Mutex<BTreeMap<u64, bool>>>,
-    /// Peers that refuse log entries because their disk is full. Logged once as well.
+    /// Peers whose last call failed, with the most serious failure that was logged since their last answer.
+    pub(crate) unreachable: Arc<Mutex<BTreeMap<u64, CallFailure>>>,
+    /// Peers that refuse log entries because their disk is full.
     pub(crate) peers_without_space: Arc<PeersWithoutSpace>,
     /// Remembers the votes that peers grant.
     pub(crate) disk_history: Arc<DiskHistory>,
@@ -64,6 +71,7 @@ impl PeerLink {
         self.network.call_timeout + transfer_time(bytes as u64)
     }
 
+    /// Awaits a call for at most `timeout`, and records whether the peer answered.
     pub(crate) async fn call<T>(
         &self,
         timeout: Duration,
@@ -80,43 +88,56 @@ impl PeerLink {
         }
     }
 
+    /// Records that the peer is reachable.
     pub(crate) fn record_answer(&self) {
         if self.network.unreachable.lock().remove(&self.target).is_some() {
             tracing::info!(peer = self.node.name, "peer reachable again");
         }
     }
 
-    /// Error for openraft about a call that ended with a gRPC status.
+    /// Records that a call ended with a gRPC status, and returns the error for openraft.
     pub(crate) fn status_error(&self, call_name: &'static str, status: &Status) -> Unreachable<TypeConfig> {
         if is_no_space(status) {
-            return self.call_error(call_name, self.record_no_space(status));
+            self.record_no_space(status);
+            return self.call_error(call_name, status.message());
         }
-        self.call_failed(call_name, status.code() == Code::FailedPrecondition, describe_error(status))
+        let failure = match status.code() {
+            Code::FailedPrecondition => CallFailure::Refused,
+            _ => CallFailure::Transient,
+        };
+        let why = describe_error(status);
+        self.record_failure(call_name, failure, &why);
+        self.call_error(call_name, why)
     }
 
-    /// Error for openraft about a call that timed out.
+    /// Records that a call timed out, and returns the error for openraft.
     pub(crate) fn timeout_error(&self, call_name: &'static str, timeout: Duration) -> Unreachable<TypeConfig> {
-        self.call_failed(call_name, false, format!("no answer within {timeout:?}"))
+        let why = format!("no answer within {timeout:?}");
+        self.record_failure(call_name, CallFailure::Transient, &why);
+        self.call_error(call_name, why)
     }
 
+    /// Creates an error for openraft that names the call and the peer.
     pub(crate) fn call_error(&self, call_name: &'static str, why: impl Display) -> Unreachable<TypeConfig> {
         Unreachable::new(&AnyError::error(format!("{call_name} to {} ({}): {why}", self.node.name, self.target)))
     }
 
-    fn call_failed(&self, call_name: &'static str, is_refusal: bool, why: String) -> Unreachable<TypeConfig> {
-        if is_refusal {
-            self.network.dialer.forget(&self.network.dialer.addr(&self.node.name, &self.node.addr));
+    /// Logs a failure, unless an equally or more serious failure was logged since the peer's last answer.
+    fn record_failure(&self, call_name: &'static str, failure: CallFailure, why: &str) {
+        if failure == CallFailure::Refused {
+            // The connection may lead to another node by now, so the next call connects again.
+            let addr = self.network.dialer.addr(&self.node.name, &self.node.addr);
+            self.network.dialer.forget(&addr);
         }
         let logged = self.network.unreachable.lock().get(&self.target).copied();
-        if logged.is_none_or(|was_refusal| is_refusal && !was_refusal) {
-            self.network.unreachable.lock().insert(self.target, is_refusal);
+        if logged.is_none_or(|logged| failure > logged) {
+            self.network.unreachable.lock().insert(self.target, failure);
             tracing::warn!(peer = self.node.name, call = call_name, why, "peer unreachable (repeats suppressed)");
         }
-        self.call_error(call_name, why)
     }
 
     /// Records that the peer refuses entries because its disk is full.
-    fn record_no_space(&self, status: &Status) -> String {
+    fn record_no_space(&self, status: &Status) {
         if self.network.peers_without_space.record_rejection(self.target, Instant::now()) {
             tracing::warn!(
                 peer = self.node.name,
@@ -124,9 +145,9 @@ impl PeerLink {
                 "peer refuses log entries because its disk is full (repeats suppressed)"
             );
         }
-        status.message().to_owned()
     }
 
+    /// Records that the peer had the disk space for log entries or a snapshot.
     pub(crate) fn record_accepted(&self) {
         if self.network.peers_without_space.record_accepted(self.target) {
             tracing::info!(peer = self.node.name, "peer accepts log entries again");

@@ -2,7 +2,7 @@
 
 use crate::state::apply_thread::{AppliedState, ApplyHandle, SliceError, SnapshotPoint};
 use crate::state::snapshot_codec::{self, SnapshotFile, blocking};
-use crate::types::{Entry, Reply, StoredMembership, TypeConfig, log_id};
+use crate::types::{Entry, LogId, Reply, StoredMembership, TypeConfig, log_id};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
@@ -27,6 +27,7 @@ pub(crate) struct StateMachine {
     pub(crate) state: ApplyHandle,
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) cluster_id: u128,
+    /// Number of entries that may change while a snapshot is written. Each retry of a snapshot doubles it.
     pub(crate) preimage_entries: usize,
     pub(crate) hash_seed: u64,
 }
@@ -38,27 +39,27 @@ where
     Strm: Stream<Item = Result<EntryResponder<C>, io::Error>> + Unpin + OptionalSend,
 {
     let mut batch = Vec::new();
-    let mut waiting = Vec::new();
+    let mut responders = Vec::new();
     while let Some((entry, responder)) = entries.try_next().await? {
         batch.push(entry);
-        waiting.push(responder);
+        responders.push(responder);
         if batch.len() == APPLY_ENTRIES {
-            flush(state, &mut batch, &mut waiting).await?;
+            apply_batch(state, &mut batch, &mut responders).await?;
         }
     }
     if !batch.is_empty() {
-        flush(state, &mut batch, &mut waiting).await?;
+        apply_batch(state, &mut batch, &mut responders).await?;
     }
     Ok(())
 }
 
-async fn flush<C: RaftTypeConfig<R = Reply>>(
+async fn apply_batch<C: RaftTypeConfig<R = Reply>>(
     state: &ApplyHandle,
     entries: &mut Vec<Entry>,
-    waiting: &mut Vec<Option<ApplyResponder<C>>>,
+    responders: &mut Vec<Option<ApplyResponder<C>>>,
 ) -> io::Result<()> {
     let replies = state.apply(std::mem::take(entries)).await?;
-    for (responder, reply) in waiting.drain(..).zip(replies) {
+    for (responder, reply) in responders.drain(..).zip(replies) {
         if let Some(responder) = responder {
             responder.send(reply);
         }
@@ -70,7 +71,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotFile;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> Result<(Option<crate::types::LogId>, StoredMembership), io::Error> {
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let summary = self.state.published.summary();
         let membership = StoredMembership::new(summary.membership_at.map(log_id), summary.membership);
         Ok((summary.applied.map(log_id), membership))
@@ -87,7 +88,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Begin the snapshot here, in order with apply: it must not contain entries that openraft doesn't know as
         // applied.
         let point = self.state.begin_snapshot(self.preimage_entries).await;
-        SnapshotBuilder { machine: self.clone(), point: Some(point) }
+        SnapshotBuilder { machine: self.clone(), first_point: Some(point) }
     }
 
     async fn install_snapshot(
@@ -98,12 +99,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Before the log can be purged, the snapshot must be in this node's own store.
         if !self.snapshots.latest().is_some_and(|latest| Arc::ptr_eq(&latest, &snapshot.0)) {
             let store = self.snapshots.clone();
-            let foreign = snapshot.clone();
-            blocking(move || foreign.copy_to(&store)).await?;
+            let source = snapshot.clone();
+            blocking(move || source.copy_to(&store)).await?;
         }
         let hash_seed = self.hash_seed;
         let meta = meta.clone();
-        self.state.install(move || Ok(AppliedState::from_snapshot(snapshot.load(hash_seed)?, &meta))).await
+        let load = move || Ok(AppliedState::from_snapshot(snapshot.load(hash_seed)?, &meta));
+        self.state.install(load).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<TypeConfig, SnapshotFile>>, io::Error> {
@@ -113,29 +115,29 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-fn ended() -> io::Error {
+fn instance_stopped() -> io::Error {
     io::Error::other("this Raft instance has stopped")
 }
 
 /// Writes a snapshot while log entries are applied.
 pub(crate) struct SnapshotBuilder {
     machine: StateMachine,
-    point: Option<io::Result<SnapshotPoint>>,
+    /// The snapshot that was begun for the first attempt. Later attempts begin their own.
+    first_point: Option<io::Result<SnapshotPoint>>,
 }
 
 impl SnapshotBuilder {
-    /// Writes the records of a snapshot. Returns `None` if too many entries changed meanwhile.
+    /// Writes the records of a snapshot. Returns `None` if too many entries changed meanwhile. Blocking.
     fn write(machine: &StateMachine, point: &SnapshotPoint) -> io::Result<Option<SnapshotFile>> {
         let mut writer = machine.snapshots.begin().map_err(io::Error::other)?;
         loop {
             if machine.state.instance.is_cancelled() {
-                return Err(ended());
+                return Err(instance_stopped());
             }
             let slice = match machine.state.next_slice(point, SLICE_ENTRIES) {
                 Ok(slice) => slice,
                 Err(SliceError::TooManyChanges) => return Ok(None),
-                Err(SliceError::Aborted) => return Err(io::Error::other("the snapshot was aborted")),
-                Err(SliceError::ThreadEnded) => return Err(io::Error::other("the apply thread has ended")),
+                Err(error) => return Err(io::Error::other(error)),
             };
             for record in &slice.records {
                 writer.put(&snapshot_codec::encode_record(record)?).map_err(io::Error::other)?;
@@ -148,13 +150,11 @@ impl SnapshotBuilder {
         let manifest = snapshot_codec::manifest(machine.cluster_id, point, writer.records())?;
         snapshot_codec::publish(writer, manifest).map(Some)
     }
-}
 
-impl SnapshotBuilder {
     /// Waits, unless the Raft instance ends.
     async fn pause(&self, pause: Duration) -> io::Result<()> {
         let instance = &self.machine.state.instance;
-        instance.run_until_cancelled(tokio::time::sleep(pause)).await.ok_or_else(ended)
+        instance.run_until_cancelled(tokio::time::sleep(pause)).await.ok_or_else(instance_stopped)
     }
 }
 
@@ -162,22 +162,22 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, SnapshotFile>, io::Error> {
-        let mut point = self.point.take();
         let mut preimage_entries = self.machine.preimage_entries;
         loop {
-            let begun = match point.take() {
-                Some(begun) => begun?,
+            let point = match self.first_point.take() {
+                Some(point) => point?,
                 None => self.machine.state.begin_snapshot(preimage_entries).await?,
             };
-            let (machine, at) = (self.machine.clone(), begun.clone());
-            let written = blocking(move || Self::write(&machine, &at)).await;
-            self.machine.state.end_snapshot(&begun).await;
+            let machine = self.machine.clone();
+            let task_point = point.clone();
+            let written = blocking(move || Self::write(&machine, &task_point)).await;
+            self.machine.state.end_snapshot(&point).await;
             if self.machine.state.instance.is_cancelled() {
-                return Err(ended());
+                return Err(instance_stopped());
             }
             match written {
                 Ok(Some(snapshot)) => {
-                    tracing::info!(index = begun.at.map(|pos| pos.index), bytes = snapshot.bytes(), "wrote a snapshot");
+                    tracing::info!(index = point.at.map(|pos| pos.index), bytes = snapshot.bytes(), "wrote a snapshot");
                     return Ok(openraft::Snapshot { meta: snapshot.meta()?, snapshot });
                 }
                 Ok(None) => {

@@ -1,7 +1,7 @@
 //! Encoding of log entries and forwarded commands.
 //!
-//! The body of a log record is one envelope of [`codec`]. Its magic tells whether it is a command, a membership or a blank
-//! entry.
+//! The body of a log record is one *envelope* of [`codec`]: a value with a magic number, a version and a checksum. The
+//! magic number distinguishes commands, memberships and blank entries.
 
 mod stored_command;
 
@@ -11,6 +11,7 @@ use prefixd_storage::codec::{self, CodecError};
 use prefixd_storage::{LogPos, LogRecord};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::io;
 use std::sync::Arc;
 use stored_command::StoredCommand;
@@ -28,7 +29,7 @@ pub(crate) const MAX_COMMAND_BYTES: usize = 32 << 20;
 
 /// A membership as stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoredMembers {
+struct StoredMembers {
     /// Ids of the voters; two sets during a joint change.
     configs: Vec<BTreeSet<u64>>,
     /// All members, learners included.
@@ -36,20 +37,20 @@ pub(crate) struct StoredMembers {
 }
 
 impl StoredMembers {
-    pub(crate) fn of(membership: &Membership) -> Self {
+    fn new(membership: &Membership) -> Self {
         Self {
             configs: membership.get_joint_config().clone(),
             nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
         }
     }
 
-    pub(crate) fn into_membership(self) -> io::Result<Membership> {
+    fn into_membership(self) -> io::Result<Membership> {
         Membership::new(self.configs, self.nodes).map_err(|e| invalid(format!("a stored membership is invalid: {e}")))
     }
 }
 
-fn invalid(message: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message.into())
+fn invalid(error: impl Into<Box<dyn Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 /// Encodes a command for the log.
@@ -64,7 +65,7 @@ pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError>
 /// Decodes a command from the log. Accepts any bytes, and trusts no length in them.
 ///
 /// # Errors
-/// The bytes are damaged, no command, or of a later version. The message has the version.
+/// The bytes are damaged, are not a command, or have a later version.
 pub fn decode_command(body: &[u8]) -> Result<StampedCommand, CodecError> {
     let (stamp_us, command) = codec::decode_within(COMMAND_MAGIC, VERSION..=VERSION, body, MAX_COMMAND_BYTES)?;
     Ok(StampedCommand { stamp_us, command: from_stored(command)? })
@@ -86,13 +87,13 @@ fn from_stored(command: StoredCommand<'_>) -> Result<Command, CodecError> {
 
 /// Encodes a membership for the manifest of a snapshot, with the position of its log entry.
 pub(crate) fn encode_members(at: Option<LogPos>, membership: &Membership) -> Result<Vec<u8>, CodecError> {
-    codec::encode(MEMBERSHIP_MAGIC, VERSION, &(at, StoredMembers::of(membership)))
+    codec::encode(MEMBERSHIP_MAGIC, VERSION, &(at, StoredMembers::new(membership)))
 }
 
 /// Decodes the result of [`encode_members`].
 pub(crate) fn decode_members(bytes: &[u8]) -> io::Result<(Option<LogPos>, Membership)> {
     let (at, members): (Option<LogPos>, StoredMembers) =
-        codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, bytes).map_err(|e| invalid(e.to_string()))?;
+        codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, bytes).map_err(invalid)?;
     Ok((at, members.into_membership()?))
 }
 
@@ -101,22 +102,23 @@ pub(crate) fn encode_payload(payload: &Payload) -> io::Result<Arc<[u8]>> {
     let encoded = match payload {
         Payload::Normal(proposal) => return Ok(proposal.0.clone()),
         Payload::Blank => codec::encode(BLANK_MAGIC, VERSION, &()),
-        Payload::Membership(membership) => codec::encode(MEMBERSHIP_MAGIC, VERSION, &StoredMembers::of(membership)),
+        Payload::Membership(membership) => codec::encode(MEMBERSHIP_MAGIC, VERSION, &StoredMembers::new(membership)),
     };
-    encoded.map(Into::into).map_err(|e| invalid(e.to_string()))
+    encoded.map(Into::into).map_err(invalid)
 }
 
 /// Decodes a log entry. Commands stay encoded until they are applied.
 pub(crate) fn decode_entry(pos: LogPos, body: Arc<[u8]>) -> io::Result<Entry> {
-    let at = |e: CodecError| invalid(format!("log record {} of term {}: {e}", pos.index, pos.term));
-    let payload = match body.get(..4) {
+    let invalid_record = |e: CodecError| invalid(format!("log record {} of term {}: {e}", pos.index, pos.term));
+    let payload = match body.get(..COMMAND_MAGIC.len()) {
         Some(magic) if magic == COMMAND_MAGIC => Payload::Normal(Proposal(body)),
         Some(magic) if magic == BLANK_MAGIC => {
-            codec::decode::<()>(BLANK_MAGIC, VERSION..=VERSION, &body).map_err(at)?;
+            codec::decode::<()>(BLANK_MAGIC, VERSION..=VERSION, &body).map_err(invalid_record)?;
             Payload::Blank
         }
         _ => {
-            let members: StoredMembers = codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, &body).map_err(at)?;
+            let members: StoredMembers =
+                codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, &body).map_err(invalid_record)?;
             Payload::Membership(members.into_membership()?)
         }
     };

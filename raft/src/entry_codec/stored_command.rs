@@ -1,5 +1,7 @@
-//! Commands as the log stores them. Deltas have each name once in a log entry; other commands have their derived
-//! encoding.
+//! Commands as the log stores them. Deltas repeat the same few names, so a command with deltas stores each name once, in
+//! a table to which the deltas refer. Other commands use their derived encoding.
+//!
+//! The order of the fields and variants in this file is part of the stored format.
 
 use prefixd_index::command::{Batch, Command};
 use prefixd_index::delta::{
@@ -41,7 +43,7 @@ enum StoredDelta<'a> {
         sequence: u64,
         period_us: u64,
         is_cleared: bool,
-        removed: Vec<(NameIndex, Cow<'a, PackedHashes>)>,
+        removed: Vec<StoredRemoval<'a>>,
         update: StoredUpdate<'a>,
         is_leaving: bool,
     },
@@ -66,7 +68,13 @@ struct StoredGroup<'a> {
     singles: Cow<'a, SingleHashes>,
 }
 
-/// Collects the names of a command.
+#[derive(Serialize, Deserialize)]
+struct StoredRemoval<'a> {
+    adapter: NameIndex,
+    hashes: Cow<'a, PackedHashes>,
+}
+
+/// Collects the names of a command. Each `store_*` method converts one part of the command, and adds its names.
 #[derive(Default)]
 struct NameTable<'a> {
     names: Vec<Cow<'a, str>>,
@@ -77,14 +85,19 @@ impl<'a> NameTable<'a> {
     fn index_of(&mut self, name: &'a str) -> NameIndex {
         *self.indexes.entry(name).or_insert_with(|| {
             self.names.push(Cow::Borrowed(name));
-            // A command is far too small for more names than that.
+            // Can't overflow, because the size of a command is limited.
             u32::try_from(self.names.len() - 1).unwrap_or(u32::MAX)
         })
     }
 
-    fn delta(&mut self, delta: &'a Delta) -> StoredDelta<'a> {
+    fn store_batch(&mut self, batch: &'a Batch) -> StoredBatch<'a> {
+        let deltas = batch.deltas.iter().map(|delta| self.store_delta(delta)).collect();
+        StoredBatch { session: batch.session, sequence: batch.sequence, deltas }
+    }
+
+    fn store_delta(&mut self, delta: &'a Delta) -> StoredDelta<'a> {
         match delta {
-            Delta::Update(update) => StoredDelta::Update(self.update(update)),
+            Delta::Update(update) => StoredDelta::Update(self.store_update(update)),
             Delta::Event(event) => StoredDelta::Event {
                 replica: self.index_of(&event.replica),
                 tenant: self.index_of(&event.tenant),
@@ -96,30 +109,30 @@ impl<'a> NameTable<'a> {
                 sequence: report.sequence,
                 period_us: report.period_us,
                 is_cleared: report.is_cleared,
-                removed: report.removed.iter().map(|removed| self.removed(removed)).collect(),
-                update: self.update(&report.update),
+                removed: report.removed.iter().map(|removed| self.store_removed(removed)).collect(),
+                update: self.store_update(&report.update),
                 is_leaving: report.is_leaving,
             },
         }
     }
 
-    fn update(&mut self, update: &'a Update) -> StoredUpdate<'a> {
+    fn store_update(&mut self, update: &'a Update) -> StoredUpdate<'a> {
         StoredUpdate {
             replica: self.index_of(&update.replica),
             tenant: self.index_of(&update.tenant),
             model: self.index_of(&update.model),
             scheme: self.index_of(&update.scheme),
             timestamp_us: update.timestamp_us,
-            entries: update.entries.iter().map(|group| self.group(group)).collect(),
+            entries: update.entries.iter().map(|group| self.store_group(group)).collect(),
             stats: update.stats,
         }
     }
 
-    fn removed(&mut self, removed: &'a RemovedHashes) -> (NameIndex, Cow<'a, PackedHashes>) {
-        (self.index_of(&removed.adapter), Cow::Borrowed(&removed.hashes))
+    fn store_removed(&mut self, removed: &'a RemovedHashes) -> StoredRemoval<'a> {
+        StoredRemoval { adapter: self.index_of(&removed.adapter), hashes: Cow::Borrowed(&removed.hashes) }
     }
 
-    fn group(&mut self, group: &'a EntryGroup) -> StoredGroup<'a> {
+    fn store_group(&mut self, group: &'a EntryGroup) -> StoredGroup<'a> {
         StoredGroup {
             adapter: self.index_of(&group.adapter),
             tier: group.tier,
@@ -130,38 +143,35 @@ impl<'a> NameTable<'a> {
 }
 
 impl<'a> StoredCommand<'a> {
-    /// Converts a command.
+    /// Converts a command to its stored form.
     pub(super) fn new(command: &'a Command) -> Self {
         match command {
             Command::Deltas(batches) => {
                 let mut table = NameTable::default();
-                let batches = batches.iter().map(|batch| StoredBatch {
-                    session: batch.session,
-                    sequence: batch.sequence,
-
-                    deltas: batch.deltas.iter().map(|delta| table.delta(delta)).collect(),
-                });
-                let batches = batches.collect();
+                let batches = batches.iter().map(|batch| table.store_batch(batch)).collect();
                 Self::Deltas { names: table.names, batches }
             }
             other => Self::Other(Cow::Borrowed(other)),
         }
     }
 
-    /// Converts it back; `None` if it refers to a name that isn't there.
+    /// Converts the stored form back; `None` if it refers to a name outside its table.
     pub(super) fn into_command(self) -> Option<Command> {
         match self {
             Self::Deltas { names, batches } => {
                 let names: Vec<Arc<str>> = names.into_iter().map(|name| name.into()).collect();
-                let batches = batches.into_iter().map(|batch| {
-                    let deltas =
-                        batch.deltas.into_iter().map(|delta| delta.into_delta(&names)).collect::<Option<_>>()?;
-                    Some(Batch { session: batch.session, sequence: batch.sequence, deltas })
-                });
-                batches.collect::<Option<_>>().map(Command::Deltas)
+                let batches = batches.into_iter().map(|batch| batch.into_batch(&names)).collect::<Option<_>>()?;
+                Some(Command::Deltas(batches))
             }
             Self::Other(command) => Some(command.into_owned()),
         }
+    }
+}
+
+impl StoredBatch<'_> {
+    fn into_batch(self, names: &[Arc<str>]) -> Option<Batch> {
+        let deltas = self.deltas.into_iter().map(|delta| delta.into_delta(names)).collect::<Option<_>>()?;
+        Some(Batch { session: self.session, sequence: self.sequence, deltas })
     }
 }
 
@@ -175,7 +185,7 @@ impl StoredDelta<'_> {
                 Delta::Event(Event { kind, replica: name(replica)?, tenant: name(tenant)?, model: name(model)? })
             }
             Self::Engine { epoch, sequence, period_us, is_cleared, removed, update, is_leaving } => {
-                let removed = removed.into_iter().map(|(adapter, hashes)| {
+                let removed = removed.into_iter().map(|StoredRemoval { adapter, hashes }| {
                     Some(RemovedHashes { adapter: name_at(names, adapter)?, hashes: hashes.into_owned() })
                 });
                 let removed = removed.collect::<Option<_>>()?;

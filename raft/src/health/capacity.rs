@@ -1,25 +1,31 @@
-//! The number of entries that the index can hold, as operators see it. Until the index is half full, the cap in the log
-//! isn't based on a measurement.
+//! Estimates for operators how many entries the index can hold.
+//!
+//! The leader derives a *cap* on the entries (`ClusterMeta::max_entries`) from the memory limit, but measures the size
+//! of entries only once the index is half full. Until then, this estimate is more accurate than the cap. As in the flags
+//! and in the log, a limit of 0 means no limit.
 
 use prefixd_index::IndexStatus;
 use prefixd_index::command::ClusterMeta;
 use prefixd_index::shares::USUAL_ENTRY_BYTES;
 
-/// Below this part of its limit, the memory of an index is mostly that of names.
-const NEARLY_EMPTY_PART: u64 = 100;
+/// An index is nearly empty below its memory limit divided by this. Most of its memory then holds names, not entries.
+const NEARLY_EMPTY_DIVISOR: u64 = 100;
 
-/// Returns the number of entries like the current ones that fit; 0 for no limit. `configured` is `--max-index-entries`.
+/// Returns how many entries of the current average size the index can hold. `configured` is `--max-index-entries`.
 pub(super) fn capacity(meta: &ClusterMeta, configured: u64, index: &IndexStatus) -> u64 {
     let entries = index.totals.entries + index.totals.dead_entries;
-    let mut fitting = (entries as f64 * meta.max_bytes as f64 / index.bytes.max(1) as f64) as u64;
-    if entries == 0 || index.bytes < meta.max_bytes / NEARLY_EMPTY_PART {
+    let used_bytes = index.bytes.max(1);
+    let mut fitting = (entries as f64 * meta.max_bytes as f64 / used_bytes as f64) as u64;
+    let is_nearly_empty = entries == 0 || index.bytes < meta.max_bytes / NEARLY_EMPTY_DIVISOR;
+    if is_nearly_empty {
         fitting = fitting.max(meta.max_bytes / USUAL_ENTRY_BYTES);
     }
-    let is_cap_in_effect = is_half_full(index, meta.max_bytes) || (1..=entries).contains(&meta.max_entries);
-    lower_limit(fitting, if is_cap_in_effect { meta.max_entries } else { configured })
+    let has_reached_cap = meta.max_entries > 0 && entries >= meta.max_entries;
+    let cap = if has_reached_cap || is_half_full(index, meta.max_bytes) { meta.max_entries } else { configured };
+    lower_limit(fitting, cap)
 }
 
-/// The lower of two limits, of which 0 is none.
+/// Returns the lower of two limits, where 0 means no limit.
 pub(crate) fn lower_limit(a: u64, b: u64) -> u64 {
     if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
 }

@@ -1,5 +1,5 @@
-//! Findings that follow from outcomes, whatever their cause: calls that mostly fail, and a log entry that stays
-//! uncommitted. Nodes tell each other their outcomes, so that every status covers the whole cluster.
+//! Findings about symptoms, whatever their cause: calls that mostly fail, and a log entry that stays uncommitted. Nodes
+//! exchange these *outcomes* with their statuses, so that the findings of each node cover the whole cluster.
 
 use crate::context::Context;
 use crate::finding_codes as codes;
@@ -17,14 +17,34 @@ const MAX_COMMIT_TIME: Duration = Duration::from_secs(5);
 /// The recent outcomes on this node.
 #[derive(Clone, Default)]
 pub(crate) struct Outcomes {
-    /// See [`crate::Node::set_call_outcomes`].
+    /// The gRPC calls of the last minute by kind, from [`crate::Node::set_call_outcomes`].
     pub(crate) calls: Vec<CallOutcomes>,
-    /// A log index that this node, as the leader, hasn't committed, and since when it exists.
-    uncommitted: Option<(u64, Instant)>,
+    /// The log entry whose commit this node is timing, if it leads.
+    uncommitted: Option<UncommittedEntry>,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+struct UncommittedEntry {
+    index: u64,
+    first_seen_at: Instant,
+}
+
+/// The outcomes of one kind of call on one node.
+#[derive(Debug)]
+struct NodeCalls {
+    node: String,
+    outcomes: CallOutcomes,
+}
+
+impl NodeCalls {
+    /// A node reports a status code only if most of its calls are unsuccessful.
+    fn is_mostly_unsuccessful(&self) -> bool {
+        !self.outcomes.code.is_empty()
+    }
 }
 
 impl Outcomes {
-    /// Follows the commits of this node. Must be called periodically, with `None` while Raft isn't running.
+    /// Tracks the commits of this node. Must be called periodically, with `None` while Raft isn't running.
     pub(crate) fn observe(&mut self, metrics: Option<&RaftMetrics<TypeConfig>>) {
         match metrics.filter(|metrics| metrics.state == ServerState::Leader) {
             Some(metrics) => {
@@ -36,14 +56,15 @@ impl Outcomes {
     }
 
     fn observe_log(&mut self, committed: u64, last: u64, now: Instant) {
-        if self.uncommitted.is_none_or(|(index, _)| index <= committed || index > last) {
-            self.uncommitted = (last > committed).then_some((last, now));
+        let is_still_waiting = self.uncommitted.is_some_and(|entry| committed < entry.index && entry.index <= last);
+        if !is_still_waiting {
+            self.uncommitted = (last > committed).then_some(UncommittedEntry { index: last, first_seen_at: now });
         }
     }
 
     /// Time for which this node, as the leader, has waited for a commit.
     pub(super) fn uncommitted_for(&self) -> Duration {
-        self.uncommitted.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+        self.uncommitted.map_or(Duration::ZERO, |entry| entry.first_seen_at.elapsed())
     }
 
     /// Returns the findings about the outcomes on this node and on the peers that answer.
@@ -52,24 +73,29 @@ impl Outcomes {
         let leader = context.reachable_leader();
         let mut findings = Vec::new();
         if leader.is_some() {
-            findings.extend(uncommitted(own_name, self.uncommitted_for()));
+            findings.extend(uncommitted_finding(own_name, self.uncommitted_for()));
         }
-        let mut calls = Vec::from_iter(self.calls.iter().map(|own| (own_name.clone(), own.clone())));
+        let mut calls = Vec::new();
+        for outcomes in &self.calls {
+            calls.push(NodeCalls { node: own_name.clone(), outcomes: outcomes.clone() });
+        }
         for (name, addr) in context.peer_addrs() {
             let Some(peer) = context.peer_statuses.recent(&addr) else { continue };
             if leader == Some(peer.status.node_id) {
-                findings.extend(uncommitted(&name, Duration::from_millis(peer.status.uncommitted_ms)));
+                findings.extend(uncommitted_finding(&name, Duration::from_millis(peer.status.uncommitted_ms)));
             }
-            calls.extend(peer.status.calls.iter().map(|outcomes| (name.clone(), outcomes.clone())));
+            for outcomes in &peer.status.calls {
+                calls.push(NodeCalls { node: name.clone(), outcomes: outcomes.clone() });
+            }
         }
         for kind in [Kind::Lookup, Kind::Report, Kind::Heartbeat, Kind::Other] {
-            findings.extend(failing_calls(kind, &calls));
+            findings.extend(failing_calls_finding(kind, &calls));
         }
         findings
     }
 }
 
-fn uncommitted(leader: &str, time: Duration) -> Option<Finding> {
+fn uncommitted_finding(leader: &str, time: Duration) -> Option<Finding> {
     if time < MAX_COMMIT_TIME {
         return None;
     }
@@ -78,10 +104,11 @@ fn uncommitted(leader: &str, time: Duration) -> Option<Finding> {
     Some(Finding::new(Severity::WritesDown, codes::WRITES_UNCOMMITTED, problem, fix).public())
 }
 
-/// Returns a finding if most calls of a kind fail on some node. `calls` has the names of the nodes.
-fn failing_calls(kind: Kind, calls: &[(String, CallOutcomes)]) -> Option<Finding> {
-    let failing = calls.iter().filter(|(_, outcomes)| outcomes.kind() == kind && !outcomes.code.is_empty());
-    let (node, worst) = failing.max_by_key(|(_, outcomes)| (outcomes.failed, outcomes.refused))?;
+/// Returns a finding if most calls of a kind fail on some node.
+fn failing_calls_finding(kind: Kind, calls: &[NodeCalls]) -> Option<Finding> {
+    let failing = calls.iter().filter(|calls| calls.outcomes.kind() == kind && calls.is_mostly_unsuccessful());
+    let NodeCalls { node, outcomes: worst } =
+        failing.max_by_key(|calls| (calls.outcomes.failed, calls.outcomes.refused))?;
     let (noun, outage_severity) = match kind {
         Kind::Lookup => ("lookups", Severity::Failing),
         Kind::Report => ("reports", Severity::WritesDown),
@@ -107,13 +134,13 @@ fn failing_calls(kind: Kind, calls: &[(String, CallOutcomes)]) -> Option<Finding
     })
 }
 
-/// True if the whole cluster fails most calls of a kind, or serves none. Anybody can cause refusals, so they don't
-/// count while other callers are served.
-fn is_outage(kind: Kind, calls: &[(String, CallOutcomes)]) -> bool {
+/// True if the whole cluster fails most calls of a kind, or serves none. Refused calls don't count while other callers
+/// are served, because any client can cause them, for example with a wrong token.
+fn is_outage(kind: Kind, calls: &[NodeCalls]) -> bool {
     let mut succeeded = 0;
     let mut failed = 0;
     let mut has_served_any = false;
-    for (_, outcomes) in calls {
+    for NodeCalls { outcomes, .. } in calls {
         if outcomes.kind() == kind {
             succeeded += outcomes.succeeded;
             failed += outcomes.failed;
@@ -129,9 +156,10 @@ fn is_outage(kind: Kind, calls: &[(String, CallOutcomes)]) -> bool {
 mod tests {
     use super::*;
 
-    fn calls(kind: Kind, succeeded: u64, failed: u64, refused: u64) -> (String, CallOutcomes) {
+    fn calls(kind: Kind, succeeded: u64, failed: u64, refused: u64) -> NodeCalls {
         let code = if failed + refused > succeeded { "CODE" } else { "" }.to_owned();
-        ("n0".into(), CallOutcomes { kind: kind.into(), succeeded, failed, refused, code, caller: "gateway".into() })
+        let outcomes = CallOutcomes { kind: kind.into(), succeeded, failed, refused, code, caller: "gateway".into() };
+        NodeCalls { node: "n0".into(), outcomes }
     }
 
     #[test]
@@ -146,7 +174,7 @@ mod tests {
             ([calls(Report, 0, 0, 100), calls(Lookup, 5, 0, 0)], Some(Severity::Degraded)),
             ([calls(Report, 0, 100, 0), calls(Heartbeat, 500, 0, 0)], Some(Severity::WritesDown)),
         ] {
-            let finding = failing_calls(nodes[0].1.kind(), &nodes);
+            let finding = failing_calls_finding(nodes[0].outcomes.kind(), &nodes);
             assert_eq!(finding.map(|finding| finding.severity), expected, "{nodes:?}");
         }
     }
@@ -158,9 +186,9 @@ mod tests {
         let mut outcomes = Outcomes::default();
         outcomes.observe_log(4, 6, start);
         outcomes.observe_log(5, 9, later);
-        assert_eq!(outcomes.uncommitted, Some((6, start)));
+        assert_eq!(outcomes.uncommitted, Some(UncommittedEntry { index: 6, first_seen_at: start }));
         outcomes.observe_log(6, 9, later);
-        assert_eq!(outcomes.uncommitted, Some((9, later)));
+        assert_eq!(outcomes.uncommitted, Some(UncommittedEntry { index: 9, first_seen_at: later }));
         outcomes.observe_log(9, 9, later);
         assert_eq!(outcomes.uncommitted, None);
     }

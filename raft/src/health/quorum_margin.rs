@@ -1,18 +1,17 @@
-//! Number of voters that the cluster can still lose before writes stop, as seen by its leader. Shown by /metrics.
+//! Number of voters that the cluster can still lose before writes stop.
 
+use crate::member::quorum;
 use std::collections::BTreeSet;
 
 /// Reachable voters minus the quorum. During a membership change, the minimum of both configurations. Below 0 there
 /// is no quorum; `None` if there are no voters.
 pub(crate) fn quorum_margin<'a>(
     configurations: impl IntoIterator<Item = &'a BTreeSet<u64>>,
-    is_heard: impl Fn(u64) -> bool,
+    is_reachable: impl Fn(u64) -> bool,
 ) -> Option<i64> {
     let margin = |voters: &BTreeSet<u64>| {
-        let heard = voters.iter().filter(|id| is_heard(**id)).count();
-        let quorum = voters.len() / 2 + 1;
-        // Can't overflow: clusters have a handful of members.
-        i64::try_from(heard).unwrap_or(i64::MAX) - i64::try_from(quorum).unwrap_or(i64::MAX)
+        let reachable = voters.iter().filter(|id| is_reachable(**id)).count();
+        reachable as i64 - quorum(voters.len()) as i64
     };
     configurations.into_iter().filter(|voters| !voters.is_empty()).map(margin).min()
 }

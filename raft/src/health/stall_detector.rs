@@ -22,11 +22,12 @@ enum StallEvent {
     ProcessStalled(Duration),
 }
 
-/// State of the detection. Pure.
+/// State of the detection. It reads no clock.
 struct StallDetector {
     /// Shortest stall that is reported: the shortest election timeout, after which other nodes may hold an election.
     limit: Duration,
     last_check: Instant,
+    /// Longest write of the current disk stall; `None` outside a stall.
     disk_stalled_for: Option<Duration>,
 }
 
@@ -35,6 +36,7 @@ impl StallDetector {
         Self { limit, last_check: now, disk_stalled_for: None }
     }
 
+    /// Must be called every [`CHECK_INTERVAL`]. `writing_for` is the duration of the log write in progress.
     fn check(&mut self, now: Instant, writing_for: Option<Duration>) -> Option<StallEvent> {
         let paused_for = now.saturating_duration_since(self.last_check).saturating_sub(CHECK_INTERVAL);
         self.last_check = now;
@@ -42,14 +44,12 @@ impl StallDetector {
             // The log's thread was paused too, so the duration of its write says nothing about the disk.
             return Some(StallEvent::ProcessStalled(paused_for));
         }
-        let stalled_for = over_limit(writing_for, self.limit);
-        let paused_for = self.disk_stalled_for;
-        self.disk_stalled_for = stalled_for.max(paused_for.filter(|_| stalled_for.is_some()));
-        match (paused_for, stalled_for) {
-            (None, Some(stalled_for)) => Some(StallEvent::DiskStalled(stalled_for)),
-            (Some(longest), None) => Some(StallEvent::DiskRecovered(longest)),
-            (Some(_), Some(_)) | (None, None) => None,
-        }
+        let Some(stalled_for) = over_limit(writing_for, self.limit) else {
+            return self.disk_stalled_for.take().map(StallEvent::DiskRecovered);
+        };
+        let is_new_stall = self.disk_stalled_for.is_none();
+        self.disk_stalled_for = self.disk_stalled_for.max(Some(stalled_for));
+        is_new_stall.then_some(StallEvent::DiskStalled(stalled_for))
     }
 }
 

@@ -8,21 +8,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Health {
-    /// Determines anew whether this node refuses writes. Must be called periodically.
+    /// Updates whether this node refuses writes. Must be called periodically.
     pub(crate) fn update_write_refusal(&self) {
-        let mut refusal = None;
-        if let Some(own) = self.observe_write_path() {
-            let now = Instant::now();
-            let mut rules = self.refusal_rules.lock();
-            let rules = rules.get_or_insert_with(|| RefusalRules::new(self.context.config.timing.clone(), now));
-            refusal = rules.observe(&own, now);
-        } else if self.is_overdue_to_join() {
-            refusal = Some(Refusal::NoCluster);
-        }
-        self.write.dispatcher.set_refusal(refusal);
+        self.write.dispatcher.set_refusal(self.determine_refusal());
     }
 
-    /// True if a node with an empty disk has waited for its cluster for as long as a write would.
+    fn determine_refusal(&self) -> Option<Refusal> {
+        let Some(observation) = self.observe_write_path() else {
+            return self.is_overdue_to_join().then_some(Refusal::NoCluster);
+        };
+        let now = Instant::now();
+        let mut rules = self.refusal_rules.lock();
+        let rules = rules.get_or_insert_with(|| RefusalRules::new(self.context.config.timing.clone(), now));
+        rules.observe(&observation, now)
+    }
+
+    /// True if a node with an empty disk has waited for its cluster for longer than the timeout of a write.
     fn is_overdue_to_join(&self) -> bool {
         let context = &self.context;
         let since_start = Duration::from_micros(context.state.published.mono_us());
@@ -36,8 +37,8 @@ impl Health {
         let (_, raft) = context.raft()?;
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        let is_heard = |id| id == metrics.id || context.has_answered(id, context.longest_answer_gap());
-        let margin = quorum_margin(metrics.membership_config.membership().get_joint_config(), is_heard);
+        let is_reachable = |id| id == metrics.id || context.has_answered(id, context.longest_answer_gap());
+        let margin = quorum_margin(metrics.membership_config.membership().get_joint_config(), is_reachable);
         let other_leader = metrics.current_leader.filter(|id| *id != metrics.id);
         Some(Observation {
             staleness: Duration::from_millis(context.stale_ms()),

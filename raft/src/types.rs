@@ -7,8 +7,9 @@ use openraft::vote::RaftLeaderId;
 use openraft::{RaftMetrics, RaftTypeConfig};
 use prefixd_proto::node as wire;
 use prefixd_storage::{LogPos, Vote};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::io;
 use std::sync::Arc;
 
 openraft::declare_raft_types!(
@@ -61,6 +62,11 @@ pub(crate) type Payload = openraft::type_config::alias::PayloadOf<TypeConfig>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, MemberNode>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+
+/// Creates the membership of a cluster with one node.
+pub(crate) fn single_voter(node_id: u64, node: MemberNode) -> io::Result<Membership> {
+    Membership::new(vec![BTreeSet::from([node_id])], BTreeMap::from([(node_id, node)])).map_err(io::Error::other)
+}
 
 /// An encoded command, as in the log and on the network.
 #[derive(Clone, PartialEq, Eq)]

@@ -1,8 +1,9 @@
 //! Checks a backup file without a node: its checksums, records, sizes and digest.
 
-use crate::entry_codec;
-use crate::recovery::backup::BackupFault;
+use crate::entry_codec::{self, FEATURE_MAX};
+use crate::recovery::backup::error::{ContentError, RestoreError, RowCounts, VerifyError};
 use crate::state::snapshot_codec::decode_record;
+use crate::types::wire_members;
 use prefixd_index::snapshot::StatsRow;
 use prefixd_index::{RecordDigest, SnapshotRecord};
 use prefixd_storage::{BackupEnd, BackupHeader, BackupReader};
@@ -10,15 +11,17 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
 
-/// Maximum number of tenants that are counted separately. The others are counted under the name "".
+/// Maximum number of tenants that are counted separately.
 const MAX_TENANTS: usize = 10_000;
+/// The name under which all further tenants are counted. No valid tenant has it.
+const OTHER_TENANTS: &str = "";
 
 /// Verified content of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contents {
     /// Header of the file.
     pub header: BackupHeader,
-    /// Sizes.
+    /// Trailer of the file, with its sizes.
     pub end: BackupEnd,
     /// Members of the backup's cluster: name, disk id, and true for a voter.
     pub members: Vec<(String, u64, bool)>,
@@ -43,7 +46,7 @@ pub struct TenantContents {
 ///
 /// # Errors
 /// The first error found, with the name of the file.
-pub fn verify(path: &Path) -> Result<Contents, BackupFault> {
+pub fn verify(path: &Path) -> Result<Contents, VerifyError> {
     verify_records(BackupReader::open(path)?, path, drop)
 }
 
@@ -51,7 +54,7 @@ pub fn verify(path: &Path) -> Result<Contents, BackupFault> {
 ///
 /// # Errors
 /// The first error found.
-pub fn verify_stream(input: impl Read, path: &Path) -> Result<Contents, BackupFault> {
+pub fn verify_stream(input: impl Read, path: &Path) -> Result<Contents, VerifyError> {
     verify_records(BackupReader::new(input, path)?, path, drop)
 }
 
@@ -60,23 +63,20 @@ pub(super) fn verify_records(
     mut reader: BackupReader<impl Read>,
     path: &Path,
     mut visit: impl FnMut(SnapshotRecord),
-) -> Result<Contents, BackupFault> {
+) -> Result<Contents, VerifyError> {
     let header = reader.header().clone();
     let mut tally = Tally::default();
     while let Some(bytes) = reader.next_record()? {
-        let number = tally.records;
-        let record = decode_record(bytes).map_err(|e| BackupFault::content(path, format!("record {number}: {e}")))?;
-        tally.push(&record).map_err(|what| BackupFault::content(path, format!("record {number}: {what}")))?;
+        let record = tally.push(bytes).map_err(|error| error.in_file(path))?;
         visit(record);
     }
-    tally.compare(&header).map_err(|what| BackupFault::content(path, what))?;
+    tally.compare(&header).map_err(|error| error.in_file(path))?;
     let (_, membership) = entry_codec::decode_members(&header.membership)
-        .map_err(|e| BackupFault::content(path, format!("members: {e}")))?;
-    let members = crate::types::wire_members(&membership);
+        .map_err(|error| ContentError::InvalidMembers(error).in_file(path))?;
+    let members = wire_members(&membership);
     Ok(Contents {
         members: members.into_iter().map(|member| (member.name, member.node_id, member.voter)).collect(),
-        // Known after the last record.
-        end: reader.end().ok_or_else(|| BackupFault::content(path, "no end"))?,
+        end: reader.end().ok_or_else(|| ContentError::NoEnd.in_file(path))?,
         header,
         policies: tally.policies,
         quotas: tally.quotas,
@@ -84,24 +84,40 @@ pub(super) fn verify_records(
     })
 }
 
-/// Counts records.
+/// Fails if only a later release can apply the content of a backup.
+pub(super) fn check_feature_level(path: &Path, header: &BackupHeader) -> Result<(), RestoreError> {
+    if header.feature_level <= FEATURE_MAX {
+        return Ok(());
+    }
+    Err(RestoreError::FeatureLevel {
+        path: path.to_owned(),
+        found: header.feature_level,
+        release: header.release.clone(),
+    })
+}
+
+/// The digest and the counts of the records that were read so far.
 #[derive(Default)]
 struct Tally {
     records: u64,
     digest: RecordDigest,
-    entries: u64,
-    dead_entries: u64,
-    stats_rows: u64,
-    sessions: u64,
+    rows: RowCounts,
     policies: u64,
     quotas: u64,
     tenants: BTreeMap<String, TenantContents>,
 }
 
 impl Tally {
-    /// Takes the next record in, or says what is wrong with it.
-    fn push(&mut self, record: &SnapshotRecord) -> Result<(), String> {
-        self.digest.push(record).map_err(|error| error.to_string())?;
+    /// Decodes, checks and counts the next record.
+    fn push(&mut self, bytes: &[u8]) -> Result<SnapshotRecord, ContentError> {
+        let number = self.records;
+        let record = decode_record(bytes).map_err(|source| ContentError::UndecodableRecord { number, source })?;
+        self.digest.push(&record).map_err(|source| ContentError::InvalidRecord { number, source })?;
+        self.count(&record);
+        Ok(record)
+    }
+
+    fn count(&mut self, record: &SnapshotRecord) {
         self.records += 1;
         match record {
             SnapshotRecord::Header(_)
@@ -112,7 +128,7 @@ impl Tally {
             | SnapshotRecord::Restore(_) => {}
             SnapshotRecord::Policies(rows) => self.policies += rows.len() as u64,
             SnapshotRecord::Quotas(rows) => self.quotas += rows.len() as u64,
-            SnapshotRecord::Sessions(rows) => self.sessions += rows.len() as u64,
+            SnapshotRecord::Sessions(rows) => self.rows.sessions += rows.len() as u64,
             SnapshotRecord::Stats(rows) => rows.iter().for_each(|row| self.count_stats(row)),
             SnapshotRecord::Entries(page) => {
                 for run in &page.runs {
@@ -120,42 +136,38 @@ impl Tally {
                     let Some(holder) = page.replicas.get(run.replica as usize) else { continue };
                     let blocks = u64::from(run.blocks);
                     if holder.cleared.is_some() {
-                        self.dead_entries += blocks;
+                        self.rows.dead_entries += blocks;
                     } else {
-                        self.entries += blocks;
+                        self.rows.entries += blocks;
                         self.tenant(&holder.tenant).entries += blocks;
                     }
                 }
             }
         }
-        Ok(())
     }
 
     fn count_stats(&mut self, row: &StatsRow) {
-        self.stats_rows += 1;
+        self.rows.stats_rows += 1;
         self.tenant(&row.tenant).stats_rows += 1;
     }
 
     fn tenant(&mut self, name: &str) -> &mut TenantContents {
         let is_known = self.tenants.contains_key(name);
-        let name = if is_known || self.tenants.len() < MAX_TENANTS { name } else { "" };
+        let name = if is_known || self.tenants.len() < MAX_TENANTS { name } else { OTHER_TENANTS };
         self.tenants.entry(name.to_owned()).or_default()
     }
 
-    /// Compares what was counted with what the header says.
-    fn compare(&mut self, header: &BackupHeader) -> Result<(), String> {
+    /// Compares the digest and the counts with the header, after the last record.
+    fn compare(&mut self, header: &BackupHeader) -> Result<(), ContentError> {
         let digest = std::mem::take(&mut self.digest).finish();
         if digest != header.digest {
-            return Err(format!("its records have digest {digest:032x}, its header says {:032x}", header.digest));
+            return Err(ContentError::WrongDigest { found: digest, expected: header.digest });
         }
-        let found = [self.entries, self.dead_entries, self.stats_rows, self.sessions];
-        let told = [header.entries, header.dead_entries, header.stats_rows, header.sessions];
-        if found == told {
-            return Ok(());
+        let BackupHeader { entries, dead_entries, stats_rows, sessions, .. } = *header;
+        let expected = RowCounts { entries, dead_entries, stats_rows, sessions };
+        if self.rows != expected {
+            return Err(ContentError::WrongCounts { found: self.rows, expected });
         }
-        let shown = |[entries, dead, stats, sessions]: [u64; 4]| {
-            format!("{entries} entries, {dead} dead ones, {stats} stats rows, {sessions} sessions")
-        };
-        Err(format!("it holds {}; its header says {}", shown(found), shown(told)))
+        Ok(())
     }
 }

@@ -3,9 +3,9 @@
 
 use crate::context::Context;
 use crate::finding_codes as codes;
-use crate::recovery::backup::BackupFault;
-use crate::recovery::backup::check::verify_records;
-use crate::recovery::backup::take::{MAX_STALL, SPARE_BYTES, unlinked_file};
+use crate::recovery::backup::check::{check_feature_level, verify_records};
+use crate::recovery::backup::error::RestoreError;
+use crate::recovery::backup::take::{MAX_STALL, SPARE_BYTES, internal, unlinked_file};
 use crate::recovery::backup::worth::Expiry;
 use crate::state::snapshot_codec::decode_record;
 use crate::write::path::WritePath;
@@ -29,21 +29,24 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
+use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 
 /// Name of the temporary file until it is unlinked.
 const SPOOL_NAME: &str = "restore.spool";
 /// Name of the file in errors.
 const SHOWN_NAME: &str = "the backup";
-/// More than any header. A file of another kind is refused after this many bytes.
+/// The header is checked once this many bytes have arrived, so that a wrong file is refused early. No header is larger.
 const HEADER_CHECK_BYTES: u64 = 2 << 20;
+/// Interval of the progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// Least memory of a prefix without its hash, in bytes.
+/// Lower bound for the memory of a prefix without its hash, in bytes.
 const MIN_PREFIX_BYTES: u64 = 12;
 
 /// Restores backups through this node, one after the other.
 pub(crate) struct Restores {
     write: Arc<WritePath>,
+    /// Held during a restore.
     turn: Arc<Mutex<()>>,
 }
 
@@ -56,7 +59,7 @@ impl Restores {
     pub(crate) fn start(
         &self,
         upload: Streaming<RestoreRequest>,
-        line: AuditLine,
+        audit_line: AuditLine,
     ) -> BoxStream<'static, Result<RestoreProgress, Status>> {
         let (progress, latest) = watch::channel(RestoreProgress::default());
         let context = Arc::clone(&self.write.dispatcher.context);
@@ -65,23 +68,33 @@ impl Restores {
         let task = tokio::spawn(async move {
             let _turn = turn.lock().await;
             let result = tokio::task::spawn_blocking(move || restore.run(upload)).await.map_err(internal)?;
-            let line = if let Ok(detail) = &result { line.with_detail(detail) } else { line };
-            line.finish_call(result)
+            let audit_line = if let Ok(detail) = &result { audit_line.with_detail(detail) } else { audit_line };
+            audit_line.finish_call(result)
         });
-        let messages = futures::stream::unfold(Some((task, latest)), |state| async {
-            let (mut task, latest) = state?;
-            let ended = tokio::time::timeout(PROGRESS_INTERVAL, &mut task).await;
-            let progress = *latest.borrow();
-            match ended {
-                Ok(joined) => Some((joined.map_err(internal).flatten().map(|_| progress), None)),
-                Err(_) => Some((Ok(progress), Some((task, latest)))),
-            }
-        });
-        messages.boxed()
+        progress_stream(task, latest)
     }
 }
 
-/// Says that the last restore hasn't ended.
+/// Yields the latest progress periodically while `task` runs, and then the final progress or the task's error.
+fn progress_stream(
+    task: JoinHandle<Result<String, Status>>,
+    latest: watch::Receiver<RestoreProgress>,
+) -> BoxStream<'static, Result<RestoreProgress, Status>> {
+    let messages = futures::stream::unfold(Some((task, latest)), |running| async {
+        let (mut task, latest) = running?;
+        let ended = tokio::time::timeout(PROGRESS_INTERVAL, &mut task).await;
+        let progress = *latest.borrow();
+        let Ok(joined) = ended else { return Some((Ok(progress), Some((task, latest)))) };
+        let last_message = match joined {
+            Ok(result) => result.map(|_| progress),
+            Err(error) => Err(internal(error)),
+        };
+        Some((last_message, None))
+    });
+    messages.boxed()
+}
+
+/// Returns a finding while the last restore is unfinished.
 pub(crate) fn finding(context: &Context) -> Option<Finding> {
     let published = &context.state.published;
     let restore = published.view.load().status().restore.filter(|restore| !restore.is_finished)?;
@@ -102,7 +115,28 @@ struct Restore {
     progress: watch::Sender<RestoreProgress>,
 }
 
-/// What the verification keeps of a backup.
+/// The reason why this cluster can't restore a valid backup.
+#[derive(Debug, thiserror::Error)]
+enum PreconditionError {
+    #[error("a restore needs feature level {FEATURE_LEVEL}: upgrade and start all members")]
+    FeatureLevel,
+    #[error("the backup is too large: it has {entries} entries, and --max-index-entries is {max_entries}")]
+    TooManyEntries { entries: u64, max_entries: u64 },
+    #[error(
+        "the backup is too large: it needs at least {min_bytes} bytes, and the index may take {max_bytes}; give all \
+         nodes more memory, or raise --max-index-bytes"
+    )]
+    TooLittleMemory { min_bytes: u64, max_bytes: u64 },
+}
+
+/// A backup that has arrived.
+struct Received {
+    file: File,
+    /// False for a dry run.
+    is_confirmed: bool,
+}
+
+/// The settings and sizes in a backup, which are collected while it is verified.
 #[derive(Default)]
 struct Summary {
     expiry: Expiry,
@@ -110,6 +144,7 @@ struct Summary {
     overrides: EngineOverrides,
     /// Memory limit of the index in the backup's cluster; 0 for none.
     max_bytes: u64,
+    /// Total size of the hashes of all entries.
     hash_bytes: u64,
 }
 
@@ -126,17 +161,26 @@ impl Summary {
             _ => {}
         }
     }
+
+    /// Estimates the least memory that `entries` of the backup's entries need.
+    fn min_index_bytes(&self, header: &BackupHeader, entries: u64) -> u64 {
+        let all_entries = (header.entries + header.dead_entries).max(1);
+        let prefixes = (header.prefixes as f64 * entries as f64 / all_entries as f64) as u64;
+        let mean_hash_bytes = self.hash_bytes / all_entries;
+        prefixes.saturating_mul(MIN_PREFIX_BYTES + mean_hash_bytes)
+    }
 }
 
 impl Restore {
-    /// Returns a description for the audit log.
+    /// Receives, verifies and restores the backup. Returns a description for the audit log.
     fn run(&self, upload: Streaming<RestoreRequest>) -> Result<String, Status> {
-        let (file, is_confirmed) = self.receive(upload)?;
-        // This also brings the node's state and clock up to date.
+        let Received { file, is_confirmed } = self.receive(upload)?;
+        // The sweep proves that the cluster accepts writes, and brings this node's state and clock up to date.
         self.propose(Command::Sweep).map_err(unchanged)?;
         let cluster_id = self.context.identity.get().map_or(0, |me| me.cluster_id);
         let (header, summary) = self.verify(&file).map_err(invalid_file)?;
-        self.check_cluster(&header, &summary).map_err(|why| unchanged(Status::failed_precondition(why)))?;
+        self.check_cluster(&header, &summary)
+            .map_err(|error| unchanged(Status::failed_precondition(error.to_string())))?;
         let plan = self.plan(cluster_id, &header, &summary);
         self.progress.send_modify(|progress| progress.plan = Some(plan));
         if !is_confirmed {
@@ -167,14 +211,13 @@ impl Restore {
         Ok(())
     }
 
-    /// Returns the file, and true if the caller has confirmed the restore.
-    fn receive(&self, mut upload: Streaming<RestoreRequest>) -> Result<(File, bool), Status> {
+    /// Writes the upload into a temporary file.
+    fn receive(&self, mut upload: Streaming<RestoreRequest>) -> Result<Received, Status> {
         let dir = &self.context.config.data_dir;
         let mut file = unlinked_file(&dir.join(SPOOL_NAME))?;
         let mut is_confirmed = false;
         let mut has_header = false;
-        let stalled = |_| unchanged(Status::aborted(format!("no data has arrived for {MAX_STALL:?}")));
-        while let Some(part) = self.wait(tokio::time::timeout(MAX_STALL, upload.message()))?.map_err(stalled)?? {
+        while let Some(part) = self.next_part(&mut upload)? {
             if disk_free_bytes(dir)? < self.context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES) {
                 let why = format!("the backup is too large for the free space in {}", dir.display());
                 return Err(unchanged(Status::failed_precondition(why)));
@@ -188,12 +231,21 @@ impl Restore {
             is_confirmed = part.confirmed;
             self.progress.send_modify(|progress| progress.received_bytes += part.data.len() as u64);
         }
-        Ok((file, is_confirmed))
+        Ok(Received { file, is_confirmed })
     }
 
-    fn verify(&self, file: &File) -> Result<(BackupHeader, Summary), BackupFault> {
+    fn next_part(&self, upload: &mut Streaming<RestoreRequest>) -> Result<Option<RestoreRequest>, Status> {
+        match self.wait(tokio::time::timeout(MAX_STALL, upload.message()))? {
+            Ok(part) => part,
+            Err(_) => Err(unchanged(Status::aborted(format!("no data has arrived for {MAX_STALL:?}")))),
+        }
+    }
+
+    fn verify(&self, file: &File) -> Result<(BackupHeader, Summary), RestoreError> {
         let published = &self.context.state.published;
-        let kept_policies = self.context.config.policy_source.check_push().is_err().then(|| self.view().policies());
+        // Policies that come from another source, such as Kubernetes, are not restored.
+        let keeps_policies = self.context.config.policy_source.check_push().is_err();
+        let kept_policies = keeps_policies.then(|| self.view().policies());
         let expiry = Expiry::in_cluster(published.now_us(), published.summary().meta.default_ttl_us, kept_policies);
         let mut summary = Summary { expiry, ..Summary::default() };
         let contents = verify_records(read_from_start(file)?, Path::new(SHOWN_NAME), |record| summary.push(record))?;
@@ -201,32 +253,27 @@ impl Restore {
     }
 
     /// Checks that all nodes can apply a restore, and have room for the entries.
-    fn check_cluster(&self, header: &BackupHeader, summary: &Summary) -> Result<(), String> {
+    fn check_cluster(&self, header: &BackupHeader, summary: &Summary) -> Result<(), PreconditionError> {
         let meta = self.context.state.published.summary().meta;
         if meta.feature_level < FEATURE_LEVEL {
-            return Err(format!("a restore needs feature level {FEATURE_LEVEL}: upgrade and start all members"));
+            return Err(PreconditionError::FeatureLevel);
         }
         let entries = header.entries.saturating_sub(summary.expiry.worth().expired_entries);
         let max_entries = self.context.config.meta.max_entries;
         if max_entries > 0 && entries > max_entries {
-            return Err(format!(
-                "the backup is too large: it has {entries} entries, and --max-index-entries is {max_entries}"
-            ));
+            return Err(PreconditionError::TooManyEntries { entries, max_entries });
         }
-        let saved_entries = (header.entries + header.dead_entries).max(1);
-        let prefixes = (header.prefixes as f64 * entries as f64 / saved_entries as f64) as u64;
-        let least_bytes = prefixes.saturating_mul(MIN_PREFIX_BYTES + summary.hash_bytes / saved_entries);
-        let has_fitted_before = (1..=meta.max_bytes).contains(&summary.max_bytes);
-        if meta.max_bytes > 0 && least_bytes > meta.max_bytes && !has_fitted_before {
-            return Err(format!(
-                "the backup is too large: it needs at least {least_bytes} bytes, and the index may take {}; give all \
-                 nodes more memory, or raise --max-index-bytes",
-                meta.max_bytes
-            ));
+        let max_bytes = meta.max_bytes;
+        let min_bytes = summary.min_index_bytes(header, entries);
+        // The estimate doesn't apply if the same entries have already fitted under an equal or lower limit.
+        let has_fitted_before = summary.max_bytes > 0 && summary.max_bytes <= max_bytes;
+        if max_bytes > 0 && min_bytes > max_bytes && !has_fitted_before {
+            return Err(PreconditionError::TooLittleMemory { min_bytes, max_bytes });
         }
         Ok(())
     }
 
+    /// Describes what the restore would replace. Engines that have registered with this cluster keep their entries.
     fn plan(&self, cluster_id: u128, header: &BackupHeader, summary: &Summary) -> RestorePlan {
         let view = self.view();
         let mut kept = Vec::from_iter(view.engines().into_iter().map(|summary| summary.engine.registration));
@@ -250,6 +297,7 @@ impl Restore {
         }
     }
 
+    /// Proposes the content of the backup, one record at a time.
     fn write_all(&self, cluster_id: u128, file: &File, header: &BackupHeader, summary: &Summary) -> Result<(), Status> {
         let id = rand::random();
         let previous = self.view().status().restore.map(|last| last.id);
@@ -277,6 +325,7 @@ impl Restore {
         self.write_step(RestoreStep { id, number, action: RestoreAction::End })
     }
 
+    /// Commits a step. Fails if another restore has replaced this one.
     fn write_step(&self, step: RestoreStep) -> Result<(), Status> {
         let id = step.id;
         self.propose(Command::Restore(Box::new(step)))?;
@@ -308,22 +357,20 @@ impl Restore {
     }
 }
 
-fn read_from_start(mut file: &File) -> Result<BackupReader<BufReader<&File>>, BackupFault> {
+/// Rewinds the file, and reads and checks its header.
+fn read_from_start(mut file: &File) -> Result<BackupReader<BufReader<&File>>, RestoreError> {
     let name = Path::new(SHOWN_NAME);
-    file.rewind().map_err(BackupFault::disk)?;
+    file.rewind()?;
     let reader = BackupReader::new(BufReader::new(file), name)?;
-    BackupFault::check_level(name, reader.header().feature_level, &reader.header().release)?;
+    check_feature_level(name, reader.header())?;
     Ok(reader)
 }
 
-fn invalid_file(fault: BackupFault) -> Status {
-    unchanged(Status::invalid_argument(fault.to_string()))
+fn invalid_file(error: RestoreError) -> Status {
+    unchanged(Status::invalid_argument(error.to_string()))
 }
 
+/// Adds to an error that the cluster is unchanged.
 fn unchanged(status: Status) -> Status {
     Status::new(status.code(), format!("{}; nothing was changed", status.message()))
-}
-
-fn internal(error: impl ToString) -> Status {
-    Status::internal(error.to_string())
 }

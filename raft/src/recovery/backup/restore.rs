@@ -1,23 +1,25 @@
 //! Creates the data directory of a new one-node cluster from a backup: an identity with a new cluster id, a log that is
-//! purged up to the position of the backup, and a snapshot there.
+//! purged up to the position of the backup, and a snapshot at that position.
 //!
 //! The state is built in memory once, to compare its digest with that of the backup. The directory can be served only
 //! when all of it is written.
 
 use crate::entry_codec;
-use crate::recovery::backup::BackupFault;
+use crate::recovery::backup::check::check_feature_level;
+use crate::recovery::backup::error::{ContentError, RestoreError};
 use crate::recovery::backup::worth::{Expiry, Worth};
 use crate::runtime::wall_us;
 use crate::state::snapshot_codec::{self, decode_record};
-use crate::types::{MemberNode, Membership};
+use crate::types::{MemberNode, single_voter};
 use prefixd_index::SnapshotLoader;
 use prefixd_storage::{
     BackupHeader, BackupReader, DataDir, Identity, LogOptions, LogStore, RedbLog, SnapshotManifest, SnapshotStore, Vote,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::BufReader;
 use std::path::Path;
 
-/// Random numbers of a new cluster.
+/// The random ids of a new cluster.
 #[derive(Copy, Clone, Debug)]
 pub struct Ids {
     /// Id of the new cluster.
@@ -31,7 +33,7 @@ pub struct Ids {
 }
 
 impl Ids {
-    /// Draws new ones.
+    /// Draws new ids.
     pub fn random() -> Self {
         Self {
             cluster_id: rand::random_range(1..=u128::MAX),
@@ -55,7 +57,7 @@ pub struct Restored {
     pub node_name: String,
     /// Digest computed from the restored state.
     pub digest: u128,
-    /// Age of the backup, and its entries that the node will remove.
+    /// Age of the backup, and the number of its entries that have expired.
     pub worth: Worth,
 }
 
@@ -65,45 +67,28 @@ pub struct Restored {
 /// # Errors
 /// The backup is damaged, or the directory is not empty or can't be written. After an error the directory is empty. If
 /// the process dies, `serve` refuses the directory and the next restore overwrites it.
-pub fn restore(backup: &Path, data_dir: &Path, node_name: &str, ids: Ids) -> Result<Restored, BackupFault> {
-    // Rejects a file that is no backup before anything is created.
+pub fn restore(backup: &Path, data_dir: &Path, node_name: &str, ids: Ids) -> Result<Restored, RestoreError> {
+    // Rejects a file that isn't a backup before anything is created.
     let reader = BackupReader::open(backup)?;
-    let header = reader.header();
-    BackupFault::check_level(backup, header.feature_level, &header.release)?;
-    let mut dir = DataDir::open_for_restore(data_dir).map_err(BackupFault::disk)?;
-    match fill(reader, backup, &mut dir, node_name, ids) {
+    check_feature_level(backup, reader.header())?;
+    let mut dir = DataDir::open_for_restore(data_dir)?;
+    match fill_directory(reader, backup, &mut dir, node_name, ids) {
         Ok(restored) => {
-            dir.finish_restore().map_err(BackupFault::disk)?;
+            dir.finish_restore()?;
             Ok(restored)
         }
-        Err(fault) => {
+        Err(restore_error) => {
             if let Err(error) = dir.abort_restore() {
                 tracing::warn!(%error, "could not remove the files of the failed restore; the next restore will remove them");
             }
-            Err(fault)
+            Err(restore_error)
         }
     }
 }
 
-type FileReader = BackupReader<std::io::BufReader<std::fs::File>>;
-
-fn fill(
-    reader: FileReader,
-    backup: &Path,
-    dir: &mut DataDir,
-    node_name: &str,
-    ids: Ids,
-) -> Result<Restored, BackupFault> {
-    let header = reader.header().clone();
-    make_log(dir, &header, node_name, ids)?;
-    let (digest, worth) = make_snapshot(reader, backup, dir, node_name, ids)?;
-    let (cluster_id, node_id, node_name) = (ids.cluster_id, ids.node_id, node_name.to_owned());
-    Ok(Restored { header, cluster_id, node_id, node_name, digest, worth })
-}
-
 /// Creates the identity and a log that is purged up to the position of the backup. Its vote has the term of that
 /// position, so that the next term is a later one.
-fn make_log(dir: &mut DataDir, header: &BackupHeader, node_name: &str, ids: Ids) -> Result<(), BackupFault> {
+fn create_log(dir: &mut DataDir, header: &BackupHeader, node_name: &str, ids: Ids) -> Result<(), RestoreError> {
     let identity = Identity {
         cluster_id: Some(ids.cluster_id),
         node_id: ids.node_id,
@@ -111,50 +96,62 @@ fn make_log(dir: &mut DataDir, header: &BackupHeader, node_name: &str, ids: Ids)
         store_uuid: ids.store_uuid,
         node_name: node_name.to_owned(),
     };
-    dir.create(&identity, &LogOptions::new(ids.store_uuid)).map_err(BackupFault::disk)?;
-    let log = RedbLog::open(dir.path(), LogOptions::new(ids.store_uuid)).map_err(BackupFault::disk)?;
+    dir.create(&identity, &LogOptions::new(ids.store_uuid))?;
+    let log = RedbLog::open(dir.path(), LogOptions::new(ids.store_uuid))?;
     let vote = Vote { term: header.last.term, voted_for: Some(ids.node_id), committed: false };
-    log.save_vote(vote).map_err(BackupFault::disk)?;
+    log.save_vote(vote)?;
     log.save_committed(Some(header.last));
-    log.purge(header.last).map_err(BackupFault::disk)?;
-    log.close().map_err(BackupFault::disk)
+    log.purge(header.last)?;
+    Ok(log.close()?)
 }
 
-/// Writes the snapshot, and returns the digest of the state that its records make, and their worth.
-fn make_snapshot(
-    mut reader: FileReader,
+/// Creates the log, and copies the records of the backup into a snapshot while it verifies them.
+fn fill_directory(
+    mut reader: BackupReader<BufReader<File>>,
     backup: &Path,
-    dir: &DataDir,
+    dir: &mut DataDir,
     node_name: &str,
     ids: Ids,
-) -> Result<(u128, Worth), BackupFault> {
+) -> Result<Restored, RestoreError> {
     let header = reader.header().clone();
-    let (store, _) = SnapshotStore::open(&dir.snapshots_path()).map_err(BackupFault::disk)?;
-    let mut writer = store.begin().map_err(BackupFault::disk)?;
+    create_log(dir, &header, node_name, ids)?;
+
+    let (store, _) = SnapshotStore::open(&dir.snapshots_path())?;
+    let mut writer = store.begin()?;
     let mut loader = SnapshotLoader::new(ids.hash_seed);
     let mut expiry = Expiry::at(wall_us());
     while let Some(bytes) = reader.next_record()? {
         let number = writer.records();
-        let faulty = |what: String| BackupFault::content(backup, format!("record {number}: {what}"));
-        let record = decode_record(bytes).map_err(|error| faulty(error.to_string()))?;
+        let record = decode_record(bytes)
+            .map_err(|source| ContentError::UndecodableRecord { number, source }.in_file(backup))?;
         expiry.push(&record);
-        loader.push(record).map_err(|error| faulty(error.to_string()))?;
-        writer.put(bytes).map_err(BackupFault::disk)?;
+        loader.push(record).map_err(|source| ContentError::InvalidRecord { number, source }.in_file(backup))?;
+        writer.put(bytes)?;
     }
-    let state = loader.finish(header.last.index, header.digest).map_err(|e| BackupFault::content(backup, e))?;
+    let state = loader
+        .finish(header.last.index, header.digest)
+        .map_err(|error| ContentError::InvalidState(error).in_file(backup))?;
     let digest = state.digest();
     drop(state);
+
+    // The address isn't known before the node starts.
     let node = MemberNode { name: node_name.to_owned(), addr: String::new() };
-    let voters = vec![BTreeSet::from([ids.node_id])];
-    let membership = Membership::new(voters, BTreeMap::from([(ids.node_id, node)])).map_err(BackupFault::disk)?;
+    let membership = single_voter(ids.node_id, node)?;
     let manifest = SnapshotManifest {
         cluster_id: ids.cluster_id,
         last: Some(header.last),
-        membership: entry_codec::encode_members(Some(header.last), &membership).map_err(BackupFault::disk)?,
+        membership: entry_codec::encode_members(Some(header.last), &membership)?,
         records: writer.records(),
         digest: header.digest,
         taken_at_us: header.time_us,
     };
-    snapshot_codec::publish(writer, manifest).map_err(BackupFault::disk)?;
-    Ok((digest, expiry.worth()))
+    snapshot_codec::publish(writer, manifest)?;
+    Ok(Restored {
+        header,
+        cluster_id: ids.cluster_id,
+        node_id: ids.node_id,
+        node_name: node_name.to_owned(),
+        digest,
+        worth: expiry.worth(),
+    })
 }

@@ -1,7 +1,5 @@
-//! Takes a backup of a running node: writes the index into an unlinked temporary file, then sends that file at the pace
-//! of the receiver.
-//!
-//! So a slow receiver needs no memory and does not delay snapshots.
+//! Takes a backup of a running node: writes the index into an unlinked temporary file, the *spool*, and then sends that
+//! file at the pace of the receiver. A slow receiver therefore needs no memory, and doesn't delay snapshots.
 
 use crate::consensus::state_machine::{RESTART_PAUSE, SLICE_ENTRIES};
 use crate::context::Context;
@@ -28,11 +26,12 @@ const PART_BYTES: usize = 256 << 10;
 const PARTS_AHEAD: usize = 4;
 /// Attempts to write the index.
 const MAX_ATTEMPTS: u32 = 8;
-/// Number of times that the limit of pre-images is doubled after too many changes.
+/// An attempt fails if it has to keep the old values (pre-images) of too many changed entries. That limit is then
+/// doubled, up to this many times.
 const MAX_DOUBLINGS: u32 = 3;
 /// Longest wait of a backup for a snapshot to be finished.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(600);
-/// Interval of checking for that.
+/// Interval at which a backup checks whether that snapshot is finished.
 const IDLE_POLL: Duration = Duration::from_millis(50);
 /// Longest time in which the caller may accept or send no data.
 pub(super) const MAX_STALL: Duration = Duration::from_secs(60);
@@ -69,11 +68,11 @@ impl Backups {
         let (parts, receive) = mpsc::channel(PARTS_AHEAD);
         let context = self.context.clone();
         tokio::spawn(async move {
-            let taken = context.stopping.run_until_cancelled(take(&context, &parts)).await;
+            let taken = context.stopping.run_until_cancelled(spool_and_send(&context, &parts)).await;
             if let Err(status) = taken.unwrap_or_else(|| Err(Status::unavailable("this node is stopping"))) {
                 tracing::warn!(code = ?status.code(), why = status.message(), "backup failed");
                 // Fails if the receiver is gone.
-                let _gone = parts.send(Err(status)).await;
+                _ = parts.send(Err(status)).await;
             }
             drop(one_at_a_time);
         });
@@ -81,13 +80,21 @@ impl Backups {
     }
 }
 
-fn backup_header(context: &Context, cluster_id: u128, point: &SnapshotPoint) -> Result<BackupHeader, Status> {
+/// The node of which a backup is taken.
+pub(super) struct Source<'a> {
+    pub(super) state: &'a ApplyHandle,
+    pub(super) cluster_id: u128,
+    pub(super) node_name: &'a str,
+    pub(super) spool_path: &'a Path,
+}
+
+fn backup_header(source: &Source<'_>, point: &SnapshotPoint) -> Result<BackupHeader, Status> {
     let last = point.at.ok_or_else(|| Status::failed_precondition("nothing was applied on this node yet"))?;
     let membership = entry_codec::encode_members(point.membership_at, &point.membership);
     Ok(BackupHeader {
-        cluster_id,
+        cluster_id: source.cluster_id,
         last,
-        membership: membership.map_err(|e| Status::internal(e.to_string()))?,
+        membership: membership.map_err(internal)?,
         digest: point.digest,
         time_us: point.time_us,
         taken_at_us: wall_us(),
@@ -97,26 +104,23 @@ fn backup_header(context: &Context, cluster_id: u128, point: &SnapshotPoint) -> 
         dead_entries: point.totals.dead_entries,
         stats_rows: point.totals.stats_rows,
         sessions: point.totals.sessions,
-        node_name: context.config.node_name.clone(),
+        node_name: source.node_name.to_owned(),
         release: env!("CARGO_PKG_VERSION").into(),
     })
 }
 
-async fn take(context: &Context, parts: &PartSender) -> Result<(), Status> {
+async fn spool_and_send(context: &Context, parts: &PartSender) -> Result<(), Status> {
     let cluster_id = context.raft().map(|(me, _)| me.cluster_id).ok_or_else(|| {
         Status::failed_precondition(format!("this node belongs to no cluster yet: {}", context.readiness().1))
     })?;
     check_disk_space(context)?;
     let path = context.config.data_dir.join(SPOOL_NAME);
+    let source = Source { state: &context.state, cluster_id, node_name: &context.config.node_name, spool_path: &path };
     let mut preimage_limit = context.config.limits.snapshot_preimage_entries;
     let max_preimage_limit = preimage_limit.saturating_mul(1 << MAX_DOUBLINGS);
     for _ in 0..MAX_ATTEMPTS {
         let point = begin(&context.state, preimage_limit, parts).await?;
-        let header = backup_header(context, cluster_id, &point)?;
-        let (state, at, spool, parts) = (context.state.clone(), point.clone(), path.clone(), parts.clone());
-        let walked = tokio::task::spawn_blocking(move || write_spool(&state, &at, &header, &spool, &parts)).await;
-        context.state.end_snapshot(&point).await;
-        match walked.map_err(|e| Status::internal(e.to_string()))?.map_err(|e| spool_status(&path, &e))? {
+        match spool(&source, &point, parts).await? {
             SpoolResult::Complete(file) => {
                 tracing::info!(
                     index = point.at.map(|pos| pos.index),
@@ -125,7 +129,7 @@ async fn take(context: &Context, parts: &PartSender) -> Result<(), Status> {
                 );
                 let parts = parts.clone();
                 let sent = tokio::task::spawn_blocking(move || send_file(file, &parts)).await;
-                return sent.map_err(|e| Status::internal(e.to_string()))?.map_err(|e| spool_status(&path, &e));
+                return sent.map_err(internal)?.map_err(|e| spool_status(&path, &e));
             }
             SpoolResult::TooManyChanges => preimage_limit = preimage_limit.saturating_mul(2).min(max_preimage_limit),
             SpoolResult::Preempted => {}
@@ -138,7 +142,23 @@ async fn take(context: &Context, parts: &PartSender) -> Result<(), Status> {
     )))
 }
 
-/// Starts to read the index, when no snapshot is being written.
+/// Writes the snapshot that was begun at `point` into a spool, and ends the snapshot.
+pub(super) async fn spool(
+    source: &Source<'_>,
+    point: &SnapshotPoint,
+    parts: &PartSender,
+) -> Result<SpoolResult, Status> {
+    let header = backup_header(source, point)?;
+    let state = source.state.clone();
+    let task_point = point.clone();
+    let path = source.spool_path.to_owned();
+    let parts = parts.clone();
+    let written = tokio::task::spawn_blocking(move || write_spool(&state, &task_point, &header, &path, &parts)).await;
+    source.state.end_snapshot(point).await;
+    written.map_err(internal)?.map_err(|error| spool_status(source.spool_path, &error))
+}
+
+/// Waits until no other snapshot is being written, and begins the snapshot for a backup.
 async fn begin(state: &ApplyHandle, preimage_limit: usize, parts: &PartSender) -> Result<SnapshotPoint, Status> {
     let began = tokio::time::Instant::now();
     while began.elapsed() < MAX_IDLE_WAIT && !parts.is_closed() {
@@ -167,6 +187,7 @@ fn check_disk_space(context: &Context) -> Result<(), Status> {
     }
 }
 
+/// Converts an error of [`write_spool`] or [`send_file`] to the status for the receiver.
 fn spool_status(path: &Path, error: &io::Error) -> Status {
     let message = format!("{}: {error}", path.display());
     match error.kind() {
@@ -188,6 +209,7 @@ pub(super) enum SpoolResult {
     Preempted,
 }
 
+/// Writes the snapshot that was begun at `point` into a new spool. Blocking.
 pub(super) fn write_spool(
     state: &ApplyHandle,
     point: &SnapshotPoint,
@@ -206,14 +228,14 @@ pub(super) fn write_spool(
             Ok(slice) => slice,
             Err(SliceError::TooManyChanges) => return Ok(SpoolResult::TooManyChanges),
             Err(SliceError::Aborted) => return Ok(SpoolResult::Preempted),
-            Err(SliceError::ThreadEnded) => return Err(io::Error::other("the index thread has ended")),
+            Err(error @ SliceError::ThreadEnded) => return Err(io::Error::other(error)),
         };
         for record in &slice.records {
             writer.put(&encode_record(record)?).map_err(into_io_error)?;
         }
         walked += SLICE_ENTRIES as u64;
-        // Progress for the receiver; may be lost.
-        let _full = parts.try_send(Ok(wire::BackupPart { data: Vec::new(), walked_entries: walked }));
+        // A part without data reports the progress. It is dropped if the channel is full.
+        _ = parts.try_send(Ok(wire::BackupPart { data: Vec::new(), walked_entries: walked }));
         if slice.done {
             break;
         }
@@ -222,8 +244,8 @@ pub(super) fn write_spool(
     spool.into_inner().map(SpoolResult::Complete).map_err(io::IntoInnerError::into_error)
 }
 
-/// Creates a file that is removed when it is closed or the process dies. Reuses one that was left before it was
-/// unlinked.
+/// Creates a file that is removed when it is closed or the process dies. Overwrites a file that a crash has left
+/// at `path`.
 pub(super) fn unlinked_file(path: &Path) -> io::Result<File> {
     let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
     std::fs::remove_file(path)?;
@@ -233,10 +255,11 @@ pub(super) fn unlinked_file(path: &Path) -> io::Result<File> {
 fn into_io_error(error: BackupError) -> io::Error {
     match error {
         BackupError::Io { source, .. } => source,
-        other => io::Error::other(other.to_string()),
+        other => io::Error::other(other),
     }
 }
 
+/// Sends a spool in parts. Blocking.
 fn send_file(mut file: File, parts: &PartSender) -> io::Result<()> {
     file.rewind()?;
     let runtime = tokio::runtime::Handle::current();
@@ -252,4 +275,8 @@ fn send_file(mut file: File, parts: &PartSender) -> io::Result<()> {
             Err(SendTimeoutError::Closed(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
         }
     }
+}
+
+pub(super) fn internal(error: impl ToString) -> Status {
+    Status::internal(error.to_string())
 }

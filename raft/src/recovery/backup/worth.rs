@@ -1,10 +1,10 @@
-//! What a backup is worth at some time: its age, and the entries that have expired.
+//! Determines the age of a backup, and how many of its entries have expired since it was taken.
 
 use prefixd_index::SnapshotRecord;
 use prefixd_index::policy::PolicySet;
 use prefixd_index::restore::last_known_us;
 
-/// The age of a backup and its consequence.
+/// The age of a backup and the number of its expired entries.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Worth {
     /// Age in microseconds.
@@ -17,26 +17,28 @@ pub struct Worth {
 #[derive(Default)]
 pub(super) struct Expiry {
     now_us: u64,
+    /// Cluster time at which the backup was taken.
     backup_us: u64,
     expired_entries: u64,
-    /// The default time to live of the cluster that gets the backup; else that of the backup.
+    /// The default time to live of the running cluster, or else of the backup once its header was read.
     default_ttl_us: Option<u64>,
-    /// The policies of that cluster, if they stay.
+    /// The policies of the running cluster, if the restore doesn't replace them.
     pub(super) kept_policies: Option<PolicySet>,
     pub(super) backup_policies: PolicySet,
 }
 
 impl Expiry {
-    /// Counts as of this time, by the settings in the backup.
+    /// Counts the entries that have expired at `now_us` under the settings in the backup.
     pub(super) fn at(now_us: u64) -> Self {
         Self { now_us, ..Self::default() }
     }
 
-    /// Counts by the settings of a running cluster.
+    /// Counts the entries that have expired at `now_us` under the settings of a running cluster.
     pub(super) fn in_cluster(now_us: u64, default_ttl_us: u64, kept_policies: Option<PolicySet>) -> Self {
         Self { default_ttl_us: Some(default_ttl_us), kept_policies, ..Self::at(now_us) }
     }
 
+    /// Processes the next record of the backup.
     pub(super) fn push(&mut self, record: &SnapshotRecord) {
         match record {
             SnapshotRecord::Header(header) => {
@@ -63,10 +65,12 @@ impl Expiry {
         self.has_expired(tenant, self.backup_us)
     }
 
+    /// True if an entry that was last known to be cached at `known_us` has expired.
     fn has_expired(&self, tenant: &str, known_us: u64) -> bool {
         let policies = &self.kept_policies.as_ref().unwrap_or(&self.backup_policies).policies;
-        let own_ttl_us = policies.get(tenant).and_then(|policy| policy.ttl_us).filter(|ttl_us| *ttl_us > 0);
-        own_ttl_us.or(self.default_ttl_us).is_some_and(|ttl_us| self.now_us.saturating_sub(known_us) >= ttl_us)
+        let tenant_ttl_us = policies.get(tenant).and_then(|policy| policy.ttl_us).filter(|ttl_us| *ttl_us > 0);
+        let Some(ttl_us) = tenant_ttl_us.or(self.default_ttl_us) else { return false };
+        self.now_us.saturating_sub(known_us) >= ttl_us
     }
 
     pub(super) fn worth(&self) -> Worth {

@@ -148,7 +148,13 @@ pub(super) async fn spool(
     point: &SnapshotPoint,
     parts: &PartSender,
 ) -> Result<SpoolResult, Status> {
-    let header = backup_header(source, point)?;
+    let header = match backup_header(source, point) {
+        Ok(header) => header,
+        Err(status) => {
+            source.state.end_snapshot(point).await;
+            return Err(status);
+        }
+    };
     let state = source.state.clone();
     let task_point = point.clone();
     let path = source.spool_path.to_owned();

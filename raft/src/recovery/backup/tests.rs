@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::entry_codec::{self, encode_command};
-use crate::recovery::backup::take::{SpoolResult, write_spool};
+use crate::recovery::backup::take::{Source, SpoolResult, spool, write_spool};
 use crate::runtime::wall_us;
 use crate::state::apply_thread::{AppliedState, ApplyHandle};
 use crate::suite::{PATIENCE, config, ready, started};
@@ -319,4 +319,15 @@ async fn takes_consistent_backups_under_load_one_at_a_time() {
     stop.store(true, Ordering::SeqCst);
     assert!(load.await.unwrap() > 0);
     node.stop().await;
+}
+
+#[tokio::test]
+async fn a_refused_backup_does_not_block_the_next() {
+    let state = ApplyHandle::start(AppliedState::empty(1), &crate::Limits::default(), |_| {}).unwrap();
+    let source = Source { state: &state, cluster_id: CLUSTER, node_name: "n1", spool_path: "unused".as_ref() };
+    let (parts, _receiver) = tokio::sync::mpsc::channel(1);
+    let point = state.begin_snapshot_if_idle(1_000).await.unwrap().unwrap();
+    let refused = spool(&source, &point, &parts).await.err().unwrap();
+    assert_eq!(refused.message(), "nothing was applied on this node yet");
+    assert!(state.begin_snapshot_if_idle(1_000).await.unwrap().is_some());
 }

@@ -1,14 +1,17 @@
-//! Decides whether `recover` may turn a disk into a cluster of its own. Pure.
+//! Decides whether `recover` may turn a disk into a cluster of its own. Does no IO.
 //!
-//! A recovery loses everything that only other disks hold, and no other disk of the old cluster can join the new one. So it is
-//! allowed only when a quorum is lost for good.
+//! A recovery loses everything that only other disks hold, and no other disk of the old cluster can join the new one.
+//! So it is allowed only when a quorum is lost for good.
 
 use crate::member::{Member, quorum};
 use prefixd_storage::LogPos;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// State of a voter, as far as `recover` could find out.
-#[derive(Clone, Debug, PartialEq, Eq)]
+const CERTIFICATE_ADVICE: &str = ". A node that accepts connections without answering may require this node's \
+                                  certificate: --node-tls-cert-file, --node-tls-key-file, --node-tls-ca-file";
+
+/// State of a member, as far as `recover` could find out.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum PeerLiveness {
     /// Answers with the disk that the membership names.
     Alive,
@@ -26,7 +29,7 @@ pub enum PeerLiveness {
     DeclaredLost,
 }
 
-/// What decides between the disks of a cluster.
+/// The identity of a disk and the end of its log, by which the disks of a cluster are compared.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct DiskPosition {
     pub(crate) cluster_id: Option<u128>,
@@ -41,14 +44,19 @@ impl PeerLiveness {
         match found.cluster_id {
             Some(other) if Some(other) != own.cluster_id => Self::InOtherCluster(other),
             Some(_) if found.last > own.last => Self::Ahead,
-            // A founder that has only promised the cluster so far will adopt it.
+            // This includes a founding member that has promised to join the cluster, but hasn't stored its id yet.
             _ if found.node_id == member.node_id => Self::Alive,
             _ => Self::DiskLost,
         }
     }
+
+    /// True if a process runs that may have the disk of the member.
+    fn may_be_running(self) -> bool {
+        matches!(self, Self::Alive | Self::Ahead | Self::NotResponding)
+    }
 }
 
-/// Result of [`assess`].
+/// Result of [`assess`], with an explanation for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryAssessment {
     /// Recovery is pointless or would lose more than necessary. Never done.
@@ -59,8 +67,8 @@ pub enum RecoveryAssessment {
     Lost(String),
 }
 
-/// Decides whether the disk `node_id` of `cluster_id` may become a cluster of its own, given the state of the other members by
-/// id. A voter of unknown state forbids it: recovering beside it could split the cluster.
+/// Decides whether the disk `node_id` of `cluster_id` may become a cluster of its own, given the state of the other
+/// members by id. A voter of unknown state forbids the recovery, which could otherwise split the cluster.
 pub fn assess(
     cluster_id: Option<u128>,
     node_id: u64,
@@ -69,8 +77,8 @@ pub fn assess(
 ) -> RecoveryAssessment {
     let Some(cluster_id) = cluster_id else {
         return RecoveryAssessment::Refuse(
-            "this disk belongs to no cluster, so there is nothing to recover; start it with `prefixd serve`, or recover the \
-             disk of another node"
+            "this disk belongs to no cluster, so there is nothing to recover; start it with `prefixd serve`, or \
+             recover the disk of another node"
                 .into(),
         );
     };
@@ -81,66 +89,86 @@ pub fn assess(
         ));
     }
     let own = members.iter().find(|member| member.node_id == node_id);
-    if voters.len() == 1 && own.is_some_and(|member| member.voter) {
+    let is_voter = own.is_some_and(|member| member.voter);
+    if is_voter && voters.len() == 1 {
         return RecoveryAssessment::Refuse(format!(
             "this disk is the only voter of cluster {cluster_id:032x}, so nothing is lost; start it with `prefixd serve`"
         ));
     }
-    let others: Vec<(&str, PeerLiveness)> = voters
-        .iter()
-        .filter(|voter| voter.node_id != node_id)
-        .map(|voter| {
-            let state = liveness.get(&voter.node_id).cloned().unwrap_or(PeerLiveness::Unknown);
-            (voter.name.as_str(), state)
-        })
-        .collect();
-    let described: Vec<String> = others.iter().map(|(name, state)| format!("{name} {}", describe(state))).collect();
-    let described = described.join(", ");
-    // While a disk replaces another one, their name has two voters, of which each quorum needs only one.
-    let needed = quorum(BTreeSet::from_iter(voters.iter().map(|voter| &voter.name)).len());
-    let may_live =
-        |state: &PeerLiveness| matches!(state, PeerLiveness::Alive | PeerLiveness::Ahead | PeerLiveness::NotResponding);
-    let alive = others.iter().filter(|(_, state)| may_live(state)).count() + voters.len() - others.len();
-    if alive >= needed {
-        let certificate = match others.iter().any(|(_, state)| *state == PeerLiveness::NotResponding) {
-            true => {
-                ". A node that accepts connections without answering may require this node's certificate: \
-                 --node-tls-cert-file, --node-tls-key-file, --node-tls-ca-file"
-            }
-            false => "",
-        };
+
+    let others = other_voters(&voters, node_id, liveness);
+    let described = describe_voters(&others);
+    // While a new disk replaces a lost disk, both are voters under one name, and a quorum needs only one of them.
+    let names: BTreeSet<&String> = voters.iter().map(|voter| &voter.name).collect();
+    let needed = quorum(names.len());
+    let running = others.iter().filter(|voter| voter.state.may_be_running()).count();
+    if running + usize::from(is_voter) >= needed {
+        let is_any_silent = others.iter().any(|voter| voter.state == PeerLiveness::NotResponding);
+        let advice = if is_any_silent { CERTIFICATE_ADVICE } else { "" };
         return RecoveryAssessment::Healthy(format!(
-            "cluster {cluster_id:032x} has a quorum together with this node ({described}; {needed} of {} voters needed): run this \
-             node with `prefixd serve` instead. Recovering it would create a second cluster{certificate}",
+            "cluster {cluster_id:032x} has a quorum together with this node ({described}; {needed} of {} voters \
+             needed): run this node with `prefixd serve` instead. Recovering it would create a second cluster{advice}",
             voters.len(),
         ));
     }
-    if let Some(why) = members.iter().find_map(|member| objection(&member.name, liveness.get(&member.node_id)?)) {
-        return RecoveryAssessment::Healthy(why);
+    for member in members {
+        if let Some(&state) = liveness.get(&member.node_id)
+            && let Some(why) = objection(&member.name, state)
+        {
+            return RecoveryAssessment::Healthy(why);
+        }
     }
     let unknown: Vec<&str> =
-        others.iter().filter(|(_, state)| *state == PeerLiveness::Unknown).map(|(name, _)| *name).collect();
+        others.iter().filter(|voter| voter.state == PeerLiveness::Unknown).map(|voter| voter.name).collect();
     if !unknown.is_empty() {
         return RecoveryAssessment::Healthy(format!(
-            "cluster {cluster_id:032x} may be intact ({described}). Start these nodes, or check --peers if they are running. Only if \
-             their disks are destroyed, add --lost={}",
+            "cluster {cluster_id:032x} may be intact ({described}). Start these nodes, or check --peers if they are \
+             running. Only if their disks are destroyed, add --lost={}",
             unknown.join(",")
         ));
     }
-    let role = match own {
-        Some(member) if member.voter => "a voter",
-        Some(_) => "only a learner and may lack acknowledged writes; prefer the disk of a voter",
-        None => "no longer a member and lacks all writes since its removal; prefer another disk",
-    };
+
+    let role = describe_role(own);
     RecoveryAssessment::Lost(format!(
         "cluster {cluster_id:032x} needs {needed} of {} voters ({described}); this disk is {role}. Data that exists \
-         only on the lost disks will be lost, and other disks of this cluster must be emptied before they can join the new one",
+         only on the lost disks will be lost, and other disks of this cluster must be emptied before they can join the \
+         new one",
         voters.len()
     ))
 }
 
+/// A voter other than the disk that is assessed.
+struct OtherVoter<'a> {
+    name: &'a str,
+    state: PeerLiveness,
+}
+
+fn other_voters<'a>(voters: &[&'a Member], own_id: u64, liveness: &BTreeMap<u64, PeerLiveness>) -> Vec<OtherVoter<'a>> {
+    let mut others = Vec::new();
+    for voter in voters.iter().filter(|voter| voter.node_id != own_id) {
+        let state = liveness.get(&voter.node_id).copied().unwrap_or(PeerLiveness::Unknown);
+        others.push(OtherVoter { name: &voter.name, state });
+    }
+    others
+}
+
+fn describe_voters(voters: &[OtherVoter<'_>]) -> String {
+    let described: Vec<String> =
+        voters.iter().map(|voter| format!("{} {}", voter.name, describe(voter.state))).collect();
+    described.join(", ")
+}
+
+/// Describes the role of the assessed disk, given its entry in the membership.
+fn describe_role(own: Option<&Member>) -> &'static str {
+    match own {
+        Some(member) if member.voter => "a voter",
+        Some(_) => "only a learner and may lack acknowledged writes; prefer the disk of a voter",
+        None => "no longer a member and lacks all writes since its removal; prefer another disk",
+    }
+}
+
 /// Returns why the state of a member forbids the recovery of another disk.
-fn objection(name: &str, state: &PeerLiveness) -> Option<String> {
+fn objection(name: &str, state: PeerLiveness) -> Option<String> {
     let advice = match state {
         PeerLiveness::Ahead => return Some(format!("{name} has newer data: recover that node instead")),
         PeerLiveness::InOtherCluster(_) => "if that node was recovered, start this one with an empty data directory",
@@ -150,7 +178,7 @@ fn objection(name: &str, state: &PeerLiveness) -> Option<String> {
     Some(format!("{name} {}: {advice}", describe(state)))
 }
 
-fn describe(state: &PeerLiveness) -> String {
+fn describe(state: PeerLiveness) -> String {
     match state {
         PeerLiveness::Alive | PeerLiveness::Ahead => "is alive".into(),
         PeerLiveness::DiskLost => "has lost its disk".into(),

@@ -4,7 +4,6 @@ use prefixd_index::RankConfig;
 use prefixd_index::command::ClusterMeta;
 use prefixd_net::tls::NodeTls;
 use prefixd_proto::policy::PolicySource;
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -165,36 +164,4 @@ pub struct NodeConfig {
     pub policy_source: PolicySource,
     /// True for a single node that routes requests. It starts and stays ready even if its disk can't be used.
     pub standalone: bool,
-}
-
-/// Error of a node's start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The data directory can't be used. The message says what to do.
-    #[error("{0}")]
-    Disk(String),
-    /// Files of the data directory are damaged or missing.
-    #[error("{0}")]
-    Damaged(String),
-    /// The data directory can't be read or written. Its content may be intact.
-    #[error("{0}")]
-    DiskFailed(String),
-    /// The node port can't be served.
-    #[error("node port: {0}")]
-    Port(std::io::Error),
-    /// The configuration contradicts itself.
-    #[error("{0}")]
-    Config(String),
-}
-
-impl StartError {
-    /// [`StartError::DiskFailed`] with the text of another error.
-    pub(crate) fn disk_failed(error: impl fmt::Display) -> Self {
-        Self::DiskFailed(error.to_string())
-    }
-
-    /// [`StartError::Disk`] with the text of another error.
-    pub(crate) fn disk(error: impl fmt::Display) -> Self {
-        Self::Disk(error.to_string())
-    }
 }

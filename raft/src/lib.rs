@@ -37,7 +37,7 @@ mod transport;
 mod types;
 mod write;
 
-pub use config::{BootstrapMode, DefaultAck, Limits, NodeConfig, Peer, StartError, Timing};
+pub use config::{BootstrapMode, DefaultAck, Limits, NodeConfig, Peer, Timing};
 pub use context::staleness::UNKNOWN_STALE_MS;
 pub use entry_codec::{FEATURE_MAX, decode_command, encode_command};
 pub use member::Member;
@@ -45,6 +45,7 @@ pub use membership::change_rules::MEMBERS_MAX;
 pub use node::Node;
 pub use node::admin_extension::AdminExtension;
 pub use node::live_channel::MemberCallError;
+pub use node::start::StartError;
 pub use node::stop::ReleaseError;
 pub use node_status::{DiskCondition, Histogram, NodeFigures, NodeStatus, Role};
 pub use recovery::assessment::{PeerLiveness, RecoveryAssessment};

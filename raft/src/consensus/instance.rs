@@ -11,6 +11,7 @@ use crate::state::apply_thread::RaftInstanceGuard;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::types::TypeConfig;
 use arc_swap::ArcSwapOption;
+use openraft::error::Fatal;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +20,27 @@ use std::time::Duration;
 const MAX_APPEND_ENTRIES: u64 = 1_024;
 /// Time limit for all tasks of a stopped instance to release the index.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval of the checks whether they have.
+/// Interval at which a stop checks whether the index is released.
 const STOP_POLL: Duration = Duration::from_millis(5);
+/// openraft's time limit for the installation of a snapshot.
+const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// openraft's handle with this crate's types.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
+/// The reason why a Raft instance didn't start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartRaftError {
+    #[error(transparent)]
+    Config(#[from] openraft::ConfigError),
+    #[error(transparent)]
+    Fatal(#[from] Box<Fatal<TypeConfig>>),
+}
+
+/// Tasks of a stopped instance were still running after [`STOP_TIMEOUT`].
+#[derive(Debug, thiserror::Error)]
+#[error("a stopped Raft instance does not release the index")]
+pub(crate) struct StopTimedOut;
 
 /// The running Raft instance, if any, with the identity that it uses.
 #[derive(Default)]
@@ -44,25 +61,25 @@ impl RaftInstance {
         network: Network,
         log: RaftLog,
         mut machine: StateMachine,
-    ) -> Result<Raft, String> {
+    ) -> Result<Raft, StartRaftError> {
         let me = network.me.clone();
         machine.state = machine.state.for_new_instance();
         *self.guard.lock() = machine.state.instance_guard();
-        let config = Arc::new(config(timing).validate().map_err(|e| e.to_string())?);
-        let raft = Raft::new(me.node_id, config, network, log, machine).await.map_err(|e| e.to_string())?;
+        let config = Arc::new(config(timing).validate()?);
+        let raft = Raft::new(me.node_id, config, network, log, machine).await.map_err(Box::new)?;
         self.current.store(Some(Arc::new((me, raft.clone()))));
         Ok(raft)
     }
 
     /// Stops the instance. Afterwards none of its tasks touches the index or the log.
-    pub(crate) async fn stop(&self) -> Result<(), String> {
-        let timed_out = || "a stopped Raft instance does not release the index".to_owned();
+    pub(crate) async fn stop(&self) -> Result<(), StopTimedOut> {
         if let Some(current) = self.current.swap(None) {
-            let stopped = tokio::time::timeout(STOP_TIMEOUT, current.1.shutdown()).await;
-            // The reason is known: the log has failed.
-            stopped
-                .map_err(|_| timed_out())?
-                .unwrap_or_else(|error| tracing::debug!(%error, "Raft had already stopped"));
+            let (_, raft) = &*current;
+            let shutdown = tokio::time::timeout(STOP_TIMEOUT, raft.shutdown()).await.map_err(|_| StopTimedOut)?;
+            if let Err(error) = shutdown {
+                // The failure of the log, which has stopped Raft, was already reported.
+                tracing::debug!(%error, "Raft had already stopped");
+            }
         }
         let guard = std::mem::take(&mut *self.guard.lock());
         let released = async {
@@ -70,10 +87,11 @@ impl RaftInstance {
                 tokio::time::sleep(STOP_POLL).await;
             }
         };
-        tokio::time::timeout(STOP_TIMEOUT, released).await.map_err(|_| timed_out())
+        tokio::time::timeout(STOP_TIMEOUT, released).await.map_err(|_| StopTimedOut)
     }
 }
 
+/// Returns openraft's configuration, which the simulation uses too.
 pub(crate) fn config(timing: &Timing) -> openraft::Config {
     let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {
@@ -83,7 +101,7 @@ pub(crate) fn config(timing: &Timing) -> openraft::Config {
         heartbeat_min_interval: Some(millis(timing.heartbeat / 2)),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
-        install_snapshot_timeout: 60_000,
+        install_snapshot_timeout: millis(INSTALL_SNAPSHOT_TIMEOUT),
         max_payload_entries: MAX_APPEND_ENTRIES,
         // This crate's own background task triggers snapshots and purges, because it counts bytes as well as entries.
         snapshot_policy: openraft::SnapshotPolicy::Never,

@@ -1,6 +1,7 @@
 //! Start on a full disk: serve lookups from the newest snapshot, retry opening the log until there is space, then
 //! join the cluster. Nothing but these attempts writes to the disk.
 
+use crate::disk::error::ReopenError;
 use crate::disk::storage::Storage;
 use crate::disk_space::DiskSpace;
 use crate::retry::Backoff;
@@ -8,58 +9,51 @@ use prefixd_storage::{
     DataDirError, DirProblem, FailureKind, Identity, LogError, LogOptions, LogPos, LogRecord, LogState, LogStats,
     LogStore, OnDurable, RedbLog, StorageFailure, Vote,
 };
+use std::error::Error;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Error from opening the log.
-#[derive(Debug)]
-pub(crate) enum OpenLogError {
-    /// The disk is still full: try again.
-    DiskFull(String),
-    /// This process can't go on with the log.
-    Fatal(String),
-}
-
-/// Opened log, or a placeholder that refuses every write until there is space to open the log.
-pub(crate) fn log_or_placeholder(log: Result<RedbLog, String>, disk_space: &DiskSpace) -> Arc<dyn LogStore> {
-    match log {
-        Ok(log) => Arc::new(log),
-        Err(why) if disk_space.has_failed() => Arc::new(UnopenedLog(why)),
-        Err(why) => {
-            disk_space.log_failed_disk_full(why.clone());
-            Arc::new(UnopenedLog(why))
-        }
+/// Returns the opened log, or else a placeholder that refuses every write. Unless the disk was given up, the error
+/// counts as a full disk, so that the log is opened later.
+pub(crate) fn log_or_placeholder(log: Result<RedbLog, impl Error>, disk_space: &DiskSpace) -> Arc<dyn LogStore> {
+    let detail = match log {
+        Ok(log) => return Arc::new(log),
+        Err(error) => error.to_string(),
+    };
+    if !disk_space.has_failed() {
+        disk_space.log_failed_disk_full(detail.clone());
     }
+    let failure = StorageFailure { kind: FailureKind::DiskFull, operation: "opening the log".into(), detail };
+    Arc::new(UnopenedLog { failure: Arc::new(failure) })
 }
 
 /// Waits until the log can be opened for the first time, and opens it.
-pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(), String> {
+pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenError> {
     let context = &storage.context;
     let (failures, why) = context.disk_space.last_disk_full();
     let dir = context.config.data_dir.display();
     tracing::error!(
         why,
-        "started on a full disk: lookups are answered from the newest snapshot; the log will be opened once there is space on \
-         the file system of {dir}"
+        "started on a full disk: lookups are answered from the newest snapshot; the log will be opened once there is \
+         space on the file system of {dir}"
     );
     context.waiting.send_replace(format!("started on a full disk, free some space on the file system of {dir}: {why}"));
     let log = loop {
-        match first_opening(storage).await {
+        match try_open(storage).await {
             Ok(log) => break log,
-            Err(OpenLogError::Fatal(why)) => return Err(why),
-            Err(OpenLogError::DiskFull(why)) => tracing::debug!(why, "not enough space to open the log yet"),
+            Err(error) if error.is_disk_full() => {
+                tracing::debug!(why = error.to_string(), "not enough space to open the log yet")
+            }
+            Err(error) => return Err(error),
         }
         tokio::time::sleep(backoff.pause(rand::random())).await;
     };
     let purged = log.state().purged.map_or(0, |pos| pos.index);
     let applied = context.state.published.applied_index();
     if purged > applied {
-        return Err(format!(
-            "the log is purged up to index {purged}, but the snapshot that was loaded on the full disk only reaches {applied}: \
-             start this node again, now that there is space"
-        ));
+        return Err(ReopenError::SnapshotTooOld { purged, applied });
     }
     storage.log.replace(storage.log.current().with_store(Arc::new(log)));
     context.disk_space.log_reopened(failures);
@@ -69,43 +63,34 @@ pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(),
     Ok(())
 }
 
-async fn first_opening(storage: &Storage) -> Result<RedbLog, OpenLogError> {
+async fn try_open(storage: &Storage) -> Result<RedbLog, ReopenError> {
     let dir = storage.context.config.data_dir.clone();
     let options = storage.log_callbacks.options(storage.store_uuid, &storage.context.config.limits);
-    let opened = tokio::task::spawn_blocking(move || load(&dir, options)).await;
-    let opened =
-        opened.unwrap_or_else(|e| Err(OpenLogError::Fatal(format!("opening the log failed unexpectedly: {e}"))));
-    let (incarnation, log) = opened?;
-    storage.incarnation.store(incarnation, Ordering::Relaxed);
+    let (identity, log) = tokio::task::spawn_blocking(move || load(&dir, options)).await??;
+    storage.incarnation.store(identity.incarnation, Ordering::Relaxed);
     Ok(log)
 }
 
-/// Does the same as [`prefixd_storage::DataDir::load`], for a directory that this process has already locked.
-/// Blocking.
-fn load(dir: &Path, options: LogOptions) -> Result<(u64, RedbLog), OpenLogError> {
+/// Counts this start in the identity and opens the log, like [`prefixd_storage::DataDir::load`], but in a directory that
+/// this process has already locked. Blocking.
+fn load(dir: &Path, options: LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
     let path = dir.join("identity");
-    let read = || -> Result<(u64, RedbLog), DataDirError> {
-        let found = Identity::read(&path)?;
-        let mut identity =
-            found.ok_or(DataDirError::WrongState { path: path.clone(), problem: DirProblem::IdentityLost })?;
-        identity.incarnation += 1;
-        identity.write(&path)?;
-        Ok((identity.incarnation, RedbLog::open(dir, options)?))
+    let Some(mut identity) = Identity::read(&path)? else {
+        return Err(DataDirError::WrongState { path, problem: DirProblem::IdentityLost });
     };
-    read().map_err(|error| match error.is_disk_full() {
-        true => OpenLogError::DiskFull(error.to_string()),
-        false => OpenLogError::Fatal(error.to_string()),
-    })
+    identity.incarnation += 1;
+    identity.write(&path)?;
+    Ok((identity, RedbLog::open(dir, options)?))
 }
 
 /// Placeholder for a log that couldn't be opened.
-struct UnopenedLog(String);
+struct UnopenedLog {
+    failure: Arc<StorageFailure>,
+}
 
 impl UnopenedLog {
     fn refuse<T>(&self) -> Result<T, LogError> {
-        let failure =
-            StorageFailure { kind: FailureKind::DiskFull, operation: "opening the log".into(), detail: self.0.clone() };
-        Err(LogError::Failed(Arc::new(failure)))
+        Err(LogError::Failed(self.failure.clone()))
     }
 }
 
@@ -158,18 +143,18 @@ mod tests {
             Identity { cluster_id: Some(5), node_id: 7, incarnation: 3, store_uuid: 9, node_name: "n0".into() };
         let mut data_dir = DataDir::open(dir.path()).unwrap();
         data_dir.create(&identity, &LogOptions::new(9)).unwrap();
-        let (incarnation, log) = load(dir.path(), LogOptions::new(9)).ok().unwrap();
-        assert_eq!((incarnation, data_dir.read_identity().unwrap().incarnation), (4, 4));
+        let (loaded, log) = load(dir.path(), LogOptions::new(9)).ok().unwrap();
+        assert_eq!((loaded.incarnation, data_dir.read_identity().unwrap().incarnation), (4, 4));
         drop(log);
         std::fs::remove_file(dir.path().join("log.redb")).unwrap();
         let gone = load(dir.path(), LogOptions::new(9)).err().unwrap();
-        assert!(matches!(gone, OpenLogError::Fatal(why) if why.contains("missing")));
+        assert!(!gone.is_disk_full() && gone.to_string().contains("missing"));
     }
 
     #[test]
     fn placeholder_log_rejects_writes_as_disk_full() {
         let disk_space = DiskSpace::new();
-        let log = log_or_placeholder(Err("no space".into()), &disk_space);
+        let log = log_or_placeholder(Err(std::io::Error::other("no space")), &disk_space);
         assert!(disk_space.is_reopening() && log.state() == LogState::default());
         let refused = |error: LogError| matches!(&error, LogError::Failed(f) if f.kind == FailureKind::DiskFull);
         assert!(refused(log.append(Vec::new(), Box::new(|_| {})).unwrap_err()));

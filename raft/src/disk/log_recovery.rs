@@ -3,10 +3,11 @@
 //! again, with the same checks as at a start. Any other failure of the log ends the process.
 
 use crate::consensus::log_store::RaftLog;
-use crate::disk::deferred_open::{self, OpenLogError};
+use crate::disk::deferred_open;
+use crate::disk::error::ReopenError;
 use crate::disk::storage::Storage;
 use crate::retry::Backoff;
-use prefixd_storage::{FailureKind, LogError, LogOptions, LogPos, LogRecord, LogStore, OpenError, RedbLog};
+use prefixd_storage::{DataDirError, LogError, LogOptions, LogPos, LogRecord, LogStore, RedbLog};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
@@ -21,93 +22,96 @@ const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// Reopens the log each time that the disk was full, until the node stops.
 pub(crate) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
-    let mut backoff = BACKOFF;
-    let mut opened: Option<Instant> = None;
-    let outcome = context.stopping.run_until_cancelled(async {
-        loop {
-            context.disk_space.wait_for_disk_full().await;
-            match opened {
-                // The disk was full again soon after the log was reopened.
-                Some(at) if at.elapsed() < STABLE_AFTER => tokio::time::sleep(backoff.pause(rand::random())).await,
-                _ => backoff.reset(),
-            }
-            reopen(&storage, &mut backoff).await?;
-            opened = Some(Instant::now());
-        }
-    });
-    if let Some(Err::<(), String>(why)) = outcome.await {
-        context.fail(why);
+    if let Some(error) = context.stopping.run_until_cancelled(keep_reopening(&storage)).await {
+        context.fail(error.to_string());
     }
 }
 
-async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), String> {
-    if !storage.log_open.is_cancelled() {
+/// Returns only with a fatal error.
+async fn keep_reopening(storage: &Storage) -> ReopenError {
+    let mut backoff = BACKOFF;
+    let mut reopened_at: Option<Instant> = None;
+    loop {
+        storage.context.disk_space.wait_for_disk_full().await;
+        if reopened_at.is_some_and(|at| at.elapsed() < STABLE_AFTER) {
+            tokio::time::sleep(backoff.pause(rand::random())).await;
+        } else {
+            backoff.reset();
+        }
+        if let Err(error) = reopen(storage, &mut backoff).await {
+            return error;
+        }
+        reopened_at = Some(Instant::now());
+    }
+}
+
+/// Stops Raft, retries opening the log until there is space, and starts Raft again.
+async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenError> {
+    let was_ever_open = storage.log_open.is_cancelled();
+    if !was_ever_open {
         return deferred_open::open(storage, backoff).await;
     }
     let context = &storage.context;
     let why = context.disk_space.last_disk_full().1;
     let Some(me) = context.identity.get().cloned() else {
-        return Err(format!("the log failed before this node belonged to a cluster: {why}"));
+        return Err(ReopenError::NoCluster { failure: why });
     };
     tracing::error!(why, "the disk is full: lookups continue, and the log will be reopened once there is space");
     context.raft.stop().await?;
-    let mut logged = String::new();
+    let mut logged = None;
     loop {
-        // A later failure is a new one.
         let failures = context.disk_space.last_disk_full().0;
         match open_log_again(storage).await {
             Ok(log) => {
                 storage.log.replace(log);
                 let started = storage.start_raft(me.clone()).await;
                 if context.disk_space.last_disk_full().0 == failures {
-                    started.map_err(|e| format!("could not restart Raft: {e}"))?;
+                    started?;
                     context.disk_space.log_reopened(failures);
                     tracing::info!("reopened the log after a full disk");
                     return Ok(());
                 }
+                // The disk was full again while Raft started.
                 context.raft.stop().await?;
             }
-            Err(OpenLogError::Fatal(why)) => return Err(why),
-            Err(OpenLogError::DiskFull(why)) if why != logged => {
-                tracing::warn!(why, "not enough space to reopen the log yet (repeats suppressed)");
-                logged = why;
+            Err(error) if error.is_disk_full() => {
+                let why = error.to_string();
+                if logged.as_ref() != Some(&why) {
+                    tracing::warn!(why, "not enough space to reopen the log yet (repeats suppressed)");
+                    logged = Some(why);
+                }
             }
-            Err(OpenLogError::DiskFull(_)) => {}
+            Err(error) => return Err(error),
         }
         tokio::time::sleep(backoff.pause(rand::random())).await;
     }
 }
 
-async fn open_log_again(storage: &Storage) -> Result<RaftLog, OpenLogError> {
+async fn open_log_again(storage: &Storage) -> Result<RaftLog, ReopenError> {
     let dir = storage.context.config.data_dir.clone();
     let options = storage.log_callbacks.options(storage.store_uuid, &storage.context.config.limits);
-    let before = storage.log.current();
+    let failed_log = storage.log.current();
     let applied = storage.context.state.published.summary().applied;
-    let reached = applied.map(|applied| (applied, storage.snapshot_pos()));
+    let snapshot = storage.snapshot_pos();
     let opened = tokio::task::spawn_blocking(move || {
-        let unsaved = before.store().unconfirmed_records();
-        let store = open_store(dir, options, unsaved, reached)?;
-        Ok(before.with_store(Arc::new(store)))
+        let unsaved = failed_log.store().unconfirmed_records();
+        let store = open_store(dir, options, unsaved, applied, snapshot)?;
+        Ok(failed_log.with_store(Arc::new(store)))
     });
-    opened.await.unwrap_or_else(|e| Err(OpenLogError::Fatal(format!("opening the log failed unexpectedly: {e}"))))
+    opened.await?
 }
 
-/// Opens the store, and brings it up to the applied index and the snapshot. Blocking.
+/// Opens the store, and aligns it with the `applied` position and the newest `snapshot`. `unsaved` are the records that
+/// the failed store hasn't confirmed. Blocking.
 fn open_store(
     dir: PathBuf,
     options: LogOptions,
     unsaved: Vec<LogRecord>,
-    reached: Option<(LogPos, Option<LogPos>)>,
-) -> Result<RedbLog, OpenLogError> {
-    let store = RedbLog::open(&dir, options).map_err(|error| match &error {
-        OpenError::Failed(failure) if failure.kind == FailureKind::DiskFull => {
-            OpenLogError::DiskFull(failure.to_string())
-        }
-        OpenError::Failed(_) | OpenError::WrittenByLaterRelease { .. } | OpenError::Refused { .. } => {
-            OpenLogError::Fatal(error.to_string())
-        }
-    })?;
-    if let Some((applied, snapshot)) = reached {
+    applied: Option<LogPos>,
+    snapshot: Option<LogPos>,
+) -> Result<RedbLog, ReopenError> {
+    let store = RedbLog::open(&dir, options).map_err(DataDirError::Log)?;
+    if let Some(applied) = applied {
         align_log_to_state(&store, unsaved, applied, snapshot)?;
     }
     Ok(store)
@@ -123,47 +127,36 @@ pub(crate) fn align_log_to_state(
     unsaved: Vec<LogRecord>,
     applied: LogPos,
     snapshot: Option<LogPos>,
-) -> Result<(), OpenLogError> {
+) -> Result<(), ReopenError> {
     let end = store.state().last.map(|last| last.index);
     if let Some(snapshot) = snapshot.filter(|snapshot| end < Some(snapshot.index)) {
-        store.purge(snapshot).map_err(append_error)?;
+        store.purge(snapshot)?;
     }
     let next = store.state().last.map_or(0, |last| last.index + 1);
     if next <= applied.index {
         let lost: Vec<LogRecord> =
             unsaved.into_iter().filter(|record| (next..=applied.index).contains(&record.pos.index)).collect();
         let (send, receive) = sync_channel(1);
-        store.append(lost, Box::new(move |result| drop(send.send(result)))).map_err(append_error)?;
-        let ended = || OpenLogError::Fatal("the log was closed while missing entries were appended".into());
-        receive.recv().map_err(|_| ended())?.map_err(append_error)?;
+        store.append(lost, Box::new(move |result| drop(send.send(result))))?;
+        receive.recv().map_err(|_| ReopenError::Closed)??;
     }
-    let state = store.state();
-    let found = match state.purged {
-        Some(purged) if purged.index >= applied.index => Some(purged),
-        _ => {
-            let read = store.read(applied.index..applied.index.saturating_add(1), 0).map_err(append_error)?;
-            read.first().map(|record| record.pos)
-        }
-    };
-    match found {
-        Some(pos) if pos == applied => {
-            store.save_committed(Some(applied));
-            Ok(())
-        }
-        other => Err(OpenLogError::Fatal(format!(
-            "the log was reopened, but it holds {other:?} where {applied:?} was applied; the next start reconciles \
-             the log and the index"
-        ))),
+    let found = position_at(store, applied.index)?;
+    if found != Some(applied) {
+        return Err(ReopenError::Diverged { found, applied });
     }
+    store.save_committed(Some(applied));
+    Ok(())
 }
 
-fn append_error(error: LogError) -> OpenLogError {
-    match &error {
-        LogError::Failed(failure) if failure.kind == FailureKind::DiskFull => {
-            OpenLogError::DiskFull(failure.to_string())
-        }
-        _ => OpenLogError::Fatal(format!("could not bring the reopened log up to date: {error}")),
+/// Returns the position of the log entry at `index`, or the last purged position if that entry is purged.
+fn position_at(store: &impl LogStore, index: u64) -> Result<Option<LogPos>, LogError> {
+    if let Some(purged) = store.state().purged
+        && purged.index >= index
+    {
+        return Ok(Some(purged));
     }
+    let records = store.read(index..index.saturating_add(1), usize::MAX)?;
+    Ok(records.first().map(|record| record.pos))
 }
 
 #[cfg(test)]
@@ -192,8 +185,8 @@ mod tests {
         dir
     }
 
-    fn reopened(dir: &tempfile::TempDir, unsaved: Vec<LogRecord>, applied: LogPos) -> Result<RedbLog, OpenLogError> {
-        open_store(dir.path().to_owned(), LogOptions::new(7), unsaved, Some((applied, Some(pos(3)))))
+    fn reopened(dir: &tempfile::TempDir, unsaved: Vec<LogRecord>, applied: LogPos) -> Result<RedbLog, ReopenError> {
+        open_store(dir.path().to_owned(), LogOptions::new(7), unsaved, Some(applied), Some(pos(3)))
     }
 
     #[test]
@@ -210,8 +203,15 @@ mod tests {
     fn starts_behind_the_snapshot_when_the_purge_was_lost() {
         for (applied, first) in [(8, None), (10, Some(9))] {
             let dir = log_of_five();
-            let reached = Some((pos(applied), Some(pos(8))));
-            let log = open_store(dir.path().to_owned(), LogOptions::new(7), records(9..=12), reached).ok().unwrap();
+            let log = open_store(
+                dir.path().to_owned(),
+                LogOptions::new(7),
+                records(9..=12),
+                Some(pos(applied)),
+                Some(pos(8)),
+            )
+            .ok()
+            .unwrap();
             let state = log.state();
             assert_eq!(
                 (state.purged, state.last, state.committed),
@@ -232,7 +232,7 @@ mod tests {
         for (unsaved, applied) in cases {
             let dir = log_of_five();
             let outcome = reopened(&dir, unsaved, applied);
-            assert!(matches!(outcome, Err(OpenLogError::Fatal(_))), "{applied:?}");
+            assert!(matches!(outcome, Err(error) if !error.is_disk_full()), "{applied:?}");
         }
     }
 
@@ -256,9 +256,9 @@ mod tests {
     fn retries_a_full_disk_but_not_a_broken_one() {
         let dir = log_of_five();
         let with = |hook: Arc<dyn FaultHook>| LogOptions { fault_hook: Some(hook), ..LogOptions::new(7) };
-        let open = |options| open_store(dir.path().to_owned(), options, Vec::new(), Some((pos(5), None)));
-        assert!(matches!(open(with(Arc::new(NoDiskSpace))), Err(OpenLogError::DiskFull(_))));
-        assert!(matches!(open(with(Arc::new(Broken))), Err(OpenLogError::Fatal(_))));
+        let open = |options| open_store(dir.path().to_owned(), options, Vec::new(), Some(pos(5)), None);
+        assert!(matches!(open(with(Arc::new(NoDiskSpace))), Err(error) if error.is_disk_full()));
+        assert!(matches!(open(with(Arc::new(Broken))), Err(error) if !error.is_disk_full()));
         assert!(open(LogOptions::new(7)).is_ok());
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod deferred_open;
 pub(crate) mod directory_monitor;
+pub(crate) mod error;
 pub(crate) mod leader_handoff;
 pub(crate) mod log_callbacks;
 pub(crate) mod log_recovery;

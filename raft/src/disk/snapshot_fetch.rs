@@ -7,15 +7,17 @@ use crate::disk::storage::Storage;
 use crate::retry::Backoff;
 use crate::state::apply_thread::AppliedState;
 use crate::state::snapshot_codec::{self, CHUNK_TIMEOUT, SnapshotFile, blocking};
-use crate::transport::channels::{Purpose, describe_error};
+use crate::transport::channels::Purpose;
+use crate::transport::peer_error::PeerError;
 use crate::transport::peer_identity::PeerIdentity;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prefixd_proto::node as wire;
-use prefixd_storage::{LogPos, LogStore};
+use prefixd_storage::{LogError, LogPos, LogStore};
 use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::timeout;
 use tonic::Status;
 
 /// Response stream of a snapshot.
@@ -24,9 +26,38 @@ pub(crate) type SnapshotStream = BoxStream<'static, Result<wire::SnapshotChunk, 
 /// Pauses between the rounds in which all peers are asked.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
+/// The reason why one peer didn't provide a snapshot. The message follows the name of the peer.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+    #[error("it does not belong to this cluster")]
+    OtherCluster,
+    #[error("no answer in time")]
+    NoAnswer,
+    #[error("no data in time")]
+    NoData,
+    #[error("the snapshot has no head")]
+    NoHead,
+    #[error(transparent)]
+    Receive(#[from] io::Error),
+    #[error("its snapshot ends too early, at {0:?}")]
+    TooOld(Option<LogPos>),
+}
+
+/// The reason why the log can't be aligned with a fetched snapshot.
+#[derive(Debug, thiserror::Error)]
+enum AlignError {
+    #[error("the snapshot ends at {last:?}, but this log was purged up to {purged:?}")]
+    Diverged { last: LogPos, purged: Option<LogPos> },
+    #[error(transparent)]
+    Log(#[from] LogError),
+}
+
 impl Storage {
-    /// Fetches a snapshot that reaches `purged` from a peer and installs it. Asks all peers until one has such a snapshot.
-    pub(crate) async fn restore_from_peer(&self, me: &PeerIdentity, purged: LogPos) -> Result<(), String> {
+    /// Fetches a snapshot that reaches `purged` from a peer and installs it. Keeps asking all peers until one has
+    /// such a snapshot, and fails only if the installation fails.
+    pub(crate) async fn restore_from_peer(&self, me: &PeerIdentity, purged: LogPos) -> io::Result<()> {
         let context = &self.context;
         let mut backoff = BACKOFF;
         loop {
@@ -36,7 +67,7 @@ impl Storage {
                     Ok(file) => {
                         tracing::info!(peer = peer.name, bytes = file.bytes(), "fetched a snapshot from a peer");
                         self.snapshot_repairs.fetched.fetch_add(1, Ordering::Relaxed);
-                        return self.install_fetched_snapshot(file, purged).await.map_err(|e| e.to_string());
+                        return self.install_fetched_snapshot(file, purged).await;
                     }
                     Err(why) => errors.push(format!("{}: {why}", peer.name)),
                 }
@@ -55,35 +86,35 @@ impl Storage {
     }
 
     /// Fetches the snapshot of one peer. It is on this disk and verified when this returns.
-    async fn fetch_from(&self, me: &PeerIdentity, addr: &str, purged: LogPos) -> Result<SnapshotFile, String> {
-        let status = self.context.peer_statuses.ask(addr).await.map_err(|error| error.to_string())?;
+    async fn fetch_from(&self, me: &PeerIdentity, addr: &str, purged: LogPos) -> Result<SnapshotFile, FetchError> {
+        let status = self.context.peer_statuses.ask(addr).await?;
         if status.cluster_id != me.cluster_id.to_be_bytes()[..] {
-            return Err("it does not belong to this cluster".into());
+            return Err(FetchError::OtherCluster);
         }
         let _one_at_a_time = self.receive_lock.lock().await;
         let request = wire::FetchSnapshotRequest { header: Some(me.header(status.node_id)), at_least: purged.index };
-        let mut client = self.context.dialer.node_client(addr, Purpose::Bulk).map_err(|error| error.to_string())?;
-        let failed = |status: Status| describe_error(&status);
-        let opened = tokio::time::timeout(CHUNK_TIMEOUT, client.fetch_snapshot(request)).await;
-        let mut chunks = opened.map_err(|_| "no answer in time".to_owned())?.map_err(failed)?.into_inner();
-        let head = tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await;
-        let head = head.map_err(|_| "no data in time".to_owned())?.map_err(failed)?;
-        let head = head.and_then(|chunk| chunk.head).ok_or("the snapshot has no head")?;
-        let received =
-            snapshot_codec::receive(self.snapshots.clone(), me.cluster_id, &head.manifest, Box::pin(chunks)).await;
-        let file = received.map_err(|e| e.to_string())?;
+        let mut client = self.context.dialer.node_client(addr, Purpose::Bulk)?;
+        let response =
+            timeout(CHUNK_TIMEOUT, client.fetch_snapshot(request)).await.map_err(|_| FetchError::NoAnswer)?;
+        let mut chunks = response.map_err(PeerError::from)?.into_inner();
+        let first = timeout(CHUNK_TIMEOUT, chunks.message()).await.map_err(|_| FetchError::NoData)?;
+        let first = first.map_err(PeerError::from)?;
+        let head = first.and_then(|chunk| chunk.head).ok_or(FetchError::NoHead)?;
+        let file =
+            snapshot_codec::receive(self.snapshots.clone(), me.cluster_id, &head.manifest, Box::pin(chunks)).await?;
         match file.0.manifest().last {
             Some(last) if last.index >= purged.index => Ok(file),
-            last => Err(format!("its snapshot ends too early, at {last:?}")),
+            last => Err(FetchError::TooOld(last)),
         }
     }
 
     /// Loads a snapshot from this disk into the index, and aligns the log to it.
     async fn install_fetched_snapshot(&self, file: SnapshotFile, purged: LogPos) -> io::Result<()> {
-        let (seed, store) = (self.hash_seed, self.log.store());
+        let hash_seed = self.hash_seed;
+        let store = self.log.store();
         let meta = file.meta()?;
         let index = blocking(move || {
-            let index = file.load(seed)?;
+            let index = file.load(hash_seed)?;
             let last = file.0.manifest().last.unwrap_or(purged);
             align_log_to_snapshot(&*store, last).map_err(io::Error::other)?;
             Ok(index)
@@ -120,19 +151,19 @@ impl Storage {
 
 /// Aligns the log with a snapshot that ends at `last`. If the log has another entry there, it and all later ones were
 /// never committed and are removed. Other entries that the snapshot doesn't cover are kept. Blocking.
-fn align_log_to_snapshot(log: &dyn LogStore, last: LogPos) -> Result<(), String> {
+fn align_log_to_snapshot(log: &dyn LogStore, last: LogPos) -> Result<(), AlignError> {
     let state = log.state();
-    let failed = |error: prefixd_storage::LogError| error.to_string();
     if state.purged.is_some_and(|purged| purged.index == last.index && purged.term != last.term) {
-        return Err(format!("the snapshot ends at {last:?}, but this log was purged up to {:?}", state.purged));
+        return Err(AlignError::Diverged { last, purged: state.purged });
     }
-    let there = log.read(last.index..last.index.saturating_add(1), 0).map_err(failed)?;
-    if there.first().is_some_and(|record| record.pos != last) {
+    let records_at_end = log.read(last.index..last.index.saturating_add(1), usize::MAX)?;
+    if records_at_end.first().is_some_and(|record| record.pos != last) {
         tracing::warn!(?last, "removing log entries that were never committed");
-        log.truncate_after(None).map_err(failed)?;
+        // The earlier entries can go too, because the snapshot covers them.
+        log.truncate_after(None)?;
     }
     if log.state().last.is_none_or(|end| end.index < last.index) {
-        log.purge(last).map_err(failed)?;
+        log.purge(last)?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The log and the snapshots of a node.
 
-use crate::consensus::instance::Raft;
+use crate::consensus::instance::{Raft, StartRaftError};
 use crate::consensus::log_store::CurrentLog;
 use crate::consensus::peer_link::Network;
 use crate::consensus::state_machine::StateMachine;
@@ -52,7 +52,7 @@ pub(crate) struct SnapshotRepairCounts {
 
 impl Storage {
     /// Starts a Raft instance over the log and the index as they are now.
-    pub(crate) async fn start_raft(&self, me: Arc<PeerIdentity>) -> Result<Raft, String> {
+    pub(crate) async fn start_raft(&self, me: Arc<PeerIdentity>) -> Result<Raft, StartRaftError> {
         let context = &self.context;
         let timing = &context.config.timing;
         let machine = StateMachine {

@@ -259,7 +259,7 @@ async fn stop_raft_without_disk(context: Arc<Context>) {
             && context.raft().is_some()
             && let Err(error) = context.raft.stop().await
         {
-            tracing::warn!(error, "Raft did not stop cleanly");
+            tracing::warn!(%error, "Raft did not stop cleanly");
         }
     }
 }

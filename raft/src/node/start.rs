@@ -1,10 +1,11 @@
 //! Start of a node: opens the disk, serves the node port, and starts the background tasks. Joining a cluster and catching up
 //! happen in the background.
 
-use crate::config::{BootstrapMode, NodeConfig, StartError};
+use crate::config::{BootstrapMode, NodeConfig};
 use crate::consensus::log_store::{CurrentLog, RaftLog};
 use crate::context::{Context, ContextParts};
 use crate::disk::deferred_open::log_or_placeholder;
+use crate::disk::error::OpenDiskError;
 use crate::disk::log_callbacks::LogCallbacks;
 use crate::disk::open::{OpenedDisk, open_disk};
 use crate::disk::storage::{SnapshotRepairCounts, Storage};
@@ -24,6 +25,7 @@ use prefixd_net::tls::{self, ConnectionLimiter};
 use prefixd_storage::{PeerDisks, peer_disks_path};
 use socket2::SockRef;
 use std::collections::BTreeSet;
+use std::io;
 use std::net::TcpListener;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -33,6 +35,26 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of connections on the node port, for peers and operators.
 const MAX_CONNECTIONS: usize = 256;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Error of a node's start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// Two peers have the same name.
+    #[error("--peers names a node twice")]
+    DuplicatePeer,
+    /// The bootstrap mode needs peers.
+    #[error("without --peers a node can only be started with --bootstrap=solo")]
+    NoPeers,
+    /// The data directory can't be used.
+    #[error(transparent)]
+    Disk(#[from] OpenDiskError),
+    /// The thread that owns the index can't be started.
+    #[error("could not start the index thread: {0}")]
+    IndexThread(#[source] io::Error),
+    /// The node port can't be served.
+    #[error("node port: {0}")]
+    Port(#[source] io::Error),
+}
 
 impl Node {
     /// Starts a node and serves the node port. [`Node::readiness`] tells when it has joined a cluster and caught up. Must be
@@ -65,23 +87,22 @@ impl Node {
     }
 }
 
-async fn open(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64) -> Result<OpenedDisk, StartError> {
+async fn open(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64) -> Result<OpenedDisk, OpenDiskError> {
     if config.standalone {
         return standalone::open(config, callbacks, hash_seed).await;
     }
     let config = config.clone();
     let callbacks = callbacks.clone();
-    let opened = tokio::task::spawn_blocking(move || open_disk(&config, &callbacks, hash_seed)).await;
-    opened.map_err(|e| StartError::disk(format!("opening the disk failed: {e}")))?
+    tokio::task::spawn_blocking(move || open_disk(&config, &callbacks, hash_seed)).await?
 }
 
 fn check(config: &NodeConfig) -> Result<(), StartError> {
     let names: BTreeSet<&str> = config.peers.iter().map(|peer| peer.name.as_str()).collect();
     if names.len() != config.peers.len() {
-        return Err(StartError::Config("--peers names a node twice".into()));
+        return Err(StartError::DuplicatePeer);
     }
     if names.is_empty() && config.bootstrap != BootstrapMode::Solo {
-        return Err(StartError::Config("without --peers a node can only be started with --bootstrap=solo".into()));
+        return Err(StartError::NoPeers);
     }
     Ok(())
 }
@@ -103,7 +124,7 @@ fn assemble(
     let state = ApplyHandle::start(loaded.state, &config.limits, move |why| {
         on_end.send_if_modified(|error| error.is_none().then(|| *error = Some(why)).is_some());
     });
-    let state = state.map_err(|e| StartError::disk(format!("could not start the index thread: {e}")))?;
+    let state = state.map_err(StartError::IndexThread)?;
     let advertise_addr = config.advertise_addr.clone().unwrap_or(bound);
     let context = Arc::new(Context::new(ContextParts { config, advertise_addr, state, disk_space, fatal_error }));
     load_disk_history(&context, bootstrap_state.state().cluster_id);

@@ -5,21 +5,26 @@
 //! new one is complete, and the next run or start does the rest. [`crate::recovery::assessment`] tells whether a
 //! recovery is advisable.
 
-use crate::config::{Peer, StartError};
+use crate::config::Peer;
 use crate::entry_codec;
 use crate::member::Member;
 use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
 use crate::state::apply_thread::{AppliedState, SnapshotPoint};
 use crate::state::snapshot_codec::{self, log_set_aside, set_aside};
-use crate::state::snapshot_load::load_snapshot;
+use crate::state::snapshot_load::{MissingSnapshot, load_snapshot};
 use crate::transport::channels::Dialer;
 use crate::transport::disk_history::pos_from_wire;
 use crate::transport::peer_statuses::PeerStatuses;
-use crate::types::{MemberNode, Membership, Payload, cluster_id_from_wire, member_from_wire, wire_members};
+use crate::types::{MemberNode, Payload, cluster_id_from_wire, member_from_wire, single_voter, wire_members};
+use prefixd_index::SnapshotAborted;
 use prefixd_net::tls::ClientTls;
-use prefixd_storage::{DataDir, Identity, LogOptions, LogPos, LogStore, Promise, RedbLog, SnapshotStore, Vote};
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use prefixd_storage::{
+    CodecError, DataDir, DataDirError, Identity, IdentityError, LogError, LogOptions, LogPos, LogStore, Promise,
+    RedbLog, SnapshotError, SnapshotStore, Vote,
+};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -30,6 +35,79 @@ const READ_BYTES: usize = 8 << 20;
 const SLICE_ENTRIES: usize = 65_536;
 /// Longest wait for a member's answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
+
+/// The reason why a disk can't be read or recovered.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    /// The directory contains no node.
+    #[error("{}: not a node's data directory: it holds no identity; check --data-dir", .0.display())]
+    NoIdentity(PathBuf),
+    /// Another process has locked the directory.
+    #[error("{0}: stop the node that runs on it first")]
+    InUse(#[source] DataDirError),
+    /// The directory or its log can't be opened.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The new identity can't be written.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// The log can't be read or written.
+    #[error(transparent)]
+    Log(#[from] LogError),
+    /// The disk has no log entry and no snapshot.
+    #[error("the log of this disk is empty")]
+    EmptyLog,
+    /// Entries are missing from the log.
+    #[error("the log ends before its last index {0}")]
+    IncompleteLog(u64),
+    /// A command in the log is damaged, or was written by a later release.
+    #[error(
+        "log entry {index} can't be read by this release ({}): {source}; recover with a release that can",
+        env!("CARGO_PKG_VERSION")
+    )]
+    UnreadableCommand {
+        /// Log index of the command.
+        index: u64,
+        /// Why it can't be decoded.
+        source: CodecError,
+    },
+    /// The snapshots can't be opened or written.
+    #[error(transparent)]
+    Snapshots(#[from] SnapshotError),
+    /// No snapshot covers the purged part of the log.
+    #[error(transparent)]
+    MissingSnapshot(#[from] MissingSnapshot),
+    /// The index didn't complete the new snapshot.
+    #[error(transparent)]
+    SnapshotAborted(#[from] SnapshotAborted),
+    /// A record is invalid, or the new snapshot can't be stored and read back.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// A mistake in the operator's list of lost voters.
+#[derive(Debug, thiserror::Error)]
+pub enum LostVotersError {
+    /// There is no voter that could be lost.
+    #[error("this disk knows no other voter, so --lost doesn't apply: run this again without --lost")]
+    NoOtherVoters,
+    /// A name is not that of another voter.
+    #[error("--lost names {name}; the other voters are {}", voters.join(", "))]
+    Unknown {
+        /// The name in the list.
+        name: String,
+        /// The names that the list may have.
+        voters: Vec<String>,
+    },
+    /// A listed voter answers.
+    #[error("--lost names {name}, which is alive at {addr}")]
+    Alive {
+        /// The name in the list.
+        name: String,
+        /// The address at which the voter answers.
+        addr: String,
+    },
+}
 
 /// Content of a disk.
 #[derive(Clone, Debug)]
@@ -81,24 +159,20 @@ impl Survey {
     ///
     /// # Errors
     /// The directory is in use or contains no node, or its log or snapshots are damaged.
-    pub fn open(data_dir: &Path) -> Result<Survey, StartError> {
-        let shown = data_dir.display();
+    pub fn open(data_dir: &Path) -> Result<Survey, RecoverError> {
         if !data_dir.join("identity").is_file() {
-            return Err(StartError::disk(format!(
-                "{shown}: not a node's data directory: it holds no identity; check --data-dir"
-            )));
+            return Err(RecoverError::NoIdentity(data_dir.to_owned()));
         }
         let dir = DataDir::open(data_dir).map_err(|error| match error {
-            prefixd_storage::DataDirError::InUse { .. } => {
-                StartError::disk(format!("{error}: stop the node that runs on it first"))
-            }
-            error => StartError::disk(error),
+            DataDirError::InUse { .. } => RecoverError::InUse(error),
+            _ => RecoverError::DataDir(error),
         })?;
-        let (identity, log) = dir.inspect(LogOptions::new).map_err(StartError::disk)?;
-        let (snapshots, bad) = SnapshotStore::open(&dir.snapshots_path()).map_err(StartError::disk)?;
+        let (identity, log) = dir.inspect(LogOptions::new)?;
+        let (snapshots, bad) = SnapshotStore::open(&dir.snapshots_path())?;
         log_set_aside(&bad);
-        // `false`: a snapshot can't be fetched from peers that are lost.
-        let mut state = load_snapshot((data_dir, false), &identity, Some(&log), &snapshots, rand::random())?.state;
+        let loaded = load_snapshot(&identity, Some(&log), &snapshots, rand::random())?;
+        loaded.check_complete(data_dir)?;
+        let mut state = loaded.state;
         replay(&log, &mut state)?;
         let members = wire_members(&state.membership).into_iter().map(member_from_wire).collect();
         Ok(Survey { identity, dir, log, snapshots, state, members })
@@ -119,17 +193,17 @@ impl Survey {
         }
     }
 
-    /// Asks all other members for their state, at their address in `peers` or else in the membership. Voters in `lost` that don't
-    /// answer count as destroyed.
+    /// Asks all other members for their state, at their address in `peers` or else in the membership. Voters in
+    /// `lost` that don't answer count as destroyed.
     ///
     /// # Errors
-    /// `lost` has a name that is no other voter, or one that answers.
+    /// `lost` names a node that isn't another voter, or a voter that answers.
     pub async fn ask(
         &self,
         peers: &[Peer],
         lost: &[String],
         tls: Option<ClientTls>,
-    ) -> Result<BTreeMap<u64, PeerLiveness>, String> {
+    ) -> Result<BTreeMap<u64, PeerLiveness>, LostVotersError> {
         let own =
             DiskPosition { cluster_id: self.identity.cluster_id, node_id: self.identity.node_id, last: self.last() };
         ask_members(Arc::new(Dialer::new(peers, tls)), &self.identity.node_name, own, &self.members, lost).await
@@ -144,11 +218,12 @@ impl Survey {
     ///
     /// # Errors
     /// The disk can't be written, or does not read back what was written.
-    pub fn recover(mut self, cluster_id: u128) -> Result<Recovered, StartError> {
+    pub fn recover(mut self, cluster_id: u128) -> Result<Recovered, RecoverError> {
         let at = self.write_snapshot(cluster_id)?;
         self.change_identity(cluster_id)?;
         self.drop_old_cluster(at)?;
-        let (entries, digest) = (self.state.index.totals().entries, self.state.index.digest());
+        let entries = self.state.index.totals().entries;
+        let digest = self.state.index.digest();
         Ok(Recovered { cluster_id, entries, digest, index: at.index })
     }
 
@@ -157,72 +232,63 @@ impl Survey {
     }
 
     /// Writes the state as the first snapshot of the new cluster, at the index after the old cluster's last one.
-    fn write_snapshot(&mut self, cluster_id: u128) -> Result<LogPos, StartError> {
-        let last = self.last().ok_or_else(|| StartError::disk("the log of this disk is empty"))?;
+    fn write_snapshot(&mut self, cluster_id: u128) -> Result<LogPos, RecoverError> {
+        let last = self.last().ok_or(RecoverError::EmptyLog)?;
         let at = LogPos { term: last.term, index: last.index + 1 };
-        let (id, name) = (self.identity.node_id, self.identity.node_name.clone());
+        let id = self.identity.node_id;
         let addr = self.members.iter().find(|member| member.node_id == id).map(|member| member.addr.clone());
-        let node = MemberNode { name, addr: addr.unwrap_or_default() };
-        let membership =
-            Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)])).map_err(StartError::disk)?;
+        let node = MemberNode { name: self.identity.node_name.clone(), addr: addr.unwrap_or_default() };
+        let membership = single_voter(id, node)?;
         let point = SnapshotPoint::of_index(&mut self.state.index, at, membership);
-        let mut writer = self.snapshots.begin().map_err(StartError::disk)?;
+        let mut writer = self.snapshots.begin()?;
         loop {
-            let slice = self.state.index.snapshot_slice(SLICE_ENTRIES).map_err(StartError::disk)?;
+            let slice = self.state.index.snapshot_slice(SLICE_ENTRIES)?;
             for record in &slice.records {
-                writer
-                    .put(&snapshot_codec::encode_record(record).map_err(StartError::disk)?)
-                    .map_err(StartError::disk)?;
+                writer.put(&snapshot_codec::encode_record(record)?)?;
             }
             if slice.done {
                 break;
             }
         }
         self.state.index.abort_snapshot();
-        let manifest = snapshot_codec::manifest(cluster_id, &point, writer.records()).map_err(StartError::disk)?;
-        snapshot_codec::publish(writer, manifest).map_err(StartError::disk)?;
+        let manifest = snapshot_codec::manifest(cluster_id, &point, writer.records())?;
+        snapshot_codec::publish(writer, manifest)?;
         Ok(at)
     }
 
     /// Makes the disk belong to the new cluster.
-    fn change_identity(&self, cluster_id: u128) -> Result<(), StartError> {
-        Promise::clear(&self.dir.promise_path()).map_err(StartError::disk)?;
+    fn change_identity(&self, cluster_id: u128) -> Result<(), RecoverError> {
+        Promise::clear(&self.dir.promise_path())?;
         let identity = Identity { cluster_id: Some(cluster_id), ..self.identity.clone() };
-        identity.write(&self.dir.identity_path()).map_err(StartError::disk)
+        Ok(identity.write(&self.dir.identity_path())?)
     }
 
     /// Removes the log, vote and snapshots of the old cluster. If interrupted, the next start does or ignores the rest.
-    fn drop_old_cluster(&self, at: LogPos) -> Result<(), StartError> {
-        let term = self.log.state().vote.map_or(0, |vote| vote.term).max(at.term) + 1;
+    fn drop_old_cluster(&self, at: LogPos) -> Result<(), RecoverError> {
+        let voted_term = self.log.state().vote.map_or(0, |vote| vote.term);
+        let term = voted_term.max(at.term) + 1;
         let vote = Vote { term, voted_for: Some(self.identity.node_id), committed: false };
-        self.log.save_vote(vote).map_err(StartError::disk)?;
-        self.log.purge(at).map_err(StartError::disk)?;
+        self.log.save_vote(vote)?;
+        self.log.purge(at)?;
         self.log.save_committed(Some(at));
-        self.log.close().map_err(StartError::disk)?;
+        self.log.close()?;
         for old in self.snapshots.generations().into_iter().skip(1) {
-            set_aside(&self.snapshots, &old, "it belongs to the cluster before the recovery")
-                .map_err(StartError::disk)?;
+            set_aside(&self.snapshots, &old, "it belongs to the cluster before the recovery")?;
         }
         Ok(())
     }
 }
 
-/// See [`Survey::ask`].
+/// Determines the state of all `members` other than the disk `own`, by id. `lost` is as in [`Survey::ask`].
 pub(crate) async fn ask_members(
     dialer: Arc<Dialer>,
     own_name: &str,
     own: DiskPosition,
     members: &[Member],
     lost: &[String],
-) -> Result<BTreeMap<u64, PeerLiveness>, String> {
+) -> Result<BTreeMap<u64, PeerLiveness>, LostVotersError> {
     let others = Vec::from_iter(members.iter().filter(|member| member.node_id != own.node_id));
-    let voters = Vec::from_iter(others.iter().filter(|member| member.voter).map(|voter| voter.name.as_str()));
-    if let Some(name) = lost.iter().find(|name| !voters.contains(&name.as_str())) {
-        if voters.is_empty() {
-            return Err("this disk knows no other voter, so --lost doesn't apply: run this again without --lost".into());
-        }
-        return Err(format!("--lost names {name}; the other voters are {}", voters.join(", ")));
-    }
+    check_lost_names(lost, &others)?;
     let statuses = PeerStatuses::new(dialer.clone(), own_name.to_owned(), ANSWER_WAIT);
     let mut liveness = BTreeMap::new();
     for member in others {
@@ -239,39 +305,44 @@ pub(crate) async fn ask_members(
                 let found = DiskPosition { cluster_id, node_id: status.node_id, last: pos_from_wire(status.last) };
                 PeerLiveness::of_answer(own, member, found)
             }
-            Err(_) if takes_connections(&addr).await => PeerLiveness::NotResponding,
+            Err(_) if accepts_connections(&addr).await => PeerLiveness::NotResponding,
             Err(_) if is_declared_lost => PeerLiveness::DeclaredLost,
             Err(_) => PeerLiveness::Unknown,
         };
         if is_declared_lost && matches!(state, PeerLiveness::Alive | PeerLiveness::Ahead) {
-            return Err(format!("--lost names {}, which is alive at {addr}", member.name));
+            return Err(LostVotersError::Alive { name: member.name.clone(), addr });
         }
         liveness.insert(member.node_id, state);
     }
     Ok(liveness)
 }
 
+/// Fails unless each name in `lost` is that of a voter in `others`.
+fn check_lost_names(lost: &[String], others: &[&Member]) -> Result<(), LostVotersError> {
+    let voters: Vec<String> = others.iter().filter(|member| member.voter).map(|voter| voter.name.clone()).collect();
+    match lost.iter().find(|name| !voters.contains(name)) {
+        None => Ok(()),
+        Some(_) if voters.is_empty() => Err(LostVotersError::NoOtherVoters),
+        Some(name) => Err(LostVotersError::Unknown { name: name.clone(), voters }),
+    }
+}
+
 /// Applies the log from the snapshot on.
-fn replay(log: &RedbLog, state: &mut AppliedState) -> Result<(), StartError> {
+fn replay(log: &RedbLog, state: &mut AppliedState) -> Result<(), RecoverError> {
     let Some(last) = log.state().last else { return Ok(()) };
     let mut next = state.applied.map_or(0, |pos| pos.index + 1);
     while next <= last.index {
-        let records = log.read(next..last.index + 1, READ_BYTES).map_err(StartError::disk)?;
+        let records = log.read(next..last.index + 1, READ_BYTES)?;
         if records.is_empty() {
-            return Err(StartError::disk(format!("the log ends before its last index {}", last.index)));
+            return Err(RecoverError::IncompleteLog(last.index));
         }
         for stored in records {
             let pos = stored.pos;
-            match entry_codec::from_record(stored).map_err(StartError::disk)?.payload {
+            match entry_codec::from_record(stored)?.payload {
                 Payload::Blank => {}
                 Payload::Normal(proposal) => {
-                    let stamped = entry_codec::decode_command(&proposal.0).map_err(|error| {
-                        StartError::disk(format!(
-                            "log entry {} can't be read by this release ({}): {error}; recover with a release that can",
-                            pos.index,
-                            env!("CARGO_PKG_VERSION")
-                        ))
-                    })?;
+                    let stamped = entry_codec::decode_command(&proposal.0)
+                        .map_err(|source| RecoverError::UnreadableCommand { index: pos.index, source })?;
                     state.index.apply(pos.index, &stamped);
                 }
                 Payload::Membership(membership) => {
@@ -287,7 +358,7 @@ fn replay(log: &RedbLog, state: &mut AppliedState) -> Result<(), StartError> {
 }
 
 /// True if a connection can be opened.
-async fn takes_connections(addr: &str) -> bool {
+async fn accepts_connections(addr: &str) -> bool {
     matches!(tokio::time::timeout(ANSWER_WAIT, TcpStream::connect(addr)).await, Ok(Ok(_)))
 }
 

@@ -1,67 +1,77 @@
-//! Loads the state of a node at its start.
+//! Loads the state of a node from its newest valid snapshot, at a start or for a recovery.
 
-use crate::config::StartError;
 use crate::state::apply_thread::AppliedState;
 use crate::state::snapshot_codec::{SnapshotFile, set_aside};
-use prefixd_storage::{Identity, LogPos, LogStore, RedbLog, RejoinHelp, SnapshotStore};
-use std::path::Path;
+use prefixd_storage::{Identity, LogPos, LogStore, RedbLog, RejoinHelp, SnapshotError, SnapshotStore};
+use std::path::{Path, PathBuf};
 
-/// The loaded state.
+/// The result of [`load_snapshot`].
 pub(crate) struct LoadedSnapshot {
     pub(crate) state: AppliedState,
-    /// Number of invalid snapshots.
+    /// Number of invalid snapshots that were set aside.
     pub(crate) set_aside: u64,
-    /// The log is purged up to this position, but no valid snapshot reaches it: the state is empty, and a snapshot must be
-    /// fetched from a peer.
+    /// The log is purged up to this position, but no valid snapshot reaches it: the state is empty, and a snapshot must
+    /// be fetched from a peer.
     pub(crate) missing_up_to: Option<LogPos>,
 }
 
-/// Loads the newest valid snapshot, or creates an empty state if there is none.
+/// The state can't be rebuilt, because purged log entries are in no snapshot.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{}: the log is purged up to index {purged_index}, no snapshot that reaches it is intact, and there is no peer to \
+     fetch one from. {}",
+    data_dir.display(),
+    RejoinHelp(data_dir)
+)]
+pub struct MissingSnapshot {
+    data_dir: PathBuf,
+    purged_index: u64,
+}
+
+impl LoadedSnapshot {
+    /// Fails if a snapshot would have to be fetched. For callers that have no peer to fetch it from.
+    pub(crate) fn check_complete(&self, data_dir: &Path) -> Result<(), MissingSnapshot> {
+        match self.missing_up_to {
+            Some(purged) => Err(MissingSnapshot { data_dir: data_dir.to_owned(), purged_index: purged.index }),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Loads the newest valid snapshot, and sets newer, invalid snapshots aside. Returns an empty state if no snapshot
+/// covers the purged part of the log. If the log isn't open yet, the caller must check that coverage later. Blocking.
 ///
-/// A snapshot that ends before the purged part of the log can't be used: then one must be fetched from a peer, and it
-/// is an error if there are no peers. If the log isn't open yet, the caller compares the two later.
+/// # Errors
+/// An invalid snapshot can't be set aside.
 pub(crate) fn load_snapshot(
-    (data_dir, has_peers): (&Path, bool),
     identity: &Identity,
     log: Option<&RedbLog>,
     snapshots: &SnapshotStore,
     hash_seed: u64,
-) -> Result<LoadedSnapshot, StartError> {
+) -> Result<LoadedSnapshot, SnapshotError> {
     let purged = log.and_then(|log| log.state().purged);
-    let mut bad = 0;
+    let mut invalid = 0;
     while let Some(generation) = snapshots.latest() {
-        let file = SnapshotFile(generation.clone());
-        let loaded = file.load(hash_seed).and_then(|index| Ok((index, file.meta()?)));
-        let foreign = identity.cluster_id.is_some_and(|own| own != generation.manifest().cluster_id);
-        match loaded {
-            Ok((index, meta)) if !foreign => {
-                let applied = meta.last_log_id.as_ref().map(|id| id.index());
-                if applied < purged.map(|pos| pos.index) {
-                    break;
-                }
-                let state = AppliedState::from_snapshot(index, &meta);
-                return Ok(LoadedSnapshot { state, set_aside: bad, missing_up_to: None });
-            }
-            Ok(_) => {
-                bad += set_aside(snapshots, &generation, "it belongs to another cluster")
-                    .map_err(StartError::disk_failed)?
-            }
+        let state = match load_state(&SnapshotFile(generation.clone()), hash_seed) {
+            Ok(state) => state,
             Err(error) => {
-                bad += set_aside(snapshots, &generation, &error.to_string()).map_err(StartError::disk_failed)?
+                invalid += set_aside(snapshots, &generation, &error.to_string())?;
+                continue;
             }
+        };
+        if identity.cluster_id.is_some_and(|own| own != generation.manifest().cluster_id) {
+            invalid += set_aside(snapshots, &generation, "it belongs to another cluster")?;
+            continue;
         }
+        if state.applied.map(|pos| pos.index) < purged.map(|pos| pos.index) {
+            break;
+        }
+        return Ok(LoadedSnapshot { state, set_aside: invalid, missing_up_to: None });
     }
-    if let Some(purged) = purged
-        && (identity.cluster_id.is_none() || !has_peers)
-    {
-        return Err(StartError::Damaged(format!(
-            "{}: the log is purged up to index {}, no snapshot that reaches it is intact, and there is no peer to \
-             fetch one from. {}",
-            data_dir.display(),
-            purged.index,
-            RejoinHelp(data_dir)
-        )));
-    }
-    let state = AppliedState::empty(hash_seed);
-    Ok(LoadedSnapshot { state, set_aside: bad, missing_up_to: purged })
+    Ok(LoadedSnapshot { state: AppliedState::empty(hash_seed), set_aside: invalid, missing_up_to: purged })
+}
+
+fn load_state(file: &SnapshotFile, hash_seed: u64) -> std::io::Result<AppliedState> {
+    let index = file.load(hash_seed)?;
+    Ok(AppliedState::from_snapshot(index, &file.meta()?))
 }

@@ -3,8 +3,8 @@
 use super::*;
 use crate::Node;
 use crate::suite::{PATIENCE, report_entry, started};
+use crate::types::Membership;
 use prefixd_index::command::Command;
-use std::path::PathBuf;
 use std::time::Instant;
 use tempfile::TempDir;
 

@@ -27,7 +27,8 @@ pub(crate) fn finding(storage: &Storage) -> Option<Finding> {
 /// Checks the files of the data directory until the node stops.
 pub(crate) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
-    if context.stopping.run_until_cancelled(storage.log_open.cancelled()).await.is_none() {
+    let log_opened = storage.log_open.cancelled();
+    if context.stopping.run_until_cancelled(log_opened).await.is_none() {
         return;
     }
     let data_dir = context.config.data_dir.clone();
@@ -42,7 +43,8 @@ pub(crate) async fn run(storage: Arc<Storage>) {
         let missing = tokio::task::spawn_blocking(move || watch.find_missing().cloned()).await;
         if let Ok(Some(path)) = missing {
             let help = RejoinHelp(&context.config.data_dir);
-            return context.fail(format!("{} was deleted or replaced while this node used it. {help}", path.display()));
+            context.fail(format!("{} was deleted or replaced while this node used it. {help}", path.display()));
+            return;
         }
     }
 }

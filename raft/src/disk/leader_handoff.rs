@@ -36,11 +36,12 @@ async fn hand_off_leadership(membership: &MembershipState, own_id: u64, raft: &R
     }
     let Some(others) = context.other_voters() else { return };
     let statuses: Vec<_> = context.peer_statuses.ask_all(others).collect().await;
-    let with_space = statuses.into_iter().filter_map(|(id, answer)| {
-        let has_space = answer.is_ok_and(|status| status.node_id == id && !status.low_disk_space);
-        has_space.then_some(id)
-    });
-    let with_space: Vec<u64> = with_space.collect();
+    let mut with_space = Vec::new();
+    for (id, answer) in statuses {
+        if answer.is_ok_and(|status| status.node_id == id && !status.low_disk_space) {
+            with_space.push(id);
+        }
+    }
     context.disk_space.set_no_peer_has_space(with_space.is_empty());
     let successor = choose_successor(with_space.into_iter().map(|id| (id, matched(&metrics, id))));
     // A voter that lacks entries can't win the election. It soon has them, since this leader proposes nothing new.

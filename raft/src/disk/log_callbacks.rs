@@ -8,28 +8,31 @@ use prefixd_storage::{FailureKind, LogFile, LogOptions};
 use std::sync::Arc;
 use tokio::sync::watch;
 
+/// Upper bounds of the buckets of the fsync histogram, in seconds.
+const FSYNC_BUCKETS: &[f64] =
+    &[0.000_1, 0.000_25, 0.000_5, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0];
+
 /// Receivers of what the log store reports.
 #[derive(Clone)]
 pub(crate) struct LogCallbacks {
     /// Duration of fdatasync calls.
     pub(crate) fsync: Arc<Mutex<Histogram>>,
     pub(crate) disk_space: Arc<DiskSpace>,
-    /// Ends the process.
+    /// The node's first fatal error, which ends the process.
     pub(crate) fatal_error: watch::Sender<Option<String>>,
 }
 
 impl LogCallbacks {
     pub(crate) fn new() -> Self {
-        let bounds = [0.000_1, 0.000_25, 0.000_5, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0];
         Self {
-            fsync: Arc::new(Mutex::new(Histogram::new(&bounds))),
+            fsync: Arc::new(Mutex::new(Histogram::new(FSYNC_BUCKETS))),
             disk_space: Arc::new(DiskSpace::new()),
             fatal_error: watch::Sender::new(None),
         }
     }
 
-    /// Options for opening the log. A node survives a full disk (see [`crate::disk::log_recovery`]); any other failure of the log
-    /// ends the process.
+    /// Options for opening the log. A node survives a full disk (see [`crate::disk::log_recovery`]); any other failure
+    /// of the log ends the process.
     pub(crate) fn options(&self, store_uuid: u128, limits: &Limits) -> LogOptions {
         let Self { fsync, disk_space, fatal_error } = self.clone();
         LogOptions {
@@ -38,7 +41,11 @@ impl LogCallbacks {
                     return disk_space.log_failed_disk_full(failure.to_string());
                 }
                 tracing::error!(%failure, "the log store failed");
-                fatal_error.send_if_modified(|why| why.is_none().then(|| *why = Some(failure.to_string())).is_some());
+                fatal_error.send_if_modified(|error| {
+                    let is_first = error.is_none();
+                    error.get_or_insert_with(|| failure.to_string());
+                    is_first
+                });
             })),
             on_sync: Some(Arc::new(move |file, took| {
                 if file == LogFile::Store {

@@ -55,7 +55,7 @@ pub(crate) fn open_disk(
         Err(error) => return Err(unusable(error)),
     };
 
-    // Loading a snapshot warms the store up too. If space is lacking, the first snapshot will report the error.
+    // sled's one-time allocations cost least at the start. Loading a snapshot makes them too.
     if log.is_ok()
         && snapshots.latest().is_none()
         && let Err(error) = snapshots.warm_up()

@@ -1,4 +1,4 @@
-//! Measures the free space of the disk.
+//! Measures the free space of the disk, and compares it with the reserve below which the node rejects writes.
 
 use crate::disk::storage::Storage;
 use crate::disk_space::default_reserve;
@@ -33,16 +33,18 @@ pub(crate) async fn update(storage: &Storage) {
     let index_bytes = context.state.published.view.load().status().bytes;
     let reserve_bytes =
         context.config.limits.disk_reserve_bytes.unwrap_or_else(|| default_reserve(snapshot_bytes, index_bytes));
-    if !context.disk_space.update(free_bytes, reserve_bytes) {
+    let has_changed = context.disk_space.update(free_bytes, reserve_bytes);
+    if !has_changed {
         return;
     }
-    match context.disk_space.is_low() {
-        true => tracing::warn!(
+    if context.disk_space.is_low() {
+        tracing::warn!(
             free_bytes,
             reserve_bytes,
             data_dir = %data_dir.display(),
             "low disk space: this node rejects writes, and still answers lookups"
-        ),
-        false => tracing::info!(free_bytes, reserve_bytes, "enough disk space again"),
+        );
+    } else {
+        tracing::info!(free_bytes, reserve_bytes, "enough disk space again");
     }
 }

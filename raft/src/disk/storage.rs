@@ -1,4 +1,4 @@
-//! The log and the snapshots of a node.
+//! What the tasks of a running node share about its disk: the log, the snapshots, and their counters for the status.
 
 use crate::consensus::instance::{Raft, StartRaftError};
 use crate::consensus::log_store::CurrentLog;
@@ -39,11 +39,11 @@ pub(crate) struct Storage {
     pub(crate) process_stalls: AtomicU64,
     /// Number of subdirectories of the data directory with damaged files that were moved aside.
     pub(crate) damaged_dirs: AtomicU64,
-    /// Bits of [`crate::NodeStatus::log_growth`].
+    /// [`crate::NodeStatus::log_growth`], stored with [`f64::to_bits`].
     pub(crate) log_growth: AtomicU64,
 }
 
-/// Invalid snapshots, and their replacements.
+/// Numbers of invalid snapshots that were set aside, and of replacements that were fetched from peers.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotRepairCounts {
     pub(crate) set_aside: AtomicU64,
@@ -74,7 +74,8 @@ impl Storage {
         context.raft.start(timing, network, self.log.current(), machine).await
     }
 
-    /// Position of the newest snapshot that the applied state has reached. A received snapshot is on disk before it is applied.
+    /// Position of the newest snapshot that the applied state has reached. A received snapshot is on disk before it is
+    /// applied.
     pub(crate) fn snapshot_pos(&self) -> Option<LogPos> {
         let applied = self.context.state.published.summary().applied.map_or(0, |pos| pos.index);
         let generations = self.snapshots.generations();
@@ -98,8 +99,9 @@ impl Storage {
         self.log.store().state().purged.map_or(0, |pos| pos.index)
     }
 
-    /// State of this disk, to be presented to the peers.
-    pub(crate) fn disk_state(&self, node_id: u64, is_starting: bool) -> DiskState {
+    /// State of this disk, from which the peers can tell whether it is an outdated copy. A node that is still starting
+    /// must set `is_starting` in the result.
+    pub(crate) fn disk_state(&self, node_id: u64) -> DiskState {
         let log = self.log.store().state();
         DiskState {
             node_id,
@@ -107,7 +109,7 @@ impl Storage {
             start_id: self.context.start_id,
             vote_term: log.vote.map_or(0, |vote| vote.term),
             last: log.last.max(self.context.state.published.summary().applied),
-            is_starting,
+            is_starting: false,
         }
     }
 }

@@ -20,10 +20,12 @@ impl Node {
             return Err(format!("{}; run this on a node whose disk has survived", context.no_raft_reason()));
         };
         let members = current_members(&metrics);
-        let last = self.inner.storage.disk_state(metrics.id, false).last;
+        let last = self.inner.storage.disk_state(metrics.id).last;
         let own = DiskPosition { cluster_id: self.cluster_id(), node_id: metrics.id, last };
         let liveness =
-            ask_members(Arc::clone(&context.dialer), &context.config.node_name, own, &members, &request.lost).await?;
+            ask_members(Arc::clone(&context.dialer), &context.config.node_name, own, &members, &request.lost)
+                .await
+                .map_err(|error| error.to_string())?;
         let assessment = match lost_quorum(assess(own.cluster_id, own.node_id, &members, &liveness)) {
             Err(_) if context.reachable_leader().is_some() => {
                 return Err("the cluster has a quorum and a leader, so it needs no recovery".into());

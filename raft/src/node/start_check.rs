@@ -5,6 +5,7 @@ use crate::entry_codec;
 use crate::membership::other_cluster::detect_other_cluster;
 use crate::node::Inner;
 use crate::state::snapshot_codec::blocking;
+use crate::transport::disk_history::DiskState;
 use crate::types::{Membership, Payload, wire_members};
 use futures::StreamExt;
 use prefixd_proto::node::PeerStatusResponse;
@@ -51,7 +52,8 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
     {
         check_copy(&context.config.node_name, &status)?;
     }
-    context.peer_statuses.present_disk(cluster_id, inner.storage.disk_state(node_id, true));
+    let disk = DiskState { is_starting: true, ..inner.storage.disk_state(node_id) };
+    context.peer_statuses.present_disk(cluster_id, disk);
     let mut reported = None;
     loop {
         let mut answers = context.peer_statuses.ask_all(addrs.clone());
@@ -64,7 +66,7 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
         }
         let Some(reason) = detect_other_cluster(cluster_id, &inner.membership.listed_peer_reports()) else {
             context.waiting.send_replace(String::new());
-            context.peer_statuses.present_disk(cluster_id, inner.storage.disk_state(node_id, false));
+            context.peer_statuses.present_disk(cluster_id, inner.storage.disk_state(node_id));
             return Ok(());
         };
         if reported.as_ref() != Some(&reason) {

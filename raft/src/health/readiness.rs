@@ -1,7 +1,9 @@
-//! Readiness of this node, from everything that can make it unready.
+//! Determines whether this node is ready. It first checks for faults, and then asks the [`ReadinessTracker`] whether the
+//! node has caught up.
 
+use crate::consensus::instance::Raft;
 use crate::health::readiness_tracker::{Observation, ReadinessLimits, ReadinessTracker};
-use crate::health::state::Health;
+use crate::health::state::{Health, StartedTracker};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use prefixd_storage::RejoinHelp;
@@ -9,74 +11,80 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Health {
-    /// Raft was started for the first time. `committed`: the commit index known to this disk.
+    /// Starts the tracker when Raft has started for the first time. `committed` is the commit index on this disk.
     pub(crate) fn raft_started(&self, committed: u64) {
         let config = &self.context.config;
         let limits =
             ReadinessLimits { leader_wait: config.timing.election_max * 2, max_staleness: config.timing.max_staleness };
         let tracker = ReadinessTracker::new(limits, committed);
-        *self.tracker.lock() = Some((tracker, Instant::now()));
+        *self.tracker.lock() = Some(StartedTracker { tracker, raft_started_at: Instant::now() });
     }
 
-    /// Determines the readiness anew, and logs a change. Must be called periodically.
+    /// Updates the readiness, and logs a change. Must be called periodically.
     pub(crate) fn update_readiness(&self) {
-        let readiness = self.determine();
-        let is_ready = readiness.0;
-        let reason = readiness.1.clone();
-        let before = self.context.set_readiness(readiness);
-        match (before.0, is_ready) {
-            (false, true) => tracing::info!("this node is ready"),
-            (true, false) => tracing::warn!(reason, "this node is not ready"),
+        let reason = self.unready_reason();
+        let (was_ready, _) = self.context.set_readiness((reason.is_none(), reason.clone().unwrap_or_default()));
+        match reason {
+            None if !was_ready => tracing::info!("this node is ready"),
+            Some(reason) if was_ready => tracing::warn!(reason, "this node is not ready"),
             _ => {}
         }
     }
 
-    fn determine(&self) -> (bool, String) {
+    /// Describes for operators why this node isn't ready; `None` if it is ready.
+    fn unready_reason(&self) -> Option<String> {
         let context = &self.context;
         if context.stopping.is_cancelled() {
-            return (false, "stopping".into());
+            return Some("stopping".into());
         }
-        if let Some(index) = context.state.published.summary().last_mismatch {
-            return (
-                false,
-                format!(
-                    "the digest at log index {index} differs from the leader's: the state of this node has diverged"
-                ),
-            );
+        if let Some(divergence) = self.describe_divergence() {
+            return Some(divergence);
         }
-        if let Some(index) = self.storage.log.current().replaced_committed() {
-            let help = RejoinHelp(&context.config.data_dir);
-            return (
-                false,
-                format!(
-                    "the cluster has lost log entries from {index} on, which were committed, because another node runs with an older \
-                     copy of its disk. This node still has them in its index. {help}"
-                ),
-            );
-        }
-        // No other node could take the requests, neither during a problem of the disk nor while Raft starts after it.
-        let was_ready = context.readiness().0;
+        // No other node could take over the requests of a standalone node. It is therefore ready while its disk has a
+        // problem, and stays ready while Raft starts afterwards.
+        let (was_ready, previous_reason) = context.readiness();
         if context.is_standalone() && (was_ready || self.disk_problem().is_some()) {
-            return (true, String::new());
+            return None;
         }
-        // While the log is reopened there is no Raft instance. A ready node stays ready until it is too stale.
-        let raft = context.raft();
+        let raft = context.raft().map(|(_, raft)| raft);
         if raft.is_none() {
-            let is_reopening = context.disk_space.is_reopening() && context.identity.get().is_some();
-            if !is_reopening {
+            let is_reopening_log = context.disk_space.is_reopening() && context.identity.get().is_some();
+            if !is_reopening_log {
                 let waiting = context.waiting.borrow().clone();
-                return (false, if waiting.is_empty() { "Raft is starting".into() } else { waiting });
+                return Some(if waiting.is_empty() { "Raft is starting".into() } else { waiting });
             }
+            // While the log is reopened, a node can't become ready. A ready node stays ready until it is too stale.
             if !was_ready {
-                return context.readiness();
+                return Some(previous_reason);
             }
         }
         if let Some(reason) = self.membership.removal_reason() {
-            return (false, reason);
+            return Some(reason);
         }
+        self.describe_lag(raft.as_ref())
+    }
+
+    /// Describes why the index of this node differs from that of the cluster, if it does.
+    fn describe_divergence(&self) -> Option<String> {
+        if let Some(index) = self.context.state.published.summary().last_mismatch {
+            return Some(format!(
+                "the digest at log index {index} differs from the leader's: the state of this node has diverged"
+            ));
+        }
+        let index = self.storage.log.current().replaced_committed()?;
+        let help = RejoinHelp(&self.context.config.data_dir);
+        Some(format!(
+            "the cluster has lost log entries from {index} on, which were committed, because another node runs with an \
+             older copy of its disk. This node still has them in its index. {help}"
+        ))
+    }
+
+    /// Advances the tracker, and describes how this node lags; `None` if it has caught up.
+    fn describe_lag(&self, raft: Option<&Raft>) -> Option<String> {
+        let context = &self.context;
         let mut leader_commit = context.leader_contact().commit;
         let mut is_learner = false;
-        if let Some((_, raft)) = raft {
+        if let Some(raft) = raft {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             is_learner = metrics.state == ServerState::Learner;
@@ -84,22 +92,20 @@ impl Health {
                 leader_commit = metrics.cluster_committed.as_ref().map(|id| id.index());
             }
         }
-        let mut tracker = self.tracker.lock();
-        let Some((tracker, started)) = &mut *tracker else { return (false, "starting".into()) };
-        let status = tracker.observe(&Observation {
-            since_start: started.elapsed(),
+        let mut started = self.tracker.lock();
+        let Some(StartedTracker { tracker, raft_started_at }) = &mut *started else { return Some("starting".into()) };
+        let lag = tracker.observe(&Observation {
+            since_start: raft_started_at.elapsed(),
             applied: context.state.published.applied_index(),
             leader_commit,
             is_learner,
             staleness: Duration::from_millis(context.stale_ms()),
             peer_staleness: context.peer_staleness(),
             peers_have_leader: self.membership.peers_have_leader(),
-        });
-        if !status.ready
-            && let Some(problem) = self.disk_problem()
-        {
-            return (false, format!("{}, and {problem}", status.reason));
+        })?;
+        match self.disk_problem() {
+            Some(problem) => Some(format!("{lag}, and {problem}")),
+            None => Some(lag.to_string()),
         }
-        (status.ready, status.reason)
     }
 }

@@ -1,4 +1,4 @@
-//! Health state of a node.
+//! The state of [`Health`]. The other modules of this folder implement its methods.
 
 use crate::context::Context;
 use crate::disk::storage::Storage;
@@ -12,14 +12,20 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tokio::time::Instant;
 
+/// The readiness tracker, with the time from which its observations count.
+pub(super) struct StartedTracker {
+    pub(super) tracker: ReadinessTracker,
+    pub(super) raft_started_at: Instant,
+}
+
 /// Determines the readiness and the status of a node.
 pub(crate) struct Health {
     pub(super) context: Arc<Context>,
     pub(super) membership: Arc<MembershipState>,
     pub(super) write: Arc<WritePath>,
     pub(super) storage: Arc<Storage>,
-    /// Tracker of the running node, and when Raft was started.
-    pub(super) tracker: Mutex<Option<(ReadinessTracker, Instant)>>,
+    /// `None` until Raft has started.
+    pub(super) tracker: Mutex<Option<StartedTracker>>,
     /// `None` until Raft has started.
     pub(super) refusal_rules: Mutex<Option<RefusalRules>>,
     pub(crate) outcomes: Mutex<Outcomes>,

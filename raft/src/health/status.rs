@@ -21,11 +21,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Health {
-    /// Status for a peer.
+    /// Answers the status request of a peer, and checks that the peer's disk isn't an outdated copy.
     pub(crate) fn peer_status(&self, request: &wire::PeerStatusRequest) -> wire::PeerStatusResponse {
         let context = &self.context;
         let disk = self.membership.bootstrap_state.state();
-        // Also before Raft runs: all nodes may start at the same time.
+        // The caller's disk is checked even before Raft runs here, because all nodes may start at the same time.
         let is_same_cluster = disk.cluster_id.is_some_and(|id| request.cluster_id.as_ref() == id.to_be_bytes());
         let caller = request.disk.as_ref().filter(|_| is_same_cluster).map(DiskState::from_wire);
         let disk_rejection = caller.and_then(|disk| context.disk_history.check(&disk).err());
@@ -34,7 +34,8 @@ impl Health {
         let mut peer_names: Vec<String> = context.config.peers.iter().map(|peer| peer.name.clone()).collect();
         peer_names.sort();
         let members = match &metrics {
-            Some(m) if m.membership_config.membership().nodes().next().is_some() => announced_members(m),
+            Some(metrics) if has_members(metrics) => announced_members(metrics),
+            // Until the log has a membership, the members are the founders that this node has agreed to.
             _ => disk.promise.iter().flat_map(Promise::as_members).map(|member| member_to_wire(&member)).collect(),
         };
         let log = self.storage.log.store().state();
@@ -86,7 +87,7 @@ impl Health {
 
     /// Status for operators and metrics.
     pub(crate) fn status(&self) -> NodeStatus {
-        let (context, storage) = (&self.context, &self.storage);
+        let Self { context, storage, .. } = self;
         let published = &context.state.published;
         let disk = self.membership.bootstrap_state.state();
         // Read in this order, so that purged <= snapshot <= applied <= committed.
@@ -95,20 +96,19 @@ impl Health {
         let summary = published.summary();
         let metrics = context.metrics();
         let log = storage.log.store().state();
-        let log_stats = storage.log.store().stats();
         let (ready, mut unready_reason) = context.readiness();
         if ready && let Some(problem) = self.disk_problem() {
             unready_reason = problem;
         }
-        let wall = wall_us();
+        let wall_us = wall_us();
         let stale_ms = context.stale_ms();
         // Until the node has caught up, its clock continues from the last entry of its log, or from 0.
-        let cluster_time_us = (stale_ms < UNKNOWN_STALE_MS && summary.meta_was_set).then(|| published.now_us());
-        let now = cluster_time_us.unwrap_or(wall);
+        let knows_cluster_time = stale_ms < UNKNOWN_STALE_MS && summary.meta_was_set;
+        let cluster_time_us = knows_cluster_time.then(|| published.now_us());
+        let now_us = cluster_time_us.unwrap_or(wall_us);
         let own_meta = &context.config.meta;
         let meta = if summary.meta_was_set { &summary.meta } else { own_meta };
         let snapshot = storage.snapshots.latest();
-        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let mut status = NodeStatus {
             node_name: context.config.node_name.clone(),
             node_id: disk.node_id,
@@ -121,46 +121,28 @@ impl Health {
             applied_index: summary.applied.map_or(0, |pos| pos.index),
             snapshot_index,
             purged_index,
-            log_bytes: log_stats.disk_bytes,
-            log_write_pending_us: log_stats.writing_for.map_or(0, micros),
-            process_stalls: storage.process_stalls.load(Ordering::Relaxed),
             snapshot_bytes: snapshot.as_ref().map_or(0, |generation| generation.bytes()),
-            log_growth: f64::from_bits(storage.log_growth.load(Ordering::Relaxed)),
             max_entries: capacity(meta, own_meta.max_entries, &published.view.load().status()),
             snapshot_age_seconds: snapshot
                 .as_ref()
-                .map(|generation| now.saturating_sub(generation.manifest().taken_at_us) / 1_000_000),
+                .map(|generation| now_us.saturating_sub(generation.manifest().taken_at_us) / 1_000_000),
             digest: summary.digest,
             cluster_time_us,
-            wall_us: wall,
+            wall_us,
             stale_ms,
             ready,
             unready_reason,
             feature_level: summary.meta.feature_level,
             queue_bytes: self.write.queue_bytes() as u64,
-            disk_free_bytes: context.disk_space.free_bytes().unwrap_or(0),
-            disk_reserve_bytes: context.disk_space.reserve_bytes(),
-            disk_condition: context.disk_space.condition(),
-            log_reopenings: context.disk_space.reopenings(),
-            snapshots_set_aside: storage.snapshot_repairs.set_aside.load(Ordering::Relaxed),
-            snapshots_fetched: storage.snapshot_repairs.fetched.load(Ordering::Relaxed),
             sweeps: summary.sweeps,
             audit_mismatches: summary.audit_mismatches,
             duplicate_batches: summary.duplicate_batches,
             refused_updates: summary.refused_updates,
             stale_reports: summary.stale_reports,
-            ..NodeStatus::default()
+            ..self.disk_status()
         };
         if let Some(metrics) = metrics {
-            let (term, leader) = saved_term_and_leader(&metrics, log.vote);
-            status.term = term;
-            status.role = role(metrics.state);
-            status.leader = leader.filter(|_| leader == context.reachable_leader());
-            status.members = list_members(&metrics, &context.dialer);
-            status.quorum_margin = self.quorum_margin(&metrics);
-            if let Some(committed) = &metrics.local_committed {
-                status.committed_index = status.committed_index.max(committed.index());
-            }
+            self.add_raft_status(&mut status, &metrics, log.vote);
         }
         // A reopened log may not know all that is committed.
         let highest = storage.highest_committed.fetch_max(status.committed_index, Ordering::Relaxed);
@@ -168,7 +150,41 @@ impl Health {
         status
     }
 
-    /// Number of voters that can be lost before writes stop, if this node leads. A voter whose disk is low on space is lost already.
+    /// Returns a status that has only the condition and the counters of the disk.
+    fn disk_status(&self) -> NodeStatus {
+        let Self { context, storage, .. } = self;
+        let log_stats = storage.log.store().stats();
+        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        NodeStatus {
+            log_bytes: log_stats.disk_bytes,
+            log_write_pending_us: log_stats.writing_for.map_or(0, micros),
+            process_stalls: storage.process_stalls.load(Ordering::Relaxed),
+            log_growth: f64::from_bits(storage.log_growth.load(Ordering::Relaxed)),
+            disk_free_bytes: context.disk_space.free_bytes().unwrap_or(0),
+            disk_reserve_bytes: context.disk_space.reserve_bytes(),
+            disk_condition: context.disk_space.condition(),
+            log_reopenings: context.disk_space.reopenings(),
+            snapshots_set_aside: storage.snapshot_repairs.set_aside.load(Ordering::Relaxed),
+            snapshots_fetched: storage.snapshot_repairs.fetched.load(Ordering::Relaxed),
+            ..NodeStatus::default()
+        }
+    }
+
+    /// Adds what only a running Raft instance knows.
+    fn add_raft_status(&self, status: &mut NodeStatus, metrics: &RaftMetrics<TypeConfig>, saved_vote: Option<Vote>) {
+        let (term, leader) = saved_term_and_leader(metrics, saved_vote);
+        status.term = term;
+        status.role = role(metrics.state);
+        status.leader = leader.filter(|_| leader == self.context.reachable_leader());
+        status.members = list_members(metrics, &self.context.dialer);
+        status.quorum_margin = self.quorum_margin(metrics);
+        if let Some(committed) = &metrics.local_committed {
+            status.committed_index = status.committed_index.max(committed.index());
+        }
+    }
+
+    /// Number of voters that can be lost before writes stop, if this node leads. A voter whose disk is low on space
+    /// counts as lost.
     fn quorum_margin(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<i64> {
         if metrics.state != ServerState::Leader {
             return None;
@@ -180,11 +196,15 @@ impl Health {
     }
 }
 
-/// Latest term that is on the disk, and its leader if it is known. openraft also reports a term whose vote it failed to save. That
-/// term is lost when the log is opened again, so the term of the node would seem to decrease.
+/// Latest term that is on the disk, and its leader if it is known. openraft also reports a term whose vote it failed
+/// to save. That term is lost when the log is opened again, so the node's term would seem to decrease.
 fn saved_term_and_leader(metrics: &RaftMetrics<TypeConfig>, saved: Option<Vote>) -> (u64, Option<u64>) {
     let saved_term = saved.map_or(0, |vote| vote.term);
     if metrics.current_term <= saved_term { (metrics.current_term, metrics.current_leader) } else { (saved_term, None) }
+}
+
+fn has_members(metrics: &RaftMetrics<TypeConfig>) -> bool {
+    metrics.membership_config.membership().nodes().next().is_some()
 }
 
 fn role(state: ServerState) -> Role {

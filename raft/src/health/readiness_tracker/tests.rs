@@ -9,6 +9,10 @@ const UNKNOWN: Duration = Duration::from_millis(UNKNOWN_STALE_MS);
 
 type Row = (u64, u64, Option<u64>, bool, Result<(), &'static str>);
 
+fn text(reason: Option<NotCaughtUp>) -> String {
+    reason.map(|reason| reason.to_string()).unwrap_or_default()
+}
+
 fn run(committed: u64, rows: &[Row]) {
     let mut readiness = ReadinessTracker::new(LIMITS, committed);
     for (at, row) in rows.iter().enumerate() {
@@ -25,10 +29,10 @@ fn run(committed: u64, rows: &[Row]) {
         let verdict = readiness.observe(&observed);
         match expected {
             Ok(()) => {
-                assert_eq!(verdict, ReadinessStatus { ready: true, reason: String::new() }, "row {at} of {rows:?}")
+                assert_eq!(verdict, None, "row {at} of {rows:?}")
             }
             Err(part) => {
-                assert!(!verdict.ready && verdict.reason.contains(part), "row {at} of {rows:?}: {verdict:?}");
+                assert!(text(verdict).contains(part), "row {at} of {rows:?}: {verdict:?}");
             }
         }
     }
@@ -125,8 +129,8 @@ fn a_stale_node_is_unready_while_a_peer_is_much_fresher() {
             peer_staleness: Duration::from_secs(peer),
             peers_have_leader: true,
         });
-        assert_eq!(status.ready, expected.is_none(), "at {now} s: {status:?}");
-        assert!(status.reason.contains(expected.unwrap_or_default()), "at {now} s: {status:?}");
+        assert_eq!(status.is_none(), expected.is_none(), "at {now} s: {status:?}");
+        assert!(text(status).contains(expected.unwrap_or_default()), "at {now} s: {status:?}");
     }
 }
 
@@ -142,7 +146,7 @@ fn a_restarted_node_waits_for_the_leader_of_its_peers() {
         peer_staleness: Duration::ZERO,
         peers_have_leader: true,
     };
-    assert!(readiness.observe(&observed).reason.contains("has not reached this node yet"));
+    assert!(text(readiness.observe(&observed)).contains("has not reached this node yet"));
     observed.leader_commit = Some(10);
-    assert!(readiness.observe(&observed).ready);
+    assert!(readiness.observe(&observed).is_none());
 }

@@ -11,7 +11,8 @@ use crate::state::apply_thread::RaftInstanceGuard;
 use crate::transport::peer_identity::PeerIdentity;
 use crate::types::TypeConfig;
 use arc_swap::ArcSwapOption;
-use openraft::error::Fatal;
+use openraft::ConfigError;
+use openraft::error::RaftError;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,9 +33,9 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartRaftError {
     #[error(transparent)]
-    Config(#[from] openraft::ConfigError),
+    Config(#[from] ConfigError),
     #[error(transparent)]
-    Fatal(#[from] Box<Fatal<TypeConfig>>),
+    Raft(#[from] Box<RaftError<TypeConfig, ConfigError>>),
 }
 
 /// Tasks of a stopped instance were still running after [`STOP_TIMEOUT`].

@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 
 /// The kinds of failed calls, from the less to the more serious.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum CallFailure {
+pub(crate) enum FailureKind {
     /// A timeout or a broken connection, for example.
     Transient,
     /// The peer refuses calls from this node, which an operator must resolve.
@@ -39,7 +39,7 @@ pub(crate) struct Network {
     /// Time limit of a call, in addition to the time for the transfer of its entries.
     pub(crate) call_timeout: Duration,
     /// Peers whose last call failed, with the most serious failure that was logged since their last answer.
-    pub(crate) unreachable: Arc<Mutex<BTreeMap<u64, CallFailure>>>,
+    pub(crate) unreachable: Arc<Mutex<BTreeMap<u64, FailureKind>>>,
     /// Peers that refuse log entries because their disk is full.
     pub(crate) peers_without_space: Arc<PeersWithoutSpace>,
     /// Remembers the votes that peers grant.
@@ -102,8 +102,8 @@ impl PeerLink {
             return self.call_error(call_name, status.message());
         }
         let failure = match status.code() {
-            Code::FailedPrecondition => CallFailure::Refused,
-            _ => CallFailure::Transient,
+            Code::FailedPrecondition => FailureKind::Refused,
+            _ => FailureKind::Transient,
         };
         let why = describe_error(status);
         self.record_failure(call_name, failure, &why);
@@ -113,7 +113,7 @@ impl PeerLink {
     /// Records that a call timed out, and returns the error for openraft.
     pub(crate) fn timeout_error(&self, call_name: &'static str, timeout: Duration) -> Unreachable<TypeConfig> {
         let why = format!("no answer within {timeout:?}");
-        self.record_failure(call_name, CallFailure::Transient, &why);
+        self.record_failure(call_name, FailureKind::Transient, &why);
         self.call_error(call_name, why)
     }
 
@@ -123,8 +123,8 @@ impl PeerLink {
     }
 
     /// Logs a failure, unless an equally or more serious failure was logged since the peer's last answer.
-    fn record_failure(&self, call_name: &'static str, failure: CallFailure, why: &str) {
-        if failure == CallFailure::Refused {
+    fn record_failure(&self, call_name: &'static str, failure: FailureKind, why: &str) {
+        if failure == FailureKind::Refused {
             // The connection may lead to another node by now, so the next call connects again.
             let addr = self.network.dialer.addr(&self.node.name, &self.node.addr);
             self.network.dialer.forget(&addr);

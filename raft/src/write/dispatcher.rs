@@ -167,8 +167,7 @@ impl LeaderForwarder for Dispatcher {
         let leader_changed = another_leader(raft.server_metrics(), Some(leader));
         let command = entry_codec::encode_forward(&command).map_err(Rejected::Codec)?;
         let client = self.context.dialer.node_client(&addr, Purpose::Requests);
-        let mut client =
-            client.map_err(|error| Unavailable::LeaderAddress { addr: addr.clone(), source: Arc::new(error) })?;
+        let mut client = client.map_err(|source| Unavailable::LeaderAddress { addr: addr.clone(), source })?;
         let mut request =
             tonic::Request::new(wire::ForwardRequest { header: Some(me.header(leader)), command: command.into() });
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -180,9 +179,9 @@ impl LeaderForwarder for Dispatcher {
         };
         match response {
             Ok(response) => result_from_wire(response.into_inner()),
-            Err(source) => {
+            Err(status) => {
                 self.context.election.report_broken_connection();
-                Err(Unavailable::LeaderCall { addr, source }.into())
+                Err(Unavailable::LeaderCall { addr, source: status.into() }.into())
             }
         }
     }

@@ -3,7 +3,7 @@
 //! Callers act on the variants of [`SubmitError`]. Each variant holds a cause, which explains it to the user. The leader
 //! answers a forwarded write with the variant and the text of the cause, so each type of cause has a `FromLeader`.
 
-use crate::transport::channels::describe_error;
+use crate::transport::peer_error::PeerError;
 use crate::types::Reply;
 use crate::write::refusal::Refusal;
 use crate::write::timeline::LeaderTimes;
@@ -71,9 +71,9 @@ pub enum Unavailable {
     #[error("no leader accepted it")]
     NoLeader,
     #[error("{addr} {source}")]
-    LeaderAddress { addr: String, source: Arc<dyn Error + Send + Sync> },
-    #[error("call to the last known leader at {addr}: {}", describe_error(source))]
-    LeaderCall { addr: String, source: Status },
+    LeaderAddress { addr: String, source: PeerError },
+    #[error("call to the last known leader at {addr}: {source}")]
+    LeaderCall { addr: String, source: PeerError },
     #[error("the leader did not answer in time")]
     LeaderTimeout,
     #[error("not committed by a quorum in time")]

@@ -137,8 +137,8 @@ async fn spool_and_send(context: &Context, parts: &PartSender) -> Result<(), Sta
         tokio::time::sleep(RESTART_PAUSE).await;
     }
     Err(Status::aborted(format!(
-        "too much changed while the index was walked, {MAX_ATTEMPTS} times in a row; take the backup from a node that is \
-         less busy"
+        "too much changed while the index was walked, {MAX_ATTEMPTS} times in a row; take the backup from a node \
+         that is less busy"
     )))
 }
 
@@ -198,7 +198,7 @@ fn spool_status(path: &Path, error: &io::Error) -> Status {
     let message = format!("{}: {error}", path.display());
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            Status::resource_exhausted(format!("{said}; take the backup from another node"))
+            Status::resource_exhausted(format!("{message}; take the backup from another node"))
         }
         io::ErrorKind::TimedOut => Status::deadline_exceeded(format!("the receiver read no data for {MAX_STALL:?}")),
         io::ErrorKind::BrokenPipe => Status::cancelled("the receiver has gone"),

@@ -52,7 +52,7 @@ fn delta(replica: &str) -> Delta {
 }
 
 /// Submits deltas for a caller that waits until it drops the future.
-fn submit(queues: &IngestQueues, deltas: Vec<Delta>) -> impl Future<Output = Outcome> + use<> {
+fn submit(queues: &IngestQueues, deltas: Vec<Delta>) -> impl Future<Output = SubmitResult> + use<> {
     let (deltas, withdrawal) = PendingDelta::of_caller(deltas);
     let submitted = queues.submit(deltas);
     async move {

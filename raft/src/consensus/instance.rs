@@ -1,7 +1,7 @@
 //! The running Raft instance of this node.
 //!
-//! There is at most one at a time. It ends when the log fails on a full disk, and another one starts over the same index
-//! once the log is open again (see [`crate::disk::log_recovery`]).
+//! There is at most one at a time. It ends when the log fails on a full disk, and another one starts over the same
+//! index once the log is open again (see [`crate::disk::log_recovery`]).
 
 use crate::config::Timing;
 use crate::consensus::log_store::RaftLog;

@@ -71,8 +71,8 @@ async fn try_open(storage: &Storage) -> Result<RedbLog, ReopenError> {
     Ok(log)
 }
 
-/// Counts this start in the identity and opens the log, like [`prefixd_storage::DataDir::load`], but in a directory that
-/// this process has already locked. Blocking.
+/// Counts this start in the identity and opens the log, like [`prefixd_storage::DataDir::load`], but in a directory
+/// that this process has already locked. Blocking.
 fn load(dir: &Path, options: LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
     let path = dir.join("identity");
     let Some(mut identity) = Identity::read(&path)? else {

@@ -78,8 +78,8 @@ fn open_or_replace(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64
     tracing::error!(
         damage = RejoinHelp::strip(&damage.to_string()),
         kept = %kept.display(),
-        "moved the damaged files of the data directory aside, and starting with an empty index: check the disk, and set \
-         policies, templates and changes to engines again"
+        "moved the damaged files of the data directory aside, and starting with an empty index: check the disk, and \
+         set policies, templates and changes to engines again"
     );
     open_disk(config, callbacks, hash_seed)
 }

@@ -1,5 +1,5 @@
-//! Commands as the log stores them. Deltas repeat the same few names, so a command with deltas stores each name once, in
-//! a table to which the deltas refer. Other commands use their derived encoding.
+//! Commands as the log stores them. Deltas repeat the same few names, so a command with deltas stores each name once,
+//! in a table to which the deltas refer. Other commands use their derived encoding.
 //!
 //! The order of the fields and variants in this file is part of the stored format.
 

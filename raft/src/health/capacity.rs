@@ -1,8 +1,8 @@
 //! Estimates for operators how many entries the index can hold.
 //!
 //! The leader derives a *cap* on the entries (`ClusterMeta::max_entries`) from the memory limit, but measures the size
-//! of entries only once the index is half full. Until then, this estimate is more accurate than the cap. As in the flags
-//! and in the log, a limit of 0 means no limit.
+//! of entries only once the index is half full. Until then, this estimate is more accurate than the cap. As in the
+//! flags and in the log, a limit of 0 means no limit.
 
 use prefixd_index::IndexStatus;
 use prefixd_index::command::ClusterMeta;

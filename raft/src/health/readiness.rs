@@ -1,5 +1,5 @@
-//! Determines whether this node is ready. It first checks for faults, and then asks the [`ReadinessTracker`] whether the
-//! node has caught up.
+//! Determines whether this node is ready. It first checks for faults, and then asks the [`ReadinessTracker`] whether
+//! the node has caught up.
 
 use crate::consensus::instance::Raft;
 use crate::health::readiness_tracker::{Observation, ReadinessLimits, ReadinessTracker};

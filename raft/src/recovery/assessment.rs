@@ -85,14 +85,16 @@ pub fn assess(
     let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
     if voters.is_empty() {
         return RecoveryAssessment::Refuse(format!(
-            "this disk has joined cluster {cluster_id:032x} but received no data from it; recover the disk of another node"
+            "this disk has joined cluster {cluster_id:032x} but received no data from it; recover the disk of \
+             another node"
         ));
     }
     let own = members.iter().find(|member| member.node_id == node_id);
     let is_voter = own.is_some_and(|member| member.voter);
     if is_voter && voters.len() == 1 {
         return RecoveryAssessment::Refuse(format!(
-            "this disk is the only voter of cluster {cluster_id:032x}, so nothing is lost; start it with `prefixd serve`"
+            "this disk is the only voter of cluster {cluster_id:032x}, so nothing is lost; start it with \
+             `prefixd serve`"
         ));
     }
 

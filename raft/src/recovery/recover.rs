@@ -1,8 +1,8 @@
 //! Disaster recovery: makes a new one-node cluster from a disk whose cluster has lost its quorum for good.
 //!
-//! Recovery keeps the whole log of the disk, committed or not, because any of it may have been acknowledged. It holds the
-//! lock of the directory and can be killed at any time: the disk belongs to the old cluster until the snapshot of the
-//! new one is complete, and the next run or start does the rest. [`crate::recovery::assessment`] tells whether a
+//! Recovery keeps the whole log of the disk, committed or not, because any of it may have been acknowledged. It holds
+//! the lock of the directory and can be killed at any time: the disk belongs to the old cluster until the snapshot of
+//! the new one is complete, and the next run or start does the rest. [`crate::recovery::assessment`] tells whether a
 //! recovery is advisable.
 
 use crate::config::Peer;

@@ -1,7 +1,7 @@
 //! Cluster time: the clock by which entries expire.
 //!
-//! The leader's [`ClusterTimeSource`] gives commands their timestamps; each node's [`ClusterClock`] returns the current time
-//! for lookups. Between timestamps both follow the monotonic clock, so that a wrong or jumping wall clock expires
+//! The leader's [`ClusterTimeSource`] gives commands their timestamps; each node's [`ClusterClock`] returns the current
+//! time for lookups. Between timestamps both follow the monotonic clock, so that a wrong or jumping wall clock expires
 //! nothing. The clocks of the machine are passed as arguments, in microseconds; the monotonic one may start anywhere.
 
 use crate::member::quorum;

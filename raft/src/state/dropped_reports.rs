@@ -45,8 +45,9 @@ impl DropCause {
         let reason = match self {
             Self::Invalid(reason) => reason,
             Self::ReplicaLimit => {
-                return "raise --tenant-max-replicas, or keep the replica id of an engine when it restarts. A tenant with \
-                        thousands of adapters or hash schemes needs a larger --max-index-bytes".into();
+                return "raise --tenant-max-replicas, or keep the replica id of an engine when it restarts. \
+                        A tenant with thousands of adapters or hash schemes needs a larger --max-index-bytes"
+                    .into();
             }
             Self::Expired => return "set timestamp_us to the current Unix time in microseconds, or to 0".into(),
         };

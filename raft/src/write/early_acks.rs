@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Maximum number of open blocks of one tenant. They bypass its [fair share](super::fair_share) of the log, so they must
-/// take only a few milliseconds to apply.
+/// Maximum number of open blocks of one tenant. They bypass its [fair share](super::fair_share) of the log, so they
+/// must take only a few milliseconds to apply.
 pub(super) const MAX_OPEN_BLOCKS: u64 = 4_096;
 /// A node stops acknowledging early while a write has been open for this long.
 pub(crate) const MAX_OPEN_TIME: Duration = Duration::from_secs(1);

@@ -1,7 +1,8 @@
 //! Results of writes.
 //!
-//! Callers act on the variants of [`SubmitError`]. Each variant holds a cause, which explains it to the user. The leader
-//! answers a forwarded write with the variant and the text of the cause, so each type of cause has a `FromLeader`.
+//! Callers act on the variants of [`SubmitError`]. Each variant holds a cause, which explains it to the user. The
+//! leader answers a forwarded write with the variant and the text of the cause, so each type of cause has a
+//! `FromLeader`.
 
 use crate::transport::peer_error::PeerError;
 use crate::types::Reply;

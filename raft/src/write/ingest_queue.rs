@@ -380,7 +380,8 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         batch
     }
 
-    /// Commits a batch. If all its callers have given up, sends nothing and returns log index 0, which is always applied.
+    /// Commits a batch. If all its callers have given up, sends nothing and returns log index 0, which is always
+    /// applied.
     ///
     /// An attempt that has begun continues without its callers. Its work counts against the limits until it ends.
     async fn commit(&self, batch: &PendingBatch, deadline: Instant) -> SubmitResult {

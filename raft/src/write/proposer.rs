@@ -1,8 +1,8 @@
 //! The leader's side of a write: combines commands into log entries of limited size, and gives each entry a timestamp.
 //!
-//! Only deltas can share an entry. They wait for each other while another entry is in flight, so an idle cluster commits
-//! as fast as its disks allow, and a busy cluster writes large entries. Some reports also [wait](super::linger) in an
-//! idle cluster.
+//! Only deltas can share an entry. They wait for each other while another entry is in flight, so an idle cluster
+//! commits as fast as its disks allow, and a busy cluster writes large entries. Some reports also [wait](super::linger)
+//! in an idle cluster.
 
 use crate::entry_codec;
 use crate::node_status::Histogram;

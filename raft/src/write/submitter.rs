@@ -21,7 +21,8 @@ pub(crate) trait CommandSubmitter: Runtime {
     ) -> impl Future<Output = ProposeResult> + Send;
     /// Waits until this node has applied the log up to `index`. Returns false if `deadline` comes first.
     fn applied(&self, index: u64, deadline: Instant) -> impl Future<Output = bool> + Send;
-    /// Returns a future that resolves when a different node becomes the leader. It ends the pause after a failed attempt.
+    /// Returns a future that resolves when a different node becomes the leader. It ends the pause after a failed
+    /// attempt.
     fn next_leader(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }

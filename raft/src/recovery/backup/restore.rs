@@ -79,7 +79,10 @@ pub fn restore(backup: &Path, data_dir: &Path, node_name: &str, ids: Ids) -> Res
         }
         Err(restore_error) => {
             if let Err(error) = dir.abort_restore() {
-                tracing::warn!(%error, "could not remove the files of the failed restore; the next restore will remove them");
+                tracing::warn!(
+                    %error,
+                    "could not remove the files of the failed restore; the next restore will remove them"
+                );
             }
             Err(restore_error)
         }

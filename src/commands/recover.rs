@@ -7,7 +7,7 @@ use anyhow::{Result, anyhow, bail};
 use clap::Parser;
 use prefixd_net::tls::ClientTls;
 use prefixd_net::{FlagFile, client_config_from_files};
-use prefixd_raft::recover::{DiskSummary, Survey};
+use prefixd_raft::recover::{DiskSummary, SurvivingDisk};
 use prefixd_raft::{Peer, RecoveryAssessment};
 use prefixd_server::config::parse;
 use serde_json::json;
@@ -94,16 +94,16 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     let peers = args.peers().map_err(usage)?;
     let tls = args.tls().map_err(usage)?;
     let data_dir = args.data_dir.clone();
-    let survey = spawn_blocking(move || Survey::open(&data_dir)).await??;
-    let holdings = survey.holdings();
+    let disk = spawn_blocking(move || SurvivingDisk::open(&data_dir)).await??;
+    let summary = disk.summary();
     if !args.json {
-        print::line(&describe(&holdings));
+        print::line(&describe(&summary));
     }
-    let answers = survey.ask(&peers, &args.lost, tls).await?;
-    let (assessment, confirmed) = match survey.assess(&answers) {
+    let answers = disk.ask_members(&peers, &args.lost, tls).await?;
+    let (assessment, confirmed) = match disk.assess(&answers) {
         RecoveryAssessment::Refuse(reason) => bail!(reason),
-        RecoveryAssessment::Healthy(reason) if !args.beside_a_living_cluster => bail!(reason),
-        RecoveryAssessment::Healthy(reason) => (reason, true),
+        RecoveryAssessment::Unsafe(reason) if !args.beside_a_living_cluster => bail!(reason),
+        RecoveryAssessment::Unsafe(reason) => (reason, true),
         RecoveryAssessment::Lost(reason) => (reason, args.yes),
     };
     if !args.json {
@@ -113,17 +113,17 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
         bail!("nothing was changed; run this again with --yes to recover this disk");
     }
     let cluster_id = rand::random_range(1..=u128::MAX);
-    let recovered = spawn_blocking(move || survey.recover(cluster_id)).await??;
+    let recovered = spawn_blocking(move || disk.recover(cluster_id)).await??;
     if args.json {
         print::line(&print::pretty_json(&json!({
-            "node_name": holdings.node_name, "node_id": format!("{:016x}", holdings.node_id),
+            "node_name": summary.node_name, "node_id": format!("{:016x}", summary.node_id),
             "index": recovered.index, "entries": recovered.entries,
-            "old_cluster_id": holdings.cluster_id.map(|id| format!("{id:032x}")),
+            "old_cluster_id": summary.cluster_id.map(|id| format!("{id:032x}")),
             "cluster_id": format!("{:032x}", recovered.cluster_id), "digest": format!("{:032x}", recovered.digest),
         })));
         return Ok(ExitCode::SUCCESS);
     }
-    let name = &holdings.node_name;
+    let name = &summary.node_name;
     let dir = args.data_dir.display();
     print::line(&format!(
         "\nrecovered: cluster {:032x} with one member, {name}; {} entries, digest {:032x}\n\
@@ -135,10 +135,10 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn describe(holdings: &DiskSummary) -> String {
-    let cluster = holdings.cluster_id.map_or_else(|| "none".into(), |id| format!("{id:032x}"));
-    let last = holdings.last.map_or_else(|| "none".into(), |(term, index)| format!("term {term}, index {index}"));
-    let members: Vec<String> = holdings
+fn describe(summary: &DiskSummary) -> String {
+    let cluster = summary.cluster_id.map_or_else(|| "none".into(), |id| format!("{id:032x}"));
+    let last = summary.last.map_or_else(|| "none".into(), |(term, index)| format!("term {term}, index {index}"));
+    let members: Vec<String> = summary
         .members
         .iter()
         .map(|m| format!("{}={:016x}{}", m.name, m.node_id, if m.voter { "" } else { " (learner)" }))
@@ -149,12 +149,12 @@ fn describe(holdings: &DiskSummary) -> String {
          members   {}\n\
          last log  {last}; committed at least up to index {}\n\
          index     {} entries, digest {:032x}\n",
-        holdings.node_name,
-        holdings.node_id,
+        summary.node_name,
+        summary.node_id,
         members.join(", "),
-        holdings.committed,
-        holdings.entries,
-        holdings.digest
+        summary.committed,
+        summary.entries,
+        summary.digest
     )
 }
 
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn describes_the_data_directory() {
-        let holdings = DiskSummary {
+        let summary = DiskSummary {
             node_name: "n0".into(),
             node_id: 7,
             cluster_id: Some(5),
@@ -205,7 +205,7 @@ mod tests {
             entries: 12,
             digest: 1,
         };
-        let text = describe(&holdings);
+        let text = describe(&summary);
         for part in ["n0 (id 0000000000000007)", "term 3, index 99; committed at least up to index 98", "12 entries"] {
             assert!(text.contains(part), "{text}");
         }

@@ -3,7 +3,7 @@
 
 use crate::print;
 use anyhow::Result;
-use prefixd_raft::backup::{Ids, Restored, Worth, restore};
+use prefixd_raft::backup::{BackupAge, Ids, Restored, restore};
 use prefixd_server::advice::lookup::duration;
 use prefixd_server::config::parse;
 use serde_json::json;
@@ -50,14 +50,14 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 }
 
 /// Describes the age of a backup, and how many of its `entries` have expired since.
-pub(super) fn describe_worth(worth: Worth, entries: u64) -> String {
-    format!("{}; {} of its {entries} entries have expired", duration(worth.age_us), worth.expired_entries)
+pub(super) fn describe_age(backup_age: BackupAge, entries: u64) -> String {
+    format!("{}; {} of its {entries} entries have expired", duration(backup_age.age_us), backup_age.expired_entries)
 }
 
 fn to_text(dir: &Path, restored: &Restored) -> String {
-    let Restored { header, cluster_id, node_id, node_name, digest, worth } = restored;
+    let Restored { header, cluster_id, node_id, node_name, digest, backup_age } = restored;
     let dir = dir.display();
-    let age = describe_worth(*worth, header.entries);
+    let age = describe_age(*backup_age, header.entries);
     format!(
         "restored {} entries (log index {}) into {dir}\n\
          age       {age}\n\
@@ -66,18 +66,18 @@ fn to_text(dir: &Path, restored: &Restored) -> String {
          member    {node_name} (id {node_id:016x})\n\
          next      prefixd serve --node-name={node_name} --data-dir={dir}, with your other flags\n\
          \x20         then start the other nodes with empty data directories and --bootstrap=never: they join",
-        header.entries.saturating_sub(worth.expired_entries),
+        header.entries.saturating_sub(backup_age.expired_entries),
         header.last.index,
         header.cluster_id
     )
 }
 
 fn to_json(restored: &Restored) -> String {
-    let Restored { header, cluster_id, node_id, node_name, digest, worth } = restored;
+    let Restored { header, cluster_id, node_id, node_name, digest, backup_age } = restored;
     print::pretty_json(&json!({
         "entries": header.entries, "term": header.last.term, "log_index": header.last.index,
         "digest": format!("{digest:032x}"), "cluster_id": format!("{cluster_id:032x}"),
         "backup_cluster_id": format!("{:032x}", header.cluster_id), "node_id": format!("{node_id:016x}"),
-        "node_name": node_name, "age_us": worth.age_us, "expired_entries": worth.expired_entries,
+        "node_name": node_name, "age_us": backup_age.age_us, "expired_entries": backup_age.expired_entries,
     }))
 }

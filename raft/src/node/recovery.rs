@@ -6,7 +6,7 @@
 
 use crate::node::Node;
 use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
-use crate::recovery::recover::{Recovered, Survey, ask_members};
+use crate::recovery::recover::{Recovered, SurvivingDisk, ask_members};
 use crate::types::current_members;
 use prefixd_proto::admin::{RecoverRequest, RecoverResponse};
 use std::error::Error;
@@ -56,17 +56,17 @@ impl Node {
         let config = &self.inner.context.config;
         self.inner.context.state.retire().await;
         let data_dir = config.data_dir.clone();
-        let survey = tokio::task::spawn_blocking(move || Survey::open(&data_dir)).await??;
+        let disk = tokio::task::spawn_blocking(move || SurvivingDisk::open(&data_dir)).await??;
         let tls = config.tls.as_ref().map(|tls| Arc::clone(&tls.client));
-        lost_quorum(survey.assess(&survey.ask(&config.peers, lost, tls).await?))?;
+        lost_quorum(disk.assess(&disk.ask_members(&config.peers, lost, tls).await?))?;
         let cluster_id = rand::random_range(1..=u128::MAX);
-        Ok(tokio::task::spawn_blocking(move || survey.recover(cluster_id)).await??)
+        Ok(tokio::task::spawn_blocking(move || disk.recover(cluster_id)).await??)
     }
 }
 
 fn lost_quorum(assessment: RecoveryAssessment) -> Result<String, String> {
     match assessment {
         RecoveryAssessment::Lost(description) => Ok(description),
-        RecoveryAssessment::Healthy(why) | RecoveryAssessment::Refuse(why) => Err(why),
+        RecoveryAssessment::Unsafe(why) | RecoveryAssessment::Refuse(why) => Err(why),
     }
 }

@@ -62,7 +62,7 @@ pub enum RecoveryAssessment {
     /// Recovery is pointless or would lose more than necessary. Never done.
     Refuse(String),
     /// A quorum may be alive, or another disk is better. Done only if the operator insists on a second cluster.
-    Healthy(String),
+    Unsafe(String),
     /// The quorum is lost. Done if the operator confirms; the text says what is lost.
     Lost(String),
 }
@@ -107,7 +107,7 @@ pub fn assess(
     if running + usize::from(is_voter) >= needed {
         let is_any_silent = others.iter().any(|voter| voter.state == PeerLiveness::NotResponding);
         let advice = if is_any_silent { CERTIFICATE_ADVICE } else { "" };
-        return RecoveryAssessment::Healthy(format!(
+        return RecoveryAssessment::Unsafe(format!(
             "cluster {cluster_id:032x} has a quorum together with this node ({described}; {needed} of {} voters \
              needed): run this node with `prefixd serve` instead. Recovering it would create a second cluster{advice}",
             voters.len(),
@@ -117,13 +117,13 @@ pub fn assess(
         if let Some(&state) = liveness.get(&member.node_id)
             && let Some(why) = objection(&member.name, state)
         {
-            return RecoveryAssessment::Healthy(why);
+            return RecoveryAssessment::Unsafe(why);
         }
     }
     let unknown: Vec<&str> =
         others.iter().filter(|voter| voter.state == PeerLiveness::Unknown).map(|voter| voter.name).collect();
     if !unknown.is_empty() {
-        return RecoveryAssessment::Healthy(format!(
+        return RecoveryAssessment::Unsafe(format!(
             "cluster {cluster_id:032x} may be intact ({described}). Start these nodes, or check --peers if they are \
              running. Only if their disks are destroyed, add --lost={}",
             unknown.join(",")
@@ -231,7 +231,7 @@ mod tests {
         }
     }
 
-    /// Healthy exactly when a quorum may be alive, or another disk is newer or may have been recovered.
+    /// Unsafe exactly when a quorum may be alive, or another disk is newer or may have been recovered.
     #[test]
     fn assesses_every_combination_of_answers() {
         for text in ["a1 b2 c3", "a1 b2 c3 d4 e5", "a1? b2 c3 d4", "b2 c3"] {
@@ -250,7 +250,7 @@ mod tests {
                 let healthy = has_quorum || has_objection || is_unknown;
                 let found = assess(Some(7), 1, &members, &liveness);
                 match &found {
-                    RecoveryAssessment::Healthy(why) => {
+                    RecoveryAssessment::Unsafe(why) => {
                         assert!(healthy, "{text} {codes:?}: {why}");
                         assert_eq!(why.contains("--lost="), is_unknown, "{text} {codes:?}: {why}");
                         assert_eq!(

@@ -6,10 +6,10 @@
 
 mod check;
 mod error;
+mod expiry;
 pub(crate) mod online;
 mod restore;
 pub(crate) mod take;
-mod worth;
 
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
@@ -17,5 +17,5 @@ pub(crate) mod tests;
 
 pub use check::{Contents, TenantContents, verify, verify_stream};
 pub use error::{RestoreError, VerifyError};
+pub use expiry::BackupAge;
 pub use restore::{Ids, Restored, restore};
-pub use worth::Worth;

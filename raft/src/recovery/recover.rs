@@ -132,7 +132,7 @@ pub struct DiskSummary {
 
 /// A disk locked by this process, with its whole log applied in memory. Opening it changes only the count of its
 /// starts.
-pub struct Survey {
+pub struct SurvivingDisk {
     identity: Identity,
     dir: DataDir,
     log: RedbLog,
@@ -154,12 +154,12 @@ pub struct Recovered {
     pub index: u64,
 }
 
-impl Survey {
+impl SurvivingDisk {
     /// Locks the disk and reads all of it. Blocks.
     ///
     /// # Errors
     /// The directory is in use or contains no node, or its log or snapshots are damaged.
-    pub fn open(data_dir: &Path) -> Result<Survey, RecoverError> {
+    pub fn open(data_dir: &Path) -> Result<SurvivingDisk, RecoverError> {
         if !data_dir.join("identity").is_file() {
             return Err(RecoverError::NoIdentity(data_dir.to_owned()));
         }
@@ -175,11 +175,11 @@ impl Survey {
         let mut state = loaded.state;
         replay(&log, &mut state)?;
         let members = wire_members(&state.membership).into_iter().map(member_from_wire).collect();
-        Ok(Survey { identity, dir, log, snapshots, state, members })
+        Ok(SurvivingDisk { identity, dir, log, snapshots, state, members })
     }
 
     /// Returns the content of the disk.
-    pub fn holdings(&self) -> DiskSummary {
+    pub fn summary(&self) -> DiskSummary {
         let log = self.log.state();
         DiskSummary {
             node_name: self.identity.node_name.clone(),
@@ -198,7 +198,7 @@ impl Survey {
     ///
     /// # Errors
     /// `lost` names a node that isn't another voter, or a voter that answers.
-    pub async fn ask(
+    pub async fn ask_members(
         &self,
         peers: &[Peer],
         lost: &[String],
@@ -279,7 +279,7 @@ impl Survey {
     }
 }
 
-/// Determines the state of all `members` other than the disk `own`, by id. `lost` is as in [`Survey::ask`].
+/// Determines the state of all `members` other than the disk `own`, by id. `lost` is as in [`SurvivingDisk::ask_members`].
 pub(crate) async fn ask_members(
     dialer: Arc<Dialer>,
     own_name: &str,

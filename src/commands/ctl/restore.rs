@@ -1,14 +1,14 @@
 //! `prefixd ctl restore`: sends a backup to a node, which verifies it and replaces the state of the running cluster.
 
 use crate::commands::ctl::Args;
-use crate::commands::restore::describe_worth;
+use crate::commands::restore::describe_age;
 use crate::error::usage;
 use anyhow::{Context, Result, anyhow, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use prefixd_proto::admin::admin_client::AdminClient;
 use prefixd_proto::admin::restore_plan::Counts;
 use prefixd_proto::admin::{RestorePlan, RestoreProgress, RestoreRequest};
-use prefixd_raft::backup::Worth;
+use prefixd_raft::backup::BackupAge;
 use serde_json::{Value, json};
 use std::error::Error;
 use std::fs::File;
@@ -117,10 +117,10 @@ fn to_text(plan: &RestorePlan, progress: &RestoreProgress) -> String {
         let Counts { entries, policies, quotas, templates } = counts.unwrap_or_default();
         format!("{entries} entries, {policies} policies, {quotas} quotas, {templates} templates")
     };
-    let worth = Worth { age_us: plan.age_us, expired_entries: plan.expired_entries };
+    let backup_age = BackupAge { age_us: plan.age_us, expired_entries: plan.expired_entries };
     let mut lines = vec![
         format!("backup    {}", describe(plan.backup)),
-        format!("age       {}", describe_worth(worth, plan.backup.unwrap_or_default().entries)),
+        format!("age       {}", describe_age(backup_age, plan.backup.unwrap_or_default().entries)),
         format!("replaces  {}", describe(plan.current)),
     ];
     if plan.kept_engines > 0 {

@@ -5,8 +5,8 @@ use crate::context::Context;
 use crate::finding_codes as codes;
 use crate::recovery::backup::check::{check_feature_level, verify_records};
 use crate::recovery::backup::error::RestoreError;
+use crate::recovery::backup::expiry::Expiry;
 use crate::recovery::backup::take::{MAX_STALL, SPARE_BYTES, internal, unlinked_file};
-use crate::recovery::backup::worth::Expiry;
 use crate::state::snapshot_codec::decode_record;
 use crate::write::path::WritePath;
 use futures::stream::{BoxStream, StreamExt};
@@ -258,7 +258,7 @@ impl Restore {
         if meta.feature_level < FEATURE_LEVEL {
             return Err(PreconditionError::FeatureLevel);
         }
-        let entries = header.entries.saturating_sub(summary.expiry.worth().expired_entries);
+        let entries = header.entries.saturating_sub(summary.expiry.age().expired_entries);
         let max_entries = self.context.config.meta.max_entries;
         if max_entries > 0 && entries > max_entries {
             return Err(PreconditionError::TooManyEntries { entries, max_entries });
@@ -286,12 +286,12 @@ impl Restore {
             templates: templates as u64,
         };
         let replaced_entries = view.status().totals.entries.saturating_sub(kept_entries);
-        let worth = summary.expiry.worth();
+        let backup_age = summary.expiry.age();
         RestorePlan {
             current: Some(counts(replaced_entries, &view.policies(), view.templates().len())),
             backup: Some(counts(header.entries, &summary.expiry.backup_policies, summary.templates.len())),
-            age_us: worth.age_us,
-            expired_entries: worth.expired_entries,
+            age_us: backup_age.age_us,
+            expired_entries: backup_age.expired_entries,
             kept_engines: kept.len() as u64,
             keeps_policies: summary.expiry.kept_policies.is_some(),
         }
@@ -303,7 +303,7 @@ impl Restore {
         let previous = self.view().status().restore.map(|last| last.id);
         self.write_step(RestoreStep { id, number: 0, action: RestoreAction::Begin { previous, cluster_id } })?;
         self.write_settings(summary)?;
-        let has_current_entries = summary.expiry.worth().expired_entries < header.entries;
+        let has_current_entries = summary.expiry.age().expired_entries < header.entries;
         let mut number = 1;
         let mut reader = read_from_start(file).map_err(internal)?;
         while let Some(bytes) = reader.next_record().map_err(internal)? {

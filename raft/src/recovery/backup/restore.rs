@@ -7,7 +7,7 @@
 use crate::entry_codec;
 use crate::recovery::backup::check::check_feature_level;
 use crate::recovery::backup::error::{ContentError, RestoreError};
-use crate::recovery::backup::worth::{Expiry, Worth};
+use crate::recovery::backup::expiry::{BackupAge, Expiry};
 use crate::runtime::wall_us;
 use crate::state::snapshot_codec::{self, decode_record};
 use crate::types::{MemberNode, single_voter};
@@ -58,7 +58,7 @@ pub struct Restored {
     /// Digest computed from the restored state.
     pub digest: u128,
     /// Age of the backup, and the number of its entries that have expired.
-    pub worth: Worth,
+    pub backup_age: BackupAge,
 }
 
 /// Creates a one-node cluster with the content of a backup in `data_dir`, which must be empty or absent. Blocks; needs
@@ -155,6 +155,6 @@ fn fill_directory(
         node_id: ids.node_id,
         node_name: node_name.to_owned(),
         digest,
-        worth: expiry.worth(),
+        backup_age: expiry.age(),
     })
 }

@@ -19,11 +19,11 @@ async fn ready(node: &Node) {
     }
 }
 
-fn surveyed(dir: &Path) -> Survey {
+fn opened(dir: &Path) -> SurvivingDisk {
     let began = Instant::now();
     loop {
-        match Survey::open(dir) {
-            Ok(survey) => return survey,
+        match SurvivingDisk::open(dir) {
+            Ok(disk) => return disk,
             Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
         }
         std::thread::sleep(Duration::from_millis(10));
@@ -39,24 +39,23 @@ async fn one_of_three() -> (TempDir, u128) {
     node.propose(Command::Sweep).await.unwrap();
     node.stop().await;
     drop(node);
-    let survey = surveyed(dir.path());
-    let digest = survey.state.index.digest();
-    let last = survey.last().unwrap();
-    let names = ["n0", "n1", "n2"].into_iter().zip([survey.identity.node_id, 5, 6]);
+    let disk = opened(dir.path());
+    let digest = disk.state.index.digest();
+    let last = disk.last().unwrap();
+    let names = ["n0", "n1", "n2"].into_iter().zip([disk.identity.node_id, 5, 6]);
     let nodes: BTreeMap<u64, MemberNode> =
         names.map(|(name, id)| (id, MemberNode { name: name.into(), addr: String::new() })).collect();
     let three = Membership::new(vec![nodes.keys().copied().collect()], nodes).unwrap();
     let pos = LogPos { term: last.term, index: last.index + 1 };
     let body = entry_codec::encode_payload(&Payload::Membership(three)).unwrap();
     let (send, receive) = std::sync::mpsc::channel();
-    survey
-        .log
+    disk.log
         .append(vec![prefixd_storage::LogRecord { pos, body }], Box::new(move |done| send.send(done).unwrap()))
         .unwrap();
     receive.recv().unwrap().unwrap();
-    let identity = Identity { cluster_id: Some(OLD), ..survey.identity.clone() };
-    identity.write(&survey.dir.identity_path()).unwrap();
-    survey.log.close().unwrap();
+    let identity = Identity { cluster_id: Some(OLD), ..disk.identity.clone() };
+    identity.write(&disk.dir.identity_path()).unwrap();
+    disk.log.close().unwrap();
     (dir, digest)
 }
 
@@ -77,19 +76,19 @@ async fn serves(dir: &Path, digest: u128) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn turns_one_disk_of_three_into_a_new_cluster() {
     let (dir, digest) = one_of_three().await;
-    let survey = surveyed(dir.path());
-    let held = survey.holdings();
+    let disk = opened(dir.path());
+    let held = disk.summary();
     assert_eq!((held.cluster_id, held.members.len(), held.entries, held.digest), (Some(OLD), 3, 1, digest));
-    assert!(matches!(survey.assess(&BTreeMap::new()), RecoveryAssessment::Healthy(_)));
+    assert!(matches!(disk.assess(&BTreeMap::new()), RecoveryAssessment::Unsafe(_)));
     let lost = held.members.iter().map(|member| (member.node_id, PeerLiveness::DeclaredLost)).collect();
-    assert!(matches!(survey.assess(&lost), RecoveryAssessment::Lost(_)));
-    let error = Survey::open(dir.path()).err().unwrap().to_string();
+    assert!(matches!(disk.assess(&lost), RecoveryAssessment::Lost(_)));
+    let error = SurvivingDisk::open(dir.path()).err().unwrap().to_string();
     assert!(error.contains("in use by another process: stop the node"), "{error}");
-    let done = survey.recover(NEW).unwrap();
+    let done = disk.recover(NEW).unwrap();
     assert_eq!((done.cluster_id, done.entries, done.digest), (NEW, 1, digest));
     serves(dir.path(), digest).await;
     // A second recovery is refused.
-    let again = surveyed(dir.path());
+    let again = opened(dir.path());
     assert!(
         matches!(again.assess(&BTreeMap::new()), RecoveryAssessment::Refuse(why) if why.contains("nothing is lost"))
     );
@@ -99,20 +98,20 @@ async fn turns_one_disk_of_three_into_a_new_cluster() {
 async fn resumes_an_interrupted_recovery() {
     // Interrupted after the snapshot: the disk still belongs to the old cluster, and the next run starts again.
     let (dir, digest) = one_of_three().await;
-    let mut survey = surveyed(dir.path());
-    survey.write_snapshot(9).unwrap();
-    drop(survey);
-    let survey = surveyed(dir.path());
-    assert_eq!((survey.holdings().cluster_id, survey.holdings().digest), (Some(OLD), digest));
-    assert_eq!(survey.holdings().members.len(), 3);
-    survey.recover(NEW).unwrap();
+    let mut disk = opened(dir.path());
+    disk.write_snapshot(9).unwrap();
+    drop(disk);
+    let disk = opened(dir.path());
+    assert_eq!((disk.summary().cluster_id, disk.summary().digest), (Some(OLD), digest));
+    assert_eq!(disk.summary().members.len(), 3);
+    disk.recover(NEW).unwrap();
     serves(dir.path(), digest).await;
     // Interrupted after the identity: the disk belongs to the new cluster and can be started.
     let (dir, digest) = one_of_three().await;
-    let mut survey = surveyed(dir.path());
-    survey.write_snapshot(NEW).unwrap();
-    survey.change_identity(NEW).unwrap();
-    drop(survey);
+    let mut disk = opened(dir.path());
+    disk.write_snapshot(NEW).unwrap();
+    disk.change_identity(NEW).unwrap();
+    drop(disk);
     serves(dir.path(), digest).await;
 }
 
@@ -121,7 +120,7 @@ fn rejects_a_directory_without_a_node() {
     let dir = tempfile::tempdir().unwrap();
     let nothing: PathBuf = dir.path().join("nothing");
     for path in [dir.path(), &nothing] {
-        let error = Survey::open(path).err().unwrap().to_string();
+        let error = SurvivingDisk::open(path).err().unwrap().to_string();
         assert!(
             error.contains("not a node's data directory") && error.contains(&path.display().to_string()),
             "{error}"

@@ -6,7 +6,7 @@ use prefixd_index::restore::last_known_us;
 
 /// The age of a backup and the number of its expired entries.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Worth {
+pub struct BackupAge {
     /// Age in microseconds.
     pub age_us: u64,
     /// Entries that are older than their time to live.
@@ -73,7 +73,7 @@ impl Expiry {
         self.now_us.saturating_sub(known_us) >= ttl_us
     }
 
-    pub(super) fn worth(&self) -> Worth {
-        Worth { age_us: self.now_us.saturating_sub(self.backup_us), expired_entries: self.expired_entries }
+    pub(super) fn age(&self) -> BackupAge {
+        BackupAge { age_us: self.now_us.saturating_sub(self.backup_us), expired_entries: self.expired_entries }
     }
 }

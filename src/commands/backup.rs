@@ -4,6 +4,7 @@ use crate::{print, table};
 use anyhow::Result;
 use clap::Subcommand;
 use prefixd_net::error_chain;
+use prefixd_raft::Member;
 use prefixd_raft::backup::{Contents, verify};
 use prefixd_server::http::internal::time::rfc3339;
 use serde_json::json;
@@ -77,7 +78,9 @@ fn describe(file: &Path, contents: &Contents) -> String {
     let Contents { header, end, members, policies, quotas, tenants } = contents;
     let members: Vec<String> = members
         .iter()
-        .map(|(name, id, voter)| format!("{name} ({id:016x}{})", if *voter { "" } else { ", learner" }))
+        .map(|Member { name, node_id, voter, .. }| {
+            format!("{name} ({node_id:016x}{})", if *voter { "" } else { ", learner" })
+        })
         .collect();
     let rows = [
         ("file", file.display().to_string()),
@@ -118,7 +121,7 @@ pub(crate) fn to_json(file: &Path, contents: &Contents) -> String {
     let Contents { header, end, members, policies, quotas, tenants } = contents;
     let members: Vec<_> = members
         .iter()
-        .map(|(name, id, voter)| json!({"name": name, "node_id": format!("{id:016x}"), "voter": voter}))
+        .map(|Member { name, node_id, voter, .. }| json!({"name": name, "node_id": format!("{node_id:016x}"), "voter": voter}))
         .collect();
     let tenants: Vec<_> = tenants
         .iter()
@@ -164,7 +167,10 @@ mod tests {
                 release: "0.1.0".into(),
             },
             end: BackupEnd { chunks: 1, records: 4, raw_bytes: 10_000, file_bytes: 9_500, checksum: 7 },
-            members: vec![("n0".into(), 1, true), ("n1".into(), 2, false)],
+            members: vec![
+                Member { name: "n0".into(), node_id: 1, addr: String::new(), voter: true },
+                Member { name: "n1".into(), node_id: 2, addr: String::new(), voter: false },
+            ],
             policies: 1,
             quotas: 0,
             tenants: BTreeMap::from([("acme".into(), TenantContents { entries: 1_000, stats_rows: 2 })]),

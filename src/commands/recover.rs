@@ -10,6 +10,7 @@ use prefixd_net::{FlagFile, client_config_from_files};
 use prefixd_raft::recover::{DiskSummary, SurvivingDisk};
 use prefixd_raft::{Peer, RecoveryAssessment};
 use prefixd_server::config::parse;
+use prefixd_storage::LogPos;
 use serde_json::json;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -137,7 +138,8 @@ pub(super) async fn run(args: Args) -> Result<ExitCode> {
 
 fn describe(summary: &DiskSummary) -> String {
     let cluster = summary.cluster_id.map_or_else(|| "none".into(), |id| format!("{id:032x}"));
-    let last = summary.last.map_or_else(|| "none".into(), |(term, index)| format!("term {term}, index {index}"));
+    let last =
+        summary.last.map_or_else(|| "none".into(), |LogPos { term, index }| format!("term {term}, index {index}"));
     let members: Vec<String> = summary
         .members
         .iter()
@@ -200,7 +202,7 @@ mod tests {
             node_id: 7,
             cluster_id: Some(5),
             members: Vec::new(),
-            last: Some((3, 99)),
+            last: Some(LogPos { term: 3, index: 99 }),
             committed: 98,
             entries: 12,
             digest: 1,

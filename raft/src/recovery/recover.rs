@@ -120,8 +120,8 @@ pub struct DiskSummary {
     pub cluster_id: Option<u128>,
     /// The members that it knows.
     pub members: Vec<Member>,
-    /// Term and index of the last log entry.
-    pub last: Option<(u64, u64)>,
+    /// Position of the last log entry.
+    pub last: Option<LogPos>,
     /// Last index known to be committed. Later entries may have been acknowledged as well.
     pub committed: u64,
     /// Entries of the index, with the whole log applied.
@@ -186,7 +186,7 @@ impl SurvivingDisk {
             node_id: self.identity.node_id,
             cluster_id: self.identity.cluster_id,
             members: self.members.clone(),
-            last: self.last().map(|pos| (pos.term, pos.index)),
+            last: self.last(),
             committed: log.committed.map_or(0, |pos| pos.index),
             entries: self.state.index.totals().entries,
             digest: self.state.index.digest(),

@@ -1,9 +1,10 @@
 //! Checks a backup file without a node: its checksums, records, sizes and digest.
 
 use crate::entry_codec::{self, FEATURE_MAX};
+use crate::member::Member;
 use crate::recovery::backup::error::{ContentError, RestoreError, RowCounts, VerifyError};
 use crate::state::snapshot_codec::decode_record;
-use crate::types::wire_members;
+use crate::types::{member_from_wire, wire_members};
 use prefixd_index::snapshot::StatsRow;
 use prefixd_index::{RecordDigest, SnapshotRecord};
 use prefixd_storage::{BackupEnd, BackupHeader, BackupReader};
@@ -23,8 +24,8 @@ pub struct Contents {
     pub header: BackupHeader,
     /// Trailer of the file, with its sizes.
     pub end: BackupEnd,
-    /// Members of the backup's cluster: name, disk id, and true for a voter.
-    pub members: Vec<(String, u64, bool)>,
+    /// Members of the backup's cluster.
+    pub members: Vec<Member>,
     /// Number of tenants with a policy.
     pub policies: u64,
     /// Number of tenants with a quota.
@@ -75,7 +76,7 @@ pub(super) fn verify_records(
         .map_err(|error| ContentError::InvalidMembers(error).in_file(path))?;
     let members = wire_members(&membership);
     Ok(Contents {
-        members: members.into_iter().map(|member| (member.name, member.node_id, member.voter)).collect(),
+        members: members.into_iter().map(member_from_wire).collect(),
         end: reader.end().ok_or_else(|| ContentError::NoEnd.in_file(path))?,
         header,
         policies: tally.policies,

@@ -18,4 +18,5 @@ pub mod metrics;
 pub mod overview;
 pub mod recent_lookups;
 pub mod startup;
+pub mod time_format;
 pub mod traces;

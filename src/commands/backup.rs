@@ -6,7 +6,7 @@ use clap::Subcommand;
 use prefixd_net::error_chain;
 use prefixd_raft::Member;
 use prefixd_raft::backup::{Contents, verify};
-use prefixd_server::http::internal::time::rfc3339;
+use prefixd_server::time_format::rfc3339;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

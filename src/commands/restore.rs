@@ -4,8 +4,8 @@
 use crate::print;
 use anyhow::Result;
 use prefixd_raft::backup::{BackupAge, Ids, Restored, restore};
-use prefixd_server::advice::lookup::duration;
 use prefixd_server::config::parse;
+use prefixd_server::time_format::duration;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

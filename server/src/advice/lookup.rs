@@ -1,13 +1,13 @@
 //! Explains why a lookup returned no PREFIX_MATCH, and suggests a fix. The cause is a [`Gate`], a condition that the
 //! lookup failed, or a [gap](crate::gaps) in the entries of a replica.
 
+use crate::time_format::duration;
 use prefixd_index::Gate;
 use prefixd_proto::admin::ExplainRouteResponse;
 use prefixd_proto::explanations;
 use prefixd_proto::inferencecache::LookupRouteRequest;
 use serde_json::Value;
 use std::num::NonZero;
-use std::time::Duration;
 
 /// The fix for gaps in the entries of a registered engine.
 pub(crate) const REGISTERED_GAP_FIX: &str = "check that the index and the tenant's quota aren't full, and that the \
@@ -232,16 +232,6 @@ fn low_score(response: &ExplainRouteResponse) -> String {
         "The best score is {:.3}, and routing_floor_score is {}. Lower the limit in the tenant's policy.",
         best.score, response.routing_floor_score
     )
-}
-
-/// Formats microseconds as whole milliseconds, seconds, minutes or hours, such as `5 min`.
-pub fn duration(us: u64) -> String {
-    match Duration::from_micros(us).as_secs() {
-        0 => format!("{} ms", us / 1_000),
-        seconds @ 1..120 => format!("{seconds} s"),
-        seconds @ 120..7_200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3_600),
-    }
 }
 
 #[cfg(test)]

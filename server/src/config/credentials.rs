@@ -1,7 +1,6 @@
 //! All certificates and tokens of a node: opened before a port is bound, reloaded while the node runs. TLS is in
 //! [`prefixd_net::certificates`], the verification of tokens in [`crate::auth`].
 
-use crate::advice::lookup::duration;
 use crate::auth::tenant_file::TenantTable;
 use crate::auth::token_file::TokenFileError;
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
@@ -9,6 +8,7 @@ use crate::auth::token_set::TokenSet;
 use crate::auth::{HttpTokens, TenantTokens};
 use crate::config::Config;
 use crate::finding_codes as codes;
+use crate::time_format::duration;
 use anyhow::anyhow;
 use prefixd_net::certificates::{self, PortCertificates};
 use prefixd_net::reload::{Commit, LoadError, Reload, Reloadable, reload_periodically};

@@ -2,9 +2,9 @@
 //! A new leader relists the resources, so that it never applies an older state than its predecessor.
 
 use crate::http::internal::snapshot::{self, Document};
-use crate::http::internal::time::rfc3339;
 use crate::kubernetes::resources::{self, Outcome, Outcomes};
 use crate::kubernetes::watch::{Failures, lists};
+use crate::time_format::rfc3339;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use hyper::StatusCode;

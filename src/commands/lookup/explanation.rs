@@ -3,7 +3,8 @@
 use crate::table;
 use prefixd_proto::admin::{ExplainRouteResponse, ExplainedReplica};
 use prefixd_proto::inferencecache::LookupRouteRequest;
-use prefixd_server::advice::lookup::{advice, duration};
+use prefixd_server::advice::lookup::advice;
+use prefixd_server::time_format::duration;
 
 /// Formats an explanation for people.
 pub(super) fn text(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {

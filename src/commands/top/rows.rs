@@ -4,9 +4,9 @@ use crate::commands::ctl::format;
 use crate::commands::router;
 use crate::table::{self, known, line, percent, share};
 use prefixd_routing_service::overview::RouterOverview;
-use prefixd_server::advice::lookup::duration;
 use prefixd_server::metrics::traffic::LastHour;
 use prefixd_server::overview::{EngineRow, NodeUsage};
+use prefixd_server::time_format::duration;
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 

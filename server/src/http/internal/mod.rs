@@ -7,7 +7,6 @@
 
 mod probe;
 pub(crate) mod snapshot;
-pub mod time;
 
 use crate::advice;
 use crate::auth::{Audience, AuthError, HttpTokens};

@@ -1,7 +1,7 @@
 //! The document of GET /snapshot: the contents of the index by replica and by tenant, for the controller. It is
 //! unrelated to Raft snapshots.
 
-use crate::http::internal::time;
+use crate::time_format;
 use prefixd_index::{IndexSummary, ReplicaSummary};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -69,9 +69,9 @@ fn replica(row: &ReplicaSummary) -> Replica {
         cache_memory_bytes: stats.cache_memory_bytes,
         hit_rate: stats.hit_rate,
         pressure: stats.pressure,
-        last_update: time::rfc3339(last_update_us),
+        last_update: time_format::rfc3339(last_update_us),
         prefix_count: row.entries,
-        last_event_at: time::rfc3339(row.last_event_us),
+        last_event_at: time_format::rfc3339(row.last_event_us),
         stats_reported: row.stats.is_some(),
         t2_hit_tokens: stats.t2_hit_tokens,
         t2_query_tokens: stats.t2_query_tokens,

@@ -8,7 +8,7 @@ use prefixd_routing::journal::comparison::{CONFIDENCE_PERCENT, Report, Row, form
 use prefixd_routing::pick::Policy;
 use prefixd_routing::router::ComparisonCommand;
 use prefixd_server::config::parse;
-use prefixd_server::http::internal::time::rfc3339;
+use prefixd_server::time_format::rfc3339;
 use serde_json::json;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

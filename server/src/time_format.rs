@@ -1,6 +1,7 @@
-//! Formats timestamps for the /snapshot document and the command line.
+//! Formats timestamps and durations for JSON documents, findings and the command line.
 
 use chrono::DateTime;
+use std::time::Duration;
 
 /// The end of the year 9999, the last that RFC 3339 can express, in microseconds since the Unix epoch.
 const LAST_US: u64 = 253_402_300_799_999_999;
@@ -13,6 +14,16 @@ pub fn rfc3339(us: u64) -> String {
     let time = DateTime::from_timestamp_micros(us.min(LAST_US).cast_signed()).unwrap_or_default();
     let with_fraction = time.format("%Y-%m-%dT%H:%M:%S%.6f").to_string();
     format!("{}Z", with_fraction.trim_end_matches('0').trim_end_matches('.'))
+}
+
+/// Formats microseconds as whole milliseconds, seconds, minutes or hours, such as `5 min`.
+pub fn duration(us: u64) -> String {
+    match Duration::from_micros(us).as_secs() {
+        0 => format!("{} ms", us / 1_000),
+        seconds @ 1..120 => format!("{seconds} s"),
+        seconds @ 120..7_200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3_600),
+    }
 }
 
 #[cfg(test)]

@@ -37,8 +37,8 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which the recent and the sampled lookups are reviewed.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The live state of the index service. It records the heartbeats of engines, and passes them on to the peers.
-pub(crate) struct Heartbeats {
+/// The live state of the index service: the heartbeats of engines, the recent lookups and their gaps.
+pub(crate) struct IndexLiveState {
     node: Node,
     health: Arc<HealthSampler>,
     outbox: Outbox,
@@ -47,7 +47,7 @@ pub(crate) struct Heartbeats {
     pub(crate) gaps: Arc<Gaps>,
 }
 
-impl Heartbeats {
+impl IndexLiveState {
     pub(crate) fn new(node: Node, health: Arc<HealthSampler>, lookups: RecentLookups) -> Arc<Self> {
         Arc::new(Self {
             node,
@@ -72,20 +72,20 @@ impl Heartbeats {
     }
 
     /// Records a heartbeat that a producer has sent to this node, and publishes it.
-    pub(crate) fn publish(&self, mut heartbeat: HeartbeatRequest) {
+    pub(crate) fn publish_heartbeat(&self, mut heartbeat: HeartbeatRequest) {
         // Peers don't need these strings.
         if let Some(stats) = &mut heartbeat.stats {
             stats.replica_id.clear();
             stats.client_version.clear();
         }
         let message = Heartbeat { heartbeat: Some(heartbeat), age_us: 0 };
-        if self.record(&message) {
+        if self.record_heartbeat(&message) {
             self.outbox.publish(|| encode(Kind::Heartbeat(message)));
         }
     }
 
     /// Stores a heartbeat beside the index. Returns false if the engine isn't registered with the heartbeat's epoch.
-    fn record(&self, message: &Heartbeat) -> bool {
+    fn record_heartbeat(&self, message: &Heartbeat) -> bool {
         let Some(heartbeat) = &message.heartbeat else { return false };
         let needs_lookups = heartbeat.needs_lookups;
         let now_us = self.node.now_us();
@@ -106,7 +106,7 @@ impl Heartbeats {
         let update = IndexUpdate::decode(frame)?;
         match update.kind {
             Some(Kind::Synced(_)) => return Ok(true),
-            Some(Kind::Heartbeat(message)) => _ = self.record(&message),
+            Some(Kind::Heartbeat(message)) => _ = self.record_heartbeat(&message),
             Some(Kind::Gaps(gaps)) => self.gaps.add_notable(gaps, Instant::now()),
             None => {}
         }
@@ -151,9 +151,9 @@ pub struct Restore {
 }
 
 impl Restore {
-    pub(crate) fn new(heartbeats: &Arc<Heartbeats>, predecessor: Option<Frames>) -> Self {
-        let heartbeats = Arc::clone(heartbeats);
-        let record = move |frame: &Bytes| _ = heartbeats.receive(frame.clone());
+    pub(crate) fn new(index_live: &Arc<IndexLiveState>, predecessor: Option<Frames>) -> Self {
+        let index_live = Arc::clone(index_live);
+        let record = move |frame: &Bytes| _ = index_live.receive(frame.clone());
         let predecessor = predecessor.map(|frames| frames.inspect(record).boxed());
         Self { caught_up: CancellationToken::new(), predecessor, restored: CancellationToken::new() }
     }
@@ -172,9 +172,9 @@ impl Restore {
     }
 }
 
-/// All live state of a node: the heartbeats, and the state of its extension.
+/// All live state of a node: that of the index service, and that of its extension.
 pub(crate) struct LiveState {
-    heartbeats: Arc<Heartbeats>,
+    index_live: Arc<IndexLiveState>,
     extension: Option<Arc<dyn SharedState>>,
     /// Cancelled when the state of the peers has arrived, or isn't waited for any longer.
     synced: CancellationToken,
@@ -184,14 +184,14 @@ impl LiveState {
     /// Creates the state. The node port serves it through `links` until it is dropped. The node isn't ready before it
     /// has the state of its peers.
     pub(crate) fn new(
-        heartbeats: Arc<Heartbeats>,
+        index_live: Arc<IndexLiveState>,
         extension: Option<Arc<dyn SharedState>>,
         links: Arc<Links>,
     ) -> Arc<Self> {
-        let synced = heartbeats.health.delay_readiness("loading the live state of its peers");
-        let state = Arc::new(Self { heartbeats, extension, synced });
+        let synced = index_live.health.delay_readiness("loading the live state of its peers");
+        let state = Arc::new(Self { index_live, extension, synced });
         let weak = Arc::downgrade(&state);
-        state.heartbeats.node.set_publisher(move |requests| Some(links.serve(&*weak.upgrade()?, requests)));
+        state.index_live.node.set_publisher(move |requests| Some(links.serve(&*weak.upgrade()?, requests)));
         state
     }
 
@@ -202,7 +202,7 @@ impl LiveState {
         caught_up: CancellationToken,
         restored: CancellationToken,
     ) {
-        let node = self.heartbeats.node.clone();
+        let node = self.index_live.node.clone();
         while !node.readiness().0 {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
@@ -215,7 +215,7 @@ impl LiveState {
     /// Returns the state of this process and all its later updates, for the [`Restore`] of its successor.
     pub(crate) fn updates_for_successor(&self, of_extension: Option<Frames>) -> Frames {
         let others = of_extension.unwrap_or_else(|| synced_until(stream::pending().boxed()));
-        self.heartbeats.snapshot_and_updates(others)
+        self.index_live.snapshot_and_updates(others)
     }
 }
 
@@ -234,12 +234,12 @@ impl SharedState for LiveState {
             Some(extension) => extension.serve(requests),
             None => synced_until(requests),
         };
-        self.heartbeats.snapshot_and_updates(others)
+        self.index_live.snapshot_and_updates(others)
     }
 
     fn subscribe(&self, own_id: u64, member: u64) -> (Box<dyn Subscription>, Frames) {
         let (extension, requests) = self.extension.as_ref().map(|state| state.subscribe(own_id, member)).unzip();
-        let subscription = PeerSubscription { heartbeats: Arc::clone(&self.heartbeats), extension };
+        let subscription = PeerSubscription { index_live: Arc::clone(&self.index_live), extension };
         (Box::new(subscription), requests.unwrap_or_else(|| stream::pending().boxed()))
     }
 
@@ -253,7 +253,7 @@ impl SharedState for LiveState {
 
 /// Passes each frame of a peer to the extension and to the index service. Each ignores the messages of the other.
 struct PeerSubscription {
-    heartbeats: Arc<Heartbeats>,
+    index_live: Arc<IndexLiveState>,
     extension: Option<Box<dyn Subscription>>,
 }
 
@@ -262,7 +262,7 @@ impl Subscription for PeerSubscription {
         if let Some(extension) = &mut self.extension {
             extension.receive(frame.clone())?;
         }
-        Ok(self.heartbeats.receive(frame)?)
+        Ok(self.index_live.receive(frame)?)
     }
 }
 

@@ -11,7 +11,7 @@ use crate::grpc::ancestors::AncestorSearch;
 use crate::grpc::drain::stopping_status;
 use crate::grpc::service::authorize;
 use crate::health::HealthSampler;
-use crate::live::Heartbeats;
+use crate::live::IndexLiveState;
 use crate::metrics::Metrics;
 use crate::traces::spans;
 use prefixd_index::command::Command;
@@ -100,7 +100,7 @@ pub type CheckAddress<'a> = &'a (dyn Fn(&str, &str) -> Result<(), BoxError> + Sy
 pub struct EngineReporting {
     pub(crate) node: Node,
     pub(crate) health: Arc<HealthSampler>,
-    pub(crate) heartbeats: Arc<Heartbeats>,
+    pub(crate) index_live: Arc<IndexLiveState>,
     /// Answers FindAncestors.
     pub ancestors: Arc<AncestorSearch>,
     pub(crate) metrics: Arc<Metrics>,
@@ -163,7 +163,7 @@ impl EngineReporting {
             replica: heartbeat.replica_id.clone(),
         };
         let needs_report = self.needs_report(&id, heartbeat.epoch);
-        self.heartbeats.publish(heartbeat);
+        self.index_live.publish_heartbeat(heartbeat);
         Ok(wire::HeartbeatResponse { needs_report, period: self.period() })
     }
 
@@ -199,7 +199,7 @@ impl EngineReporting {
             // The fields that a report lacks keep the values of the last heartbeat.
             let last = self.node.view().heartbeat(&id).unwrap_or_default();
             let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats, ..last };
-            self.heartbeats.publish(engines::heartbeat_message(id.clone(), &heartbeat));
+            self.index_live.publish_heartbeat(engines::heartbeat_message(id.clone(), &heartbeat));
         }
         if report.is_empty() && !self.needs_report(&id, epoch) {
             return Ok(ReportResult::Accepted);

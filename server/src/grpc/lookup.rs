@@ -74,7 +74,7 @@ impl GrpcContext {
             LookupReply { answer: Err(gate.reason()), adapter: request.adapter, latency_us, max_replicas }.message()
         });
         if !options.is_dry_run {
-            self.reporting.heartbeats.lookups.record(request, options.timer.started);
+            self.reporting.index_live.lookups.record(request, options.timer.started);
         }
         (response, headers)
     }
@@ -126,7 +126,7 @@ impl GrpcContext {
 
     /// Checks a sample of the lookups for [gaps](crate::gaps).
     fn sample_gaps<B: AsRef<[u8]>>(&self, view: &View, request: &LookupRequest<'_, B>, now_us: u64) {
-        let gaps = &self.reporting.heartbeats.gaps;
+        let gaps = &self.reporting.index_live.gaps;
         if !gaps.should_sample(now_us) {
             return;
         }

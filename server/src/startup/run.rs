@@ -125,7 +125,7 @@ impl RunningNode {
         let index = startup.start_index(listeners.node).await?;
         let kubernetes_failures = startup.start_policy_source(&index.node).await?;
 
-        let restore = Restore::new(&index.reporting.heartbeats, predecessor);
+        let restore = Restore::new(&index.reporting.index_live, predecessor);
         let caught_up = restore.caught_up.clone();
         let restored = restore.restored.clone();
         let responses_ended = CancellationToken::new();
@@ -150,7 +150,7 @@ impl RunningNode {
 
         let links = &startup.metrics.links;
         let shared_state = extension.as_ref().map(|extension| extension.shared_state());
-        let live = LiveState::new(Arc::clone(&index.reporting.heartbeats), shared_state, Arc::clone(links));
+        let live = LiveState::new(Arc::clone(&index.reporting.index_live), shared_state, Arc::clone(links));
         startup.spawn_until_closed(Arc::clone(&live).run(Arc::clone(links), caught_up, restored));
         tokio::spawn(Arc::clone(&index.health).run(index.node.clone()));
         if let Some(extension) = &extension {

@@ -10,7 +10,7 @@ use crate::health::HealthSampler;
 use crate::http::loaded::LoadedNode;
 use crate::http::overview::Overviews;
 use crate::kubernetes::watch::Failures;
-use crate::live::Heartbeats;
+use crate::live::IndexLiveState;
 use crate::metrics::{self, Metrics};
 use crate::overview::activity::NodeActivity;
 use crate::recent_lookups::RecentLookups;
@@ -105,16 +105,16 @@ impl<'a> Startup<'a> {
         let node = Node::start(NodeConfig { tls, ..self.config.node() }, node_port).await?;
         let health = HealthSampler::new(&node, self.lifecycle.stopping.clone());
         let lookups = RecentLookups::new(Arc::clone(&self.metrics.lookups.dropped_recent));
-        let heartbeats = Heartbeats::new(node.clone(), Arc::clone(&health), lookups);
-        self.spawn_until_closed(Arc::clone(&heartbeats).review_lookups());
+        let index_live = IndexLiveState::new(node.clone(), Arc::clone(&health), lookups);
+        self.spawn_until_closed(Arc::clone(&index_live).review_lookups());
         let metrics = Arc::clone(&self.metrics);
         let publishing_node = node.clone();
         self.spawn_until_closed(async move { metrics.results.keep_publishing(publishing_node).await });
         let reporting = Arc::new(EngineReporting {
             node: node.clone(),
             health: Arc::clone(&health),
-            ancestors: AncestorSearch::start(node.clone(), Arc::clone(&heartbeats.lookups)),
-            heartbeats,
+            ancestors: AncestorSearch::start(node.clone(), Arc::clone(&index_live.lookups)),
+            index_live,
             metrics: Arc::clone(&self.metrics),
             stopping: self.lifecycle.ingest_ended.clone(),
         });
@@ -166,7 +166,7 @@ impl<'a> Startup<'a> {
             if let Some(reporting) = reporting.upgrade() {
                 findings
                     .extend(accuracy::unplaced_blocks(&reporting.node.view().heartbeats(), reporting.node.now_us()));
-                findings.extend(accuracy::missing_blocks(&reporting.heartbeats.gaps.notable()));
+                findings.extend(accuracy::missing_blocks(&reporting.index_live.gaps.notable()));
             }
             findings
         });

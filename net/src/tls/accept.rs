@@ -1,0 +1,260 @@
+//! The accept loop of a port. It admits each connection within the port's limit and assigns it to a runtime, which does
+//! the TLS handshake and passes the connection to its server.
+
+use super::connection::{Connection, ConnectionGuard};
+use super::{AcceptConfig, HANDSHAKE_TIMEOUT, PortTls, Socket};
+use crate::connection_limit::{ConnectionLimiter, ConnectionSlot};
+use crate::failure_log::FailureLog;
+use crate::listener::{AcceptPeriod, Listener};
+use crate::pem::holder_name;
+use futures::future::select_all;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_rustls::TlsAcceptor;
+use tokio_stream::wrappers::ReceiverStream;
+
+/// Accepted connections that may wait for the server.
+const ACCEPTED_QUEUE: usize = 16;
+/// Pause after a failed accept, usually for lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Accepted connections, for one server.
+pub type Incoming = ReceiverStream<io::Result<Connection>>;
+
+/// A runtime that serves connections of a port.
+struct ServingRuntime {
+    handle: Handle,
+    is_vectored: bool,
+    /// Number of its open connections.
+    open: Arc<AtomicUsize>,
+    accepted: mpsc::Sender<io::Result<Connection>>,
+}
+
+impl ServingRuntime {
+    fn new(handle: &Handle, is_vectored: bool) -> (Self, Incoming) {
+        let (accepted, incoming) = mpsc::channel(ACCEPTED_QUEUE);
+        let runtime = Self { handle: handle.clone(), is_vectored, open: Arc::default(), accepted };
+        (runtime, ReceiverStream::new(incoming))
+    }
+}
+
+/// Accepts connections for the current runtime. Meant for large messages.
+///
+/// # Errors
+/// The listener can't be registered with the runtime.
+pub fn incoming(
+    listener: impl Into<Listener>,
+    tls: Option<PortTls>,
+    limiter: ConnectionLimiter,
+) -> io::Result<Incoming> {
+    let (runtime, incoming) = ServingRuntime::new(&Handle::current(), true);
+    listen(listener, tls, limiter, vec![runtime])?;
+    Ok(incoming)
+}
+
+/// Accepts connections for several runtimes, one stream for each. A connection is given to the runtime that has the
+/// fewest, and stays there. Meant for small messages. Must be called within a runtime, which then accepts; handshakes run
+/// on the runtime that serves the connection.
+///
+/// # Errors
+/// The listener can't be registered with the runtime, or `runtimes` is empty.
+pub fn incoming_balanced(
+    listener: impl Into<Listener>,
+    tls: Option<PortTls>,
+    limiter: ConnectionLimiter,
+    runtimes: &[Handle],
+) -> io::Result<Vec<Incoming>> {
+    let (runtimes, incoming) = runtimes.iter().map(|handle| ServingRuntime::new(handle, false)).unzip();
+    listen(listener, tls, limiter, runtimes)?;
+    Ok(incoming)
+}
+
+fn listen(
+    listener: impl Into<Listener>,
+    tls: Option<PortTls>,
+    limiter: ConnectionLimiter,
+    runtimes: Vec<ServingRuntime>,
+) -> io::Result<()> {
+    if runtimes.is_empty() {
+        return Err(io::Error::other("no runtime serves this port"));
+    }
+    let Listener { socket, period } = listener.into();
+    socket.set_nonblocking(true)?;
+    tokio::spawn(accept(TcpListener::from_std(socket)?, period, tls, limiter, runtimes));
+    Ok(())
+}
+
+/// Accepts connections until `period` or one of the servers has ended.
+async fn accept(
+    listener: TcpListener,
+    period: AcceptPeriod,
+    tls: Option<PortTls>,
+    limiter: ConnectionLimiter,
+    runtimes: Vec<ServingRuntime>,
+) {
+    let mut log = FailureLog::default();
+    let (failed, mut failures) = mpsc::channel::<(&str, String)>(1);
+    let mut server_ended = select_all(runtimes.iter().map(|runtime| Box::pin(runtime.accepted.closed())));
+    let mut period_ended = std::pin::pin!(period.ended());
+    let next = || async {
+        period.begun.cancelled().await;
+        listener.accept().await
+    };
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = &mut period_ended => return,
+            _ = &mut server_ended => return,
+            Some((what, why)) = failures.recv() => { log.warn(what, &why); continue }
+            accepted = next() => accepted,
+        };
+        let accepted = accepted.and_then(|(tcp, client)| Ok((tcp.into_std()?, client)));
+        let Ok((tcp, client)) = accepted.map_err(|error| log.warn("could not accept a connection", &error.to_string()))
+        else {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let Some(permit) = limiter.admit(client).await else { continue };
+        let Some(runtime) = runtimes.iter().min_by_key(|runtime| runtime.open.load(Ordering::Relaxed)) else { return };
+        let guard = ConnectionGuard::new(permit, &runtime.open);
+        let (tls, accepted, failed) = (tls.clone(), runtime.accepted.clone(), failed.clone());
+        let is_vectored = runtime.is_vectored;
+        let handed_over = period.handed_over.clone();
+        runtime.handle.spawn(async move {
+            let socket = tokio::select! {
+                socket = open_socket(tcp, tls.as_ref(), guard.permit.slot()) => socket,
+                () = guard.permit.slot().evicted() => return,
+            };
+            match socket {
+                // Fails if the server has ended.
+                Ok(socket) => {
+                    let connection = Connection::new(socket, is_vectored, guard, handed_over);
+                    drop(accepted.send(Ok(connection)).await);
+                }
+                // Fails if another failure waits to be logged.
+                Err(failure) => drop(failed.try_send(failure)),
+            }
+        });
+    }
+}
+
+/// Registers a connection with the current runtime and does the TLS handshake, if any. An error is a log message and its
+/// reason.
+async fn open_socket(
+    tcp: std::net::TcpStream,
+    tls: Option<&PortTls>,
+    slot: &ConnectionSlot,
+) -> Result<Box<dyn Socket>, (&'static str, String)> {
+    let tcp = TcpStream::from_std(tcp).map_err(|error| ("could not register a connection", error.to_string()))?;
+    // Small messages would wait for acknowledgements otherwise. A failure does no harm.
+    let _ = tcp.set_nodelay(true);
+    let Some(tls) = tls else {
+        return match tokio::time::timeout(HANDSHAKE_TIMEOUT, tcp.readable()).await {
+            Ok(_) => Ok(Box::new(tcp)),
+            Err(_) => Err(("closed a connection", format!("the client sent nothing within {HANDSHAKE_TIMEOUT:?}"))),
+        };
+    };
+    tls_handshake(tcp, tls, slot).await.map_err(|why| ("TLS handshake failed", why))
+}
+
+async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> Result<Box<dyn Socket>, String> {
+    let peer = slot.remote_addr();
+    let mut first_byte = [0];
+    let handshake = async {
+        tcp.peek(&mut first_byte).await?;
+        let socket: Box<dyn Socket> = match (tls.server)() {
+            AcceptConfig::Standard(config) => {
+                let stream = TlsAcceptor::from(config).accept(tcp).await?;
+                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                if let Some(name) = certificate.and_then(holder_name) {
+                    slot.set_certificate_name(name);
+                }
+                Box::new(stream)
+            }
+            AcceptConfig::Custom(handshake) => handshake(tcp).await?,
+        };
+        io::Result::Ok(socket)
+    };
+    let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
+    let speaks_tls = rustls::ContentType::from(first_byte[0]) == rustls::ContentType::Handshake;
+    tls.handshakes.record(speaks_tls, matches!(result, Ok(Ok(_))));
+    match result {
+        Ok(Ok(socket)) => Ok(socket),
+        Ok(Err(error)) => Err(format!("{peer}: {error}")),
+        Err(_) => Err(format!("{peer}: no handshake within {HANDSHAKE_TIMEOUT:?}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio_stream::StreamExt;
+
+    async fn next(incoming: &mut Incoming) -> Connection {
+        incoming.next().await.expect("the port was closed").expect("not accepted")
+    }
+
+    /// A client that has sent some bytes.
+    async fn client(addr: std::net::SocketAddr) -> io::Result<TcpStream> {
+        let mut tcp = TcpStream::connect(addr).await?;
+        tcp.write_all(b"PRI").await?;
+        Ok(tcp)
+    }
+
+    #[tokio::test]
+    async fn closes_connections_that_send_nothing() -> io::Result<()> {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let addr = listener.local_addr()?;
+        let limiter = ConnectionLimiter::new(8);
+        let mut accepted = incoming(listener, None, limiter.clone())?;
+        let mut silent = TcpStream::connect(addr).await?;
+        let _active = client(addr).await?;
+        let _connection = next(&mut accepted).await;
+        assert_eq!(silent.read(&mut [0]).await?, 0, "the silent connection is open");
+        assert_eq!(limiter.open(), 1);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn closes_only_long_uploads_and_only_while_memory_is_exhausted() -> io::Result<()> {
+        static IS_EXHAUSTED: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let addr = listener.local_addr()?;
+        let limiter = ConnectionLimiter::new(8).with_memory_guard(|| IS_EXHAUSTED.load(Ordering::Relaxed));
+        let mut accepted = incoming(listener, None, limiter)?;
+        for (is_exhausted, bytes, is_read) in [(true, 4 << 20, false), (true, 1 << 10, true), (false, 4 << 20, true)] {
+            IS_EXHAUSTED.store(is_exhausted, Ordering::Relaxed);
+            let mut sender = client(addr).await?;
+            tokio::spawn(async move { sender.write_all(&vec![0; bytes]).await });
+            let received = tokio::io::copy(&mut next(&mut accepted).await, &mut tokio::io::sink()).await;
+            assert_eq!(received.is_ok(), is_read, "{bytes} bytes, exhausted: {is_exhausted}");
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn balances_connections_over_runtimes() -> io::Result<()> {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let addr = listener.local_addr()?;
+        let here = [Handle::current(), Handle::current()];
+        let mut streams = incoming_balanced(listener, None, ConnectionLimiter::new(8), &here)?;
+        let (mut second, mut first) = (streams.pop().expect("two"), streams.pop().expect("two"));
+        let mut clients = Vec::new();
+        for _ in 0..4 {
+            clients.push(client(addr).await?);
+        }
+        let _kept = [next(&mut first).await, next(&mut first).await];
+        drop([next(&mut second).await, next(&mut second).await]);
+        for _ in 0..2 {
+            clients.push(client(addr).await?);
+        }
+        let _new = [next(&mut second).await, next(&mut second).await];
+        Ok(())
+    }
+}

@@ -26,7 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// One in so many connections may be unauthorized before idle ones are spared. New clients need time for their first request.
-const NEWCOMER_SHARE: usize = 8;
+const UNAUTHORIZED_DIVISOR: usize = 8;
 /// Refused requests in one second at which a connection without credentials is closed.
 const MAX_REFUSALS_PER_SECOND: usize = 256;
 
@@ -63,18 +63,18 @@ enum Rule {
 /// The connections that weren't evicted, by number, the oldest first.
 #[derive(Debug, Default)]
 struct Connections {
-    unauthorized: BTreeMap<u64, Arc<State>>,
-    authorized: BTreeMap<u64, Arc<State>>,
+    unauthorized: BTreeMap<u64, Arc<ConnectionState>>,
+    authorized: BTreeMap<u64, Arc<ConnectionState>>,
     /// Number of authorized connections by caller.
     by_caller: CallerUsage<u64>,
-    next_number: u64,
+    last_id: u64,
     /// Open HTTP/2 streams, not counting one of each connection.
     extra_streams: usize,
 }
 
 #[derive(Debug)]
-struct State {
-    number: u64,
+struct ConnectionState {
+    id: u64,
     eviction: CancellationToken,
     closed: CancellationToken,
     requests: AtomicUsize,
@@ -90,7 +90,7 @@ struct State {
     refusals: Mutex<(Instant, usize)>,
 }
 
-impl State {
+impl ConnectionState {
     fn is_idle(&self) -> bool {
         self.requests.load(Ordering::Relaxed) == 0
     }
@@ -101,8 +101,8 @@ impl Connections {
         self.unauthorized.len() + self.authorized.len()
     }
 
-    fn remove(&mut self, number: u64) -> Option<Arc<State>> {
-        let Some(state) = self.authorized.remove(&number) else { return self.unauthorized.remove(&number) };
+    fn remove(&mut self, id: u64) -> Option<Arc<ConnectionState>> {
+        let Some(state) = self.authorized.remove(&id) else { return self.unauthorized.remove(&id) };
         if let Some(caller) = state.caller.get() {
             self.by_caller.remove(caller, 1);
         }
@@ -118,7 +118,7 @@ impl Connections {
                 let mut older_half = self.unauthorized.values().take(self.len().div_ceil(2));
                 older_half.find(|state| state.is_idle()).or(oldest_unauthorized)
             }
-            _ if self.unauthorized.len() > self.len() / NEWCOMER_SHARE => oldest_unauthorized,
+            _ if self.unauthorized.len() > self.len() / UNAUTHORIZED_DIVISOR => oldest_unauthorized,
             Rule::EvictLargestCaller => {
                 let (largest, _) = self.by_caller.largest()?;
                 self.authorized.values().rfind(|state| state.caller.get() == Some(largest))
@@ -128,7 +128,7 @@ impl Connections {
                 idle.min_by_key(|state| *state.used_at.lock()).or(oldest_unauthorized)
             }
         };
-        victim.map(|state| state.number)
+        victim.map(|state| state.id)
     }
 }
 
@@ -186,9 +186,9 @@ impl ConnectionLimiter {
             }
         };
         let mut connections = self.connections.lock();
-        connections.next_number += 1;
-        let state = Arc::new(State {
-            number: connections.next_number,
+        connections.last_id += 1;
+        let state = Arc::new(ConnectionState {
+            id: connections.last_id,
             eviction: CancellationToken::new(),
             closed: CancellationToken::new(),
             requests: AtomicUsize::new(0),
@@ -199,7 +199,7 @@ impl ConnectionLimiter {
             used_at: Mutex::new(Instant::now()),
             refusals: Mutex::new((Instant::now(), 0)),
         });
-        connections.unauthorized.insert(state.number, Arc::clone(&state));
+        connections.unauthorized.insert(state.id, Arc::clone(&state));
         let slot = ConnectionSlot { state, limit: self.limit, connections: Arc::clone(&self.connections) };
         Some(ConnectionPermit { slot, memory: self.memory.clone(), bytes_in_shortage: 0, _free: free })
     }
@@ -221,7 +221,7 @@ impl ConnectionLimiter {
 /// A connection as its limiter sees it, shared with the task that serves it. It is among the extensions of each request.
 #[derive(Clone, Debug)]
 pub struct ConnectionSlot {
-    state: Arc<State>,
+    state: Arc<ConnectionState>,
     limit: usize,
     connections: Arc<Mutex<Connections>>,
 }
@@ -258,8 +258,8 @@ impl ConnectionSlot {
         let mut connections = self.connections.lock();
         if self.state.streams.load(Ordering::Relaxed) > 0 {
             if connections.extra_streams >= self.limit {
-                let mut others = connections.unauthorized.values().filter(|state| state.number != self.state.number);
-                let victim = others.find(|state| state.streams.load(Ordering::Relaxed) > 1)?.number;
+                let mut others = connections.unauthorized.values().filter(|state| state.id != self.state.id);
+                let victim = others.find(|state| state.streams.load(Ordering::Relaxed) > 1)?.id;
                 let victim = connections.remove(victim)?;
                 victim.eviction.cancel();
                 // The room is free at once, although the streams end a little later.
@@ -311,8 +311,8 @@ impl ConnectionSlot {
             return;
         }
         let mut connections = self.connections.lock();
-        if let Some(state) = connections.unauthorized.remove(&self.state.number) {
-            connections.authorized.insert(state.number, state);
+        if let Some(state) = connections.unauthorized.remove(&self.state.id) {
+            connections.authorized.insert(state.id, state);
             connections.by_caller.add(&caller, 1);
         }
     }
@@ -335,7 +335,7 @@ impl Drop for StreamPermit {
 
 /// A request in progress.
 #[derive(Debug)]
-pub struct RequestGuard(Arc<State>);
+pub struct RequestGuard(Arc<ConnectionState>);
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
@@ -370,7 +370,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.slot.connections.lock().remove(self.slot.state.number);
+        self.slot.connections.lock().remove(self.slot.state.id);
         self.slot.state.closed.cancel();
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn simulation() -> Option<Arc<dyn Simulation>> {
 /// Calls `draw` with a generator, which is cryptographically secure unless a simulation has seeded it.
 pub fn with_rng<T>(draw: impl FnOnce(&mut dyn Rng) -> T) -> T {
     match simulation() {
-        Some(world) => draw(&mut *world.rng().lock()),
+        Some(simulation) => draw(&mut *simulation.rng().lock()),
         None => draw(&mut rand::rng()),
     }
 }
@@ -57,7 +57,7 @@ where
 /// Time since the Unix epoch.
 pub fn unix_time() -> Duration {
     match simulation() {
-        Some(world) => world.unix_time(),
+        Some(simulation) => simulation.unix_time(),
         None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
     }
 }

@@ -163,11 +163,11 @@ async fn serve_connection<H: Handler>(
     let has_request = AtomicBool::new(false);
     let service = service_fn(|request: Request<Incoming>| {
         has_request.store(true, Ordering::Relaxed);
-        let is_last = handed_over.is_cancelled();
-        if is_last && request.version() == Version::HTTP_2 {
+        let is_handed_over = handed_over.is_cancelled();
+        if is_handed_over && request.version() == Version::HTTP_2 {
             closing.cancel();
         }
-        let must_close = is_last && request.version() != Version::HTTP_2;
+        let must_close = is_handed_over && request.version() != Version::HTTP_2;
         answer(request.map(Body::new), &routes, &slot).map(move |mut response| {
             if must_close && !response.status().is_informational() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

@@ -60,8 +60,8 @@ impl StreamingClient {
     /// # Errors
     /// The server can't be reached, or closes the connection without a response. The request's body fails.
     pub async fn send(&self, server: &BaseUrl, mut request: Request<Body>) -> Result<Response<Body>, HttpError> {
-        if let Some(world) = environment::simulation() {
-            return world.send(server, request).await;
+        if let Some(simulation) = environment::simulation() {
+            return simulation.send(server, request).await;
         }
         let pool = self.pool(server).map_err(|error| HttpError::Connect(error.into()))?;
         let path = request.uri().path_and_query().map(|path| path.as_str()).filter(|path| path.starts_with('/'));

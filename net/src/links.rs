@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// How often the members are read: while this node waits for their state, and afterwards.
-const FIRST_INTERVAL: Duration = Duration::from_millis(20);
-const MEMBERS_INTERVAL: Duration = Duration::from_millis(250);
+const STARTING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum wait of a starting node for the state of the others.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest and longest backoff after a subscription has failed.
@@ -93,7 +93,7 @@ impl Links {
                 running.retain(|id, _| members.contains_key(id));
                 for (id, name) in members {
                     running.entry(id).or_insert_with(|| {
-                        let tried = CancellationToken::new();
+                        let first_attempt_ended = CancellationToken::new();
                         let removed = CancellationToken::new();
                         let link = Link {
                             own_id,
@@ -102,19 +102,19 @@ impl Links {
                             transport: Arc::clone(&transport),
                             state: Arc::clone(&state),
                             links: Arc::clone(&self),
-                            tried: tried.clone(),
+                            first_attempt_ended: first_attempt_ended.clone(),
                         };
                         tokio::spawn(link.run(removed.clone()));
-                        (tried, removed.drop_guard())
+                        (first_attempt_ended, removed.drop_guard())
                     });
                 }
-                is_synced |= running.values().all(|(tried, _)| tried.is_cancelled());
+                is_synced |= running.values().all(|(first_attempt_ended, _)| first_attempt_ended.is_cancelled());
             }
             is_synced |= Instant::now() >= deadline;
             if is_synced {
                 state.mark_synced();
             }
-            tokio::time::sleep(if is_synced { MEMBERS_INTERVAL } else { FIRST_INTERVAL }).await;
+            tokio::time::sleep(if is_synced { POLL_INTERVAL } else { STARTING_POLL_INTERVAL }).await;
         }
     }
 }
@@ -135,7 +135,7 @@ struct Link<T> {
     state: Arc<dyn SharedState>,
     links: Arc<Links>,
     /// Cancelled when the member's state has arrived, or the first attempt has failed.
-    tried: CancellationToken,
+    first_attempt_ended: CancellationToken,
 }
 
 impl<T: Transport> Link<T> {
@@ -147,7 +147,7 @@ impl<T: Transport> Link<T> {
                 let why = error_chain(&*error);
                 tracing::debug!(peer = self.name, why, "can't subscribe to the live state of a peer");
             }
-            self.tried.cancel();
+            self.first_attempt_ended.cancel();
             let was_connected = self.links.connected.lock().remove(&self.id);
             if was_connected {
                 tracing::info!(peer = self.name, "lost the subscription to a peer's live state");
@@ -167,7 +167,7 @@ impl<T: Transport> Link<T> {
             let is_snapshot_complete = subscription.receive(frame)?;
             if is_snapshot_complete {
                 self.links.connected.lock().insert(self.id);
-                self.tried.cancel();
+                self.first_attempt_ended.cancel();
                 tracing::info!(peer = self.name, "synchronized the live state of a peer");
             }
             tokio::task::coop::consume_budget().await;

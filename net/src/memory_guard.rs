@@ -28,21 +28,21 @@ impl MemoryGuard {
         Self { is_exhausted, unchecked_bytes: AtomicUsize::new(0), log: Mutex::default() }
     }
 
-    /// Records a read, and fails if its connection must close. `in_shortage` counts the bytes of that connection.
-    pub(crate) fn record_read(&self, bytes: usize, in_shortage: &mut usize) -> io::Result<()> {
-        if !self.is_short_after(bytes) {
-            *in_shortage = 0;
+    /// Records a read, and fails if its connection must close. `bytes_in_shortage` counts the bytes of that connection.
+    pub(crate) fn record_read(&self, bytes: usize, bytes_in_shortage: &mut usize) -> io::Result<()> {
+        if !self.is_exhausted_after(bytes) {
+            *bytes_in_shortage = 0;
             return Ok(());
         }
-        *in_shortage += bytes;
-        if *in_shortage <= ALLOWANCE_BYTES {
+        *bytes_in_shortage += bytes;
+        if *bytes_in_shortage <= ALLOWANCE_BYTES {
             return Ok(());
         }
         self.log.lock().warn("closed a connection that keeps sending", "the node is almost out of memory");
         Err(io::ErrorKind::OutOfMemory.into())
     }
 
-    fn is_short_after(&self, bytes: usize) -> bool {
+    fn is_exhausted_after(&self, bytes: usize) -> bool {
         if self.unchecked_bytes.fetch_add(bytes, Ordering::Relaxed) < CHECK_INTERVAL_BYTES {
             return false;
         }

@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 /// Memory of a waiting update besides its bytes.
-const UPDATE_BYTES: usize = 128;
+const UPDATE_OVERHEAD_BYTES: usize = 128;
 
 /// The queues of all subscribers. Clones share them.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ impl Outbox {
             return;
         }
         let update = encode();
-        let bytes = u32::try_from(update.len() + UPDATE_BYTES).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(update.len() + UPDATE_OVERHEAD_BYTES).unwrap_or(u32::MAX);
         self.subscribers.lock().retain(|Subscriber { updates, room }| {
             Arc::clone(room)
                 .try_acquire_many_owned(bytes)

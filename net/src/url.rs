@@ -35,9 +35,9 @@ impl FromStr for BaseUrl {
     fn from_str(text: &str) -> Result<Self, UrlError> {
         let url = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) };
         let url = url.map_err(|source| UrlError::Syntax { text: text.to_owned(), source })?;
-        let has_more =
+        let has_other_parts =
             !url.username().is_empty() || url.password().is_some() || url.query().is_some() || url.fragment().is_some();
-        if has_more || !matches!(url.scheme(), "http" | "https") {
+        if has_other_parts || !matches!(url.scheme(), "http" | "https") {
             return Err(UrlError::Unsupported { text: text.to_owned() });
         }
         Ok(Self { url, address: None, is_unverified: false })

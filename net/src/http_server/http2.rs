@@ -25,7 +25,7 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 const MAX_HEADERS: usize = 100;
 
 tokio::task_local! {
-    /// Since when a piece of this stream's response has been waiting for the client.
+    /// Since when a chunk of this stream's response has been waiting for the client.
     static UNSENT_SINCE: Cell<Option<Instant>>;
 }
 
@@ -70,7 +70,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
     }
 }
 
-/// Resolves when a piece of the current stream has waited for `timeout`.
+/// Resolves when a chunk of the current stream has waited for `timeout`.
 async fn stalled(timeout: Duration) {
     loop {
         let waited = UNSENT_SINCE.with(Cell::get).map_or(Duration::ZERO, |since| since.elapsed());
@@ -123,21 +123,21 @@ fn normalize_headers(request: &mut Request) -> Result<(), StatusCode> {
     Ok(())
 }
 
-/// A response body that continues only when its previous piece has been written. A stream therefore buffers one piece,
+/// A response body that continues only when its previous chunk has been written. A stream therefore buffers one chunk,
 /// and counts as open until its last byte is on the way.
 struct PacedBody {
     body: Body,
-    /// Resolves when the connection drops the previous piece.
+    /// Resolves when the connection drops the previous chunk.
     written: Option<oneshot::Receiver<()>>,
     _permit: StreamPermit,
 }
 
-struct Piece {
+struct Chunk {
     bytes: Bytes,
     _written: oneshot::Sender<()>,
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for Chunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -160,7 +160,7 @@ impl HttpBody for PacedBody {
         let (sender, written) = oneshot::channel();
         self.written = Some(written);
         UNSENT_SINCE.with(|since| since.set(Some(Instant::now())));
-        Poll::Ready(Some(Ok(frame.map_data(|bytes| Bytes::from_owner(Piece { bytes, _written: sender })))))
+        Poll::Ready(Some(Ok(frame.map_data(|bytes| Bytes::from_owner(Chunk { bytes, _written: sender })))))
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -1,15 +1,28 @@
-//! Counts the TLS handshakes of a port.
+//! Counts the TLS handshakes of a port, and detects when many of them fail.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The time that is judged, and the most handshakes that are kept of it.
+/// Age up to which a handshake counts as recent.
 const WINDOW: Duration = Duration::from_secs(30);
+/// Maximum number of remembered handshakes.
 const MAX_RECENT: usize = 256;
-/// Failures are notable if they exceed this share of the recent handshakes, from this number on.
+/// Highest share of failures among the recent handshakes that is tolerated.
 const MAX_FAILED_SHARE: f64 = 0.05;
+/// Fewer failures than this are always tolerated.
 const MIN_FAILURES: usize = 3;
+/// Time after a reload in which a handshake may still have used the previous certificate.
+const RELOAD_OVERLAP: Duration = Duration::from_secs(1);
+
+/// How a handshake has ended.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Succeeded,
+    Failed,
+    /// The client sent no TLS record, like a TCP health check. This says nothing about the certificate.
+    NotTls,
+}
 
 /// The outcomes of a port's handshakes.
 #[derive(Default)]
@@ -19,11 +32,11 @@ pub struct Handshakes(Mutex<State>);
 struct State {
     failures: u64,
     succeeded_at: Option<Instant>,
-    /// The time of each handshake and whether it succeeded, the newest first.
-    recent: VecDeque<(Instant, bool)>,
+    /// The end and the outcome of each handshake, the newest first.
+    recent: VecDeque<(Instant, Outcome)>,
 }
 
-/// Recent handshakes of which a notable share has failed.
+/// Recent handshakes, of which too many have failed.
 #[derive(Debug)]
 pub struct FailingHandshakes {
     /// Number of the failures.
@@ -35,34 +48,35 @@ pub struct FailingHandshakes {
 }
 
 impl Handshakes {
-    /// Records a connection. Only clients that speak TLS are judged, since health checks and scanners send nothing.
-    pub(crate) fn record(&self, speaks_tls: bool, has_succeeded: bool) {
+    /// Records the end of a handshake.
+    pub(crate) fn record(&self, outcome: Outcome) {
         let now = Instant::now();
         let mut state = self.0.lock();
-        if has_succeeded {
+        if outcome == Outcome::Succeeded {
             state.succeeded_at = Some(now);
         } else {
             state.failures += 1;
         }
-        if speaks_tls {
-            state.recent.push_front((now, has_succeeded));
+        if outcome != Outcome::NotTls {
+            state.recent.push_front((now, outcome));
             state.recent.truncate(MAX_RECENT);
         }
     }
 
+    /// Returns the number of failures since the start, including [`Outcome::NotTls`].
     pub(crate) fn failures(&self) -> u64 {
         self.0.lock().failures
     }
 
-    /// Judges the recent handshakes with a certificate that was loaded at a time.
+    /// Returns the recent handshakes if too many have failed. Only handshakes since `loaded_at` count, when the current
+    /// certificate was loaded.
     pub(crate) fn failing(&self, loaded_at: Instant) -> Option<FailingHandshakes> {
         let state = self.0.lock();
         let recent = state.recent.iter().filter(|(at, _)| *at >= loaded_at && at.elapsed() < WINDOW);
         let total = recent.clone().count();
-        let failed = recent.filter(|(_, has_succeeded)| !has_succeeded).count();
-        // A handshake with the previous certificate may end a moment later.
-        let has_certificate_worked = state.succeeded_at > Some(loaded_at + Duration::from_secs(1));
-        let is_notable = failed >= MIN_FAILURES && failed as f64 > MAX_FAILED_SHARE * total as f64;
-        is_notable.then_some(FailingHandshakes { failed, total, has_certificate_worked })
+        let failed = recent.filter(|(_, outcome)| *outcome == Outcome::Failed).count();
+        let has_certificate_worked = state.succeeded_at.is_some_and(|at| at > loaded_at + RELOAD_OVERLAP);
+        let are_too_many = failed >= MIN_FAILURES && failed as f64 > MAX_FAILED_SHARE * total as f64;
+        are_too_many.then_some(FailingHandshakes { failed, total, has_certificate_worked })
     }
 }

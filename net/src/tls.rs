@@ -1,7 +1,7 @@
 //! Accepts and opens connections, with or without TLS.
 //!
-//! The TLS configurations are callbacks of the caller, so that renewed certificates take effect with the next
-//! connection. Handshakes are limited in time, and count as connections.
+//! Each connection gets its TLS configuration from a callback, so renewed certificates take effect without a restart. A
+//! handshake has a timeout, and counts toward the connection limit of its port.
 
 mod accept;
 mod connect;

@@ -1,14 +1,16 @@
 //! The accept loop of a port. It admits each connection within the port's limit and assigns it to a runtime, which does
 //! the TLS handshake and passes the connection to its server.
 
-use super::connection::{Connection, ConnectionGuard};
+use super::connection::{Connection, ConnectionGuard, WriteMode};
 use super::{AcceptConfig, HANDSHAKE_TIMEOUT, PortTls, Socket};
 use crate::connection_limit::{ConnectionLimiter, ConnectionSlot};
 use crate::failure_log::FailureLog;
+use crate::handshakes::Outcome;
 use crate::listener::{AcceptPeriod, Listener};
 use crate::pem::holder_name;
 use futures::future::select_all;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -26,19 +28,43 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Accepted connections, for one server.
 pub type Incoming = ReceiverStream<io::Result<Connection>>;
 
+/// Why an accepted connection didn't reach its server.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error(transparent)]
+    Register(io::Error),
+    #[error("the client sent nothing within {HANDSHAKE_TIMEOUT:?}")]
+    SilentClient,
+    #[error("{peer}: {source}")]
+    Handshake { peer: SocketAddr, source: io::Error },
+    #[error("{peer}: no handshake within {HANDSHAKE_TIMEOUT:?}")]
+    HandshakeTimeout { peer: SocketAddr },
+}
+
+impl OpenError {
+    /// Returns the message of the log line.
+    fn summary(&self) -> &'static str {
+        match self {
+            Self::Register(_) => "could not register a connection",
+            Self::SilentClient => "closed a connection",
+            Self::Handshake { .. } | Self::HandshakeTimeout { .. } => "TLS handshake failed",
+        }
+    }
+}
+
 /// A runtime that serves connections of a port.
 struct ServingRuntime {
     handle: Handle,
-    is_vectored: bool,
+    write_mode: WriteMode,
     /// Number of its open connections.
     open: Arc<AtomicUsize>,
     accepted: mpsc::Sender<io::Result<Connection>>,
 }
 
 impl ServingRuntime {
-    fn new(handle: &Handle, is_vectored: bool) -> (Self, Incoming) {
+    fn new(handle: &Handle, write_mode: WriteMode) -> (Self, Incoming) {
         let (accepted, incoming) = mpsc::channel(ACCEPTED_QUEUE);
-        let runtime = Self { handle: handle.clone(), is_vectored, open: Arc::default(), accepted };
+        let runtime = Self { handle: handle.clone(), write_mode, open: Arc::default(), accepted };
         (runtime, ReceiverStream::new(incoming))
     }
 }
@@ -52,14 +78,14 @@ pub fn incoming(
     tls: Option<PortTls>,
     limiter: ConnectionLimiter,
 ) -> io::Result<Incoming> {
-    let (runtime, incoming) = ServingRuntime::new(&Handle::current(), true);
+    let (runtime, incoming) = ServingRuntime::new(&Handle::current(), WriteMode::Vectored);
     listen(listener, tls, limiter, vec![runtime])?;
     Ok(incoming)
 }
 
 /// Accepts connections for several runtimes, one stream for each. A connection is given to the runtime that has the
-/// fewest, and stays there. Meant for small messages. Must be called within a runtime, which then accepts; handshakes run
-/// on the runtime that serves the connection.
+/// fewest, and stays there. Meant for small messages. Must be called within a runtime, which then accepts; handshakes
+/// run on the runtime that serves the connection.
 ///
 /// # Errors
 /// The listener can't be registered with the runtime, or `runtimes` is empty.
@@ -69,7 +95,7 @@ pub fn incoming_balanced(
     limiter: ConnectionLimiter,
     runtimes: &[Handle],
 ) -> io::Result<Vec<Incoming>> {
-    let (runtimes, incoming) = runtimes.iter().map(|handle| ServingRuntime::new(handle, false)).unzip();
+    let (runtimes, incoming) = runtimes.iter().map(|handle| ServingRuntime::new(handle, WriteMode::Contiguous)).unzip();
     listen(listener, tls, limiter, runtimes)?;
     Ok(incoming)
 }
@@ -98,32 +124,41 @@ async fn accept(
     runtimes: Vec<ServingRuntime>,
 ) {
     let mut log = FailureLog::default();
-    let (failed, mut failures) = mpsc::channel::<(&str, String)>(1);
+    let (failed, mut failures) = mpsc::channel::<OpenError>(1);
     let mut server_ended = select_all(runtimes.iter().map(|runtime| Box::pin(runtime.accepted.closed())));
     let mut period_ended = std::pin::pin!(period.ended());
     let next = || async {
         period.begun.cancelled().await;
-        listener.accept().await
+        let (tcp, client) = listener.accept().await?;
+        // The serving runtime registers the socket again.
+        io::Result::Ok((tcp.into_std()?, client))
     };
     loop {
         let accepted = tokio::select! {
             biased;
             () = &mut period_ended => return,
             _ = &mut server_ended => return,
-            Some((what, why)) = failures.recv() => { log.warn(what, &why); continue }
+            Some(error) = failures.recv() => {
+                log.warn(error.summary(), &error);
+                continue;
+            }
             accepted = next() => accepted,
         };
-        let accepted = accepted.and_then(|(tcp, client)| Ok((tcp.into_std()?, client)));
-        let Ok((tcp, client)) = accepted.map_err(|error| log.warn("could not accept a connection", &error.to_string()))
-        else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
-            continue;
+        let (tcp, client) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                log.warn("could not accept a connection", error);
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
         };
         let Some(permit) = limiter.admit(client).await else { continue };
         let Some(runtime) = runtimes.iter().min_by_key(|runtime| runtime.open.load(Ordering::Relaxed)) else { return };
         let guard = ConnectionGuard::new(permit, &runtime.open);
-        let (tls, accepted, failed) = (tls.clone(), runtime.accepted.clone(), failed.clone());
-        let is_vectored = runtime.is_vectored;
+        let tls = tls.clone();
+        let accepted = runtime.accepted.clone();
+        let failed = failed.clone();
+        let write_mode = runtime.write_mode;
         let handed_over = period.handed_over.clone();
         runtime.handle.spawn(async move {
             let socket = tokio::select! {
@@ -131,38 +166,38 @@ async fn accept(
                 () = guard.permit.slot().evicted() => return,
             };
             match socket {
-                // Fails if the server has ended.
                 Ok(socket) => {
-                    let connection = Connection::new(socket, is_vectored, guard, handed_over);
-                    drop(accepted.send(Ok(connection)).await);
+                    let connection = Connection::new(socket, write_mode, guard, handed_over);
+                    // Sending fails only if the server has ended.
+                    _ = accepted.send(Ok(connection)).await;
                 }
-                // Fails if another failure waits to be logged.
-                Err(failure) => drop(failed.try_send(failure)),
+                // The log is rate-limited, so a full channel may drop the error.
+                Err(error) => _ = failed.try_send(error),
             }
         });
     }
 }
 
-/// Registers a connection with the current runtime and does the TLS handshake, if any. An error is a log message and its
-/// reason.
+/// Registers a connection with the current runtime, and does the TLS handshake. Without TLS, it waits for the client's
+/// first bytes.
 async fn open_socket(
     tcp: std::net::TcpStream,
     tls: Option<&PortTls>,
     slot: &ConnectionSlot,
-) -> Result<Box<dyn Socket>, (&'static str, String)> {
-    let tcp = TcpStream::from_std(tcp).map_err(|error| ("could not register a connection", error.to_string()))?;
+) -> Result<Box<dyn Socket>, OpenError> {
+    let tcp = TcpStream::from_std(tcp).map_err(OpenError::Register)?;
     // Small messages would wait for acknowledgements otherwise. A failure does no harm.
     let _ = tcp.set_nodelay(true);
     let Some(tls) = tls else {
         return match tokio::time::timeout(HANDSHAKE_TIMEOUT, tcp.readable()).await {
             Ok(_) => Ok(Box::new(tcp)),
-            Err(_) => Err(("closed a connection", format!("the client sent nothing within {HANDSHAKE_TIMEOUT:?}"))),
+            Err(_) => Err(OpenError::SilentClient),
         };
     };
-    tls_handshake(tcp, tls, slot).await.map_err(|why| ("TLS handshake failed", why))
+    tls_handshake(tcp, tls, slot).await
 }
 
-async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> Result<Box<dyn Socket>, String> {
+async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> Result<Box<dyn Socket>, OpenError> {
     let peer = slot.remote_addr();
     let mut first_byte = [0];
     let handshake = async {
@@ -170,7 +205,8 @@ async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> 
         let socket: Box<dyn Socket> = match (tls.server)() {
             AcceptConfig::Standard(config) => {
                 let stream = TlsAcceptor::from(config).accept(tcp).await?;
-                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                let (_, session) = stream.get_ref();
+                let certificate = session.peer_certificates().and_then(<[_]>::first);
                 if let Some(name) = certificate.and_then(holder_name) {
                     slot.set_certificate_name(name);
                 }
@@ -182,11 +218,15 @@ async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> 
     };
     let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
     let speaks_tls = rustls::ContentType::from(first_byte[0]) == rustls::ContentType::Handshake;
-    tls.handshakes.record(speaks_tls, matches!(result, Ok(Ok(_))));
+    tls.handshakes.record(match &result {
+        Ok(Ok(_)) => Outcome::Succeeded,
+        _ if speaks_tls => Outcome::Failed,
+        _ => Outcome::NotTls,
+    });
     match result {
         Ok(Ok(socket)) => Ok(socket),
-        Ok(Err(error)) => Err(format!("{peer}: {error}")),
-        Err(_) => Err(format!("{peer}: no handshake within {HANDSHAKE_TIMEOUT:?}")),
+        Ok(Err(source)) => Err(OpenError::Handshake { peer, source }),
+        Err(_) => Err(OpenError::HandshakeTimeout { peer }),
     }
 }
 

@@ -10,7 +10,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Connects to host:port with TLS. The server's certificate must be valid for `name`, or for the host if `name` is `None`.
+/// Connects to host:port with TLS. The server's certificate must be valid for `name`, or for the host if `name` is
+/// `None`.
 ///
 /// # Errors
 /// The connection failed, or the server is not trusted.
@@ -34,9 +35,9 @@ pub async fn handshake(
     name: Option<&str>,
     config: Arc<rustls::ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let host = name.unwrap_or_else(|| addr.rsplit_once(':').map_or(addr, |(host, _)| host));
-    let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-    let name = ServerName::try_from(host).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+    let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
+    let name = name.unwrap_or(host).trim_start_matches('[').trim_end_matches(']').to_owned();
+    let name = ServerName::try_from(name).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     TlsConnector::from(config).connect(name, tcp).await
 }
 
@@ -45,15 +46,12 @@ pub fn connector(
     addr: String,
     name: Option<String>,
     tls: ClientTls,
-) -> impl tower::Service<
-    Uri,
-    Response = TokioIo<TlsStream<TcpStream>>,
-    Error = io::Error,
-    Future = impl Future<Output = io::Result<TokioIo<TlsStream<TcpStream>>>> + Send,
-> + Send
-+ 'static {
+) -> impl tower::Service<Uri, Response = TokioIo<TlsStream<TcpStream>>, Error = io::Error, Future: Send> + Send + 'static
+{
     tower::service_fn(move |_: Uri| {
-        let (addr, name, config) = (addr.clone(), name.clone(), tls());
+        let addr = addr.clone();
+        let name = name.clone();
+        let config = tls();
         async move { Ok(TokioIo::new(dial(&addr, name.as_deref(), config).await?)) }
     })
 }

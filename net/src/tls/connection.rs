@@ -15,28 +15,37 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Extensions;
 use tonic::transport::server::Connected;
 
+/// How a server writes several buffers to a connection.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum WriteMode {
+    /// With `writev`, which saves a copy of large messages. h2 then writes each message of 256 bytes or more separately
+    /// from its trailers, which costs small messages a second system call.
+    Vectored,
+    /// By copying them into one buffer.
+    Contiguous,
+}
+
 /// An accepted connection.
 pub struct Connection {
     socket: Box<dyn Socket>,
-    /// Resolves when reads and writes must fail.
+    /// Set by [`Self::closing_when_evicted`].
     evicted: Option<Fuse<Pin<Box<WaitForCancellationFutureOwned>>>>,
-    /// Writes several buffers with one `writev`. h2 then writes each message of 256 bytes or more separately from its
-    /// trailers. This saves a copy of large messages and costs small ones a second system call.
-    is_vectored: bool,
+    write_mode: WriteMode,
     guard: ConnectionGuard,
+    /// Set by [`Self::with_preface_timeout`], until the preface has arrived.
     preface: Option<PendingPreface>,
-    /// Cancelled when a successor accepts the connections of the port.
+    /// Cancelled when the port is handed over to a new process.
     pub(crate) handed_over: CancellationToken,
 }
 
 impl Connection {
     pub(super) fn new(
         socket: Box<dyn Socket>,
-        is_vectored: bool,
+        write_mode: WriteMode,
         guard: ConnectionGuard,
         handed_over: CancellationToken,
     ) -> Self {
-        Self { socket, evicted: None, is_vectored, guard, preface: None, handed_over }
+        Self { socket, evicted: None, write_mode, guard, preface: None, handed_over }
     }
 
     /// Makes reads fail unless the client sends its HTTP/2 preface within the time limit of a handshake.
@@ -67,7 +76,7 @@ impl Connection {
         written
     }
 
-    /// The connection as its limiter sees it.
+    /// Returns the connection's entry in its limiter.
     pub fn slot(&self) -> &ConnectionSlot {
         self.guard.permit.slot()
     }
@@ -81,6 +90,7 @@ pub fn remote_addr(extensions: &Extensions) -> Option<SocketAddr> {
 /// Counts a connection on its port and its runtime until it is dropped.
 pub(super) struct ConnectionGuard {
     pub(super) permit: ConnectionPermit,
+    /// Number of open connections of the serving runtime.
     on_runtime: Arc<AtomicUsize>,
 }
 
@@ -142,7 +152,7 @@ impl AsyncWrite for Connection {
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.is_vectored && self.socket.is_write_vectored()
+        self.write_mode == WriteMode::Vectored && self.socket.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

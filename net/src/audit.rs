@@ -42,7 +42,7 @@ impl AuditLine {
         self
     }
 
-    /// Sets the name that the caller's token has.
+    /// Replaces the caller with the name of the caller's token.
     pub fn set_caller(&mut self, name: &str) {
         self.caller = name.to_owned();
     }

@@ -1,4 +1,4 @@
-//! Parts of JSON documents whose memory doesn't grow with what the sender puts into them.
+//! Types for deserializing untrusted JSON with a bounded number of elements.
 
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
@@ -13,7 +13,7 @@ pub struct FirstElements<T, const MAX: usize>(pub Vec<T>);
 #[derive(Debug)]
 pub struct SmallMap<T, const MAX: usize>(pub BTreeMap<String, T>);
 
-/// A value that is `None` if it has another type. The document must be parsed from a slice.
+/// A value that is `None` if it isn't a valid `T`. The document must be parsed from a slice or a string.
 #[derive(Debug)]
 pub struct Lenient<T>(pub Option<T>);
 

@@ -1,5 +1,5 @@
-//! Counts how much of a limited resource each caller holds, such as bytes or streams. Each limit has its own rule for
-//! whom to refuse.
+//! Counts how much of a limited resource each caller holds, such as bytes or streams. [`CallerUsage`] only counts, and
+//! [`Budget`] also enforces a limit.
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -44,21 +44,26 @@ impl<C: Clone + Eq + Hash> CallerUsage<C> {
         }
     }
 
-    /// Adds an amount unless the caller would then hold more than is free of `limit` now, so one caller gets at most
-    /// half. Returns true if it was added.
+    /// Adds an amount if the caller's new total is at most the part of `limit` that is free now. A caller that adds
+    /// small amounts therefore gets half of what the other callers leave. Returns true if the amount was added.
     pub fn add_within_share(&mut self, caller: &C, amount: usize, limit: usize) -> bool {
-        let fits = self.held_by(caller).saturating_add(amount) <= limit.saturating_sub(self.total);
+        let fits = self.is_within_share(caller, amount, limit);
         if fits {
             self.add(caller, amount);
         }
         fits
     }
 
+    fn is_within_share(&self, caller: &C, amount: usize, limit: usize) -> bool {
+        self.held_by(caller).saturating_add(amount) <= limit.saturating_sub(self.total)
+    }
+
     /// Removes an amount, but not more than the caller holds.
     pub fn remove(&mut self, caller: &C, amount: usize) {
         let Some(held) = self.by_caller.get_mut(caller) else { return };
         let amount = amount.min(*held);
-        (*held, self.total) = (*held - amount, self.total - amount);
+        *held -= amount;
+        self.total -= amount;
         if *held == 0 {
             self.by_caller.remove(caller);
         }
@@ -100,12 +105,15 @@ impl<C: Clone + Eq + Hash> Budget<C> {
     /// Charges an amount to a caller. Returns `None` if the caller may not hold that much.
     pub fn charge(&self, caller: C, amount: usize) -> Option<Charge<C>> {
         let mut usage = self.usage.lock();
-        let limit = match self.limit {
-            Limit::Shared(limit) => limit,
-            Limit::PerCaller(limit) => limit + usage.total(),
+        let fits = match self.limit {
+            Limit::Shared(limit) => usage.is_within_share(&caller, amount, limit),
+            Limit::PerCaller(limit) => usage.held_by(&caller).saturating_add(amount) <= limit,
         };
-        let fits = usage.add_within_share(&caller, amount, limit);
-        fits.then(|| Charge { usage: Arc::clone(&self.usage), caller, amount })
+        if !fits {
+            return None;
+        }
+        usage.add(&caller, amount);
+        Some(Charge { usage: Arc::clone(&self.usage), caller, amount })
     }
 }
 

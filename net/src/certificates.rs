@@ -1,5 +1,5 @@
 //! Certificates of the ports that use TLS: read from files, reloaded when they change. Connections are accepted and
-//! opened in crate::tls.
+//! opened in [`crate::tls`].
 
 use crate::handshakes::{FailingHandshakes, Handshakes};
 use crate::reload::{LoadError, Reloadable};
@@ -9,13 +9,14 @@ use crate::{
     client_config, roots, server_config,
 };
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// A renewal is overdue in this last part of a certificate's lifetime, up to a limit. Tools renew in the last third.
+/// A renewal is overdue when the remaining validity is below the certificate's lifetime divided by this number. Tools
+/// such as cert-manager renew it earlier, when a third remains.
 const NOTICE_DIVISOR: i64 = 10;
+/// A renewal is never overdue while more than this time remains.
 const MAX_NOTICE_SECONDS: i64 = 14 * 24 * 3_600;
 
 /// TLS configurations made from the current files of a port.
@@ -27,20 +28,17 @@ pub struct PortConfigs {
     /// When the files were loaded.
     pub loaded_at: Instant,
     server: Arc<ServerConfig>,
-    /// For the proxy and `/v1/route`, whose clients need no certificate; only the gRPC port has one.
+    /// For HTTP ports that share the certificate of the gRPC port, but ask for no client certificate.
     http: Option<Arc<ServerConfig>>,
     /// For connections to other nodes; only the node port has one.
     client: Option<Arc<ClientConfig>>,
-    /// The period in which the certificate is valid, in seconds since the Unix epoch.
-    validity: Range<i64>,
 }
 
 impl PortConfigs {
     /// Creates the part that all ports have. With `client_roots`, clients must present a certificate.
     fn new(identity: Identity, client_roots: Option<RootCertStore>, alpn: &[u8]) -> Result<Self, TlsError> {
-        let validity = identity.not_before..identity.not_after;
         let server = server_config(identity.clone(), client_roots.clone(), alpn)?;
-        Ok(Self { identity, client_roots, loaded_at: Instant::now(), server, http: None, client: None, validity })
+        Ok(Self { identity, client_roots, loaded_at: Instant::now(), server, http: None, client: None })
     }
 }
 
@@ -56,7 +54,7 @@ impl PortCertificates {
     /// Opens the files of the gRPC port. With `client_ca`, gRPC clients must present a certificate.
     ///
     /// # Errors
-    /// A file that can't be read or parsed, by its flag.
+    /// A file can't be read or is invalid.
     pub fn grpc(cert: PathBuf, key: PathBuf, client_ca: Option<PathBuf>) -> Result<Self, LoadError> {
         let mut files =
             vec![FlagFile { flag: "tls-cert-file", path: cert }, FlagFile { flag: "tls-key-file", path: key }];
@@ -72,7 +70,7 @@ impl PortCertificates {
     /// Opens the files of the internal HTTP port. Its clients are authenticated by tokens, not by certificates.
     ///
     /// # Errors
-    /// A file that can't be read or parsed, by its flag.
+    /// A file can't be read or is invalid.
     pub fn internal(cert: PathBuf, key: PathBuf) -> Result<Self, LoadError> {
         let files = vec![
             FlagFile { flag: "internal-tls-cert-file", path: cert },
@@ -87,7 +85,7 @@ impl PortCertificates {
     /// Opens the files of the node port: one certificate for both directions, and the CA of all nodes and operators.
     ///
     /// # Errors
-    /// A file that can't be read or parsed, by its flag.
+    /// A file can't be read or is invalid.
     pub fn node(cert: PathBuf, key: PathBuf, ca: PathBuf) -> Result<Self, LoadError> {
         let files = vec![
             FlagFile { flag: "node-tls-cert-file", path: cert },
@@ -150,14 +148,16 @@ impl PortCertificates {
 
     /// Returns the expiry time of the certificate, in seconds since the Unix epoch.
     pub fn not_after(&self) -> i64 {
-        self.configs.current().validity.end
+        self.configs.current().identity.not_after
     }
 
-    /// Returns the seconds until the certificate expires, which may be negative; `None` unless its renewal is overdue.
+    /// If the renewal of the certificate is overdue, returns the seconds until it expires. They are negative after the
+    /// expiry.
     pub fn seconds_until_expiry(&self) -> Option<i64> {
-        let Range { start, end } = self.configs.current().validity;
-        let remaining = end - now_s();
-        (remaining <= MAX_NOTICE_SECONDS.min((end - start) / NOTICE_DIVISOR)).then_some(remaining)
+        let Identity { not_before, not_after, .. } = self.configs.current().identity;
+        let notice_seconds = ((not_after - not_before) / NOTICE_DIVISOR).min(MAX_NOTICE_SECONDS);
+        let remaining_seconds = not_after - now_s();
+        (remaining_seconds <= notice_seconds).then_some(remaining_seconds)
     }
 
     /// Returns the number of failed handshakes since the start.
@@ -205,6 +205,7 @@ mod tests {
     use super::*;
     use crate::reload::Reload;
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+    use std::ops::Range;
     use std::path::Path;
     use std::time::Duration;
 

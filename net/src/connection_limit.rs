@@ -1,14 +1,12 @@
 //! Connection limit of a port.
 //!
-//! When the limit is reached, one of four things happens:
+//! A connection is *unauthorized* until it has had a request with valid credentials. The constructor of a limiter
+//! selects what happens at the limit:
 //!
-//! - [`ConnectionLimiter::new`]: the new connection is closed. Right for gRPC, whose clients try another node.
-//! - [`ConnectionLimiter::evicting_largest_caller`]: a connection without credentials is closed, or one of the caller
-//!   that has most. Right for gRPC with credentials, where nobody may keep others out.
-//! - [`ConnectionLimiter::evicting_oldest`]: an old connection is closed, preferably one without a request. Right for
-//!   probes and scrapers, which need this node and no other.
-//! - [`ConnectionLimiter::evicting_unauthorized`]: a connection without an authorized request is closed, or an idle
-//!   one. Right for the proxy, whose responses must not be cut off.
+//! - [`ConnectionLimiter::new`] rejects the new connection. It suits gRPC, whose clients try another node.
+//! - [`ConnectionLimiter::evicting_largest_caller`] suits gRPC with tokens, where no caller may lock out the others.
+//! - [`ConnectionLimiter::evicting_oldest`] suits probes and scrapers, which can't use another node.
+//! - [`ConnectionLimiter::evicting_unauthorized`] suits ports whose responses must not be cut off.
 //!
 //! This module doesn't close connections. The task that serves one must watch [`ConnectionSlot::evicted`], or use
 //! [`crate::tls::Connection::closing_when_evicted`].
@@ -25,18 +23,22 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// One in so many connections may be unauthorized before idle ones are spared. New clients need time for their first request.
+/// Unauthorized connections are evicted first only if they exceed all connections divided by this number. That gives
+/// new clients time for their first request.
 const UNAUTHORIZED_DIVISOR: usize = 8;
-/// Refused requests in one second at which a connection without credentials is closed.
+/// An unauthorized connection is evicted after this many refused requests in one second.
 const MAX_REFUSALS_PER_SECOND: usize = 256;
+/// The connections of a port may use the node's memory divided by this number.
+const MEMORY_DIVISOR: usize = 6;
+/// The caller of all authorized connections on a port that doesn't distinguish its callers.
+const ANY_CALLER: u64 = 0;
 
 /// Memory charged per client connection, including an upstream connection, buffers and headers.
 pub const CONNECTION_BYTES: usize = 128 << 10;
 
-/// Returns the number of client connections that a port may have on a node with `node_bytes` of memory. The connections
-/// use a sixth of that memory.
+/// Returns the number of client connections that a port may have on a node with `node_bytes` of memory.
 pub fn connections_for_memory(node_bytes: u64) -> usize {
-    usize::try_from(node_bytes).unwrap_or(usize::MAX) / 6 / CONNECTION_BYTES
+    usize::try_from(node_bytes).unwrap_or(usize::MAX) / MEMORY_DIVISOR / CONNECTION_BYTES
 }
 
 /// Limits the number of connections of a port.
@@ -60,7 +62,7 @@ enum Rule {
     EvictLargestCaller,
 }
 
-/// The connections that weren't evicted, by number, the oldest first.
+/// The connections that weren't evicted, by id. Ids increase, so the oldest connection comes first.
 #[derive(Debug, Default)]
 struct Connections {
     unauthorized: BTreeMap<u64, Arc<ConnectionState>>,
@@ -68,7 +70,7 @@ struct Connections {
     /// Number of authorized connections by caller.
     by_caller: CallerUsage<u64>,
     last_id: u64,
-    /// Open HTTP/2 streams, not counting one of each connection.
+    /// Number of open HTTP/2 streams beyond the first stream of each connection.
     extra_streams: usize,
 }
 
@@ -86,8 +88,14 @@ struct ConnectionState {
     certificate_name: OnceLock<String>,
     /// End of the last request.
     used_at: Mutex<Instant>,
-    /// The start of a second, and the requests that were refused in it.
-    refusals: Mutex<(Instant, usize)>,
+    refusals: Mutex<Refusals>,
+}
+
+/// The refused requests in a window of one second.
+#[derive(Debug)]
+struct Refusals {
+    since: Instant,
+    count: usize,
 }
 
 impl ConnectionState {
@@ -109,16 +117,17 @@ impl Connections {
         Some(state)
     }
 
-    /// The number of the connection that makes room for a new one.
+    /// Returns the id of the connection to evict for a new connection.
     fn victim(&self, rule: Rule) -> Option<u64> {
         let oldest_unauthorized = self.unauthorized.values().next();
+        let has_many_unauthorized = self.unauthorized.len() > self.len() / UNAUTHORIZED_DIVISOR;
         let victim = match rule {
             Rule::Reject => None,
             Rule::EvictOldest => {
                 let mut older_half = self.unauthorized.values().take(self.len().div_ceil(2));
                 older_half.find(|state| state.is_idle()).or(oldest_unauthorized)
             }
-            _ if self.unauthorized.len() > self.len() / UNAUTHORIZED_DIVISOR => oldest_unauthorized,
+            Rule::EvictLargestCaller | Rule::EvictUnauthorized if has_many_unauthorized => oldest_unauthorized,
             Rule::EvictLargestCaller => {
                 let (largest, _) = self.by_caller.largest()?;
                 self.authorized.values().rfind(|state| state.caller.get() == Some(largest))
@@ -146,20 +155,21 @@ impl ConnectionLimiter {
         Self { rule: Rule::EvictOldest, ..Self::new(limit) }
     }
 
-    /// Accepts up to `limit` connections. For each further one it evicts the oldest that has had no
-    /// [authorized](ConnectionSlot::authorize) request, or, if these are few, the one that has been idle longest. It never
-    /// evicts an authorized connection during a request.
+    /// Accepts up to `limit` connections. At the limit, it evicts the oldest connection without an
+    /// [authorized](ConnectionSlot::authorize) request. If there are few of those, it evicts the authorized connection
+    /// that has been idle longest. It never evicts an authorized connection during a request.
     pub fn evicting_unauthorized(limit: usize) -> Self {
         Self { rule: Rule::EvictUnauthorized, ..Self::new(limit) }
     }
 
-    /// Accepts up to `limit` connections. For each further one it evicts the oldest that has no
-    /// [caller](ConnectionSlot::charge_to), or, if these are few, the newest of the caller that has most.
+    /// Accepts up to `limit` connections. At the limit, it evicts the oldest connection without a
+    /// [caller](ConnectionSlot::charge_to). If there are few of those, it evicts the newest connection of the caller
+    /// with the most connections.
     pub fn evicting_largest_caller(limit: usize) -> Self {
         Self { rule: Rule::EvictLargestCaller, ..Self::new(limit) }
     }
 
-    /// Makes the reads of connections fail that keep sending while `is_exhausted` reports a lack of memory.
+    /// Closes connections that keep sending while `is_exhausted` reports a lack of memory.
     #[must_use]
     pub fn with_memory_guard(self, is_exhausted: fn() -> bool) -> Self {
         Self { memory: Some(Arc::new(MemoryGuard::new(is_exhausted))), ..self }
@@ -181,7 +191,9 @@ impl ConnectionLimiter {
         let free = match self.free.clone().try_acquire_owned() {
             Ok(free) => free,
             Err(_) => {
-                self.evict_one()?;
+                if !self.make_room() {
+                    return None;
+                }
                 self.free.clone().acquire_owned().await.ok()?
             }
         };
@@ -197,28 +209,30 @@ impl ConnectionLimiter {
             remote_addr,
             certificate_name: OnceLock::new(),
             used_at: Mutex::new(Instant::now()),
-            refusals: Mutex::new((Instant::now(), 0)),
+            refusals: Mutex::new(Refusals { since: Instant::now(), count: 0 }),
         });
         connections.unauthorized.insert(state.id, Arc::clone(&state));
         let slot = ConnectionSlot { state, limit: self.limit, connections: Arc::clone(&self.connections) };
         Some(ConnectionPermit { slot, memory: self.memory.clone(), bytes_in_shortage: 0, _free: free })
     }
 
-    /// Evicts one connection, or returns `None` if the new one must be rejected.
-    fn evict_one(&self) -> Option<()> {
+    /// Ensures that a permit becomes free, by evicting a connection if needed. Returns false if the new connection must
+    /// be rejected instead.
+    fn make_room(&self) -> bool {
         let mut connections = self.connections.lock();
         if connections.len() < self.limit {
             // A connection is still closing.
-            return Some(());
+            return true;
         }
         self.closed.fetch_add(1, Ordering::Relaxed);
-        let victim = connections.victim(self.rule)?;
-        connections.remove(victim)?.eviction.cancel();
-        Some(())
+        let Some(id) = connections.victim(self.rule) else { return false };
+        let Some(victim) = connections.remove(id) else { return false };
+        victim.eviction.cancel();
+        true
     }
 }
 
-/// A connection as its limiter sees it, shared with the task that serves it. It is among the extensions of each request.
+/// A connection's entry in its limiter. Handlers find it among the extensions of each request.
 #[derive(Clone, Debug)]
 pub struct ConnectionSlot {
     state: Arc<ConnectionState>,
@@ -251,9 +265,9 @@ impl ConnectionSlot {
         self.state.closed.cancelled().await;
     }
 
-    /// Admits an HTTP/2 stream, or returns `None` if it must be refused. Each connection may have one stream, and the
-    /// port as many further streams as connections. At that limit, an unauthorized connection with several streams is
-    /// evicted.
+    /// Admits an HTTP/2 stream, or returns `None` if it must be refused. The first stream of a connection is always
+    /// admitted. The further streams of all connections share a limit, which equals the connection limit. At that
+    /// limit, another unauthorized connection with several streams is evicted.
     pub(crate) fn admit_stream(&self) -> Option<StreamPermit> {
         let mut connections = self.connections.lock();
         if self.state.streams.load(Ordering::Relaxed) > 0 {
@@ -262,7 +276,7 @@ impl ConnectionSlot {
                 let victim = others.find(|state| state.streams.load(Ordering::Relaxed) > 1)?.id;
                 let victim = connections.remove(victim)?;
                 victim.eviction.cancel();
-                // The room is free at once, although the streams end a little later.
+                // The victim's streams stop counting now, although they end a little later.
                 connections.extra_streams -= victim.streams.swap(0, Ordering::Relaxed) - 1;
             }
             connections.extra_streams += 1;
@@ -288,7 +302,7 @@ impl ConnectionSlot {
         if self.state.caller.get().is_some() {
             return;
         }
-        let (since, count) = &mut *self.state.refusals.lock();
+        let Refusals { since, count } = &mut *self.state.refusals.lock();
         if since.elapsed() > Duration::from_secs(1) {
             *since = Instant::now();
             *count = 0;
@@ -301,7 +315,7 @@ impl ConnectionSlot {
 
     /// Records that the connection has had an authorized request.
     pub fn authorize(&self) {
-        self.charge_to(0);
+        self.charge_to(ANY_CALLER);
     }
 
     /// Like [`ConnectionSlot::authorize`], for a port that distinguishes its callers. Only the first call has an effect
@@ -349,12 +363,13 @@ impl Drop for RequestGuard {
 pub struct ConnectionPermit {
     slot: ConnectionSlot,
     memory: Option<Arc<MemoryGuard>>,
+    /// Bytes read since the process ran short of memory.
     bytes_in_shortage: usize,
     _free: OwnedSemaphorePermit,
 }
 
 impl ConnectionPermit {
-    /// The connection as its limiter sees it.
+    /// Returns the connection's entry in its limiter.
     pub fn slot(&self) -> &ConnectionSlot {
         &self.slot
     }

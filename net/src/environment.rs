@@ -1,4 +1,5 @@
-//! The sources of nondeterminism besides tokio's clock and the network. A [`Simulation`] replaces them.
+//! Random numbers, the wall clock and blocking threads. Deterministic tests replace them, and the HTTP client, with a
+//! [`Simulation`].
 
 use crate::BaseUrl;
 use crate::http_error::HttpError;
@@ -46,7 +47,7 @@ pub fn with_rng<T>(draw: impl FnOnce(&mut dyn Rng) -> T) -> T {
     }
 }
 
-/// A random value from [`with_rng`]. Floats are below 1.
+/// Returns a uniformly distributed value from [`with_rng`]. Floats are in `0.0..1.0`.
 pub fn random<T>() -> T
 where
     StandardUniform: Distribution<T>,

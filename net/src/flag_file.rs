@@ -35,7 +35,7 @@ pub struct FileError {
 pub struct FlagFile {
     /// The flag without its dashes, or an environment variable.
     pub flag: &'static str,
-    /// The file.
+    /// The value of the flag.
     pub path: PathBuf,
 }
 
@@ -64,7 +64,8 @@ impl FlagFile {
 
 impl fmt::Display for FlagFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let dashes = if self.flag.starts_with(char::is_uppercase) { "" } else { "--" };
+        let is_environment_variable = self.flag.starts_with(char::is_uppercase);
+        let dashes = if is_environment_variable { "" } else { "--" };
         write!(f, "{dashes}{} {}", self.flag, self.path.display())
     }
 }

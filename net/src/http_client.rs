@@ -1,5 +1,5 @@
-//! The HTTP client for whole responses. Every request has a timeout and a limit for the size of the response. It follows no
-//! redirect and uses no proxy, so a request only reaches the server that it names.
+//! The HTTP client for whole responses. Every request has a timeout and a limit for the size of the response. It
+//! follows no redirect and uses no proxy, so a request only reaches the server that it names.
 
 use crate::BaseUrl;
 pub use crate::http_error::HttpError;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 pub use hyper::StatusCode;
 
-/// Default limit of a response, such as the token ids of a long prompt with their texts.
+/// Default size limit of a response. It is enough for the tokens of a long prompt.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or
@@ -41,9 +41,9 @@ pub struct HttpRequest<'a> {
 /// Complete response.
 #[derive(Debug)]
 pub struct HttpResponse {
-    /// Status.
+    /// The status code, which may be an error.
     pub status: StatusCode,
-    /// Body.
+    /// The whole body.
     pub body: Bytes,
 }
 
@@ -105,17 +105,19 @@ impl<'a> HttpRequest<'a> {
     /// # Errors
     /// There is no response within `timeout`.
     pub async fn status(self, timeout: Duration) -> Result<StatusCode, HttpError> {
-        Ok(tokio::time::timeout(timeout, self.start()).await.map_err(|_| HttpError::Timeout(timeout))??.status())
+        let response = tokio::time::timeout(timeout, self.start()).await.unwrap_or(Err(HttpError::Timeout(timeout)))?;
+        Ok(response.status())
     }
 
     /// Sends the request, and reads the whole response.
     ///
     /// # Errors
-    /// There is no complete response within `timeout`. A response is no error, whatever its status.
+    /// There is no complete response within `timeout`. An error status is returned as a response.
     pub async fn send(self, timeout: Duration) -> Result<HttpResponse, HttpError> {
         tokio::time::timeout(timeout, self.exchange()).await.unwrap_or(Err(HttpError::Timeout(timeout)))
     }
 
+    /// Sends the request, and waits for the headers of the response.
     async fn start(self) -> Result<Response<Body>, HttpError> {
         let target = self.server.request_target(self.path, self.query);
         let mut request = Request::builder().uri(target).header(ACCEPT, "*/*");
@@ -129,9 +131,8 @@ impl<'a> HttpRequest<'a> {
             request = request.header(name, value);
         }
         if let Some(authorization) = self.authorization {
-            let value = HeaderValue::from_str(authorization);
-            let mut value =
-                value.map_err(|_| HttpError::invalid("the token has characters that HTTP doesn't allow"))?;
+            let mut value = HeaderValue::from_str(authorization)
+                .map_err(|_| HttpError::invalid("the token has characters that HTTP doesn't allow"))?;
             value.set_sensitive(true);
             request = request.header(AUTHORIZATION, value);
         }
@@ -140,6 +141,7 @@ impl<'a> HttpRequest<'a> {
         self.client.0.send(&self.server.without_path(), request).await
     }
 
+    /// Sends the request, and reads the response within the size limit.
     async fn exchange(self) -> Result<HttpResponse, HttpError> {
         let max_bytes = self.max_bytes;
         let response = self.start().await?;

@@ -44,8 +44,8 @@ const GOAWAY_GRACE: Duration = Duration::from_secs(1);
 /// reconnect. Without that, the client would lose a request that it sends while the connection closes.
 const HANDOVER_GRACE: Duration = Duration::from_secs(30);
 
-/// Header of the requests that the proxy sends to an address that the operator hasn't listed. Every port refuses them, so
-/// a registration reaches no port of prefixd, whatever other addresses that port has.
+/// Header of requests to an engine that the operator hasn't listed. Every HTTP port of prefixd refuses such requests,
+/// so nobody can reach a port by registering its address as an engine.
 pub const FOR_ENGINES_ONLY: &str = "x-prefixd-for-engines-only";
 
 /// Limits of one HTTP port.
@@ -113,13 +113,8 @@ pub async fn serve(
     closing: CancellationToken,
 ) -> io::Result<()> {
     let incoming = tls::incoming(listener, tls, limits.connections)?;
-    serve_incoming(
-        incoming,
-        routes,
-        Timeouts { read: limits.timeout, idle: limits.timeout, write: limits.timeout },
-        closing,
-    )
-    .await;
+    let timeouts = Timeouts { read: limits.timeout, idle: limits.timeout, write: limits.timeout };
+    serve_incoming(incoming, routes, timeouts, closing).await;
     Ok(())
 }
 
@@ -130,6 +125,7 @@ pub async fn serve_incoming(
     timeouts: Timeouts,
     closing: CancellationToken,
 ) {
+    // Each connection holds a sender, so the channel closes when the last connection ends.
     let (running, mut all_ended) = mpsc::channel::<Infallible>(1);
     while let Some(accepted) = closing.run_until_cancelled(incoming.next()).await {
         match accepted {
@@ -163,6 +159,7 @@ async fn serve_connection<H: Handler>(
     let has_request = AtomicBool::new(false);
     let service = service_fn(|request: Request<Incoming>| {
         has_request.store(true, Ordering::Relaxed);
+        // After a handover, the client is told to reconnect: with GOAWAY in HTTP/2, and with a header otherwise.
         let is_handed_over = handed_over.is_cancelled();
         if is_handed_over && request.version() == Version::HTTP_2 {
             closing.cancel();
@@ -175,25 +172,6 @@ async fn serve_connection<H: Handler>(
             Ok::<_, Infallible>(response)
         })
     });
-    let close_after_handover = async {
-        handed_over.cancelled().await;
-        let mut left = HANDOVER_GRACE;
-        while !left.is_zero() {
-            tokio::time::sleep(left).await;
-            left = HANDOVER_GRACE.saturating_sub(slot.idle_time());
-        }
-        closing.cancel();
-        future::pending::<()>().await;
-    };
-    let first_request_is_late = async {
-        tokio::select! {
-            () = tokio::time::sleep(timeouts.read) => {}
-            () = closing.cancelled() => tokio::time::sleep(GOAWAY_GRACE).await,
-        }
-        if has_request.load(Ordering::Relaxed) {
-            future::pending::<()>().await;
-        }
-    };
     let streams = Streams::new(timeouts.write);
     let served = match H::PROTOCOLS {
         Protocols::Http1 => {
@@ -217,12 +195,38 @@ async fn serve_connection<H: Handler>(
     };
     tokio::select! {
         () = served => {}
-        () = close_after_handover => {}
-        () = first_request_is_late => tracing::debug!("HTTP connection closed without a request"),
+        () = close_after_handover(&slot, &handed_over, &closing) => {}
+        () = first_request_timeout(&has_request, timeouts.read, &closing) => {
+            tracing::debug!("HTTP connection closed without a request");
+        }
         () = slot.evicted() => tracing::debug!("HTTP connection closed in favor of a new one"),
     }
-    // After an upgrade, the handler has the socket.
+    // After a protocol upgrade, the handler owns the socket and closes it later.
     slot.closed().await;
+}
+
+/// Cancels `closing` once the port is handed over and the connection has been idle for [`HANDOVER_GRACE`]. It never
+/// resolves, so that the graceful shutdown can finish.
+async fn close_after_handover(slot: &ConnectionSlot, handed_over: &CancellationToken, closing: &CancellationToken) {
+    handed_over.cancelled().await;
+    let mut remaining = HANDOVER_GRACE;
+    while !remaining.is_zero() {
+        tokio::time::sleep(remaining).await;
+        remaining = HANDOVER_GRACE.saturating_sub(slot.idle_time());
+    }
+    closing.cancel();
+    future::pending::<()>().await;
+}
+
+/// Resolves if the connection has had no request within `timeout`, or shortly after `closing` is cancelled.
+async fn first_request_timeout(has_request: &AtomicBool, timeout: Duration, closing: &CancellationToken) {
+    tokio::select! {
+        () = tokio::time::sleep(timeout) => {}
+        () = closing.cancelled() => tokio::time::sleep(GOAWAY_GRACE).await,
+    }
+    if has_request.load(Ordering::Relaxed) {
+        future::pending::<()>().await;
+    }
 }
 
 /// Runs a connection to its end. It is shut down gracefully when the port closes, or when HTTP/2 has been idle.
@@ -250,6 +254,7 @@ where
     }
 }
 
+/// Passes a request to the handler, unless it is meant for an engine or exceeds the limits of HTTP/2.
 fn answer(request: Request, routes: &impl Handler, slot: &ConnectionSlot) -> BoxFuture<'static, Response> {
     let handle = |request: Request| {
         if request.headers().contains_key(FOR_ENGINES_ONLY) {

@@ -1,5 +1,6 @@
-//! The HTTP client for bodies that are streamed. It sends the path and the headers as they are given, and has no limits
-//! of its own except for connecting: callers set them. Dropping a request or its response closes the connection.
+//! The HTTP client for streamed bodies. It sends the path and the headers unchanged. It limits only the time to
+//! connect, so callers must limit the duration and the size of a response. Dropping a request or its response closes
+//! the connection.
 
 use crate::http_error::HttpError;
 use crate::http_server::MAX_BUFFER_BYTES;
@@ -29,7 +30,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_TLS_SERVERS: usize = 4_096;
 /// Interval of TCP keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time after which a connection fails whose data or probes aren't acknowledged, as when the server has lost power.
+/// A connection fails if its data or probes aren't acknowledged within this time, as when the server has lost power.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens connections for `http` and `https` URLs.
@@ -41,10 +42,10 @@ type Pool = Client<Connector, Body>;
 #[derive(Debug, Default)]
 pub struct StreamingClient {
     tls: Option<Arc<ClientConfig>>,
-    /// Connections for `http` and for `https`. A pool is created at its first use, because the CAs of the system take
-    /// milliseconds to load.
-    pools: [OnceLock<Pool>; 2],
-    /// Connections for `https` URLs with an address, by their TLS server name.
+    http: OnceLock<Pool>,
+    /// Created at its first use, because the CAs of the system take milliseconds to load.
+    https: OnceLock<Pool>,
+    /// Pools for `https` URLs with a [fixed address](BaseUrl::at), by TLS server name.
     by_name: Mutex<HashMap<String, Pool>>,
 }
 
@@ -79,10 +80,12 @@ impl StreamingClient {
     }
 
     fn pool(&self, server: &BaseUrl) -> Result<Cow<'_, Pool>, InvalidDnsNameError> {
-        let is_https = server.is_https();
-        if !is_https || server.address().is_none() {
-            let pool = self.pools[usize::from(is_https)].get_or_init(|| new_pool(self.tls_config(is_https), None));
-            return Ok(Cow::Borrowed(pool));
+        if !server.is_https() {
+            // The connector requires a TLS configuration, but never uses it.
+            return Ok(Cow::Borrowed(self.http.get_or_init(|| new_pool(trusting_client_config(Vec::new()), None))));
+        }
+        if server.address().is_none() {
+            return Ok(Cow::Borrowed(self.https.get_or_init(|| new_pool(self.tls_config(), None))));
         }
         let mut pools = self.by_name.lock();
         if let Some(pool) = pools.get(server.host()) {
@@ -92,25 +95,24 @@ impl StreamingClient {
             pools.clear();
         }
         let name = ServerName::try_from(server.host().to_owned())?;
-        let pool = new_pool(self.tls_config(true), Some(name));
+        let pool = new_pool(self.tls_config(), Some(name));
         pools.insert(server.host().to_owned(), pool.clone());
         Ok(Cow::Owned(pool))
     }
 
-    fn tls_config(&self, is_https: bool) -> Arc<ClientConfig> {
+    fn tls_config(&self) -> Arc<ClientConfig> {
         if let Some(tls) = &self.tls {
             let mut tls = ClientConfig::clone(tls);
             // The configuration may be one for gRPC.
             tls.alpn_protocols.clear();
             return Arc::new(tls);
         }
-        let trusted = if is_https { rustls_native_certs::load_native_certs().certs } else { Vec::new() };
-        trusting_client_config(trusted)
+        trusting_client_config(rustls_native_certs::load_native_certs().certs)
     }
 }
 
-/// Creates a connector for the HTTP or gRPC client of a library. For `https` it trusts the certificates in `ca`, or else
-/// those of the system, and presents the certificate and key in `identity`.
+/// Creates a connector for the HTTP or gRPC client of a library. For `https` it trusts the certificates in `ca`, or
+/// else those of the system, and presents the certificate and key in `identity`.
 ///
 /// # Errors
 /// A file that can't be read or parsed.
@@ -148,7 +150,10 @@ fn tcp_connector() -> HttpConnector {
 fn new_pool(tls: Arc<ClientConfig>, server_name: Option<ServerName<'static>>) -> Pool {
     let tcp = tcp_connector();
     let connector = match server_name {
-        Some(name) => HttpsConnector::new(tcp, tls, true, Arc::new(FixedServerNameResolver::new(name))),
+        Some(name) => {
+            let force_https = true;
+            HttpsConnector::new(tcp, tls, force_https, Arc::new(FixedServerNameResolver::new(name)))
+        }
         None => HttpsConnector::from((tcp, tls)),
     };
     Client::builder(TokioExecutor::new())

@@ -41,12 +41,14 @@ impl ClientId {
         Self(hash(&[b"name", name.as_bytes()]) as u64)
     }
 
-    /// All clients of a tenant whose keys aren't checked, for limits that an invented key must not raise.
+    /// The id that all unauthenticated clients of a tenant share, so that a client can't evade a limit by inventing
+    /// keys.
     pub fn of_tenant(tenant: &str) -> Self {
         Self(xxh3_64(tenant.as_bytes()))
     }
 
-    /// The client with these values of `Authorization` and `x-api-key`, however they are spelled.
+    /// The client with the token in `Authorization`, or else in `x-api-key`. Whitespace and the case of the scheme are
+    /// ignored.
     pub fn of_headers(authorization: Option<&str>, api_key: Option<&str>) -> Self {
         let Some(value) = authorization.or(api_key) else { return Self::default() };
         Self::of_token(bearer(value.as_bytes()).unwrap_or(value.trim()))
@@ -70,7 +72,7 @@ pub struct Key {
     pub weight: u16,
     /// The priority of its requests, which a header can only lower. With `None`, the header alone decides.
     pub priority: Option<u8>,
-    /// True if the file gives the right to infer to other clients too.
+    /// True if the token file also grants [`Right::Infer`] to other clients.
     pub has_rivals: bool,
 }
 
@@ -80,7 +82,8 @@ impl Key {
         self.tenants.get(&right).is_some_and(|tenants| tenants.contains(ANY_TENANT) || tenants.contains(tenant))
     }
 
-    /// The tenant of a request that names none: `preferred` if the key may use it, or else its first by name.
+    /// Returns the tenant for a request that names no tenant: `preferred` if the key has `right` for it, or else the
+    /// key's first tenant in alphabetical order.
     pub fn default_tenant<'a>(&'a self, right: Right, preferred: &'a str) -> &'a str {
         match self.tenants.get(&right).and_then(BTreeSet::first) {
             Some(first) if !self.allows(right, preferred) => first,
@@ -92,7 +95,7 @@ impl Key {
 /// Returns the key of a token in the current token file.
 pub type FindKey = Arc<dyn Fn(&str) -> Option<Arc<Key>> + Send + Sync>;
 
-/// The first half of the SHA-256 of some texts, each with its length.
+/// Returns the first 128 bits of the SHA-256 of `parts`, each prefixed with its length.
 pub fn hash(parts: &[&[u8]]) -> u128 {
     let mut hasher = Sha256::new();
     for part in parts {

@@ -15,8 +15,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// How often the members are read: while this node waits for their state, and afterwards.
+/// Interval at which the list of members is read while this node waits for their state.
 const STARTING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which the list of members is read afterwards.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum wait of a starting node for the state of the others.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,7 +36,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Calls [`Links::serve`] on a member. The stream ends when the connection fails.
     ///
     /// # Errors
-    /// Why the member can't be reached, as the end of a sentence that begins with it.
+    /// The member can't be reached.
     fn subscribe(&self, member: u64, requests: Frames) -> impl Future<Output = Result<Frames, BoxError>> + Send;
 }
 
@@ -57,7 +58,7 @@ pub trait Subscription: Send {
     /// Applies a frame of the peer. Returns true if the frame completes the peer's snapshot.
     ///
     /// # Errors
-    /// The frame is invalid, as the end of a sentence that begins with the peer. This ends the subscription.
+    /// The frame is invalid. This ends the subscription.
     fn receive(&mut self, frame: Bytes) -> Result<bool, BoxError>;
 }
 
@@ -85,30 +86,28 @@ impl Links {
     /// Keeps a subscription to each member, until the future is dropped.
     pub async fn run(self: Arc<Self>, transport: impl Transport, state: Arc<dyn SharedState>) {
         let transport = Arc::new(transport);
-        let mut running: HashMap<u64, (CancellationToken, DropGuard)> = HashMap::new();
+        let mut running: HashMap<u64, LinkTask> = HashMap::new();
         let deadline = Instant::now() + SYNC_TIMEOUT;
         let mut is_synced = false;
         loop {
             if let Some((own_id, members)) = transport.members() {
                 running.retain(|id, _| members.contains_key(id));
                 for (id, name) in members {
-                    running.entry(id).or_insert_with(|| {
-                        let first_attempt_ended = CancellationToken::new();
-                        let removed = CancellationToken::new();
-                        let link = Link {
-                            own_id,
-                            id,
-                            name,
-                            transport: Arc::clone(&transport),
-                            state: Arc::clone(&state),
-                            links: Arc::clone(&self),
-                            first_attempt_ended: first_attempt_ended.clone(),
-                        };
-                        tokio::spawn(link.run(removed.clone()));
-                        (first_attempt_ended, removed.drop_guard())
-                    });
+                    if running.contains_key(&id) {
+                        continue;
+                    }
+                    let link = Link {
+                        own_id,
+                        id,
+                        name,
+                        transport: Arc::clone(&transport),
+                        state: Arc::clone(&state),
+                        links: Arc::clone(&self),
+                        first_attempt_ended: CancellationToken::new(),
+                    };
+                    running.insert(id, link.spawn());
                 }
-                is_synced |= running.values().all(|(first_attempt_ended, _)| first_attempt_ended.is_cancelled());
+                is_synced |= running.values().all(|task| task.first_attempt_ended.is_cancelled());
             }
             is_synced |= Instant::now() >= deadline;
             if is_synced {
@@ -121,6 +120,7 @@ impl Links {
 
 /// Interleaves two streams. The result ends as soon as either stream ends.
 pub fn merge(first: Frames, second: Frames) -> Frames {
+    // `None` marks the end of either stream, and `scan` stops at the first `None`.
     let with_end = |frames: Frames| frames.map(Some).chain(stream::iter([None]));
     let both = stream::select(with_end(first), with_end(second));
     both.scan((), |(), frame| std::future::ready(frame)).boxed()
@@ -138,7 +138,21 @@ struct Link<T> {
     first_attempt_ended: CancellationToken,
 }
 
+/// The task of a [`Link`]. Dropping this value stops the task.
+struct LinkTask {
+    first_attempt_ended: CancellationToken,
+    _stop: DropGuard,
+}
+
 impl<T: Transport> Link<T> {
+    fn spawn(self) -> LinkTask {
+        let first_attempt_ended = self.first_attempt_ended.clone();
+        let removed = CancellationToken::new();
+        tokio::spawn(self.run(removed.clone()));
+        LinkTask { first_attempt_ended, _stop: removed.drop_guard() }
+    }
+
+    /// Subscribes again after each failure, until the member is `removed`.
     async fn run(self, removed: CancellationToken) {
         let mut backoff = MIN_BACKOFF;
         while !removed.is_cancelled() {
@@ -153,6 +167,7 @@ impl<T: Transport> Link<T> {
                 tracing::info!(peer = self.name, "lost the subscription to a peer's live state");
                 backoff = MIN_BACKOFF;
             }
+            // A new subscriber shortens the backoff, but not below the minimum.
             tokio::time::sleep(MIN_BACKOFF).await;
             _ = tokio::time::timeout(backoff - MIN_BACKOFF, retry).await;
             backoff = (2 * backoff).min(MAX_BACKOFF);

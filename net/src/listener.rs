@@ -18,11 +18,14 @@ impl From<TcpListener> for Listener {
     }
 }
 
-/// The time during which a process accepts connections. Clones share it. The default hasn't begun.
+/// The time during which a process accepts connections. Clones share it. A default period waits for [`Self::begin`].
 #[derive(Clone, Debug, Default)]
 pub struct AcceptPeriod {
+    /// Cancelled when the period begins.
     pub(crate) begun: CancellationToken,
+    /// Cancelled when a new process takes over the sockets.
     pub(crate) handed_over: CancellationToken,
+    /// Cancelled when the port closes without a handover.
     closed: CancellationToken,
 }
 
@@ -54,6 +57,7 @@ impl AcceptPeriod {
         Listener { socket, period: self.clone() }
     }
 
+    /// Resolves when the sockets are handed over or closed.
     pub(crate) async fn ended(&self) {
         self.closed.run_until_cancelled(self.handed_over.cancelled()).await;
     }

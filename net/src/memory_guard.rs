@@ -28,7 +28,8 @@ impl MemoryGuard {
         Self { is_exhausted, unchecked_bytes: AtomicUsize::new(0), log: Mutex::default() }
     }
 
-    /// Records a read, and fails if its connection must close. `bytes_in_shortage` counts the bytes of that connection.
+    /// Records a read, and fails if its connection must close. `bytes_in_shortage` is the connection's count of the
+    /// bytes that it has read during the current shortage.
     pub(crate) fn record_read(&self, bytes: usize, bytes_in_shortage: &mut usize) -> io::Result<()> {
         if !self.is_exhausted_after(bytes) {
             *bytes_in_shortage = 0;
@@ -42,6 +43,7 @@ impl MemoryGuard {
         Err(io::ErrorKind::OutOfMemory.into())
     }
 
+    /// Counts `bytes`, and checks the memory if a check is due. During a shortage, every read is checked.
     fn is_exhausted_after(&self, bytes: usize) -> bool {
         if self.unchecked_bytes.fetch_add(bytes, Ordering::Relaxed) < CHECK_INTERVAL_BYTES {
             return false;

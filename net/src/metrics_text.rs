@@ -5,9 +5,9 @@ use std::borrow::Cow;
 /// Value of one series.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample<'p> {
-    /// Name in the last `# TYPE` line before the sample: that of the metric without `_bucket`, `_sum` and `_count`.
+    /// Name of the metric in the preceding `# TYPE` line, which has no suffix such as `_bucket` or `_sum`.
     pub family: &'p str,
-    /// Type in that line.
+    /// Type of the metric in that line, such as `counter`.
     pub kind: &'p str,
     /// Name of the series.
     pub name: &'p str,
@@ -19,17 +19,23 @@ pub struct Sample<'p> {
 
 /// Iterates over the samples of a page. Lines that can't be read are skipped.
 pub fn samples(page: &str) -> impl Iterator<Item = Sample<'_>> {
-    let (mut family, mut kind) = ("", "");
+    let mut family = "";
+    let mut kind = "";
     page.lines().filter_map(move |line| {
         if let Some(comment) = line.strip_prefix('#') {
             (family, kind) = comment.strip_prefix(" TYPE ")?.split_once(' ')?;
             return None;
         }
-        let (name, (labels, value)) = match line.split_once('{') {
-            Some((name, rest)) => (name, rest.rsplit_once('}')?),
-            None => line.split_once(' ').map(|(name, value)| (name, ("", value)))?,
+        let (name, labels, after_labels) = if let Some((name, rest)) = line.split_once('{') {
+            let (labels, rest) = rest.rsplit_once('}')?;
+            (name, labels, rest)
+        } else {
+            let (name, rest) = line.split_once(' ')?;
+            (name, "", rest)
         };
-        Some(Sample { family, kind, name, value: value.split_whitespace().next()?.parse().ok()?, labels })
+        // A timestamp may follow the value.
+        let value = after_labels.split_whitespace().next()?.parse().ok()?;
+        Some(Sample { family, kind, name, value, labels })
     })
 }
 
@@ -39,12 +45,7 @@ impl<'p> Sample<'p> {
         let mut rest = self.labels;
         std::iter::from_fn(move || {
             let (name, quoted) = rest.split_once("=\"")?;
-            let mut is_escaped = false;
-            let end = quoted.find(|c| {
-                let is_end = c == '"' && !is_escaped;
-                is_escaped = c == '\\' && !is_escaped;
-                is_end
-            })?;
+            let end = closing_quote(quoted)?;
             rest = &quoted[end + 1..];
             Some((name.trim_start_matches([',', ' ']), unescape(&quoted[..end])))
         })
@@ -59,6 +60,18 @@ impl<'p> Sample<'p> {
     pub fn has_label(&self, name: &str, value: &str) -> bool {
         self.label(name).is_some_and(|found| found == value)
     }
+}
+
+/// Returns the offset of the first quote that isn't escaped.
+fn closing_quote(text: &str) -> Option<usize> {
+    let mut is_escaped = false;
+    for (offset, byte) in text.bytes().enumerate() {
+        if byte == b'"' && !is_escaped {
+            return Some(offset);
+        }
+        is_escaped = byte == b'\\' && !is_escaped;
+    }
+    None
 }
 
 fn unescape(text: &str) -> Cow<'_, str> {

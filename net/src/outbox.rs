@@ -19,7 +19,8 @@ pub struct Outbox {
 
 struct Subscriber {
     updates: mpsc::UnboundedSender<(Bytes, OwnedSemaphorePermit)>,
-    room: Arc<Semaphore>,
+    /// One permit for each free byte of the queue. An update holds its permits until it is read.
+    free_bytes: Arc<Semaphore>,
 }
 
 impl Outbox {
@@ -41,10 +42,9 @@ impl Outbox {
         }
         let update = encode();
         let bytes = u32::try_from(update.len() + UPDATE_OVERHEAD_BYTES).unwrap_or(u32::MAX);
-        self.subscribers.lock().retain(|Subscriber { updates, room }| {
-            Arc::clone(room)
-                .try_acquire_many_owned(bytes)
-                .is_ok_and(|room| updates.send((update.clone(), room)).is_ok())
+        self.subscribers.lock().retain(|subscriber| {
+            let Ok(permit) = Arc::clone(&subscriber.free_bytes).try_acquire_many_owned(bytes) else { return false };
+            subscriber.updates.send((update.clone(), permit)).is_ok()
         });
     }
 
@@ -53,7 +53,7 @@ impl Outbox {
         let (updates, received) = mpsc::unbounded_channel();
         let mut subscribers = self.subscribers.lock();
         subscribers.retain(|subscriber| !subscriber.updates.is_closed());
-        subscribers.push(Subscriber { updates, room: Arc::new(Semaphore::new(self.max_bytes)) });
+        subscribers.push(Subscriber { updates, free_bytes: Arc::new(Semaphore::new(self.max_bytes)) });
         UnboundedReceiverStream::new(received).map(|(update, _)| update)
     }
 }

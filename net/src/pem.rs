@@ -55,7 +55,7 @@ pub struct Identity {
     pub key: PrivateKeyDer<'static>,
     /// The earliest expiry time of the chain's certificates, in seconds since the Unix epoch.
     pub not_after: i64,
-    /// The time from which the leaf certificate is valid.
+    /// The time from which the leaf certificate is valid, in seconds since the Unix epoch.
     pub(crate) not_before: i64,
 }
 
@@ -92,7 +92,7 @@ impl Identity {
         Ok(())
     }
 
-    /// Creates a new key with a certificate that it signs itself, for servers whose clients don't verify it.
+    /// Creates a key and a self-signed certificate, for servers whose clients don't verify certificates.
     ///
     /// # Errors
     /// An invalid host name.
@@ -122,6 +122,7 @@ pub fn roots(ca: &[u8]) -> Result<RootCertStore, CertificateError> {
     Ok(roots)
 }
 
+/// Parses the certificates of a PEM file, which must have at least one.
 pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let found = CertificateDer::pem_slice_iter(pem).take(MAX_CERTIFICATES + 1).collect::<Result<Vec<_>, _>>()?;
     match found.len() {

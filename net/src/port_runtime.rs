@@ -25,7 +25,8 @@ impl PortRuntime {
     pub fn start(name: &str) -> io::Result<Self> {
         let stop = CancellationToken::new();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (handle, stopped) = (runtime.handle().clone(), stop.clone());
+        let handle = runtime.handle().clone();
+        let stopped = stop.clone();
         Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(stopped.cancelled_owned()))?;
         Ok(Self { handle, _stop: stop.drop_guard() })
     }

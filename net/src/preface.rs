@@ -1,5 +1,5 @@
-//! Time limit for the connection preface of an HTTP/2 client. hyper sends keepalive pings only after the preface, and would
-//! wait for an incomplete one forever.
+//! Time limit for the connection preface of an HTTP/2 client. hyper sends keepalive pings only after the preface, and
+//! would wait for an incomplete one forever.
 
 use std::io;
 use std::pin::Pin;

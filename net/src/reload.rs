@@ -23,7 +23,7 @@ pub enum LoadError {
     Invalid(#[source] Arc<dyn Error + Send + Sync>),
 }
 
-/// Puts a value in use that [`Reload::prepare`] has built. Blocking.
+/// Activates the value that [`Reload::prepare`] has built. Blocking.
 pub type Commit = Box<dyn FnOnce() + Send>;
 
 /// A value built from files.
@@ -43,7 +43,7 @@ impl<T: Send + Sync> Reloadable<T> {
     /// ([`FileContent::error`]) and not quote it.
     ///
     /// # Errors
-    /// A file that can't be read or is invalid, by its flag.
+    /// A file can't be read or is invalid.
     pub fn open<E: Into<BoxError>>(
         files: Vec<FlagFile>,
         build: impl Fn(&[FileContent]) -> Result<T, E> + Send + Sync + 'static,
@@ -82,10 +82,10 @@ pub trait Reload: Send + Sync {
     fn reload(&self);
     /// Returns the files that are watched.
     fn files(&self) -> Arc<Vec<FlagFile>>;
-    /// Builds a value from other files. Nothing changes until the result is called. Blocking.
+    /// Builds a value from other files. Nothing changes until the returned [`Commit`] is called. Blocking.
     ///
     /// # Errors
-    /// A file that can't be read or is invalid, by its flag.
+    /// A file can't be read or is invalid.
     fn prepare(self: Arc<Self>, files: Vec<FlagFile>) -> Result<Commit, LoadError>;
     /// Returns the reason why the latest content of the files isn't in use.
     fn error(&self) -> Option<LoadError>;

@@ -42,16 +42,17 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
         self.join_next(compute).await
     }
 
+    /// Returns the computation that hasn't started yet, or queues `compute` if there is none.
     fn join_next(&self, compute: impl FnOnce() -> T + Send + 'static) -> Shared<Computation<T>> {
         let mut next = self.next.lock();
         if let Some(computation) = next.as_ref().and_then(WeakShared::upgrade) {
             return computation;
         }
-        let (permit, started) = (self.permit.clone(), self.next.clone());
+        let flight = self.clone();
         let computation = async move {
-            let permit = permit.acquire_owned().await.expect("the semaphore is never closed");
+            let permit = flight.permit.acquire_owned().await.expect("the semaphore is never closed");
             // Requests from here on need a newer result.
-            *started.lock() = None;
+            *flight.next.lock() = None;
             let task = tokio::task::spawn_blocking(move || {
                 let result = compute();
                 drop(permit);

@@ -98,7 +98,7 @@ pub fn client_config_from_files(
     client_config(roots, identity, Some(ALPN_GRPC))
 }
 
-/// Creates the configuration of a client that accepts any certificate, like gateways that ask an endpoint picker. Never send a secret with it.
+/// Creates the configuration of a client that accepts any certificate, for diagnostics. Never send a secret with it.
 ///
 /// # Errors
 /// None in practice: the protocol versions are supported.

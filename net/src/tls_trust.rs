@@ -100,7 +100,8 @@ impl ServerCertVerifier for TrustStore {
     }
 }
 
-/// False if a certificate says that it is no CA. rustls doesn't check this for the certificates of a trust store.
+/// Returns false if the extensions of a certificate forbid it to sign certificates. rustls doesn't check this for the
+/// certificates of a trust store.
 fn may_issue(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
     let is_no_ca = matches!(parsed.basic_constraints(), Ok(Some(constraints)) if !constraints.value.ca);

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::str::FromStr;
 use url::{Position, Url};
 
-/// URL of an HTTP server: `http` or `https`, a host, a port, and perhaps a path that all its pages are below. It has no
-/// credentials, query or fragment.
+/// URL of an HTTP server: `http` or `https`, a host, a port, and an optional path prefix. It has no credentials, query
+/// or fragment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BaseUrl {
     url: Url,
@@ -52,8 +52,9 @@ pub fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// True for an address of this machine, which is its own source address. Connecting a UDP socket sends nothing.
+/// True for an address of this machine.
 pub fn is_local(ip: IpAddr) -> bool {
+    // The kernel routes to a local address from that same address. Connecting a UDP socket sends nothing.
     let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let source = || {
         let socket = UdpSocket::bind((any, 0))?;
@@ -74,8 +75,8 @@ impl From<SocketAddr> for BaseUrl {
 }
 
 impl BaseUrl {
-    /// Parses the address of an engine that somebody has registered. It has no path, so that nobody can choose which
-    /// page of a server is called.
+    /// Parses the address of a registered engine. A path is rejected, because it would let the producer direct requests
+    /// to any page of a server.
     ///
     /// # Errors
     /// The text is no URL, or has a path.

@@ -42,7 +42,7 @@ impl Streams {
         Self { open: watch::Sender::new(None), write_timeout }
     }
 
-    /// Resolves when no stream has been open for a time. It never resolves for HTTP/1.1.
+    /// Resolves when no stream has been open for `time`. It never resolves for HTTP/1.1.
     pub(super) async fn idle_for(&self, time: Duration) {
         let mut open = self.open.subscribe();
         loop {
@@ -132,6 +132,7 @@ struct PacedBody {
     _permit: StreamPermit,
 }
 
+/// Bytes of a response that notify their [`PacedBody`] when the connection drops them.
 struct Chunk {
     bytes: Bytes,
     _written: oneshot::Sender<()>,

@@ -79,7 +79,7 @@ impl BaseUrl {
     /// to any page of a server.
     ///
     /// # Errors
-    /// The text is no URL, or has a path.
+    /// The text is not a URL, or has a path.
     pub fn parse_without_path(text: &str) -> Result<Self, UrlError> {
         let url: Self = text.parse()?;
         if url.path().is_empty() { Ok(url) } else { Err(UrlError::HasPath { text: text.to_owned() }) }

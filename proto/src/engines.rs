@@ -1,4 +1,5 @@
-//! Conversion of registrations and reports of engines.
+//! Validates the registrations, reports and heartbeats of registered engines, and converts them to the types of the
+//! index.
 
 use crate::engine as wire;
 use crate::inferencecache::{CacheStateUpdate, RegisteredReplica, ReplicaStats, registered_replica as replica};
@@ -13,7 +14,8 @@ use prost::Message;
 /// Maximum size of an encoded report.
 pub const MAX_REPORT_BYTES: usize = 256 << 10;
 
-/// Most orphans in one call of FindAncestors.
+/// Maximum number of orphans in one call of FindAncestors. An orphan is a run of blocks whose parent the producer
+/// doesn't know.
 pub const MAX_ORPHANS: usize = 16;
 /// Blocks of an orphan that FindAncestors compares.
 pub const MAX_ORPHAN_BLOCKS: usize = 1_024;
@@ -48,7 +50,7 @@ impl From<InvalidMessage> for tonic::Status {
     }
 }
 
-/// Converts a registration in a cluster.
+/// Converts a registration that the cluster `cluster_id` has received.
 ///
 /// # Errors
 /// A field is missing or invalid.
@@ -108,7 +110,11 @@ pub fn report(message: wire::ReportRequest, drops: &mut DropCounts) -> Result<En
 
 /// Converts a heartbeat that arrived at a cluster time, in microseconds.
 pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, Heartbeat) {
-    let (tenant, model, replica) = (message.tenant_id.clone(), message.model_id.clone(), message.replica_id.clone());
+    let id = ReplicaId {
+        tenant: message.tenant_id.clone(),
+        model: message.model_id.clone(),
+        replica: message.replica_id.clone(),
+    };
     let current_us = at_us.saturating_sub(message.report_delay_ms.saturating_mul(1_000));
     let stats = message.stats.as_ref().map(ingest::stats);
     let heartbeat = Heartbeat {
@@ -120,7 +126,7 @@ pub fn heartbeat(message: &wire::HeartbeatRequest, at_us: u64) -> (ReplicaId, He
         unplaced_blocks: message.unplaced_blocks.min(message.stored_blocks),
         stats,
     };
-    (ReplicaId { tenant, model, replica }, heartbeat)
+    (id, heartbeat)
 }
 
 /// Converts a heartbeat back to its message.
@@ -158,13 +164,16 @@ pub(crate) fn replica_stats(replica: &str, stats: &Stats) -> ReplicaStats {
 
 fn removed_hashes(message: wire::RemovedPrefixes) -> Result<RemovedHashes, InvalidMessage> {
     let wire::RemovedPrefixes { adapter_id, prefix_hashes } = message;
-    let are_valid = prefix_hashes.iter().all(|hash| (1..=MAX_HASH_BYTES).contains(&hash.len()));
-    match PackedHashes::pack(&prefix_hashes).filter(|_| are_valid && adapter_id.len() <= MAX_ID_BYTES) {
-        Some(hashes) => Ok(RemovedHashes { adapter: adapter_id.into(), hashes }),
-        None => Err(InvalidMessage::InvalidRemoval),
+    let are_hashes_valid = prefix_hashes.iter().all(|hash| (1..=MAX_HASH_BYTES).contains(&hash.len()));
+    if !are_hashes_valid || adapter_id.len() > MAX_ID_BYTES {
+        return Err(InvalidMessage::InvalidRemoval);
     }
+    let hashes = PackedHashes::pack(&prefix_hashes).ok_or(InvalidMessage::InvalidRemoval)?;
+    Ok(RemovedHashes { adapter: adapter_id.into(), hashes })
 }
 
+/// Converts an update by the rules of ReportCacheState. [`Report`] implements them on encoded messages, so the update
+/// is encoded again, and its parts are joined.
 fn convert_update(fields: &CacheStateUpdate, drops: &mut DropCounts) -> Result<Update, InvalidMessage> {
     let mut parts = Report::decode(Bytes::from(fields.encode_to_vec()))?;
     let mut update = Update {
@@ -212,7 +221,7 @@ pub fn registered_replica(summary: EngineSummary) -> RegisteredReplica {
         EngineStatus::Silent => replica::State::Silent,
         EngineStatus::Leaving => replica::State::Leaving,
     };
-    let time = |us| i64::try_from(us).unwrap_or(i64::MAX);
+    let signed = |us| i64::try_from(us).unwrap_or(i64::MAX);
     RegisteredReplica {
         replica_id: id.replica,
         address: info.address,
@@ -224,8 +233,8 @@ pub fn registered_replica(summary: EngineSummary) -> RegisteredReplica {
         block_tokens: info.block_tokens,
         hash_scheme: info.scheme,
         adapters: info.adapters,
-        registered_us: time(engine.registered_us),
-        last_report_us: time(state.last_report_us),
+        registered_us: signed(engine.registered_us),
+        last_report_us: signed(state.last_report_us),
         state: status as i32,
         conflict: conflict.unwrap_or_default(),
     }

@@ -6,7 +6,7 @@ use crate::lookups::score_to_wire;
 use prefixd_index::{Explanation, Gate, InputKind, ReplicaDepth, ReplicaMatch, RunEnd, ScoreRef};
 use serde_json::{Value, json};
 
-/// Converts an explanation.
+/// Converts an explanation to its message, in which absent values are 0 or empty.
 pub fn response(explanation: Explanation) -> wire::ExplainRouteResponse {
     let input = explanation.input;
     wire::ExplainRouteResponse {
@@ -47,28 +47,28 @@ fn gap(depth: ReplicaDepth) -> wire::Gap {
     }
 }
 
-fn replica(found: ReplicaMatch) -> wire::ExplainedReplica {
-    let (end, expired_us) = match found.end {
+fn replica(replica: ReplicaMatch) -> wire::ExplainedReplica {
+    let (end, expired_us) = match replica.end {
         RunEnd::Complete => ("complete", 0),
         RunEnd::Missing => ("missing", 0),
         RunEnd::Expired(us) => ("expired", us),
         RunEnd::Stopped => ("stopped", 0),
     };
     wire::ExplainedReplica {
-        replica_id: found.replica.as_ref().to_owned(),
-        matched_blocks: found.matched_blocks,
-        matched_tokens: found.matched_tokens,
-        reported_tokens: found.reported_tokens,
+        replica_id: replica.replica.as_ref().to_owned(),
+        matched_blocks: replica.matched_blocks,
+        matched_tokens: replica.matched_tokens,
+        reported_tokens: replica.reported_tokens,
         end: end.to_owned(),
         expired_us,
-        next_hash: found.next_hash,
-        tier: found.tier,
-        freshness: found.freshness,
-        pressure_factor: found.pressure_factor,
-        slo_factor: found.slo_factor,
-        distinguishing_power: found.distinguishing_power,
-        score: found.score,
-        gate: gate_name(found.gate),
+        next_hash: replica.next_hash,
+        tier: replica.tier,
+        freshness: replica.freshness,
+        pressure_factor: replica.pressure_factor,
+        slo_factor: replica.slo_factor,
+        distinguishing_power: replica.distinguishing_power,
+        score: replica.score,
+        gate: gate_name(replica.gate),
     }
 }
 
@@ -84,38 +84,61 @@ fn input_name(kind: InputKind) -> &'static str {
     }
 }
 
-/// Formats an explanation as JSON, with the names of the fields.
+/// Formats an explanation as JSON, with the protobuf field names as keys.
 pub fn to_json(response: &wire::ExplainRouteResponse) -> Value {
-    let replicas = response.replicas.iter().map(|found| {
+    let replicas = response.replicas.iter().map(|replica| {
         json!({
-            "replica_id": found.replica_id, "matched_blocks": found.matched_blocks, "matched_tokens": found.matched_tokens,
-            "reported_tokens": found.reported_tokens, "end": found.end, "expired_us": found.expired_us,
-            "next_hash": hex(&found.next_hash), "tier": found.tier, "freshness": number(found.freshness),
-            "pressure_factor": number(found.pressure_factor), "slo_factor": number(found.slo_factor),
-            "distinguishing_power": number(found.distinguishing_power), "score": number(found.score), "gate": found.gate,
+            "replica_id": replica.replica_id,
+            "matched_blocks": replica.matched_blocks,
+            "matched_tokens": replica.matched_tokens,
+            "reported_tokens": replica.reported_tokens,
+            "end": replica.end,
+            "expired_us": replica.expired_us,
+            "next_hash": hex(&replica.next_hash),
+            "tier": replica.tier,
+            "freshness": number(replica.freshness),
+            "pressure_factor": number(replica.pressure_factor),
+            "slo_factor": number(replica.slo_factor),
+            "distinguishing_power": number(replica.distinguishing_power),
+            "score": number(replica.score),
+            "gate": replica.gate,
         })
     });
-    let recommended = response.recommended.iter().map(
-        |score| json!({"replica_id": score.replica_id, "score": number(score.score), "matched_tokens": score.matched_tokens}),
-    );
+    let recommended = response.recommended.iter().map(|score| {
+        json!({
+            "replica_id": score.replica_id,
+            "score": number(score.score),
+            "matched_tokens": score.matched_tokens,
+        })
+    });
     let elsewhere = response.known_elsewhere.iter();
     let elsewhere = elsewhere.map(|place| json!({"hash_scheme": place.hash_scheme, "adapter_id": place.adapter_id}));
     let gaps = response.gaps.iter().map(|gap| {
         json!({
-            "replica_id": gap.replica_id, "registered": gap.registered, "matched_blocks": gap.matched_blocks,
+            "replica_id": gap.replica_id,
+            "registered": gap.registered,
+            "matched_blocks": gap.matched_blocks,
             "deepest_block": gap.deepest_block,
         })
     });
     json!({
-        "reason_code": response.reason_code, "gate": response.gate, "recommended": recommended.collect::<Vec<_>>(),
-        "input": response.input, "blocks": response.blocks, "tokens": response.tokens,
+        "reason_code": response.reason_code,
+        "gate": response.gate,
+        "recommended": recommended.collect::<Vec<_>>(),
+        "input": response.input,
+        "blocks": response.blocks,
+        "tokens": response.tokens,
         "minimum_prefix_tokens": response.minimum_prefix_tokens,
         "minimum_matched_tokens": response.minimum_matched_tokens,
-        "routing_floor_score": number(response.routing_floor_score), "ttl_us": response.ttl_us,
-        "serving_replicas": response.serving_replicas, "replicas": replicas.collect::<Vec<_>>(),
-        "known_names": response.known_names, "known_elsewhere": elsewhere.collect::<Vec<_>>(),
+        "routing_floor_score": number(response.routing_floor_score),
+        "ttl_us": response.ttl_us,
+        "serving_replicas": response.serving_replicas,
+        "replicas": replicas.collect::<Vec<_>>(),
+        "known_names": response.known_names,
+        "known_elsewhere": elsewhere.collect::<Vec<_>>(),
         "matching_block_tokens": response.matching_block_tokens,
         "registered_block_tokens": response.registered_block_tokens,
-        "reported_block_tokens": response.reported_block_tokens, "gaps": gaps.collect::<Vec<_>>(),
+        "reported_block_tokens": response.reported_block_tokens,
+        "gaps": gaps.collect::<Vec<_>>(),
     })
 }

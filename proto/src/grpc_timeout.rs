@@ -3,25 +3,27 @@
 use std::time::Duration;
 use tonic::metadata::MetadataMap;
 
+const MAX_DIGITS: usize = 8;
+
 /// Returns the caller's timeout, which begins when its headers arrive. An invalid header is ignored.
 pub fn from_metadata(metadata: &MetadataMap) -> Option<Duration> {
     parse(metadata.get("grpc-timeout")?.to_str().ok()?)
 }
 
-/// Parses at most eight digits and a unit, as specified by gRPC over HTTP/2.
+/// Parses a number and a unit, as specified by gRPC over HTTP/2.
 fn parse(header: &str) -> Option<Duration> {
     let (digits, unit) = header.split_at_checked(header.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
+    if digits.is_empty() || digits.len() > MAX_DIGITS || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    let n: u64 = digits.parse().ok()?;
+    let amount: u64 = digits.parse().ok()?;
     Some(match unit {
-        "n" => Duration::from_nanos(n),
-        "u" => Duration::from_micros(n),
-        "m" => Duration::from_millis(n),
-        "S" => Duration::from_secs(n),
-        "M" => Duration::from_secs(n * 60),
-        "H" => Duration::from_secs(n * 3_600),
+        "n" => Duration::from_nanos(amount),
+        "u" => Duration::from_micros(amount),
+        "m" => Duration::from_millis(amount),
+        "S" => Duration::from_secs(amount),
+        "M" => Duration::from_secs(amount * 60),
+        "H" => Duration::from_secs(amount * 3_600),
         _ => return None,
     })
 }

@@ -9,6 +9,7 @@ use prefixd_index::delta::{Chain, EngineLoad, EntryGroup, Event, EventKind, Stat
 use prefixd_index::limits::{MAX_CHAIN_BLOCKS, MAX_HASH_BYTES, MAX_ID_BYTES, RESERVED_TENANT};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{DecodeError, Message};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Reason for which an update, event or entry was dropped.
@@ -96,22 +97,23 @@ impl DropCounts {
     }
 }
 
-/// Message of ReportCacheState whose entries are still encoded. They are converted in parts, so that memory stays bounded
-/// whatever the message expands to.
+/// Message of ReportCacheState whose entries are still encoded. They are converted in parts, so that memory stays
+/// bounded whatever the message expands to.
 #[derive(Debug)]
 pub struct Report {
     /// All fields but the entries.
     fields: wire::CacheStateUpdate,
+    /// Adapter of the entries that name no adapter.
     adapter: Arc<str>,
     /// Encoded message from the next entry to the last one.
-    rest: Bytes,
+    unread_entries: Bytes,
     is_done: bool,
 }
 
 /// Number of the field `prefixes` in CacheStateUpdate.
-const PREFIXES: u32 = 6;
+const PREFIXES_FIELD: u32 = 6;
 /// Number of the field `block_token_counts` in PrefixEntry.
-const BLOCK_TOKEN_COUNTS: u32 = 4;
+const TOKEN_COUNTS_FIELD: u32 = 4;
 /// Maximum size of an encoded int32.
 const MAX_VARINT_BYTES: u64 = 10;
 /// Encoded bytes of a message that one part covers at most.
@@ -127,22 +129,24 @@ impl Report {
     /// Decodes everything but the entries.
     ///
     /// # Errors
-    /// The bytes are no valid message.
+    /// The bytes are not a valid message.
     pub fn decode(message: Bytes) -> Result<Self, DecodeError> {
         let mut fields = wire::CacheStateUpdate::default();
-        let (mut unread, mut entries) = (message.clone(), None);
+        let mut unread = message.clone();
+        let mut entries_range: Option<Range<usize>> = None;
         while unread.has_remaining() {
             let start = message.len() - unread.len();
             let (tag, wire_type) = decode_key(&mut unread)?;
-            if tag == PREFIXES && wire_type == WireType::LengthDelimited {
+            if tag == PREFIXES_FIELD && wire_type == WireType::LengthDelimited {
                 skip_field(wire_type, tag, &mut unread, DecodeContext::default())?;
-                entries = Some((entries.map_or(start, |(first, _)| first), message.len() - unread.len()));
+                let end = message.len() - unread.len();
+                entries_range.get_or_insert(start..end).end = end;
             } else {
                 fields.merge_field(tag, wire_type, &mut unread, DecodeContext::default())?;
             }
         }
-        let rest = entries.map_or_else(Bytes::new, |(start, end)| message.slice(start..end));
-        Ok(Self { adapter: std::mem::take(&mut fields.adapter_id).into(), fields, rest, is_done: false })
+        let unread_entries = message.slice(entries_range.unwrap_or_default());
+        Ok(Self { adapter: std::mem::take(&mut fields.adapter_id).into(), fields, unread_entries, is_done: false })
     }
 
     /// Tenant of the report.
@@ -160,9 +164,10 @@ impl Report {
         self.is_done
     }
 
-    /// Converts the next part of the message. Returns `None` if nothing of it is left to apply. The stats are in the last
-    /// part, since they apply after the entries.
-    /// `max_bytes` limits [`Update::estimated_bytes`]; only an update with a single entry may exceed it.
+    /// Converts the next part of the message. Returns `None` if the part has nothing to apply; only [`Self::is_done`]
+    /// indicates the end. The stats are in the last part, since they apply after the entries.
+    ///
+    /// A part ends with the entry at which the estimated size of its entries reaches `max_bytes`.
     ///
     /// # Errors
     /// An entry can't be decoded.
@@ -172,39 +177,15 @@ impl Report {
             self.is_done = true;
             return Ok(None);
         }
-        if let Some(reason) = bad_ids(&fields.replica_id, &fields.tenant_id, &fields.model_id) {
+        if let Err(reason) = check_ids(&fields.replica_id, &fields.tenant_id, &fields.model_id) {
             drops.count(reason);
             self.is_done = true;
             return Ok(None);
         }
-        let bad_scheme = match fields.hash_scheme.len() {
-            0 => Some(DropReason::EmptyScheme),
-            len if len > MAX_ID_BYTES => Some(DropReason::IdTooLong),
-            _ => None,
-        };
-        let mut entries: Vec<EntryGroup> = Vec::new();
-        let last_bytes = |groups: &[EntryGroup]| groups.last().map_or(0, |group| group.estimated_bytes());
-        let mut bytes = 0;
-        let end = self.rest.len().saturating_sub(PART_BYTES);
-        while let Some(encoded) = self.next_entry()? {
-            let (groups, before) = (entries.len(), last_bytes(&entries));
-            match bad_scheme {
-                Some(reason) => drops.count(reason),
-                None => add_entry(&mut entries, encoded, &self.adapter, drops)?,
-            }
-            bytes += last_bytes(&entries) - if entries.len() == groups { before } else { 0 };
-            if entries.len() > groups
-                && let [.., last] = &entries[..]
-            {
-                bytes += last.adapter_bytes(groups.checked_sub(1).map(|before| &entries[before]));
-            }
-            if bytes >= max_bytes || self.rest.len() <= end {
-                break;
-            }
-        }
-        self.is_done = self.rest.is_empty();
+        let entries = self.next_groups(max_bytes, drops)?;
+        self.is_done = self.unread_entries.is_empty();
         let fields = &self.fields;
-        let stats = fields.stats.as_ref().filter(|_| self.is_done).map(stats);
+        let stats = if self.is_done { fields.stats.as_ref().map(stats) } else { None };
         if entries.is_empty() && stats.is_none() {
             return Ok(None);
         }
@@ -220,17 +201,45 @@ impl Report {
         }))
     }
 
+    /// Converts entries until their estimated size reaches `max_bytes`, or [`PART_BYTES`] of the message are read.
+    fn next_groups(&mut self, max_bytes: usize, drops: &mut DropCounts) -> Result<Vec<EntryGroup>, DecodeError> {
+        let scheme_check = check_scheme(&self.fields.hash_scheme);
+        let unread_after_part = self.unread_entries.len().saturating_sub(PART_BYTES);
+        let mut groups: Vec<EntryGroup> = Vec::new();
+        let mut bytes = 0;
+        while let Some(encoded) = self.next_entry()? {
+            let groups_before = groups.len();
+            let last_bytes_before = groups.last().map_or(0, EntryGroup::estimated_bytes);
+            match scheme_check {
+                Ok(()) => add_entry(&mut groups, encoded, &self.adapter, drops)?,
+                Err(reason) => drops.count(reason),
+            }
+            // A valid entry either starts a group or extends the last group.
+            if let Some((last, earlier)) = groups.split_last() {
+                if groups.len() > groups_before {
+                    bytes += last.estimated_bytes() + last.adapter_bytes(earlier.last());
+                } else {
+                    bytes += last.estimated_bytes() - last_bytes_before;
+                }
+            }
+            if bytes >= max_bytes || self.unread_entries.len() <= unread_after_part {
+                break;
+            }
+        }
+        Ok(groups)
+    }
+
     /// Takes the next encoded entry; `None` after the last one.
     fn next_entry(&mut self) -> Result<Option<Bytes>, DecodeError> {
-        while self.rest.has_remaining() {
-            let (tag, wire_type) = decode_key(&mut self.rest)?;
-            if tag != PREFIXES {
-                skip_field(wire_type, tag, &mut self.rest, DecodeContext::default())?;
+        while self.unread_entries.has_remaining() {
+            let (tag, wire_type) = decode_key(&mut self.unread_entries)?;
+            if tag != PREFIXES_FIELD {
+                skip_field(wire_type, tag, &mut self.unread_entries, DecodeContext::default())?;
                 continue;
             }
             // `decode` has checked that the whole entry is there.
-            let length = usize::try_from(decode_varint(&mut self.rest)?).unwrap_or(usize::MAX);
-            return Ok(Some(self.rest.split_to(length.min(self.rest.len()))));
+            let length = usize::try_from(decode_varint(&mut self.unread_entries)?).unwrap_or(usize::MAX);
+            return Ok(Some(self.unread_entries.split_to(length.min(self.unread_entries.len()))));
         }
         Ok(None)
     }
@@ -239,7 +248,7 @@ impl Report {
 /// Counts the parts of a report that nodes would drop.
 ///
 /// # Errors
-/// The bytes are no valid message.
+/// The bytes are not a valid message.
 pub fn count_drops(report: &wire::CacheStateUpdate) -> Result<DropCounts, DecodeError> {
     let mut drops = DropCounts::default();
     let mut parts = Report::decode(report.encode_to_vec().into())?;
@@ -255,11 +264,13 @@ pub fn event_drop_reason(message: &wire::CacheEvent) -> Option<DropReason> {
     if message.tenant_id == RESERVED_TENANT || matches!(kind, Type::Unspecified | Type::PrefixAdded) {
         return None;
     }
-    bad_ids(&message.replica_id, &message.tenant_id, &message.model_id).or_else(|| match kind {
-        Type::PrefixEvicted => bad_hash(&message.prefix_hash)
-            .or_else(|| (message.adapter_id.len() > MAX_ID_BYTES).then_some(DropReason::IdTooLong)),
-        _ => None,
-    })
+    if let Err(reason) = check_ids(&message.replica_id, &message.tenant_id, &message.model_id) {
+        return Some(reason);
+    }
+    if kind != Type::PrefixEvicted {
+        return None;
+    }
+    check_hash(&message.prefix_hash).and(check_id_length(&message.adapter_id)).err()
 }
 
 /// Converts an event. Returns `None` if it is invalid or changes nothing.
@@ -299,12 +310,13 @@ fn add_entry(
     Ok(())
 }
 
-/// Decodes an entry. Stops if it has too many blocks, and returns `None`: decoded, an empty hash takes 16 times the space.
+/// Decodes an entry. Returns `None` as soon as the entry has too many blocks, because a decoded hash can take 16 times
+/// its encoded size.
 fn decode_entry(mut encoded: Bytes) -> Result<Option<wire::PrefixEntry>, DecodeError> {
     let mut entry = wire::PrefixEntry::default();
     while encoded.has_remaining() {
         let (tag, wire_type) = decode_key(&mut encoded)?;
-        if tag == BLOCK_TOKEN_COUNTS
+        if tag == TOKEN_COUNTS_FIELD
             && wire_type == WireType::LengthDelimited
             && decode_varint(&mut encoded.clone())? > MAX_CHAIN_BLOCKS as u64 * MAX_VARINT_BYTES
         {
@@ -318,42 +330,42 @@ fn decode_entry(mut encoded: Bytes) -> Result<Option<wire::PrefixEntry>, DecodeE
     Ok(Some(entry))
 }
 
-/// Adds an entry to `groups`, or returns why it is dropped. A bad prefix_hash beside a good chain is counted here, and only
-/// the hash is dropped.
+/// Adds an entry to `groups`, or returns why it is dropped. If the entry has a valid chain and an invalid prefix_hash,
+/// only that hash is dropped and counted.
 fn convert_entry(
     groups: &mut Vec<EntryGroup>,
     message: &wire::PrefixEntry,
     default_adapter: &Arc<str>,
     drops: &mut DropCounts,
 ) -> Result<(), DropReason> {
-    let last = groups.last().map(|group| &group.adapter).filter(|adapter| ***adapter == *message.adapter_id);
-    let adapter = match (message.adapter_id.as_str(), last) {
-        ("", _) => Arc::clone(default_adapter),
-        (_, Some(last)) => Arc::clone(last),
-        (adapter, None) => adapter.into(),
+    // Consecutive entries share the allocation of their adapter's name.
+    let adapter = if message.adapter_id.is_empty() {
+        Arc::clone(default_adapter)
+    } else if let Some(last) = groups.last()
+        && *last.adapter == message.adapter_id
+    {
+        Arc::clone(&last.adapter)
+    } else {
+        message.adapter_id.as_str().into()
     };
-    if adapter.len() > MAX_ID_BYTES {
-        return Err(DropReason::IdTooLong);
-    }
+    check_id_length(&adapter)?;
     let chain = chain(&message.block_hashes, &message.block_token_counts)?;
-    let single = match bad_single(&message.prefix_hash, message.token_count) {
-        None => Some((&message.prefix_hash[..], message.token_count)),
-        Some(reason) if chain.is_none() => return Err(reason),
-        Some(reason) => {
-            if !message.prefix_hash.is_empty() {
-                drops.count(reason);
-            }
+    let single = match check_single(&message.prefix_hash, message.token_count) {
+        Ok(()) => Some((&message.prefix_hash[..], message.token_count)),
+        Err(reason) if chain.is_none() => return Err(reason),
+        Err(DropReason::EmptyHash) => None,
+        Err(reason) => {
+            drops.count(reason);
             None
         }
     };
-    let tier = match message.tier {
-        0 => wire::CacheTier::T1 as i32,
-        tier => tier,
-    };
+    let has_tier = message.tier != wire::CacheTier::Unspecified as i32;
+    let tier = if has_tier { message.tier } else { wire::CacheTier::T1 as i32 };
     EntryGroup::add(groups, &adapter, tier, chain, single);
     Ok(())
 }
 
+/// Validates and packs the blocks of an entry. Returns `None` if it has no blocks.
 fn chain<B: AsRef<[u8]>>(hashes: &[B], counts: &[i32]) -> Result<Option<Chain>, DropReason> {
     if hashes.is_empty() && counts.is_empty() {
         return Ok(None);
@@ -364,8 +376,8 @@ fn chain<B: AsRef<[u8]>>(hashes: &[B], counts: &[i32]) -> Result<Option<Chain>, 
     if hashes.len() > MAX_CHAIN_BLOCKS {
         return Err(DropReason::ChainTooLong);
     }
-    if let Some(reason) = hashes.iter().find_map(|hash| bad_hash(hash.as_ref())) {
-        return Err(reason);
+    for hash in hashes {
+        check_hash(hash.as_ref())?;
     }
     if counts.iter().any(|tokens| *tokens < 0) {
         return Err(DropReason::NegativeTokens);
@@ -373,31 +385,42 @@ fn chain<B: AsRef<[u8]>>(hashes: &[B], counts: &[i32]) -> Result<Option<Chain>, 
     Chain::pack(hashes, counts).map(Some).ok_or(DropReason::ChainLengths)
 }
 
-fn bad_single(hash: &[u8], token_count: i32) -> Option<DropReason> {
-    bad_hash(hash).or((token_count < 0).then_some(DropReason::NegativeTokens))
+/// Checks a hash that isn't part of a chain.
+fn check_single(hash: &[u8], token_count: i32) -> Result<(), DropReason> {
+    check_hash(hash)?;
+    if token_count < 0 { Err(DropReason::NegativeTokens) } else { Ok(()) }
 }
 
-fn bad_hash(hash: &[u8]) -> Option<DropReason> {
+fn check_hash(hash: &[u8]) -> Result<(), DropReason> {
     match hash.len() {
-        0 => Some(DropReason::EmptyHash),
-        len if len > MAX_HASH_BYTES => Some(DropReason::HashTooLong),
-        _ => None,
+        0 => Err(DropReason::EmptyHash),
+        1..=MAX_HASH_BYTES => Ok(()),
+        _ => Err(DropReason::HashTooLong),
     }
 }
 
-fn bad_ids(replica: &str, tenant: &str, model: &str) -> Option<DropReason> {
+fn check_scheme(scheme: &str) -> Result<(), DropReason> {
+    if scheme.is_empty() { Err(DropReason::EmptyScheme) } else { check_id_length(scheme) }
+}
+
+fn check_ids(replica: &str, tenant: &str, model: &str) -> Result<(), DropReason> {
     if replica.is_empty() {
-        return Some(DropReason::EmptyReplica);
+        return Err(DropReason::EmptyReplica);
     }
     if tenant.is_empty() {
-        return Some(DropReason::EmptyTenant);
+        return Err(DropReason::EmptyTenant);
     }
     if model.is_empty() {
-        return Some(DropReason::EmptyModel);
+        return Err(DropReason::EmptyModel);
     }
-    [replica, tenant, model].iter().any(|id| id.len() > MAX_ID_BYTES).then_some(DropReason::IdTooLong)
+    [replica, tenant, model].into_iter().try_for_each(check_id_length)
 }
 
+fn check_id_length(id: &str) -> Result<(), DropReason> {
+    if id.len() > MAX_ID_BYTES { Err(DropReason::IdTooLong) } else { Ok(()) }
+}
+
+/// Converts the statistics of a replica, and discards values that aren't finite.
 pub(crate) fn stats(message: &wire::ReplicaStats) -> Stats {
     let finite = |value: f32| if value.is_finite() { value } else { 0.0 };
     Stats {

@@ -1,5 +1,7 @@
-//! Protobuf messages of prefixd, and their conversion from and to the types of `prefixd-index`. The log contains the
-//! index's types only, so messages can change without changing its format.
+//! Protobuf messages of the index service, and their conversion from and to the types of `prefixd-index`. The messages
+//! of the public API are re-exported from `prefixd-api`.
+//!
+//! The log contains only the index's types, so messages can change without changing its format.
 
 #![cfg_attr(test, expect(clippy::unwrap_used, reason = "tests may panic"))]
 
@@ -35,8 +37,8 @@ mod generated {
     include!(concat!(env!("OUT_DIR"), "/packages.rs"));
 }
 
-/// Server of the public contract. It receives the messages of ReportCacheState as [`ingest::Report`], which doesn't decode
-/// their entries at once. Its other messages are those of [`inferencecache`].
+/// Server of the public contract. It receives the messages of ReportCacheState as [`ingest::Report`], which doesn't
+/// decode their entries at once. Its other messages are those of [`inferencecache`].
 #[expect(clippy::allow_attributes, reason = "generated")]
 pub mod server {
     include!(concat!(env!("OUT_DIR"), "/server/inferencecache.v1alpha1.rs"));

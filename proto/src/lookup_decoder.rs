@@ -1,5 +1,5 @@
-//! Decoding of LookupRoute messages. A long one may have more than 100,000 hashes, which takes milliseconds, so it is decoded in
-//! parts.
+//! Decoding of LookupRoute messages. A long message may have more than 100,000 hashes and take milliseconds to decode.
+//! It is decoded in parts, between which the caller can yield to other tasks.
 
 use crate::codec::Received;
 use crate::inferencecache::LookupRouteRequest;
@@ -10,18 +10,19 @@ use prost::{DecodeError, Message};
 
 /// Size from which a message is decoded in parts.
 const LONG_BYTES: usize = 16 << 10;
-/// Fields and numbers of one part: some tens of microseconds.
+/// Number of fields or packed values that one part decodes, which takes some tens of microseconds.
 const PART_STEPS: usize = 1_024;
-/// Most fields of a message that are decoded. A block's hash is a field that takes 2 bytes or more in the message, but 32 when
-/// decoded. The longest chain has half of this.
+/// Maximum number of fields that are decoded; further fields are ignored. This bounds the memory, because a hash of 2
+/// encoded bytes takes 32 bytes when decoded. It allows a hash and a token count for each block of the longest chain,
+/// and 64 other fields.
 const MAX_FIELDS: usize = 2 * MAX_CHAIN_BLOCKS + 64;
-/// Numbers of `block_token_counts` and `token_ids`, which pack any count of numbers into one field.
+/// Field numbers of `block_token_counts` and `token_ids`, which pack any number of values into one field.
 const PACKED_FIELDS: [u32; 2] = [8, 9];
 
 /// LookupRoute message as the server receives it.
 #[derive(Debug)]
 pub enum ReceivedLookup {
-    /// The message.
+    /// A decoded message.
     Short(LookupRouteRequest),
     /// A message that is still to be decoded.
     Long(LookupDecoder),
@@ -29,9 +30,10 @@ pub enum ReceivedLookup {
 
 impl Received for ReceivedLookup {
     fn decode(message: Bytes) -> Result<Self, DecodeError> {
-        match message.len() < LONG_BYTES {
-            true => <LookupRouteRequest as Message>::decode(message).map(Self::Short),
-            false => Ok(Self::Long(LookupDecoder::new(message))),
+        if message.len() < LONG_BYTES {
+            <LookupRouteRequest as Message>::decode(message).map(Self::Short)
+        } else {
+            Ok(Self::Long(LookupDecoder::new(message)))
         }
     }
 }
@@ -40,32 +42,40 @@ impl Received for ReceivedLookup {
 #[derive(Debug)]
 pub struct LookupDecoder {
     message: LookupRouteRequest,
+    /// The fields that aren't decoded yet.
     rest: Bytes,
-    /// Rest of a packed field, and its number.
-    packed: (u32, Bytes),
+    /// The latest packed field.
+    packed: PackedField,
     fields_left: usize,
+}
+
+#[derive(Debug, Default)]
+struct PackedField {
+    number: u32,
+    /// The values that aren't decoded yet.
+    values: Bytes,
 }
 
 impl LookupDecoder {
     fn new(message: Bytes) -> Self {
-        let packed = (0, Bytes::new());
+        let packed = PackedField::default();
         Self { message: LookupRouteRequest::default(), rest: message, packed, fields_left: MAX_FIELDS }
     }
 
     /// Size of the part that is not decoded yet.
     pub fn remaining_bytes(&self) -> usize {
-        self.rest.len() + self.packed.1.len()
+        self.rest.len() + self.packed.values.len()
     }
 
     /// Decodes the next part. Returns the message after the last one.
     ///
     /// # Errors
-    /// The bytes are no message of this type.
+    /// The bytes are not a valid message of this type.
     pub fn decode_part(&mut self) -> Result<Option<LookupRouteRequest>, DecodeError> {
         for _ in 0..PART_STEPS {
-            let (field, numbers) = &mut self.packed;
-            if !numbers.is_empty() {
-                self.message.merge_field(*field, WireType::Varint, numbers, DecodeContext::default())?;
+            let PackedField { number, values } = &mut self.packed;
+            if !values.is_empty() {
+                self.message.merge_field(*number, WireType::Varint, values, DecodeContext::default())?;
             } else if self.rest.is_empty() || self.fields_left == 0 {
                 return Ok(Some(std::mem::take(&mut self.message)));
             } else {
@@ -76,18 +86,20 @@ impl LookupDecoder {
         Ok(None)
     }
 
+    /// Decodes the next field. A packed field is only moved to `self.packed`, so that its values count as steps.
     fn decode_field(&mut self) -> Result<(), DecodeError> {
-        let (field, wire_type) = decode_key(&mut self.rest)?;
-        if wire_type == WireType::LengthDelimited && PACKED_FIELDS.contains(&field) {
-            let mut numbers = self.rest.clone();
-            let length = usize::try_from(decode_varint(&mut numbers)?).unwrap_or(usize::MAX);
-            if length <= numbers.len() {
-                self.rest = numbers.split_off(length);
-                self.packed = (field, numbers);
+        let (number, wire_type) = decode_key(&mut self.rest)?;
+        if wire_type == WireType::LengthDelimited && PACKED_FIELDS.contains(&number) {
+            let mut values = self.rest.clone();
+            let length = usize::try_from(decode_varint(&mut values)?).unwrap_or(usize::MAX);
+            // For a truncated field, prost returns the error below.
+            if length <= values.len() {
+                self.rest = values.split_off(length);
+                self.packed = PackedField { number, values };
                 return Ok(());
             }
         }
-        self.message.merge_field(field, wire_type, &mut self.rest, DecodeContext::default())
+        self.message.merge_field(number, wire_type, &mut self.rest, DecodeContext::default())
     }
 }
 

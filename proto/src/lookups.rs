@@ -4,11 +4,11 @@ use crate::{engines, inferencecache as wire};
 use bytes::Bytes;
 use prefixd_index::{AnswerRef, CacheState, LookupRequest, Prompt, Reason, ScoreRef};
 
-/// Converts a lookup request. More than `max_tokens` token ids count as a prompt without tokens, and so does a prompt text until the
-/// caller has tokenized it. The index uses prompts only if the request has no hashes.
+/// Converts a lookup request. Its prompt is [`Prompt::Untokenized`] if it has more than `max_tokens` token ids, or only
+/// a text. The index ignores the prompt of a request that has hashes.
 pub fn request(message: &wire::LookupRouteRequest, max_tokens: usize) -> LookupRequest<'_, Bytes> {
-    let too_many = message.token_ids.len() > max_tokens;
-    let untokenized = too_many || message.token_ids.is_empty() && !message.prompt_text.is_empty();
+    let has_too_many_tokens = message.token_ids.len() > max_tokens;
+    let has_only_text = message.token_ids.is_empty() && !message.prompt_text.is_empty();
     LookupRequest {
         tenant: &message.tenant_id,
         model: &message.model_id,
@@ -18,9 +18,9 @@ pub fn request(message: &wire::LookupRouteRequest, max_tokens: usize) -> LookupR
         prefix_token_count: message.prefix_token_count,
         block_hashes: &message.block_hashes,
         block_token_counts: &message.block_token_counts,
-        token_ids: if too_many { &[] } else { &message.token_ids },
+        token_ids: if has_too_many_tokens { &[] } else { &message.token_ids },
         cache_salt: &message.cache_salt,
-        prompt: if untokenized { Prompt::Untokenized } else { Prompt::Absent },
+        prompt: if has_too_many_tokens || has_only_text { Prompt::Untokenized } else { Prompt::Absent },
         ttft_ms: message.slo.map_or(0, |slo| slo.ttft_ms),
     }
 }
@@ -34,7 +34,7 @@ pub struct LookupReply<'a> {
     pub adapter: &'a str,
     /// Duration of the call in microseconds.
     pub latency_us: i64,
-    /// Most replicas in the response; 0 for all.
+    /// The field `max_replicas` of the request, in which 0 means no limit.
     pub max_replicas: u32,
 }
 
@@ -43,11 +43,14 @@ impl LookupReply<'_> {
     pub fn message(&self) -> wire::LookupRouteResponse {
         let mut replica_scores = Vec::new();
         if let Ok(answer) = self.answer {
-            let most = if self.max_replicas == 0 { usize::MAX } else { self.max_replicas as usize };
-            replica_scores.reserve(answer.len().min(most));
-            replica_scores.extend(answer.scores().take(most).map(score_to_wire));
+            let limit = if self.max_replicas == 0 { usize::MAX } else { self.max_replicas as usize };
+            replica_scores.reserve(answer.len().min(limit));
+            replica_scores.extend(answer.scores().take(limit).map(score_to_wire));
         }
-        let reason = self.answer.map_or_else(|reason| reason, |answer| answer.reason);
+        let reason = match self.answer {
+            Ok(answer) => answer.reason,
+            Err(reason) => reason,
+        };
         let is_echoed = self.answer.is_ok_and(|answer| answer.adapter_echo);
         wire::LookupRouteResponse {
             replica_scores,

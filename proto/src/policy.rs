@@ -1,4 +1,4 @@
-//! Policy documents of versions 3 to 7, and their conversion to the policy set of the index.
+//! Policy documents of the API contract (versions 3 to 7), and their conversion to the policy set of the index.
 //!
 //! Unknown fields, wrong types, values out of range and trailing text are errors. Missing and null fields have the
 //! default of the document's version. docs/index/set-policies.md describes the fields.
@@ -14,6 +14,8 @@ pub const MAX_BYTES: usize = 1 << 20;
 const VERSIONS: std::ops::RangeInclusive<u64> = 3..=7;
 /// First version in which a missing or zero `minimumMatchedTokens` means "no minimum".
 const VERSION_OF_MATCHED_TOKENS: u64 = 4;
+/// Longest time to live that is a whole number of microseconds.
+const MAX_TTL_NS: i64 = i64::MAX / 1_000 * 1_000;
 
 /// The first problem of an invalid policy document.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +55,7 @@ impl PolicySource {
     /// Checks that a document may be pushed.
     ///
     /// # Errors
-    /// The leader would replace it at once.
+    /// The policies have another source, from which the leader would replace the document at once.
     pub fn check_push(self) -> Result<(), PushDisabled> {
         match self {
             Self::Push => Ok(()),
@@ -75,19 +77,19 @@ impl std::fmt::Display for PolicySource {
 /// A policy document that was parsed from JSON or YAML.
 #[derive(Deserialize)]
 #[serde(transparent)]
-pub struct PolicyDocument(StrictObject<Fields>);
+pub struct PolicyDocument(StrictObject<DocumentFields>);
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Fields {
+struct DocumentFields {
     version: u64,
-    policies: Option<Vec<StrictObject<Policy>>>,
-    tenants: Option<Vec<StrictObject<Tenant>>>,
+    policies: Option<Vec<StrictObject<PolicyFields>>>,
+    tenants: Option<Vec<StrictObject<TenantFields>>>,
 }
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Policy {
+struct PolicyFields {
     namespace: Option<String>,
     #[serde(rename = "evictionTTL", skip_serializing_if = "Option::is_none")]
     eviction_ttl_ns: Option<i64>,
@@ -103,12 +105,12 @@ struct Policy {
     #[serde(skip_serializing_if = "Option::is_none")]
     affinity_routing: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    strategy: Option<StrictObject<Gates>>,
+    strategy: Option<StrictObject<StrategyFields>>,
 }
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Gates {
+struct StrategyFields {
     enable_chain_matching: Option<bool>,
     require_chain: Option<bool>,
     enable_tenant_hot: Option<bool>,
@@ -116,7 +118,7 @@ struct Gates {
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Tenant {
+struct TenantFields {
     #[serde(rename = "tenantID")]
     tenant_id: Option<String>,
     max_index_entries: Option<i64>,
@@ -140,7 +142,7 @@ impl PolicyDocument {
     /// # Errors
     /// The document is invalid. The error describes the first problem.
     pub fn into_set(self) -> Result<PolicySet, PolicyError> {
-        let Self(StrictObject(Fields { version, policies, tenants })) = self;
+        let Self(StrictObject(DocumentFields { version, policies, tenants })) = self;
         if !VERSIONS.contains(&version) {
             return Err(PolicyError::UnsupportedVersion(version));
         }
@@ -152,11 +154,11 @@ impl PolicyDocument {
                 set.policies.insert(namespace, tenant);
             }
         }
-        for StrictObject(Tenant { tenant_id, max_index_entries, .. }) in tenants.unwrap_or_default() {
+        for StrictObject(TenantFields { tenant_id, max_index_entries, .. }) in tenants.unwrap_or_default() {
             let Some(tenant) = tenant_id.filter(|tenant| !tenant.is_empty()) else { continue };
             match max_index_entries {
-                Some(most) => drop(set.quotas.insert(tenant, u64::try_from(most).unwrap_or(0))),
-                None => drop(set.quotas.remove(&tenant)),
+                Some(quota) => _ = set.quotas.insert(tenant, u64::try_from(quota).unwrap_or(0)),
+                None => _ = set.quotas.remove(&tenant),
             }
         }
         Ok(set)
@@ -165,24 +167,23 @@ impl PolicyDocument {
 
 /// Converts a policy set to an equivalent JSON document.
 pub fn encode(set: &PolicySet) -> String {
-    // Before version 4 a policy could leave the minimum of matched tokens undefined; since then it can be "no minimum".
-    let is_old = set.policies.values().any(|policy| policy.minimum_matched_tokens.is_none());
-    let version = if is_old { *VERSIONS.start() } else { *VERSIONS.end() };
+    // Only the oldest version can express that `minimumMatchedTokens` is unset.
+    let has_unset_minimum = set.policies.values().any(|policy| policy.minimum_matched_tokens.is_none());
+    let version = if has_unset_minimum { *VERSIONS.start() } else { *VERSIONS.end() };
     let policies = set.policies.iter().map(|(tenant, policy)| StrictObject(to_fields(tenant, policy))).collect();
     let quotas = set.quotas.iter().map(|(tenant, &quota)| {
         let max_index_entries = Some(i64::try_from(quota).unwrap_or(i64::MAX));
-        StrictObject(Tenant { tenant_id: Some(tenant.clone()), max_index_entries, ..Tenant::default() })
+        StrictObject(TenantFields { tenant_id: Some(tenant.clone()), max_index_entries, ..TenantFields::default() })
     });
-    let fields = Fields { version, policies: Some(policies), tenants: Some(quotas.collect()) };
-    // Strings and finite numbers can always be serialized.
-    serde_json::to_string(&fields).unwrap_or_default()
+    let fields = DocumentFields { version, policies: Some(policies), tenants: Some(quotas.collect()) };
+    serde_json::to_string(&fields).expect("strings and numbers are serializable")
 }
 
-fn to_fields(tenant: &str, policy: &TenantPolicy) -> Policy {
-    let ns = |us: u64| i64::try_from(us.saturating_mul(1_000)).unwrap_or(i64::MAX / 1_000 * 1_000);
-    Policy {
+fn to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
+    let to_ns = |us: u64| i64::try_from(us.saturating_mul(1_000)).unwrap_or(MAX_TTL_NS);
+    PolicyFields {
         namespace: Some(tenant.to_owned()),
-        eviction_ttl_ns: policy.ttl_us.map(ns),
+        eviction_ttl_ns: policy.ttl_us.map(to_ns),
         minimum_prefix_tokens: policy.minimum_prefix_tokens,
         minimum_matched_tokens: policy.minimum_matched_tokens,
         routing_floor_score: policy.routing_floor_score.map(number),
@@ -190,7 +191,7 @@ fn to_fields(tenant: &str, policy: &TenantPolicy) -> Policy {
         eviction: Some(if policy.eviction == EvictionPolicy::Lfu { "lfu" } else { "lru" }.to_owned()),
         affinity_routing: policy.affinity_routing,
         strategy: policy.strategy.map(|gates| {
-            StrictObject(Gates {
+            StrictObject(StrategyFields {
                 enable_chain_matching: Some(gates.enable_chain_matching),
                 require_chain: Some(gates.require_chain),
                 enable_tenant_hot: Some(gates.enable_tenant_hot),
@@ -199,7 +200,7 @@ fn to_fields(tenant: &str, policy: &TenantPolicy) -> Policy {
     }
 }
 
-fn tenant_policy(namespace: &str, policy: Policy, version: u64) -> Result<TenantPolicy, PolicyError> {
+fn tenant_policy(namespace: &str, policy: PolicyFields, version: u64) -> Result<TenantPolicy, PolicyError> {
     let minimum_matched_tokens = match policy.minimum_matched_tokens {
         None | Some(0) if version < VERSION_OF_MATCHED_TOKENS => None,
         sent => Some(sent.unwrap_or(0)),
@@ -229,7 +230,7 @@ fn ttl_us(ns: i64) -> Option<u64> {
     u64::try_from(ns).ok().filter(|ns| *ns > 0).map(|ns| (ns / 1_000).max(1))
 }
 
-fn strategy(gates: Gates) -> Strategy {
+fn strategy(gates: StrategyFields) -> Strategy {
     let default = Strategy::default();
     Strategy {
         enable_chain_matching: gates.enable_chain_matching.unwrap_or(default.enable_chain_matching),

@@ -58,7 +58,6 @@ impl CallFailure {
     pub fn from_status(status: &Status) -> Self {
         let sources = || causes(status.source());
         let innermost = || sources().last().map_or_else(|| status.message().to_owned(), ToString::to_string);
-        let code = status.code();
         if sources().any(|cause| cause.is::<ConnectError>()) {
             return Self::Unreachable(innermost());
         }
@@ -68,11 +67,13 @@ impl CallFailure {
         if sources().any(|cause| cause.is::<prost::DecodeError>()) {
             return Self::Unreadable(innermost());
         }
-        match (status.source().is_some(), code) {
-            (true, _) => Self::Broken(innermost()),
-            (false, Code::Cancelled) if status.message() == SERVER_TIMEOUT => Self::Deadline,
-            (false, Code::Unimplemented) if status.message().is_empty() => Self::UnknownCall,
-            (false, _) => Self::Answered { code, message: status.message().to_owned() },
+        if status.source().is_some() {
+            return Self::Broken(innermost());
+        }
+        match status.code() {
+            Code::Cancelled if status.message() == SERVER_TIMEOUT => Self::Deadline,
+            Code::Unimplemented if status.message().is_empty() => Self::UnknownCall,
+            code => Self::Answered { code, message: status.message().to_owned() },
         }
     }
 
@@ -83,6 +84,7 @@ impl CallFailure {
 
     /// Describes the failure of a call to `port`. The text continues a sentence that begins with the name of the peer.
     pub fn describe(&self, port: ServerPort) -> String {
+        // This crate doesn't depend on rustls or hyper, so it recognizes their errors by their messages.
         match self {
             Self::Deadline => "did not answer before the deadline of the call".into(),
             Self::Unreachable(why) if why.contains("corrupt message") => {

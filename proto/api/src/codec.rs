@@ -28,7 +28,7 @@ pub trait Received: Sized {
     /// Decodes the whole buffer.
     ///
     /// # Errors
-    /// The bytes are no message of this type.
+    /// The bytes are not a valid message of this type.
     fn decode(message: Bytes) -> Result<Self, DecodeError>;
 }
 

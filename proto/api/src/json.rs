@@ -64,10 +64,11 @@ impl std::str::FromStr for Hash {
         if digits.is_empty() {
             return Err(ParseError::EmptyHash);
         }
-        let nibbles = digits
-            .chars()
-            .map(|c| c.to_digit(16).map(|nibble| nibble as u8).ok_or(ParseError::NotHex(c)))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut nibbles = Vec::new();
+        for digit in digits.chars() {
+            let nibble = digit.to_digit(16).ok_or(ParseError::NotHex(digit))?;
+            nibbles.push(nibble as u8);
+        }
         if !nibbles.len().is_multiple_of(2) {
             return Err(ParseError::OddHashLength { digits: digits.to_owned() });
         }
@@ -99,7 +100,7 @@ pub(crate) fn read_hashes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
 
 pub(crate) fn read_tier<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
     match Option::<EnumValue>::deserialize(deserializer)? {
-        None => Ok(0),
+        None => Ok(pb::CacheTier::Unspecified as i32),
         Some(EnumValue::Number(number)) => Ok(number),
         Some(EnumValue::Name(name)) => parse_tier(&name).map(|tier| tier as i32).map_err(D::Error::custom),
     }
@@ -107,7 +108,7 @@ pub(crate) fn read_tier<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i3
 
 pub(crate) fn read_event_type<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
     match Option::<EnumValue>::deserialize(deserializer)? {
-        None => Ok(0),
+        None => Ok(pb::cache_event::Type::Unspecified as i32),
         Some(EnumValue::Number(number)) => Ok(number),
         Some(EnumValue::Name(name)) => match pb::cache_event::Type::from_str_name(&name.to_uppercase()) {
             Some(event_type) => Ok(event_type as i32),
@@ -141,14 +142,16 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Returns the shortest decimal number that rounds to `value`, without the digits that `f64` would add.
 pub fn number(value: f32) -> f64 {
-    let exact = f64::from(value);
-    value.to_string().parse().ok().filter(|&short: &f64| short as f32 == value).unwrap_or(exact)
+    match value.to_string().parse::<f64>() {
+        Ok(short) if short as f32 == value => short,
+        _ => f64::from(value),
+    }
 }
 
 /// Parses a lookup request.
 ///
 /// # Errors
-/// The text is no JSON, or has an unknown field or an invalid value.
+/// The text is not JSON, or has an unknown field or an invalid value.
 pub fn lookup_request(text: &str) -> Result<pb::LookupRouteRequest, ParseError> {
     // serde would accept an array of the fields' values.
     if !text.trim_start().starts_with('{') {
@@ -160,7 +163,7 @@ pub fn lookup_request(text: &str) -> Result<pb::LookupRouteRequest, ParseError> 
 /// Parses one or more reports, in sequence (as in JSON Lines) or in arrays.
 ///
 /// # Errors
-/// The text is no JSON, or has an unknown field or an invalid value.
+/// The text is not JSON, or has an unknown field or an invalid value.
 pub fn reports(text: &str) -> Result<Vec<Report>, ParseError> {
     let mut reports = Vec::new();
     for value in serde_json::Deserializer::from_str(text).into_iter::<serde_json::Value>() {

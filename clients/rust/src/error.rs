@@ -15,12 +15,12 @@ pub enum Error {
     #[error("a client must be created within a tokio runtime")]
     NoRuntime,
     /// The address of a node is invalid.
-    #[error("invalid endpoint {endpoint:?}: {reason}")]
+    #[error("invalid endpoint {endpoint:?}: {source}")]
     BadEndpoint {
         /// Address in the configuration.
         endpoint: String,
         /// Reason, and the valid forms.
-        reason: String,
+        source: EndpointError,
     },
     /// A node rejected the call with an error that another node would return too.
     #[error("{endpoint} {}", describe_error(status, ServerPort::Grpc))]
@@ -61,6 +61,23 @@ pub enum Error {
     },
 }
 
+/// Why an element of [`ClientConfig::endpoints`](crate::ClientConfig::endpoints) is invalid.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum EndpointError {
+    #[error("https needs a TLS configuration")]
+    HttpsWithoutTls,
+    #[error("TLS is configured: use host:port or https://host:port")]
+    HttpWithTls,
+    #[error("use host:port, http://host:port or https://host:port")]
+    UnknownScheme,
+    #[error("the port is missing: use host:port")]
+    MissingPort,
+    #[error(transparent)]
+    InvalidUri(#[from] tonic::transport::Error),
+}
+
 impl Error {
     /// Returns the error of the last attempt, or the one before if the last attempt ended at the deadline. `None` if no node was called, or
     /// if it responded.
@@ -83,8 +100,8 @@ fn count_attempts(attempts: u32) -> String {
 }
 
 fn describe_earlier(earlier: Option<&(Arc<str>, Box<tonic::Status>)>) -> String {
-    let describe = |(endpoint, status): &(Arc<str>, Box<tonic::Status>)| {
-        format!("; before that {endpoint} {}", describe_error(status, ServerPort::Grpc))
-    };
-    earlier.map(describe).unwrap_or_default()
+    match earlier {
+        Some((endpoint, status)) => format!("; before that {endpoint} {}", describe_error(status, ServerPort::Grpc)),
+        None => String::new(),
+    }
 }

@@ -21,7 +21,7 @@ pub use chooser::{EngineChooser, InFlightRequest};
 pub use client::{Client, ClientResponse, ClientStream};
 pub use config::ClientConfig;
 pub use dropped_entries::DroppedEntries;
-pub use error::Error;
+pub use error::{EndpointError, Error};
 pub use reporter::{BlockOptions, EngineReporter, PromptOptions, ReporterError};
 
 #[cfg(doctest)]

@@ -2,7 +2,7 @@
 //! `docs/index/client-failover.md`.
 
 use crate::health::{Kind, NodeHealth};
-use crate::{ClientConfig, Error, tls_channel};
+use crate::{ClientConfig, EndpointError, Error, tls_channel};
 use prefixd_api::engine::engine_reports_client::EngineReportsClient;
 use prefixd_api::inferencecache::inference_cache_client::InferenceCacheClient;
 use std::io;
@@ -76,8 +76,11 @@ pub(crate) struct Node {
 
 impl NodeSet {
     pub(crate) fn new(config: ClientConfig) -> Result<Self, Error> {
-        let names: Vec<Name> =
-            config.endpoints.iter().map(|endpoint| Name::parse(endpoint, &config)).collect::<Result<_, _>>()?;
+        let mut names = Vec::new();
+        for endpoint in &config.endpoints {
+            let invalid = |source| Error::BadEndpoint { endpoint: endpoint.clone(), source };
+            names.push(Name::parse(endpoint, &config).map_err(invalid)?);
+        }
         if names.is_empty() {
             return Err(Error::NoEndpoints);
         }
@@ -180,19 +183,18 @@ impl State {
 }
 
 impl Name {
-    fn parse(endpoint: &str, config: &ClientConfig) -> Result<Self, Error> {
-        let bad = |reason: String| Error::BadEndpoint { endpoint: endpoint.to_owned(), reason };
+    fn parse(endpoint: &str, config: &ClientConfig) -> Result<Self, EndpointError> {
         let address = match endpoint.split_once("://") {
             None => format!("http://{endpoint}"),
             Some(("http", _)) if config.tls.is_none() => endpoint.to_owned(),
             // TLS is part of the connector, so the URI has the scheme http in either case.
             Some(("https", address)) if config.tls.is_some() => format!("http://{address}"),
-            Some(("https", _)) => return Err(bad("https needs a TLS configuration".into())),
-            Some(("http", _)) => return Err(bad("TLS is configured: use host:port or https://host:port".into())),
-            Some(_) => return Err(bad("use host:port, http://host:port or https://host:port".into())),
+            Some(("https", _)) => return Err(EndpointError::HttpsWithoutTls),
+            Some(("http", _)) => return Err(EndpointError::HttpWithTls),
+            Some(_) => return Err(EndpointError::UnknownScheme),
         };
-        let uri = Endpoint::from_shared(address).map_err(|error| bad(error.to_string()))?.uri().clone();
-        let port = uri.port_u16().ok_or_else(|| bad("the port is missing: use host:port".into()))?;
+        let uri = Endpoint::from_shared(address)?.uri().clone();
+        let port = uri.port_u16().ok_or(EndpointError::MissingPort)?;
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         Ok(Self { endpoint: endpoint.into(), uri, host, port })
     }

@@ -1,6 +1,6 @@
 //! Decides which nodes get one call, and when. It does no IO. The rules are in `docs/index/client-failover.md`.
 
-use crate::health::{Kind, MIN_HEDGE_DELAY, NodeHealth};
+use crate::health::{CallKind, MIN_HEDGE_DELAY, NodeHealth};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ pub(crate) struct Attempts<'a> {
     /// Nodes that this round hasn't called yet.
     queue: Vec<usize>,
     /// Version of the nodes in the queue.
-    version: u64,
+    nodes_version: u64,
     probe: Option<usize>,
     /// Start of each running attempt, by node.
     running: BTreeMap<usize, Instant>,
@@ -32,7 +32,7 @@ pub(crate) struct Attempts<'a> {
 
 impl<'a> Attempts<'a> {
     pub(crate) fn new(health: &'a NodeHealth, now: Instant, deadline: Instant, max_count: u32) -> Self {
-        let version = health.version();
+        let nodes_version = health.version();
         let mut queue = health.order();
         let probe = health.take_probe(now);
         if let Some(probe) = probe {
@@ -48,7 +48,7 @@ impl<'a> Attempts<'a> {
             max_count: max_count.max(1),
             next_at: now,
             queue,
-            version,
+            nodes_version,
             probe,
             running: BTreeMap::new(),
             awaited: None,
@@ -71,7 +71,7 @@ impl<'a> Attempts<'a> {
         self.next_at.min(self.ends_at)
     }
 
-    /// Returns the node to call now, if any. The caller cancels the previous attempt of a [`Kind::Write`].
+    /// Returns the node to call now, if any. The caller cancels the previous attempt of a [`CallKind::Write`].
     pub(crate) fn next_node(&mut self, now: Instant) -> Option<usize> {
         if now < self.next_at {
             return None;
@@ -91,13 +91,13 @@ impl<'a> Attempts<'a> {
             }
             return None;
         }
-        let share = (self.ends_at - now) / u32::try_from(self.queue.len()).unwrap_or(u32::MAX);
+        let time_per_node = (self.ends_at - now) / u32::try_from(self.queue.len()).unwrap_or(u32::MAX);
         let node = self.queue.remove(0);
         let mut delay = if self.probe == Some(node) { MIN_HEDGE_DELAY } else { self.delay };
-        if self.health.kind == Kind::Write {
+        if self.health.kind == CallKind::Write {
             self.running.clear();
         } else {
-            delay = delay.min(share);
+            delay = delay.min(time_per_node);
         }
         self.running.insert(node, now);
         self.awaited = Some(node);
@@ -160,10 +160,10 @@ impl<'a> Attempts<'a> {
     /// Begins another round if the nodes have changed, or if a round has ended without an answer. If the call has a
     /// stale answer, drops the nodes without a better one.
     fn update_queue(&mut self, now: Instant) {
-        let version = self.health.version();
+        let nodes_version = self.health.version();
         let best = self.best.map(|(_, node)| node);
-        if version != self.version || (self.queue.is_empty() && best.is_none()) {
-            self.version = version;
+        if nodes_version != self.nodes_version || (self.queue.is_empty() && best.is_none()) {
+            self.nodes_version = nodes_version;
             self.queue = self.health.order();
             self.queue.retain(|node| !self.running.contains_key(node) && Some(*node) != best);
         }
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn a_short_deadline_leaves_time_for_each_node() {
-        let health = NodeHealth::new(Kind::Read, 3, 0);
+        let health = NodeHealth::new(CallKind::Read, 3, 0);
         let start = Instant::now();
         let mut attempts = Attempts::new(&health, start, start + ms(30), 100);
         for (node, at) in [(0, 0), (1, 10), (2, 20)] {
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn a_stale_answer_does_not_wait_for_a_node_that_keeps_failing() {
-        let health = NodeHealth::new(Kind::Read, 2, 0);
+        let health = NodeHealth::new(CallKind::Read, 2, 0);
         let start = Instant::now();
         let now = start + ms(1_000);
         health.avoid(1, start, None);

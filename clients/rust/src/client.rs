@@ -6,7 +6,7 @@ mod streams;
 pub use streams::ClientStream;
 
 use crate::attempts::Attempts;
-use crate::health::Kind;
+use crate::health::CallKind;
 use crate::nodes::{Node, NodeSet};
 use crate::{ClientConfig, Error, retry};
 use futures::stream::FuturesUnordered;
@@ -66,8 +66,8 @@ impl Client {
         &self,
         request: pb::LookupRouteRequest,
     ) -> Result<ClientResponse<pb::LookupRouteResponse>, Error> {
-        self.call(Kind::Read, |node, timeout| {
-            let (mut stub, request) = (node.stub.clone(), self.timed(request.clone(), timeout));
+        self.call(CallKind::Read, |node, timeout| {
+            let (mut stub, request) = (node.stub.clone(), self.request_with_timeout(request.clone(), timeout));
             async move { stub.lookup_route(request).await }
         })
         .await
@@ -81,8 +81,8 @@ impl Client {
         &self,
         request: pb::GetCacheStateRequest,
     ) -> Result<ClientResponse<pb::GetCacheStateResponse>, Error> {
-        self.call(Kind::Read, |node, timeout| {
-            let (mut stub, request) = (node.stub.clone(), self.timed(request.clone(), timeout));
+        self.call(CallKind::Read, |node, timeout| {
+            let (mut stub, request) = (node.stub.clone(), self.request_with_timeout(request.clone(), timeout));
             async move { stub.get_cache_state(request).await }
         })
         .await
@@ -96,15 +96,15 @@ impl Client {
     pub async fn report(&self, updates: Vec<pb::CacheStateUpdate>) -> Result<ClientResponse<pb::Ack>, Error> {
         let updates: Arc<[pb::CacheStateUpdate]> = updates.into();
         let answer = self
-            .call(Kind::Write, |node, timeout| {
+            .call(CallKind::Write, |node, timeout| {
                 let mut stub = node.stub.clone();
                 let updates = Arc::clone(&updates);
                 let stream = tokio_stream::iter((0..updates.len()).map(move |i| updates[i].clone()));
-                let request = self.committed(stream, timeout);
+                let request = self.durable_request(stream, timeout);
                 async move { stub.report_cache_state(request).await }
             })
             .await?;
-        accepted(answer)
+        check_accepted(answer)
     }
 
     /// Publishes one event, and waits like [`Client::report`].
@@ -113,25 +113,25 @@ impl Client {
     /// The same as those of [`Client::report`].
     pub async fn publish(&self, event: pb::CacheEvent) -> Result<ClientResponse<pb::Ack>, Error> {
         let answer = self
-            .call(Kind::Write, |node, timeout| {
-                let (mut stub, request) = (node.stub.clone(), self.committed(event.clone(), timeout));
+            .call(CallKind::Write, |node, timeout| {
+                let (mut stub, request) = (node.stub.clone(), self.durable_request(event.clone(), timeout));
                 async move { stub.publish_event(request).await }
             })
             .await?;
-        accepted(answer)
+        check_accepted(answer)
     }
 
     /// Makes the attempts of a call, and returns the best answer. The other attempts are cancelled.
-    async fn call<T, F, Fut>(&self, kind: Kind, attempt_on: F) -> Result<ClientResponse<T>, Error>
+    async fn call<T, F, Fut>(&self, kind: CallKind, attempt_on: F) -> Result<ClientResponse<T>, Error>
     where
         F: Fn(&Node, Duration) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let NodeSet { config, reads, writes, engine_reports, .. } = &*self.inner;
         let (timeout, health) = match kind {
-            Kind::Read => (config.read_deadline, reads),
-            Kind::Write => (config.write_deadline, writes),
-            Kind::EngineReport => (config.write_deadline, engine_reports),
+            CallKind::Read => (config.read_deadline, reads),
+            CallKind::Write => (config.write_deadline, writes),
+            CallKind::EngineReport => (config.write_deadline, engine_reports),
         };
         let started = Instant::now();
         let deadline = started + timeout;
@@ -143,7 +143,7 @@ impl Client {
         while !attempts.is_over(Instant::now()) {
             self.inner.refresh(Instant::now(), attempts.count() > 0);
             if let Some(id) = attempts.next_node(Instant::now()) {
-                if kind == Kind::Write {
+                if kind == CallKind::Write {
                     running.clear();
                 }
                 let Some(node) = self.inner.get(id) else {
@@ -203,21 +203,21 @@ impl Client {
 
     /// Creates a write that is acknowledged only after its commit. The next write may go to another node, and must not
     /// be applied first.
-    fn committed<T>(&self, message: T, timeout: Duration) -> Request<T> {
-        let mut request = self.timed(message, timeout);
+    fn durable_request<T>(&self, message: T, timeout: Duration) -> Request<T> {
+        let mut request = self.request_with_timeout(message, timeout);
         request.metadata_mut().insert(ACK_HEADER, AsciiMetadataValue::from_static(ACK_AFTER_COMMIT));
         request
     }
 
     /// Creates a request with a timeout and the client's token.
-    fn timed<T>(&self, message: T, timeout: Duration) -> Request<T> {
-        let mut request = self.authorized(message);
+    fn request_with_timeout<T>(&self, message: T, timeout: Duration) -> Request<T> {
+        let mut request = self.request(message);
         request.set_timeout(timeout);
         request
     }
 
     /// Creates a request with the client's token.
-    fn authorized<T>(&self, message: T) -> Request<T> {
+    fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(authorization) = &self.inner.config.authorization {
             request.metadata_mut().insert("authorization", authorization.clone());
@@ -245,7 +245,7 @@ fn staleness(headers: &MetadataMap) -> Duration {
     Duration::from_millis(ms.unwrap_or(0))
 }
 
-fn accepted(answer: ClientResponse<pb::Ack>) -> Result<ClientResponse<pb::Ack>, Error> {
+fn check_accepted(answer: ClientResponse<pb::Ack>) -> Result<ClientResponse<pb::Ack>, Error> {
     if answer.message.accepted {
         return Ok(answer);
     }

@@ -16,7 +16,7 @@ const RECHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// Kind of a call, with its own deadline and health of nodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum CallKind {
     /// Call that needs no commit.
     Read,
     /// Write without a sequence number. A copy could be applied after a later write, so one attempt runs at a time.
@@ -25,7 +25,7 @@ pub(crate) enum Kind {
     EngineReport,
 }
 
-impl Kind {
+impl CallKind {
     fn min_delay(self) -> Duration {
         match self {
             Self::Read => MIN_HEDGE_DELAY,
@@ -37,7 +37,7 @@ impl Kind {
 
 /// Health of all nodes.
 pub(crate) struct NodeHealth {
-    pub(crate) kind: Kind,
+    pub(crate) kind: CallKind,
     state: Mutex<State>,
 }
 
@@ -83,7 +83,7 @@ impl State {
 
 impl NodeHealth {
     /// Returns healthy nodes with the ids `0..count`. There must be at least one. `first` is the first one to be tried.
-    pub(crate) fn new(kind: Kind, count: usize, first: usize) -> Self {
+    pub(crate) fn new(kind: CallKind, count: usize, first: usize) -> Self {
         let nodes = (0..count).map(|id| (id, NodeState::default())).collect();
         let state = State { nodes, version: 0, turn: first, delay: kind.min_delay() };
         Self { kind, state: Mutex::new(state) }
@@ -118,13 +118,13 @@ impl NodeHealth {
             let node = state.node(id);
             (node.failures > 0, Reverse(node.current_at), node.failed_at)
         });
-        state.turn = if self.kind == Kind::Write { order[0] } else { order[0] + 1 };
+        state.turn = if self.kind == CallKind::Write { order[0] } else { order[0] + 1 };
         order
     }
 
     /// Returns an avoided node whose backoff has ended, and starts its next backoff.
     pub(crate) fn take_probe(&self, now: Instant) -> Option<usize> {
-        if self.kind == Kind::Write {
+        if self.kind == CallKind::Write {
             return None;
         }
         let mut state = self.lock();
@@ -182,15 +182,15 @@ mod tests {
 
     #[test]
     fn healthy_nodes_take_turns_except_for_writes() {
-        let reads = NodeHealth::new(Kind::Read, 3, 1);
+        let reads = NodeHealth::new(CallKind::Read, 3, 1);
         assert_eq!([reads.order(), reads.order(), reads.order()], [[1, 2, 0], [2, 0, 1], [0, 1, 2]]);
-        let writes = NodeHealth::new(Kind::Write, 3, 1);
+        let writes = NodeHealth::new(CallKind::Write, 3, 1);
         assert_eq!([writes.order(), writes.order()], [[1, 2, 0], [1, 2, 0]]);
     }
 
     #[test]
     fn stale_nodes_follow_healthy_nodes_and_precede_failed_nodes() {
-        let health = NodeHealth::new(Kind::Read, 4, 0);
+        let health = NodeHealth::new(CallKind::Read, 4, 0);
         let now = Instant::now();
         health.avoid(0, now, None);
         health.avoid(1, now, Some(Duration::from_secs(9)));
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn the_backoff_of_a_node_doubles() {
-        let health = NodeHealth::new(Kind::Read, 2, 0);
+        let health = NodeHealth::new(CallKind::Read, 2, 0);
         let start = Instant::now();
         health.avoid(1, start, None);
         let has_probe = |second: &u64| health.take_probe(start + Duration::from_secs(*second)) == Some(1);
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn the_delay_follows_slow_calls_gradually() {
-        let health = NodeHealth::new(Kind::EngineReport, 2, 0);
+        let health = NodeHealth::new(CallKind::EngineReport, 2, 0);
         health.adapt_delay(Duration::from_secs(5));
         assert_eq!(health.delay(), Duration::from_millis(500));
         for _ in 0..5 {

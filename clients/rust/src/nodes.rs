@@ -1,7 +1,7 @@
 //! The nodes of a cluster: one for each address of the configured endpoints. The rules are in
 //! `docs/index/client-failover.md`.
 
-use crate::health::{Kind, NodeHealth};
+use crate::health::{CallKind, NodeHealth};
 use crate::{ClientConfig, EndpointError, Error, tls_channel};
 use prefixd_api::engine::engine_reports_client::EngineReportsClient;
 use prefixd_api::inferencecache::inference_cache_client::InferenceCacheClient;
@@ -37,14 +37,14 @@ pub(crate) struct NodeSet {
 }
 
 struct State {
-    servers: Vec<Server>,
+    groups: Vec<EndpointNodes>,
     /// Id of the next node. Ids are never reused.
     next_id: usize,
 }
 
 /// State of a configured endpoint.
-struct Server {
-    name: Name,
+struct EndpointNodes {
+    name: ParsedEndpoint,
     /// The name itself is a node until it has been resolved.
     nodes: Vec<Arc<Node>>,
     /// Start and task of the latest resolution.
@@ -53,7 +53,7 @@ struct Server {
 
 /// A parsed element of [`ClientConfig::endpoints`].
 #[derive(Clone)]
-struct Name {
+struct ParsedEndpoint {
     endpoint: Arc<str>,
     uri: Uri,
     /// Host without the brackets of an IPv6 address.
@@ -79,7 +79,7 @@ impl NodeSet {
         let mut names = Vec::new();
         for endpoint in &config.endpoints {
             let invalid = |source| Error::BadEndpoint { endpoint: endpoint.clone(), source };
-            names.push(Name::parse(endpoint, &config).map_err(invalid)?);
+            names.push(ParsedEndpoint::parse(endpoint, &config).map_err(invalid)?);
         }
         if names.is_empty() {
             return Err(Error::NoEndpoints);
@@ -87,20 +87,20 @@ impl NodeSet {
         if tokio::runtime::Handle::try_current().is_err() {
             return Err(Error::NoRuntime);
         }
-        let mut servers = Vec::new();
+        let mut groups = Vec::new();
         for (id, name) in names.into_iter().enumerate() {
             let node = Node::new(id, &name, None, Endpoint::from(name.uri.clone()), &config);
-            servers.push(Server { name, nodes: vec![Arc::new(node)], resolution: None });
+            groups.push(EndpointNodes { name, nodes: vec![Arc::new(node)], resolution: None });
         }
-        let count = servers.len();
+        let count = groups.len();
         let first = rand::random_range(0..count);
         Ok(Self {
             config,
-            reads: NodeHealth::new(Kind::Read, count, first),
-            writes: NodeHealth::new(Kind::Write, count, first),
-            engine_reports: NodeHealth::new(Kind::EngineReport, count, first),
+            reads: NodeHealth::new(CallKind::Read, count, first),
+            writes: NodeHealth::new(CallKind::Write, count, first),
+            engine_reports: NodeHealth::new(CallKind::EngineReport, count, first),
             resolve: Box::new(resolve_with_system),
-            state: Mutex::new(State { servers, next_id: count }),
+            state: Mutex::new(State { groups, next_id: count }),
         })
     }
 
@@ -117,19 +117,19 @@ impl NodeSet {
     pub(crate) fn refresh(self: &Arc<Self>, now: Instant, after_failure: bool) {
         let interval = if after_failure { RESOLVE_INTERVAL_AFTER_FAILURE } else { RESOLVE_INTERVAL };
         let mut state = self.lock();
-        for server in &mut state.servers {
-            let is_due = match &server.resolution {
+        for group in &mut state.groups {
+            let is_due = match &group.resolution {
                 Some((started, task)) => now >= *started + interval && task.is_finished(),
-                None => self.config.expands_names && !server.name.is_one_node(),
+                None => self.config.expands_names && !group.name.is_one_node(),
             };
             if is_due {
                 let nodes = Arc::clone(self);
-                let name = server.name.clone();
+                let name = group.name.clone();
                 let task = tokio::task::spawn_blocking(move || match (nodes.resolve)(&name.host, name.port) {
                     Ok(addresses) => nodes.set_addresses(&name.endpoint, addresses),
                     Err(error) => tracing::debug!(endpoint = %name.endpoint, %error, "can't resolve a name"),
                 });
-                server.resolution = Some((now, task));
+                group.resolution = Some((now, task));
             }
         }
     }
@@ -149,19 +149,19 @@ impl NodeSet {
         addresses.dedup();
         addresses.truncate(MAX_ADDRESSES);
         let mut state = self.lock();
-        let State { servers, next_id } = &mut *state;
-        for server in servers.iter_mut().filter(|server| &*server.name.endpoint == endpoint) {
+        let State { groups, next_id } = &mut *state;
+        for group in groups.iter_mut().filter(|group| &*group.name.endpoint == endpoint) {
             let mut nodes = Vec::new();
             for &address in &addresses {
-                if let Some(known) = server.nodes.iter().find(|node| node.address == Some(address)) {
+                if let Some(known) = group.nodes.iter().find(|node| node.address == Some(address)) {
                     nodes.push(Arc::clone(known));
                 } else if let Ok(target) = Endpoint::from_shared(format!("http://{address}")) {
-                    nodes.push(Arc::new(Node::new(*next_id, &server.name, Some(address), target, &self.config)));
+                    nodes.push(Arc::new(Node::new(*next_id, &group.name, Some(address), target, &self.config)));
                     *next_id += 1;
                 }
             }
             if !nodes.is_empty() {
-                server.nodes = nodes;
+                group.nodes = nodes;
             }
         }
         let ids: Vec<usize> = state.nodes().map(|node| node.id).collect();
@@ -178,11 +178,11 @@ impl NodeSet {
 
 impl State {
     fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
-        self.servers.iter().flat_map(|server| &server.nodes)
+        self.groups.iter().flat_map(|group| &group.nodes)
     }
 }
 
-impl Name {
+impl ParsedEndpoint {
     fn parse(endpoint: &str, config: &ClientConfig) -> Result<Self, EndpointError> {
         let address = match endpoint.split_once("://") {
             None => format!("http://{endpoint}"),
@@ -207,7 +207,13 @@ impl Name {
 
 impl Node {
     /// Creates a node that connects to `target` when it is first used. Requests and TLS use the name.
-    fn new(id: usize, name: &Name, address: Option<SocketAddr>, target: Endpoint, config: &ClientConfig) -> Self {
+    fn new(
+        id: usize,
+        name: &ParsedEndpoint,
+        address: Option<SocketAddr>,
+        target: Endpoint,
+        config: &ClientConfig,
+    ) -> Self {
         let target = target
             .origin(name.uri.clone())
             .connect_timeout(config.connect_timeout)

@@ -142,13 +142,13 @@ impl EngineReporter {
     /// [`ReporterError::Replaced`], [`ReporterError::Refused`] and [`ReporterError::TimedOut`].
     pub async fn flush(&self, timeout: Duration) -> Result<(), ReporterError> {
         let mut states = self.state.subscribe();
-        let changes = states.borrow().blocks.changes;
-        let settled = states.wait_for(|state| state.blocks.committed >= changes || state.error.is_some());
+        let last_change = states.borrow().blocks.last_change;
+        let settled = states.wait_for(|state| state.blocks.committed_change >= last_change || state.error.is_some());
         let Ok(Ok(state)) = tokio::time::timeout(timeout, settled).await else {
             return Err(ReporterError::TimedOut);
         };
         match &state.error {
-            Some(error) if state.blocks.committed < changes => Err(error.clone()),
+            Some(error) if state.blocks.committed_change < last_change => Err(error.clone()),
             _ => Ok(()),
         }
     }
@@ -185,7 +185,7 @@ impl ReportTask {
             if !self.state.borrow().blocks.is_registered() {
                 self.register().await;
             }
-            let wait = states.borrow_and_update().blocks.wait(Instant::now().into_std());
+            let wait = states.borrow_and_update().blocks.time_until_report(Instant::now().into_std());
             if !wait.is_zero() {
                 let _ = tokio::time::timeout(wait, states.changed()).await;
                 continue;

@@ -1,6 +1,6 @@
 //! Calls of sidecars. A repeated or late report changes nothing, so attempts on several nodes may overlap.
 
-use super::{Client, ClientResponse, Kind};
+use super::{CallKind, Client, ClientResponse};
 use crate::Error;
 use prefixd_api::engine::{
     FindAncestorsRequest, FindAncestorsResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
@@ -13,8 +13,8 @@ impl Client {
     /// # Errors
     /// [`Error::Exhausted`] and [`Error::Refused`]. The engine may be registered; repeat the same request.
     pub async fn register(&self, request: RegisterRequest) -> Result<ClientResponse<RegisterResponse>, Error> {
-        self.call(Kind::EngineReport, |node, timeout| {
-            let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
+        self.call(CallKind::EngineReport, |node, timeout| {
+            let (mut stub, request) = (node.engine_stub.clone(), self.request_with_timeout(request.clone(), timeout));
             async move { stub.register(request).await }
         })
         .await
@@ -25,8 +25,8 @@ impl Client {
     /// # Errors
     /// [`Error::Exhausted`] and [`Error::Refused`]. The changes may have been applied; repeat the same request.
     pub async fn report_changes(&self, request: ReportRequest) -> Result<ClientResponse<ReportResponse>, Error> {
-        self.call(Kind::EngineReport, |node, timeout| {
-            let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
+        self.call(CallKind::EngineReport, |node, timeout| {
+            let (mut stub, request) = (node.engine_stub.clone(), self.request_with_timeout(request.clone(), timeout));
             async move { stub.report(request).await }
         })
         .await
@@ -37,8 +37,8 @@ impl Client {
     /// # Errors
     /// No node answers.
     pub async fn heartbeat(&self, request: HeartbeatRequest) -> Result<ClientResponse<HeartbeatResponse>, Error> {
-        self.call(Kind::Read, |node, timeout| {
-            let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
+        self.call(CallKind::Read, |node, timeout| {
+            let (mut stub, request) = (node.engine_stub.clone(), self.request_with_timeout(request.clone(), timeout));
             async move { stub.heartbeat(request).await }
         })
         .await
@@ -53,8 +53,8 @@ impl Client {
         request: FindAncestorsRequest,
     ) -> Result<ClientResponse<FindAncestorsResponse>, Error> {
         // Like a report, the call waits for other nodes, so the short delays of lookups would repeat it needlessly.
-        self.call(Kind::EngineReport, |node, timeout| {
-            let (mut stub, request) = (node.engine_stub.clone(), self.timed(request.clone(), timeout));
+        self.call(CallKind::EngineReport, |node, timeout| {
+            let (mut stub, request) = (node.engine_stub.clone(), self.request_with_timeout(request.clone(), timeout));
             async move { stub.find_ancestors(request).await }
         })
         .await

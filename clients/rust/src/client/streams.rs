@@ -1,6 +1,6 @@
 //! Streams from one node that continue on another one.
 
-use super::{Client, ClientResponse, Kind};
+use super::{CallKind, Client, ClientResponse};
 use crate::nodes::Stub;
 use crate::{Error, retry};
 use prefixd_api::inferencecache as pb;
@@ -146,7 +146,7 @@ impl<R: StreamRequest> ClientStream<R> {
         let request = &self.request;
         let response = self
             .client
-            .call(Kind::Read, |node, _| R::open(self.client.authorized(request.clone()), node.stub.clone()))
+            .call(CallKind::Read, |node, _| R::open(self.client.request(request.clone()), node.stub.clone()))
             .await?;
         self.request.opened(&response.headers);
         self.opened_at = Instant::now();

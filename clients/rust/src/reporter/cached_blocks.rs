@@ -46,11 +46,11 @@ pub(super) struct CachedBlocks {
     queued: HashSet<Key>,
     is_cleared: bool,
     /// Number of the last change. The first is the registration.
-    pub changes: u64,
+    pub last_change: u64,
     /// Number up to which the cluster has all changes.
-    pub committed: u64,
-    /// Value of `committed` after the report in flight.
-    pending: u64,
+    pub committed_change: u64,
+    /// Value of `committed_change` after the report in flight.
+    change_in_flight: u64,
     epoch: u64,
     sequence: u64,
     next_heartbeat: Option<Instant>,
@@ -67,7 +67,7 @@ pub(super) struct CachedBlocks {
 
 impl CachedBlocks {
     pub fn new(tenant: String, model: String, replica: pb::RegisteredReplica) -> Self {
-        Self { tenant, model, replica, changes: 1, ..Self::default() }
+        Self { tenant, model, replica, last_change: 1, ..Self::default() }
     }
 
     pub fn add(&mut self, hashes: &[impl AsRef<[u8]>], options: BlockOptions<'_>) {
@@ -91,7 +91,7 @@ impl CachedBlocks {
         for hash in hashes {
             let key: Key = (Arc::clone(&adapter), hash.as_ref().into());
             token_count = token_count.saturating_add(self.replica.block_tokens);
-            let added_after = self.held.get(&key).map_or(self.changes, |block| block.added_after);
+            let added_after = self.held.get(&key).map_or(self.last_change, |block| block.added_after);
             let block = Block { token_count, tier: options.tier, parent, round: self.round, added_after };
             self.held.insert(key.clone(), block);
             self.queue_block(key.clone());
@@ -121,7 +121,7 @@ impl CachedBlocks {
         self.held.clear();
         self.restart_queue();
         self.is_cleared = true;
-        self.changes += 1;
+        self.last_change += 1;
     }
 
     pub fn set_stats(&mut self, stats: pb::ReplicaStats) {
@@ -134,7 +134,7 @@ impl CachedBlocks {
     }
 
     /// Returns the time until a report is due.
-    pub fn wait(&self, now: Instant) -> Duration {
+    pub fn time_until_report(&self, now: Instant) -> Duration {
         match self.next_heartbeat {
             Some(at) if self.queue.is_empty() && !self.is_cleared => at.saturating_duration_since(now),
             _ => Duration::ZERO,
@@ -195,7 +195,7 @@ impl CachedBlocks {
                 None => removed.entry(adapter.to_string()).or_default().push(hash.to_vec().into()),
             }
         }
-        self.pending = self.queue.front().map_or(self.changes, |(_, change)| change - 1);
+        self.change_in_flight = self.queue.front().map_or(self.last_change, |(_, change)| change - 1);
         self.expected_entries = self.queue.is_empty().then_some(self.held.len() as u64);
         if self.next_heartbeat.is_none_or(|at| at <= now) {
             update.stats = self.stats.clone();
@@ -217,7 +217,7 @@ impl CachedBlocks {
     }
 
     pub fn accepted(&mut self, response: &ReportResponse, now: Instant) {
-        self.committed = self.committed.max(self.pending);
+        self.committed_change = self.committed_change.max(self.change_in_flight);
         if let (Some(expected), Some(indexed)) = (self.expected_entries, response.entries) {
             self.dropped.record(expected, indexed, now);
         }
@@ -256,16 +256,16 @@ impl CachedBlocks {
     }
 
     fn queue_block(&mut self, key: Key) {
-        self.changes += 1;
+        self.last_change += 1;
         if self.queued.insert(key.clone()) {
-            self.queue.push_back((key, self.changes));
+            self.queue.push_back((key, self.last_change));
         }
     }
 
     /// Replaces the queue with all blocks, for an index that has none of them.
     fn restart_queue(&mut self) {
         self.queued = self.held.keys().cloned().collect();
-        self.queue = self.held_in_order().into_iter().map(|key| (key, self.committed + 1)).collect();
+        self.queue = self.held_in_order().into_iter().map(|key| (key, self.committed_change + 1)).collect();
     }
 
     /// All blocks, the oldest first, so that a block is reported after its ancestors.

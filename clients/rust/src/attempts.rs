@@ -1,4 +1,7 @@
-//! Decides which nodes get one call, and when. It does no IO. The rules are in `docs/index/client-failover.md`.
+//! Decides which nodes a call tries, and when. It does no IO. The rules are in `docs/index/client-failover.md`.
+//!
+//! A call tries the nodes in *rounds*. It starts the next attempt when a node fails, gives a stale answer, or is silent
+//! for the current delay. Nodes are identified by their ids.
 
 use crate::health::{CallKind, MIN_HEDGE_DELAY, NodeHealth};
 use std::collections::BTreeMap;
@@ -12,22 +15,32 @@ const MAX_FRESH: Duration = Duration::from_millis(1_500);
 pub(crate) struct Attempts<'a> {
     health: &'a NodeHealth,
     started: Instant,
+    /// The deadline. It is shortened when the call has an answer, or no node is left to try.
     ends_at: Instant,
+    /// Time to wait for a silent node. It doubles with each silent node.
     delay: Duration,
     count: u32,
     max_count: u32,
+    /// Earliest start of the next attempt.
     next_at: Instant,
     /// Nodes that this round hasn't called yet.
     queue: Vec<usize>,
-    /// Version of the nodes in the queue.
+    /// The [`NodeHealth::version`] from which the queue was built.
     nodes_version: u64,
+    /// An unhealthy node that this call tries first, to find out whether it has recovered.
     probe: Option<usize>,
     /// Start of each running attempt, by node.
     running: BTreeMap<usize, Instant>,
     /// Node whose delay ends at `next_at`.
     awaited: Option<usize>,
-    /// Staleness and node of the freshest answer.
-    best: Option<(Duration, usize)>,
+    /// The freshest answer so far.
+    best: Option<Answer>,
+}
+
+#[derive(Clone, Copy)]
+struct Answer {
+    node: usize,
+    staleness: Duration,
 }
 
 impl<'a> Attempts<'a> {
@@ -122,10 +135,10 @@ impl<'a> Attempts<'a> {
             }
         }
         self.end_attempt(node, now);
-        if self.best.is_some_and(|(best, _)| best <= staleness) {
+        if self.best.is_some_and(|best| best.staleness <= staleness) {
             return false;
         }
-        self.best = Some((staleness, node));
+        self.best = Some(Answer { node, staleness });
         true
     }
 
@@ -149,6 +162,7 @@ impl<'a> Attempts<'a> {
         Some(silent)
     }
 
+    /// Removes a running attempt, and schedules the next attempt unless the call is waiting for another node.
     fn end_attempt(&mut self, node: usize, next_at: Instant) {
         self.running.remove(&node);
         if self.awaited.is_none_or(|awaited| awaited == node) {
@@ -161,7 +175,7 @@ impl<'a> Attempts<'a> {
     /// stale answer, drops the nodes without a better one.
     fn update_queue(&mut self, now: Instant) {
         let nodes_version = self.health.version();
-        let best = self.best.map(|(_, node)| node);
+        let best = self.best.map(|best| best.node);
         if nodes_version != self.nodes_version || (self.queue.is_empty() && best.is_none()) {
             self.nodes_version = nodes_version;
             self.queue = self.health.order();
@@ -172,8 +186,9 @@ impl<'a> Attempts<'a> {
         }
     }
 
+    /// Returns true if the call has no answer yet, or `node` may give a fresher answer.
     fn may_improve(&self, node: usize, now: Instant) -> bool {
-        self.best.is_none_or(|(_, best)| self.health.may_be_fresher(node, best, now))
+        self.best.is_none_or(|best| self.health.may_be_fresher(node, best.node, now))
     }
 }
 

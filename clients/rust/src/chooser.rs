@@ -36,6 +36,7 @@ struct State {
     loads: HashMap<String, Load>,
     /// Blocks of the requests that are past their first token.
     decoding_blocks: BlockCounts,
+    /// Number of choices so far.
     choices: u64,
 }
 
@@ -47,6 +48,14 @@ struct Load {
     blocks: BlockCounts,
     /// Serial number of the latest choice of this engine; 0 if it was never chosen.
     last_choice: u64,
+}
+
+/// An engine and its cost for one request.
+struct Candidate<'a> {
+    engine: &'a String,
+    cost: u64,
+    last_choice: u64,
+    cached_tokens: u64,
 }
 
 /// A request that counts towards the load of its engine until it is dropped.
@@ -108,10 +117,10 @@ impl EngineChooser {
             let cached_tokens = matched_tokens.max(load.blocks.leading_tokens(&blocks, 1));
             let uncached_tokens = missing_tokens(cached_tokens.max(popular_tokens));
             let cost = (load.queued_tokens + UNCACHED_WEIGHT * uncached_tokens).saturating_mul(load.requests + 1);
-            let rank = (cost, load.last_choice);
-            candidates.push((rank, engine, cached_tokens));
+            candidates.push(Candidate { engine, cost, last_choice: load.last_choice, cached_tokens });
         }
-        let (_, engine, cached_tokens) = candidates.into_iter().min_by_key(|(rank, _, _)| *rank)?;
+        let Candidate { engine, cached_tokens, .. } =
+            candidates.into_iter().min_by_key(|candidate| (candidate.cost, candidate.last_choice))?;
 
         let queued_tokens = missing_tokens(cached_tokens);
         let load = state.loads.get_mut(engine)?;

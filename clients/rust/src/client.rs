@@ -6,6 +6,7 @@ mod streams;
 pub use streams::ClientStream;
 
 use crate::attempts::Attempts;
+use crate::error::NodeFailure;
 use crate::health::CallKind;
 use crate::nodes::{Node, NodeSet};
 use crate::{ClientConfig, Error, retry};
@@ -52,7 +53,7 @@ impl Client {
         Ok(Self { inner: Arc::new(NodeSet::new(config)?) })
     }
 
-    /// Takes over the addresses that another client has resolved, in case that the names no longer resolve. Use this
+    /// Takes over the addresses that another client has resolved, in case the names no longer resolve. Use this
     /// when replacing a client, for example to renew its credentials. Must be called within a tokio runtime.
     pub fn copy_addresses(&self, previous: &Self) {
         self.inner.copy_addresses(&previous.inner);
@@ -67,7 +68,8 @@ impl Client {
         request: pb::LookupRouteRequest,
     ) -> Result<ClientResponse<pb::LookupRouteResponse>, Error> {
         self.call(CallKind::Read, |node, timeout| {
-            let (mut stub, request) = (node.stub.clone(), self.request_with_timeout(request.clone(), timeout));
+            let mut stub = node.stub.clone();
+            let request = self.request_with_timeout(request.clone(), timeout);
             async move { stub.lookup_route(request).await }
         })
         .await
@@ -82,7 +84,8 @@ impl Client {
         request: pb::GetCacheStateRequest,
     ) -> Result<ClientResponse<pb::GetCacheStateResponse>, Error> {
         self.call(CallKind::Read, |node, timeout| {
-            let (mut stub, request) = (node.stub.clone(), self.request_with_timeout(request.clone(), timeout));
+            let mut stub = node.stub.clone();
+            let request = self.request_with_timeout(request.clone(), timeout);
             async move { stub.get_cache_state(request).await }
         })
         .await
@@ -114,7 +117,8 @@ impl Client {
     pub async fn publish(&self, event: pb::CacheEvent) -> Result<ClientResponse<pb::Ack>, Error> {
         let answer = self
             .call(CallKind::Write, |node, timeout| {
-                let (mut stub, request) = (node.stub.clone(), self.durable_request(event.clone(), timeout));
+                let mut stub = node.stub.clone();
+                let request = self.durable_request(event.clone(), timeout);
                 async move { stub.publish_event(request).await }
             })
             .await?;
@@ -127,23 +131,20 @@ impl Client {
         F: Fn(&Node, Duration) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let NodeSet { config, reads, writes, engine_reports, .. } = &*self.inner;
-        let (timeout, health) = match kind {
-            CallKind::Read => (config.read_deadline, reads),
-            CallKind::Write => (config.write_deadline, writes),
-            CallKind::EngineReport => (config.write_deadline, engine_reports),
-        };
+        let config = &self.inner.config;
+        let timeout = if kind == CallKind::Read { config.read_deadline } else { config.write_deadline };
         let started = Instant::now();
         let deadline = started + timeout;
-        let mut attempts = Attempts::new(health, started, deadline, config.attempts_max);
+        let mut attempts = Attempts::new(self.inner.health(kind), started, deadline, config.attempts_max);
         let mut running = FuturesUnordered::new();
         let mut called: BTreeMap<usize, Arc<Node>> = BTreeMap::new();
         let mut best: Option<(usize, Response<T>)> = None;
-        let mut failure: Option<(Arc<str>, Box<Status>)> = None;
+        let mut last_failure: Option<NodeFailure> = None;
         while !attempts.is_over(Instant::now()) {
-            self.inner.refresh(Instant::now(), attempts.count() > 0);
+            self.inner.refresh(Instant::now(), attempts.count());
             if let Some(id) = attempts.next_node(Instant::now()) {
                 if kind == CallKind::Write {
+                    // Cancels the previous attempt, which could otherwise be applied after a later write.
                     running.clear();
                 }
                 let Some(node) = self.inner.get(id) else {
@@ -183,22 +184,31 @@ impl Client {
             }
             let pause = retry::backoff(attempts.count(), config.backoff_base, config.backoff_max, rand::random());
             attempts.failed(id, Instant::now(), pause);
-            failure = Some((endpoint, status));
+            last_failure = Some((endpoint, status));
         }
         if let Some((id, response)) = best {
             return Ok(ClientResponse::new(response, &called[&id], attempts.count()));
         }
-        let ((endpoint, status), earlier) = match (attempts.give_up(Instant::now()), failure) {
-            (None, Some(failure)) => (failure, None),
-            (silent, failure) => {
-                let endpoint = match silent {
-                    Some(id) => Arc::clone(&called[&id].description),
-                    None => Arc::from(config.endpoints[0].as_str()),
-                };
-                ((endpoint, Box::new(call_failure::deadline_exceeded())), failure)
-            }
-        };
-        Err(Error::Exhausted { attempts: attempts.count(), elapsed: started.elapsed(), endpoint, status, earlier })
+        let silent_node = attempts.give_up(Instant::now()).map(|id| Arc::clone(&called[&id].description));
+        Err(self.exhausted(attempts.count(), started.elapsed(), silent_node, last_failure))
+    }
+
+    /// Returns the error of a call without an answer. `silent_node` still had an attempt running at the deadline.
+    fn exhausted(
+        &self,
+        attempts: u32,
+        elapsed: Duration,
+        silent_node: Option<Arc<str>>,
+        last_failure: Option<NodeFailure>,
+    ) -> Error {
+        if silent_node.is_none()
+            && let Some((endpoint, status)) = last_failure
+        {
+            return Error::Exhausted { attempts, elapsed, endpoint, status, earlier: None };
+        }
+        let endpoint = silent_node.unwrap_or_else(|| self.inner.config.endpoints[0].as_str().into());
+        let status = Box::new(call_failure::deadline_exceeded());
+        Error::Exhausted { attempts, elapsed, endpoint, status, earlier: last_failure }
     }
 
     /// Creates a write that is acknowledged only after its commit. The next write may go to another node, and must not
@@ -239,7 +249,7 @@ impl<T> ClientResponse<T> {
     }
 }
 
-/// Returns the staleness of an answer; zero if the node doesn't tell.
+/// Returns the staleness of an answer; zero if the node doesn't send it.
 fn staleness(headers: &MetadataMap) -> Duration {
     let ms = headers.get("x-prefixd-stale-ms").and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     Duration::from_millis(ms.unwrap_or(0))

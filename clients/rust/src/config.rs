@@ -10,7 +10,8 @@ pub struct ClientConfig {
     /// gRPC addresses of the nodes, as `host:port`, `http://host:port` or, with TLS, `https://host:port`. Each
     /// address of a name is a node.
     pub endpoints: Vec<String>,
-    /// If false, a name is one node: the first of its addresses that accepts a connection.
+    /// True if each address of a name is a node. Otherwise a name is one node, at the first address that accepts a
+    /// connection.
     pub expands_names: bool,
     /// Timeout of a read (`lookup`, `cache_state`, `heartbeat`) with all attempts.
     pub read_deadline: Duration,
@@ -22,7 +23,7 @@ pub struct ClientConfig {
     pub attempts_max: u32,
     /// Upper limit of the first random pause between attempts. It doubles with each attempt.
     pub backoff_base: Duration,
-    /// Highest upper limit of a pause.
+    /// Longest pause between attempts.
     pub backoff_max: Duration,
     /// Idle time before a keepalive ping, and timeout of its response.
     pub keepalive: Duration,

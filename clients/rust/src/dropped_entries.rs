@@ -9,6 +9,7 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 /// Compares the entries that a producer has reported with `ReportResponse.entries`.
 #[derive(Debug, Default)]
 pub struct DroppedEntries {
+    /// Number of reported entries that the index lacked in its latest response.
     missing: u64,
     /// Time at which `missing` last grew, unless the producer has reported again since.
     grown_at: Option<Instant>,

@@ -4,6 +4,9 @@ use prefixd_api::call_failure::{ServerPort, describe_error};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The address of a node, and the error of an attempt on that node.
+pub(crate) type NodeFailure = (Arc<str>, Box<tonic::Status>);
+
 /// Error of creating a client, or of a call.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -49,7 +52,7 @@ pub enum Error {
         /// Error of the last attempt.
         status: Box<tonic::Status>,
         /// If the last attempt ended at the deadline: the last other error, and its node.
-        earlier: Option<(Arc<str>, Box<tonic::Status>)>,
+        earlier: Option<NodeFailure>,
     },
     /// A node did not accept a write.
     #[error("{endpoint} did not accept the write: {reason_code}")]
@@ -79,8 +82,8 @@ pub enum EndpointError {
 }
 
 impl Error {
-    /// Returns the error of the last attempt, or the one before if the last attempt ended at the deadline. `None` if no node was called, or
-    /// if it responded.
+    /// Returns the error of the last attempt, or the one before if the last attempt ended at the deadline. `None` if no
+    /// node was called, or if it responded.
     pub fn status(&self) -> Option<&tonic::Status> {
         match self {
             Self::Refused { status, .. } => Some(status),
@@ -99,7 +102,7 @@ fn count_attempts(attempts: u32) -> String {
     format!("{attempts} {}", if attempts == 1 { "attempt" } else { "attempts" })
 }
 
-fn describe_earlier(earlier: Option<&(Arc<str>, Box<tonic::Status>)>) -> String {
+fn describe_earlier(earlier: Option<&NodeFailure>) -> String {
     match earlier {
         Some((endpoint, status)) => format!("; before that {endpoint} {}", describe_error(status, ServerPort::Grpc)),
         None => String::new(),

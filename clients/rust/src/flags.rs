@@ -1,11 +1,11 @@
-//! Flags that say which cluster a command connects to, and how; and what to do if it doesn't answer.
+//! The command-line flags that connect a command to a cluster, and advice for calls that fail.
 
 use crate::{Client, ClientConfig, Error};
 use prefixd_api::call_failure::CallFailure;
 use prefixd_net::{FileError, FlagFile, TlsError, client_config_from_files};
 use std::path::PathBuf;
 use std::time::Duration;
-use tonic::Code;
+use tonic::{Code, Status};
 
 /// Port of a node on this machine.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:9090";
@@ -118,37 +118,44 @@ impl Target {
 
 /// Describes the error of a call, with the next step if there is an obvious one.
 pub fn with_next_step(error: &Error) -> String {
-    format!("{error}{}", next_step(error, "give the tenant's token with --token-file"))
+    describe(error, "give the tenant's token with --token-file")
 }
 
 /// Like [`with_next_step`], for commands that create tenants of their own.
 pub fn with_next_step_for_own_tenants(error: &Error) -> String {
-    format!("{error}{}", next_step(error, "this command needs a --token-file with a token for all tenants (*)"))
+    describe(error, "this command needs a --token-file with a token for all tenants (*)")
 }
 
-fn next_step(error: &Error, about_token: &str) -> String {
-    let (status, earlier) = match error {
-        Error::Refused { status, .. } => (status, None),
-        Error::Exhausted { status, earlier, .. } => (status, earlier.as_ref().map(|(_, status)| status)),
-        _ => return String::new(),
+fn describe(error: &Error, token_advice: &str) -> String {
+    let step = match error {
+        Error::Exhausted { status, earlier: Some((_, earlier)), .. } => {
+            next_step(status, token_advice).or_else(|| next_step(earlier, token_advice))
+        }
+        Error::Refused { status, .. } | Error::Exhausted { status, .. } => next_step(status, token_advice),
+        _ => None,
     };
-    let mut failures = [Some(status), earlier].into_iter().flatten().map(|status| CallFailure::from_status(status));
-    let step = failures.find_map(|failure| match failure {
-        CallFailure::Unreachable(why) if !why.contains("certificate") && !why.contains("corrupt message") => {
+    match step {
+        Some(step) => format!("{error}\n{step}"),
+        None => error.to_string(),
+    }
+}
+
+fn next_step(status: &Status, token_advice: &str) -> Option<String> {
+    let is_tls_failure = |why: &str| why.contains("certificate") || why.contains("corrupt message");
+    match CallFailure::from_status(status) {
+        CallFailure::Unreachable(why) if !is_tls_failure(&why) => {
             Some("Is a node running at this address? `prefixd serve` starts one.".to_owned())
         }
         CallFailure::Answered { code: Code::Unauthenticated | Code::PermissionDenied, .. } => {
-            Some(format!("Tenant tokens are on: {about_token}."))
+            Some(format!("Tenant tokens are on: {token_advice}."))
         }
         _ => None,
-    });
-    step.map(|step| format!("\n{step}")).unwrap_or_default()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tonic::Status;
 
     #[test]
     fn errors_name_the_next_step() {

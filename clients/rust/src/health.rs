@@ -1,4 +1,8 @@
-//! What a client knows of the nodes, for one kind of call. The rules are in `docs/index/client-failover.md`.
+//! The health of the nodes as a client sees it, for one kind of call. The rules are in `docs/index/client-failover.md`.
+//!
+//! - A node is *avoided* after it has failed, was silent or gave a stale answer, until it gives a fresh answer.
+//! - A *probe* is a call that tries an avoided node first, after that node's backoff.
+//! - The *delay* is the time for which a call waits for a silent node before it tries the next node.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -57,18 +61,23 @@ struct NodeState {
     /// Number of backoff periods since the last fresh answer.
     failures: u32,
     failed_at: Option<Instant>,
+    /// End of the current backoff.
     probe_at: Option<Instant>,
     /// Time at which a stale node was last current; `None` for a node without an answer.
     current_at: Option<Instant>,
 }
 
 impl NodeState {
+    fn is_avoided(&self) -> bool {
+        self.failures > 0
+    }
+
     fn is_backing_off(&self, now: Instant) -> bool {
         self.probe_at.is_some_and(|probe_at| now < probe_at)
     }
 
     fn back_off(&mut self, now: Instant) {
-        let backoff = FIRST_BACKOFF.saturating_mul(1 << self.failures.min(20));
+        let backoff = FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(self.failures));
         self.probe_at = Some(now + backoff.min(MAX_BACKOFF));
         self.failures = self.failures.saturating_add(1);
     }
@@ -116,8 +125,9 @@ impl NodeHealth {
             state.nodes.range(state.turn..).chain(state.nodes.range(..state.turn)).map(|(id, _)| *id).collect();
         order.sort_by_key(|&id| {
             let node = state.node(id);
-            (node.failures > 0, Reverse(node.current_at), node.failed_at)
+            (node.is_avoided(), Reverse(node.current_at), node.failed_at)
         });
+        // Writes stay on one node, and other calls take turns.
         state.turn = if self.kind == CallKind::Write { order[0] } else { order[0] + 1 };
         order
     }
@@ -128,12 +138,12 @@ impl NodeHealth {
             return None;
         }
         let mut state = self.lock();
-        let (id, node) = state.nodes.iter_mut().find(|(_, node)| node.failures > 0 && !node.is_backing_off(now))?;
+        let (id, node) = state.nodes.iter_mut().find(|(_, node)| node.is_avoided() && !node.is_backing_off(now))?;
         node.back_off(now);
         Some(*id)
     }
 
-    /// Records that a node has given an answer with this staleness or, with `None`, has failed or is silent.
+    /// Marks a node as avoided. `staleness` is that of the node's answer, or `None` if it has failed or is silent.
     pub(crate) fn avoid(&self, id: usize, now: Instant, staleness: Option<Duration>) {
         let mut state = self.lock();
         let Some(node) = state.nodes.get_mut(&id) else { return };
@@ -151,7 +161,7 @@ impl NodeHealth {
         }
     }
 
-    /// Returns false if a node keeps failing, and is known to be no fresher than another node.
+    /// Returns false if the node `id` keeps failing, and is known to be no fresher than the node `than`.
     pub(crate) fn may_be_fresher(&self, id: usize, than: usize, now: Instant) -> bool {
         let state = self.lock();
         let node = state.node(id);
@@ -164,7 +174,8 @@ impl NodeHealth {
         self.lock().delay
     }
 
-    /// Moves the delay toward twice the duration of a call. One slow call at most doubles it.
+    /// Moves the delay toward twice the duration of a call. One call at most doubles the delay, or lowers it by an
+    /// eighth.
     pub(crate) fn adapt_delay(&self, duration: Duration) {
         let mut state = self.lock();
         let delay = duration.saturating_mul(2).clamp(state.delay * 7 / 8, state.delay * 2);

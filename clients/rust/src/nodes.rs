@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 /// Shortest time between two resolutions of a name while calls succeed.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 const RESOLVE_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(1);
-/// Most nodes of one name.
+/// Maximum number of nodes of one name.
 const MAX_ADDRESSES: usize = 16;
 
 pub(crate) type Stub = InferenceCacheClient<Channel>;
@@ -42,13 +42,18 @@ struct State {
     next_id: usize,
 }
 
-/// State of a configured endpoint.
+/// The nodes of one configured endpoint.
 struct EndpointNodes {
     name: ParsedEndpoint,
     /// The name itself is a node until it has been resolved.
     nodes: Vec<Arc<Node>>,
-    /// Start and task of the latest resolution.
-    resolution: Option<(Instant, JoinHandle<()>)>,
+    /// The latest DNS lookup of the name.
+    resolution: Option<Resolution>,
+}
+
+struct Resolution {
+    started: Instant,
+    task: JoinHandle<()>,
 }
 
 /// A parsed element of [`ClientConfig::endpoints`].
@@ -104,6 +109,14 @@ impl NodeSet {
         })
     }
 
+    pub(crate) fn health(&self, kind: CallKind) -> &NodeHealth {
+        match kind {
+            CallKind::Read => &self.reads,
+            CallKind::Write => &self.writes,
+            CallKind::EngineReport => &self.engine_reports,
+        }
+    }
+
     /// Returns a node, unless its address has been removed.
     pub(crate) fn get(&self, id: usize) -> Option<Arc<Node>> {
         self.lock().nodes().find(|node| node.id == id).cloned()
@@ -113,13 +126,14 @@ impl NodeSet {
         self.lock().nodes().cloned().collect()
     }
 
-    /// Starts to resolve the names that are due. It doesn't wait.
-    pub(crate) fn refresh(self: &Arc<Self>, now: Instant, after_failure: bool) {
-        let interval = if after_failure { RESOLVE_INTERVAL_AFTER_FAILURE } else { RESOLVE_INTERVAL };
+    /// Starts to resolve the names that are due, without waiting. They are due sooner if the current call has already
+    /// made `attempts` without success.
+    pub(crate) fn refresh(self: &Arc<Self>, now: Instant, attempts: u32) {
+        let interval = if attempts > 0 { RESOLVE_INTERVAL_AFTER_FAILURE } else { RESOLVE_INTERVAL };
         let mut state = self.lock();
         for group in &mut state.groups {
             let is_due = match &group.resolution {
-                Some((started, task)) => now >= *started + interval && task.is_finished(),
+                Some(Resolution { started, task }) => now >= *started + interval && task.is_finished(),
                 None => self.config.expands_names && !group.name.is_one_node(),
             };
             if is_due {
@@ -129,7 +143,7 @@ impl NodeSet {
                     Ok(addresses) => nodes.set_addresses(&name.endpoint, addresses),
                     Err(error) => tracing::debug!(endpoint = %name.endpoint, %error, "can't resolve a name"),
                 });
-                group.resolution = Some((now, task));
+                group.resolution = Some(Resolution { started: now, task });
             }
         }
     }

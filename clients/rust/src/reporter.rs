@@ -15,7 +15,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+/// Pause before a failed call is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Timeout of the last report.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Options of [`EngineReporter::add_tokens`].
@@ -162,6 +164,7 @@ impl EngineReporter {
     }
 }
 
+/// The background task of an [`EngineReporter`].
 struct ReportTask {
     client: Client,
     replica_id: String,
@@ -237,6 +240,7 @@ impl ReportTask {
         }
     }
 
+    /// Sends a last report, which says that the engine stops.
     async fn leave(&self) {
         if !self.state.borrow().blocks.is_registered() {
             return;

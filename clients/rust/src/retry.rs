@@ -4,6 +4,9 @@ use prefixd_api::call_failure::CallFailure;
 use std::time::Duration;
 use tonic::{Code, Status};
 
+/// Keeps the factor of the backoff from overflowing.
+const MAX_DOUBLINGS: u32 = 20;
+
 /// Returns true if another attempt may succeed: after UNAVAILABLE, RESOURCE_EXHAUSTED, a timeout, or a failed
 /// connection.
 pub(crate) fn is_retryable(status: &Status) -> bool {
@@ -16,10 +19,11 @@ pub(crate) fn is_retryable(status: &Status) -> bool {
     }
 }
 
-/// Returns the pause after a failed attempt, the first of which is 1. It is `random` (uniform in 0..1) times a limit
-/// that doubles with each attempt.
+/// Returns the pause after a failed attempt. Attempts are numbered from 1. The pause is `random` (uniform in 0..1)
+/// times a limit that starts at `base` and doubles with each attempt, up to `max`.
 pub(crate) fn backoff(attempt: u32, base: Duration, max: Duration, random: f64) -> Duration {
-    let bound = base.saturating_mul(1 << attempt.saturating_sub(1).min(20)).min(max);
+    let doublings = attempt.saturating_sub(1).min(MAX_DOUBLINGS);
+    let bound = base.saturating_mul(1 << doublings).min(max);
     bound.mul_f64(random)
 }
 

@@ -14,7 +14,8 @@ impl Client {
     /// [`Error::Exhausted`] and [`Error::Refused`]. The engine may be registered; repeat the same request.
     pub async fn register(&self, request: RegisterRequest) -> Result<ClientResponse<RegisterResponse>, Error> {
         self.call(CallKind::EngineReport, |node, timeout| {
-            let (mut stub, request) = (node.engine_stub.clone(), self.request_with_timeout(request.clone(), timeout));
+            let mut stub = node.engine_stub.clone();
+            let request = self.request_with_timeout(request.clone(), timeout);
             async move { stub.register(request).await }
         })
         .await
@@ -26,19 +27,21 @@ impl Client {
     /// [`Error::Exhausted`] and [`Error::Refused`]. The changes may have been applied; repeat the same request.
     pub async fn report_changes(&self, request: ReportRequest) -> Result<ClientResponse<ReportResponse>, Error> {
         self.call(CallKind::EngineReport, |node, timeout| {
-            let (mut stub, request) = (node.engine_stub.clone(), self.request_with_timeout(request.clone(), timeout));
+            let mut stub = node.engine_stub.clone();
+            let request = self.request_with_timeout(request.clone(), timeout);
             async move { stub.report(request).await }
         })
         .await
     }
 
-    /// Tells that a registered engine is alive, and its load. It needs no quorum.
+    /// Sends the load of a registered engine, which also shows that the engine is alive. It needs no quorum.
     ///
     /// # Errors
-    /// No node answers.
+    /// [`Error::Exhausted`] and [`Error::Refused`].
     pub async fn heartbeat(&self, request: HeartbeatRequest) -> Result<ClientResponse<HeartbeatResponse>, Error> {
         self.call(CallKind::Read, |node, timeout| {
-            let (mut stub, request) = (node.engine_stub.clone(), self.request_with_timeout(request.clone(), timeout));
+            let mut stub = node.engine_stub.clone();
+            let request = self.request_with_timeout(request.clone(), timeout);
             async move { stub.heartbeat(request).await }
         })
         .await
@@ -54,7 +57,8 @@ impl Client {
     ) -> Result<ClientResponse<FindAncestorsResponse>, Error> {
         // Like a report, the call waits for other nodes, so the short delays of lookups would repeat it needlessly.
         self.call(CallKind::EngineReport, |node, timeout| {
-            let (mut stub, request) = (node.engine_stub.clone(), self.request_with_timeout(request.clone(), timeout));
+            let mut stub = node.engine_stub.clone();
+            let request = self.request_with_timeout(request.clone(), timeout);
             async move { stub.find_ancestors(request).await }
         })
         .await

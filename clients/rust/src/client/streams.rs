@@ -1,4 +1,4 @@
-//! Streams from one node that continue on another one.
+//! Server streams that resume on another node when their connection breaks.
 
 use super::{CallKind, Client, ClientResponse};
 use crate::nodes::Stub;
@@ -18,9 +18,9 @@ pub trait StreamRequest: Clone + Send {
         request: Request<Self>,
         node: Stub,
     ) -> impl Future<Output = Result<Response<Streaming<Self::Message>>, Status>> + Send;
-    /// Notes the headers of a node that has opened the stream.
+    /// Updates the position to resume from, given the response headers.
     fn opened(&mut self, _headers: &MetadataMap) {}
-    /// Notes a message.
+    /// Moves the position to resume from past a message.
     fn received(&mut self, _message: &Self::Message) {}
 }
 
@@ -37,8 +37,11 @@ impl StreamRequest for pb::StreamEventsRequest {
             return;
         }
         let applied = headers.get("x-prefixd-applied-index").and_then(|value| value.to_str().ok()?.parse().ok());
-        if let (0, Some(applied)) = (self.after_log_index, applied) {
-            (self.after_log_index, self.after_log_position) = (applied, u32::MAX);
+        let has_position = self.after_log_index != 0;
+        if !has_position && let Some(applied) = applied {
+            // The stream begins after all events of that log entry.
+            self.after_log_index = applied;
+            self.after_log_position = u32::MAX;
             self.after_cluster_id.clear();
         }
         if self.after_cluster_id.is_empty()
@@ -49,7 +52,8 @@ impl StreamRequest for pb::StreamEventsRequest {
     }
 
     fn received(&mut self, event: &pb::CacheEvent) {
-        (self.after_log_index, self.after_log_position) = (event.log_index, event.log_position);
+        self.after_log_index = event.log_index;
+        self.after_log_position = event.log_position;
         self.after_cluster_id.clone_from(&event.cluster_id);
     }
 }
@@ -69,13 +73,20 @@ pub struct ClientStream<R: StreamRequest> {
     /// `None` after an error.
     current: Option<ClientResponse<Streaming<R::Message>>>,
     opened_at: Instant,
-    /// Time of the first failure since the last message, and the number of failures.
-    failing: Option<(Instant, u32)>,
+    /// The failures since the last message.
+    outage: Option<Outage>,
+}
+
+/// Consecutive failures of a stream.
+#[derive(Clone, Copy)]
+struct Outage {
+    since: Instant,
+    attempts: u32,
 }
 
 impl Client {
-    /// Opens a stream of what is applied to a tenant's prefixes and replicas. Events after the call are received once and in order, also if
-    /// the node that sends them fails. One with `missed_events` says that some were lost.
+    /// Opens a stream of the changes to a tenant's prefixes and replicas. Events after the call are received once and
+    /// in order, also if the node that sends them fails. An event with `missed_events` reports a loss.
     ///
     /// With `send_initial_entries`, the stream begins with the current entries, between events with `listing_started`
     /// and `listing_finished`. A new listing begins if the stream breaks during a listing, and in place of
@@ -90,8 +101,8 @@ impl Client {
         self.stream(request).await
     }
 
-    /// Opens a stream of the metrics of one node. When the connection breaks, it continues with those of another node. To watch a certain
-    /// node, use a client with this node alone.
+    /// Opens a stream of the metrics of one node. When the connection breaks, it continues with those of another node.
+    /// To watch a certain node, use a client with this node alone.
     ///
     /// # Errors
     /// [`Error::Exhausted`] and [`Error::Refused`].
@@ -103,19 +114,20 @@ impl Client {
     }
 
     async fn stream<R: StreamRequest>(&self, request: R) -> Result<ClientStream<R>, Error> {
-        let (client, opened_at) = (self.clone(), Instant::now());
-        let mut stream = ClientStream { client, request, current: None, opened_at, failing: None };
+        let mut stream =
+            ClientStream { client: self.clone(), request, current: None, opened_at: Instant::now(), outage: None };
         stream.open().await?;
         Ok(stream)
     }
 }
 
 impl<R: StreamRequest> ClientStream<R> {
-    /// Waits for the next message. After an error, the next call continues after the last message. A call can be cancelled without losing one.
+    /// Waits for the next message. After an error, the next call continues after the last message. A call can be
+    /// cancelled without losing a message.
     ///
     /// # Errors
-    /// [`Error::Exhausted`] if no node continues the stream before [`ClientConfig::read_deadline`](crate::ClientConfig::read_deadline), and
-    /// [`Error::Refused`].
+    /// [`Error::Exhausted`] if no node continues the stream before
+    /// [`ClientConfig::read_deadline`](crate::ClientConfig::read_deadline), and [`Error::Refused`].
     pub async fn next(&mut self) -> Result<R::Message, Error> {
         loop {
             let current = match &mut self.current {
@@ -124,7 +136,7 @@ impl<R: StreamRequest> ClientStream<R> {
             };
             let status = match current.message.message().await {
                 Ok(Some(message)) => {
-                    self.failing = None;
+                    self.outage = None;
                     self.request.received(&message);
                     return Ok(message);
                 }
@@ -163,14 +175,18 @@ impl<R: StreamRequest> ClientStream<R> {
             inner.reads.avoid(node.id, Instant::now(), None);
         }
         let deadline = inner.config.read_deadline;
-        let earlier = self.failing.filter(|_| self.opened_at.elapsed() < deadline);
-        let (since, failures) = earlier.unwrap_or((Instant::now(), 0));
-        let (attempts, elapsed) = (failures + 1, since.elapsed());
+        // A stream that stayed open for this long had recovered, even if it had no message.
+        let had_recovered = self.opened_at.elapsed() >= deadline;
+        let Outage { since, attempts } = match self.outage {
+            Some(outage) if !had_recovered => Outage { attempts: outage.attempts + 1, ..outage },
+            _ => Outage { since: Instant::now(), attempts: 1 },
+        };
+        let elapsed = since.elapsed();
         if elapsed >= deadline {
-            self.failing = None;
+            self.outage = None;
             return Err(Error::Exhausted { attempts, elapsed, endpoint, status: Box::new(status), earlier: None });
         }
-        self.failing = Some((since, attempts));
+        self.outage = Some(Outage { since, attempts });
         let pause = retry::backoff(attempts, inner.config.backoff_base, inner.config.backoff_max, rand::random());
         tokio::time::sleep(pause).await;
         Ok(())

@@ -1,4 +1,9 @@
 //! The blocks of an engine, and the changes that the cluster lacks. It does no IO and takes the time as an argument.
+//!
+//! - *Changes* are numbered, so that a flush can wait until the cluster has committed a certain change.
+//! - A *period* is an interval of cluster time. A full index first evicts the blocks that were reported in old periods.
+//! - A *round* begins with each period, and whenever the index has dropped entries. A new block is reported together
+//!   with those of its ancestors that weren't reported in this round, so that the index keeps the whole prompt.
 
 use super::BlockOptions;
 use crate::DroppedEntries;
@@ -6,12 +11,13 @@ use prefixd_api::MAX_ID_BYTES;
 use prefixd_api::engine::{RegisterRequest, RegisterResponse, RemovedPrefixes, ReportRequest, ReportResponse};
 use prefixd_api::inferencecache as pb;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time between two reports without changes, which show that the engine is alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Half of the size that a node accepts.
+/// Size of the changes in one report: half of what a node accepts.
 const CHANGES_MAX_BYTES: usize = 128 << 10;
 /// Largest size of a block in a report, without its adapter and hash.
 const BLOCK_OVERHEAD_BYTES: usize = 24;
@@ -20,10 +26,22 @@ const RECENT_PROMPTS: usize = 256;
 /// If the queue exceeds the cache by this many blocks, the whole cache is reported instead.
 const MAX_EXCESS_CHANGES: usize = 100_000;
 
-/// Adapter and hash.
-type Key = (Arc<str>, Arc<[u8]>);
+/// Identifies a block.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Key {
+    adapter: Arc<str>,
+    hash: Arc<[u8]>,
+}
+
+/// A block whose addition or removal isn't reported yet.
+struct QueuedBlock {
+    key: Key,
+    /// Number of the block's first unreported change.
+    change: u64,
+}
 
 struct Block {
+    /// Tokens of the prompt up to the end of this block.
     token_count: u32,
     tier: pb::CacheTier,
     parent: Option<Key>,
@@ -40,10 +58,13 @@ pub(super) struct CachedBlocks {
     model: String,
     replica: pb::RegisteredReplica,
     stats: Option<pb::ReplicaStats>,
+    /// The blocks that the engine has cached.
     held: HashMap<Key, Block>,
-    /// Blocks to report, with the number of the change.
-    queue: VecDeque<(Key, u64)>,
+    /// Blocks to report. A block that isn't in `held` is reported as removed.
+    queue: VecDeque<QueuedBlock>,
+    /// The keys in `queue`.
     queued: HashSet<Key>,
+    /// True if the next report must first clear the replica's entries.
     is_cleared: bool,
     /// Number of the last change. The first is the registration.
     pub last_change: u64,
@@ -51,14 +72,17 @@ pub(super) struct CachedBlocks {
     pub committed_change: u64,
     /// Value of `committed_change` after the report in flight.
     change_in_flight: u64,
-    epoch: u64,
+    /// The cluster's number for the current registration; `None` while the engine isn't registered.
+    epoch: Option<NonZeroU64>,
+    /// Number of the latest report of this registration.
     sequence: u64,
+    /// `None` if a heartbeat is due at once.
     next_heartbeat: Option<Instant>,
     period: u64,
-    /// A round begins with each period and each loss. A new block is reported with its ancestors of earlier rounds.
     round: u64,
     /// Last blocks of the latest prompts.
     recent_ends: VecDeque<Key>,
+    /// True if any block has continued a prompt without naming its parent.
     has_unknown_parents: bool,
     /// Entries of the replica after the report in flight, if that report has emptied the queue.
     expected_entries: Option<u64>,
@@ -81,15 +105,16 @@ impl CachedBlocks {
         }
         let adapter: Arc<str> = options.adapter.into();
         let parent_hash = options.parent.filter(|hash| !hash.is_empty());
-        let mut parent: Option<Key> = parent_hash.map(|hash| (Arc::clone(&adapter), hash.into()));
+        let mut parent: Option<Key> = parent_hash.map(|hash| Key { adapter: Arc::clone(&adapter), hash: hash.into() });
         self.has_unknown_parents |= options.start_tokens > 0 && parent.is_none();
+        // Blocks that continue the latest prompt replace its end.
         if self.recent_ends.back() == parent.as_ref() {
             self.recent_ends.pop_back();
         }
         self.queue_chain(parent.clone());
         let mut token_count = options.start_tokens;
         for hash in hashes {
-            let key: Key = (Arc::clone(&adapter), hash.as_ref().into());
+            let key = Key { adapter: Arc::clone(&adapter), hash: hash.as_ref().into() };
             token_count = token_count.saturating_add(self.replica.block_tokens);
             let added_after = self.held.get(&key).map_or(self.last_change, |block| block.added_after);
             let block = Block { token_count, tier: options.tier, parent, round: self.round, added_after };
@@ -106,7 +131,7 @@ impl CachedBlocks {
     pub fn remove(&mut self, hashes: &[impl AsRef<[u8]>], adapter: &str) {
         let adapter: Arc<str> = adapter.into();
         for hash in hashes {
-            let key: Key = (Arc::clone(&adapter), hash.as_ref().into());
+            let key = Key { adapter: Arc::clone(&adapter), hash: hash.as_ref().into() };
             if self.held.remove(&key).is_some() {
                 self.queue_block(key);
             }
@@ -130,7 +155,7 @@ impl CachedBlocks {
     }
 
     pub fn is_registered(&self) -> bool {
-        self.epoch > 0
+        self.epoch.is_some()
     }
 
     /// Returns the time until a report is due.
@@ -151,8 +176,9 @@ impl CachedBlocks {
         }
     }
 
+    /// Records a registration, after which all blocks must be reported.
     pub fn registered(&mut self, response: &RegisterResponse) {
-        self.epoch = response.epoch;
+        self.epoch = NonZeroU64::new(response.epoch);
         self.period = response.period;
         self.sequence = 0;
         self.next_heartbeat = None;
@@ -160,8 +186,9 @@ impl CachedBlocks {
         self.restart_queue();
     }
 
+    /// Records that the cluster no longer knows the registration.
     pub fn unregistered(&mut self) {
-        self.epoch = 0;
+        self.epoch = None;
     }
 
     /// Returns the next report. It must be repeated unchanged until it is answered.
@@ -179,10 +206,10 @@ impl CachedBlocks {
         let mut removed: BTreeMap<String, Vec<_>> = BTreeMap::new();
         let mut bytes = 0;
         while bytes < CHANGES_MAX_BYTES
-            && let Some((key, _)) = self.queue.pop_front()
+            && let Some(QueuedBlock { key, .. }) = self.queue.pop_front()
         {
             self.queued.remove(&key);
-            let (adapter, hash) = &key;
+            let Key { adapter, hash } = &key;
             bytes += adapter.len() + hash.len() + BLOCK_OVERHEAD_BYTES;
             match self.held.get(&key) {
                 Some(block) => update.prefixes.push(pb::PrefixEntry {
@@ -195,7 +222,7 @@ impl CachedBlocks {
                 None => removed.entry(adapter.to_string()).or_default().push(hash.to_vec().into()),
             }
         }
-        self.change_in_flight = self.queue.front().map_or(self.last_change, |(_, change)| change - 1);
+        self.change_in_flight = self.queue.front().map_or(self.last_change, |next| next.change - 1);
         self.expected_entries = self.queue.is_empty().then_some(self.held.len() as u64);
         if self.next_heartbeat.is_none_or(|at| at <= now) {
             update.stats = self.stats.clone();
@@ -205,7 +232,7 @@ impl CachedBlocks {
         let removed =
             removed.into_iter().map(|(adapter_id, prefix_hashes)| RemovedPrefixes { adapter_id, prefix_hashes });
         ReportRequest {
-            epoch: self.epoch,
+            epoch: self.epoch.map_or(0, NonZeroU64::get),
             sequence: self.sequence,
             cleared: std::mem::take(&mut self.is_cleared),
             removed: removed.collect(),
@@ -216,6 +243,7 @@ impl CachedBlocks {
         }
     }
 
+    /// Records that the cluster has committed the report in flight.
     pub fn accepted(&mut self, response: &ReportResponse, now: Instant) {
         self.committed_change = self.committed_change.max(self.change_in_flight);
         if let (Some(expected), Some(indexed)) = (self.expected_entries, response.entries) {
@@ -223,11 +251,12 @@ impl CachedBlocks {
         }
         if response.period > self.period {
             self.period = response.period;
-            self.start_round(self.queue.iter().map(|(key, _)| key.clone()).collect());
+            self.start_round(self.queue.iter().map(|queued| queued.key.clone()).collect());
         }
     }
 
-    /// Reporting all blocks would make a full index evict the prompts in use, so that is only the last resort.
+    /// Queues the latest prompts again. Only if their blocks can't be traced does it queue all blocks, because that may
+    /// make a full index evict the prompts in use.
     fn repeat_prompts_in_use(&mut self) {
         if self.has_unknown_parents {
             self.start_round(self.held_in_order());
@@ -236,6 +265,7 @@ impl CachedBlocks {
         }
     }
 
+    /// Begins a round, and queues the prompts that end with these blocks.
     fn start_round(&mut self, ends: Vec<Key>) {
         self.round += 1;
         for end in ends {
@@ -258,14 +288,18 @@ impl CachedBlocks {
     fn queue_block(&mut self, key: Key) {
         self.last_change += 1;
         if self.queued.insert(key.clone()) {
-            self.queue.push_back((key, self.last_change));
+            self.queue.push_back(QueuedBlock { key, change: self.last_change });
         }
     }
 
     /// Replaces the queue with all blocks, for an index that has none of them.
     fn restart_queue(&mut self) {
         self.queued = self.held.keys().cloned().collect();
-        self.queue = self.held_in_order().into_iter().map(|key| (key, self.committed_change + 1)).collect();
+        self.queue = self
+            .held_in_order()
+            .into_iter()
+            .map(|key| QueuedBlock { key, change: self.committed_change + 1 })
+            .collect();
     }
 
     /// All blocks, the oldest first, so that a block is reported after its ancestors.

@@ -284,7 +284,10 @@ impl Crate {
             at = self.modules[at].parent?;
             rest = &rest[1..];
         }
-        self.find(at, rest, depth).or(Some(at))
+        // A re-export that leads to no module comes from another crate.
+        let is_reexport = rest.first().is_some_and(|name| self.modules[at].uses.contains_key(name));
+        let found = self.find(at, rest, depth);
+        if is_reexport { found } else { found.or(Some(at)) }
     }
 
     /// The module that defines a path that begins with a name known in module `at`.
@@ -497,6 +500,12 @@ mod tests {
             ("disk.rs", "pub struct Log;"),
             ("simulation.rs", simulation),
         ];
+        assert_eq!(edges(&files), Vec::<String>::new());
+    }
+
+    #[test]
+    fn leaves_out_reexports_of_other_crates() {
+        let files = [("lib.rs", "mod node; pub use other as hashes;"), ("node.rs", "use crate::hashes::chain;")];
         assert_eq!(edges(&files), Vec::<String>::new());
     }
 

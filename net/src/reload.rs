@@ -76,6 +76,17 @@ impl<T: Send + Sync> Reloadable<T> {
     }
 }
 
+/// How often the files of a value have changed.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ReloadCounts {
+    /// The flag of the first file, which names the value in metrics.
+    pub flag: &'static str,
+    /// Changes that replaced the value.
+    pub succeeded: u64,
+    /// Changes that were rejected.
+    pub failed: u64,
+}
+
 /// Type-independent part of a [`Reloadable`], for the reload task and the metrics.
 pub trait Reload: Send + Sync {
     /// Reads the files again and rebuilds the value if they have changed. Blocking.
@@ -89,8 +100,8 @@ pub trait Reload: Send + Sync {
     fn prepare(self: Arc<Self>, files: Vec<FlagFile>) -> Result<Commit, LoadError>;
     /// Returns the reason why the latest content of the files isn't in use.
     fn error(&self) -> Option<LoadError>;
-    /// Returns the flag of the first file, the number of reloads and the number of failed ones.
-    fn counts(&self) -> (&'static str, u64, u64);
+    /// Returns the numbers of reloads since the start.
+    fn counts(&self) -> ReloadCounts;
 }
 
 impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
@@ -141,9 +152,13 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         self.error.lock().clone()
     }
 
-    fn counts(&self) -> (&'static str, u64, u64) {
+    fn counts(&self) -> ReloadCounts {
         let flag = self.files().first().map_or("", |file| file.flag);
-        (flag, self.reloads.load(Ordering::Relaxed), self.failures.load(Ordering::Relaxed))
+        ReloadCounts {
+            flag,
+            succeeded: self.reloads.load(Ordering::Relaxed),
+            failed: self.failures.load(Ordering::Relaxed),
+        }
     }
 }
 
@@ -189,16 +204,20 @@ mod tests {
         assert!(missing.starts_with(&format!("--n-file {}: ", path.display())), "{missing}");
         std::fs::write(&path, "7").unwrap();
         let value = Reloadable::open(vec![file], number).unwrap();
-        for (content, expected, counts) in
+        for (content, expected, (succeeded, failed)) in
             [("7", 7, (0, 0)), ("x", 7, (0, 1)), ("x", 7, (0, 1)), ("8", 8, (1, 1)), ("7", 7, (2, 1))]
         {
             std::fs::write(&path, content).unwrap();
             value.reload();
-            assert_eq!((*value.current(), value.counts()), (expected, ("n-file", counts.0, counts.1)), "{content}");
+            assert_eq!(
+                (*value.current(), value.counts()),
+                (expected, ReloadCounts { flag: "n-file", succeeded, failed }),
+                "{content}"
+            );
         }
         std::fs::remove_file(&path).unwrap();
         value.reload();
         value.reload();
-        assert_eq!((*value.current(), value.counts()), (7, ("n-file", 2, 2)));
+        assert_eq!((*value.current(), value.counts()), (7, ReloadCounts { flag: "n-file", succeeded: 2, failed: 2 }));
     }
 }

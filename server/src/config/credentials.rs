@@ -11,7 +11,7 @@ use crate::finding_codes as codes;
 use crate::time_format::duration;
 use anyhow::anyhow;
 use prefixd_net::certificates::{self, PortCertificates};
-use prefixd_net::reload::{Commit, LoadError, Reload, Reloadable, reload_periodically};
+use prefixd_net::reload::{Commit, LoadError, Reload, ReloadCounts, Reloadable, reload_periodically};
 use prefixd_net::{BoxError, FileContent, FileError, FlagFile};
 use prefixd_proto::finding::{Finding, Severity};
 use std::sync::Arc;
@@ -162,7 +162,7 @@ impl Credentials {
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for (name, port) in self.ports() {
-            let (flag, ..) = port.configs.counts();
+            let flag = port.configs.counts().flag;
             let Some(seconds) = port.seconds_until_expiry() else { continue };
             let fix = "replace the file";
             if seconds > 0 {
@@ -195,8 +195,8 @@ impl Credentials {
         tokio::spawn(reload_periodically(self.reloadables().collect(), self.reload_interval, stopping));
     }
 
-    /// Returns the flag, the number of reloads and the number of failed reloads of each watched value.
-    pub fn reloads(&self) -> Vec<(&'static str, u64, u64)> {
+    /// Returns the numbers of reloads of each watched value.
+    pub fn reloads(&self) -> Vec<ReloadCounts> {
         self.reloadables().filter(|value| !value.files().is_empty()).map(|value| value.counts()).collect()
     }
 

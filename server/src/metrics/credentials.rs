@@ -3,6 +3,7 @@
 use crate::config::credentials::Credentials;
 use crate::metrics::family::{counters, gauge, gauges};
 use crate::metrics::settings::SettingsStatus;
+use prefixd_net::reload::ReloadCounts;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 
@@ -25,9 +26,10 @@ pub(super) fn encode(
     counters(encoder, "prefixd_tls_handshake_failures", "Failed TLS handshakes", failures)?;
 
     let mut reloads = credentials.reloads();
-    reloads.push(("config", settings.reloads, settings.failures));
-    let reloads = reloads.iter().flat_map(|(file, ok, error)| {
-        [("ok", *ok), ("error", *error)].map(|(result, n)| ([("file", *file), ("result", result)], n))
+    reloads.push(ReloadCounts { flag: "config", succeeded: settings.reloads, failed: settings.failures });
+    let reloads = reloads.iter().flat_map(|counts| {
+        [("ok", counts.succeeded), ("error", counts.failed)]
+            .map(|(result, n)| ([("file", counts.flag), ("result", result)], n))
     });
     counters(encoder, "prefixd_file_reloads", "Reloads of changed files by result", reloads)?;
 

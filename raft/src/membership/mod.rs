@@ -29,6 +29,7 @@ pub(crate) mod join_member;
 pub(crate) mod join_rules;
 pub(crate) mod leader_transfer;
 pub(crate) mod member_list;
+mod member_status;
 pub(crate) mod no_leader;
 pub(crate) mod other_cluster;
 pub(crate) mod peer_calls;

@@ -91,7 +91,7 @@ pub(super) struct Plan {
 
 /// The probes of one node.
 #[derive(Debug, Default)]
-struct Peer {
+struct PeerProbes {
     is_probing: bool,
     sent_at: Option<Instant>,
     failures: u32,
@@ -106,7 +106,7 @@ pub(super) struct Rules {
     last_step: Instant,
     last_pause: Duration,
     vote: Option<Vote>,
-    peers: BTreeMap<u64, Peer>,
+    peers: BTreeMap<u64, PeerProbes>,
     /// Elections in which this node has stood since it last knew a leader.
     elections: u32,
     waited_for_disk_at: Option<Instant>,
@@ -184,7 +184,7 @@ impl Rules {
             }
             None => {}
         }
-        if let Some(reason) = self.reason_for_loss(own) {
+        if let Some(reason) = self.leaderless_reason(own) {
             self.timers.leaderless += elapsed;
             self.seek_leader(own, reason, now, &mut plan);
         } else {
@@ -208,19 +208,19 @@ impl Rules {
         self.timers = Timers { jitter: self.timing.election_max.mul_f64(random), ..Timers::default() };
         self.peers.retain(|_, peer| peer.is_probing);
         for peer in self.peers.values_mut() {
-            *peer = Peer { is_probing: true, ..Peer::default() };
+            *peer = PeerProbes { is_probing: true, ..PeerProbes::default() };
         }
     }
 
     /// Extra time that a limit allows for a disk whose log writes take `write_time`.
-    fn allowance(&self, write_time: Duration) -> Duration {
+    fn disk_allowance(&self, write_time: Duration) -> Duration {
         write_time.saturating_mul(ALLOWED_WRITES).min(self.timing.election_max * MAX_ALLOWANCE_TIMEOUTS)
     }
 
     /// True if this node's disk is too slow for an election to finish within openraft's timeout.
     fn delays_timer(&self, own: &Observation, now: Instant) -> bool {
         let timeout = self.timing.election_min + self.timers.jitter;
-        let allowance = self.allowance(own.disk.usual);
+        let allowance = self.disk_allowance(own.disk.usual);
         let has_just_waited = self.waited_for_disk_at.is_some_and(|at| now - at < timeout);
         let is_slow = allowance > self.timing.election_min && self.timers.silent < timeout + allowance;
         (has_just_waited || is_slow) && !own.other_voters().is_empty()
@@ -259,7 +259,7 @@ impl Rules {
     }
 
     /// Returns why this node is leaderless, if it is.
-    fn reason_for_loss(&self, own: &Observation) -> Option<&'static str> {
+    fn leaderless_reason(&self, own: &Observation) -> Option<&'static str> {
         // A leader sends no heartbeats while it purges its log, and the supporters of a candidate must write their votes.
         let mut write_time = own.disk.usual;
         for (answer, _) in self.peers.values().filter_map(|peer| peer.answer) {
@@ -267,7 +267,7 @@ impl Rules {
                 write_time = write_time.max(answer.write_time);
             }
         }
-        let silent = self.timers.silent.saturating_sub(self.allowance(write_time));
+        let silent = self.timers.silent.saturating_sub(self.disk_allowance(write_time));
         let Some(leader) = own.leader else {
             return (silent >= self.timing.heartbeat).then_some("no leader was elected");
         };
@@ -282,7 +282,7 @@ impl Rules {
         if peer.answer.is_some_and(|(answer, _)| !answer.is_leader) {
             return Some("the leader has stepped down");
         }
-        if self.timers.unanswered >= self.timing.election_min + self.allowance(own.disk.usual) {
+        if self.timers.unanswered >= self.timing.election_min + self.disk_allowance(own.disk.usual) {
             return Some("the leader does not answer calls");
         }
         (silent >= self.timing.election_min).then_some("the leader sends no heartbeats")

@@ -3,7 +3,7 @@
 use crate::consensus::instance::Raft;
 use crate::member::Member;
 use crate::membership::change_rules::{
-    Candidate, Change, Decision, LeaderView, MAX_MEMBER_LAG, ResolvedChange, decide_change, fault_tolerance,
+    Change, Decision, FoundNode, LeaderView, MAX_MEMBER_LAG, ResolvedChange, decide_change, fault_tolerance,
 };
 use crate::membership::commit::{self, CommitError};
 use crate::membership::leader_transfer::TransferError;
@@ -88,8 +88,8 @@ impl MembershipState {
         });
         tracing::info!(?request, ?decision, "membership change requested");
         match decision {
-            Decision::Nothing(message) => Ok(ChangeDone { message, changed: false }),
-            Decision::Unknown(why) => Err(ChangeError::Rejected(Status::not_found(why))),
+            Decision::Unchanged(message) => Ok(ChangeDone { message, changed: false }),
+            Decision::UnknownMember(why) => Err(ChangeError::Rejected(Status::not_found(why))),
             Decision::Refuse(why) => Err(ChangeError::Rejected(Status::failed_precondition(why))),
             Decision::Busy => Err(ChangeError::OtherChangeInProgress),
             Decision::TransferLeader(to) => {
@@ -127,11 +127,11 @@ impl MembershipState {
     async fn resolve_change(&self, request: &ChangeRequest) -> ResolvedChange {
         match request.clone() {
             ChangeRequest::Add { name, addr } => {
-                let found = self.ask_candidate(&addr).await;
+                let found = self.find_node(&addr).await;
                 ResolvedChange::Add { name, addr, found }
             }
             ChangeRequest::UpdateAddress { member, addr } => {
-                let found = self.ask_candidate(&addr).await;
+                let found = self.find_node(&addr).await;
                 ResolvedChange::UpdateAddress { member, addr, found }
             }
             ChangeRequest::Remove(member) => ResolvedChange::Remove(member),
@@ -140,11 +140,11 @@ impl MembershipState {
         }
     }
 
-    async fn ask_candidate(&self, addr: &str) -> Result<Candidate, AskError> {
+    async fn find_node(&self, addr: &str) -> Result<FoundNode, AskError> {
         let status = self.context.peer_statuses.ask(addr).await?;
         let feature_max = status.feature_max;
         let answer = peer_answer(status)?;
-        Ok(Candidate { answer, feature_max })
+        Ok(FoundNode { answer, feature_max })
     }
 
     /// Asks all members except this node for their status, in the order of their names. `None`: the member did not answer, or
@@ -182,11 +182,11 @@ impl MembershipState {
             cluster_id: self.context.raft().map_or(0, |(me, _)| me.cluster_id),
             leader: metrics.id,
             members: &current_members(metrics),
-            changing: is_changing(metrics),
+            is_changing: is_changing(metrics),
             heard: &heard_ids(metrics, config.timing.election_max),
             low_on_space: &low_on_space,
             matched: &matched,
-            last_log: metrics.last_log_index.unwrap_or(0),
+            last_log_index: metrics.last_log_index.unwrap_or(0),
             max_lag: MAX_MEMBER_LAG,
             feature_level: self.required_level(),
         })

@@ -22,7 +22,7 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pauses between rounds without progress.
 pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Rounds without a pause between them while each makes progress.
-const ROUNDS_AT_ONCE_MAX: u32 = 8;
+const MAX_IMMEDIATE_ROUNDS: u32 = 8;
 
 /// A disk that belongs to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     pub async fn bootstrap(&self, rng: &mut impl CryptoRng) -> Result<Bootstrapped, BootstrapError> {
         let mut backoff = BACKOFF;
         let mut disk = self.state.watch();
-        let mut rounds_at_once = 0;
+        let mut immediate_rounds = 0;
         loop {
             // Read before the peers are asked: rule 2 of [`crate::membership::bootstrap_decision`].
             let seen = disk.borrow_and_update().clone();
@@ -94,12 +94,12 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                     self.set_waiting("");
                     return Ok(established);
                 }
-                Step::Changed if rounds_at_once < ROUNDS_AT_ONCE_MAX => {
-                    rounds_at_once += 1;
+                Step::Changed if immediate_rounds < MAX_IMMEDIATE_ROUNDS => {
+                    immediate_rounds += 1;
                     backoff.reset();
                 }
                 Step::Changed | Step::Idle => {
-                    rounds_at_once = 0;
+                    immediate_rounds = 0;
                     let pause = pin!(self.net.sleep(backoff.pause(rng.random())));
                     if let Either::Left(_) = select(pin!(disk.changed()), pause).await {
                         backoff.reset();
@@ -151,7 +151,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             }
         }
         let requested = self.peers.iter().filter(|peer| to.contains(&peer.name)).map(async |peer| {
-            match self.in_time(self.net.promise(peer, promise)).await {
+            match self.with_timeout(self.net.promise(peer, promise)).await {
                 Ok(PromiseAnswer::Promised) => None,
                 Ok(PromiseAnswer::Refused { reason, .. }) => Some(format!("{} refuses: {reason}", peer.name)),
                 Err(error) => Some(format!("{}: {error}", peer.name)),
@@ -219,14 +219,14 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     async fn ask_all(&self) -> Answers {
         let others = self.other_nodes();
         let requested = others.iter().map(async |peer| {
-            let answer = self.in_time(self.net.status(peer)).await;
+            let answer = self.with_timeout(self.net.status(peer)).await;
             (peer.name.clone(), answer.and_then(|answer| check_answer(peer, answer)))
         });
         join_all(requested).await.into_iter().collect()
     }
 
     /// Limits the time of a call.
-    pub(super) async fn in_time<T>(&self, call: impl Future<Output = Result<T, AskError>>) -> Result<T, AskError> {
+    pub(super) async fn with_timeout<T>(&self, call: impl Future<Output = Result<T, AskError>>) -> Result<T, AskError> {
         match select(pin!(call), pin!(self.net.sleep(self.call_timeout))).await {
             Either::Left((answer, _)) => answer,
             Either::Right(_) => Err(AskError::TimedOut),

@@ -3,7 +3,7 @@
 
 use crate::member::quorum;
 use crate::membership::peers::AskError;
-use crate::membership::promise::{NAME_BYTES_MAX, Promise};
+use crate::membership::promise::{MAX_NAME_BYTES, Promise};
 
 /// A violation of the [rules](super::change_rules). In all variants, `name` and `addr` are those of the requested member.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +22,7 @@ pub(super) enum Refusal<'a> {
     AmbiguousName { name: &'a str, ids: Vec<u64> },
 
     // Adding a member.
-    #[error("a member needs a name of 1 to {NAME_BYTES_MAX} bytes")]
+    #[error("a member needs a name of 1 to {MAX_NAME_BYTES} bytes")]
     InvalidName,
     #[error(
         "no node answers at {addr}: it {} Start it with an empty disk, `prefixd serve --node-name={name} \

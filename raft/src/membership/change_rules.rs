@@ -23,7 +23,7 @@ pub struct LeaderView<'a> {
     /// The effective members, learners included.
     pub members: &'a [Member],
     /// A membership change is in progress: joint, or not committed.
-    pub changing: bool,
+    pub is_changing: bool,
     /// Members that answered within the longest election timeout, and the leader itself.
     pub heard: &'a [u64],
     /// Members whose disks are low on space: they accept no log entries and can't lead.
@@ -31,7 +31,7 @@ pub struct LeaderView<'a> {
     /// Last log index known to be on the disk of each member.
     pub matched: &'a BTreeMap<u64, u64>,
     /// The leader's last log index.
-    pub last_log: u64,
+    pub last_log_index: u64,
     /// A member that lacks more entries than this is neither promoted nor made the leader.
     pub max_lag: u64,
     pub feature_level: u32,
@@ -39,7 +39,7 @@ pub struct LeaderView<'a> {
 
 /// Status of the node at an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub struct FoundNode {
     pub answer: PeerAnswer,
     /// Highest feature level that the node supports.
     pub feature_max: u32,
@@ -54,7 +54,7 @@ pub enum ResolvedChange {
         /// host:port of its node port.
         addr: String,
         /// The status of the node at `addr`.
-        found: Result<Candidate, AskError>,
+        found: Result<FoundNode, AskError>,
     },
     /// Remove a member.
     Remove(String),
@@ -66,7 +66,7 @@ pub enum ResolvedChange {
         /// host:port of its node port.
         addr: String,
         /// The status of the node at `addr`.
-        found: Result<Candidate, AskError>,
+        found: Result<FoundNode, AskError>,
     },
     /// Transfer leadership to a voter, or to the one that has most of the log.
     TransferLeader(Option<String>),
@@ -76,13 +76,13 @@ pub enum ResolvedChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// Nothing has to be changed.
-    Nothing(String),
+    Unchanged(String),
     /// Commit this change.
     Commit(Change),
     /// Transfer leadership to this voter. Requests other than a transfer then go to the new leader.
     TransferLeader(u64),
     /// There is no such member.
-    Unknown(String),
+    UnknownMember(String),
     /// Rejected.
     Refuse(String),
     /// Not possible now: another change is in progress.
@@ -108,17 +108,17 @@ pub enum Change {
 pub fn decide_change(view: &LeaderView<'_>, request: &ResolvedChange) -> Decision {
     let decision = match view.decide(request) {
         Ok(decision) => decision,
-        Err(refusal @ Refusal::UnknownMember { .. }) => Decision::Unknown(refusal.to_string()),
+        Err(refusal @ Refusal::UnknownMember { .. }) => Decision::UnknownMember(refusal.to_string()),
         Err(refusal) => Decision::Refuse(refusal.to_string()),
     };
     let needs_stable_membership = match &decision {
         Decision::Commit(_) => true,
         // These answers confirm that the request is fulfilled, but an uncommitted change can still be undone.
-        Decision::Nothing(_) => !matches!(request, ResolvedChange::TransferLeader(_)),
-        Decision::Unknown(_) => matches!(request, ResolvedChange::Remove(_)),
+        Decision::Unchanged(_) => !matches!(request, ResolvedChange::TransferLeader(_)),
+        Decision::UnknownMember(_) => matches!(request, ResolvedChange::Remove(_)),
         Decision::TransferLeader(_) | Decision::Refuse(_) | Decision::Busy => false,
     };
-    if view.changing && needs_stable_membership {
+    if view.is_changing && needs_stable_membership {
         return Decision::Busy;
     }
     decision
@@ -162,7 +162,7 @@ impl<'a> LeaderView<'a> {
         &self,
         name: &'a str,
         addr: &'a str,
-        found: &'a Result<Candidate, AskError>,
+        found: &'a Result<FoundNode, AskError>,
     ) -> Result<Decision, Refusal<'a>> {
         if !is_valid_name(name) {
             return Err(Refusal::InvalidName);
@@ -175,7 +175,7 @@ impl<'a> LeaderView<'a> {
                 return Err(Refusal::DiskTaken { name, addr, id, owner: &member.name });
             }
             let role = if member.voter { "voter" } else { "learner" };
-            return Ok(Decision::Nothing(format!("{name} is a {role} already")));
+            return Ok(Decision::Unchanged(format!("{name} is a {role} already")));
         }
         if let Some(owner) = self.members.iter().find(|member| member.name == name) {
             return Err(Refusal::NameTaken { name, id: owner.node_id });
@@ -232,7 +232,7 @@ impl<'a> LeaderView<'a> {
     fn promote(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.voter {
-            return Ok(Decision::Nothing(format!("{name} is a voter already")));
+            return Ok(Decision::Unchanged(format!("{name} is a voter already")));
         }
         self.check_caught_up(member)?;
         let old_disks = self.members.iter().filter(|other| other.name == *name && other.node_id != member.node_id);
@@ -247,11 +247,11 @@ impl<'a> LeaderView<'a> {
         &self,
         member: &'a Member,
         addr: &'a str,
-        found: &'a Result<Candidate, AskError>,
+        found: &'a Result<FoundNode, AskError>,
     ) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.addr == addr {
-            return Ok(Decision::Nothing(format!("{name} has the address {addr} already")));
+            return Ok(Decision::Unchanged(format!("{name} has the address {addr} already")));
         }
         if member.addr.is_empty() {
             return Err(Refusal::AddressFromPeerList { name });
@@ -270,7 +270,7 @@ impl<'a> LeaderView<'a> {
     fn transfer_to(&self, member: &'a Member) -> Result<Decision, Refusal<'a>> {
         let name = &member.name;
         if member.node_id == self.leader {
-            return Ok(Decision::Nothing(format!("{name} leads already")));
+            return Ok(Decision::Unchanged(format!("{name} leads already")));
         }
         if !member.voter {
             return Err(Refusal::NotVoter { name });
@@ -306,7 +306,7 @@ impl<'a> LeaderView<'a> {
             return Err(Refusal::LowOnSpace { name });
         }
         let matched = self.matched.get(&member.node_id).copied().unwrap_or(0);
-        let lag = self.last_log.saturating_sub(matched);
+        let lag = self.last_log_index.saturating_sub(matched);
         if member.node_id != self.leader && lag > self.max_lag {
             return Err(Refusal::Lagging { name, lag, max_lag: self.max_lag });
         }

@@ -16,10 +16,10 @@ impl MembershipState {
     }
 
     /// Raises the feature level if every member reads a higher one, with `propose`. Must be called periodically on the leader.
-    /// `held_back` remembers the last logged reason why the level stays.
+    /// `logged_blocker` remembers the last logged reason why the level stays.
     pub(crate) async fn raise_feature_level(
         &self,
-        held_back: &mut Option<UpgradeBlocked>,
+        logged_blocker: &mut Option<UpgradeBlocked>,
         propose: impl AsyncFnOnce(Command) -> bool,
     ) {
         let meta = self.context.state.published.summary().meta;
@@ -49,9 +49,9 @@ impl MembershipState {
                 }
                 propose(Command::ClusterMeta(ClusterMeta { feature_level: level, ..meta })).await;
             }
-            Err(blocked) if held_back.as_ref() != Some(&blocked) => {
+            Err(blocked) if logged_blocker.as_ref() != Some(&blocked) => {
                 tracing::warn!("{blocked}");
-                *held_back = Some(blocked);
+                *logged_blocker = Some(blocked);
             }
             Err(_) => {}
         }

@@ -65,10 +65,10 @@ impl MembershipState {
             leader: me.node_id,
             peer_names: &peer_names,
             members: &members,
-            changing: is_changing(&metrics),
+            is_changing: is_changing(&metrics),
             heard: &heard_ids(&metrics, config.timing.election_max),
             matched: matched(&metrics, request.node_id),
-            last_log: metrics.last_log_index.unwrap_or(0),
+            last_log_index: metrics.last_log_index.unwrap_or(0),
             max_lag: MAX_MEMBER_LAG,
         };
         match next_join_step(&view, &request) {
@@ -191,7 +191,7 @@ where
             commit::add_learner(&raft, joiner.node_id, node).await?;
             Ok(JoinAnswer::Learner)
         }
-        JoinChange::Swap { remove, add } => {
+        JoinChange::Promote { remove, add } => {
             let added = format!("{add:016x}");
             if remove.is_empty() {
                 tracing::info!(name = joiner.name, added, "a learner has caught up and becomes a voter");

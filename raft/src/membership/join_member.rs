@@ -8,7 +8,7 @@ use crate::membership::peers::{AskError, JoinAnswer, JoinRequest, Peers};
 use rand::{Rng, RngExt};
 
 /// Redirects to another leader that one attempt follows.
-const REDIRECTS_MAX: usize = 3;
+const MAX_REDIRECTS: usize = 3;
 
 /// A join request that a peer didn't answer.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +73,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         promotion: bool,
         via: Vec<Peer>,
     ) -> Result<JoinAnswer, NoPeerAnswered> {
-        let ask = JoinRequest {
+        let request = JoinRequest {
             node_id: self.state.state().node_id,
             name: self.identity.name.clone(),
             addr: self.addr.clone(),
@@ -84,7 +84,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         let mut errors = Vec::new();
         let mut has_no_leader = false;
         for first in via {
-            match self.follow(first, &ask).await {
+            match self.ask_with_redirects(first, &request).await {
                 Ok(JoinAnswer::NotLeader { .. }) => has_no_leader = true,
                 Ok(answer) => return Ok(answer),
                 Err(error) => errors.push(error),
@@ -96,10 +96,10 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         Err(NoPeerAnswered(errors))
     }
 
-    async fn follow(&self, first: Peer, ask: &JoinRequest) -> Result<JoinAnswer, FailedCall> {
+    async fn ask_with_redirects(&self, first: Peer, request: &JoinRequest) -> Result<JoinAnswer, FailedCall> {
         let mut peer = first;
-        for _ in 0..=REDIRECTS_MAX {
-            let answer = self.in_time(self.net.join(&peer, ask)).await;
+        for _ in 0..=MAX_REDIRECTS {
+            let answer = self.with_timeout(self.net.join(&peer, request)).await;
             match answer.map_err(|source| FailedCall { peer: peer.name.clone(), source })? {
                 JoinAnswer::NotLeader { leader: Some(leader) } if leader.name != peer.name => {
                     peer = self.peer_of(leader);

@@ -6,7 +6,7 @@
 
 use crate::member::{Member, quorum};
 use crate::membership::peers::JoinRequest;
-use crate::membership::promise::NAME_BYTES_MAX;
+use crate::membership::promise::MAX_NAME_BYTES;
 
 /// The leader's view of the cluster.
 #[derive(Clone, Debug)]
@@ -19,13 +19,13 @@ pub struct JoinView<'a> {
     /// The effective members, learners included.
     pub members: &'a [Member],
     /// A membership change is in progress: joint, or not committed.
-    pub changing: bool,
+    pub is_changing: bool,
     /// Members that answered the leader within the longest election timeout.
     pub heard: &'a [u64],
     /// Last log index known to be on the joining node's disk.
     pub matched: Option<u64>,
     /// The leader's last log index.
-    pub last_log: u64,
+    pub last_log_index: u64,
     /// A node that lacks more entries than this is not promoted.
     pub max_lag: u64,
 }
@@ -51,7 +51,7 @@ pub enum JoinChange {
     /// Remove lost disks of the same name that are learners, and add the node as a learner.
     AddLearner { replace: Vec<u64> },
     /// Make the node a voter and remove other disks of its name, in one joint change.
-    Swap { remove: Vec<u64>, add: u64 },
+    Promote { remove: Vec<u64>, add: u64 },
 }
 
 /// Decides on the next step for `joiner`.
@@ -59,32 +59,32 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
     if let Some(reason) = rejection_reason(view, joiner) {
         return JoinStep::Refuse(reason);
     }
-    if view.changing {
+    if view.is_changing {
         return JoinStep::Busy("another change of the membership is in progress".into());
     }
-    let mine = view.members.iter().find(|member| member.node_id == joiner.node_id);
-    if mine.is_some_and(|member| member.voter) {
+    let as_member = view.members.iter().find(|member| member.node_id == joiner.node_id);
+    if as_member.is_some_and(|member| member.voter) {
         return JoinStep::AlreadyVoter;
     }
-    if mine.is_none()
-        && let Some(step) = unexpected_name(view, joiner)
+    if as_member.is_none()
+        && let Some(step) = step_for_new_name(view, joiner)
     {
         return step;
     }
-    let namesakes: Vec<&Member> =
+    let old_disks: Vec<&Member> =
         view.members.iter().filter(|member| member.name == joiner.name && member.node_id != joiner.node_id).collect();
-    if let Some(alive) = namesakes.iter().find(|member| view.heard.contains(&member.node_id)) {
+    if let Some(alive) = old_disks.iter().find(|member| view.heard.contains(&member.node_id)) {
         let (name, id) = (&joiner.name, alive.node_id);
         return JoinStep::Busy(format!("the name {name} is held by the disk {id:016x}, which is still active"));
     }
-    let others = namesakes.iter().map(|member| member.node_id);
-    if mine.is_none() {
-        let learners = namesakes.iter().filter(|member| !member.voter);
+    let others = old_disks.iter().map(|member| member.node_id);
+    if as_member.is_none() {
+        let learners = old_disks.iter().filter(|member| !member.voter);
         return JoinStep::Commit(JoinChange::AddLearner { replace: learners.map(|member| member.node_id).collect() });
     }
     match view.matched {
-        Some(matched) if view.last_log.saturating_sub(matched) <= view.max_lag => {
-            JoinStep::Commit(JoinChange::Swap { remove: others.collect(), add: joiner.node_id })
+        Some(matched) if view.last_log_index.saturating_sub(matched) <= view.max_lag => {
+            JoinStep::Commit(JoinChange::Promote { remove: others.collect(), add: joiner.node_id })
         }
         _ => JoinStep::WaitCatchUp,
     }
@@ -105,8 +105,8 @@ fn rejection_reason(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<String>
     if *cluster_id != view.cluster_id {
         return Some(format!("this is cluster {:032x}, not {cluster_id:032x}", view.cluster_id));
     }
-    if *node_id == 0 || name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Some(format!("a member needs an id and a name of 1 to {NAME_BYTES_MAX} bytes"));
+    if *node_id == 0 || name.is_empty() || name.len() > MAX_NAME_BYTES {
+        return Some(format!("a member needs an id and a name of 1 to {MAX_NAME_BYTES} bytes"));
     }
     if let Some(other) = view.members.iter().find(|member| member.node_id == *node_id && member.name != *name) {
         return Some(format!("the disk {node_id:016x} is the member {}, not {name}", other.name));
@@ -120,12 +120,12 @@ fn rejection_reason(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<String>
 }
 
 /// Answer to a node whose name no member has.
-fn unexpected_name(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<JoinStep> {
+fn step_for_new_name(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<JoinStep> {
     let JoinRequest { node_id, name, addr, .. } = joiner;
     if view.members.iter().any(|member| member.name == *name) {
         return None;
     }
-    if joiner.promotion && !hears_quorum(view) {
+    if joiner.promotion && !has_quorum(view) {
         // Another node may lead by now, and have added this one.
         return Some(JoinStep::Busy("the leader has no contact with a quorum of the voters".into()));
     }
@@ -145,7 +145,7 @@ fn unexpected_name(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<JoinStep
     })
 }
 
-fn hears_quorum(view: &JoinView<'_>) -> bool {
+fn has_quorum(view: &JoinView<'_>) -> bool {
     let voters = || view.members.iter().filter(|member| member.voter);
     voters().filter(|voter| view.heard.contains(&voter.node_id)).count() >= quorum(voters().count())
 }

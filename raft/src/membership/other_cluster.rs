@@ -4,17 +4,17 @@
 //! accept writes that the other doesn't know.
 
 use crate::finding_codes as codes;
-use crate::membership::removal::PeerReport;
+use crate::membership::removal::PeerView;
 use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeMap;
 
 /// Returns why this member of `cluster_id` must not serve: more of the nodes in --peers form another cluster, which has a leader,
-/// than belong to its own. `reports`: statuses of the other nodes in --peers.
-pub fn detect_other_cluster(cluster_id: u128, reports: &[PeerReport]) -> Option<String> {
-    let mut clusters: BTreeMap<u128, Vec<&PeerReport>> = BTreeMap::new();
-    for report in reports {
-        if let Some(id) = report.cluster_id {
-            clusters.entry(id).or_default().push(report);
+/// than belong to its own. `views`: statuses of the other nodes in --peers.
+pub fn detect_other_cluster(cluster_id: u128, views: &[PeerView]) -> Option<String> {
+    let mut clusters: BTreeMap<u128, Vec<&PeerView>> = BTreeMap::new();
+    for view in views {
+        if let Some(id) = view.cluster_id {
+            clusters.entry(id).or_default().push(view);
         }
     }
     let own = 1 + clusters.remove(&cluster_id).map_or(0, |peers| peers.len());
@@ -32,9 +32,9 @@ pub fn detect_other_cluster(cluster_id: u128, reports: &[PeerReport]) -> Option<
 }
 
 /// Returns a finding if any node in --peers belongs to another cluster, as after a restore on every node.
-pub fn split_finding(cluster_id: u128, reports: &[PeerReport]) -> Option<Finding> {
-    let others = reports.iter().filter(|report| report.cluster_id.is_some_and(|id| id != cluster_id));
-    let names: Vec<&str> = others.map(|report| report.name.as_str()).collect();
+pub fn split_finding(cluster_id: u128, views: &[PeerView]) -> Option<Finding> {
+    let others = views.iter().filter(|view| view.cluster_id.is_some_and(|id| id != cluster_id));
+    let names: Vec<&str> = others.map(|view| view.name.as_str()).collect();
     if names.is_empty() {
         return None;
     }
@@ -51,31 +51,31 @@ pub fn split_finding(cluster_id: u128, reports: &[PeerReport]) -> Option<Finding
 mod tests {
     use super::*;
 
-    /// One report for each word: a name, the digit of a cluster, and `*` if it knows a leader.
-    fn reports(text: &str) -> Vec<PeerReport> {
-        let report = |word: &str| PeerReport {
+    /// One view for each word: a name, the digit of a cluster, and `*` if it knows a leader.
+    fn views(text: &str) -> Vec<PeerView> {
+        let view = |word: &str| PeerView {
             name: word[..1].into(),
             node_id: 0,
             cluster_id: word.get(1..2).and_then(|digit| digit.parse().ok()),
             leader: word.ends_with('*').then_some(1),
             members: Vec::new(),
         };
-        text.split_whitespace().map(report).collect()
+        text.split_whitespace().map(view).collect()
     }
 
     #[test]
     fn warns_of_every_peer_in_another_cluster() {
-        assert_eq!(split_finding(7, &reports("b c7*")), None);
-        assert!(split_finding(7, &reports("b8* c9* d7")).is_some_and(|found| found.fix.contains("stop b and c,")));
+        assert_eq!(split_finding(7, &views("b c7*")), None);
+        assert!(split_finding(7, &views("b8* c9* d7")).is_some_and(|found| found.fix.contains("stop b and c,")));
     }
 
     #[test]
     fn serves_unless_more_peers_form_another_cluster() {
         for text in ["", "b", "b7* c7*", "b8* c7", "b8*", "b8 c8", "b8* c9*", "b8* c8* d7 e7"] {
-            assert_eq!(detect_other_cluster(7, &reports(text)), None, "{text}");
+            assert_eq!(detect_other_cluster(7, &views(text)), None, "{text}");
         }
         for text in ["b8* c8*", "b8* c8", "b8* c8* d8 e7", "b8* c8* d9"] {
-            let reason = detect_other_cluster(7, &reports(text)).unwrap_or_default();
+            let reason = detect_other_cluster(7, &views(text)).unwrap_or_default();
             assert!(reason.starts_with("b and c") && reason.contains("--bootstrap=never"), "{text}: {reason}");
         }
     }

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 /// Maximum number of initial members.
-pub const FOUNDERS_MAX: usize = 64;
+pub const MAX_FOUNDERS: usize = 64;
 /// Maximum length of a member name in bytes.
-pub const NAME_BYTES_MAX: usize = 255;
+pub const MAX_NAME_BYTES: usize = 255;
 
 /// Promise to create this cluster with these disks and no others. Always valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,9 +27,9 @@ pub(crate) enum InvalidPromise {
     ClusterId(#[from] InvalidClusterId),
     #[error("a founding list with cluster id 0")]
     ZeroClusterId,
-    #[error("a founding list of {0} members; 1 to {FOUNDERS_MAX} are allowed")]
+    #[error("a founding list of {0} members; 1 to {MAX_FOUNDERS} are allowed")]
     MemberCount(usize),
-    #[error("a founding list with a name of {0} bytes; 1 to {NAME_BYTES_MAX} are allowed")]
+    #[error("a founding list with a name of {0} bytes; 1 to {MAX_NAME_BYTES} are allowed")]
     NameLength(usize),
     #[error("a founding list that is not sorted by name: {name:?} before {next:?}")]
     Unsorted { name: String, next: String },
@@ -41,7 +41,7 @@ pub(crate) enum InvalidPromise {
 
 /// Returns true if a member may have this name.
 pub fn is_valid_name(name: &str) -> bool {
-    (1..=NAME_BYTES_MAX).contains(&name.len())
+    (1..=MAX_NAME_BYTES).contains(&name.len())
 }
 
 impl Promise {
@@ -50,7 +50,7 @@ impl Promise {
         if cluster_id == 0 {
             return Err(InvalidPromise::ZeroClusterId);
         }
-        if members.is_empty() || members.len() > FOUNDERS_MAX {
+        if members.is_empty() || members.len() > MAX_FOUNDERS {
             return Err(InvalidPromise::MemberCount(members.len()));
         }
         if let Some((name, _)) = members.iter().find(|(name, _)| !is_valid_name(name)) {
@@ -123,7 +123,7 @@ mod tests {
         let good = list(&[("a", 3), ("b", 1)]).unwrap();
         assert_eq!(good.names().collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!((good.node_id_of("b"), good.node_id_of("c")), (Some(1), None));
-        let long = "x".repeat(NAME_BYTES_MAX + 1);
+        let long = "x".repeat(MAX_NAME_BYTES + 1);
         let bad = [
             (vec![], "0 members"),
             (vec![("b", 1), ("a", 2)], "not sorted"),
@@ -138,7 +138,7 @@ mod tests {
             assert!(error.contains(expected), "{members:?}: {error}");
         }
         assert!(Promise::new(0, vec![("a".into(), 1)]).is_err());
-        let many = (0..=FOUNDERS_MAX as u64).map(|id| (format!("n{id:03}"), id + 1)).collect();
+        let many = (0..=MAX_FOUNDERS as u64).map(|id| (format!("n{id:03}"), id + 1)).collect();
         assert!(Promise::new(1, many).is_err());
     }
 }

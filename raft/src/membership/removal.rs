@@ -7,7 +7,7 @@ use crate::member::Member;
 
 /// Status of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerReport {
+pub struct PeerView {
     pub name: String,
     /// Id of its disk.
     pub node_id: u64,
@@ -19,10 +19,10 @@ pub struct PeerReport {
     pub members: Vec<Member>,
 }
 
-/// Returns why the disk `node_id` of the node `name` is no longer a member of `cluster_id`, if the reports show that.
+/// Returns why the disk `node_id` of the node `name` is no longer a member of `cluster_id`, if the views show that.
 /// For a node without contact to a leader.
-pub fn detect_removal(name: &str, cluster_id: u128, node_id: u64, seen: &[PeerReport]) -> Option<String> {
-    let leader = seen.iter().find(|peer| {
+pub fn detect_removal(name: &str, cluster_id: u128, node_id: u64, views: &[PeerView]) -> Option<String> {
+    let leader = views.iter().find(|peer| {
         peer.cluster_id == Some(cluster_id) && peer.leader == Some(peer.node_id) && !peer.members.is_empty()
     });
     if let Some(leader) = leader {
@@ -34,11 +34,11 @@ pub fn detect_removal(name: &str, cluster_id: u128, node_id: u64, seen: &[PeerRe
             )
         });
     }
-    if seen.iter().any(|peer| peer.cluster_id == Some(cluster_id)) {
+    if views.iter().any(|peer| peer.cluster_id == Some(cluster_id)) {
         return None;
     }
     let foreign: Vec<String> =
-        seen.iter().filter_map(|peer| Some(format!("{} belongs to {:032x}", peer.name, peer.cluster_id?))).collect();
+        views.iter().filter_map(|peer| Some(format!("{} belongs to {:032x}", peer.name, peer.cluster_id?))).collect();
     (!foreign.is_empty()).then(|| {
         format!(
             "this disk belongs to cluster {cluster_id:032x}, but of its peers {}: that cluster was recovered or restored \
@@ -56,7 +56,7 @@ mod tests {
     const MINE: u128 = 7;
 
     /// `b`: no cluster. `b7`: member of 7 without a leader. `b7*`: leads 7 with this disk. `b7-`: leads 7 without it.
-    fn seen(text: &str) -> Vec<PeerReport> {
+    fn views(text: &str) -> Vec<PeerView> {
         let one = |word: &str| {
             let name = word.get(..1).unwrap_or_default().to_owned();
             let node_id = u64::from(name.as_bytes()[0] - b'a') + 1;
@@ -64,13 +64,13 @@ mod tests {
             let member = |node_id| Member { node_id, name: String::new(), addr: String::new(), voter: true };
             let leads = word.ends_with('*') || word.ends_with('-');
             let members = if word.ends_with('*') { vec![member(1), member(node_id)] } else { vec![member(node_id)] };
-            PeerReport { name, node_id, cluster_id, leader: leads.then_some(node_id), members }
+            PeerView { name, node_id, cluster_id, leader: leads.then_some(node_id), members }
         };
         text.split_whitespace().map(one).collect()
     }
 
     #[test]
-    fn detects_removal_from_peer_reports() {
+    fn detects_removal_from_peer_views() {
         let rows = [
             ("", None),
             ("b", None),
@@ -87,7 +87,7 @@ mod tests {
             ),
         ];
         for (text, expected) in rows {
-            let found = detect_removal("a", MINE, 1, &seen(text));
+            let found = detect_removal("a", MINE, 1, &views(text));
             match (&found, expected) {
                 (None, None) => {}
                 (Some(said), Some(part)) => assert!(said.contains(part), "{text}: {said}"),

@@ -1,7 +1,7 @@
 //! Detects that this node was removed from its cluster while it had no contact with a leader.
 
 use crate::membership::other_cluster::detect_other_cluster;
-use crate::membership::removal::{PeerReport, detect_removal};
+use crate::membership::removal::{PeerView, detect_removal};
 use crate::membership::state::MembershipState;
 use crate::runtime::Ticker;
 use crate::types::{cluster_id_from_wire, member_from_wire};
@@ -19,7 +19,7 @@ impl MembershipState {
         let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
         while ticker.tick().await {
             let Some((me, _)) = context.raft() else { continue };
-            if let Some(reason) = detect_other_cluster(me.cluster_id, &self.listed_peer_reports()) {
+            if let Some(reason) = detect_other_cluster(me.cluster_id, &self.listed_peer_views()) {
                 self.set_removed(Some(reason));
                 continue;
             }
@@ -33,9 +33,9 @@ impl MembershipState {
                     self.set_removed(None);
                 }
             } else {
-                let reports = self.peer_reports();
-                if !reports.is_empty() {
-                    self.set_removed(detect_removal(&context.config.node_name, me.cluster_id, me.node_id, &reports));
+                let views = self.peer_views();
+                if !views.is_empty() {
+                    self.set_removed(detect_removal(&context.config.node_name, me.cluster_id, me.node_id, &views));
                 }
             }
         }
@@ -60,15 +60,15 @@ impl MembershipState {
     }
 
     /// Recent statuses of all peers.
-    fn peer_reports(&self) -> Vec<PeerReport> {
-        self.reports(self.context.peer_addrs())
+    fn peer_views(&self) -> Vec<PeerView> {
+        self.views(self.context.peer_addrs())
     }
 
     /// Recent statuses of the other nodes in --peers.
-    pub(crate) fn listed_peer_reports(&self) -> Vec<PeerReport> {
+    pub(crate) fn listed_peer_views(&self) -> Vec<PeerView> {
         let config = &self.context.config;
         let others = config.peers.iter().filter(|peer| peer.name != config.node_name);
-        self.reports(others.map(|peer| (peer.name.clone(), peer.addr.clone())))
+        self.views(others.map(|peer| (peer.name.clone(), peer.addr.clone())))
     }
 
     /// True if a peer of the same cluster answers this node and has contact with a leader.
@@ -81,10 +81,10 @@ impl MembershipState {
         })
     }
 
-    fn reports(&self, addrs: impl IntoIterator<Item = (String, String)>) -> Vec<PeerReport> {
-        let reports = addrs.into_iter().filter_map(|(name, addr)| {
+    fn views(&self, addrs: impl IntoIterator<Item = (String, String)>) -> Vec<PeerView> {
+        let views = addrs.into_iter().filter_map(|(name, addr)| {
             let status = self.context.peer_statuses.recent(&addr)?.status;
-            Some(PeerReport {
+            Some(PeerView {
                 name,
                 node_id: status.node_id,
                 cluster_id: cluster_id_from_wire(&status.cluster_id).ok(),
@@ -92,6 +92,6 @@ impl MembershipState {
                 members: status.members.iter().cloned().map(member_from_wire).collect(),
             })
         });
-        reports.collect()
+        views.collect()
     }
 }

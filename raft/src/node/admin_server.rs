@@ -155,7 +155,7 @@ impl Node {
     fn findings(&self, cluster_id: Option<u128>) -> Vec<Finding> {
         let mut findings = Vec::from_iter(index_cap::finding(&self.inner.context));
         if let Some(cluster_id) = cluster_id {
-            findings.extend(split_finding(cluster_id, &self.inner.membership.listed_peer_reports()));
+            findings.extend(split_finding(cluster_id, &self.inner.membership.listed_peer_views()));
         }
         if let Some(source) = self.inner.findings.get() {
             findings.extend(source());

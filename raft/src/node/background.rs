@@ -81,7 +81,7 @@ async fn run_leader_tasks(inner: Arc<Inner>) {
     let mut next_membership_check = Instant::now();
     let mut swept_membership = None;
     let mut warned: Option<ClusterMeta> = None;
-    let mut held_back = None;
+    let mut logged_blocker = None;
     let mut silence = SilenceDetector::new();
     while ticker.tick().await {
         let silent_engines = silence.check(context);
@@ -128,12 +128,12 @@ async fn run_leader_tasks(inner: Arc<Inner>) {
         }
         if now >= next_membership_check {
             // A new cluster gets its feature level at once.
-            let is_new = level < context.config.feature_max && held_back.is_none();
+            let is_new = level < context.config.feature_max && logged_blocker.is_none();
             next_membership_check = now + if is_new { TICK } else { MEMBERSHIP_INTERVAL };
             membership.finish_change().await;
             membership.remove_stale_learners().await;
             let propose = async |command| write.propose_in_background(command).await;
-            membership.raise_feature_level(&mut held_back, propose).await;
+            membership.raise_feature_level(&mut logged_blocker, propose).await;
             membership.record_missing_addresses().await;
         }
         if now >= next_audit {

@@ -69,7 +69,7 @@ async fn run_as_member(
         let finished = tokio::task::spawn_blocking(move || state.finish_bootstrap()).await;
         finished?.map_err(BootstrapError::Disk)?;
     }
-    let mut must_ask = bootstrapped.join;
+    let mut must_ask = bootstrapped.is_learner;
     // Before Raft runs, its metrics have no members, and each voter would look like a node that must join. A failure is
     // reported elsewhere.
     let _running = raft.with_raft_state(|_| ()).await;

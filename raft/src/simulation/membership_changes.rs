@@ -3,7 +3,7 @@
 
 use crate::entry_codec::FEATURE_MAX;
 use crate::membership::admin_changes;
-use crate::membership::change_rules::{Candidate, Decision, LeaderView, ResolvedChange, decide_change};
+use crate::membership::change_rules::{Decision, FoundNode, LeaderView, ResolvedChange, decide_change};
 use crate::membership::commit::CommitError;
 use crate::membership::join_leader;
 use crate::membership::join_rules::{JoinChange, JoinStep, JoinView, next_join_step};
@@ -63,19 +63,19 @@ impl Node {
                 cluster_id: self.cluster_id,
                 leader: self.id,
                 members: &members,
-                changing: is_changing(&metrics),
+                is_changing: is_changing(&metrics),
                 heard: &heard,
                 low_on_space: &[],
                 matched: &matched,
-                last_log: metrics.last_log_index.unwrap_or(0),
+                last_log_index: metrics.last_log_index.unwrap_or(0),
                 max_lag: MAX_LAG,
                 feature_level: FEATURE_MAX,
             },
             &order,
         );
         match decision {
-            Decision::Nothing(_) => Outcome::Done,
-            Decision::Unknown(_) => Outcome::UnknownMember,
+            Decision::Unchanged(_) => Outcome::Done,
+            Decision::UnknownMember(_) => Outcome::UnknownMember,
             Decision::Refuse(_) | Decision::Busy => Outcome::Failed,
             Decision::TransferLeader(to) => {
                 self.world.count("leader transfer before removal", self.id, (to, 0));
@@ -123,10 +123,10 @@ impl Node {
                 leader: self.id,
                 peer_names: &self.world.hosts.peer_names(self.disk.host),
                 members: &members,
-                changing: is_changing(&metrics),
+                is_changing: is_changing(&metrics),
                 heard: &heard_ids(&metrics, timing().election_max),
                 matched: matched(&metrics, ask.node_id),
-                last_log: metrics.last_log_index.unwrap_or(0),
+                last_log_index: metrics.last_log_index.unwrap_or(0),
                 max_lag: MAX_LAG,
             },
             &ask,
@@ -140,7 +140,7 @@ impl Node {
         };
         let event = match change {
             JoinChange::AddLearner { .. } => "learner added",
-            JoinChange::Swap { .. } => "learner becomes a voter",
+            JoinChange::Promote { .. } => "learner becomes a voter",
         };
         let Ok(one_at_a_time) = self.changing.clone().try_lock_owned() else {
             return busy("another change is in progress");
@@ -223,7 +223,7 @@ async fn add_by_command(world: &Arc<World>, host: u64, id: u64) {
     let name = hosts::name(host);
     let add = || {
         let answer = world.process(id).map(|process| process.status()).ok_or(AskError::TimedOut);
-        let found = answer.map(|answer| Candidate { answer, feature_max: FEATURE_MAX });
+        let found = answer.map(|answer| FoundNode { answer, feature_max: FEATURE_MAX });
         ResolvedChange::Add { name: name.clone(), addr: "host:1".into(), found }
     };
     // A deposed leader may take both for done, or know of no such member.

@@ -208,7 +208,7 @@ impl Process {
     ) -> Result<(), BootstrapError> {
         // Until Raft has begun its work, its metrics know no members.
         let _has_begun = node.raft().with_raft_state(|_| ()).await;
-        let mut asks = bootstrapped.join;
+        let mut asks = bootstrapped.is_learner;
         loop {
             asks |= must_join(&node.members(), self.id, bootstrapped.initial_members.is_some());
             if asks {

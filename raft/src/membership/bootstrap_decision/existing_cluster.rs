@@ -6,7 +6,7 @@ use crate::membership::peers::PeerState;
 
 /// Next action of a node whose peers belong to `cluster_id`.
 pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action {
-    if let Some(other) = listings(seen).find(|member| member.name != seen.identity.name) {
+    if let Some(other) = own_member_entries(seen).find(|member| member.name != seen.identity.name) {
         return Action::Stop {
             reason: format!(
                 "the cluster {cluster_id:032x} knows this disk ({:016x}) as {}, not as {}; start it with --node-name={}, \
@@ -15,12 +15,12 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
             ),
         };
     }
-    if let Some(counted) = listings(seen).max_by_key(|member| member.voter) {
+    if let Some(entry) = own_member_entries(seen).max_by_key(|member| member.voter) {
         let initial_members = seen.disk.promise.clone().filter(|promise| promise.cluster_id() == cluster_id);
-        return Action::Adopt { cluster_id, initial_members, voter: counted.voter };
+        return Action::Adopt { cluster_id, initial_members, voter: entry.voter };
     }
     match &seen.disk.promise {
-        None => ask(seen, cluster_id),
+        None => ask_to_join(seen, cluster_id),
         Some(held) if held.cluster_id() != cluster_id => Action::Stop {
             reason: format!(
                 "this disk has promised to found {held}, but its peers belong to cluster {cluster_id:032x}; empty its \
@@ -77,7 +77,7 @@ fn lost_quorum(seen: &Observations<'_>, cluster_id: u128, members: &[Member]) ->
 }
 
 /// Asks to join, unless the cluster has lost its quorum or has no leader.
-fn ask(seen: &Observations<'_>, cluster_id: u128) -> Action {
+fn ask_to_join(seen: &Observations<'_>, cluster_id: u128) -> Action {
     let members = leaders_members(seen).or_else(|| any_members(seen)).unwrap_or_default();
     if let Some(loss) = lost_quorum(seen, cluster_id, members) {
         return Action::Wait {
@@ -87,7 +87,7 @@ fn ask(seen: &Observations<'_>, cluster_id: u128) -> Action {
             ),
         };
     }
-    let via = whom_to_ask(seen);
+    let via = peers_with_leader(seen);
     if via.is_empty() {
         return Action::Wait {
             reason: format!(
@@ -100,7 +100,7 @@ fn ask(seen: &Observations<'_>, cluster_id: u128) -> Action {
 }
 
 /// Entries for this disk in the member lists of the peers.
-fn listings<'a>(seen: &'a Observations<'_>) -> impl Iterator<Item = &'a Member> {
+fn own_member_entries<'a>(seen: &'a Observations<'_>) -> impl Iterator<Item = &'a Member> {
     memberships(seen).flat_map(|(_, members, _)| members).filter(|member| member.node_id == seen.disk.node_id)
 }
 
@@ -123,7 +123,7 @@ fn any_members<'a>(seen: &'a Observations<'_>) -> Option<&'a [Member]> {
 }
 
 /// Peers that know a leader, the leader itself first.
-fn whom_to_ask(seen: &Observations<'_>) -> Vec<String> {
+fn peers_with_leader(seen: &Observations<'_>) -> Vec<String> {
     let mut via: Vec<(bool, &str)> = Vec::new();
     for answer in seen.answered() {
         if let PeerState::Member { leader: Some(leader), .. } = &answer.state {

@@ -16,16 +16,16 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
                 .into(),
         };
     }
-    let mine = [(name.clone(), seen.disk.node_id)];
+    let only_this_disk = [(name.clone(), seen.disk.node_id)];
     match &seen.disk.promise {
-        Some(held) if *held.members() == mine => Action::CreateSingle(held.clone()),
+        Some(held) if *held.members() == only_this_disk => Action::CreateSingle(held.clone()),
         Some(held) => Action::Stop {
             reason: format!(
                 "this disk has promised to found {held}; start it with that peer list and --bootstrap=peers, or empty \
                  its data directory"
             ),
         },
-        None => match Promise::new(fresh_cluster_id, mine.into()) {
+        None => match Promise::new(fresh_cluster_id, only_this_disk.into()) {
             Ok(promise) => Action::CreateSingle(promise),
             Err(error) => Action::Stop { reason: error.to_string() },
         },
@@ -35,30 +35,30 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
 /// Next action of a node while no answer shows a cluster. Wanted members outside the peer list take no part in the
 /// creation, but they must answer, because one of them may have the last disk of a cluster.
 pub(super) fn bootstrap_with_members(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
-    let mut of_peers = Answers::new();
+    let mut peer_answers = Answers::new();
     for (name, answer) in seen.answers {
         if seen.identity.peer_names.contains(name) {
-            of_peers.insert(name.clone(), answer.clone());
+            peer_answers.insert(name.clone(), answer.clone());
         } else if let Err(error) = answer {
             let reason = format!("creating a cluster requires all --members; no answer from {name} ({error})");
             return Action::Wait { reason };
         }
     }
-    bootstrap_with_peers(&Observations { answers: &of_peers, ..*seen }, fresh_cluster_id)
+    bootstrap_with_peers(&Observations { answers: &peer_answers, ..*seen }, fresh_cluster_id)
 }
 
 /// Next action of a node that creates a cluster with its peers.
 fn bootstrap_with_peers(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     if let Some(held) = &seen.disk.promise {
-        return promised(seen, held);
+        return continue_with_promise(seen, held);
     }
     if seen.identity.bootstrap == BootstrapMode::Never {
-        return Action::Wait { reason: nobody_yet(seen) };
+        return Action::Wait { reason: describe_missing_cluster(seen) };
     }
     if seen.identity.peer_names.is_empty() {
         return Action::Stop { reason: "--bootstrap=peers needs --peers".into() };
     }
-    if let Some(reason) = other_names(seen) {
+    if let Some(reason) = peer_list_mismatch(seen) {
         return Action::Stop { reason };
     }
     if let Some(unanswered) = seen.unanswered() {
@@ -68,12 +68,12 @@ fn bootstrap_with_peers(seen: &Observations<'_>, fresh_cluster_id: u128) -> Acti
         Some(name) if name != seen.identity.name => {
             Action::Wait { reason: format!("all peers are empty; waiting for {name} to propose the new cluster") }
         }
-        _ => propose_anew(seen, fresh_cluster_id),
+        _ => propose(seen, fresh_cluster_id),
     }
 }
 
 /// Next action of a node whose disk holds a promise.
-fn promised(seen: &Observations<'_>, held: &Promise) -> Action {
+fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
     if !held.names().eq(seen.identity.peer_names.iter().map(String::as_str)) {
         return Action::Stop {
             reason: format!(
@@ -84,7 +84,7 @@ fn promised(seen: &Observations<'_>, held: &Promise) -> Action {
         };
     }
     if seen.identity.bootstrap == BootstrapMode::Peers
-        && let Some(reason) = other_names(seen)
+        && let Some(reason) = peer_list_mismatch(seen)
     {
         return Action::Stop { reason };
     }
@@ -116,7 +116,7 @@ fn promised(seen: &Observations<'_>, held: &Promise) -> Action {
 
 /// Proposes a new cluster, or the promise that a peer holds for the same disks. All peers have answered, and this node
 /// coordinates.
-fn propose_anew(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
+fn propose(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     let current = seen.identity.peer_names.iter().filter_map(|name| Some((name.clone(), seen.current_id(name)?)));
     let drawn = match Promise::new(fresh_cluster_id, current.collect()) {
         Ok(drawn) => drawn,
@@ -145,7 +145,7 @@ fn coordinator<'a>(seen: &Observations<'a>) -> Option<&'a str> {
     seen.identity.peer_names.first().map(String::as_str)
 }
 
-fn other_names(seen: &Observations<'_>) -> Option<String> {
+fn peer_list_mismatch(seen: &Observations<'_>) -> Option<String> {
     let other = seen.answered().find(|answer| answer.peer_names != seen.identity.peer_names)?;
     Some(format!(
         "{} was started with other --peers ({}) than this node ({}); a cluster is founded only by nodes with the same \
@@ -156,7 +156,7 @@ fn other_names(seen: &Observations<'_>) -> Option<String> {
     ))
 }
 
-fn nobody_yet(seen: &Observations<'_>) -> String {
+fn describe_missing_cluster(seen: &Observations<'_>) -> String {
     let text = "no peer is a member of a cluster, and this node may not create a cluster (--bootstrap=never, or not in \
          --peers)";
     match seen.unanswered() {

@@ -23,11 +23,11 @@ fn decide(text: &str, heard: &[u64], behind: &[u64], change: &ResolvedChange) ->
         cluster_id: CLUSTER,
         leader: 1,
         members: &members,
-        changing: false,
+        is_changing: false,
         heard,
         low_on_space: &[],
         matched: &matched,
-        last_log: LAST,
+        last_log_index: LAST,
         max_lag: MAX_LAG,
         feature_level: 2,
     };
@@ -36,7 +36,7 @@ fn decide(text: &str, heard: &[u64], behind: &[u64], change: &ResolvedChange) ->
 
 fn add(name: &str, answer_name: &str, node_id: u64, state: PeerState, feature_max: u32) -> ResolvedChange {
     let answer = PeerAnswer { name: answer_name.into(), node_id, peer_names: Vec::new(), state };
-    ResolvedChange::Add { name: name.into(), addr: "host:9091".into(), found: Ok(Candidate { answer, feature_max }) }
+    ResolvedChange::Add { name: name.into(), addr: "host:9091".into(), found: Ok(FoundNode { answer, feature_max }) }
 }
 
 fn of(cluster_id: u128) -> PeerState {
@@ -84,13 +84,13 @@ fn promotes_members_and_transfers_leadership() {
         ("a1 b2 b9?", &[1, 2, 9], &[], promote("0000000000000009"), "held by the disk 0000000000000002"),
         ("a1 b2 d4?", &[1, 2, 4], &[4], promote("d"), "d is 11 log entries behind, at most 10 are allowed"),
         ("a1 b2 d4?", &[1, 2], &[], promote("d"), "d does not answer"),
-        ("a1 b2 d4?", &[1, 2, 4], &[], promote("b"), "Nothing(\"b is a voter already\")"),
-        ("a1 b2", &[1, 2], &[], promote("d"), "Unknown("),
+        ("a1 b2 d4?", &[1, 2, 4], &[], promote("b"), "Unchanged(\"b is a voter already\")"),
+        ("a1 b2", &[1, 2], &[], promote("d"), "UnknownMember("),
         ("a1 b2 c3", &[1, 2, 3], &[], to("c"), "TransferLeader(3)"),
         ("a1 b2 c3", &[1, 2, 3], &[3], to("c"), "c is 11 log entries behind"),
         ("a1 b2 c3", &[1, 2], &[], to("c"), "c does not answer"),
         ("a1 b2 d4?", &[1, 2, 4], &[], to("d"), "run `prefixd ctl member promote d` first"),
-        ("a1 b2", &[1, 2], &[], to("a"), "Nothing(\"a leads already\")"),
+        ("a1 b2", &[1, 2], &[], to("a"), "Unchanged(\"a leads already\")"),
         ("a1 b2 c3", &[1, 2, 3], &[3], any.clone(), "TransferLeader(2)"),
         ("a1 b2 c3", &[1], &[], any.clone(), "no other voter answers"),
         ("a1 d4?", &[1, 4], &[], any, "the leader is the only voter"),
@@ -117,8 +117,8 @@ fn adds_members() {
         ("a1 b2", add("d", "d", 4, PeerState::Empty, 2), "AddLearner(Member { node_id: 4, name: \"d\""),
         // A former member returns with its disk.
         ("a1 b2", add("d", "d", 4, of(CLUSTER), 3), "AddLearner("),
-        ("a1 b2 d4?", add("d", "d", 4, of(CLUSTER), 2), "Nothing(\"d is a learner already\")"),
-        ("a1 b2 d4", add("d", "d", 4, of(CLUSTER), 2), "Nothing(\"d is a voter already\")"),
+        ("a1 b2 d4?", add("d", "d", 4, of(CLUSTER), 2), "Unchanged(\"d is a learner already\")"),
+        ("a1 b2 d4", add("d", "d", 4, of(CLUSTER), 2), "Unchanged(\"d is a voter already\")"),
         ("a1 b2 d4", add("d", "d", 5, PeerState::Empty, 2), "run `prefixd ctl member remove d` first"),
         ("a1 b2", add("d", "b", 2, of(CLUSTER), 2), "was started as b, not as d"),
         ("a1 b2", add("d", "d", 2, of(CLUSTER), 2), "is the member b already, not d"),
@@ -153,17 +153,17 @@ fn updates_addresses() {
         cluster_id: CLUSTER,
         leader: 1,
         members: &members,
-        changing: false,
+        is_changing: false,
         heard: &[1],
         low_on_space: &[],
         matched: &matched,
-        last_log: LAST,
+        last_log_index: LAST,
         max_lag: MAX_LAG,
         feature_level: 2,
     };
     let update = |member: &str, addr: &str, node_id: u64, state: PeerState| {
         let answer = PeerAnswer { name: member.into(), node_id, peer_names: Vec::new(), state };
-        let found = Ok(Candidate { answer, feature_max: 2 });
+        let found = Ok(FoundNode { answer, feature_max: 2 });
         ResolvedChange::UpdateAddress { member: member.into(), addr: addr.into(), found }
     };
     let unreachable = ResolvedChange::UpdateAddress {
@@ -176,18 +176,18 @@ fn updates_addresses() {
             update("b", "b:2", 2, of(CLUSTER)),
             "UpdateAddress(Member { node_id: 2, name: \"b\", addr: \"b:2\", voter: true })",
         ),
-        (update("b", "b:1", 2, of(CLUSTER)), "Nothing(\"b has the address b:1 already\")"),
+        (update("b", "b:1", 2, of(CLUSTER)), "Unchanged(\"b has the address b:1 already\")"),
         (update("b", "b:2", 5, of(CLUSTER)), "has the disk 0000000000000005, but b is the disk 0000000000000002"),
         (update("b", "b:2", 2, of(8)), "does not belong to this cluster"),
         (update("c", "c:2", 3, of(CLUSTER)), "comes from --peers"),
-        (update("z", "z:2", 9, of(CLUSTER)), "Unknown("),
+        (update("z", "z:2", 9, of(CLUSTER)), "UnknownMember("),
         (unreachable, "b does not answer at b:2: it can't be reached: no route"),
     ];
     for (change, expected) in rows {
         let decision = format!("{:?}", decide_change(&view, &change));
         assert!(decision.contains(expected), "{change:?}: {decision}");
     }
-    let during_a_change = decide_change(&LeaderView { changing: true, ..view }, &update("b", "b:2", 2, of(CLUSTER)));
+    let during_a_change = decide_change(&LeaderView { is_changing: true, ..view }, &update("b", "b:2", 2, of(CLUSTER)));
     assert!(matches!(during_a_change, Decision::Busy), "{during_a_change:?}");
 }
 
@@ -199,11 +199,11 @@ fn allows_one_change_at_a_time() {
         cluster_id: CLUSTER,
         leader: 1,
         members: &members,
-        changing: true,
+        is_changing: true,
         heard: &[1, 2, 3, 4],
         low_on_space: &[],
         matched: &matched,
-        last_log: 5,
+        last_log_index: 5,
         max_lag: 0,
         feature_level: 1,
     };
@@ -216,11 +216,11 @@ fn allows_one_change_at_a_time() {
     assert!(matches!(decide_change(&view, &ResolvedChange::Promote("c".into())), Decision::Busy));
     // Leadership can be transferred meanwhile, and rejections are final.
     assert_eq!(decide_change(&view, &ResolvedChange::TransferLeader(None)), Decision::TransferLeader(3));
-    assert!(matches!(decide_change(&view, &ResolvedChange::Promote("z".into())), Decision::Unknown(_)));
+    assert!(matches!(decide_change(&view, &ResolvedChange::Promote("z".into())), Decision::UnknownMember(_)));
     // The removal may not be committed yet, so the member is not reported as unknown.
     assert!(matches!(decide_change(&view, &ResolvedChange::Remove("z".into())), Decision::Busy));
-    let settled = LeaderView { changing: false, ..view };
-    assert!(matches!(decide_change(&settled, &ResolvedChange::Remove("z".into())), Decision::Unknown(_)));
+    let settled = LeaderView { is_changing: false, ..view };
+    assert!(matches!(decide_change(&settled, &ResolvedChange::Remove("z".into())), Decision::UnknownMember(_)));
 }
 
 /// Tries every request in every cluster of up to five members, each a voter or a learner that does not answer, lags or is up to
@@ -281,8 +281,8 @@ fn check(text: &str, heard: &[u64], behind: &[u64], about: u64, change: &Resolve
         (Decision::Commit(Change::Promote { add, remove }), ResolvedChange::Promote(_)) => {
             *add == about && remove.is_empty() && !is_voter(about) && able(about)
         }
-        (Decision::Nothing(said), ResolvedChange::Promote(_)) => is_voter(about) && !said.is_empty(),
-        (Decision::Nothing(said), ResolvedChange::TransferLeader(_)) => about == 1 && !said.is_empty(),
+        (Decision::Unchanged(said), ResolvedChange::Promote(_)) => is_voter(about) && !said.is_empty(),
+        (Decision::Unchanged(said), ResolvedChange::TransferLeader(_)) => about == 1 && !said.is_empty(),
         (Decision::Refuse(why), ResolvedChange::Remove(_)) => {
             let only = !quorum_after(about, 0);
             let nobody = about == 1 && !all.iter().any(|m| m.voter && m.node_id != 1 && able(m.node_id));

@@ -1,7 +1,7 @@
 //! Tests of the rules for joining.
 
 use super::*;
-use crate::membership::join_rules::JoinChange::{AddLearner, Swap};
+use crate::membership::join_rules::JoinChange::{AddLearner, Promote};
 use crate::membership::join_rules::JoinStep::{AlreadyVoter, Busy, Commit, Refuse, WaitCatchUp};
 
 const CLUSTER: u128 = 7;
@@ -36,10 +36,10 @@ fn run(case: &Case) -> JoinStep {
         leader: 1,
         peer_names: &names,
         members: &members,
-        changing: false,
+        is_changing: false,
         heard: case.heard,
         matched: case.matched,
-        last_log: 1_000,
+        last_log_index: 1_000,
         max_lag: 10,
     };
     next_join_step(&view, &joiner(case.joiner))
@@ -48,7 +48,7 @@ fn run(case: &Case) -> JoinStep {
 #[test]
 fn plans_the_steps_of_a_join() {
     let add = |replace: &[u64]| Commit(AddLearner { replace: replace.into() });
-    let swap = |remove: &[u64], add| Commit(Swap { remove: remove.into(), add });
+    let swap = |remove: &[u64], add| Commit(Promote { remove: remove.into(), add });
     let cases = [
         // A disk was lost: its successor is added as a learner, catches up, and becomes a voter in its place.
         ("a1 b2 c3", "c9", &[1, 2][..], None, add(&[])),
@@ -103,10 +103,10 @@ fn allows_one_change_and_one_cluster() {
         leader: 1,
         peer_names: &[],
         members: &members,
-        changing: true,
+        is_changing: true,
         heard: &[],
         matched: None,
-        last_log: 0,
+        last_log_index: 0,
         max_lag: 0,
     };
     assert!(matches!(next_join_step(&view, &joiner("c9")), Busy(_)));
@@ -140,7 +140,7 @@ fn removed_members_do_not_rejoin_by_themselves() {
         ("a1 b2", "d4", true, "removed from the cluster"),
         // The leader hears no quorum. Another one may have added the node.
         ("a1 b2 c3 e5 f6", "d4", true, "no contact with a quorum"),
-        ("a1 b2 d4?", "d4", true, "Swap"),
+        ("a1 b2 d4?", "d4", true, "Promote"),
         // The name still belongs to a member: an earlier disk was removed, and this one replaces it.
         ("a1 b2 d5", "d4", true, "AddLearner"),
         ("a1 b2", "e4", true, "removed from the cluster"),
@@ -152,10 +152,10 @@ fn removed_members_do_not_rejoin_by_themselves() {
             leader: 1,
             peer_names: &names,
             members: &members,
-            changing: false,
+            is_changing: false,
             heard: &[1, 2, 4],
             matched: Some(10),
-            last_log: 10,
+            last_log_index: 10,
             max_lag: 0,
         };
         let request = JoinRequest { promotion, ..joiner(who) };

@@ -12,7 +12,7 @@ use crate::membership::peers::AskError;
 use crate::membership::raft_metrics::{heard_ids, is_changing, is_newly_elected};
 use crate::membership::state::MembershipState;
 use crate::types::{MemberNode, RaftTypes, TypeConfig, current_members};
-use futures::StreamExt;
+use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 use openraft::{ChangeMembers, RaftMetrics, ServerState};
@@ -67,6 +67,13 @@ pub(crate) enum UnknownOutcome {
     OtherLeader { requested: String, elected: String },
 }
 
+/// A member's answer to a status request.
+pub(crate) struct MemberAnswer {
+    pub(crate) member: Member,
+    /// `None` if the member didn't answer, or another disk answered at its address.
+    pub(crate) status: Option<wire::PeerStatusResponse>,
+}
+
 impl MembershipState {
     /// Carries out a change if this node leads.
     pub(crate) async fn apply_change_on_leader(&self, request: &ChangeRequest) -> Result<ChangeDone, ChangeError> {
@@ -82,8 +89,10 @@ impl MembershipState {
         }
         let members = current_members(&metrics);
         let decision = self.with_leader_view(&metrics, |view| {
-            let answers = |id: &u64| answering.as_ref().is_none_or(|answering| answering.contains(id));
-            let heard: Vec<u64> = view.heard.iter().copied().filter(answers).collect();
+            let mut heard = view.heard.to_vec();
+            if let Some(answering) = &answering {
+                heard.retain(|id| answering.contains(id));
+            }
             decide_change(&LeaderView { heard: &heard, ..view.clone() }, &change)
         });
         tracing::info!(?request, ?decision, "membership change requested");
@@ -111,19 +120,19 @@ impl MembershipState {
         }
     }
 
-    /// For a removal: ids of the members that answer right now. A voter that was heard of a second ago may have failed since,
-    /// and a change that the remaining voters can't commit would block all writes.
+    /// Returns the ids of the members that answer right now, if the request is a removal. A voter that answered a
+    /// second ago may have failed since, and a change that the remaining voters can't commit would block all writes.
     async fn answering_members(&self, request: &ChangeRequest) -> Option<BTreeSet<u64>> {
         if !matches!(request, ChangeRequest::Remove(_)) {
             return None;
         }
         let metrics = self.context.metrics()?;
-        let statuses = self.ask_members(&metrics).await;
-        let answering = statuses.into_iter().filter(|(_, status)| status.is_some()).map(|(member, _)| member.node_id);
+        let answers = self.ask_members(&metrics).await;
+        let answering = answers.iter().filter(|answer| answer.status.is_some()).map(|answer| answer.member.node_id);
         Some(answering.chain([metrics.id]).collect())
     }
 
-    /// Adds what the leader must know to decide on a request.
+    /// Adds the status of the node at the requested address, if the request has an address.
     async fn resolve_change(&self, request: &ChangeRequest) -> ResolvedChange {
         match request.clone() {
             ChangeRequest::Add { name, addr } => {
@@ -147,24 +156,16 @@ impl MembershipState {
         Ok(FoundNode { answer, feature_max })
     }
 
-    /// Asks all members except this node for their status, in the order of their names. `None`: the member did not answer, or
-    /// another disk did.
-    pub(crate) async fn ask_members(
-        &self,
-        metrics: &RaftMetrics<TypeConfig>,
-    ) -> Vec<(Member, Option<wire::PeerStatusResponse>)> {
+    /// Asks all other members for their status at once. The answers are sorted by name.
+    pub(crate) async fn ask_members(&self, metrics: &RaftMetrics<TypeConfig>) -> Vec<MemberAnswer> {
         let others = current_members(metrics).into_iter().filter(|member| member.node_id != metrics.id);
-        let others = others.map(|member| {
+        let requests = others.map(|member| async move {
             let addr = self.context.dialer.addr(&member.name, &member.addr);
-            (member, addr)
+            let status = self.context.peer_statuses.ask(&addr).await.ok();
+            let status = status.filter(|status| status.node_id == member.node_id);
+            MemberAnswer { member, status }
         });
-        let answers = self.context.peer_statuses.ask_all(others).map(|(member, answer)| {
-            let status = answer.ok().filter(|status| status.node_id == member.node_id);
-            (member, status)
-        });
-        let mut all: Vec<_> = answers.collect().await;
-        all.sort_by(|(a, _), (b, _)| (&a.name, a.node_id).cmp(&(&b.name, b.node_id)));
-        all
+        join_all(requests).await
     }
 
     /// Calls a rule with this leader's view of the cluster.

@@ -1,5 +1,5 @@
-//! Membership changes on any node: forwarded to the leader, and repeated while leadership moves, until there is a result or
-//! the caller's time is over.
+//! Accepts an operator's membership change on any node. The change is forwarded to the leader, and retried while
+//! leadership moves, until it has a result or the caller's timeout expires.
 
 use crate::membership::admin_changes::{ChangeDone, ChangeError, ChangeRequest};
 use crate::membership::member_list::list_members;
@@ -17,7 +17,7 @@ use tonic::{Code, Request, Response, Status};
 
 /// Pause between attempts.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Time limit of a change, in proposal timeouts: a change takes two, and may have to wait for another one.
+/// Time limit of a change, in proposal timeouts. A change takes two proposals, and may first wait for another change.
 const CHANGE_PROPOSALS: u32 = 3;
 /// Time reserved for the response to reach the caller; a tenth of the caller's timeout if that is less.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
@@ -25,74 +25,142 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// The leader as seen from this node.
 pub(super) enum Leader {
     ThisNode,
-    Other(u64, String),
+    Other { id: u64, addr: String },
     Unknown,
 }
 
+/// The sender of a request.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Operator,
+    /// A peer that believes that this node leads. Its request is never forwarded again.
+    Peer,
+}
+
+/// The result of one attempt.
+enum Attempt {
+    Done(wire::ChangeResponse),
+    /// Another attempt would fail too.
+    Rejected(Status),
+    /// Another attempt may succeed.
+    Failed(Status),
+}
+
+/// What the earlier attempts of a request have shown.
+#[derive(Default)]
+struct Attempts {
+    /// True if a failed attempt may have taken effect, for example because only its response was lost.
+    may_be_done: bool,
+    /// The first leader to which the request was forwarded.
+    first_leader: Option<u64>,
+}
+
 impl MembershipState {
-    /// Has a change carried out by the leader.
-    ///
-    /// `forwarded`: the request comes from a node that took this one for the leader. `timeout`: how long the caller waits, if
-    /// it said so.
+    /// Carries out a change on the leader. `timeout` is the timeout of the caller, if it has one.
     pub(crate) async fn change_membership(
         &self,
         request: ChangeRequest,
-        forwarded: bool,
+        origin: Origin,
         timeout: Option<Duration>,
     ) -> Result<wire::ChangeResponse, Status> {
         let until = Instant::now() + time_limit(self.context.config.timing.propose_timeout, timeout);
         let mut attempts = Attempts::default();
         loop {
-            let error = match self.leader() {
-                Leader::ThisNode => match self.apply_change_on_leader(&request).await {
-                    Ok(done) => return Ok(self.change_response(done)),
-                    Err(ChangeError::Rejected(status)) => {
-                        return attempts.resolve(self, &request, self.explain_lost_quorum(status));
-                    }
-                    Err(error @ (ChangeError::OtherChangeInProgress | ChangeError::NewlyElected)) => {
-                        Status::aborted(format!("{error}; run this again"))
-                    }
-                    Err(ChangeError::UnknownOutcome(error)) => {
-                        attempts.may_be_done = true;
-                        Status::aborted(format!("{error}; `prefixd ctl member list` shows the result"))
-                    }
-                    // This node has just resigned: the calling node looks for the next leader.
-                    Err(ChangeError::NotLeader) if forwarded => return Err(self.not_leader_error()),
-                    Err(ChangeError::NotLeader) => self.no_leader_error(),
-                },
-                _ if forwarded => return Err(self.not_leader_error()),
-                Leader::Other(id, mut addr) => {
-                    attempts.first_leader.get_or_insert(id);
-                    let mut answer = self.forward_to_leader(&addr, &request, until).await;
-                    if answer.as_ref().is_err_and(is_retryable)
-                        && let Some(new_addr) = self.requested_address(&request, id)
-                    {
-                        answer = self.forward_to_leader(&new_addr, &request, until).await;
-                        addr = new_addr;
-                    }
-                    match answer {
-                        Ok(response) => return Ok(response),
-                        Err(status) if is_retryable(&status) => {
-                            attempts.may_be_done |= status.code() != Code::Aborted;
-                            leader_error(&addr, status)
-                        }
-                        Err(status) => return attempts.resolve(self, &request, leader_error(&addr, status)),
-                    }
-                }
-                Leader::Unknown => self.no_leader_error(),
+            let attempt = match self.leader() {
+                Leader::ThisNode => self.try_as_leader(&request, origin, &mut attempts).await,
+                _ if origin == Origin::Peer => return Err(self.not_leader_error()),
+                Leader::Other { id, addr } => self.try_forwarding(&request, id, addr, until, &mut attempts).await,
+                Leader::Unknown => Attempt::Failed(self.no_leader_error()),
             };
-            if let Some(done) = attempts.leadership_moved(self, &request) {
-                return Ok(done);
+            let error = match attempt {
+                Attempt::Done(response) => return Ok(response),
+                Attempt::Rejected(status) => return self.completed_removal(&request, &attempts, &status).ok_or(status),
+                Attempt::Failed(status) => status,
+            };
+            if let Some(response) = self.completed_transfer(&request, &attempts) {
+                return Ok(response);
             }
             if Instant::now() + PAUSE >= until || self.context.stopping.is_cancelled() {
-                // openraft goes on naming a leader that is gone: the missing leader is the cause, not the failed call.
+                // openraft keeps naming a leader that is gone. The missing leader is then the cause of the failed call.
                 return Err(if self.context.reachable_leader().is_none() { self.no_leader_error() } else { error });
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Adds to a rejection that this leader has lost its quorum, which is then the cause.
+    async fn try_as_leader(&self, request: &ChangeRequest, origin: Origin, attempts: &mut Attempts) -> Attempt {
+        match self.apply_change_on_leader(request).await {
+            Ok(done) => Attempt::Done(self.change_response(done)),
+            Err(ChangeError::Rejected(status)) => Attempt::Rejected(self.explain_lost_quorum(status)),
+            Err(error @ (ChangeError::OtherChangeInProgress | ChangeError::NewlyElected)) => {
+                Attempt::Failed(Status::aborted(format!("{error}; run this again")))
+            }
+            Err(ChangeError::UnknownOutcome(error)) => {
+                attempts.may_be_done = true;
+                Attempt::Failed(Status::aborted(format!("{error}; `prefixd ctl member list` shows the result")))
+            }
+            // This node has just resigned, and the forwarding peer looks for the next leader.
+            Err(ChangeError::NotLeader) if origin == Origin::Peer => Attempt::Rejected(self.not_leader_error()),
+            Err(ChangeError::NotLeader) => Attempt::Failed(self.no_leader_error()),
+        }
+    }
+
+    async fn try_forwarding(
+        &self,
+        request: &ChangeRequest,
+        leader: u64,
+        mut addr: String,
+        until: Instant,
+        attempts: &mut Attempts,
+    ) -> Attempt {
+        attempts.first_leader.get_or_insert(leader);
+        let mut answer = self.forward_to_leader(&addr, request, until).await;
+        if answer.as_ref().is_err_and(is_retryable)
+            && let Some(new_addr) = self.requested_address(request, leader)
+        {
+            addr = new_addr;
+            answer = self.forward_to_leader(&addr, request, until).await;
+        }
+        match answer {
+            Ok(response) => Attempt::Done(response),
+            Err(status) if is_retryable(&status) => {
+                attempts.may_be_done |= status.code() != Code::Aborted;
+                Attempt::Failed(leader_error(&addr, status))
+            }
+            Err(status) => Attempt::Rejected(leader_error(&addr, status)),
+        }
+    }
+
+    /// Returns a success if a removal was rejected only because an earlier attempt has already removed the member.
+    fn completed_removal(
+        &self,
+        request: &ChangeRequest,
+        attempts: &Attempts,
+        rejection: &Status,
+    ) -> Option<wire::ChangeResponse> {
+        let ChangeRequest::Remove(member) = request else { return None };
+        let is_uncommitted = self.context.metrics().is_some_and(|metrics| is_changing(&metrics));
+        if !attempts.may_be_done || rejection.code() != Code::NotFound || is_uncommitted {
+            return None;
+        }
+        let message = format!("{member} is no longer a member");
+        Some(self.change_response(ChangeDone { message, changed: true }))
+    }
+
+    /// Returns a success if the request is a transfer to any voter, and leadership has moved since the first attempt.
+    fn completed_transfer(&self, request: &ChangeRequest, attempts: &Attempts) -> Option<wire::ChangeResponse> {
+        if !attempts.may_be_done || *request != ChangeRequest::TransferLeader(None) {
+            return None;
+        }
+        let first_leader = attempts.first_leader?;
+        let metrics = self.context.metrics()?;
+        let leader = metrics.current_leader.filter(|id| *id != first_leader)?;
+        let name = &metrics.membership_config.membership().get_node(&leader)?.name;
+        let message = format!("{name} ({leader:016x}) leads now");
+        Some(self.change_response(ChangeDone { message, changed: true }))
+    }
+
+    /// Names the lost quorum as the cause of a rejection, if this leader has lost its quorum.
     fn explain_lost_quorum(&self, status: Status) -> Status {
         if status.code() != Code::FailedPrecondition || self.context.reachable_leader().is_some() {
             return status;
@@ -105,12 +173,12 @@ impl MembershipState {
         let Some(metrics) = self.context.metrics() else { return Leader::Unknown };
         match metrics.current_leader {
             Some(id) if id == metrics.id => Leader::ThisNode,
-            Some(id) => self.context.addr_of(&metrics, id).map_or(Leader::Unknown, |addr| Leader::Other(id, addr)),
+            Some(id) => self.context.addr_of(&metrics, id).map_or(Leader::Unknown, |addr| Leader::Other { id, addr }),
             None => Leader::Unknown,
         }
     }
 
-    /// The new address of the leader, if the request changes it. It may no longer answer at the known one.
+    /// Returns the leader's new address if the request changes it. The leader may no longer answer at its old address.
     fn requested_address(&self, request: &ChangeRequest, leader: u64) -> Option<String> {
         let ChangeRequest::UpdateAddress { member, addr } = request else { return None };
         let metrics = self.context.metrics()?;
@@ -199,47 +267,6 @@ fn time_limit(propose_timeout: Duration, timeout: Option<Duration>) -> Duration 
 /// Time within which a response must be sent for a caller with this timeout to receive it.
 pub(crate) fn response_time_limit(timeout: Duration) -> Duration {
     timeout - (timeout / 10).min(RESPONSE_MARGIN)
-}
-
-/// Results of earlier attempts. A change whose response was lost may have been carried out.
-#[derive(Default)]
-struct Attempts {
-    may_be_done: bool,
-    first_leader: Option<u64>,
-}
-
-impl Attempts {
-    /// Result of an attempt that was rejected. A member that is unknown at the second attempt was removed by the first, unless
-    /// the removal is not committed yet.
-    fn resolve(
-        &self,
-        membership: &MembershipState,
-        request: &ChangeRequest,
-        status: Status,
-    ) -> Result<wire::ChangeResponse, Status> {
-        match request {
-            ChangeRequest::Remove(member)
-                if self.may_be_done
-                    && status.code() == Code::NotFound
-                    && !membership.context.metrics().is_some_and(|metrics| is_changing(&metrics)) =>
-            {
-                let message = format!("{member} is no longer a member");
-                Ok(membership.change_response(ChangeDone { message, changed: true }))
-            }
-            _ => Err(status),
-        }
-    }
-
-    /// Result of a transfer to any voter, if leadership has moved since the first attempt.
-    fn leadership_moved(&self, membership: &MembershipState, request: &ChangeRequest) -> Option<wire::ChangeResponse> {
-        let first =
-            self.first_leader.filter(|_| self.may_be_done && *request == ChangeRequest::TransferLeader(None))?;
-        let metrics = membership.context.metrics()?;
-        let leader = metrics.current_leader.filter(|id| *id != first)?;
-        let name = metrics.membership_config.membership().get_node(&leader)?.name.clone();
-        let message = format!("{name} ({leader:016x}) leads now");
-        Some(membership.change_response(ChangeDone { message, changed: true }))
-    }
 }
 
 pub(super) fn with_timeout<T>(message: T, timeout: Duration) -> Request<T> {

@@ -1,7 +1,7 @@
-//! Rules for membership changes by operators: the leader's decision on a request. Pure.
+//! Decides on an operator's membership change, without IO.
 //!
-//! A rejection contains the reason and the next command to run. No decision may leave the cluster without a voter, or
-//! with voters of which no quorum answers. Two members have the same name only while a new disk replaces a lost one.
+//! No decision may leave the cluster without a voter, or without a quorum of voters that answer. A member is a disk, and
+//! two members have the same name only while a new disk replaces a lost one.
 
 use crate::member::{Member, choose_successor, quorum};
 use crate::membership::change_refusal::Refusal;
@@ -34,6 +34,7 @@ pub struct LeaderView<'a> {
     pub last_log_index: u64,
     /// A member that lacks more entries than this is neither promoted nor made the leader.
     pub max_lag: u64,
+    /// The feature level that a new member must support.
     pub feature_level: u32,
 }
 
@@ -68,14 +69,14 @@ pub enum ResolvedChange {
         /// The status of the node at `addr`.
         found: Result<FoundNode, AskError>,
     },
-    /// Transfer leadership to a voter, or to the one that has most of the log.
+    /// Transfer leadership to the given voter, or else to the voter with the longest log.
     TransferLeader(Option<String>),
 }
 
 /// Decision on a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Nothing has to be changed.
+    /// The request is already fulfilled. This and the following texts are messages for the operator.
     Unchanged(String),
     /// Commit this change.
     Commit(Change),
@@ -83,7 +84,7 @@ pub enum Decision {
     TransferLeader(u64),
     /// There is no such member.
     UnknownMember(String),
-    /// Rejected.
+    /// The request violates a rule.
     Refuse(String),
     /// Not possible now: another change is in progress.
     Busy,

@@ -1,7 +1,7 @@
-//! Rules for the feature level of the cluster, which decides on the formats that may be written. Pure.
+//! Decides on the *feature level* of the cluster, which is the highest format version that may be written. Does no IO.
 //!
-//! The level only rises, and never above what all members support, learners included: a member that can't read a
-//! command stops. A member that does not answer keeps the level where it is.
+//! The level only rises, and never above what all members support, learners included, because a member that can't read
+//! a command stops. A member that doesn't answer keeps the level where it is.
 
 use std::fmt;
 

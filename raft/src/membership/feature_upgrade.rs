@@ -1,4 +1,4 @@
-//! Raises the feature level of the cluster once all members read a higher one.
+//! Raises the feature level of the cluster once all members support a higher level.
 
 use crate::membership::feature_level::{MemberSupport, UpgradeBlocked, level_to_propose};
 use crate::membership::raft_metrics::is_newly_elected;
@@ -8,19 +8,19 @@ use prefixd_index::command::{ClusterMeta, Command};
 use std::sync::atomic::Ordering;
 
 impl MembershipState {
-    /// The feature level that a joining node must read: the current one, or a higher one that this node has proposed and that
-    /// may still be committed.
+    /// Returns the feature level that a joining node must support. A level that this node has proposed counts too,
+    /// because it may still be committed.
     pub(crate) fn required_level(&self) -> u32 {
         let current = self.context.state.published.summary().meta.feature_level;
         current.max(self.level_proposed.load(Ordering::Relaxed))
     }
 
-    /// Raises the feature level if every member reads a higher one, with `propose`. Must be called periodically on the leader.
-    /// `logged_blocker` remembers the last logged reason why the level stays.
-    pub(crate) async fn raise_feature_level(
+    /// Proposes a higher feature level if every member supports it. Must be called periodically on the leader.
+    /// `logged_blocker` keeps the last warning between the calls, so that each warning is logged once.
+    pub(crate) async fn raise_feature_level<T>(
         &self,
         logged_blocker: &mut Option<UpgradeBlocked>,
-        propose: impl AsyncFnOnce(Command) -> bool,
+        propose: impl AsyncFnOnce(Command) -> T,
     ) {
         let meta = self.context.state.published.summary().meta;
         let own_max = self.context.config.feature_max;
@@ -33,14 +33,11 @@ impl MembershipState {
         if metrics.state != ServerState::Leader || is_newly_elected(&metrics) {
             return;
         }
-        let statuses = self.ask_members(&metrics).await;
-        let others: Vec<_> = statuses
-            .into_iter()
-            .map(|(member, status)| MemberSupport {
-                name: member.name,
-                feature_max: status.map(|status| status.feature_max),
-            })
-            .collect();
+        let mut others = Vec::new();
+        for answer in self.ask_members(&metrics).await {
+            let feature_max = answer.status.map(|status| status.feature_max);
+            others.push(MemberSupport { name: answer.member.name, feature_max });
+        }
         match level_to_propose(meta.feature_level, own_max, &others) {
             Ok(None) => {}
             Ok(Some(level)) => {

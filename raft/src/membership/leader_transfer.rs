@@ -14,7 +14,7 @@ use tokio::time::Instant;
 const MAX_SUCCESSORS: usize = 2;
 /// Time for a membership change in progress to end before a stopping leader transfers leadership.
 const CHANGE_WAIT: Duration = Duration::from_secs(1);
-/// Interval of the questions to the successor whether it leads.
+/// Interval at which the successor is asked for its leader.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Leadership didn't move to another node, as far as this node knows.
@@ -33,9 +33,10 @@ pub(crate) enum TransferError {
 }
 
 impl MembershipState {
-    /// If this node leads, transfers leadership to the voter that has most of the log, else to the next best.
+    /// If this node leads, transfers leadership to the voter with the longest log. If that fails, tries the next best
+    /// voter.
     pub(crate) async fn resign(&self, own_id: u64, raft: &Raft) {
-        // The next leader would finish an interrupted change, but later.
+        // Wait for a change in progress, which the next leader would finish only at its periodic check.
         let _one_at_a_time = tokio::time::timeout(CHANGE_WAIT, self.change_lock.lock()).await;
         let mut tried = Vec::new();
         while tried.len() < MAX_SUCCESSORS {
@@ -46,7 +47,10 @@ impl MembershipState {
             let Some(successor) = self.with_leader_view(&metrics, |view| view.successor(&tried)) else { return };
             tried.push(successor);
             match self.transfer_leadership(own_id, raft, successor).await {
-                Ok(leader) => return tracing::info!(leader = format!("{leader:016x}"), "transferred leadership"),
+                Ok(leader) => {
+                    tracing::info!(leader = format!("{leader:016x}"), "transferred leadership");
+                    return;
+                }
                 Err(error) => {
                     let why = error.to_string();
                     tracing::warn!(successor = format!("{successor:016x}"), why, "could not transfer leadership");
@@ -55,11 +59,12 @@ impl MembershipState {
         }
     }
 
-    /// Names `successor` as the next leader and waits for a leader; returns its id. This node no longer leads then: if the
-    /// successor fails, an election finds another leader, possibly this node.
+    /// Asks `successor` to take over, and returns the id of the next leader. If the successor fails, an election may
+    /// choose another node.
     ///
-    /// The successor itself is asked as well, because a node with a stalled disk learns of the new leader only when it has
-    /// saved its vote. While the successor answers, its election may take as long as a write: the disks may be slow.
+    /// Besides watching its own metrics, this node polls the successor, because a node with a stalled disk learns of
+    /// the new leader only after it has saved its vote. While the successor answers, the time limit is that of a write,
+    /// because slow disks also slow down the election.
     pub(crate) async fn transfer_leadership(
         &self,
         own_id: u64,
@@ -92,8 +97,8 @@ impl MembershipState {
         if leader == own_id { Err(TransferError::Reelected) } else { Ok(leader) }
     }
 
-    /// Waits until the successor knows a leader of a later term than `term`. Returns an error if the successor doesn't answer
-    /// after an election timeout.
+    /// Polls the successor until it knows the leader of a term after `term`. Failed polls are tolerated for one
+    /// election timeout.
     async fn leader_after(&self, successor: u64, term: u64) -> Result<u64, TransferError> {
         let answer_due = Instant::now() + self.context.config.timing.election_max;
         loop {
@@ -106,7 +111,10 @@ impl MembershipState {
                 Err(_) if Instant::now() < answer_due => continue,
                 Err(error) => return Err(TransferError::SuccessorFailed(error)),
             };
-            if let Some(leader) = status.leader.filter(|_| status.node_id == successor && status.term > term) {
+            if let Some(leader) = status.leader
+                && status.node_id == successor
+                && status.term > term
+            {
                 return Ok(leader);
             }
         }

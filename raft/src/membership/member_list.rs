@@ -1,4 +1,4 @@
-//! Status of the members as this node sees them.
+//! Lists the members from openraft's metrics, without calling them.
 
 use crate::membership::raft_metrics::matched;
 use crate::transport::channels::Dialer;
@@ -6,7 +6,7 @@ use crate::types::{TypeConfig, current_members};
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use prefixd_proto::admin::MemberStatus;
 
-/// All members, by name.
+/// Lists all members, sorted by name. The fields that only a member itself knows keep their defaults.
 pub(crate) fn list_members(metrics: &RaftMetrics<TypeConfig>, dialer: &Dialer) -> Vec<MemberStatus> {
     let members = current_members(metrics).into_iter().map(|member| MemberStatus {
         lag: lag(metrics, member.node_id),
@@ -20,6 +20,7 @@ pub(crate) fn list_members(metrics: &RaftMetrics<TypeConfig>, dialer: &Dialer) -
     members.collect()
 }
 
+/// Number of log entries that a member lacks. Only the leader knows it.
 fn lag(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
     if metrics.state != ServerState::Leader {
         return None;
@@ -27,8 +28,11 @@ fn lag(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
     if id == metrics.id {
         return Some(0);
     }
-    metrics.replication.as_ref()?.get(&id)?;
-    Some(metrics.last_log_index.unwrap_or(0).saturating_sub(matched(metrics, id).unwrap_or(0)))
+    if !metrics.replication.as_ref()?.contains_key(&id) {
+        return None;
+    }
+    let matched = matched(metrics, id).unwrap_or(0);
+    Some(metrics.last_log_index.unwrap_or(0).saturating_sub(matched))
 }
 
 /// Milliseconds since the leader's last contact with a member; 0 for the leader itself.

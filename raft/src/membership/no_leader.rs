@@ -1,8 +1,8 @@
-//! Error message for an operator while the cluster has no leader: the last known leader, and what to do.
+//! Explains to an operator that the cluster has no leader.
 
 use crate::context::Context;
 
-/// The message; `None` if this node belongs to no cluster.
+/// Describes the last known leader and what to do. Returns `None` if this node belongs to no cluster.
 pub(crate) fn no_leader_message(context: &Context) -> Option<String> {
     let metrics = context.metrics()?;
     let node_name = &context.config.node_name;

@@ -1,5 +1,5 @@
-//! Follows the list of wanted members in the settings. The leader removes a member that the list lacks once it is gone,
-//! by the same [rules](super::change_rules) as for an operator. Without a list, nothing is removed.
+//! Shrinks the cluster to its *wanted* members, which `--members` lists. The leader removes any other member once it has
+//! stopped running, by the same [rules](super::change_rules) as for an operator. Without a list, nothing is removed.
 
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::raft_metrics::heard_ids;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// A member is gone after so many of the longest election timeouts without a sign of it.
+/// Silence after which a member counts as stopped, in multiples of `election_max`.
 const GONE_AFTER_TIMEOUTS: u32 = 5;
 
 impl MembershipState {
@@ -23,7 +23,7 @@ impl MembershipState {
         self.context.wanted_members.lock().iter().map(|member| member.name.clone()).collect()
     }
 
-    /// Removes the unwanted members that are gone, whenever this node leads, until it stops.
+    /// Removes the unwanted members that have stopped, whenever this node leads. Runs until the node stops.
     pub(crate) async fn remove_unwanted_members(self: Arc<Self>) {
         let timing = &self.context.config.timing;
         let mut ticker = Ticker::new(timing.election_min, &self.context.stopping);
@@ -32,9 +32,8 @@ impl MembershipState {
             let silent = self.silent_unwanted_members();
             silent_since.retain(|id, _| silent.contains(id));
             for id in silent {
-                if silent_since.entry(id).or_insert_with(Instant::now).elapsed()
-                    < timing.election_max * GONE_AFTER_TIMEOUTS
-                {
+                let silent_for = silent_since.entry(id).or_insert_with(Instant::now).elapsed();
+                if silent_for < timing.election_max * GONE_AFTER_TIMEOUTS {
                     continue;
                 }
                 silent_since.remove(&id);
@@ -46,19 +45,21 @@ impl MembershipState {
         }
     }
 
-    /// Ids of the members that the list lacks, and that no node has heard of recently. A list without any member
-    /// describes another cluster, and is ignored.
+    /// Returns the ids of the unwanted members that no node has heard from recently. A list that names none of the
+    /// current members describes another cluster, and is ignored.
     fn silent_unwanted_members(&self) -> Vec<u64> {
         let context = &self.context;
-        let Some(metrics) = context.metrics().filter(|_| context.is_leader()) else {
+        let Some(metrics) = context.metrics() else { return Vec::new() };
+        if !context.is_leader() {
             return Vec::new();
-        };
+        }
         let heard = heard_ids(&metrics, context.config.timing.election_max);
         let mut staying = self.wanted_names();
         let members = current_members(&metrics);
         if !members.iter().any(|member| staying.contains(&member.name)) {
             return Vec::new();
         }
+        // A running member stays, even if only other nodes can reach it.
         staying.extend(context.answering_peers());
         staying.extend(context.running_peers.not_answering(Instant::now()));
         let unwanted = members.into_iter().filter(|member| !staying.contains(&member.name));

@@ -3,7 +3,7 @@
 use crate::disk::directory_monitor;
 use crate::finding_codes as codes;
 use crate::membership::admin_changes::ChangeRequest;
-use crate::membership::admin_forwarding::response_time_limit;
+use crate::membership::admin_forwarding::{Origin, response_time_limit};
 use crate::membership::other_cluster::split_finding;
 use crate::node::admin_extension::AdminExtension;
 use crate::node::{Inner, Node, block_sizes, index_cap};
@@ -56,15 +56,19 @@ impl AdminService {
         })
     }
 
-    async fn change(
+    /// Carries out and audits a membership change. `forwarded` is the field of that name in the request.
+    async fn change<T: Debug>(
         &self,
-        line: AuditLine,
+        method: &str,
+        request: Request<T>,
         change: ChangeRequest,
         forwarded: bool,
-        timeout: Option<Duration>,
-    ) -> Changed {
-        let changed = self.0.inner.membership.change_membership(change, forwarded, timeout).await;
-        line.finish_call(changed).map(Response::new)
+    ) -> ChangeResult {
+        let line = audit_with_message(method, &request);
+        let timeout = grpc_timeout::from_metadata(request.metadata());
+        let origin = if forwarded { Origin::Peer } else { Origin::Operator };
+        let result = self.0.inner.membership.change_membership(change, origin, timeout).await;
+        line.finish_call(result).map(Response::new)
     }
 
     async fn sweep_all(&self, deadline: Option<Instant>) -> Result<wire::SweepResponse, Status> {
@@ -213,7 +217,7 @@ impl Node {
     /// The members of the cluster with their own answers, as the leader sees them, else as this node does. Takes up to two election
     /// timeouts if the leader doesn't answer.
     pub async fn list_members(&self) -> wire::ListMembersResponse {
-        self.inner.membership.list_members(false).await
+        self.inner.membership.list_members().await
     }
 
     /// The members of the cluster with their answers to this node's periodic polls. It doesn't wait, and a member
@@ -387,44 +391,39 @@ impl Admin for AdminService {
         &self,
         request: Request<wire::ListMembersRequest>,
     ) -> Result<Response<wire::ListMembersResponse>, Status> {
-        Ok(Response::new(self.0.inner.membership.list_members(request.into_inner().forwarded).await))
+        let membership = &self.0.inner.membership;
+        let list = if request.get_ref().forwarded {
+            membership.list_members_locally().await
+        } else {
+            membership.list_members().await
+        };
+        Ok(Response::new(list))
     }
 
-    async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> Changed {
-        let line = audit_with_message("AddMember", &request);
-        let timeout = grpc_timeout::from_metadata(request.metadata());
-        let wire::AddMemberRequest { name, node_addr: addr, forwarded } = request.into_inner();
-        self.change(line, ChangeRequest::Add { name, addr }, forwarded, timeout).await
+    async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> ChangeResult {
+        let wire::AddMemberRequest { name, node_addr: addr, forwarded } = request.get_ref().clone();
+        self.change("AddMember", request, ChangeRequest::Add { name, addr }, forwarded).await
     }
 
-    async fn remove_member(&self, request: Request<wire::RemoveMemberRequest>) -> Changed {
-        let line = audit_with_message("RemoveMember", &request);
-        let timeout = grpc_timeout::from_metadata(request.metadata());
-        let wire::RemoveMemberRequest { member, forwarded } = request.into_inner();
-        self.change(line, ChangeRequest::Remove(member), forwarded, timeout).await
+    async fn remove_member(&self, request: Request<wire::RemoveMemberRequest>) -> ChangeResult {
+        let wire::RemoveMemberRequest { member, forwarded } = request.get_ref().clone();
+        self.change("RemoveMember", request, ChangeRequest::Remove(member), forwarded).await
     }
 
-    async fn promote_member(&self, request: Request<wire::PromoteMemberRequest>) -> Changed {
-        let line = audit_with_message("PromoteMember", &request);
-        let timeout = grpc_timeout::from_metadata(request.metadata());
-        let wire::PromoteMemberRequest { member, forwarded } = request.into_inner();
-        self.change(line, ChangeRequest::Promote(member), forwarded, timeout).await
+    async fn promote_member(&self, request: Request<wire::PromoteMemberRequest>) -> ChangeResult {
+        let wire::PromoteMemberRequest { member, forwarded } = request.get_ref().clone();
+        self.change("PromoteMember", request, ChangeRequest::Promote(member), forwarded).await
     }
 
-    async fn update_member(&self, request: Request<wire::UpdateMemberRequest>) -> Changed {
-        let line = audit_with_message("UpdateMember", &request);
-        let timeout = grpc_timeout::from_metadata(request.metadata());
-        let wire::UpdateMemberRequest { member, node_addr: addr, forwarded } = request.into_inner();
-        let request = ChangeRequest::UpdateAddress { member, addr };
-        self.change(line, request, forwarded, timeout).await
+    async fn update_member(&self, request: Request<wire::UpdateMemberRequest>) -> ChangeResult {
+        let wire::UpdateMemberRequest { member, node_addr: addr, forwarded } = request.get_ref().clone();
+        self.change("UpdateMember", request, ChangeRequest::UpdateAddress { member, addr }, forwarded).await
     }
 
-    async fn transfer_leader(&self, request: Request<wire::TransferLeaderRequest>) -> Changed {
-        let line = audit_with_message("TransferLeader", &request);
-        let timeout = grpc_timeout::from_metadata(request.metadata());
-        let wire::TransferLeaderRequest { to, forwarded } = request.into_inner();
+    async fn transfer_leader(&self, request: Request<wire::TransferLeaderRequest>) -> ChangeResult {
+        let wire::TransferLeaderRequest { to, forwarded } = request.get_ref().clone();
         let to = Some(to).filter(|to| !to.is_empty());
-        self.change(line, ChangeRequest::TransferLeader(to), forwarded, timeout).await
+        self.change("TransferLeader", request, ChangeRequest::TransferLeader(to), forwarded).await
     }
 
     async fn restore(
@@ -450,7 +449,7 @@ impl Admin for AdminService {
     }
 }
 
-type Changed = Result<Response<wire::ChangeResponse>, Status>;
+type ChangeResult = Result<Response<wire::ChangeResponse>, Status>;
 
 /// Begins the line of a call in the audit log.
 fn audit<T>(method: &str, request: &Request<T>) -> AuditLine {

@@ -1,6 +1,7 @@
 //! Tests with three nodes, one of which acts as an older release: the feature level waits for its upgrade, rises by
 //! itself, and keeps older releases out afterwards.
 
+use crate::membership::admin_forwarding::Origin;
 use prefixd_test_support::ports;
 
 use crate::membership::admin_changes::ChangeRequest;
@@ -99,7 +100,7 @@ async fn waits_for_the_oldest_member_and_never_lowers_the_level() {
     nodes[1]
         .inner
         .membership
-        .change_membership(ChangeRequest::TransferLeader(Some("n0".into())), false, None)
+        .change_membership(ChangeRequest::TransferLeader(Some("n0".into())), Origin::Operator, None)
         .await
         .unwrap();
     eventually("n0 leads", || nodes[0].leads()).await;

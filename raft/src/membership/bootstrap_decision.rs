@@ -66,11 +66,12 @@ pub struct NodeIdentity {
 impl NodeIdentity {
     pub fn new(name: &str, peers: &[Peer], bootstrap: BootstrapMode) -> NodeIdentity {
         let peer_names: BTreeSet<String> = peers.iter().map(|peer| peer.name.clone()).collect();
-        let identity = NodeIdentity { name: name.to_owned(), peer_names: peer_names.into_iter().collect(), bootstrap };
-        match identity.is_additional() {
-            true => NodeIdentity { bootstrap: BootstrapMode::Never, ..identity },
-            false => identity,
+        let mut identity =
+            NodeIdentity { name: name.to_owned(), peer_names: peer_names.into_iter().collect(), bootstrap };
+        if identity.is_additional() {
+            identity.bootstrap = BootstrapMode::Never;
         }
+        identity
     }
 
     /// True for a node that isn't in its own peer list. It can't create a cluster with the others, only join theirs.
@@ -141,7 +142,7 @@ pub fn decide(identity: &NodeIdentity, disk: &DiskState, answers: &Answers, fres
         return Action::Start { initial_members };
     }
     let seen = Observations { identity, disk, answers };
-    if let Some(reason) = seen.identity_error() {
+    if let Some(reason) = seen.copied_disk() {
         return Action::Stop { reason };
     }
     if identity.bootstrap == BootstrapMode::Solo {
@@ -201,8 +202,8 @@ impl Observations<'_> {
         self.answers.get(name).and_then(|answer| answer.as_ref().ok()).map(|answer| answer.node_id)
     }
 
-    /// Error in the name or the disk of this node, if there is one.
-    fn identity_error(&self) -> Option<String> {
+    /// Describes the problem if a peer runs with a copy of this node's disk.
+    fn copied_disk(&self) -> Option<String> {
         let twin = self.answered().find(|answer| answer.node_id == self.disk.node_id)?;
         Some(format!(
             "{} answers with this node's own id {:016x}: a data directory was copied; empty one of the two \

@@ -1,7 +1,8 @@
-//! Loop of a node whose disk belongs to no cluster yet: ask all peers, decide, act. [`decide`] contains the rules.
+//! The loop of a node whose disk belongs to no cluster yet. Each *round* asks all peers, calls [`decide`], and carries
+//! out the action.
 //!
-//! Disk writes block the thread for an fsync each; there are only a few in the life of a disk. The reason for waiting
-//! is logged when it changes, and readiness shows it.
+//! Disk writes block the thread for an fsync each, but there are only a few in the life of a disk. The reason for
+//! waiting is logged when it changes, and is shown in the node's readiness.
 
 use crate::config::Peer;
 use crate::membership::bootstrap_decision::{Action, Answers, DiskState, NodeIdentity, decide};
@@ -21,7 +22,7 @@ use tokio::sync::watch;
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pauses between rounds without progress.
 pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-/// Rounds without a pause between them while each makes progress.
+/// Maximum number of consecutive rounds without a pause, while each round makes progress.
 const MAX_IMMEDIATE_ROUNDS: u32 = 8;
 
 /// A disk that belongs to a cluster.
@@ -29,21 +30,21 @@ const MAX_IMMEDIATE_ROUNDS: u32 = 8;
 pub struct Bootstrapped {
     pub cluster_id: u128,
     pub node_id: u64,
-    /// Initialise Raft with these voters, then call [`BootstrapState::finish_bootstrap`]. Several nodes do so with the
-    /// same list.
+    /// If set, the caller must initialize Raft with these voters, and then call [`BootstrapState::finish_bootstrap`].
+    /// Several nodes do so with the same list.
     pub initial_members: Option<Promise>,
-    /// Call [`Bootstrapper::become_voter`] while Raft runs. After a restart
-    /// [`must_join`](crate::membership::join_member::must_join) tells whether that is still needed.
-    pub join: bool,
+    /// True if the node has just joined as a learner, and must call [`Bootstrapper::become_voter`] while Raft runs.
+    /// After a restart, [`must_join`](crate::membership::join_member::must_join) decides this.
+    pub is_learner: bool,
 }
 
-/// Reason why a node cannot come to belong to a cluster.
+/// The node can't create or join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// An operator has to act.
+    /// [`decide`] has found a problem that an operator must solve.
     #[error("{0}")]
     Stop(String),
-    /// The leader refuses this node.
+    /// The leader refuses this node, and has sent this reason.
     #[error("the cluster refuses this node: {0}")]
     Refused(String),
     #[error(transparent)]
@@ -75,8 +76,7 @@ enum Step {
 }
 
 impl<P: Peers, D: Disk> Bootstrapper<P, D> {
-    /// Waits until the disk belongs to a cluster. Returns at once if it does already. Can be dropped and called again
-    /// at any time.
+    /// Waits until the disk belongs to a cluster. Returns at once if it already does. This method is cancel safe.
     pub async fn bootstrap(&self, rng: &mut impl CryptoRng) -> Result<Bootstrapped, BootstrapError> {
         let mut backoff = BACKOFF;
         let mut disk = self.state.watch();
@@ -90,9 +90,9 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             let answers = if seen.cluster_id.is_some() { Answers::new() } else { self.ask_all().await };
             let action = decide(&self.identity, &seen, &answers, rng.random_range(1..=u128::MAX));
             match self.act(&seen, action).await? {
-                Step::Done(established) => {
+                Step::Done(bootstrapped) => {
                     self.set_waiting("");
-                    return Ok(established);
+                    return Ok(bootstrapped);
                 }
                 Step::Changed if immediate_rounds < MAX_IMMEDIATE_ROUNDS => {
                     immediate_rounds += 1;
@@ -110,9 +110,11 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     }
 
     async fn act(&self, seen: &DiskState, action: Action) -> Result<Step, BootstrapError> {
+        let node_id = seen.node_id;
         match action {
             Action::Start { initial_members } => {
-                Ok(self.done(seen, seen.cluster_id.unwrap_or_default(), initial_members, false))
+                let cluster_id = seen.cluster_id.expect("only a disk that belongs to a cluster starts Raft");
+                Ok(Step::Done(Bootstrapped { cluster_id, node_id, initial_members, is_learner: false }))
             }
             Action::CreateSingle(promise) => {
                 if seen.promise.is_none() {
@@ -120,11 +122,15 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                     self.state.promise(seen, &promise)?;
                     return Ok(Step::Changed);
                 }
-                self.adopt(seen, promise.cluster_id(), Some(promise), false)
+                let cluster_id = promise.cluster_id();
+                self.adopt(
+                    seen,
+                    Bootstrapped { cluster_id, node_id, initial_members: Some(promise), is_learner: false },
+                )
             }
             Action::Propose { promise, to } => self.propose(seen, &promise, &to).await,
             Action::Adopt { cluster_id, initial_members, voter } => {
-                self.adopt(seen, cluster_id, initial_members, !voter)
+                self.adopt(seen, Bootstrapped { cluster_id, node_id, initial_members, is_learner: !voter })
             }
             Action::DropPromise { reason } => {
                 tracing::warn!("this node withdraws its promise: {reason}");
@@ -150,28 +156,31 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
                 return Ok(Step::Changed);
             }
         }
-        let requested = self.peers.iter().filter(|peer| to.contains(&peer.name)).map(async |peer| {
+        let requests = self.peers.iter().filter(|peer| to.contains(&peer.name)).map(async |peer| {
             match self.with_timeout(self.net.promise(peer, promise)).await {
                 Ok(PromiseAnswer::Promised) => None,
                 Ok(PromiseAnswer::Refused { reason, .. }) => Some(format!("{} refuses: {reason}", peer.name)),
                 Err(error) => Some(format!("{}: {error}", peer.name)),
             }
         });
-        let open: Vec<String> = join_all(requested).await.into_iter().flatten().collect();
-        if open.is_empty() {
+        let failures: Vec<String> = join_all(requests).await.into_iter().flatten().collect();
+        if failures.is_empty() {
             return Ok(Step::Changed);
         }
-        self.set_waiting(&format!("founding {promise}; not promised by all peers: {}", open.join("; ")));
+        self.set_waiting(&format!("founding {promise}; not promised by all peers: {}", failures.join("; ")));
         Ok(Step::Idle)
     }
 
     async fn ask_to_join(&self, seen: &DiskState, cluster_id: u128, via: &[String]) -> Result<Step, BootstrapError> {
         let others = self.other_nodes();
-        let via = via.iter().filter_map(|name| others.iter().find(|peer| peer.name == *name));
-        let answer = self.ask_leader(cluster_id, false, via.cloned().collect()).await;
+        let via = via.iter().filter_map(|name| others.iter().find(|peer| peer.name == *name)).cloned().collect();
+        let answer = self.ask_leader(&self.join_request(cluster_id), via).await;
         let reason = match answer {
-            Ok(JoinAnswer::Learner) => return self.adopt(seen, cluster_id, None, true),
-            Ok(JoinAnswer::Voter) => return self.adopt(seen, cluster_id, None, false),
+            Ok(answer @ (JoinAnswer::Learner | JoinAnswer::Voter)) => {
+                let is_learner = answer == JoinAnswer::Learner;
+                let joined = Bootstrapped { cluster_id, node_id: seen.node_id, initial_members: None, is_learner };
+                return self.adopt(seen, joined);
+            }
             Ok(JoinAnswer::Refused { reason }) => {
                 self.set_waiting(&reason);
                 return Err(BootstrapError::Refused(reason));
@@ -188,29 +197,21 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         Ok(Step::Idle)
     }
 
-    fn adopt(
-        &self,
-        seen: &DiskState,
-        cluster_id: u128,
-        initial_members: Option<Promise>,
-        join: bool,
-    ) -> Result<Step, BootstrapError> {
+    /// Writes the cluster id to the disk, unless the disk has changed since `seen`.
+    fn adopt(&self, seen: &DiskState, result: Bootstrapped) -> Result<Step, BootstrapError> {
+        let Bootstrapped { cluster_id, node_id, .. } = result;
         if !self.state.adopt(seen, cluster_id)? {
             return Ok(Step::Changed);
         }
-        tracing::info!(node_id = %format_args!("{:016x}", seen.node_id), "this node belongs to cluster {cluster_id:032x}");
-        Ok(self.done(seen, cluster_id, initial_members, join))
+        tracing::info!(node_id = %format_args!("{node_id:016x}"), "this node belongs to cluster {cluster_id:032x}");
+        Ok(Step::Done(result))
     }
 
-    fn done(&self, seen: &DiskState, cluster_id: u128, initial_members: Option<Promise>, join: bool) -> Step {
-        Step::Done(Bootstrapped { cluster_id, node_id: seen.node_id, initial_members, join })
-    }
-
-    /// Returns the peers and the further wanted members, without this node.
+    /// Returns the nodes of `--peers`, followed by the other nodes of `--members`, without this node.
     pub(super) fn other_nodes(&self) -> Vec<Peer> {
-        let mut nodes = self.net.wanted_members();
-        nodes.retain(|member| self.peers.iter().all(|peer| peer.name != member.name));
-        nodes.splice(..0, self.peers.iter().cloned());
+        let mut nodes = self.peers.clone();
+        let is_unlisted = |member: &Peer| self.peers.iter().all(|peer| peer.name != member.name);
+        nodes.extend(self.net.wanted_members().into_iter().filter(is_unlisted));
         nodes.retain(|node| node.name != self.identity.name);
         nodes
     }
@@ -218,11 +219,11 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
     /// Asks all other nodes for their state.
     async fn ask_all(&self) -> Answers {
         let others = self.other_nodes();
-        let requested = others.iter().map(async |peer| {
+        let requests = others.iter().map(async |peer| {
             let answer = self.with_timeout(self.net.status(peer)).await;
             (peer.name.clone(), answer.and_then(|answer| check_answer(peer, answer)))
         });
-        join_all(requested).await.into_iter().collect()
+        join_all(requests).await.into_iter().collect()
     }
 
     /// Limits the time of a call.

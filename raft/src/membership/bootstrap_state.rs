@@ -1,8 +1,8 @@
-//! Identity and promise of this node's disk: the only code that changes them.
+//! Owns the identity and the [`Promise`] of this node's disk. No other code changes them.
 //!
-//! Changes are made one at a time, and only if the disk is still as it was when they were decided. So a promise to a
-//! peer, made between a decision and its action, cancels the action. After a failed write the content of the disk is
-//! unknown: nothing is written any more, and the process must end.
+//! Changes are made one at a time. Each takes the state `seen` on which it was decided, and is skipped if the disk has
+//! changed since, for example by a promise to a peer. After a failed write, the content of the disk is unknown: all
+//! further writes fail, and the process must end.
 
 use crate::config::BootstrapMode;
 use crate::membership::bootstrap_decision::{DiskState, NodeIdentity};
@@ -34,15 +34,16 @@ struct Released;
 /// Access to the identity file and the promise file. Calls block for up to two fsyncs; a write is durable when it
 /// returns.
 pub trait Disk: Send + Sync + 'static {
+    /// Reads both files.
     fn read(&self) -> Result<DiskState, DiskFailure>;
 
-    /// Writes a promise. There is none yet.
+    /// Writes a promise. The disk must not hold one yet.
     fn make_promise(&self, promise: &Promise) -> Result<(), DiskFailure>;
 
     /// Removes the promise.
     fn clear_promise(&self) -> Result<(), DiskFailure>;
 
-    /// Writes the cluster id into the identity. There is none yet.
+    /// Writes the cluster id into the identity. The disk must not belong to a cluster yet.
     fn adopt(&self, cluster_id: u128) -> Result<(), DiskFailure>;
 }
 
@@ -51,9 +52,11 @@ pub struct BootstrapState<D> {
     disk: D,
     /// Held during a change. Contains the failure after which no more changes are made.
     writing: Mutex<Option<DiskFailure>>,
-    /// The content of the disk, without reading it again.
+    /// The cached content of the disk.
     state: watch::Sender<DiskState>,
 }
+
+type WriteLock<'a> = MutexGuard<'a, Option<DiskFailure>>;
 
 impl<D: Disk> BootstrapState<D> {
     /// Reads the disk. Blocks.
@@ -62,7 +65,7 @@ impl<D: Disk> BootstrapState<D> {
         Ok(BootstrapState { disk, writing: Mutex::new(None), state })
     }
 
-    /// The content of the disk, without reading it again.
+    /// Returns the cached content of the disk.
     pub fn state(&self) -> DiskState {
         self.state.borrow().clone()
     }
@@ -78,7 +81,7 @@ impl<D: Disk> BootstrapState<D> {
         &self.disk
     }
 
-    /// Wakes after a change, and after a failed write.
+    /// Returns a receiver that is notified of each change, and of a failed write.
     pub fn watch(&self) -> watch::Receiver<DiskState> {
         self.state.subscribe()
     }
@@ -86,41 +89,40 @@ impl<D: Disk> BootstrapState<D> {
     /// Answers a peer that asks for a promise. Blocks for an fsync.
     pub fn answer(&self, identity: &NodeIdentity, requested: &Promise) -> PromiseAnswer {
         let refused = |reason: String, held| PromiseAnswer::Refused { reason, held };
-        let failure = self.writing.lock();
-        if let Some(failure) = &*failure {
-            return refused(failure.to_string(), None);
-        }
+        let lock = match self.lock() {
+            Ok(lock) => lock,
+            Err(failure) => return refused(failure.to_string(), None),
+        };
         let state = self.state();
-        if let Some(reason) = rejection_reason(identity, &state, requested) {
-            return refused(reason, state.promise);
+        if let Err(refusal) = check_request(identity, &state, requested) {
+            return refused(refusal.to_string(), state.promise);
         }
         if state.promise.is_some() {
             return PromiseAnswer::Promised;
         }
-        match self.write_promise(failure, state, requested) {
-            Ok(_) => PromiseAnswer::Promised,
+        let next = DiskState { promise: Some(requested.clone()), ..state };
+        match self.change(lock, next, |disk| disk.make_promise(requested)) {
+            Ok(()) => PromiseAnswer::Promised,
             Err(failure) => refused(failure.to_string(), None),
         }
     }
 
-    /// Makes a promise if the disk is still as `seen`; else returns false. Blocks.
+    /// Stores a promise. Returns false if the disk has changed since `seen`. Blocks.
     pub fn promise(&self, seen: &DiskState, promise: &Promise) -> Result<bool, DiskFailure> {
-        let Some(failure) = self.lock_if_unchanged(seen)? else { return Ok(false) };
-        self.write_promise(failure, seen.clone(), promise)
+        let next = DiskState { promise: Some(promise.clone()), ..seen.clone() };
+        self.compare_and_change(seen, next, |disk| disk.make_promise(promise))
     }
 
-    /// Withdraws the promise if the disk is still as `seen`; else returns false. Blocks.
+    /// Withdraws the promise. Returns false if the disk has changed since `seen`. Blocks.
     pub fn drop_promise(&self, seen: &DiskState) -> Result<bool, DiskFailure> {
-        let Some(failure) = self.lock_if_unchanged(seen)? else { return Ok(false) };
         let next = DiskState { promise: None, ..seen.clone() };
-        self.finish(failure, self.disk.clear_promise(), next)
+        self.compare_and_change(seen, next, D::clear_promise)
     }
 
-    /// Adopts a cluster if the disk is still as `seen`; else returns false. Blocks.
+    /// Assigns the disk to a cluster. Returns false if the disk has changed since `seen`. Blocks.
     pub fn adopt(&self, seen: &DiskState, cluster_id: u128) -> Result<bool, DiskFailure> {
-        let Some(failure) = self.lock_if_unchanged(seen)? else { return Ok(false) };
         let next = DiskState { cluster_id: Some(cluster_id), ..seen.clone() };
-        self.finish(failure, self.disk.adopt(cluster_id), next)
+        self.compare_and_change(seen, next, |disk| disk.adopt(cluster_id))
     }
 
     /// Removes the promise of a disk that belongs to a cluster. Must be called once Raft is initialised. Blocks.
@@ -132,60 +134,81 @@ impl<D: Disk> BootstrapState<D> {
         Ok(())
     }
 
-    fn write_promise(
+    fn compare_and_change(
         &self,
-        failure: MutexGuard<'_, Option<DiskFailure>>,
-        seen: DiskState,
-        promise: &Promise,
-    ) -> Result<bool, DiskFailure> {
-        let next = DiskState { promise: Some(promise.clone()), ..seen };
-        self.finish(failure, self.disk.make_promise(promise), next)
-    }
-
-    fn finish(
-        &self,
-        mut failure: MutexGuard<'_, Option<DiskFailure>>,
-        written: Result<(), DiskFailure>,
+        seen: &DiskState,
         next: DiskState,
+        write: impl FnOnce(&D) -> Result<(), DiskFailure>,
     ) -> Result<bool, DiskFailure> {
-        if let Err(error) = written {
-            *failure = Some(error.clone());
-            drop(failure);
-            // Wakes the bootstrap loop, which then finds the failure.
-            self.state.send_modify(|_| {});
-            return Err(error);
+        let lock = self.lock()?;
+        if *self.state.borrow() != *seen {
+            return Ok(false);
         }
-        self.state.send_replace(next);
+        self.change(lock, next, write)?;
         Ok(true)
     }
 
-    fn lock_if_unchanged(&self, seen: &DiskState) -> Result<Option<MutexGuard<'_, Option<DiskFailure>>>, DiskFailure> {
-        let failure = self.writing.lock();
-        if let Some(failure) = &*failure {
+    /// Writes to the disk, and then publishes the state `next` or records the failure.
+    fn change(
+        &self,
+        mut lock: WriteLock<'_>,
+        next: DiskState,
+        write: impl FnOnce(&D) -> Result<(), DiskFailure>,
+    ) -> Result<(), DiskFailure> {
+        if let Err(failure) = write(&self.disk) {
+            *lock = Some(failure.clone());
+            drop(lock);
+            // Wakes the bootstrap loop, which then finds the failure.
+            self.state.send_modify(|_| {});
+            return Err(failure);
+        }
+        self.state.send_replace(next);
+        Ok(())
+    }
+
+    /// Takes the write lock, unless an earlier write has failed.
+    fn lock(&self) -> Result<WriteLock<'_>, DiskFailure> {
+        let lock = self.writing.lock();
+        if let Some(failure) = &*lock {
             return Err(failure.clone());
         }
-        let unchanged = *self.state.borrow() == *seen;
-        Ok(unchanged.then_some(failure))
+        Ok(lock)
     }
 }
 
-/// Reason why this disk must not make a promise, if there is one.
-fn rejection_reason(identity: &NodeIdentity, state: &DiskState, requested: &Promise) -> Option<String> {
+/// Why the node `name` doesn't make the promise that a peer requests.
+#[derive(Debug, thiserror::Error)]
+enum Refusal<'a> {
+    #[error("{name} is a member of cluster {cluster_id:032x} already")]
+    AlreadyMember { name: &'a str, cluster_id: u128 },
+    #[error("{name} was not started with --bootstrap=peers")]
+    WrongMode { name: &'a str },
+    #[error("{name} was started with other --peers ({})", peer_names.join(","))]
+    OtherPeers { name: &'a str, peer_names: &'a [String] },
+    #[error("{name} is the disk {node_id:016x}, which that list does not name")]
+    OtherDisk { name: &'a str, node_id: u64 },
+    #[error("{name} has promised to found {held}")]
+    OtherPromise { name: &'a str, held: &'a Promise },
+}
+
+fn check_request<'a>(identity: &'a NodeIdentity, state: &'a DiskState, requested: &Promise) -> Result<(), Refusal<'a>> {
     let NodeIdentity { name, peer_names, bootstrap } = identity;
     if let Some(cluster_id) = state.cluster_id {
-        return Some(format!("{name} is a member of cluster {cluster_id:032x} already"));
+        return Err(Refusal::AlreadyMember { name, cluster_id });
     }
     if *bootstrap != BootstrapMode::Peers {
-        return Some(format!("{name} was not started with --bootstrap=peers"));
+        return Err(Refusal::WrongMode { name });
     }
     if !requested.names().eq(peer_names.iter().map(String::as_str)) {
-        return Some(format!("{name} was started with other --peers ({})", peer_names.join(",")));
+        return Err(Refusal::OtherPeers { name, peer_names });
     }
     if requested.node_id_of(name) != Some(state.node_id) {
-        return Some(format!("{name} is the disk {:016x}, which that list does not name", state.node_id));
+        return Err(Refusal::OtherDisk { name, node_id: state.node_id });
     }
-    let held = state.promise.as_ref().filter(|held| *held != requested)?;
-    Some(format!("{name} has promised to found {held}"))
+    match &state.promise {
+        Some(held) if held != requested => Err(Refusal::OtherPromise { name, held }),
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! First membership of a new cluster.
+//! The first membership of a new cluster.
 //!
-//! It must be the same on all founders, but their peer lists may differ, so it has no addresses. The first leader adds those that it
-//! uses itself. Then a node that joins later reaches all members, although its own `--peers` may name only some.
+//! This membership must be identical on all founders, whose peer lists may have different addresses, so it has none. The
+//! first leader then adds the addresses that it uses. A node that joins later can therefore reach all members, even if
+//! its own `--peers` lists only some.
 
 use crate::membership::commit;
 use crate::membership::promise::Promise;
@@ -24,15 +25,17 @@ impl MembershipState {
             return;
         }
         let config = &self.context.config;
-        let members = current_members(&metrics).into_iter().filter(|member| member.addr.is_empty());
-        let found: BTreeMap<u64, MemberNode> = members
-            .map(|member| {
-                let announced = config.advertise_addr.as_deref().filter(|_| member.node_id == me.node_id);
-                let addr = self.context.dialer.addr(&member.name, announced.unwrap_or_default());
-                (member.node_id, MemberNode { name: member.name, addr })
-            })
-            .filter(|(_, node)| !node.addr.is_empty())
-            .collect();
+        let mut found = BTreeMap::new();
+        for member in current_members(&metrics).into_iter().filter(|member| member.addr.is_empty()) {
+            let announced = match &config.advertise_addr {
+                Some(own_addr) if member.node_id == me.node_id => own_addr,
+                _ => &member.addr,
+            };
+            let addr = self.context.dialer.addr(&member.name, announced);
+            if !addr.is_empty() {
+                found.insert(member.node_id, MemberNode { name: member.name, addr });
+            }
+        }
         if found.is_empty() {
             return;
         }
@@ -71,7 +74,7 @@ where
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(error) => return Err(InitialMembersError::NotAccepted(Box::new(error))),
     }
-    // openraft returns before the log entry is durable. Then it stores its vote, which is written after the entry, and only after that
-    // handles the next call.
+    // `initialize` returns before the log entry is durable. openraft handles the next call only after it has stored its
+    // vote, which is written after the entry, so an empty call waits for both.
     raft.with_raft_state(|_| ()).await.map_err(|error| InitialMembersError::NotStored(Box::new(error)))
 }

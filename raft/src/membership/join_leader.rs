@@ -1,4 +1,5 @@
-//! The leader's side of joining, one change of the membership at a time.
+//! The leader's side of joining: answers join requests by the [rules](super::join_rules), and cleans up after interrupted
+//! changes. The free functions also run in the simulation.
 
 use crate::consensus::instance::Raft;
 use crate::membership::change_rules::MAX_MEMBER_LAG;
@@ -44,7 +45,7 @@ impl MembershipState {
         let metrics = raft.metrics().borrow_watched().clone();
         let members = current_members(&metrics);
         if metrics.state != ServerState::Leader {
-            let leader = metrics.current_leader.and_then(|id| members.into_iter().find(|m| m.node_id == id));
+            let leader = metrics.current_leader.and_then(|id| members.into_iter().find(|member| member.node_id == id));
             return JoinAnswer::NotLeader { leader };
         }
         if is_newly_elected(&metrics) {
@@ -132,11 +133,10 @@ where
 {
     let metrics = raft.metrics().borrow_watched().clone();
     let effective = &metrics.membership_config;
-    if metrics.state != ServerState::Leader
-        || is_newly_elected(&metrics)
-        || effective.membership().get_joint_config().len() < 2
-        || effective.log_id() != metrics.committed_membership_config.log_id()
-    {
+    let is_joint = effective.membership().get_joint_config().len() > 1;
+    let is_committed = effective.log_id() == metrics.committed_membership_config.log_id();
+    let can_change = metrics.state == ServerState::Leader && !is_newly_elected(&metrics);
+    if !(is_joint && is_committed && can_change) {
         return Ok(());
     }
     tracing::warn!("finishing a membership change that the previous leader left incomplete");
@@ -144,7 +144,7 @@ where
     commit::change_voters(raft, ChangeMembers::AddVoterIds(BTreeSet::new())).await
 }
 
-/// Removes learners whose name now belongs to a newer disk.
+/// Removes learners that haven't answered within `recent`, and whose name now belongs to a newer disk.
 pub(crate) async fn remove_stale_learners<C, M>(
     raft: &openraft::Raft<C, M>,
     recent: Duration,
@@ -157,13 +157,13 @@ where
     if metrics.state != ServerState::Leader || is_changing(&metrics) {
         return Ok(());
     }
-    let gone: BTreeSet<u64> =
+    let stale: BTreeSet<u64> =
         stale_learners(&current_members(&metrics), &heard_ids(&metrics, recent)).into_iter().collect();
-    if gone.is_empty() {
+    if stale.is_empty() {
         return Ok(());
     }
-    tracing::warn!(removed = ?gone, "removing learners that were replaced by a newer disk");
-    commit::remove_learners(raft, gone).await
+    tracing::warn!(removed = ?stale, "removing learners that were replaced by a newer disk");
+    commit::remove_learners(raft, stale).await
 }
 
 /// Commits a change, and returns the answer for the joining node.

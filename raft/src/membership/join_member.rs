@@ -1,4 +1,4 @@
-//! Joining node: finds the leader and asks it until this node is a voter.
+//! The side of the joining node: finds the leader, and repeats its request until it is a voter.
 
 use crate::config::Peer;
 use crate::member::Member;
@@ -7,7 +7,7 @@ use crate::membership::bootstrap_state::Disk;
 use crate::membership::peers::{AskError, JoinAnswer, JoinRequest, Peers};
 use rand::{Rng, RngExt};
 
-/// Redirects to another leader that one attempt follows.
+/// Maximum number of redirects that one request follows.
 const MAX_REDIRECTS: usize = 3;
 
 /// A join request that a peer didn't answer.
@@ -23,8 +23,8 @@ struct FailedCall {
 #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
 pub(super) struct NoPeerAnswered(Vec<FailedCall>);
 
-/// True if a member that was started must call [`Bootstrapper::become_voter`]: its own Raft knows it as a learner, or
-/// knows no members and did not create the cluster. A node that was removed must not rejoin by itself.
+/// Returns true if the node must call [`Bootstrapper::become_voter`]: its own Raft lists it as a learner, or it has
+/// joined a cluster and received no membership yet. A removed node must not rejoin by itself.
 pub fn must_join(members: &[Member], node_id: u64, is_founder: bool) -> bool {
     match members.iter().find(|member| member.node_id == node_id) {
         Some(member) => !member.voter,
@@ -33,13 +33,13 @@ pub fn must_join(members: &[Member], node_id: u64, is_founder: bool) -> bool {
 }
 
 impl<P: Peers, D: Disk> Bootstrapper<P, D> {
-    /// Asks the leader of `cluster_id` until this node is a voter. Runs while Raft catches up. Can be dropped and
-    /// called again.
+    /// Asks the leader of `cluster_id` for a promotion until this node is a voter. Raft must be running, so that the
+    /// node catches up. This method is cancel safe.
     pub async fn become_voter(&self, cluster_id: u128, rng: &mut impl Rng) -> Result<(), BootstrapError> {
         let mut backoff = BACKOFF;
         loop {
-            let others = self.other_nodes();
-            let reason = match self.ask_leader(cluster_id, true, others).await {
+            let request = JoinRequest { promotion: true, ..self.join_request(cluster_id) };
+            let reason = match self.ask_leader(&request, self.other_nodes()).await {
                 Ok(JoinAnswer::Voter) => {
                     self.set_waiting("");
                     tracing::info!("this node is a voter of cluster {cluster_id:032x}");
@@ -61,30 +61,28 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
 
     /// Asks the leader once to add this disk again after its removal. Returns true if it is a member now.
     pub async fn ask_to_return(&self, cluster_id: u128) -> bool {
-        let others = self.other_nodes();
-        matches!(self.ask_leader(cluster_id, false, others).await, Ok(JoinAnswer::Learner | JoinAnswer::Voter))
+        let answer = self.ask_leader(&self.join_request(cluster_id), self.other_nodes()).await;
+        matches!(answer, Ok(JoinAnswer::Learner | JoinAnswer::Voter))
     }
 
-    /// Asks peers in turn, and follows their redirects, until the leader answers. The error lists the peers that could
-    /// not be reached.
-    pub(super) async fn ask_leader(
-        &self,
-        cluster_id: u128,
-        promotion: bool,
-        via: Vec<Peer>,
-    ) -> Result<JoinAnswer, NoPeerAnswered> {
-        let request = JoinRequest {
+    /// Returns the request to add this node as a learner.
+    pub(super) fn join_request(&self, cluster_id: u128) -> JoinRequest {
+        JoinRequest {
             node_id: self.state.state().node_id,
             name: self.identity.name.clone(),
             addr: self.addr.clone(),
             cluster_id,
-            promotion,
+            promotion: false,
             is_additional: self.identity.is_additional(),
-        };
+        }
+    }
+
+    /// Asks the peers in `via` in turn, and follows their redirects, until the leader answers.
+    pub(super) async fn ask_leader(&self, request: &JoinRequest, via: Vec<Peer>) -> Result<JoinAnswer, NoPeerAnswered> {
         let mut errors = Vec::new();
         let mut has_no_leader = false;
-        for first in via {
-            match self.ask_with_redirects(first, &request).await {
+        for peer in via {
+            match self.ask_with_redirects(peer, request).await {
                 Ok(JoinAnswer::NotLeader { .. }) => has_no_leader = true,
                 Ok(answer) => return Ok(answer),
                 Err(error) => errors.push(error),
@@ -96,8 +94,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         Err(NoPeerAnswered(errors))
     }
 
-    async fn ask_with_redirects(&self, first: Peer, request: &JoinRequest) -> Result<JoinAnswer, FailedCall> {
-        let mut peer = first;
+    async fn ask_with_redirects(&self, mut peer: Peer, request: &JoinRequest) -> Result<JoinAnswer, FailedCall> {
         for _ in 0..=MAX_REDIRECTS {
             let answer = self.with_timeout(self.net.join(&peer, request)).await;
             match answer.map_err(|source| FailedCall { peer: peer.name.clone(), source })? {
@@ -110,7 +107,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
         Ok(JoinAnswer::NotLeader { leader: None })
     }
 
-    /// Address of a member: that of the peer list, else the announced one.
+    /// Returns a member's entry in the peer list, or else an entry with its announced address.
     fn peer_of(&self, member: Member) -> Peer {
         let listed = self.peers.iter().find(|peer| peer.name == member.name).cloned();
         listed.unwrap_or(Peer { name: member.name, addr: member.addr })

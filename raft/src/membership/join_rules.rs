@@ -1,12 +1,11 @@
-//! Rules for joining: the leader's next step for a node that asks to join. Pure. The node asks again until it is a
-//! voter.
+//! Decides on the leader's next step for a node that asks to join, without IO. The node asks again until it is a voter.
 //!
-//! A name belongs to one member. Its disk is replaced only while the leader has no contact with it, so that a node
-//! which is started with the name of a running one by mistake cannot replace it.
+//! A node that has lost its disk returns with the same name and a new id. The leader replaces the old disk only while it
+//! has no contact with it, so a node that is started with a wrong name can't replace a running member.
 
 use crate::member::{Member, quorum};
 use crate::membership::peers::JoinRequest;
-use crate::membership::promise::MAX_NAME_BYTES;
+use crate::membership::promise::{MAX_NAME_BYTES, is_valid_name};
 
 /// The leader's view of the cluster.
 #[derive(Clone, Debug)]
@@ -30,7 +29,7 @@ pub struct JoinView<'a> {
     pub max_lag: u64,
 }
 
-/// Next step.
+/// The leader's response to one join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinStep {
     /// The node is a voter.
@@ -41,7 +40,7 @@ pub enum JoinStep {
     Commit(JoinChange),
     /// The node cannot join. The reason is for its operator.
     Refuse(String),
-    /// The node cannot join now.
+    /// The node can't join now, for this reason, and should ask again.
     Busy(String),
 }
 
@@ -56,8 +55,8 @@ pub enum JoinChange {
 
 /// Decides on the next step for `joiner`.
 pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
-    if let Some(reason) = rejection_reason(view, joiner) {
-        return JoinStep::Refuse(reason);
+    if let Err(error) = check_joiner(view, joiner) {
+        return JoinStep::Refuse(error.to_string());
     }
     if view.is_changing {
         return JoinStep::Busy("another change of the membership is in progress".into());
@@ -66,25 +65,24 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
     if as_member.is_some_and(|member| member.voter) {
         return JoinStep::AlreadyVoter;
     }
-    if as_member.is_none()
-        && let Some(step) = step_for_new_name(view, joiner)
-    {
+    let is_new_name = view.members.iter().all(|member| member.name != joiner.name);
+    if is_new_name && let Some(step) = step_for_new_name(view, joiner) {
         return step;
     }
     let old_disks: Vec<&Member> =
         view.members.iter().filter(|member| member.name == joiner.name && member.node_id != joiner.node_id).collect();
     if let Some(alive) = old_disks.iter().find(|member| view.heard.contains(&member.node_id)) {
-        let (name, id) = (&joiner.name, alive.node_id);
+        let Member { name, node_id: id, .. } = alive;
         return JoinStep::Busy(format!("the name {name} is held by the disk {id:016x}, which is still active"));
     }
-    let others = old_disks.iter().map(|member| member.node_id);
     if as_member.is_none() {
         let learners = old_disks.iter().filter(|member| !member.voter);
         return JoinStep::Commit(JoinChange::AddLearner { replace: learners.map(|member| member.node_id).collect() });
     }
     match view.matched {
         Some(matched) if view.last_log_index.saturating_sub(matched) <= view.max_lag => {
-            JoinStep::Commit(JoinChange::Promote { remove: others.collect(), add: joiner.node_id })
+            let remove = old_disks.iter().map(|member| member.node_id).collect();
+            JoinStep::Commit(JoinChange::Promote { remove, add: joiner.node_id })
         }
         _ => JoinStep::WaitCatchUp,
     }
@@ -93,38 +91,47 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
 /// Learners to remove: lost disks that were never promoted, and whose name now belongs to a newer disk. The leader must
 /// check this periodically, because a slow join can add such a disk after it was replaced.
 pub fn stale_learners(members: &[Member], heard: &[u64]) -> Vec<u64> {
-    let taken = |name: &str| members.iter().any(|m| m.voter && m.name == name && heard.contains(&m.node_id));
-    let stale_learners =
-        members.iter().filter(|member| !member.voter && !heard.contains(&member.node_id) && taken(&member.name));
-    stale_learners.map(|member| member.node_id).collect()
+    let is_heard = |member: &Member| heard.contains(&member.node_id);
+    let has_active_voter =
+        |name: &str| members.iter().any(|other| other.name == name && other.voter && is_heard(other));
+    let silent_learners = members.iter().filter(|member| !member.voter && !is_heard(member));
+    silent_learners.filter(|learner| has_active_voter(&learner.name)).map(|learner| learner.node_id).collect()
 }
 
-/// Reason why the node can never join as it is, if there is one.
-fn rejection_reason(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<String> {
+/// Why a node can never join with its current name and disk.
+#[derive(Debug, thiserror::Error)]
+enum InvalidJoiner<'a> {
+    #[error("this is cluster {own:032x}, not {requested:032x}")]
+    OtherCluster { own: u128, requested: u128 },
+    #[error("a member needs an id and a name of 1 to {MAX_NAME_BYTES} bytes")]
+    Malformed,
+    #[error("the disk {node_id:016x} is the member {owner}, not {name}")]
+    DiskTaken { node_id: u64, owner: &'a str, name: &'a str },
+    #[error("the leader itself has the name {name}: two nodes were started with it")]
+    NameOfLeader { name: &'a str },
+}
+
+fn check_joiner<'a>(view: &JoinView<'a>, joiner: &'a JoinRequest) -> Result<(), InvalidJoiner<'a>> {
     let JoinRequest { node_id, name, cluster_id, .. } = joiner;
     if *cluster_id != view.cluster_id {
-        return Some(format!("this is cluster {:032x}, not {cluster_id:032x}", view.cluster_id));
+        return Err(InvalidJoiner::OtherCluster { own: view.cluster_id, requested: *cluster_id });
     }
-    if *node_id == 0 || name.is_empty() || name.len() > MAX_NAME_BYTES {
-        return Some(format!("a member needs an id and a name of 1 to {MAX_NAME_BYTES} bytes"));
+    if *node_id == 0 || !is_valid_name(name) {
+        return Err(InvalidJoiner::Malformed);
     }
-    if let Some(other) = view.members.iter().find(|member| member.node_id == *node_id && member.name != *name) {
-        return Some(format!("the disk {node_id:016x} is the member {}, not {name}", other.name));
+    if let Some(owner) = view.members.iter().find(|member| member.node_id == *node_id && member.name != *name) {
+        return Err(InvalidJoiner::DiskTaken { node_id: *node_id, owner: &owner.name, name });
     }
-    if view.members.iter().any(|member| member.node_id == view.leader && member.name == *name)
-        && *node_id != view.leader
-    {
-        return Some(format!("the leader itself has the name {name}: two nodes were started with it"));
+    let has_name_of_leader = view.members.iter().any(|member| member.node_id == view.leader && member.name == *name);
+    if has_name_of_leader && *node_id != view.leader {
+        return Err(InvalidJoiner::NameOfLeader { name });
     }
-    None
+    Ok(())
 }
 
-/// Answer to a node whose name no member has.
+/// Refuses or delays a node whose name no member has. Returns `None` if the node may be added.
 fn step_for_new_name(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<JoinStep> {
     let JoinRequest { node_id, name, addr, .. } = joiner;
-    if view.members.iter().any(|member| member.name == *name) {
-        return None;
-    }
     if joiner.promotion && !has_quorum(view) {
         // Another node may lead by now, and have added this one.
         return Some(JoinStep::Busy("the leader has no contact with a quorum of the voters".into()));
@@ -136,13 +143,14 @@ fn step_for_new_name(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<JoinSt
              member add {name} {addr}` to add it again"
         )));
     }
-    (!joiner.is_additional && !view.peer_names.contains(name)).then(|| {
-        JoinStep::Busy(format!(
-            "no member has the name {name}, and the leader's --peers ({}) lacks it; run `prefixd ctl member add {name} \
-             {addr}`, or start the members with it in --peers",
-            view.peer_names.join(",")
-        ))
-    })
+    if joiner.is_additional || view.peer_names.contains(name) {
+        return None;
+    }
+    Some(JoinStep::Busy(format!(
+        "no member has the name {name}, and the leader's --peers ({}) lacks it; run `prefixd ctl member add {name} \
+         {addr}`, or start the members with it in --peers",
+        view.peer_names.join(",")
+    )))
 }
 
 fn has_quorum(view: &JoinView<'_>) -> bool {

@@ -1,4 +1,4 @@
-//! Calls between nodes about membership, and their messages.
+//! Implements [`Peers`] with gRPC, and converts its requests and answers to and from protobuf.
 
 use crate::config::Peer;
 use crate::context::Context;
@@ -8,6 +8,7 @@ use crate::transport::channels::Purpose;
 use crate::transport::peer_error::PeerError;
 use crate::types::{cluster_id_from_wire, member_from_wire, member_to_wire};
 use prefixd_proto::node as wire;
+use prefixd_proto::node::join_response::Outcome;
 use std::sync::Arc;
 
 /// Calls over the network.
@@ -27,12 +28,11 @@ impl Peers for PeerCalls {
         let request = wire::PromiseRequest { promise: Some(promise_to_wire(promise)) };
         let mut client = self.0.dialer.node_client(&peer.addr, Purpose::Requests)?;
         let answer = client.promise(request).await.map_err(PeerError::from)?.into_inner();
-        Ok(match answer.promised {
-            true => PromiseAnswer::Promised,
-            false => {
-                PromiseAnswer::Refused { reason: answer.reason, held: answer.held.map(promise_from_wire).transpose()? }
-            }
-        })
+        if answer.promised {
+            return Ok(PromiseAnswer::Promised);
+        }
+        let held = answer.held.map(promise_from_wire).transpose()?;
+        Ok(PromiseAnswer::Refused { reason: answer.reason, held })
     }
 
     async fn join(&self, peer: &Peer, request: &JoinRequest) -> Result<JoinAnswer, AskError> {
@@ -53,14 +53,14 @@ impl Peers for PeerCalls {
         };
         let mut client = self.0.dialer.node_client(&peer.addr, Purpose::Requests)?;
         let answer = client.join(request).await.map_err(PeerError::from)?.into_inner();
-        use wire::join_response::Outcome;
         Ok(match answer.outcome() {
             Outcome::Learner => JoinAnswer::Learner,
             Outcome::Voter => JoinAnswer::Voter,
             Outcome::Refused => JoinAnswer::Refused { reason: answer.reason },
             Outcome::Busy | Outcome::Unspecified => JoinAnswer::Busy { reason: answer.reason },
             Outcome::NotLeader => {
-                let leader = answer.leader.and_then(|id| answer.members.into_iter().find(|m| m.node_id == id));
+                let leader =
+                    answer.leader.and_then(|id| answer.members.into_iter().find(|member| member.node_id == id));
                 JoinAnswer::NotLeader { leader: leader.map(member_from_wire) }
             }
         })
@@ -68,7 +68,6 @@ impl Peers for PeerCalls {
 }
 
 pub(crate) fn join_answer_to_wire(answer: JoinAnswer, members: Vec<wire::Member>) -> wire::JoinResponse {
-    use wire::join_response::Outcome;
     let mut response = wire::JoinResponse { members, ..Default::default() };
     let outcome = match answer {
         JoinAnswer::Learner => Outcome::Learner,
@@ -102,18 +101,21 @@ pub(crate) fn promise_to_wire(promise: &Promise) -> wire::BootstrapPromise {
 
 pub(crate) fn promise_from_wire(promise: wire::BootstrapPromise) -> Result<Promise, InvalidPromise> {
     let cluster_id = cluster_id_from_wire(&promise.cluster_id)?;
-    Promise::new(cluster_id, promise.members.into_iter().map(|m| (m.name, m.node_id)).collect())
+    Promise::new(cluster_id, promise.members.into_iter().map(|member| (member.name, member.node_id)).collect())
 }
 
+/// Extracts the identity of a peer and the state of its disk from its status.
 pub(crate) fn peer_answer(status: wire::PeerStatusResponse) -> Result<PeerAnswer, AskError> {
-    let state = match (status.cluster_id.is_empty(), status.promise) {
-        (false, _) => PeerState::Member {
+    let state = if !status.cluster_id.is_empty() {
+        PeerState::Member {
             cluster_id: cluster_id_from_wire(&status.cluster_id)?,
             members: status.members.into_iter().map(member_from_wire).collect(),
             leader: status.leader,
-        },
-        (true, Some(promise)) => PeerState::Promised(promise_from_wire(promise)?),
-        (true, None) => PeerState::Empty,
+        }
+    } else if let Some(promise) = status.promise {
+        PeerState::Promised(promise_from_wire(promise)?)
+    } else {
+        PeerState::Empty
     };
     Ok(PeerAnswer { name: status.node_name, node_id: status.node_id, peer_names: status.peer_names, state })
 }

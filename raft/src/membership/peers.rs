@@ -1,5 +1,5 @@
-//! Calls of a node that belongs to no cluster yet to its peers, and their answers. [`Peers`] is implemented for the
-//! network, the simulation and tests.
+//! The calls with which a node creates or joins a cluster, and their answers. [`Peers`] is implemented for the network,
+//! the simulation and tests.
 
 use crate::config::Peer;
 use crate::member::Member;
@@ -19,9 +19,9 @@ pub enum PeerState {
     /// Belongs to a cluster.
     Member {
         cluster_id: u128,
-        /// The members that it knows: the initial ones until Raft is initialised; may be empty.
+        /// The members that the peer knows, possibly none. Until Raft is initialized, these are the founders.
         members: Vec<Member>,
-        /// The leader that it knows.
+        /// The leader that the peer knows.
         leader: Option<u64>,
     },
 }
@@ -63,7 +63,7 @@ pub struct JoinRequest {
     pub cluster_id: u128,
     /// True if the node is a learner already and asks to become a voter.
     pub promotion: bool,
-    /// Its own peer list lacks it: it was started to join under a name that the members don't know.
+    /// True if the node isn't in its own peer list, which shows that it was started to enlarge the cluster.
     pub is_additional: bool,
 }
 
@@ -111,7 +111,7 @@ pub trait Peers: Send + Sync {
     fn promise(&self, peer: &Peer, promise: &Promise) -> impl Future<Output = Result<PromiseAnswer, AskError>> + Send;
 
     /// Asks to join the cluster of the peer.
-    fn join(&self, peer: &Peer, ask: &JoinRequest) -> impl Future<Output = Result<JoinAnswer, AskError>> + Send;
+    fn join(&self, peer: &Peer, request: &JoinRequest) -> impl Future<Output = Result<JoinAnswer, AskError>> + Send;
 
     /// Returns the nodes that should be members now, which may be more than the peer list.
     fn wanted_members(&self) -> Vec<Peer> {

@@ -12,14 +12,14 @@ pub(crate) fn is_changing<C: RaftTypes>(metrics: &RaftMetrics<C>) -> bool {
         || effective.log_id() != metrics.committed_membership_config.log_id()
 }
 
-/// True until the leader has applied an entry of its own term. Before that it may not know all that is committed, for
-/// instance a feature level that a joining node must read.
+/// True until the leader has applied an entry of its own term. Until then, its state may lack committed entries, such
+/// as a higher feature level.
 pub(crate) fn is_newly_elected<C: RaftTypes>(metrics: &RaftMetrics<C>) -> bool {
     metrics.last_applied.as_ref().is_none_or(|id| id.committed_leader_id().term != metrics.current_term)
 }
 
-/// The members that this node names to its peers. Learners are left out until their addition is committed: a node that is named takes itself
-/// for a member, but the next leader may not know of the addition.
+/// The members that this node lists in its status for peers. A learner is omitted until its addition is committed,
+/// because a listed node considers itself a member, and the next leader could undo the addition.
 pub(crate) fn announced_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<wire::Member> {
     let committed = metrics.committed_membership_config.membership();
     let mut members = wire_members(metrics.membership_config.membership());

@@ -1,8 +1,8 @@
-//! Joins a cluster that a peer belongs to.
+//! The decisions of a node without a cluster, when at least one of its peers belongs to a cluster.
 
 use crate::member::{Member, quorum};
 use crate::membership::bootstrap_decision::{Action, Observations};
-use crate::membership::peers::PeerState;
+use crate::membership::peers::{PeerAnswer, PeerState};
 
 /// Next action of a node whose peers belong to `cluster_id`.
 pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action {
@@ -15,6 +15,7 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
             ),
         };
     }
+    // The disk is a voter if any peer lists it as one.
     if let Some(entry) = own_member_entries(seen).max_by_key(|member| member.voter) {
         let initial_members = seen.disk.promise.clone().filter(|promise| promise.cluster_id() == cluster_id);
         return Action::Adopt { cluster_id, initial_members, voter: entry.voter };
@@ -46,7 +47,8 @@ pub(super) fn join_one_of_several(seen: &Observations<'_>) -> Action {
         }
     }
     let remaining = Observations { answers: &answers, ..*seen };
-    if let [cluster_id] = Vec::from_iter(remaining.clusters().into_keys())[..]
+    let live_clusters: Vec<u128> = remaining.clusters().into_keys().collect();
+    if let [cluster_id] = live_clusters[..]
         && seen.disk.promise.is_none()
     {
         return join_existing(&remaining, cluster_id);
@@ -68,7 +70,8 @@ fn lost_quorum(seen: &Observations<'_>, cluster_id: u128, members: &[Member]) ->
     let mut gone = Vec::new();
     for voter in &voters {
         let has_other_disk = seen.current_id(&voter.name).is_some_and(|id| id != voter.node_id);
-        if has_other_disk || other_clusters.values().flatten().any(|name| *name == voter.name) {
+        let is_in_other_cluster = other_clusters.values().flatten().any(|name| *name == voter.name);
+        if has_other_disk || is_in_other_cluster {
             gone.push(voter.name.as_str());
         }
     }
@@ -101,35 +104,40 @@ fn ask_to_join(seen: &Observations<'_>, cluster_id: u128) -> Action {
 
 /// Entries for this disk in the member lists of the peers.
 fn own_member_entries<'a>(seen: &'a Observations<'_>) -> impl Iterator<Item = &'a Member> {
-    memberships(seen).flat_map(|(_, members, _)| members).filter(|member| member.node_id == seen.disk.node_id)
+    seen.answered().flat_map(known_members).filter(|member| member.node_id == seen.disk.node_id)
 }
 
-/// Disk id, member list and leader of each peer that belongs to a cluster.
-fn memberships<'a>(seen: &'a Observations<'_>) -> impl Iterator<Item = (u64, &'a [Member], Option<u64>)> {
-    seen.answered().filter_map(|answer| match &answer.state {
-        PeerState::Member { members, leader, .. } => Some((answer.node_id, members.as_slice(), *leader)),
-        _ => None,
-    })
-}
-
-/// Member list of the leader.
+/// Member list of the leader, if the leader has answered.
 fn leaders_members<'a>(seen: &'a Observations<'_>) -> Option<&'a [Member]> {
-    let own = memberships(seen).find(|(id, members, leader)| *leader == Some(*id) && !members.is_empty());
-    own.map(|(_, members, _)| members)
+    seen.answered().filter(|answer| is_leader(answer)).map(known_members).find(|members| !members.is_empty())
 }
 
+/// Member list of the first peer that has one.
 fn any_members<'a>(seen: &'a Observations<'_>) -> Option<&'a [Member]> {
-    memberships(seen).map(|(_, members, _)| members).find(|members| !members.is_empty())
+    seen.answered().map(known_members).find(|members| !members.is_empty())
 }
 
-/// Peers that know a leader, the leader itself first.
+/// Names of the peers that know a leader, the leader itself first.
 fn peers_with_leader(seen: &Observations<'_>) -> Vec<String> {
-    let mut via: Vec<(bool, &str)> = Vec::new();
-    for answer in seen.answered() {
-        if let PeerState::Member { leader: Some(leader), .. } = &answer.state {
-            via.push((*leader != answer.node_id, &answer.name));
-        }
+    let mut peers: Vec<&PeerAnswer> = seen.answered().filter(|answer| known_leader(answer).is_some()).collect();
+    peers.sort_unstable_by_key(|&answer| (!is_leader(answer), &answer.name));
+    peers.into_iter().map(|answer| answer.name.clone()).collect()
+}
+
+fn known_members(answer: &PeerAnswer) -> &[Member] {
+    match &answer.state {
+        PeerState::Member { members, .. } => members,
+        PeerState::Empty | PeerState::Promised(_) => &[],
     }
-    via.sort_unstable();
-    via.into_iter().map(|(_, name)| name.to_owned()).collect()
+}
+
+fn known_leader(answer: &PeerAnswer) -> Option<u64> {
+    match answer.state {
+        PeerState::Member { leader, .. } => leader,
+        PeerState::Empty | PeerState::Promised(_) => None,
+    }
+}
+
+fn is_leader(answer: &PeerAnswer) -> bool {
+    known_leader(answer) == Some(answer.node_id)
 }

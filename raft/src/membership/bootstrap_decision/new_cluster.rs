@@ -1,4 +1,5 @@
-//! Creates a cluster, while no peer that answers belongs to one.
+//! The decisions of a node while none of the peers that answer belongs to a cluster. The *coordinator* proposes a
+//! [`Promise`], and a node creates the cluster once all disks hold it. The [parent module](super) has the proof.
 
 use crate::config::BootstrapMode;
 use crate::membership::bootstrap_decision::{Action, Answers, Observations};
@@ -83,9 +84,8 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
             ),
         };
     }
-    if seen.identity.bootstrap == BootstrapMode::Peers
-        && let Some(reason) = peer_list_mismatch(seen)
-    {
+    let may_create = seen.identity.bootstrap == BootstrapMode::Peers;
+    if may_create && let Some(reason) = peer_list_mismatch(seen) {
         return Action::Stop { reason };
     }
     let unanswered = seen.unanswered();
@@ -96,21 +96,18 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
             reason: format!("{name} has lost the disk {id:016x} that was to found {held}, and no peer is a member"),
         };
     }
-    let lacking: Vec<&PeerAnswer> =
+    let without_promise: Vec<&PeerAnswer> =
         seen.answered().filter(|answer| answer.state != PeerState::Promised(held.clone())).collect();
-    if unanswered.is_none() && lacking.is_empty() && seen.identity.bootstrap == BootstrapMode::Peers {
+    if unanswered.is_none() && without_promise.is_empty() && may_create {
         return Action::Adopt { cluster_id: held.cluster_id(), initial_members: Some(held.clone()), voter: true };
     }
-    let able = lacking.iter().filter(|answer| held.node_id_of(&answer.name) == Some(answer.node_id));
-    let to: Vec<String> = able.map(|answer| answer.name.clone()).collect();
-    if seen.identity.bootstrap == BootstrapMode::Peers
-        && !to.is_empty()
-        && coordinator(seen) == Some(&seen.identity.name)
-    {
+    let founders_to_ask = without_promise.iter().filter(|answer| held.node_id_of(&answer.name) == Some(answer.node_id));
+    let to: Vec<String> = founders_to_ask.map(|answer| answer.name.clone()).collect();
+    if may_create && !to.is_empty() && coordinator(seen) == Some(&seen.identity.name) {
         return Action::Propose { promise: held.clone(), to };
     }
-    let lacking = || lacking.iter().map(|answer| answer.name.as_str()).collect::<Vec<_>>().join(", ");
-    let waiting_for = unanswered.unwrap_or_else(lacking);
+    let names: Vec<&str> = without_promise.iter().map(|answer| answer.name.as_str()).collect();
+    let waiting_for = unanswered.unwrap_or_else(|| names.join(", "));
     Action::Wait { reason: format!("this node has promised to found {held}; waiting for {waiting_for}") }
 }
 
@@ -118,11 +115,10 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
 /// coordinates.
 fn propose(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     let current = seen.identity.peer_names.iter().filter_map(|name| Some((name.clone(), seen.current_id(name)?)));
-    let drawn = match Promise::new(fresh_cluster_id, current.collect()) {
-        Ok(drawn) => drawn,
+    let mut promise = match Promise::new(fresh_cluster_id, current.collect()) {
+        Ok(promise) => promise,
         Err(error) => return Action::Stop { reason: error.to_string() },
     };
-    let mut promise = drawn;
     for answer in seen.answered() {
         if let PeerState::Promised(held) = &answer.state {
             if held.members() != promise.members() {
@@ -135,8 +131,8 @@ fn propose(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
             promise = held.clone();
         }
     }
-    let lacks = |state: &PeerState| !matches!(state, PeerState::Promised(held) if *held == promise);
-    let to = seen.answered().filter(|answer| lacks(&answer.state)).map(|answer| answer.name.clone()).collect();
+    let lacks_promise = |state: &PeerState| !matches!(state, PeerState::Promised(held) if *held == promise);
+    let to = seen.answered().filter(|answer| lacks_promise(&answer.state)).map(|answer| answer.name.clone()).collect();
     Action::Propose { promise, to }
 }
 
@@ -145,6 +141,7 @@ fn coordinator<'a>(seen: &Observations<'a>) -> Option<&'a str> {
     seen.identity.peer_names.first().map(String::as_str)
 }
 
+/// Describes the first peer whose peer list has other names than the list of this node.
 fn peer_list_mismatch(seen: &Observations<'_>) -> Option<String> {
     let other = seen.answered().find(|answer| answer.peer_names != seen.identity.peer_names)?;
     Some(format!(
@@ -156,6 +153,7 @@ fn peer_list_mismatch(seen: &Observations<'_>) -> Option<String> {
     ))
 }
 
+/// Explains why a node that may only join a cluster is waiting.
 fn describe_missing_cluster(seen: &Observations<'_>) -> String {
     let text = "no peer is a member of a cluster, and this node may not create a cluster (--bootstrap=never, or not in \
          --peers)";

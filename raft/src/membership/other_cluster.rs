@@ -1,4 +1,4 @@
-//! Detects that the peers of this node form another cluster. Pure.
+//! Detects that the peers of this node form another cluster. Does no IO.
 //!
 //! This happens when a node is restored from a backup, or recovered, while its old cluster is still running. Both would
 //! accept writes that the other doesn't know.
@@ -8,8 +8,8 @@ use crate::membership::removal::PeerView;
 use prefixd_proto::finding::{Finding, Severity};
 use std::collections::BTreeMap;
 
-/// Returns why this member of `cluster_id` must not serve: more of the nodes in --peers form another cluster, which has a leader,
-/// than belong to its own. `views`: statuses of the other nodes in --peers.
+/// Returns an explanation for the operator if this member of `cluster_id` must not serve, because another cluster has a
+/// leader and more of the nodes in `--peers`. `views` are those of the other nodes in `--peers`.
 pub fn detect_other_cluster(cluster_id: u128, views: &[PeerView]) -> Option<String> {
     let mut clusters: BTreeMap<u128, Vec<&PeerView>> = BTreeMap::new();
     for view in views {
@@ -17,18 +17,19 @@ pub fn detect_other_cluster(cluster_id: u128, views: &[PeerView]) -> Option<Stri
             clusters.entry(id).or_default().push(view);
         }
     }
-    let own = 1 + clusters.remove(&cluster_id).map_or(0, |peers| peers.len());
+    let own_size = 1 + clusters.remove(&cluster_id).map_or(0, |peers| peers.len());
     let (other_id, peers) = clusters.into_iter().max_by_key(|(_, peers)| peers.len())?;
     let has_leader = peers.iter().any(|peer| peer.leader.is_some());
-    (has_leader && peers.len() > own).then(|| {
-        let names: Vec<&str> = peers.iter().map(|peer| peer.name.as_str()).collect();
-        format!(
-            "{} of --peers are running as cluster {other_id:032x}, but this node belongs to cluster \
-             {cluster_id:032x}. To keep their cluster, move this node's data directory away and start it empty with \
-             --bootstrap=never. To keep this node's cluster, stop those nodes or remove them from --peers",
-            names.join(" and ")
-        )
-    })
+    if !has_leader || peers.len() <= own_size {
+        return None;
+    }
+    let names: Vec<&str> = peers.iter().map(|peer| peer.name.as_str()).collect();
+    Some(format!(
+        "{} of --peers are running as cluster {other_id:032x}, but this node belongs to cluster \
+         {cluster_id:032x}. To keep their cluster, move this node's data directory away and start it empty with \
+         --bootstrap=never. To keep this node's cluster, stop those nodes or remove them from --peers",
+        names.join(" and ")
+    ))
 }
 
 /// Returns a finding if any node in --peers belongs to another cluster, as after a restore on every node.

@@ -1,11 +1,11 @@
-//! Rules for detecting a removal: tells a lost quorum from a cluster that has gone on without this disk. Pure.
+//! Decides why a node has no leader: the cluster may have lost its quorum, or continued without this disk. Does no IO.
 //!
-//! Without a quorum, lookups go on and the node stays ready. A removed disk must not stay ready, because it would
-//! answer with outdated entries.
+//! Without a quorum, the node stays ready and answers lookups. A removed node must become unready, because its index
+//! falls behind the cluster's.
 
 use crate::member::Member;
 
-/// Status of a peer.
+/// A peer's view of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerView {
     pub name: String,
@@ -19,34 +19,38 @@ pub struct PeerView {
     pub members: Vec<Member>,
 }
 
-/// Returns why the disk `node_id` of the node `name` is no longer a member of `cluster_id`, if the views show that.
-/// For a node without contact to a leader.
+/// Returns an explanation for the operator if the views show that the disk `node_id` is no longer a member of
+/// `cluster_id`. Call it only while the node has no contact with a leader.
 pub fn detect_removal(name: &str, cluster_id: u128, node_id: u64, views: &[PeerView]) -> Option<String> {
-    let leader = views.iter().find(|peer| {
-        peer.cluster_id == Some(cluster_id) && peer.leader == Some(peer.node_id) && !peer.members.is_empty()
-    });
-    if let Some(leader) = leader {
-        return (!leader.members.iter().any(|member| member.node_id == node_id)).then(|| {
-            format!(
-                "this disk ({node_id:016x}) was removed from the cluster, according to the leader {}; stop this node, or run \
-                 `prefixd ctl member add {name} HOST:PORT` to add it again",
-                leader.name
-            )
-        });
+    let same_cluster: Vec<&PeerView> = views.iter().filter(|peer| peer.cluster_id == Some(cluster_id)).collect();
+    if same_cluster.is_empty() {
+        return describe_other_clusters(cluster_id, views);
     }
-    if views.iter().any(|peer| peer.cluster_id == Some(cluster_id)) {
+    // Only the leader's member list is current.
+    let leader = same_cluster.iter().find(|peer| peer.leader == Some(peer.node_id) && !peer.members.is_empty())?;
+    if leader.members.iter().any(|member| member.node_id == node_id) {
         return None;
     }
-    let foreign: Vec<String> =
-        views.iter().filter_map(|peer| Some(format!("{} belongs to {:032x}", peer.name, peer.cluster_id?))).collect();
-    (!foreign.is_empty()).then(|| {
-        format!(
-            "this disk belongs to cluster {cluster_id:032x}, but of its peers {}: that cluster was recovered or restored \
-             without it, or --peers is wrong. Move this node's data directory away and start it empty with \
-             --bootstrap=never to have it join them",
-            foreign.join(", ")
-        )
-    })
+    Some(format!(
+        "this disk ({node_id:016x}) was removed from the cluster, according to the leader {}; stop this node, or run \
+         `prefixd ctl member add {name} HOST:PORT` to add it again",
+        leader.name
+    ))
+}
+
+/// Describes the clusters of peers, none of which belongs to `cluster_id`. Returns `None` if no peer has a cluster.
+fn describe_other_clusters(cluster_id: u128, views: &[PeerView]) -> Option<String> {
+    let describe = |peer: &PeerView| peer.cluster_id.map(|id| format!("{} belongs to {id:032x}", peer.name));
+    let others: Vec<String> = views.iter().filter_map(describe).collect();
+    if others.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "this disk belongs to cluster {cluster_id:032x}, but of its peers {}: that cluster was recovered or restored \
+         without it, or --peers is wrong. Move this node's data directory away and start it empty with \
+         --bootstrap=never to have it join them",
+        others.join(", ")
+    ))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Membership state of a node.
+//! The state that the files of [`crate::membership`] share. They add their own methods to [`MembershipState`].
 
 use crate::context::Context;
 use crate::membership::bootstrap_decision::NodeIdentity;
@@ -21,8 +21,15 @@ pub(crate) struct MembershipState {
     pub(crate) change_lock: Arc<tokio::sync::Mutex<()>>,
     /// Highest feature level that this node has proposed.
     pub(super) level_proposed: AtomicU32,
-    /// Why this disk is no longer a member, and when this node learned of it.
-    pub(super) removed: Mutex<Option<(String, Instant)>>,
+    /// Set while this disk is known not to be a member.
+    pub(super) removed: Mutex<Option<Removal>>,
+}
+
+/// The removal of this disk from its cluster.
+pub(super) struct Removal {
+    /// The explanation for the operator.
+    pub(super) reason: String,
+    pub(super) detected_at: Instant,
 }
 
 impl MembershipState {
@@ -46,9 +53,11 @@ impl MembershipState {
     pub(crate) async fn answer_promise(&self, request: wire::PromiseRequest) -> Result<wire::PromiseResponse, Status> {
         let promise = request.promise.ok_or_else(|| Status::invalid_argument("the request has no promise"))?;
         let promise = promise_from_wire(promise).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (identity, state) = (self.node_identity(), self.bootstrap_state.clone());
+        let identity = self.node_identity();
+        let state = self.bootstrap_state.clone();
         let answer = tokio::task::spawn_blocking(move || state.answer(&identity, &promise)).await;
-        Ok(match answer.map_err(|e| Status::internal(e.to_string()))? {
+        let answer = answer.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(match answer {
             PromiseAnswer::Promised => wire::PromiseResponse { promised: true, ..Default::default() },
             PromiseAnswer::Refused { reason, held } => {
                 wire::PromiseResponse { promised: false, reason, held: held.as_ref().map(promise_to_wire) }

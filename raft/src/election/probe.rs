@@ -4,7 +4,7 @@ use prefixd_proto::node as wire;
 use prefixd_storage::LogPos;
 use std::time::Duration;
 
-/// How long the log of a node takes for its writes.
+/// The latency of a node's log writes.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DiskLatency {
     /// Duration of the write in progress so far; zero if there is none.
@@ -19,14 +19,19 @@ impl DiskLatency {
     }
 }
 
-/// The state of a probed node. The fields are those of [`wire::ProbeResponse`].
+/// The state of a probed node. [`crate::election`] defines the terms.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProbeAnswer {
     pub(crate) is_leader: bool,
+    /// The node has lost its leader.
     pub(crate) is_leaderless: bool,
+    /// The node could win an election.
     pub(crate) is_candidate: bool,
+    /// The candidate that the node supports.
     pub(crate) successor: Option<u64>,
+    /// The last entry of the node's log.
     pub(crate) last: Option<LogPos>,
+    /// The [worst](DiskLatency::worst) latency of the node's log writes.
     pub(crate) write_time: Duration,
 }
 
@@ -36,6 +41,7 @@ pub(crate) enum ProbeResult {
     Answered(ProbeAnswer),
     /// The node runs, but its release has no probes.
     Unsupported,
+    /// The call failed or timed out.
     Failed,
 }
 

@@ -1,5 +1,9 @@
-//! The rules of [`crate::election`], as a state machine without IO. Their timers pause while this node's own process or
-//! disk is stalled.
+//! The rules of [`crate::election`], as a state machine without IO. The caller passes an [`Observation`] to
+//! [`Rules::step`], carries out the returned [`Plan`], and passes the result of each probe to [`Rules::record_probe`].
+//!
+//! A voter that has lost its leader is *leaderless*. It is a *candidate* if it could win an election, and it names the
+//! best candidate as its *successor*. The timers pause while this node's own process or disk is stalled, so that the
+//! node doesn't blame the leader for its own delay.
 
 use crate::config::Timing;
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
@@ -13,14 +17,16 @@ use tokio::time::Instant;
 const TICK: Duration = Duration::from_millis(20);
 /// Interval of the first probes of a leaderless node. An early election needs three rounds of probes.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// Later, the interval is the time without a leader divided by this number, up to the heartbeat interval.
+const PROBE_BACKOFF_DIVISOR: u32 = 8;
 /// Failed probes in a row that show a dead process: its connection is closed, and the next one is refused.
 const FAILURES_OF_DEAD_PROCESS: u32 = 2;
 /// A node starts no early election once it has stood this often without a leader, counting openraft's elections. The
 /// second attempt is needed if another node has already stood in the term of the first.
 const MAX_EARLY_ELECTIONS: u32 = 2;
-/// Log writes that the time limits allow for. An election takes as many, one after the other.
+/// Number of consecutive log writes in an election. The time limits grow by the duration of these writes.
 const ALLOWED_WRITES: u32 = 4;
-/// Ceiling of the time for these writes, in multiples of `election_max`.
+/// Maximum extra time for slow log writes, in multiples of `election_max`.
 const MAX_ALLOWANCE_TIMEOUTS: u32 = 4;
 /// Factor by which the disks of the other voters must be faster than a stalled one to take over.
 const FASTER_DISK_FACTOR: u32 = 4;
@@ -33,6 +39,7 @@ pub(super) struct Observation {
     pub(super) leader: Option<u64>,
     /// One set of voters, or two during a membership change.
     pub(super) voters: Vec<BTreeSet<u64>>,
+    /// The last entry of the log.
     pub(super) last: Option<LogPos>,
     /// Age of the last message from the leader, or on the leader, of the last acknowledgment by a quorum.
     pub(super) contact_age: Option<Duration>,
@@ -54,6 +61,7 @@ impl Observation {
         self.voters.iter().any(|voters| voters.contains(&self.id))
     }
 
+    /// True if the counted nodes are a quorum of each set of voters.
     fn is_quorum(&self, is_counted: impl Fn(u64) -> bool) -> bool {
         let has_quorum =
             |voters: &BTreeSet<u64>| voters.iter().filter(|id| is_counted(**id)).count() >= quorum(voters.len());
@@ -67,6 +75,15 @@ pub(super) struct Leaderless {
     pub(super) reason: &'static str,
     pub(super) is_candidate: bool,
     pub(super) successor: Option<u64>,
+}
+
+/// The event that causes a step.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Wakeup {
+    /// The pause has ended, or a probe has finished.
+    Routine,
+    /// A connection from the leader has broken.
+    BrokenConnection,
 }
 
 /// A command for openraft.
@@ -89,15 +106,24 @@ pub(super) struct Plan {
     pub(super) pause: Duration,
 }
 
-/// The probes of one node.
+/// The probes of one peer since the vote last changed.
 #[derive(Debug, Default)]
 struct PeerProbes {
+    /// True while a probe is in flight.
     is_probing: bool,
     sent_at: Option<Instant>,
+    /// Number of consecutive failed probes.
     failures: u32,
     answered_at: Option<Instant>,
-    /// The last answer, and the time at which its probe was sent.
-    answer: Option<(ProbeAnswer, Instant)>,
+    /// The answer to the last finished probe.
+    sample: Option<Sample>,
+}
+
+/// An answer, and the time at which its probe was sent.
+#[derive(Copy, Clone, Debug)]
+struct Sample {
+    answer: ProbeAnswer,
+    sent_at: Instant,
 }
 
 /// The election state of one node.
@@ -108,21 +134,24 @@ pub(super) struct Rules {
     vote: Option<Vote>,
     peers: BTreeMap<u64, PeerProbes>,
     /// Elections in which this node has stood since it last knew a leader.
-    elections: u32,
+    elections_without_leader: u32,
+    /// The last step at which a log write had been pending for longer than a heartbeat.
     waited_for_disk_at: Option<Instant>,
     timers: Timers,
 }
 
-/// Durations that begin anew with each vote.
+/// Timers that restart whenever this node's vote changes.
 #[derive(Default)]
 struct Timers {
     /// Time without a message from the leader, or on the leader, without an acknowledgment by a quorum.
     silent: Duration,
     /// Time without an answer to a probe of the leader.
     unanswered: Duration,
+    /// Time since this node became leaderless.
     leaderless: Duration,
     /// Random part of the delay of openraft's timer. Without it, all nodes with slow disks would stand at once.
     jitter: Duration,
+    /// When this leader last began to transfer its leadership.
     transferred_at: Option<Instant>,
 }
 
@@ -134,7 +163,7 @@ impl Rules {
             last_pause: Duration::ZERO,
             vote: None,
             peers: BTreeMap::new(),
-            elections: 0,
+            elections_without_leader: 0,
             waited_for_disk_at: None,
             timers: Timers::default(),
         }
@@ -146,8 +175,8 @@ impl Rules {
         peer.is_probing = false;
         // A probe from before the current vote says nothing about the current leader.
         let Some(sent_at) = peer.sent_at else { return };
-        peer.answer = match result {
-            ProbeResult::Answered(answer) => Some((answer, sent_at)),
+        peer.sample = match result {
+            ProbeResult::Answered(answer) => Some(Sample { answer, sent_at }),
             ProbeResult::Unsupported | ProbeResult::Failed => None,
         };
         if result == ProbeResult::Failed {
@@ -158,9 +187,9 @@ impl Rules {
         }
     }
 
-    /// Advances the timers, and decides what to do. `is_urgent` is true if a connection from the leader has broken.
-    /// `random` is between 0 and 1.
-    pub(super) fn step(&mut self, own: &Observation, now: Instant, is_urgent: bool, random: f64) -> Plan {
+    /// Advances the timers, and decides what to do. `random` is between 0 and 1.
+    pub(super) fn step(&mut self, own: &Observation, now: Instant, wakeup: Wakeup, random: f64) -> Plan {
+        // Time beyond the planned pause is a stall of this process.
         let mut elapsed = now.saturating_duration_since(self.last_step).min(self.last_pause + TICK);
         if self.vote != Some(own.vote) {
             self.begin_vote(own, random);
@@ -180,7 +209,7 @@ impl Rules {
             Some(leader) => {
                 let answer_age = self.peers.get(&leader).and_then(|peer| peer.answered_at).map(|at| now - at);
                 self.timers.unanswered = advance(self.timers.unanswered, elapsed, answer_age);
-                self.watch_leader(leader, now, is_urgent, &mut plan);
+                self.watch_leader(leader, now, wakeup, &mut plan);
             }
             None => {}
         }
@@ -189,7 +218,8 @@ impl Rules {
             self.seek_leader(own, reason, now, &mut plan);
         } else {
             self.timers.leaderless = Duration::ZERO;
-            if own.leader.is_none() || self.timers.silent >= self.timing.heartbeat * 2 {
+            let is_leader_in_doubt = own.leader.is_none() || self.timers.silent >= self.timing.heartbeat * 2;
+            if is_leader_in_doubt {
                 plan.pause = plan.pause.min(TICK);
             }
         }
@@ -198,14 +228,16 @@ impl Rules {
         plan
     }
 
+    /// Resets the timers and the probes after this node's vote has changed.
     fn begin_vote(&mut self, own: &Observation, random: f64) {
         if own.leader.is_some() {
-            self.elections = 0;
+            self.elections_without_leader = 0;
         } else if own.vote.voted_for == Some(own.id) && !own.vote.committed {
-            self.elections = self.elections.saturating_add(1);
+            self.elections_without_leader = self.elections_without_leader.saturating_add(1);
         }
         self.vote = Some(own.vote);
         self.timers = Timers { jitter: self.timing.election_max.mul_f64(random), ..Timers::default() };
+        // Forget everything except which probes are still in flight.
         self.peers.retain(|_, peer| peer.is_probing);
         for peer in self.peers.values_mut() {
             *peer = PeerProbes { is_probing: true, ..PeerProbes::default() };
@@ -243,7 +275,7 @@ impl Rules {
         let mut answers = Answers::new();
         for id in own.other_voters() {
             self.probe(id, interval, now, plan);
-            if let Some((answer, sent_at)) = self.peers[&id].answer
+            if let Some(Sample { answer, sent_at }) = self.peers[&id].sample
                 && now - sent_at <= self.timing.election_min
             {
                 answers.insert(id, answer);
@@ -252,9 +284,10 @@ impl Rules {
         answers
     }
 
-    fn watch_leader(&mut self, leader: u64, now: Instant, is_urgent: bool, plan: &mut Plan) {
+    fn watch_leader(&mut self, leader: u64, now: Instant, wakeup: Wakeup, plan: &mut Plan) {
         let has_failed_once = self.peers.get(&leader).is_some_and(|peer| peer.failures == 1);
-        let interval = if is_urgent || has_failed_once { Duration::ZERO } else { self.timing.heartbeat };
+        let is_urgent = has_failed_once || wakeup == Wakeup::BrokenConnection;
+        let interval = if is_urgent { Duration::ZERO } else { self.timing.heartbeat };
         self.probe(leader, interval, now, plan);
     }
 
@@ -262,7 +295,7 @@ impl Rules {
     fn leaderless_reason(&self, own: &Observation) -> Option<&'static str> {
         // A leader sends no heartbeats while it purges its log, and the supporters of a candidate must write their votes.
         let mut write_time = own.disk.usual;
-        for (answer, _) in self.peers.values().filter_map(|peer| peer.answer) {
+        for Sample { answer, .. } in self.peers.values().filter_map(|peer| peer.sample) {
             if answer.is_leader || answer.successor == Some(own.id) {
                 write_time = write_time.max(answer.write_time);
             }
@@ -279,7 +312,7 @@ impl Rules {
         if peer.failures >= FAILURES_OF_DEAD_PROCESS {
             return Some("calls to the leader fail");
         }
-        if peer.answer.is_some_and(|(answer, _)| !answer.is_leader) {
+        if peer.sample.is_some_and(|sample| !sample.answer.is_leader) {
             return Some("the leader has stepped down");
         }
         if self.timers.unanswered >= self.timing.election_min + self.disk_allowance(own.disk.usual) {
@@ -288,9 +321,11 @@ impl Rules {
         (silent >= self.timing.election_min).then_some("the leader sends no heartbeats")
     }
 
+    /// Probes all voters, names a successor, and plans an election if a quorum names this node.
     fn seek_leader(&mut self, own: &Observation, reason: &'static str, now: Instant, plan: &mut Plan) {
         // A node that is cut off for long must not flood its network and its name server.
-        let interval = (self.timers.leaderless / 8).max(MIN_PROBE_INTERVAL).min(self.timing.heartbeat);
+        let interval =
+            (self.timers.leaderless / PROBE_BACKOFF_DIVISOR).max(MIN_PROBE_INTERVAL).min(self.timing.heartbeat);
         let answers = self.probe_voters(own, interval, now, plan);
         let is_disk_stalled = own.disk.pending > self.timing.election_min;
         if is_disk_stalled || !own.is_voter() {
@@ -299,16 +334,18 @@ impl Rules {
         let is_quorum_with = |rule: &dyn Fn(&ProbeAnswer) -> bool| {
             own.is_quorum(|id| id == own.id || answers.get(&id).is_some_and(rule))
         };
-        let may_stand = own.may_lead && !own.is_leader() && self.elections < MAX_EARLY_ELECTIONS;
+        let may_stand = own.may_lead && !own.is_leader() && self.elections_without_leader < MAX_EARLY_ELECTIONS;
         let is_candidate = may_stand && is_quorum_with(&|answer| answer.is_leaderless && answer.last <= own.last);
         let others = answers.iter().filter(|(_, answer)| answer.is_candidate).map(|(id, answer)| (*id, answer.last));
-        let successor = choose_successor(others.chain(is_candidate.then_some((own.id, own.last))));
+        let this_node = is_candidate.then_some((own.id, own.last));
+        let successor = choose_successor(others.chain(this_node));
         plan.leaderless = Some(Leaderless { reason, is_candidate, successor });
         if successor == Some(own.id) && is_quorum_with(&|answer| answer.successor == successor) {
             plan.action = Some(Action::Elect);
         }
     }
 
+    /// Plans a transfer if this leader's disk is stalled, and a quorum of other voters has much faster disks.
     fn hand_over_if_stalled(&mut self, own: &Observation, now: Instant, plan: &mut Plan) {
         if own.disk.worst() <= self.timing.election_max {
             return;
@@ -329,7 +366,8 @@ impl Rules {
 /// Answers to probes, by the id of the node.
 type Answers = BTreeMap<u64, ProbeAnswer>;
 
-/// Advances the time since an event, whose true age is known if it has ever happened.
+/// Advances a timer that measures the time since an event. `true_age` is the age of the latest event, if there was one,
+/// and caps the result.
 fn advance(timer: Duration, elapsed: Duration, true_age: Option<Duration>) -> Duration {
     let timer = timer + elapsed;
     true_age.map_or(timer, |age| timer.min(age))

@@ -2,7 +2,7 @@
 
 use crate::config::Timing;
 use crate::election::probe::{DiskLatency, ProbeAnswer, ProbeResult};
-use crate::election::rules::{Action, Leaderless, Observation, Rules};
+use crate::election::rules::{Action, Leaderless, Observation, Rules, Wakeup};
 use crate::runtime::Runtime;
 use crate::types::{RaftTypes, RaftVote, log_pos, stored_vote};
 use futures::stream::FuturesUnordered;
@@ -60,11 +60,8 @@ impl ElectionState {
         self.connection_broken.notify_one();
     }
 
-    fn set_leaderless(&self, leaderless: Option<Leaderless>, has_had_leader: bool) {
-        let before = std::mem::replace(&mut *self.leaderless.lock(), leaderless);
-        if let Some(Leaderless { reason, .. }) = leaderless.filter(|_| before.is_none() && has_had_leader) {
-            tracing::warn!(reason, "lost the leader; an election starts if a quorum has lost it too");
-        }
+    fn replace_leaderless(&self, leaderless: Option<Leaderless>) -> Option<Leaderless> {
+        std::mem::replace(&mut *self.leaderless.lock(), leaderless)
     }
 }
 
@@ -112,18 +109,24 @@ pub(crate) async fn run<V: Voter>(node: Arc<V>) {
     let timing = node.timing();
     let mut rules = Rules::new(timing.clone(), node.now());
     let mut probes = FuturesUnordered::new();
-    let mut is_urgent = false;
+    let mut wakeup = Wakeup::Routine;
     let mut has_had_leader = false;
     loop {
         let Some(raft) = node.running_raft() else {
-            node.election().set_leaderless(None, has_had_leader);
+            node.election().replace_leaderless(None);
             node.sleep(timing.heartbeat).await;
             continue;
         };
         let own = observe(&*node, &raft);
         has_had_leader |= own.contact_age.is_some();
-        let plan = rules.step(&own, node.now(), is_urgent, node.random_fraction());
-        node.election().set_leaderless(plan.leaderless, has_had_leader);
+        let plan = rules.step(&own, node.now(), wakeup, node.random_fraction());
+        let was_leaderless = node.election().replace_leaderless(plan.leaderless).is_some();
+        if let Some(Leaderless { reason, .. }) = plan.leaderless
+            && !was_leaderless
+            && has_had_leader
+        {
+            tracing::warn!(reason, "lost the leader; an election starts if a quorum has lost it too");
+        }
         if raft.runtime_config().is_elect_enabled() != plan.is_timer_enabled {
             raft.runtime_config().elect(plan.is_timer_enabled);
         }
@@ -141,11 +144,11 @@ pub(crate) async fn run<V: Voter>(node: Arc<V>) {
             }
         }
         drop(raft);
-        is_urgent = false;
+        wakeup = Wakeup::Routine;
         tokio::select! {
             biased;
             Some((id, result)) = probes.next() => rules.record_probe(id, result, node.now()),
-            () = node.election().connection_broken.notified() => is_urgent = true,
+            () = node.election().connection_broken.notified() => wakeup = Wakeup::BrokenConnection,
             () = node.sleep(plan.pause) => {}
         }
     }
@@ -182,12 +185,13 @@ where
         );
         return raft.trigger().transfer_leader(successor).await;
     }
-    // The metrics don't show a vote that Raft is still writing. An election now would disrupt the one of that vote.
+    // The metrics don't show a vote that Raft is still writing. A new election would disrupt that vote's election.
     let vote = raft.with_raft_state(|state| stored_vote(state.vote_ref())).await?;
     // After a restart, a former leader's vote is committed only in the metrics.
     let is_same_vote = vote == own.vote || vote == Vote { committed: false, ..own.vote };
     if !is_same_vote {
         return Ok(());
     }
-    raft.trigger().elect(false).await
+    let pre_vote = false;
+    raft.trigger().elect(pre_vote).await
 }

@@ -16,46 +16,69 @@ pub(crate) struct AddressBook(Mutex<Addresses>);
 
 #[derive(Debug, Default)]
 struct Addresses {
-    /// Name and address of each disk in the latest membership.
-    members: BTreeMap<u64, (String, String)>,
-    /// (Name, former address) to the current address. The former one is empty for a founder.
-    current: BTreeMap<(String, String), String>,
+    /// The latest membership, by node id.
+    members: BTreeMap<u64, NamedAddress>,
+    /// Maps a former address to the current address. Founders begin with an empty address, which is mapped too.
+    redirects: BTreeMap<NamedAddress, String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct NamedAddress {
+    name: String,
+    addr: String,
+}
+
+impl NamedAddress {
+    fn new(name: &str, addr: &str) -> Self {
+        Self { name: name.to_owned(), addr: addr.to_owned() }
+    }
+}
+
+impl Addresses {
+    /// Redirects `former`, and the older addresses that were redirected to it, to `new_addr`.
+    fn redirect(&mut self, former: NamedAddress, new_addr: &str) {
+        for (older, target) in &mut self.redirects {
+            if older.name == former.name && *target == former.addr {
+                new_addr.clone_into(target);
+            }
+        }
+        self.redirects.insert(former, new_addr.to_owned());
+    }
 }
 
 impl AddressBook {
-    /// Takes over the current membership. Returns true if an address changed.
+    /// Records the current membership. Returns true if a member has moved from one address to another.
     pub(crate) fn update(&self, members: &[Member]) -> bool {
         let mut addresses = self.0.lock();
-        let members: BTreeMap<u64, (String, String)> =
-            members.iter().map(|member| (member.node_id, (member.name.clone(), member.addr.clone()))).collect();
+        let members: BTreeMap<u64, NamedAddress> =
+            members.iter().map(|member| (member.node_id, NamedAddress::new(&member.name, &member.addr))).collect();
         if addresses.members == members {
             return false;
         }
-        let before = std::mem::replace(&mut addresses.members, members.clone());
-        let mut changed = false;
-        for (id, (name, addr)) in &members {
-            let Some((_, former)) = before.get(id).filter(|(_, former)| former != addr) else { continue };
-            for ((of, _), current) in &mut addresses.current {
-                if of == name && current == former {
-                    current.clone_from(addr);
-                }
+        let mut has_moved = false;
+        for (id, current) in &members {
+            if let Some(former) = addresses.members.remove(id)
+                && former.addr != current.addr
+            {
+                has_moved |= !former.addr.is_empty();
+                addresses.redirect(former, &current.addr);
             }
-            addresses.current.insert((name.clone(), former.clone()), addr.clone());
-            changed |= !former.is_empty();
         }
-        // An address that is in use again stands for itself.
-        addresses.current.retain(|(name, former), _| !members.values().any(|(of, addr)| of == name && addr == former));
-        while addresses.current.len() > MAX_FORMER_ADDRESSES {
-            addresses.current.pop_first();
+        // An address that is in use again must not be redirected.
+        for current in members.values() {
+            addresses.redirects.remove(current);
         }
-        changed
+        while addresses.redirects.len() > MAX_FORMER_ADDRESSES {
+            addresses.redirects.pop_first();
+        }
+        addresses.members = members;
+        has_moved
     }
 
-    /// The current address of the member `name` that once had the address `known`.
+    /// Returns the current address of the member `name`, which once had the address `known`.
     pub(crate) fn current_address(&self, name: &str, known: &str) -> String {
-        let addresses = self.0.lock();
-        let current = addresses.current.get(&(name.to_owned(), known.to_owned()));
-        current.cloned().unwrap_or_else(|| known.to_owned())
+        let known = NamedAddress::new(name, known);
+        self.0.lock().redirects.get(&known).cloned().unwrap_or(known.addr)
     }
 }
 

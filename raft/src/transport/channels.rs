@@ -60,7 +60,8 @@ impl Dialer {
         Self { listed, tls, address_book: AddressBook::default(), resolver: Arc::default(), channels: Mutex::default() }
     }
 
-    /// The address of a member: from the peer list, else the current one of the member that announced `announced`.
+    /// Returns the address at which to call a member. The peer list takes precedence over `announced`, the member's
+    /// address in the current or an earlier membership. The result is empty if neither has an address.
     pub(crate) fn addr(&self, name: &str, announced: &str) -> String {
         match self.listed.get(name) {
             Some(listed) => listed.clone(),
@@ -84,6 +85,12 @@ impl Dialer {
         if channels.len() >= MAX_CHANNELS {
             channels.clear();
         }
+        let channel = self.new_channel(addr, purpose)?;
+        channels.insert(key, channel.clone());
+        Ok(channel)
+    }
+
+    fn new_channel(&self, addr: &str, purpose: Purpose) -> Result<Channel, PeerError> {
         let endpoint = Endpoint::from_shared(format!("http://{addr}"))
             .map_err(|error| PeerError::InvalidAddress(Arc::new(error)))?
             .http2_keep_alive_interval(PING_INTERVAL)
@@ -114,11 +121,11 @@ impl Dialer {
                 }
             })),
         };
-        channels.insert(key, channel.clone());
         Ok(channel)
     }
 
-    /// Closes the connections to an address, where another node has answered. The next one prefers another IP address.
+    /// Drops the channels to an address at which the wrong node has answered. The next connection prefers another IP
+    /// address.
     pub(crate) fn forget(&self, addr: &str) {
         self.resolver.distrust(addr);
         self.channels.lock().retain(|(cached, _), _| cached != addr);

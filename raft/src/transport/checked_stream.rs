@@ -12,8 +12,10 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
-/// The stream under an HTTP/2 client that pings after [`PING_INTERVAL`]. A read fails if the peer sends nothing for the
-/// stall timeout after a write. Any byte ends the wait until the next write, also while a ping is outstanding.
+/// Wraps the connection of an HTTP/2 client, which sends a ping after [`PING_INTERVAL`] of silence.
+///
+/// The first write after a read starts a timer, and any received byte stops it. Reads fail once the timer exceeds the
+/// stall timeout plus the time to drain the [`Backlog`].
 pub(crate) struct CheckedStream<S> {
     stream: S,
     stall_timeout: Duration,
@@ -23,7 +25,8 @@ pub(crate) struct CheckedStream<S> {
     timer: Pin<Box<Sleep>>,
 }
 
-/// The bytes that may be ahead of a ping. They are counted in intervals, each of which ends with an answer.
+/// Estimates how long the written bytes delay a ping. They are counted in intervals. An interval lasts at least
+/// [`PING_INTERVAL`], and ends when the peer sends a byte.
 struct Backlog {
     interval_start: Instant,
     /// Bytes of the current interval.
@@ -40,6 +43,7 @@ impl Backlog {
         }
     }
 
+    /// Time to transfer the bytes of the current interval at the measured rate, or at least at [`MIN_RATE`].
     fn drain_time(&self) -> Duration {
         Duration::from_secs_f64(self.bytes as f64 / self.rate.max(MIN_RATE as f64))
     }

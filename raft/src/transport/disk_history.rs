@@ -1,11 +1,11 @@
-//! Record of the peers' disks that this node has seen. It detects a disk that went back in time: one that was restored from an older copy
-//! or volume snapshot, or of which two copies run.
+//! Remembers the latest state of each member's disk, to detect an outdated copy: a disk that was restored from a volume
+//! snapshot, or that two processes use.
 //!
-//! Such a disk lacks entries or votes that it has acknowledged, so the cluster could lose committed entries with it. Each
-//! node presents its disk to its peers when it starts, and again with every status request. A peer that remembers a later
-//! state rejects it, and the node stops. A log that lost an uncommitted tail is accepted.
+//! Such a disk lacks entries or votes that it has acknowledged, so the cluster could lose committed entries. Each node
+//! sends the state of its disk to its peers at its start, and again with every status request. A peer that remembers a
+//! later state rejects the disk, and the node stops. A log that has lost only uncommitted entries is accepted.
 //!
-//! The record is also stored, because an older copy is most often put back while all nodes are stopped.
+//! The history is also stored on disk, because a copy is most often restored while all nodes are stopped.
 
 use crate::types::{RaftTypes, log_pos};
 use openraft::{RaftMetrics, ServerState};
@@ -30,7 +30,8 @@ pub(crate) struct DiskState {
     pub(crate) vote_term: u64,
     /// Last entry of the log or the snapshot.
     pub(crate) last: Option<LogPos>,
-    /// True until Raft runs. Only then the vote and the log can be judged: later the peer may know of newer ones.
+    /// True until Raft runs. The vote and the log are checked only at the start, because this state isn't updated while
+    /// they advance.
     pub(crate) is_starting: bool,
 }
 
@@ -82,8 +83,8 @@ impl DiskHistory {
         record.committed = record.committed.max(Some(pos));
     }
 
-    /// Records what the members have acknowledged, if the node with these metrics leads. Its own disk is one of them: the peers learn from
-    /// it what that must contain.
+    /// On a leader, records the committed entries that each member has acknowledged. This includes the leader's own
+    /// disk, so that its peers can check that disk later.
     pub(crate) fn record_replication<C: RaftTypes>(&self, metrics: &RaftMetrics<C>) {
         if metrics.state == ServerState::Leader {
             self.record_vote(metrics.id, metrics.current_term);
@@ -96,20 +97,21 @@ impl DiskHistory {
         }
     }
 
-    /// Adds what a peer knows.
+    /// Merges a peer's history into this history.
     pub(crate) fn merge(&self, known: &[wire::DiskRecord]) {
         let mut records = self.0.lock();
         for theirs in known {
             let record = record_of(&mut records, theirs.node_id);
             if theirs.incarnation > record.incarnation {
-                (record.incarnation, record.start_id) = (theirs.incarnation, theirs.start_id);
+                record.incarnation = theirs.incarnation;
+                record.start_id = theirs.start_id;
             }
             record.vote_term = record.vote_term.max(theirs.vote_term);
             record.committed = record.committed.max(pos_from_wire(theirs.committed));
         }
     }
 
-    /// Everything that this node knows, for its peers.
+    /// Returns the history for a status response.
     pub(crate) fn to_wire(&self) -> Vec<wire::DiskRecord> {
         let records = self.0.lock();
         let to_wire = |record: &PeerDisk| wire::DiskRecord {
@@ -122,12 +124,12 @@ impl DiskHistory {
         records.values().map(to_wire).collect()
     }
 
-    /// Everything that this node knows, for its own disk.
+    /// Returns the history for storage.
     pub(crate) fn disks(&self) -> Vec<PeerDisk> {
         self.0.lock().values().copied().collect()
     }
 
-    /// Adds what this node knew when it stopped.
+    /// Loads a stored history.
     pub(crate) fn load(&self, disks: Vec<PeerDisk>) {
         self.0.lock().extend(disks.into_iter().map(|disk| (disk.node_id, disk)));
     }

@@ -10,23 +10,25 @@ use std::time::Duration;
 /// Time without an answer, from the next hop or from the peer, after which a connection fails. A new connection notices a
 /// healed link sooner than TCP's retransmissions do.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for connections that carry snapshots, because an interrupted transfer starts from the beginning.
+/// The stall timeout of connections that carry snapshots. It is longer, because an interrupted transfer restarts from
+/// the beginning.
 pub(crate) const BULK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without data from the peer after which a client sends an HTTP/2 ping.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit of a ping, however much data is ahead of it.
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Bytes per second that the limits of transfers allow for: an eighth of a link of 1 Mbit/s.
+/// Slowest transfer rate that must not cause a timeout, in bytes per second: an eighth of a link of 1 Mbit/s.
 pub(crate) const MIN_RATE: u64 = 16 << 10;
 /// Time limit of a call, in multiples of `election_max`.
 const CALL_ELECTION_TIMEOUTS: u32 = 10;
 
-/// Time limit of a call with a small request. openraft's `soft_ttl` would discard answers that openraft still uses.
+/// Time limit of a call with a small request. The shorter limit that openraft suggests (`soft_ttl`) would discard
+/// answers that openraft can still use.
 pub(crate) fn call_timeout(timing: &Timing) -> Duration {
     timing.election_max * CALL_ELECTION_TIMEOUTS
 }
 
-/// Time that a limit allows for the transfer of `bytes`.
+/// Time to transfer `bytes` at [`MIN_RATE`].
 pub(crate) const fn transfer_time(bytes: u64) -> Duration {
     Duration::from_secs(bytes / MIN_RATE)
 }

@@ -23,7 +23,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit of a poll. It also bounds the number of polls in flight.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Age up to which a remembered status counts as recent.
-const RECENT: Duration = Duration::from_secs(2);
+const MAX_RECENT_AGE: Duration = Duration::from_secs(2);
 
 /// The result of a status request.
 pub(crate) type PeerStatusResult = Result<wire::PeerStatusResponse, PeerError>;
@@ -38,7 +38,14 @@ pub(crate) struct PeerStatuses {
     /// Addresses that have refused the connection of the latest request.
     refusing: Mutex<BTreeSet<String>>,
     /// Cluster and disk of this node, which each request presents to the peer.
-    own_disk: Mutex<Option<(u128, DiskState)>>,
+    own_disk: Mutex<Option<OwnDisk>>,
+}
+
+/// The state that peers check against their [history](super::disk_history) of this node's disk.
+#[derive(Copy, Clone)]
+struct OwnDisk {
+    cluster_id: u128,
+    disk: DiskState,
 }
 
 /// A remembered status.
@@ -71,16 +78,16 @@ impl PeerStatuses {
         self.ask_with(addr, self.own_disk(), limit).await
     }
 
-    fn own_disk(&self) -> Option<(u128, DiskState)> {
+    fn own_disk(&self) -> Option<OwnDisk> {
         *self.own_disk.lock()
     }
 
-    async fn ask_with(&self, addr: &str, own_disk: Option<(u128, DiskState)>, limit: Duration) -> PeerStatusResult {
+    async fn ask_with(&self, addr: &str, own_disk: Option<OwnDisk>, limit: Duration) -> PeerStatusResult {
         let asked_at = Instant::now();
         let request = wire::PeerStatusRequest {
             node_name: self.node_name.clone(),
-            cluster_id: own_disk.map(|(id, _)| id.to_be_bytes().to_vec()).unwrap_or_default().into(),
-            disk: own_disk.map(|(_, disk)| disk.to_wire()),
+            cluster_id: own_disk.map(|own| own.cluster_id.to_be_bytes().to_vec()).unwrap_or_default().into(),
+            disk: own_disk.map(|own| own.disk.to_wire()),
         };
         let mut client = self.dialer.node_client(addr, Purpose::Requests)?;
         let response = tokio::time::timeout(limit, client.peer_status(request)).await;
@@ -98,7 +105,7 @@ impl PeerStatuses {
 
     /// Sets what requests tell the peers about this node's disk.
     pub(crate) fn present_disk(&self, cluster_id: u128, disk: DiskState) {
-        *self.own_disk.lock() = Some((cluster_id, disk));
+        *self.own_disk.lock() = Some(OwnDisk { cluster_id, disk });
     }
 
     /// Asks several peers at once. Answers come in the order in which they arrive, with the key of their peer.
@@ -112,7 +119,7 @@ impl PeerStatuses {
 
     /// The remembered status of the peer at an address, if it is recent.
     pub(crate) fn recent(&self, addr: &str) -> Option<PeerSample> {
-        self.latest.lock().get(addr).filter(|sample| sample.at.elapsed() <= RECENT).cloned()
+        self.latest.lock().get(addr).filter(|sample| sample.at.elapsed() <= MAX_RECENT_AGE).cloned()
     }
 
     /// True if nothing listens at the address of a peer, or a firewall rejects the connections.
@@ -120,15 +127,16 @@ impl PeerStatuses {
         self.refusing.lock().contains(addr)
     }
 
-    /// Asks all peers of the cluster, and forgets the status of others.
+    /// Asks the peers at `addrs` for their status, and forgets all other addresses.
     pub(crate) async fn poll(&self, addrs: Vec<String>) {
         self.latest.lock().retain(|addr, _| addrs.contains(addr));
         self.refusing.lock().retain(|addr| addrs.contains(addr));
         for addr in &addrs {
             self.dialer.resolver.refresh(addr);
         }
-        // A poll may reach the peer late, when Raft runs and the peer knows of newer votes than those at the start.
-        let own_disk = self.own_disk().filter(|(_, disk)| !disk.is_starting);
+        // Polls omit the state of a starting disk. A delayed poll could arrive after this node has voted again, and the
+        // peer would reject the disk as outdated.
+        let own_disk = self.own_disk().filter(|own| !own.disk.is_starting);
         futures::future::join_all(addrs.iter().map(|addr| self.ask_with(addr, own_disk, POLL_TIMEOUT))).await;
     }
 }

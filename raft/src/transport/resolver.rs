@@ -19,11 +19,11 @@ use tokio::time::Instant;
 
 /// Shortest pause between two lookups of a name while connections are attempted.
 const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
-/// Pause between two lookups of a name otherwise.
+/// Pause between two background lookups of a name.
 const REFRESH_PAUSE: Duration = Duration::from_secs(5);
 /// Duration above which a lookup is reported as slow.
 const SLOW_LOOKUP: Duration = Duration::from_secs(1);
-/// Time for which a slow lookup is reported if no other follows.
+/// Time for which a finished slow lookup is reported, unless a later lookup finishes.
 const REPORT_PERIOD: Duration = Duration::from_secs(10);
 /// Head start of each address over the next one, and the interval at which a connection looks for new addresses.
 const HEAD_START: Duration = Duration::from_millis(50);
@@ -57,6 +57,7 @@ struct Host {
     last_lookup: Option<FinishedLookup>,
 }
 
+/// The outcome of a name lookup.
 struct FinishedLookup {
     ended: Instant,
     duration: Duration,
@@ -76,7 +77,7 @@ pub(crate) struct SlowLookup {
 }
 
 impl Host {
-    /// The known addresses, the most likely first.
+    /// The known addresses, with the suspect address last.
     fn addresses(&self) -> Vec<SocketAddr> {
         let mut addresses = self.resolved.clone();
         addresses.extend(self.source);
@@ -141,10 +142,12 @@ impl Resolver {
         self.start_lookup(target, &self.host(target), REFRESH_PAUSE);
     }
 
-    /// Connects to host:port. The caller must limit the time.
+    /// Connects to host:port. Attempts at the known addresses start [`HEAD_START`] apart, and the first connection
+    /// wins. The caller must limit the time.
     ///
     /// # Errors
-    /// All known addresses have failed, even if a lookup is in flight; or no address is known, and the lookup has failed.
+    /// All known addresses have failed, even if a lookup is in flight; or no address is known, and the lookup has
+    /// failed.
     pub(crate) async fn connect(&self, target: &str) -> io::Result<TcpStream> {
         let host = self.host(target);
         let mut attempts = FuturesUnordered::new();
@@ -159,6 +162,7 @@ impl Resolver {
                 tried_at.insert(addr, Instant::now());
                 attempts.push(TcpStream::connect(addr));
             }
+            // Give up once no attempt is in flight and no address is due.
             if attempts.is_empty()
                 && let Some(error) = connect_error.take().or_else(|| host.lock().lookup_error())
             {

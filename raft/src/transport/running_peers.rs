@@ -1,5 +1,5 @@
-//! Remembers which peers are running: they poll this node, or answer another peer. If such a peer doesn't answer this
-//! node, the link to it is cut.
+//! Distinguishes a cut link from a stopped peer. A *sign* that a peer is running is its status request to this node, or
+//! its answer to another peer. If the signs continue while the peer doesn't answer this node, the link is cut.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(4);
 #[derive(Default)]
 pub(crate) struct RunningPeers(Mutex<BTreeMap<String, Signs>>);
 
-/// An unbroken series of signs that a peer runs. A sign is a poll by that peer, or another peer's report of an answer.
+/// A series of signs of one peer, with gaps of at most [`MAX_GAP`].
 struct Signs {
     first: Instant,
     last: Instant,

@@ -128,7 +128,7 @@ pub(crate) fn stored_vote(vote: &RaftVote) -> Vote {
     Vote { term: vote.leader_id.term(), voted_for: Some(*vote.leader_id.node_id()), committed: vote.committed }
 }
 
-pub(crate) fn wire_vote(vote: &RaftVote) -> wire::Ballot {
+pub(crate) fn vote_to_wire(vote: &RaftVote) -> wire::Ballot {
     wire::Ballot { term: vote.leader_id.term(), voted_for: Some(*vote.leader_id.node_id()), committed: vote.committed }
 }
 
@@ -137,17 +137,17 @@ pub(crate) fn vote_from_wire(vote: Option<wire::Ballot>) -> Option<RaftVote> {
     raft_vote(Vote { term: vote.term, voted_for: vote.voted_for, committed: vote.committed })
 }
 
-pub(crate) fn wire_pos(id: &LogId) -> wire::LogPos {
+pub(crate) fn log_id_to_wire(id: &LogId) -> wire::LogPos {
     let pos = log_pos(id);
     wire::LogPos { term: pos.term, index: pos.index }
 }
 
-pub(crate) fn pos_from_wire(pos: Option<wire::LogPos>) -> Option<LogId> {
+pub(crate) fn log_id_from_wire(pos: Option<wire::LogPos>) -> Option<LogId> {
     pos.map(|pos| LogId::new_term_index(pos.term, pos.index))
 }
 
 /// All members, learners included, by name.
-pub(crate) fn wire_members(membership: &Membership) -> Vec<wire::Member> {
+pub(crate) fn members_to_wire(membership: &Membership) -> Vec<wire::Member> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let mut members: Vec<wire::Member> = membership
         .nodes()
@@ -164,7 +164,7 @@ pub(crate) fn wire_members(membership: &Membership) -> Vec<wire::Member> {
 
 /// All members of the effective membership, learners included, by name.
 pub(crate) fn current_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<Member> {
-    let members = wire_members(metrics.membership_config.membership());
+    let members = members_to_wire(metrics.membership_config.membership());
     members.into_iter().map(member_from_wire).collect()
 }
 

@@ -6,7 +6,7 @@ use crate::consensus::peer_link::{Network, PeerLink, append_to_wire};
 use crate::state::snapshot_codec::SnapshotFile;
 use crate::transport::channels::Purpose;
 use crate::transport::limits::transfer_time;
-use crate::types::{MemberNode, RaftVote, TypeConfig, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
+use crate::types::{MemberNode, RaftVote, TypeConfig, log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire};
 use futures::Stream;
 use openraft::base::BoxFuture;
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -45,8 +45,8 @@ impl PeerLink {
     async fn request_vote(&self, rpc: VoteRequest<TypeConfig>, kind: VoteKind) -> VoteResult {
         let request = wire::VoteRequest {
             header: self.header(),
-            vote: Some(wire_vote(&rpc.vote)),
-            last: rpc.last_log_id.as_ref().map(wire_pos),
+            vote: Some(vote_to_wire(&rpc.vote)),
+            last: rpc.last_log_id.as_ref().map(log_id_to_wire),
             pre_vote: kind == VoteKind::PreVote,
             leadership_transfer: rpc.leadership_transfer_from.is_some(),
         };
@@ -57,7 +57,7 @@ impl PeerLink {
         if answer.granted && kind == VoteKind::Vote {
             self.network.disk_history.record_vote(self.target, term);
         }
-        Ok(VoteResponse::new(vote, pos_from_wire(answer.last), answer.granted))
+        Ok(VoteResponse::new(vote, log_id_from_wire(answer.last), answer.granted))
     }
 }
 
@@ -107,7 +107,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         let timeout = SNAPSHOT_TIMEOUT + transfer_time(snapshot.snapshot.bytes());
         let head = wire::SnapshotHead {
             header: self.header(),
-            vote: Some(wire_vote(&vote)),
+            vote: Some(vote_to_wire(&vote)),
             manifest: snapshot.snapshot.wire_manifest().map_err(|e| Unreachable::new(&e))?.into(),
         };
         let mut client = self.client(Purpose::Bulk)?;
@@ -129,9 +129,9 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let request = wire::TransferLeaderRequest {
             header: self.header(),
-            from: Some(wire_vote(rpc.from_leader())),
+            from: Some(vote_to_wire(rpc.from_leader())),
             successor: *rpc.to_node_id(),
-            last: rpc.last_log_id().map(wire_pos),
+            last: rpc.last_log_id().map(log_id_to_wire),
         };
         let mut client = self.client(Purpose::Requests)?;
         let answer = self.call(self.network.call_timeout, "transfer", client.transfer_leader(request)).await?;

@@ -6,7 +6,9 @@ use crate::transport::channels::{Dialer, Purpose, describe_error};
 use crate::transport::disk_history::DiskHistory;
 use crate::transport::limits::transfer_time;
 use crate::transport::peer_identity::PeerIdentity;
-use crate::types::{Entry, LogId, MemberNode, TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
+use crate::types::{
+    Entry, LogId, MemberNode, TypeConfig, log_id_from_wire, log_id_to_wire, log_pos, vote_from_wire, vote_to_wire,
+};
 use openraft::AnyError;
 use openraft::error::Unreachable;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
@@ -168,7 +170,7 @@ impl PeerLink {
         use wire::append_entries_response::Outcome;
         Ok(match answer.outcome() {
             Outcome::Success => Ok(last),
-            Outcome::Partial => Ok(pos_from_wire(answer.matched)),
+            Outcome::Partial => Ok(log_id_from_wire(answer.matched)),
             Outcome::Conflict => {
                 let log_id = prev.ok_or_else(|| self.missing_field_error("an entry that could conflict"))?;
                 Err(AppendError::Conflict { log_id, hint: None })
@@ -190,10 +192,10 @@ pub(crate) fn append_to_wire(
 ) -> Result<wire::AppendEntriesRequest, Unreachable<TypeConfig>> {
     Ok(wire::AppendEntriesRequest {
         header: Some(me.header(target)),
-        vote: Some(wire_vote(&rpc.vote)),
-        prev: rpc.prev_log_id.as_ref().map(wire_pos),
+        vote: Some(vote_to_wire(&rpc.vote)),
+        prev: rpc.prev_log_id.as_ref().map(log_id_to_wire),
         entries: rpc.entries.iter().map(wire_entry).collect::<Result<_, _>>()?,
-        commit: rpc.leader_commit.as_ref().map(wire_pos),
+        commit: rpc.leader_commit.as_ref().map(log_id_to_wire),
     })
 }
 

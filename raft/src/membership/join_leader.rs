@@ -9,7 +9,7 @@ use crate::membership::peer_calls::join_answer_to_wire;
 use crate::membership::peers::{JoinAnswer, JoinRequest};
 use crate::membership::raft_metrics::{heard_ids, is_changing, is_newly_elected, matched};
 use crate::membership::state::MembershipState;
-use crate::types::{MemberNode, RaftTypes, cluster_id_from_wire, current_members, wire_members};
+use crate::types::{MemberNode, RaftTypes, cluster_id_from_wire, current_members, members_to_wire};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 use openraft::{ChangeMembers, ServerState};
@@ -22,7 +22,8 @@ impl MembershipState {
     /// Answers a node that wants to join, or to be promoted.
     pub(crate) async fn answer_join(&self, request: wire::JoinRequest) -> wire::JoinResponse {
         let metrics = self.context.metrics();
-        let members = metrics.map(|metrics| wire_members(metrics.membership_config.membership())).unwrap_or_default();
+        let members =
+            metrics.map(|metrics| members_to_wire(metrics.membership_config.membership())).unwrap_or_default();
         join_answer_to_wire(self.join_answer(request).await, members)
     }
 

@@ -1,6 +1,6 @@
 //! Membership as shown by the metrics of openraft.
 
-use crate::types::{RaftTypes, wire_members};
+use crate::types::{RaftTypes, members_to_wire};
 use openraft::{Instant as _, RaftMetrics};
 use prefixd_proto::node as wire;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(crate) fn is_newly_elected<C: RaftTypes>(metrics: &RaftMetrics<C>) -> bool {
 /// because a listed node considers itself a member, and the next leader could undo the addition.
 pub(crate) fn announced_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<wire::Member> {
     let committed = metrics.committed_membership_config.membership();
-    let mut members = wire_members(metrics.membership_config.membership());
+    let mut members = members_to_wire(metrics.membership_config.membership());
     members.retain(|member| member.voter || committed.get_node(&member.node_id).is_some());
     members
 }

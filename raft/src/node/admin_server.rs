@@ -31,22 +31,24 @@ use tonic::{Request, Response, Status, Streaming};
 /// Maximum number of sweeps of one request. Each removes a limited number of entries.
 const MAX_SWEEPS: u64 = 100_000;
 /// Maximum number of tenants and models with registered engines in a response.
-const MAX_KNOWN: usize = 1_000;
+const MAX_TENANT_MODELS: usize = 1_000;
 /// Maximum size of a request. A lookup may have many hashes.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 
 /// The admin service.
-pub(crate) struct AdminService(pub(crate) Node);
+pub(crate) struct AdminService {
+    node: Node,
+}
 
 pub(crate) fn server(node: Node) -> AdminServer<AdminService> {
-    AdminServer::new(AdminService(node)).max_decoding_message_size(MAX_REQUEST_BYTES)
+    AdminServer::new(AdminService { node }).max_decoding_message_size(MAX_REQUEST_BYTES)
 }
 
 impl AdminService {
     /// Proposes a command. Without a leader, the error tells what to do.
     async fn propose(&self, command: Command, deadline: Option<Instant>) -> Result<CommittedCommand, Status> {
-        let Inner { context, membership, .. } = &*self.0.inner;
-        self.0.propose_until(command, deadline).await.map_err(|error| match error {
+        let Inner { context, membership, .. } = &*self.node.inner;
+        self.node.propose_until(command, deadline).await.map_err(|error| match error {
             SubmitError::Unavailable(_)
                 if context.reachable_leader().is_none() && membership.removal_reason().is_none() =>
             {
@@ -67,7 +69,7 @@ impl AdminService {
         let line = audit_with_message(method, &request);
         let timeout = grpc_timeout::from_metadata(request.metadata());
         let origin = if forwarded { Origin::Peer } else { Origin::Operator };
-        let result = self.0.inner.membership.change_membership(change, origin, timeout).await;
+        let result = self.node.inner.membership.change_membership(change, origin, timeout).await;
         line.finish_call(result).map(Response::new)
     }
 
@@ -89,7 +91,7 @@ impl AdminService {
         document: &str,
         deadline: Option<Instant>,
     ) -> Result<wire::SetPolicyResponse, Status> {
-        self.0.policy_source().check_push().map_err(|error| Status::failed_precondition(error.to_string()))?;
+        self.node.policy_source().check_push().map_err(|error| Status::failed_precondition(error.to_string()))?;
         if document.len() > policy::MAX_BYTES {
             return Err(Status::invalid_argument(format!("the document is over {} bytes", policy::MAX_BYTES)));
         }
@@ -106,7 +108,7 @@ impl AdminService {
         change.check().map_err(Status::invalid_argument)?;
         let id = change.id.clone();
         let is_set = change.text.is_some();
-        let revision = || self.0.view().template(&id).map_or(0, |template| template.revision);
+        let revision = || self.node.view().template(&id).map_or(0, |template| template.revision);
         let old = revision();
         self.propose(Command::ChangeTemplate(change), deadline).await?;
         let new = revision();
@@ -230,7 +232,7 @@ impl Node {
 /// The first of the distinct tenants and models of replicas.
 fn tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId>) -> Vec<wire::TenantModel> {
     let distinct: BTreeSet<(String, String)> = replicas.map(|id| (id.tenant, id.model)).collect();
-    distinct.into_iter().take(MAX_KNOWN).map(|(tenant, model)| wire::TenantModel { tenant, model }).collect()
+    distinct.into_iter().take(MAX_TENANT_MODELS).map(|(tenant, model)| wire::TenantModel { tenant, model }).collect()
 }
 
 impl Admin for AdminService {
@@ -239,13 +241,13 @@ impl Admin for AdminService {
     type ListEntriesStream = BoxStream<'static, Result<wire::Entry, Status>>;
 
     async fn status(&self, _request: Request<wire::StatusRequest>) -> Result<Response<wire::StatusResponse>, Status> {
-        Ok(Response::new(self.0.admin_status()))
+        Ok(Response::new(self.node.admin_status()))
     }
 
     async fn digest(&self, request: Request<wire::DigestRequest>) -> Result<Response<wire::DigestResponse>, Status> {
         let asked = request.into_inner().index.filter(|index| *index != 0);
-        let (index, digest) = self.0.digest(asked).ok_or_else(|| {
-            let status = self.0.status();
+        let (index, digest) = self.node.digest(asked).ok_or_else(|| {
+            let status = self.node.status();
             Status::not_found(format!(
                 "the digest at {} is not known on this node, which has applied {}",
                 asked.unwrap_or(status.applied_index),
@@ -264,9 +266,9 @@ impl Admin for AdminService {
         request: Request<wire::GetPolicyRequest>,
     ) -> Result<Response<wire::GetPolicyResponse>, Status> {
         audit("GetPolicy", &request).finish("ok");
-        let view = self.0.view();
+        let view = self.node.view();
         let applied_index = view.status().applied_index;
-        let (set, source) = (view.policies(), self.0.policy_source().to_string());
+        let (set, source) = (view.policies(), self.node.policy_source().to_string());
         Ok(Response::new(wire::GetPolicyResponse { document: policy::encode(&set), source, applied_index }))
     }
 
@@ -285,7 +287,7 @@ impl Admin for AdminService {
     ) -> Result<Response<wire::ListTemplatesResponse>, Status> {
         audit_with_message("ListTemplates", &request).finish("ok");
         let tenant = request.into_inner().tenant;
-        let templates = self.0.view().templates();
+        let templates = self.node.view().templates();
         let templates = templates.iter().filter(|template| tenant.is_empty() || template.id.tenant == tenant);
         Ok(Response::new(wire::ListTemplatesResponse { templates: templates.map(|t| template_to_wire(t)).collect() }))
     }
@@ -308,14 +310,14 @@ impl Admin for AdminService {
         request: Request<wire::ListReplicasRequest>,
     ) -> Result<Response<wire::ListReplicasResponse>, Status> {
         let wire::ListReplicasRequest { tenant, model } = request.into_inner();
-        let view = self.0.view();
+        let view = self.node.view();
         let state = view.cache_state(&tenant, &model);
         let known = tenant_models(view.engines().into_iter().map(|engine| engine.engine.registration.id));
         let all = if tenant.is_empty() { view.replicas() } else { Vec::new() };
         let mut reported = tenant_models(all.into_iter().map(|replica| replica.id));
-        let mut without_events = self.0.listed_replicas();
+        let mut without_events = self.node.listed_replicas();
         for of in without_events.iter().filter_map(|replica| replica.of.as_ref()) {
-            if tenant.is_empty() && reported.len() < MAX_KNOWN && !reported.contains(of) {
+            if tenant.is_empty() && reported.len() < MAX_TENANT_MODELS && !reported.contains(of) {
                 reported.push(of.clone());
             }
         }
@@ -333,7 +335,7 @@ impl Admin for AdminService {
         Ok(Response::new(wire::ListReplicasResponse {
             replicas: replicas.collect(),
             prefixes: state.total_prefixes,
-            time_us: i64::try_from(self.0.now_us()).unwrap_or(i64::MAX),
+            time_us: i64::try_from(self.node.now_us()).unwrap_or(i64::MAX),
             registered: state.engines.into_iter().map(engines::registered_replica).collect(),
             known,
             reported,
@@ -347,7 +349,7 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::ListEntriesStream>, Status> {
         let line = audit_with_message("ListEntries", &request);
         let wire::ListEntriesRequest { tenant, model, replica } = request.into_inner();
-        Ok(Response::new(line.finish_after(self.0.stream_entries(EntryFilter { tenant, model, replica }))))
+        Ok(Response::new(line.finish_after(self.node.stream_entries(EntryFilter { tenant, model, replica }))))
     }
 
     async fn explain_route(
@@ -355,7 +357,7 @@ impl Admin for AdminService {
         request: Request<wire::ExplainRouteRequest>,
     ) -> Result<Response<wire::ExplainRouteResponse>, Status> {
         let lookup = request.into_inner().lookup.unwrap_or_default();
-        let node = self.0.clone();
+        let node = self.node.clone();
         let explained = tokio::task::spawn_blocking(move || node.explain(&lookup)).await;
         explained.map(Response::new).map_err(|error| Status::internal(error.to_string()))
     }
@@ -364,7 +366,7 @@ impl Admin for AdminService {
         &self,
         request: Request<wire::ManageEnginesRequest>,
     ) -> Result<Response<wire::ManageEnginesResponse>, Status> {
-        let extension = self.0.admin_extension()?;
+        let extension = self.node.admin_extension()?;
         let change = extension.describe_change(request.get_ref());
         let line = change.map(|detail| audit("ManageEngines", &request).with_detail(&detail));
         let mut document = extension.manage_engines(request.into_inner()).await;
@@ -379,7 +381,7 @@ impl Admin for AdminService {
         request: Request<wire::ReadJournalRequest>,
     ) -> Result<Response<wire::ReadJournalResponse>, Status> {
         let id = request.into_inner().request_id;
-        let extension = self.0.admin_extension()?;
+        let extension = self.node.admin_extension()?;
         let read = tokio::task::spawn_blocking(move || extension.read_journal(id.as_deref())).await;
         match read.map_err(|error| Status::internal(error.to_string()))? {
             Some(document) => Ok(Response::new(wire::ReadJournalResponse { document })),
@@ -391,7 +393,7 @@ impl Admin for AdminService {
         &self,
         request: Request<wire::ListMembersRequest>,
     ) -> Result<Response<wire::ListMembersResponse>, Status> {
-        let membership = &self.0.inner.membership;
+        let membership = &self.node.inner.membership;
         let list = if request.get_ref().forwarded {
             membership.list_members_locally().await
         } else {
@@ -431,18 +433,18 @@ impl Admin for AdminService {
         request: Request<Streaming<wire::RestoreRequest>>,
     ) -> Result<Response<Self::RestoreStream>, Status> {
         let line = audit("Restore", &request);
-        Ok(Response::new(self.0.inner.restores.start(request.into_inner(), line)))
+        Ok(Response::new(self.node.inner.restores.start(request.into_inner(), line)))
     }
 
     async fn recover(&self, request: Request<wire::RecoverRequest>) -> Result<Response<wire::RecoverResponse>, Status> {
         let line = audit_with_message("Recover", &request);
-        let requested = self.0.request_recovery(request.into_inner()).await;
+        let requested = self.node.request_recovery(request.into_inner()).await;
         line.finish_call(requested.map_err(Status::failed_precondition)).map(Response::new)
     }
 
     async fn backup(&self, request: Request<wire::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         let line = audit("Backup", &request);
-        match self.0.inner.backups.take() {
+        match self.node.inner.backups.take() {
             Ok(parts) => Ok(Response::new(line.finish_after(parts))),
             Err(status) => line.finish_call(Err(status)),
         }

@@ -21,9 +21,9 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 /// The weights stay while they give the size of each tenant to within this part of an equal share.
-const WEIGHT_TOLERANCE_PART: u64 = 32;
+const WEIGHT_TOLERANCE_DIVISOR: u64 = 32;
 /// The cap stays while it is within this part of the wanted one, which is lower than what fits by the same part.
-const TOLERANCE_PART: u64 = 100;
+const CAP_TOLERANCE_DIVISOR: u64 = 100;
 /// Time after an eviction by the cap for which the index counts as full.
 const FULL_FOR: Duration = Duration::from_secs(300);
 
@@ -95,7 +95,7 @@ fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
             weight = weight.min(USUAL_WEIGHT);
         }
         let error = weight.abs_diff(measured.weights.of(&memory.tenant)).saturating_mul(memory.entries);
-        is_outdated |= error / WEIGHT_PER_BYTE > equal_share / WEIGHT_TOLERANCE_PART;
+        is_outdated |= error / WEIGHT_PER_BYTE > equal_share / WEIGHT_TOLERANCE_DIVISOR;
         weights.0.insert(memory.tenant.to_string(), weight);
     }
     is_outdated.then_some(weights)
@@ -112,15 +112,15 @@ fn fitting_entries(max_bytes: u64, current: u64, index: &IndexStatus, tenants: &
         return (max_bytes / USUAL_ENTRY_BYTES).max((2 * entries).next_power_of_two());
     }
     if index.bytes > max_bytes && tenants.len() > 1 {
-        let excess_bytes = index.bytes - max_bytes + max_bytes / TOLERANCE_PART;
+        let excess_bytes = index.bytes - max_bytes + max_bytes / CAP_TOLERANCE_DIVISOR;
         return entries.saturating_sub(entries_to_evict(excess_bytes, tenants)).max(1);
     }
     let fitting = (entries as f64 * max_bytes as f64 / index.bytes as f64) as u64;
-    let mut wanted = (fitting - fitting / TOLERANCE_PART).max(1);
+    let mut wanted = (fitting - fitting / CAP_TOLERANCE_DIVISOR).max(1);
     if index.bytes <= max_bytes {
         wanted = wanted.max(entries);
     }
-    if current.abs_diff(wanted) <= wanted / TOLERANCE_PART { current } else { wanted }
+    if current.abs_diff(wanted) <= wanted / CAP_TOLERANCE_DIVISOR { current } else { wanted }
 }
 
 /// Number of entries that free `excess_bytes` if the largest tenants shrink to a common size.

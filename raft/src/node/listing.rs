@@ -16,7 +16,7 @@ const PAGE_ENTRIES: usize = 1_024;
 /// Minimum time between two pages of a node.
 const PAGE_INTERVAL: Duration = Duration::from_millis(4);
 /// Entries that wait for the connection of an operator.
-const QUEUE: usize = 64;
+const MAX_QUEUED_ENTRIES: usize = 64;
 
 /// Response of the admin service's ListEntries.
 pub(crate) type EntryStream = ReceiverStream<Result<wire::Entry, Status>>;
@@ -36,7 +36,7 @@ impl Node {
 
     /// Starts a listing for an operator. It runs in a task, because a stalled connection stops polling its stream.
     pub(crate) fn stream_entries(&self, filter: EntryFilter) -> EntryStream {
-        let (sender, entries) = mpsc::channel(QUEUE);
+        let (sender, entries) = mpsc::channel(MAX_QUEUED_ENTRIES);
         tokio::spawn(send_entries(self.clone(), Listing::new(filter), sender));
         ReceiverStream::new(entries)
     }

@@ -11,7 +11,7 @@ use crate::node::{Inner, live_channel};
 use crate::state::snapshot_codec;
 use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
 use crate::transport::limits::call_timeout;
-use crate::types::{TypeConfig, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
+use crate::types::{TypeConfig, log_id_from_wire, log_id_to_wire, log_pos, vote_from_wire, vote_to_wire};
 use crate::write::error::{ProposeError, Rejected, SubmitError};
 use crate::write::submitter::CommandSubmitter;
 use futures::stream::{BoxStream, StreamExt};
@@ -28,10 +28,12 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 /// The node service.
-pub(crate) struct NodeService(Arc<Inner>);
+pub(crate) struct NodeService {
+    node: Arc<Inner>,
+}
 
-pub(crate) fn server(inner: Arc<Inner>) -> NodeServer<NodeService> {
-    NodeServer::new(NodeService(inner))
+pub(crate) fn server(node: Arc<Inner>) -> NodeServer<NodeService> {
+    NodeServer::new(NodeService { node })
         .max_decoding_message_size(MAX_NODE_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_NODE_MESSAGE_BYTES)
 }
@@ -47,11 +49,11 @@ fn raft_ended(error: impl std::fmt::Display) -> Status {
 impl NodeService {
     /// Checks the header of a request and returns the running Raft instance.
     fn admit(&self, header: Option<&wire::PeerHeader>) -> Result<Raft, Status> {
-        let context = &self.0.context;
+        let context = &self.node.context;
         let header = header.ok_or_else(|| missing("header"))?;
         // A node that waits to start Raft names its cluster too: the caller may have reached it by mistake.
         let identity = context.identity.get().map(|me| me.cluster_id);
-        let own_cluster = identity.or_else(|| self.0.membership.bootstrap_state.state().cluster_id);
+        let own_cluster = identity.or_else(|| self.node.membership.bootstrap_state.state().cluster_id);
         if let Some(own) = own_cluster.filter(|own| header.cluster_id.as_ref() != own.to_be_bytes()) {
             return Err(Status::failed_precondition(format!(
                 "cluster mismatch: the caller belongs to {}, this node ({}) to {own:032x}",
@@ -100,34 +102,34 @@ impl NodeService {
             .map(|e| entry_codec::decode_entry(LogPos { term: e.term, index: e.index }, e.body.as_ref().into()))
             .collect::<Result<Vec<_>, _>>()
             .map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let prev_log_id = pos_from_wire(request.prev);
-        let leader_commit = pos_from_wire(request.commit);
+        let prev_log_id = log_id_from_wire(request.prev);
+        let leader_commit = log_id_from_wire(request.commit);
         // A deposed leader may still send entries that were never committed.
-        let own_vote = self.0.storage.log.store().state().vote;
+        let own_vote = self.node.storage.log.store().state().vote;
         if own_vote.is_none_or(|own| vote_term >= own.term) {
-            self.check_committed(prev_log_id.as_ref().map(log_pos));
-            self.check_committed(leader_commit.as_ref().map(log_pos));
+            self.fail_if_diverged(prev_log_id.as_ref().map(log_pos));
+            self.fail_if_diverged(leader_commit.as_ref().map(log_pos));
         }
         Ok((raft, AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }))
     }
 
     /// Waits until the backlog of an append stream is within its limit.
     async fn wait_for_apply(&self, stream: &Mutex<AppendStream>) {
-        let context = &self.0.context;
+        let context = &self.node.context;
         let applied_index = context.state.published.applied_index();
         let max_bytes = context.config.limits.log_backlog_bytes();
         let required_index = stream.lock().backlog.required_index(applied_index, max_bytes);
         if required_index > applied_index {
             // Entries that Raft has rejected are never applied.
             let until = Instant::now() + call_timeout(&context.config.timing);
-            self.0.write.dispatcher.applied(required_index, until).await;
+            self.node.write.dispatcher.applied(required_index, until).await;
         }
     }
 
     /// Stops this node if a leader has another entry than this node applied at the same index: one of the two logs isn't the
     /// cluster's.
-    fn check_committed(&self, theirs: Option<LogPos>) {
-        let context = &self.0.context;
+    fn fail_if_diverged(&self, theirs: Option<LogPos>) {
+        let context = &self.node.context;
         let applied = context.state.published.summary().applied;
         if let (Some(theirs), Some(applied)) = (theirs, applied)
             && theirs.index == applied.index
@@ -146,7 +148,7 @@ impl NodeService {
 
     /// Rejects writes before anything is written while the disk is low on space.
     fn check_disk_space(&self) -> Result<(), Status> {
-        let context = &self.0.context;
+        let context = &self.node.context;
         match context.disk_space.problem() {
             Some(problem) => Err(no_space_status(&format!("{}: {problem}", context.config.node_name))),
             None => Ok(()),
@@ -163,21 +165,21 @@ impl Node for NodeService {
         &self,
         request: Request<wire::PeerStatusRequest>,
     ) -> Result<Response<wire::PeerStatusResponse>, Status> {
-        let context = &self.0.context;
+        let context = &self.node.context;
         let caller = &request.get_ref().node_name;
         if let (Some(source), Some(addr)) = (remote_addr(request.extensions()), context.peer_addrs().get(caller)) {
             context.dialer.resolver.record_source(addr, source.ip());
             context.running_peers.record(caller, context.peer_statuses.recent(addr).is_some(), Instant::now());
         }
-        Ok(Response::new(self.0.health.peer_status(request.get_ref())))
+        Ok(Response::new(self.node.health.peer_status(request.get_ref())))
     }
 
     async fn promise(&self, request: Request<wire::PromiseRequest>) -> Result<Response<wire::PromiseResponse>, Status> {
-        self.0.membership.answer_promise(request.into_inner()).await.map(Response::new)
+        self.node.membership.answer_promise(request.into_inner()).await.map(Response::new)
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::JoinResponse>, Status> {
-        Ok(Response::new(self.0.membership.answer_join(request.into_inner()).await))
+        Ok(Response::new(self.node.membership.answer_join(request.into_inner()).await))
     }
 
     async fn append_entries(
@@ -188,7 +190,7 @@ impl Node for NodeService {
         let leader_commit = rpc.leader_commit;
         let result = raft.append_entries(rpc).await.map_err(raft_ended)?;
         if !matches!(result, Err(AppendError::HigherVote(_))) {
-            self.0.context.record_leader_contact(leader_commit.map(|id| id.index()));
+            self.node.context.record_leader_contact(leader_commit.map(|id| id.index()));
         }
         Ok(Response::new(append_response(result)))
     }
@@ -199,26 +201,26 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<wire::AppendEntriesRequest>>,
     ) -> Result<Response<Self::StreamAppendStream>, Status> {
-        let context = &self.0.context;
+        let context = &self.node.context;
         let (_, raft) = context.raft().ok_or_else(|| Status::unavailable(context.no_raft_reason()))?;
-        Ok(Response::new(serve_append_stream(Self(self.0.clone()), &raft, request.into_inner())))
+        Ok(Response::new(serve_append_stream(Self { node: self.node.clone() }, &raft, request.into_inner())))
     }
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
         let request = request.into_inner();
         let raft = self.admit(request.header.as_ref())?;
         let vote = vote_from_wire(request.vote).ok_or_else(|| missing("vote"))?;
-        let rpc = VoteRequest::new(vote, pos_from_wire(request.last));
+        let rpc = VoteRequest::new(vote, log_id_from_wire(request.last));
         let kind = match request {
             wire::VoteRequest { pre_vote: true, .. } => VoteKind::PreVote,
             wire::VoteRequest { leadership_transfer: true, .. } => VoteKind::Transfer,
             _ => VoteKind::Vote,
         };
-        let answer = answer_vote(&*self.0, &raft, rpc, kind).await.map_err(raft_ended)?;
+        let answer = answer_vote(&*self.node, &raft, rpc, kind).await.map_err(raft_ended)?;
         Ok(Response::new(wire::VoteResponse {
-            vote: Some(wire_vote(&answer.vote)),
+            vote: Some(vote_to_wire(&answer.vote)),
             granted: answer.vote_granted,
-            last: answer.last_log_id.as_ref().map(wire_pos),
+            last: answer.last_log_id.as_ref().map(log_id_to_wire),
         }))
     }
 
@@ -231,17 +233,17 @@ impl Node for NodeService {
         let raft = self.admit(head.header.as_ref())?;
         let vote = vote_from_wire(head.vote).ok_or_else(|| missing("vote"))?;
         self.check_disk_space()?;
-        let _one_at_a_time = self.0.storage.receive_lock.lock().await;
-        let store = self.0.storage.snapshots.clone();
-        let cluster_id = self.0.context.identity.get().map_or(0, |me| me.cluster_id);
+        let _one_at_a_time = self.node.storage.receive_lock.lock().await;
+        let store = self.node.storage.snapshots.clone();
+        let cluster_id = self.node.context.identity.get().map_or(0, |me| me.cluster_id);
         let file = snapshot_codec::receive(store, cluster_id, &head.manifest, chunks)
             .await
             .map_err(|e| Status::aborted(format!("the snapshot was rejected: {e}")))?;
         let meta = file.meta().map_err(|e| Status::aborted(e.to_string()))?;
         let snapshot = openraft::Snapshot { meta, snapshot: file };
         let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_ended)?;
-        self.0.context.record_leader_contact(None);
-        Ok(Response::new(wire::InstallSnapshotResponse { vote: Some(wire_vote(&answer.vote)) }))
+        self.node.context.record_leader_contact(None);
+        Ok(Response::new(wire::InstallSnapshotResponse { vote: Some(vote_to_wire(&answer.vote)) }))
     }
 
     type SubscribeStream = BoxStream<'static, Result<wire::Frame, Status>>;
@@ -252,7 +254,7 @@ impl Node for NodeService {
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let mut frames = request.into_inner();
         self.admit(frames.message().await?.and_then(|first| first.header).as_ref())?;
-        live_channel::serve(&self.0, frames).map(Response::new)
+        live_channel::serve(&self.node, frames).map(Response::new)
     }
 
     type CallStream = BoxStream<'static, Result<wire::Frame, Status>>;
@@ -260,12 +262,12 @@ impl Node for NodeService {
     async fn call(&self, request: Request<wire::Frame>) -> Result<Response<Self::CallStream>, Status> {
         let wire::Frame { header, message } = request.into_inner();
         self.admit(header.as_ref())?;
-        live_channel::answer(&self.0, message).map(Response::new)
+        live_channel::answer(&self.node, message).map(Response::new)
     }
 
     async fn activity(&self, request: Request<wire::Frame>) -> Result<Response<wire::Frame>, Status> {
         self.admit(request.get_ref().header.as_ref())?;
-        let node = crate::node::Node { inner: Arc::clone(&self.0) };
+        let node = crate::node::Node { inner: Arc::clone(&self.node) };
         live_channel::activity(node).await.map(Response::new)
     }
 
@@ -278,7 +280,7 @@ impl Node for NodeService {
         let request = request.into_inner();
         let raft = self.admit(request.header.as_ref())?;
         let caller = request.header.map_or(0, |header| header.from);
-        self.0.storage.serve_snapshot(&raft, caller, request.at_least).await.map(Response::new)
+        self.node.storage.serve_snapshot(&raft, caller, request.at_least).await.map(Response::new)
     }
 
     async fn transfer_leader(
@@ -288,7 +290,7 @@ impl Node for NodeService {
         let request = request.into_inner();
         let raft = self.admit(request.header.as_ref())?;
         let from = vote_from_wire(request.from).ok_or_else(|| missing("vote"))?;
-        let rpc = TransferLeaderRequest::new(from, request.successor, pos_from_wire(request.last));
+        let rpc = TransferLeaderRequest::new(from, request.successor, log_id_from_wire(request.last));
         let answer = raft.handle_transfer_leader(rpc).await.map_err(raft_ended)?;
         let reason = answer.as_ref().err().map(ToString::to_string).unwrap_or_default();
         Ok(Response::new(wire::TransferLeaderResponse { accepted: answer.is_ok(), reason }))
@@ -296,8 +298,8 @@ impl Node for NodeService {
 
     async fn probe(&self, request: Request<wire::ProbeRequest>) -> Result<Response<wire::ProbeResponse>, Status> {
         let raft = self.admit(request.get_ref().header.as_ref())?;
-        let mut response = answer_probe(&*self.0, &raft).to_wire();
-        response.progress = Some(self.0.context.progress());
+        let mut response = answer_probe(&*self.node, &raft).to_wire();
+        response.progress = Some(self.node.context.progress());
         Ok(Response::new(response))
     }
 
@@ -308,7 +310,7 @@ impl Node for NodeService {
         let mut response = wire::ForwardResponse::default();
         let bytes = request.command.len();
         let outcome = match entry_codec::decode_forward(&request.command) {
-            Ok(command) => self.0.write.dispatcher.propose_as_leader(command, bytes).await,
+            Ok(command) => self.node.write.dispatcher.propose_as_leader(command, bytes).await,
             Err(error) => Err(Rejected::Codec(error).into()),
         };
         let outcome = match outcome {
@@ -364,7 +366,7 @@ fn serve_append_stream(
 ) -> BoxStream<'static, Result<wire::AppendEntriesResponse, Status>> {
     let state = Arc::new(Mutex::new(AppendStream::default()));
     let (for_requests, at_end) = (state.clone(), state.clone());
-    let context = service.0.context.clone();
+    let context = service.node.context.clone();
     let stopped = context.stopped.clone().cancelled_owned();
     let input = stream::unfold((service, requests, for_requests), |(service, mut requests, state)| async move {
         service.wait_for_apply(&state).await;
@@ -372,7 +374,7 @@ fn serve_append_stream(
             Ok(request) => request?,
             Err(_) => {
                 // The leader reads no more responses, and may be dead.
-                service.0.context.election.report_broken_connection();
+                service.node.context.election.report_broken_connection();
                 return None;
             }
         };
@@ -407,12 +409,12 @@ fn append_response(result: AppendResult<TypeConfig>) -> wire::AppendEntriesRespo
     let mut response = wire::AppendEntriesResponse::default();
     let outcome = match result {
         Ok(matched) => {
-            response.matched = matched.as_ref().map(wire_pos);
+            response.matched = matched.as_ref().map(log_id_to_wire);
             Outcome::Partial
         }
         Err(AppendError::Conflict { .. }) => Outcome::Conflict,
         Err(AppendError::HigherVote(vote)) => {
-            response.vote = Some(wire_vote(&vote));
+            response.vote = Some(vote_to_wire(&vote));
             Outcome::HigherVote
         }
     };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Checks during --replica-timeout. An engine that would exceed it before the next but one counts as silent, so that it is hidden in time.
-const CHECKS: u32 = 20;
+const CHECKS_PER_TIMEOUT: u32 = 20;
 
 /// Remembers since when engines could report to this leader.
 pub(crate) struct SilenceDetector {
@@ -42,7 +42,7 @@ impl SilenceDetector {
         if now < self.next_check || now - self.writable_since < timeout {
             return Vec::new();
         }
-        let interval = timeout / CHECKS;
+        let interval = timeout / CHECKS_PER_TIMEOUT;
         self.next_check = now + interval;
         let published = &context.state.published;
         find_silent(&published.view.load(), published.now_us(), timeout - interval * 2)

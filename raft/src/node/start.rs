@@ -69,7 +69,7 @@ impl Node {
     }
 
     async fn open_and_start(config: NodeConfig, listener: TcpListener) -> Result<Node, StartError> {
-        check(&config)?;
+        check_peers(&config)?;
         let hash_seed = rand::random();
         let callbacks = LogCallbacks::new();
         let opened = open(&config, &callbacks, hash_seed).await?;
@@ -96,7 +96,7 @@ async fn open(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64) -> 
     tokio::task::spawn_blocking(move || open_disk(&config, &callbacks, hash_seed)).await?
 }
 
-fn check(config: &NodeConfig) -> Result<(), StartError> {
+fn check_peers(config: &NodeConfig) -> Result<(), StartError> {
     let names: BTreeSet<&str> = config.peers.iter().map(|peer| peer.name.as_str()).collect();
     if names.len() != config.peers.len() {
         return Err(StartError::DuplicatePeer);

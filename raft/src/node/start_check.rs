@@ -6,7 +6,7 @@ use crate::membership::other_cluster::detect_other_cluster;
 use crate::node::Inner;
 use crate::state::snapshot_codec::blocking;
 use crate::transport::disk_history::DiskState;
-use crate::types::{Membership, Payload, wire_members};
+use crate::types::{Membership, Payload, members_to_wire};
 use futures::StreamExt;
 use prefixd_proto::node::PeerStatusResponse;
 use prefixd_storage::{LogStore, RejoinHelp};
@@ -84,7 +84,7 @@ async fn member_addrs(inner: &Inner) -> io::Result<BTreeMap<String, String>> {
     let (log, summary) = (inner.storage.log.store(), context.state.published.summary());
     let first = summary.applied.map_or(0, |pos| pos.index + 1);
     let members = blocking(move || last_membership(&log, first, summary.membership)).await?;
-    let members = wire_members(&members).into_iter().map(|member| {
+    let members = members_to_wire(&members).into_iter().map(|member| {
         let addr = context.dialer.addr(&member.name, &member.node_addr);
         (member.name, addr)
     });

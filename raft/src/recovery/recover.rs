@@ -15,7 +15,7 @@ use crate::state::snapshot_load::{MissingSnapshot, load_snapshot};
 use crate::transport::channels::Dialer;
 use crate::transport::disk_history::pos_from_wire;
 use crate::transport::peer_statuses::PeerStatuses;
-use crate::types::{MemberNode, Payload, cluster_id_from_wire, member_from_wire, single_voter, wire_members};
+use crate::types::{MemberNode, Payload, cluster_id_from_wire, member_from_wire, members_to_wire, single_voter};
 use prefixd_index::SnapshotAborted;
 use prefixd_net::tls::ClientTls;
 use prefixd_storage::{
@@ -174,7 +174,7 @@ impl SurvivingDisk {
         loaded.check_complete(data_dir)?;
         let mut state = loaded.state;
         replay(&log, &mut state)?;
-        let members = wire_members(&state.membership).into_iter().map(member_from_wire).collect();
+        let members = members_to_wire(&state.membership).into_iter().map(member_from_wire).collect();
         Ok(SurvivingDisk { identity, dir, log, snapshots, state, members })
     }
 

@@ -11,7 +11,7 @@ use crate::simulation::process::Process;
 use crate::simulation::world::World;
 use crate::state::snapshot_codec;
 use crate::transport::limits::call_timeout;
-use crate::types::{MemberNode, RaftVote, log_pos, pos_from_wire, vote_from_wire, wire_pos, wire_vote};
+use crate::types::{MemberNode, RaftVote, log_id_from_wire, log_id_to_wire, log_pos, vote_from_wire, vote_to_wire};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -185,11 +185,11 @@ impl SimClient {
         loss_wait: Duration,
         kind: VoteKind,
     ) -> Answer<VoteResponse<SimConfig>> {
-        let (vote, last) = (wire_vote(&rpc.vote), rpc.last_log_id.as_ref().map(wire_pos));
+        let (vote, last) = (vote_to_wire(&rpc.vote), rpc.last_log_id.as_ref().map(log_id_to_wire));
         let term = rpc.vote.leader_id.term;
         let answer = self
             .call(loss_wait, move |target| async move {
-                let rpc = VoteRequest::new(vote_from_wire(Some(vote)).unwrap(), pos_from_wire(last));
+                let rpc = VoteRequest::new(vote_from_wire(Some(vote)).unwrap(), log_id_from_wire(last));
                 answer_vote(&*target, &target.raft(), rpc, kind).await
             })
             .await?;
@@ -213,8 +213,9 @@ impl RaftNetworkV2<SimConfig> for SimClient {
     ) -> Answer<AppendResult<SimConfig>> {
         let loss_wait = if rpc.entries.is_empty() { option.soft_ttl() } else { APPEND_LOSS_WAIT };
         self.world.checker.lock().unwrap().leads(&self.world, rpc.vote.leader_id.term, self.ends.0);
-        let vote = wire_vote(&rpc.vote);
-        let (prev, commit) = (rpc.prev_log_id.as_ref().map(wire_pos), rpc.leader_commit.as_ref().map(wire_pos));
+        let vote = vote_to_wire(&rpc.vote);
+        let (prev, commit) =
+            (rpc.prev_log_id.as_ref().map(log_id_to_wire), rpc.leader_commit.as_ref().map(log_id_to_wire));
         let bodies: Vec<(LogPos, Arc<[u8]>)> = rpc
             .entries
             .iter()
@@ -227,9 +228,9 @@ impl RaftNetworkV2<SimConfig> for SimClient {
                     bodies.into_iter().map(|(pos, body)| entry_codec::decode_entry(pos, body).unwrap()).collect();
                 let rpc = AppendEntriesRequest {
                     vote: vote_from_wire(Some(vote)).unwrap(),
-                    prev_log_id: pos_from_wire(prev),
+                    prev_log_id: log_id_from_wire(prev),
                     entries,
-                    leader_commit: pos_from_wire(commit),
+                    leader_commit: log_id_from_wire(commit),
                 };
                 target.raft().append_entries(rpc).await
             })

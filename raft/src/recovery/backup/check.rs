@@ -4,7 +4,7 @@ use crate::entry_codec::{self, FEATURE_MAX};
 use crate::member::Member;
 use crate::recovery::backup::error::{ContentError, RestoreError, RowCounts, VerifyError};
 use crate::state::snapshot_codec::decode_record;
-use crate::types::{member_from_wire, wire_members};
+use crate::types::{member_from_wire, members_to_wire};
 use prefixd_index::snapshot::StatsRow;
 use prefixd_index::{RecordDigest, SnapshotRecord};
 use prefixd_storage::{BackupEnd, BackupHeader, BackupReader};
@@ -74,7 +74,7 @@ pub(super) fn verify_records(
     tally.compare(&header).map_err(|error| error.in_file(path))?;
     let (_, membership) = entry_codec::decode_members(&header.membership)
         .map_err(|error| ContentError::InvalidMembers(error).in_file(path))?;
-    let members = wire_members(&membership);
+    let members = members_to_wire(&membership);
     Ok(Contents {
         members: members.into_iter().map(member_from_wire).collect(),
         end: reader.end().ok_or_else(|| ContentError::NoEnd.in_file(path))?,

@@ -2,11 +2,13 @@
 
 pub(crate) mod admin_extension;
 pub(crate) mod admin_server;
+mod admin_status;
 mod apply_backlog;
 pub(crate) mod background;
 mod block_sizes;
 pub(crate) mod index_cap;
 mod join_cluster;
+mod leader_tasks;
 mod listing;
 pub(crate) mod live_channel;
 pub(crate) mod peer_server;

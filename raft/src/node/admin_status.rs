@@ -1,0 +1,124 @@
+//! Assembles the status, the findings and the member lists that a node shows to operators.
+
+use crate::disk::directory_monitor;
+use crate::finding_codes as codes;
+use crate::membership::other_cluster::split_finding;
+use crate::node::admin_extension::AdminExtension;
+use crate::node::{Node, block_sizes, index_cap};
+use crate::recovery::backup::online;
+use crate::transport::resolver;
+use prefixd_index::engine::EngineStatus;
+use prefixd_proto::admin as wire;
+use prefixd_proto::finding::{Finding, Severity};
+use std::sync::Arc;
+use tonic::Status;
+
+impl Node {
+    /// Status of this node, as the admin service returns it.
+    pub fn admin_status(&self) -> wire::StatusResponse {
+        let status = self.status();
+        let totals = self.totals();
+        let findings = self.findings(status.cluster_id);
+        wire::StatusResponse {
+            members: status.members,
+            node_name: status.node_name,
+            node_id: status.node_id,
+            cluster_id: status.cluster_id.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default(),
+            role: status.role.as_str().into(),
+            term: status.term,
+            leader: status.leader,
+            last_log_index: status.last_log_index,
+            committed_index: status.committed_index,
+            applied_index: status.applied_index,
+            snapshot_index: status.snapshot_index,
+            purged_index: status.purged_index,
+            entries: totals.entries,
+            prefixes: totals.prefixes,
+            index_bytes: self.view().status().bytes,
+            log_bytes: status.log_bytes,
+            snapshot_bytes: status.snapshot_bytes,
+            digest: status.digest.to_be_bytes().to_vec(),
+            stale_ms: Some(status.stale_ms),
+            ready: status.ready,
+            unready_reason: status.unready_reason,
+            cluster_time_us: status.cluster_time_us.unwrap_or(0),
+            wall_us: status.wall_us,
+            feature_level: status.feature_level,
+            release: env!("CARGO_PKG_VERSION").into(),
+            incarnation: status.incarnation,
+            start_id: status.start_id,
+            findings: findings.into_iter().map(wire::Finding::from).collect(),
+            engines: Some(self.engine_counts()),
+        }
+    }
+
+    fn findings(&self, cluster_id: Option<u128>) -> Vec<Finding> {
+        let mut findings = Vec::from_iter(index_cap::finding(&self.inner.context));
+        if let Some(cluster_id) = cluster_id {
+            findings.extend(split_finding(cluster_id, &self.inner.membership.listed_peer_views()));
+        }
+        if let Some(source) = self.inner.findings.get() {
+            findings.extend(source());
+        }
+        findings.extend(online::finding(&self.inner.context));
+        findings.extend(directory_monitor::finding(&self.inner.storage));
+        findings.extend(resolver::finding(&self.inner.context.dialer.slow_lookups()));
+        let now_us = self.now_us();
+        findings.extend(self.published().dropped_reports.lock().findings(now_us));
+        findings.extend(block_sizes::finding(&self.inner.context));
+        if let Some(reason) = self.inner.membership.removal_reason() {
+            findings.push(Finding::new(Severity::NotReady, codes::NODE_REMOVED, reason, ""));
+        }
+        // The findings above may be the causes of these.
+        let outcomes = self.inner.health.outcomes.lock().clone();
+        findings.extend(outcomes.findings(&self.inner.context));
+        findings
+    }
+
+    pub(super) fn admin_extension(&self) -> Result<Arc<dyn AdminExtension>, Status> {
+        match self.inner.admin_extension.get() {
+            None => Err(Status::unavailable("the node is starting")),
+            Some(None) => Err(Status::failed_precondition(
+                "this node runs only the index service, and the command needs a node that runs the router",
+            )),
+            Some(Some(extension)) => extension.upgrade().ok_or_else(|| Status::unavailable("the node is stopping")),
+        }
+    }
+
+    pub(super) fn listed_replicas(&self) -> Vec<wire::ListedReplica> {
+        self.admin_extension().map(|extension| extension.listed_replicas()).unwrap_or_default()
+    }
+
+    fn engine_counts(&self) -> wire::EngineCounts {
+        let listed = self.listed_replicas();
+        let events_off = listed.iter().filter(|replica| replica.supports_events).count() as u64;
+        let mut counts = wire::EngineCounts { without_events: listed.len() as u64, events_off, ..Default::default() };
+        if let Ok(extension) = self.admin_extension() {
+            counts.how_to_connect = extension.how_to_connect_engines().to_owned();
+            counts.policies = extension.pool_policies();
+        }
+        let view = self.view();
+        counts.total = view.replica_count();
+        for engine in view.engines() {
+            counts.total += u64::from(!view.has_replica(&engine.engine.registration.id));
+            match engine.state.status {
+                EngineStatus::Active => counts.conflicting += u64::from(engine.conflict.is_some()),
+                EngineStatus::Silent => counts.silent += 1,
+                EngineStatus::Leaving => counts.leaving += 1,
+            }
+        }
+        counts
+    }
+
+    /// The members of the cluster with their own answers, as the leader sees them, else as this node does. Takes up to two election
+    /// timeouts if the leader doesn't answer.
+    pub async fn list_members(&self) -> wire::ListMembersResponse {
+        self.inner.membership.list_members().await
+    }
+
+    /// The members of the cluster with their answers to this node's periodic polls. It doesn't wait, and a member
+    /// that has stopped still counts as answering for up to two seconds.
+    pub fn polled_members(&self) -> wire::ListMembersResponse {
+        self.inner.membership.polled_members()
+    }
+}

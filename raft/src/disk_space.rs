@@ -1,7 +1,7 @@
-//! Free space of a node's disk.
+//! Tracks the [condition](DiskCondition) of a node's disk, from what other modules measure. Does no IO.
 //!
-//! Below its reserve, a node accepts no log entries and proposes none; lookups go on. [`DiskSpace`] holds what was last
-//! measured, and the failures of the log on a full disk. It does no IO itself.
+//! The disk is *low* when its free space is below the *reserve*. The node then neither accepts nor proposes log entries,
+//! but still answers lookups. If the disk fills up nevertheless, the log fails and must be reopened.
 
 use crate::node_status::DiskCondition;
 use prefixd_storage::RejoinHelp;
@@ -12,6 +12,8 @@ use tokio::sync::watch;
 /// Largest log record. The default reserve holds two: one being written when the shortage is noticed, one accepted just
 /// before.
 const MAX_LOG_RECORD_BYTES: u64 = 64 << 20;
+/// Value of the field `free_bytes` before the first measurement.
+const NOT_MEASURED: u64 = u64::MAX;
 
 /// The reserve when none is configured: space for two log records and one snapshot, which may be as large as the newest
 /// one or as the index.
@@ -19,16 +21,22 @@ pub(crate) fn default_reserve(snapshot_bytes: u64, index_bytes: u64) -> u64 {
     snapshot_bytes.max(index_bytes).saturating_add(2 * MAX_LOG_RECORD_BYTES)
 }
 
-/// Free bytes at which a disk that was low is no longer so: an eighth above the reserve, so that it doesn't flap.
+/// Free bytes at which writes resume. The margin above the reserve keeps the condition from flapping.
 fn resume_free_bytes(reserve_bytes: u64) -> u64 {
     reserve_bytes.saturating_add(reserve_bytes / 8)
 }
 
 fn is_low(was_low: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
-    match was_low {
-        true => free_bytes < resume_free_bytes(reserve_bytes),
-        false => free_bytes < reserve_bytes,
-    }
+    let threshold = if was_low { resume_free_bytes(reserve_bytes) } else { reserve_bytes };
+    free_bytes < threshold
+}
+
+/// The failures of the log on a full disk since the start of the process.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LogFailures {
+    pub(crate) count: u64,
+    /// The description of the latest failure, for operators.
+    pub(crate) last_message: String,
 }
 
 /// Free space of the disk as last measured, and the log's failures on a full disk.
@@ -37,30 +45,29 @@ pub(crate) struct DiskSpace {
     free_bytes: AtomicU64,
     reserve_bytes: AtomicU64,
     is_low: AtomicBool,
-    /// This node leads, its disk is low, and so is that of each voter that answers.
+    /// True if this node leads with a low disk, and the disks of all voters that answer are low too.
     no_peer_has_space: AtomicBool,
-    /// Number of log failures on a full disk, and the last error.
-    failures: watch::Sender<(u64, String)>,
-    /// Number of failures after which the log was reopened.
+    failures: watch::Sender<LogFailures>,
+    /// The number of failures at the time when the log was last reopened. The log is closed while there are more.
     reopened: AtomicU64,
     /// The problem for operators, once the condition is [`DiskCondition::Failed`].
-    failure: OnceLock<String>,
+    fatal_problem: OnceLock<String>,
 }
 
 impl DiskSpace {
     pub(crate) fn new() -> Self {
         Self {
-            free_bytes: AtomicU64::new(u64::MAX),
+            free_bytes: AtomicU64::new(NOT_MEASURED),
             reserve_bytes: AtomicU64::new(0),
             is_low: AtomicBool::new(false),
             no_peer_has_space: AtomicBool::new(false),
-            failures: watch::Sender::new((0, String::new())),
+            failures: watch::Sender::default(),
             reopened: AtomicU64::new(0),
-            failure: OnceLock::new(),
+            fatal_problem: OnceLock::new(),
         }
     }
 
-    /// Takes over a measurement. Returns true if the disk became low, or is no longer so.
+    /// Records a measurement. Returns true if [`DiskSpace::is_low`] has changed.
     pub(crate) fn update(&self, free_bytes: u64, reserve_bytes: u64) -> bool {
         self.free_bytes.store(free_bytes, Relaxed);
         self.reserve_bytes.store(reserve_bytes, Relaxed);
@@ -89,9 +96,9 @@ impl DiskSpace {
 
     /// Records that the log failed on a full disk. Called by the log's thread before anyone else learns of the failure.
     pub(crate) fn log_failed_disk_full(&self, why: String) {
-        self.failures.send_modify(|(count, last)| {
-            *count += 1;
-            *last = why;
+        self.failures.send_modify(|failures| {
+            failures.count += 1;
+            failures.last_message = why;
         });
     }
 
@@ -99,11 +106,10 @@ impl DiskSpace {
     pub(crate) async fn wait_for_disk_full(&self) {
         let mut failures = self.failures.subscribe();
         // Can't fail, since `self` holds the sender.
-        let _failed = failures.wait_for(|(count, _)| *count != self.reopened.load(SeqCst)).await.is_ok();
+        _ = failures.wait_for(|failures| failures.count != self.reopened.load(SeqCst)).await;
     }
 
-    /// Number of log failures on a full disk, and the last error.
-    pub(crate) fn last_disk_full(&self) -> (u64, String) {
+    pub(crate) fn log_failures(&self) -> LogFailures {
         self.failures.borrow().clone()
     }
 
@@ -114,7 +120,7 @@ impl DiskSpace {
 
     /// True from a failure of the log on a full disk until it is open again.
     pub(crate) fn is_reopening(&self) -> bool {
-        self.failures.borrow().0 != self.reopened.load(SeqCst)
+        self.failures.borrow().count != self.reopened.load(SeqCst)
     }
 
     /// Number of times that the log was reopened.
@@ -122,25 +128,25 @@ impl DiskSpace {
         self.reopened.load(SeqCst)
     }
 
-    /// Gives up the disk until the process ends, and logs that once.
+    /// Marks the disk as failed until the process ends. Only the first call has an effect, and logs the problem.
     pub(crate) fn set_failed(&self, why: &str) {
         let problem = format!(
             "the index can't be stored ({}), so writes are rejected and this node's index becomes stale: \
              check the data directory and its disk, and then restart this node",
             RejoinHelp::strip(why)
         );
-        if self.failure.set(problem.clone()).is_ok() {
+        if self.fatal_problem.set(problem.clone()).is_ok() {
             tracing::error!("{problem}");
         }
     }
 
     pub(crate) fn has_failed(&self) -> bool {
-        self.failure.get().is_some()
+        self.fatal_problem.get().is_some()
     }
 
     /// Free bytes at the last measurement; `None` before the first.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        Some(self.free_bytes.load(Relaxed)).filter(|bytes| *bytes != u64::MAX)
+        Some(self.free_bytes.load(Relaxed)).filter(|bytes| *bytes != NOT_MEASURED)
     }
 
     pub(crate) fn reserve_bytes(&self) -> u64 {
@@ -149,12 +155,13 @@ impl DiskSpace {
 
     pub(crate) fn condition(&self) -> DiskCondition {
         if self.has_failed() {
-            return DiskCondition::Failed;
-        }
-        match (self.is_reopening(), self.is_low()) {
-            (true, _) => DiskCondition::Reopening,
-            (false, true) => DiskCondition::Low,
-            (false, false) => DiskCondition::Ok,
+            DiskCondition::Failed
+        } else if self.is_reopening() {
+            DiskCondition::Reopening
+        } else if self.is_low() {
+            DiskCondition::Low
+        } else {
+            DiskCondition::Ok
         }
     }
 
@@ -162,7 +169,7 @@ impl DiskSpace {
     pub(crate) fn problem(&self) -> Option<String> {
         match self.condition() {
             DiskCondition::Ok => None,
-            DiskCondition::Failed => self.failure.get().cloned(),
+            DiskCondition::Failed => self.fatal_problem.get().cloned(),
             DiskCondition::Low => Some(format!(
                 "the disk is low on space: {} bytes free, the reserve is {} (--disk-reserve-bytes); writes resume at {} \
                  bytes free",
@@ -170,9 +177,10 @@ impl DiskSpace {
                 self.reserve_bytes(),
                 resume_free_bytes(self.reserve_bytes())
             )),
-            DiskCondition::Reopening => {
-                Some(format!("the disk was full and the log is being reopened: {}", self.failures.borrow().1))
-            }
+            DiskCondition::Reopening => Some(format!(
+                "the disk was full and the log is being reopened: {}",
+                self.failures.borrow().last_message
+            )),
         }
     }
 }

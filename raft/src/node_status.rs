@@ -123,7 +123,7 @@ pub struct NodeStatus {
     /// The node is ready to answer.
     pub ready: bool,
     /// Why the node is not ready, or what is wrong with the disk of a ready one.
-    pub unready_reason: String,
+    pub problem: Option<String>,
     /// Feature level of the cluster.
     pub feature_level: u32,
     /// Bytes in this node's ingest queues.

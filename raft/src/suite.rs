@@ -98,8 +98,8 @@ pub(crate) async fn started(dir: &Path) -> Node {
 /// Waits until a node is ready.
 pub(crate) async fn ready(node: &Node) {
     let began = Instant::now();
-    while !node.readiness().0 {
-        assert!(began.elapsed() < PATIENCE, "{:?}", node.readiness());
+    while !node.is_ready() {
+        assert!(began.elapsed() < PATIENCE, "{:?}", node.unready_reason());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -156,9 +156,9 @@ pub async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
 
 /// Combines the readiness of the Raft node with the `pending` startup step.
 fn readiness(node: &Node, pending: Option<&str>) -> Readiness {
-    match node.readiness() {
-        (true, _) => pending.map_or(Readiness::Ready, |step| Readiness::Unready(step.into())),
-        (false, _) if node.is_stopping() => Readiness::Stopping,
-        (false, reason) => Readiness::Unready(reason),
+    match node.unready_reason() {
+        None => pending.map_or(Readiness::Ready, |step| Readiness::Unready(step.into())),
+        Some(_) if node.is_stopping() => Readiness::Stopping,
+        Some(reason) => Readiness::Unready(reason),
     }
 }

@@ -203,7 +203,7 @@ impl LiveState {
         restored: CancellationToken,
     ) {
         let node = self.index_live.node.clone();
-        while !node.readiness().0 {
+        while !node.is_ready() {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
         set_clock(&node).await;

@@ -52,10 +52,10 @@ pub(crate) struct Context {
     pub(crate) peers_without_space: Arc<PeersWithoutSpace>,
     /// Current value of [`NodeConfig::members`].
     pub(crate) wanted_members: Mutex<Vec<Peer>>,
-    /// Reason why a node has no Raft instance yet.
-    pub(crate) waiting: watch::Sender<String>,
-    /// Readiness of the node, with the reason if it isn't ready. Kept up to date by [`crate::health::readiness`].
-    readiness: Mutex<(bool, String)>,
+    /// What the node is waiting for before it can start Raft, if anything.
+    pub(crate) waiting: watch::Sender<Option<String>>,
+    /// Why the node isn't ready, or `None` if it is. Kept up to date by [`crate::health::readiness`].
+    unready_reason: Mutex<Option<String>>,
     leader_contact: Mutex<LeaderContact>,
     staleness: Staleness,
     freshest_peer: Mutex<Option<FreshestPeer>>,
@@ -120,8 +120,8 @@ impl Context {
             disk_space,
             peers_without_space: Arc::default(),
             wanted_members: Mutex::new(config.members.clone()),
-            waiting: watch::Sender::new("starting".into()),
-            readiness: Mutex::new((false, "starting".into())),
+            waiting: watch::Sender::new(Some("starting".into())),
+            unready_reason: Mutex::new(Some("starting".into())),
             leader_contact: Mutex::default(),
             staleness: Staleness::new(Instant::now()),
             freshest_peer: Mutex::default(),
@@ -143,9 +143,11 @@ impl Context {
 
     /// Why there is no Raft instance.
     pub(crate) fn no_raft_reason(&self) -> String {
-        let no_cluster = || format!("this node belongs to no cluster yet: {}", self.readiness().1);
         let is_due_to_disk = self.identity.get().is_some() || self.disk_space.has_failed();
-        self.disk_space.problem().filter(|_| is_due_to_disk).unwrap_or_else(no_cluster)
+        if is_due_to_disk && let Some(problem) = self.disk_space.problem() {
+            return problem;
+        }
+        format!("this node belongs to no cluster yet: {}", self.unready_reason().unwrap_or_default())
     }
 
     pub(crate) fn metrics(&self) -> Option<RaftMetrics<TypeConfig>> {
@@ -165,14 +167,18 @@ impl Context {
         self.raft().map_or(0, |(_, raft)| raft.metrics().borrow_watched().current_term)
     }
 
-    /// Readiness of the node, with the reason if it isn't ready.
-    pub(crate) fn readiness(&self) -> (bool, String) {
-        self.readiness.lock().clone()
+    pub(crate) fn is_ready(&self) -> bool {
+        self.unready_reason.lock().is_none()
     }
 
-    /// Replaces the readiness and returns the one before.
-    pub(crate) fn set_readiness(&self, readiness: (bool, String)) -> (bool, String) {
-        std::mem::replace(&mut *self.readiness.lock(), readiness)
+    /// See [`crate::Node::unready_reason`].
+    pub(crate) fn unready_reason(&self) -> Option<String> {
+        self.unready_reason.lock().clone()
+    }
+
+    /// Sets why the node isn't ready, and returns the previous reason. `None` makes the node ready.
+    pub(crate) fn replace_unready_reason(&self, reason: Option<String>) -> Option<String> {
+        std::mem::replace(&mut *self.unready_reason.lock(), reason)
     }
 
     /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`].

@@ -3,7 +3,7 @@
 
 use crate::disk::error::ReopenError;
 use crate::disk::storage::Storage;
-use crate::disk_space::DiskSpace;
+use crate::disk_space::{DiskSpace, LogFailures};
 use crate::retry::Backoff;
 use prefixd_storage::{
     DataDirError, DirProblem, FailureKind, Identity, LogError, LogOptions, LogPos, LogRecord, LogState, LogStats,
@@ -32,14 +32,16 @@ pub(crate) fn log_or_placeholder(log: Result<RedbLog, impl Error>, disk_space: &
 /// Waits until the log can be opened for the first time, and opens it.
 pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenError> {
     let context = &storage.context;
-    let (failures, why) = context.disk_space.last_disk_full();
+    let LogFailures { count: failures, last_message: why } = context.disk_space.log_failures();
     let dir = context.config.data_dir.display();
     tracing::error!(
         why,
         "started on a full disk: lookups are answered from the newest snapshot; the log will be opened once there is \
          space on the file system of {dir}"
     );
-    context.waiting.send_replace(format!("started on a full disk, free some space on the file system of {dir}: {why}"));
+    context
+        .waiting
+        .send_replace(Some(format!("started on a full disk, free some space on the file system of {dir}: {why}")));
     let log = loop {
         match try_open(storage).await {
             Ok(log) => break log,
@@ -57,7 +59,7 @@ pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(),
     }
     storage.log.replace(storage.log.current().with_store(Arc::new(log)));
     context.disk_space.log_reopened(failures);
-    context.waiting.send_replace("starting".into());
+    context.waiting.send_replace(Some("starting".into()));
     storage.log_open.cancel();
     tracing::info!("opened the log after a start on a full disk");
     Ok(())

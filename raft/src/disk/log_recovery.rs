@@ -52,7 +52,7 @@ async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenEr
         return deferred_open::open(storage, backoff).await;
     }
     let context = &storage.context;
-    let why = context.disk_space.last_disk_full().1;
+    let why = context.disk_space.log_failures().last_message;
     let Some(me) = context.identity.get().cloned() else {
         return Err(ReopenError::NoCluster { failure: why });
     };
@@ -60,12 +60,12 @@ async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenEr
     context.raft.stop().await?;
     let mut logged = None;
     loop {
-        let failures = context.disk_space.last_disk_full().0;
+        let failures = context.disk_space.log_failures().count;
         match open_log_again(storage).await {
             Ok(log) => {
                 storage.log.replace(log);
                 let started = storage.start_raft(me.clone()).await;
-                if context.disk_space.last_disk_full().0 == failures {
+                if context.disk_space.log_failures().count == failures {
                     started?;
                     context.disk_space.log_reopened(failures);
                     tracing::info!("reopened the log after a full disk");

@@ -77,10 +77,10 @@ impl Storage {
                 purged.index,
                 errors.join("; ")
             );
-            if *context.waiting.borrow() != reason {
+            if context.waiting.borrow().as_ref() != Some(&reason) {
                 tracing::warn!("{reason}");
             }
-            context.waiting.send_replace(reason);
+            context.waiting.send_replace(Some(reason));
             tokio::time::sleep(backoff.pause(rand::random())).await;
         }
     }

@@ -23,7 +23,7 @@ impl Health {
     /// Updates the readiness, and logs a change. Must be called periodically.
     pub(crate) fn update_readiness(&self) {
         let reason = self.unready_reason();
-        let (was_ready, _) = self.context.set_readiness((reason.is_none(), reason.clone().unwrap_or_default()));
+        let was_ready = self.context.replace_unready_reason(reason.clone()).is_none();
         match reason {
             None if !was_ready => tracing::info!("this node is ready"),
             Some(reason) if was_ready => tracing::warn!(reason, "this node is not ready"),
@@ -42,7 +42,7 @@ impl Health {
         }
         // No other node could take over the requests of a standalone node. It is therefore ready while its disk has a
         // problem, and stays ready while Raft starts afterwards.
-        let (was_ready, previous_reason) = context.readiness();
+        let was_ready = context.is_ready();
         if context.is_standalone() && (was_ready || self.disk_problem().is_some()) {
             return None;
         }
@@ -51,11 +51,11 @@ impl Health {
             let is_reopening_log = context.disk_space.is_reopening() && context.identity.get().is_some();
             if !is_reopening_log {
                 let waiting = context.waiting.borrow().clone();
-                return Some(if waiting.is_empty() { "Raft is starting".into() } else { waiting });
+                return Some(waiting.unwrap_or_else(|| "Raft is starting".into()));
             }
             // While the log is reopened, a node can't become ready. A ready node stays ready until it is too stale.
             if !was_ready {
-                return Some(previous_reason);
+                return context.unready_reason();
             }
         }
         if let Some(reason) = self.membership.removal_reason() {

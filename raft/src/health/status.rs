@@ -59,7 +59,7 @@ impl Health {
             release: env!("CARGO_PKG_VERSION").into(),
             incarnation: self.storage.incarnation.load(Ordering::Relaxed),
             cluster_time_us: context.state.published.now_us(),
-            ready: context.readiness().0,
+            ready: context.is_ready(),
             low_disk_space: context.disk_space.problem().is_some(),
             start_id: context.start_id,
             has_leader: context.reachable_leader().is_some(),
@@ -96,10 +96,7 @@ impl Health {
         let summary = published.summary();
         let metrics = context.metrics();
         let log = storage.log.store().state();
-        let (ready, mut unready_reason) = context.readiness();
-        if ready && let Some(problem) = self.disk_problem() {
-            unready_reason = problem;
-        }
+        let unready_reason = context.unready_reason();
         let wall_us = wall_us();
         let stale_ms = context.stale_ms();
         // Until the node has caught up, its clock continues from the last entry of its log, or from 0.
@@ -130,8 +127,8 @@ impl Health {
             cluster_time_us,
             wall_us,
             stale_ms,
-            ready,
-            unready_reason,
+            ready: unready_reason.is_none(),
+            problem: unready_reason.or_else(|| self.disk_problem()),
             feature_level: summary.meta.feature_level,
             queue_bytes: self.write.queue_bytes() as u64,
             sweeps: summary.sweeps,

@@ -251,7 +251,7 @@ impl MembershipState {
             None => Status::failed_precondition(format!(
                 "{} belongs to no cluster yet: {}; ask a member instead",
                 self.context.config.node_name,
-                self.context.readiness().1
+                self.context.unready_reason().unwrap_or_default()
             )),
             Some(message) => Status::unavailable(message),
         }

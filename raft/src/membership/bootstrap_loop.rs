@@ -62,8 +62,8 @@ pub struct Bootstrapper<P, D> {
     pub net: P,
     /// Time limit of a call to a peer.
     pub call_timeout: Duration,
-    /// Reason for waiting; empty while it does not wait.
-    pub waiting: watch::Sender<String>,
+    /// What the node is waiting for, if anything.
+    pub waiting: watch::Sender<Option<String>>,
 }
 
 /// Result of an action.
@@ -91,7 +91,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             let action = decide(&self.identity, &seen, &answers, rng.random_range(1..=u128::MAX));
             match self.act(&seen, action).await? {
                 Step::Done(bootstrapped) => {
-                    self.set_waiting("");
+                    self.waiting.send_replace(None);
                     return Ok(bootstrapped);
                 }
                 Step::Changed if immediate_rounds < MAX_IMMEDIATE_ROUNDS => {
@@ -236,14 +236,8 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
 
     /// Publishes the reason for waiting, and logs it if it is new.
     pub(super) fn set_waiting(&self, reason: &str) {
-        let news = self.waiting.send_if_modified(|old| {
-            let news = old != reason;
-            if news {
-                reason.clone_into(old);
-            }
-            news
-        });
-        if news && !reason.is_empty() {
+        let previous = self.waiting.send_replace(Some(reason.to_owned()));
+        if previous.as_deref() != Some(reason) {
             tracing::info!("{reason}");
         }
     }

@@ -41,7 +41,7 @@ impl<P: Peers, D: Disk> Bootstrapper<P, D> {
             let request = JoinRequest { promotion: true, ..self.join_request(cluster_id) };
             let reason = match self.ask_leader(&request, self.other_nodes()).await {
                 Ok(JoinAnswer::Voter) => {
-                    self.set_waiting("");
+                    self.waiting.send_replace(None);
                     tracing::info!("this node is a voter of cluster {cluster_id:032x}");
                     return Ok(());
                 }

@@ -96,7 +96,7 @@ impl MembershipState {
 fn add_own_status(row: &mut wire::MemberStatus, context: &Context) {
     row.release = env!("CARGO_PKG_VERSION").into();
     row.feature_max = Some(context.config.feature_max);
-    row.ready = Some(context.readiness().0);
+    row.ready = Some(context.is_ready());
     row.resident_bytes = resident_bytes();
     row.low_disk_space = context.disk_space.problem().is_some();
     row.cannot_call = context.running_peers.not_answering(Instant::now());

@@ -40,7 +40,7 @@ impl Node {
             digest: status.digest.to_be_bytes().to_vec(),
             stale_ms: Some(status.stale_ms),
             ready: status.ready,
-            unready_reason: status.unready_reason,
+            unready_reason: status.problem.unwrap_or_default(),
             cluster_time_us: status.cluster_time_us.unwrap_or(0),
             wall_us: status.wall_us,
             feature_level: status.feature_level,

@@ -339,9 +339,14 @@ impl Node {
         self.inner.context.is_disk_rejected()
     }
 
-    /// Readiness of this node, with the reason if it isn't ready.
-    pub fn readiness(&self) -> (bool, String) {
-        self.inner.context.readiness()
+    /// True if this node has joined a cluster and caught up, so that load balancers should send it requests.
+    pub fn is_ready(&self) -> bool {
+        self.inner.context.is_ready()
+    }
+
+    /// Explains to an operator why this node isn't ready. Returns `None` if it is ready.
+    pub fn unready_reason(&self) -> Option<String> {
+        self.inner.context.unready_reason()
     }
 
     /// True once the node has begun to stop, on request or after a failure.

@@ -57,7 +57,7 @@ pub enum StartError {
 }
 
 impl Node {
-    /// Starts a node and serves the node port. [`Node::readiness`] tells when it has joined a cluster and caught up. Must be
+    /// Starts a node and serves the node port. [`Node::is_ready`] tells when it has joined a cluster and caught up. Must be
     /// called within a tokio runtime.
     ///
     /// # Errors

@@ -65,13 +65,13 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
             check_copy(&name, &status)?;
         }
         let Some(reason) = detect_other_cluster(cluster_id, &inner.membership.listed_peer_views()) else {
-            context.waiting.send_replace(String::new());
+            context.waiting.send_replace(None);
             context.peer_statuses.present_disk(cluster_id, inner.storage.disk_state(node_id));
             return Ok(());
         };
         if reported.as_ref() != Some(&reason) {
             tracing::error!("{reason}");
-            context.waiting.send_replace(reason.clone());
+            context.waiting.send_replace(Some(reason.clone()));
             reported = Some(reason);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

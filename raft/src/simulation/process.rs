@@ -32,7 +32,7 @@ pub(super) struct Process {
     /// What it knows of the disks of its peers.
     pub(super) disk_history: DiskHistory,
     /// Reason why the process is not a member yet.
-    waiting_for: watch::Receiver<String>,
+    waiting_for: watch::Receiver<Option<String>>,
     node: OnceLock<Arc<Node>>,
 }
 
@@ -130,7 +130,7 @@ impl Process {
 
     /// Reason why the process is not a member yet; empty if it is one.
     pub(super) fn waiting_for(&self) -> String {
-        self.waiting_for.borrow().clone()
+        self.waiting_for.borrow().clone().unwrap_or_default()
     }
 
     /// State of the disk, as a node presents it before Raft runs.

@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(120);
 /// Waits until the index has caught up, and then briefly until the engines are known and can tokenize a tenant's prompts.
 pub(crate) async fn run(router: Arc<Router>, node: Node, tenant: String, is_successor: bool) {
     let engines_timeout = if is_successor { SUCCESSOR_TIMEOUT } else { TIMEOUT };
-    while !node.readiness().0 {
+    while !node.is_ready() {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
     // Concurrent prompts go to different engines, so a model gets one for each of its engines.

@@ -81,7 +81,7 @@ fn stops_when_an_operator_must_act() {
     let two = bootstrapper(Some(answer("b", 2, member(7, None))), Some(answer("c", 3, member(8, None))));
     let BootstrapError::Stop(reason) = fails(&two) else { panic!() };
     assert!(reason.contains("different clusters"), "{reason}");
-    assert_eq!(*two.waiting.borrow(), reason);
+    assert_eq!(two.waiting.borrow().as_ref(), Some(&reason));
 
     let refused = bootstrapper(Some(answer("b", 2, member(7, Some(2)))), None);
     assert!(matches!(fails(&refused), BootstrapError::Refused(reason) if reason == "no place for a"));

@@ -55,7 +55,7 @@ async fn eventually(what: &str, holds: impl Fn() -> bool) {
 }
 
 fn all_ready(nodes: &[Node]) -> bool {
-    nodes.iter().all(|node| node.readiness().0) && nodes.iter().any(Node::leads)
+    nodes.iter().all(Node::is_ready) && nodes.iter().any(Node::leads)
 }
 
 fn level(node: &Node) -> u32 {

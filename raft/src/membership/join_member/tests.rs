@@ -104,7 +104,7 @@ fn retries_until_promoted() {
         ("b:1", vec![nobody()]),
     ]);
     assert_eq!(run(&bootstrapper).unwrap(), "a:1 a:1 a:1 b:1 a:1");
-    assert_eq!(*bootstrapper.waiting.borrow(), "");
+    assert_eq!(*bootstrapper.waiting.borrow(), None);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn follows_leader_redirects() {
 fn stops_when_rejected() {
     let refused = bootstrapper(&[("a:1", vec![Ok(JoinAnswer::Refused { reason: "no such name".into() })])]);
     assert!(matches!(run(&refused), Err(BootstrapError::Refused(reason)) if reason == "no such name"));
-    assert_eq!(*refused.waiting.borrow(), "no such name");
+    assert_eq!(refused.waiting.borrow().as_deref(), Some("no such name"));
 }
 
 #[test]

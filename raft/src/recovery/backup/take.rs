@@ -111,7 +111,10 @@ fn backup_header(source: &Source<'_>, point: &SnapshotPoint) -> Result<BackupHea
 
 async fn spool_and_send(context: &Context, parts: &PartSender) -> Result<(), Status> {
     let cluster_id = context.raft().map(|(me, _)| me.cluster_id).ok_or_else(|| {
-        Status::failed_precondition(format!("this node belongs to no cluster yet: {}", context.readiness().1))
+        Status::failed_precondition(format!(
+            "this node belongs to no cluster yet: {}",
+            context.unready_reason().unwrap_or_default()
+        ))
     })?;
     check_disk_space(context)?;
     let path = context.config.data_dir.join(SPOOL_NAME);

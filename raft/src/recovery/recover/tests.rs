@@ -13,8 +13,8 @@ const NEW: u128 = 8;
 
 async fn ready(node: &Node) {
     let began = Instant::now();
-    while !(node.readiness().0 && node.leads()) {
-        assert!(began.elapsed() < PATIENCE, "{:?}", node.readiness());
+    while !(node.is_ready() && node.leads()) {
+        assert!(began.elapsed() < PATIENCE, "{:?}", node.unready_reason());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

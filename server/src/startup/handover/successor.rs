@@ -104,7 +104,7 @@ async fn offer(
     let models = status.models.into_iter().filter(|name| name.len() <= MAX_MODEL_BYTES).take(MAX_MODELS).collect();
     let has_tokens = config.settings.tenant_token_file.is_some();
     let offer =
-        Message::Offer { node_name: config.node_name.clone(), ports, is_ready: node.readiness().0, has_tokens, models };
+        Message::Offer { node_name: config.node_name.clone(), ports, is_ready: node.is_ready(), has_tokens, models };
     channel.send(&offer, &fds).await?;
     channel.wait_for(&Message::Release).await?;
     tracing::info!(successor = channel.pid, "handing over the node");

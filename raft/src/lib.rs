@@ -45,6 +45,7 @@ pub use membership::change_rules::MEMBERS_MAX;
 pub use node::Node;
 pub use node::admin_extension::AdminExtension;
 pub use node::live_channel::MemberCallError;
+pub use node::recovery::NodeRecoveryError;
 pub use node::start::StartError;
 pub use node::stop::ReleaseError;
 pub use node_status::{DiskCondition, Histogram, NodeFigures, NodeStatus, Role};

@@ -319,7 +319,8 @@ impl Admin for AdminService {
     async fn recover(&self, request: Request<wire::RecoverRequest>) -> Result<Response<wire::RecoverResponse>, Status> {
         let line = audit_with_message("Recover", &request);
         let requested = self.node.request_recovery(request.into_inner()).await;
-        line.finish_call(requested.map_err(Status::failed_precondition)).map(Response::new)
+        let requested = requested.map_err(|error| Status::failed_precondition(error.to_string()));
+        line.finish_call(requested).map(Response::new)
     }
 
     async fn backup(&self, request: Request<wire::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {

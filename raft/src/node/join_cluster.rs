@@ -1,6 +1,6 @@
 //! Brings a node into its cluster and starts Raft: creates the cluster, joins it, or continues as a member.
 
-use crate::consensus::instance::Raft;
+use crate::consensus::instance::{Raft, StartRaftError};
 use crate::context::staleness::UNKNOWN_STALE_MS;
 use crate::membership::bootstrap_loop::{BootstrapError, Bootstrapped, Bootstrapper, CALL_TIMEOUT};
 use crate::membership::files::IdentityFiles;
@@ -13,7 +13,7 @@ use crate::transport::peer_identity::PeerIdentity;
 use crate::types::{TypeConfig, current_members};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use std::error::Error;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
@@ -25,7 +25,9 @@ enum JoinClusterError {
     #[error(transparent)]
     StartCheck(#[from] StartCheckError),
     #[error("Raft did not start: {0}")]
-    StartRaft(#[source] Box<dyn Error + Send + Sync>),
+    FetchSnapshot(#[source] io::Error),
+    #[error("Raft did not start: {0}")]
+    StartRaft(#[from] StartRaftError),
     #[error(transparent)]
     InitialMembers(#[from] InitialMembersError<TypeConfig>),
     #[error(transparent)]
@@ -61,7 +63,7 @@ async fn run_as_member(
 ) -> Result<(), JoinClusterError> {
     let bootstrapped = bootstrapper.bootstrap(rng).await?;
     start_check::check_data_directory(inner, bootstrapped.cluster_id, bootstrapped.node_id).await?;
-    let raft = start_raft(inner, &bootstrapped).await.map_err(JoinClusterError::StartRaft)?;
+    let raft = start_raft(inner, &bootstrapped).await?;
     let is_founder = bootstrapped.initial_members.is_some();
     if let Some(promise) = &bootstrapped.initial_members {
         initialize_raft(&raft, promise).await?;
@@ -102,7 +104,7 @@ fn was_removed_while_stopped(inner: &Inner) -> bool {
     inner.membership.removal_reason().is_some() && inner.context.stale_ms() >= UNKNOWN_STALE_MS
 }
 
-async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, Box<dyn Error + Send + Sync>> {
+async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, JoinClusterError> {
     let (context, storage) = (&inner.context, &inner.storage);
     let me = context.identity.get_or_init(|| {
         Arc::new(PeerIdentity {
@@ -113,7 +115,7 @@ async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, 
         })
     });
     if let Some(purged) = storage.missing_snapshot {
-        storage.restore_from_peer(me, purged).await?;
+        storage.restore_from_peer(me, purged).await.map_err(JoinClusterError::FetchSnapshot)?;
     }
     let committed = storage.log.store().state().committed.map_or(0, |pos| pos.index);
     let raft = storage.start_raft(me.clone()).await?;

@@ -12,7 +12,7 @@ mod leader_tasks;
 mod listing;
 pub(crate) mod live_channel;
 pub(crate) mod peer_server;
-mod recovery;
+pub(crate) mod recovery;
 mod report_warnings;
 pub(crate) mod silent_engines;
 pub(crate) mod start;

@@ -6,29 +6,55 @@
 
 use crate::node::Node;
 use crate::recovery::assessment::{DiskPosition, PeerLiveness, RecoveryAssessment, assess};
-use crate::recovery::recover::{Recovered, SurvivingDisk, ask_members};
+use crate::recovery::recover::{LostVotersError, RecoverError, Recovered, SurvivingDisk, ask_members};
 use crate::types::current_members;
 use prefixd_proto::admin::{RecoverRequest, RecoverResponse};
-use std::error::Error;
 use std::sync::Arc;
+
+/// The recovery of a running node was refused or has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeRecoveryError {
+    /// Raft isn't running on this node.
+    #[error("{reason}; run this on a node whose disk has survived")]
+    NoRaft {
+        /// What this node is waiting for.
+        reason: String,
+    },
+    /// The cluster is healthy.
+    #[error("the cluster has a quorum and a leader, so it needs no recovery")]
+    HasLeader,
+    /// The quorum may be alive, or this disk isn't the right one to recover.
+    #[error("{assessment}")]
+    Refused {
+        /// The explanation of the [`RecoveryAssessment`].
+        assessment: String,
+    },
+    /// The operator's list of lost voters is wrong.
+    #[error(transparent)]
+    LostVoters(#[from] LostVotersError),
+    /// The data directory can't be read or rewritten.
+    #[error(transparent)]
+    Disk(#[from] Box<RecoverError>),
+    /// The task that accesses the disk panicked or was cancelled.
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 impl Node {
     /// Checks that the quorum is lost, and requests the recovery if the operator has confirmed it.
-    pub(super) async fn request_recovery(&self, request: RecoverRequest) -> Result<RecoverResponse, String> {
+    pub(super) async fn request_recovery(&self, request: RecoverRequest) -> Result<RecoverResponse, NodeRecoveryError> {
         let context = &self.inner.context;
         let Some(metrics) = context.metrics() else {
-            return Err(format!("{}; run this on a node whose disk has survived", context.no_raft_reason()));
+            return Err(NodeRecoveryError::NoRaft { reason: context.no_raft_reason() });
         };
         let members = current_members(&metrics);
         let last = self.inner.storage.disk_state(metrics.id).last;
         let own = DiskPosition { cluster_id: self.cluster_id(), node_id: metrics.id, last };
         let liveness =
-            ask_members(Arc::clone(&context.dialer), &context.config.node_name, own, &members, &request.lost)
-                .await
-                .map_err(|error| error.to_string())?;
-        let assessment = match lost_quorum(assess(own.cluster_id, own.node_id, &members, &liveness)) {
+            ask_members(Arc::clone(&context.dialer), &context.config.node_name, own, &members, &request.lost).await?;
+        let assessment = match require_lost_quorum(assess(own.cluster_id, own.node_id, &members, &liveness)) {
             Err(_) if context.reachable_leader().is_some() => {
-                return Err("the cluster has a quorum and a leader, so it needs no recovery".into());
+                return Err(NodeRecoveryError::HasLeader);
             }
             assessment => assessment?,
         };
@@ -52,21 +78,25 @@ impl Node {
     ///
     /// # Errors
     /// The quorum may not be lost after all, or the disk fails.
-    pub async fn recover_data_dir(&self, lost: &[String]) -> Result<Recovered, Box<dyn Error + Send + Sync>> {
+    pub async fn recover_data_dir(&self, lost: &[String]) -> Result<Recovered, NodeRecoveryError> {
         let config = &self.inner.context.config;
         self.inner.context.state.retire().await;
         let data_dir = config.data_dir.clone();
-        let disk = tokio::task::spawn_blocking(move || SurvivingDisk::open(&data_dir)).await??;
+        let disk = tokio::task::spawn_blocking(move || SurvivingDisk::open(&data_dir).map_err(Box::new)).await??;
         let tls = config.tls.as_ref().map(|tls| Arc::clone(&tls.client));
-        lost_quorum(disk.assess(&disk.ask_members(&config.peers, lost, tls).await?))?;
+        let liveness = disk.ask_members(&config.peers, lost, tls).await?;
+        require_lost_quorum(disk.assess(&liveness))?;
         let cluster_id = rand::random_range(1..=u128::MAX);
-        Ok(tokio::task::spawn_blocking(move || disk.recover(cluster_id)).await??)
+        Ok(tokio::task::spawn_blocking(move || disk.recover(cluster_id).map_err(Box::new)).await??)
     }
 }
 
-fn lost_quorum(assessment: RecoveryAssessment) -> Result<String, String> {
+/// Returns the description of the loss if the assessment allows a recovery.
+fn require_lost_quorum(assessment: RecoveryAssessment) -> Result<String, NodeRecoveryError> {
     match assessment {
         RecoveryAssessment::Lost(description) => Ok(description),
-        RecoveryAssessment::Unsafe(why) | RecoveryAssessment::Refuse(why) => Err(why),
+        RecoveryAssessment::Unsafe(assessment) | RecoveryAssessment::Refuse(assessment) => {
+            Err(NodeRecoveryError::Refused { assessment })
+        }
     }
 }

@@ -1,24 +1,25 @@
-//! Clock, timers, tasks and random numbers of the write path: tokio's in production, seeded ones in the simulation.
+//! The environment of a node: clocks, timers, tasks, random numbers and memory use. Code that also runs in the simulation
+//! must access it through [`Runtime`].
 
 use std::future::Future;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-/// Environment of the write path. The defaults are tokio's.
+/// Time, tasks and randomness. The default methods use tokio, and the simulation overrides them with seeded versions.
 pub(crate) trait Runtime: Send + Sync + 'static {
     /// Monotonic clock.
     fn now(&self) -> Instant {
         Instant::now()
     }
 
-    /// Clock by which all nodes send their queued reports at the same times, in microseconds; `None` if this node queues
-    /// none. Clocks that differ cost further log entries.
+    /// Returns the time in microseconds by which queued reports are scheduled, or `None` if this node doesn't queue
+    /// reports. Nodes whose clocks agree send their reports together, so that the reports share a log entry.
     fn queued_reports_clock_us(&self) -> Option<u64> {
         None
     }
 
-    /// Waits.
+    /// Waits for `duration` on the monotonic clock.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send {
         tokio::time::sleep(duration)
     }
@@ -36,8 +37,12 @@ pub(crate) trait Runtime: Send + Sync + 'static {
 
 /// Wall clock of this machine in microseconds since the Unix epoch.
 pub(crate) fn wall_us() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+    micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+/// Converts a duration to microseconds, saturating at [`u64::MAX`].
+pub(crate) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Resident memory of this process in bytes; `None` if the kernel doesn't report it.

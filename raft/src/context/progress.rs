@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::context::staleness::{CommitPoint, UNKNOWN_STALE_MS};
 use crate::election::probe::DiskLatency;
+use crate::runtime::micros;
 use crate::transport::peer_statuses::POLL_INTERVAL;
 use crate::types::log_pos;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -72,7 +73,6 @@ impl Context {
 
     /// What this node tells its peers.
     pub(crate) fn progress(&self) -> wire::Progress {
-        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let point = self.commit_point_as_leader().or_else(|| self.staleness.latest());
         let disk = *self.disk_latency.lock();
         wire::Progress {

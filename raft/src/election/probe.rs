@@ -1,5 +1,6 @@
 //! The call with which voters watch their leader and agree on a successor.
 
+use crate::runtime::micros;
 use prefixd_proto::node as wire;
 use prefixd_storage::LogPos;
 use std::time::Duration;
@@ -53,7 +54,7 @@ impl ProbeAnswer {
             is_candidate: self.is_candidate,
             successor: self.successor,
             last: self.last.map(|last| wire::LogPos { term: last.term, index: last.index }),
-            write_time_us: u64::try_from(self.write_time.as_micros()).unwrap_or(u64::MAX),
+            write_time_us: micros(self.write_time),
             progress: None,
         }
     }

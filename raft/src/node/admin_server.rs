@@ -1,14 +1,15 @@
-//! The admin service: calls of operators on the node port.
+//! The admin service, which answers `prefixd ctl` on the node port. Calls that change the cluster, or read entries,
+//! policies or templates, are written to the audit log.
 
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::admin_forwarding::{Origin, response_time_limit};
 use crate::node::{Inner, Node};
 use crate::write::error::{CommittedCommand, SubmitError};
 use futures::stream::BoxStream;
-use prefixd_index::EntryFilter;
 use prefixd_index::command::Command;
 use prefixd_index::limits::MAX_TEMPLATES;
 use prefixd_index::template::{Template, TemplateChange, TemplateId};
+use prefixd_index::{EntryFilter, View};
 use prefixd_net::audit::AuditLine;
 use prefixd_proto::admin as wire;
 use prefixd_proto::admin::admin_server::{Admin, AdminServer};
@@ -20,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum number of sweeps of one request. Each removes a limited number of entries.
 const MAX_SWEEPS: u64 = 100_000;
-/// Maximum number of tenants and models with registered engines in a response.
+/// Maximum length of a list of tenants and models in a response.
 const MAX_TENANT_MODELS: usize = 1_000;
 /// Maximum size of a request. A lookup may have many hashes.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
@@ -38,13 +39,12 @@ impl AdminService {
     /// Proposes a command. Without a leader, the error tells what to do.
     async fn propose(&self, command: Command, deadline: Option<Instant>) -> Result<CommittedCommand, Status> {
         let Inner { context, membership, .. } = &*self.node.inner;
-        self.node.propose_until(command, deadline).await.map_err(|error| match error {
-            SubmitError::Unavailable(_)
-                if context.reachable_leader().is_none() && membership.removal_reason().is_none() =>
-            {
-                membership.no_leader_error()
+        self.node.propose_until(command, deadline).await.map_err(|error| {
+            let lacks_leader = context.reachable_leader().is_none() && membership.removal_reason().is_none();
+            match error {
+                SubmitError::Unavailable(_) if lacks_leader => membership.no_leader_error(),
+                _ => error.into(),
             }
-            _ => error.into(),
         })
     }
 
@@ -98,21 +98,32 @@ impl AdminService {
         change.check().map_err(Status::invalid_argument)?;
         let id = change.id.clone();
         let is_set = change.text.is_some();
-        let revision = || self.node.view().template(&id).map_or(0, |template| template.revision);
+        let revision = || self.node.view().template(&id).map(|template| template.revision);
         let old = revision();
         self.propose(Command::ChangeTemplate(change), deadline).await?;
         let new = revision();
-        if is_set && new == 0 {
+        if is_set && new.is_none() {
             return Err(Status::resource_exhausted(format!("the cluster already has {MAX_TEMPLATES} templates")));
         }
-        Ok(wire::ChangeTemplateResponse { revision: new, changed: new != old })
+        Ok(wire::ChangeTemplateResponse { revision: new.unwrap_or(0), changed: new != old })
     }
 }
 
-/// The first of the distinct tenants and models of replicas.
+/// Lists up to [`MAX_TENANT_MODELS`] distinct pairs of tenant and model, in alphabetical order.
 fn tenant_models(replicas: impl Iterator<Item = prefixd_index::engine::ReplicaId>) -> Vec<wire::TenantModel> {
     let distinct: BTreeSet<(String, String)> = replicas.map(|id| (id.tenant, id.model)).collect();
     distinct.into_iter().take(MAX_TENANT_MODELS).map(|(tenant, model)| wire::TenantModel { tenant, model }).collect()
+}
+
+/// Lists the tenants and models in the index, followed by those that have only replicas outside the index.
+fn all_tenant_models(view: &View, outside_index: &[wire::ListedReplica]) -> Vec<wire::TenantModel> {
+    let mut pairs = tenant_models(view.replicas().into_iter().map(|replica| replica.id));
+    for pair in outside_index.iter().filter_map(|replica| replica.of.as_ref()) {
+        if pairs.len() < MAX_TENANT_MODELS && !pairs.contains(pair) {
+            pairs.push(pair.clone());
+        }
+    }
+    pairs
 }
 
 impl Admin for AdminService {
@@ -138,7 +149,9 @@ impl Admin for AdminService {
     }
 
     async fn sweep(&self, request: Request<wire::SweepRequest>) -> Result<Response<wire::SweepResponse>, Status> {
-        audit("Sweep", &request).finish_call(self.sweep_all(deadline(&request)).await).map(Response::new)
+        let line = audit("Sweep", &request);
+        let swept = self.sweep_all(deadline(&request)).await;
+        line.finish_call(swept).map(Response::new)
     }
 
     async fn get_policy(
@@ -148,8 +161,9 @@ impl Admin for AdminService {
         audit("GetPolicy", &request).finish("ok");
         let view = self.node.view();
         let applied_index = view.status().applied_index;
-        let (set, source) = (view.policies(), self.node.policy_source().to_string());
-        Ok(Response::new(wire::GetPolicyResponse { document: policy::encode(&set), source, applied_index }))
+        let document = policy::encode(&view.policies());
+        let source = self.node.policy_source().to_string();
+        Ok(Response::new(wire::GetPolicyResponse { document, source, applied_index }))
     }
 
     async fn set_policy(
@@ -169,7 +183,8 @@ impl Admin for AdminService {
         let tenant = request.into_inner().tenant;
         let templates = self.node.view().templates();
         let templates = templates.iter().filter(|template| tenant.is_empty() || template.id.tenant == tenant);
-        Ok(Response::new(wire::ListTemplatesResponse { templates: templates.map(|t| template_to_wire(t)).collect() }))
+        let templates = templates.map(|template| template_to_wire(template)).collect();
+        Ok(Response::new(wire::ListTemplatesResponse { templates }))
     }
 
     async fn change_template(
@@ -193,14 +208,9 @@ impl Admin for AdminService {
         let view = self.node.view();
         let state = view.cache_state(&tenant, &model);
         let known = tenant_models(view.engines().into_iter().map(|engine| engine.engine.registration.id));
-        let all = if tenant.is_empty() { view.replicas() } else { Vec::new() };
-        let mut reported = tenant_models(all.into_iter().map(|replica| replica.id));
         let mut without_events = self.node.listed_replicas();
-        for of in without_events.iter().filter_map(|replica| replica.of.as_ref()) {
-            if tenant.is_empty() && reported.len() < MAX_TENANT_MODELS && !reported.contains(of) {
-                reported.push(of.clone());
-            }
-        }
+        // A request without a tenant asks which tenants and models exist.
+        let reported = if tenant.is_empty() { all_tenant_models(&view, &without_events) } else { Vec::new() };
         without_events.retain(|replica| replica.of.as_ref().is_some_and(|of| of.tenant == tenant && of.model == model));
         let replicas = state.replicas.iter().map(|(name, stats)| wire::Replica {
             name: name.to_string(),
@@ -229,7 +239,8 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::ListEntriesStream>, Status> {
         let line = audit_with_message("ListEntries", &request);
         let wire::ListEntriesRequest { tenant, model, replica } = request.into_inner();
-        Ok(Response::new(line.finish_after(self.node.stream_entries(EntryFilter { tenant, model, replica }))))
+        let entries = self.node.stream_entries(EntryFilter { tenant, model, replica });
+        Ok(Response::new(line.finish_after(entries)))
     }
 
     async fn explain_route(
@@ -339,7 +350,7 @@ fn audit<T>(method: &str, request: &Request<T>) -> AuditLine {
     AuditLine::new("node", method, request.extensions().get())
 }
 
-/// Like [`audit`], for a message that has only names.
+/// Like [`audit`], and logs the whole request, which must be small and contain no secrets.
 fn audit_with_message<T: Debug>(method: &str, request: &Request<T>) -> AuditLine {
     audit(method, request).with_detail(&format!("{:?}", request.get_ref()))
 }

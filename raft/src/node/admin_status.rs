@@ -69,7 +69,7 @@ impl Node {
         if let Some(reason) = self.inner.membership.removal_reason() {
             findings.push(Finding::new(Severity::NotReady, codes::NODE_REMOVED, reason, ""));
         }
-        // The findings above may be the causes of these.
+        // Failing calls come last, because the findings above may be their causes.
         let outcomes = self.inner.health.outcomes.lock().clone();
         findings.extend(outcomes.findings(&self.inner.context));
         findings
@@ -85,6 +85,7 @@ impl Node {
         }
     }
 
+    /// The replicas that the extension knows, but that aren't in the index because they send no events.
     pub(super) fn listed_replicas(&self) -> Vec<wire::ListedReplica> {
         self.admin_extension().map(|extension| extension.listed_replicas()).unwrap_or_default()
     }
@@ -100,9 +101,13 @@ impl Node {
         let view = self.view();
         counts.total = view.replica_count();
         for engine in view.engines() {
-            counts.total += u64::from(!view.has_replica(&engine.engine.registration.id));
+            // A registered engine isn't among the replicas until it has reported.
+            if !view.has_replica(&engine.engine.registration.id) {
+                counts.total += 1;
+            }
             match engine.state.status {
-                EngineStatus::Active => counts.conflicting += u64::from(engine.conflict.is_some()),
+                EngineStatus::Active if engine.conflict.is_some() => counts.conflicting += 1,
+                EngineStatus::Active => {}
                 EngineStatus::Silent => counts.silent += 1,
                 EngineStatus::Leaving => counts.leaving += 1,
             }
@@ -110,8 +115,8 @@ impl Node {
         counts
     }
 
-    /// The members of the cluster with their own answers, as the leader sees them, else as this node does. Takes up to two election
-    /// timeouts if the leader doesn't answer.
+    /// Lists the members with their current status, as the leader sees them. If the leader doesn't answer within two
+    /// election timeouts, this node asks the members itself.
     pub async fn list_members(&self) -> wire::ListMembersResponse {
         self.inner.membership.list_members().await
     }

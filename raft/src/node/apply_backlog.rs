@@ -8,7 +8,9 @@ use std::collections::VecDeque;
 #[derive(Default)]
 pub(super) struct ApplyBacklog {
     requests: VecDeque<Received>,
+    /// Total size of the entries of `requests`.
     bytes: usize,
+    /// The leader's commit index in the latest request.
     commit_index: u64,
 }
 
@@ -28,8 +30,9 @@ impl ApplyBacklog {
         }
     }
 
-    /// Returns the log index that must be applied before the next request is read. It is committed, because only a
-    /// further request could commit more.
+    /// Returns the log index that must be applied before the next request is read, so that the backlog is within
+    /// `max_bytes`. The index is always committed: waiting for an uncommitted entry would deadlock, because only a
+    /// later request can commit it.
     pub(super) fn required_index(&mut self, applied_index: u64, max_bytes: usize) -> u64 {
         let mut required_index = applied_index;
         while let Some(oldest) = self.requests.front() {

@@ -10,11 +10,12 @@ use crate::health::stall_detector;
 use crate::membership::feature_level::UnsupportedLevel;
 use crate::node::{Inner, index_cap, leader_tasks};
 use crate::runtime::Ticker;
+use crate::transport::peer_identity::PeerIdentity;
 use crate::transport::peer_statuses::POLL_INTERVAL;
-use crate::types::current_members;
+use crate::types::{TypeConfig, current_members};
 use futures::FutureExt;
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{RaftMetrics, ServerState};
 use prefixd_storage::{PeerDisk, PeerDisks, peer_disks_path};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,12 +26,11 @@ use tokio::time::Instant;
 const TICK: Duration = Duration::from_millis(100);
 /// Interval at which the record of the peers' disks is stored if only positions have changed.
 const DISK_HISTORY_INTERVAL: Duration = Duration::from_secs(10);
-/// A snapshot is taken when the log after the last one is as large as that one, and has at least this many bytes. So
-/// snapshots at most double what is written, and what a restart reads.
+/// Minimum growth of the log between two snapshots, in bytes.
 const SNAPSHOT_LOG_BYTES: u64 = 128 << 20;
 /// Interval at which a full index is logged.
 const FULL_INDEX_INTERVAL: Duration = Duration::from_secs(300);
-/// Time after which a triggered snapshot is triggered again if there is none.
+/// Time after which a snapshot is triggered again if it hasn't appeared.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
 
 /// Starts all background tasks. They run until the node stops.
@@ -82,15 +82,15 @@ async fn poll_peers(context: Arc<Context>) {
     }
 }
 
-/// Records what the members have acknowledged if this node leads, and learns what the peers know. Stops this node if one of them
-/// rejects its disk.
+/// Updates the history of the members' disks from the replication and from the peers' statuses. Fails this node if a
+/// peer rejects its disk.
 fn exchange_disk_records(context: &Context, addrs: &[String]) {
     let Some((me, _)) = context.raft() else { return };
     if let Some(metrics) = context.metrics() {
         context.disk_history.record_replication(&metrics);
     }
     for status in addrs.iter().filter_map(|addr| Some(context.peer_statuses.recent(addr)?.status)) {
-        if status.cluster_id.as_ref() != me.cluster_id.to_be_bytes() {
+        if !me.is_in_cluster(&status.cluster_id) {
             continue;
         }
         context.disk_history.merge(&status.disk_records);
@@ -100,10 +100,12 @@ fn exchange_disk_records(context: &Context, addrs: &[String]) {
     }
 }
 
-/// Stores what this node knows of its peers' disks: starts at once, since they are rare, the rest each [`DISK_HISTORY_INTERVAL`].
+/// Stores the history of the members' disks. A restart of a peer is rare, and is stored at once. Other changes are
+/// stored every [`DISK_HISTORY_INTERVAL`].
 async fn store_disk_history(context: Arc<Context>) {
     let starts = |disks: &[PeerDisk]| -> Vec<_> { disks.iter().map(|disk| (disk.node_id, disk.start_id)).collect() };
-    let (mut stored, mut stored_at) = (context.disk_history.disks(), Instant::now());
+    let mut stored = context.disk_history.disks();
+    let mut stored_at = Instant::now();
     let mut ticker = Ticker::new(POLL_INTERVAL, &context.stopping);
     while ticker.tick().await {
         let Some((me, _)) = context.raft() else { continue };
@@ -112,20 +114,24 @@ async fn store_disk_history(context: Arc<Context>) {
         if !is_due && starts(&disks) == starts(&stored) {
             continue;
         }
-        let (path, known) =
-            (peer_disks_path(&context.config.data_dir), PeerDisks { cluster_id: me.cluster_id, disks: disks.clone() });
+        let path = peer_disks_path(&context.config.data_dir);
+        let known = PeerDisks { cluster_id: me.cluster_id, disks: disks.clone() };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || known.write(&path)).await {
             tracing::debug!(%error, "the record of the peers' disks can't be stored");
         }
-        (stored, stored_at) = (disks, Instant::now());
+        stored = disks;
+        stored_at = Instant::now();
     }
 }
 
+/// Takes a snapshot whenever the log has grown by the size of the last snapshot, and purges the log. Snapshots
+/// therefore at most double the bytes that a node writes, and the bytes that it reads at a restart.
 async fn compact_log(storage: Arc<Storage>) {
     let context = &storage.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
+    // The total size of the applied entries at the last snapshot, and at the trigger of the next snapshot.
     let mut bytes_at_snapshot = 0;
-    let mut triggered_bytes = None;
+    let mut bytes_at_trigger = None;
     let mut last_snapshot = storage.snapshot_index();
     let mut triggered_at: Option<Instant> = None;
     while ticker.tick().await {
@@ -134,19 +140,20 @@ async fn compact_log(storage: Arc<Storage>) {
         let applied_bytes = context.state.published.summary().applied_bytes;
         if snapshot != last_snapshot {
             last_snapshot = snapshot;
-            bytes_at_snapshot = triggered_bytes.take().unwrap_or(applied_bytes);
+            bytes_at_snapshot = bytes_at_trigger.take().unwrap_or(applied_bytes);
             triggered_at = None;
         }
         let applied = context.state.published.applied_index();
         let due_bytes = storage.snapshots.latest().map_or(0, |latest| latest.bytes()).max(SNAPSHOT_LOG_BYTES);
         let growth = (applied_bytes - bytes_at_snapshot) as f64 / due_bytes as f64;
         storage.log_growth.store(growth.to_bits(), Ordering::Relaxed);
-        let is_due = growth >= 1.0
-            || context.config.limits.snapshot_log_entries.is_some_and(|most| applied.saturating_sub(snapshot) >= most);
+        let new_entries = applied.saturating_sub(snapshot);
+        let has_many_entries = context.config.limits.snapshot_log_entries.is_some_and(|max| new_entries >= max);
+        let is_due = growth >= 1.0 || has_many_entries;
         // openraft ignores the trigger while it builds a snapshot.
         if is_due && triggered_at.is_none_or(|at| at.elapsed() > SNAPSHOT_RETRY) {
             triggered_at = Some(Instant::now());
-            triggered_bytes.get_or_insert(applied_bytes);
+            bytes_at_trigger.get_or_insert(applied_bytes);
             if let Err(error) = raft.trigger().snapshot().await {
                 tracing::warn!(%error, "could not trigger a snapshot");
             }
@@ -187,35 +194,26 @@ async fn stop_raft_without_disk(context: Arc<Context>) {
 async fn watch_raft(inner: Arc<Inner>) {
     let context = &inner.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
-    let mut leader = None;
     let mut had_ended = false;
     let mut warned_at: Option<Instant> = None;
     while ticker.tick().await {
         if let Some((me, raft)) = context.raft() {
             let metrics = raft.metrics().borrow_watched().clone();
-            // After a full disk another instance starts. The second check makes sure that it wasn't that.
-            let ended = metrics.running_state.as_ref().err().filter(|_| !context.disk_space.is_reopening());
-            if let Some(fatal) = ended.filter(|_| had_ended) {
-                context.fail(format!("Raft has ended: {fatal}"));
+            // Raft also ends on a full disk, and is then restarted. The end is fatal only if two checks in a row see it.
+            match &metrics.running_state {
+                Err(fatal) if !context.disk_space.is_reopening() => {
+                    if had_ended {
+                        context.fail(format!("Raft has ended: {fatal}"));
+                    }
+                    had_ended = true;
+                }
+                _ => had_ended = false,
             }
-            had_ended = ended.is_some();
             if context.dialer.address_book.update(&current_members(&metrics)) {
                 tracing::info!("the address of a member has changed");
             }
-            if let Some(id) = metrics.current_leader.filter(|id| Some(*id) != leader) {
-                leader = Some(id);
-                inner.health.leader_changes.fetch_add(1, Ordering::Relaxed);
-                context.set_last_known_leader(id);
-                let this_node = metrics.state == ServerState::Leader;
-                tracing::info!(term = metrics.current_term, leader = format!("{id:016x}"), this_node, "new leader");
-            }
-            let leads = metrics.state == ServerState::Leader;
-            context.state.published.counts_evictions.store(leads, Ordering::Relaxed);
-            let level = context.state.published.summary().meta.feature_level;
-            me.feature_level.store(level, Ordering::Relaxed);
-            if level > context.config.feature_max {
-                context.fail(UnsupportedLevel { level, own_max: context.config.feature_max }.to_string());
-            }
+            record_leader(&inner, &metrics);
+            update_feature_level(context, &me);
         }
         if warned_at.is_none_or(|at| at.elapsed() >= FULL_INDEX_INTERVAL)
             && let Some(finding) = index_cap::finding(context)
@@ -227,5 +225,28 @@ async fn watch_raft(inner: Arc<Inner>) {
         inner.health.outcomes.lock().observe(context.metrics().as_ref());
         inner.health.update_readiness();
         inner.health.update_write_refusal();
+    }
+}
+
+fn record_leader(inner: &Inner, metrics: &RaftMetrics<TypeConfig>) {
+    let context = &inner.context;
+    let is_leader = metrics.state == ServerState::Leader;
+    if let Some(id) = metrics.current_leader
+        && context.last_known_leader() != Some(id)
+    {
+        inner.health.leader_changes.fetch_add(1, Ordering::Relaxed);
+        context.set_last_known_leader(id);
+        tracing::info!(term = metrics.current_term, leader = format!("{id:016x}"), this_node = is_leader, "new leader");
+    }
+    context.state.published.counts_evictions.store(is_leader, Ordering::Relaxed);
+}
+
+/// Puts the cluster's feature level into the headers of calls, and fails the node if it doesn't support that level.
+fn update_feature_level(context: &Context, me: &PeerIdentity) {
+    let level = context.state.published.summary().meta.feature_level;
+    me.feature_level.store(level, Ordering::Relaxed);
+    let own_max = context.config.feature_max;
+    if level > own_max {
+        context.fail(UnsupportedLevel { level, own_max }.to_string());
     }
 }

@@ -1,8 +1,10 @@
-//! The cap on entries that keeps the index within the memory of all nodes.
+//! Computes the *cap*: the maximum number of entries, which keeps the index within the memory of every node.
 //!
-//! The memory of an entry depends on how it was reported, and applying must not depend on the layout in memory. So the
-//! leader measures it, and proposes the number of entries that fit as a parameter of the cluster. It also proposes
-//! the [weight](prefixd_index::shares) of each tenant's entries, which decides who loses entries.
+//! The size of an entry depends on how it was reported, but applying the log must not depend on the memory layout. The
+//! leader therefore measures its own index, and proposes the cap as a parameter of the cluster. It also proposes each
+//! tenant's [weight](prefixd_index::shares), the average size of its entries, which decides whose entries are evicted.
+//!
+//! As in the flags, a limit of 0 means no limit.
 
 use crate::context::Context;
 use crate::finding_codes as codes;
@@ -20,9 +22,9 @@ use prefixd_proto::finding::{Finding, Severity};
 use std::cmp::Reverse;
 use std::time::Duration;
 
-/// The weights stay while they give the size of each tenant to within this part of an equal share.
+/// New weights are proposed once a tenant's estimated size is off by 1/32 of an equal share of the memory.
 const WEIGHT_TOLERANCE_DIVISOR: u64 = 32;
-/// The cap stays while it is within this part of the wanted one, which is lower than what fits by the same part.
+/// The target of the cap is 1/100 below what fits. A new cap is proposed once the cap is off its target by 1/100.
 const CAP_TOLERANCE_DIVISOR: u64 = 100;
 /// Time after an eviction by the cap for which the index counts as full.
 const FULL_FOR: Duration = Duration::from_secs(300);
@@ -61,11 +63,13 @@ fn lowest_max_bytes(context: &Context, current: &ClusterMeta) -> u64 {
     context.peer_addrs().into_values().map(of_peer).fold(context.config.meta.max_bytes, lower_limit)
 }
 
-/// Says that the index is full and which setting limits it, if the cap has recently evicted entries.
+/// Reports a full index and the setting that limits it, if the cap has recently evicted entries.
 pub(super) fn finding(context: &Context) -> Option<Finding> {
     let published = &context.state.published;
-    let full_us = Some(published.view.load().status().period.full_us).filter(|full_us| *full_us > 0)?;
-    if Duration::from_micros(published.now_us().saturating_sub(full_us)) > FULL_FOR {
+    let last_full_us = published.view.load().status().period.full_us;
+    let was_never_full = last_full_us == 0;
+    let since_full = Duration::from_micros(published.now_us().saturating_sub(last_full_us));
+    if was_never_full || since_full > FULL_FOR {
         return None;
     }
     let ClusterMeta { max_entries, max_bytes, .. } = published.summary().meta;
@@ -84,6 +88,7 @@ pub(super) fn finding(context: &Context) -> Option<Finding> {
 fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
     let mut weights = EntryWeights::default();
     if !is_half_full(&measured.status, max_bytes) || measured.tenants.len() < 2 {
+        // No tenants compete for memory, so the weights are reset.
         return (weights != measured.weights).then_some(weights);
     }
     let equal_share = max_bytes / measured.tenants.len().min(MAX_WEIGHTS) as u64;
@@ -91,7 +96,7 @@ fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
     for memory in measured.tenants.iter().take(MAX_WEIGHTS) {
         let mut weight = memory.bytes * WEIGHT_PER_BYTE / memory.entries;
         if memory.bytes < equal_share / 2 {
-            // The names of a small tenant would make its next entries seem expensive.
+            // A small tenant's memory is mostly fixed overhead, such as names, which further entries don't add to.
             weight = weight.min(USUAL_WEIGHT);
         }
         let error = weight.abs_diff(measured.weights.of(&memory.tenant)).saturating_mul(memory.entries);
@@ -101,23 +106,26 @@ fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
     is_outdated.then_some(weights)
 }
 
-/// Number of entries that fit into `max_bytes`; `current` if that is close enough. `tenants` are sorted by descending
-/// size. Without them, all entries count as equally large.
+/// Returns the cap for a memory limit of `max_bytes`, or the `current` cap if that is close enough. `tenants` must be
+/// sorted by descending size. If it is empty, all entries count as equally large.
 fn fitting_entries(max_bytes: u64, current: u64, index: &IndexStatus, tenants: &[TenantMemory]) -> u64 {
     let entries = index.totals.entries + index.totals.dead_entries;
     if max_bytes == 0 {
         return 0;
     }
     if !is_half_full(index, max_bytes) {
+        // The index is too small for a good measurement. Assume the usual size, but leave room to double.
         return (max_bytes / USUAL_ENTRY_BYTES).max((2 * entries).next_power_of_two());
     }
     if index.bytes > max_bytes && tenants.len() > 1 {
+        // The largest tenants lose entries, so the size of their entries matters, not the average.
         let excess_bytes = index.bytes - max_bytes + max_bytes / CAP_TOLERANCE_DIVISOR;
         return entries.saturating_sub(entries_to_evict(excess_bytes, tenants)).max(1);
     }
     let fitting = (entries as f64 * max_bytes as f64 / index.bytes as f64) as u64;
     let mut wanted = (fitting - fitting / CAP_TOLERANCE_DIVISOR).max(1);
     if index.bytes <= max_bytes {
+        // An index that fits loses no entries.
         wanted = wanted.max(entries);
     }
     if current.abs_diff(wanted) <= wanted / CAP_TOLERANCE_DIVISOR { current } else { wanted }
@@ -127,6 +135,7 @@ fn fitting_entries(max_bytes: u64, current: u64, index: &IndexStatus, tenants: &
 fn entries_to_evict(excess_bytes: u64, tenants: &[TenantMemory]) -> u64 {
     let mut common_bytes = 0;
     let mut sum_bytes = 0;
+    // Include one tenant after the other, until the next tenant is no larger than the common size.
     for (count, memory) in (1..).zip(tenants) {
         if memory.bytes <= common_bytes {
             break;

@@ -47,6 +47,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         waiting: context.waiting.clone(),
     };
     let mut rng = StdRng::from_rng(&mut rand::rng());
+    // After a start on a full disk, the log opens later. The token is cancelled once it is open.
     if context.stopping.run_until_cancelled(inner.storage.log_open.cancelled()).await.is_none() {
         return;
     }
@@ -64,20 +65,30 @@ async fn run_as_member(
     let bootstrapped = bootstrapper.bootstrap(rng).await?;
     start_check::check_data_directory(inner, bootstrapped.cluster_id, bootstrapped.node_id).await?;
     let raft = start_raft(inner, &bootstrapped).await?;
-    let is_founder = bootstrapped.initial_members.is_some();
     if let Some(promise) = &bootstrapped.initial_members {
         initialize_raft(&raft, promise).await?;
         let state = inner.membership.bootstrap_state.clone();
         let finished = tokio::task::spawn_blocking(move || state.finish_bootstrap()).await;
         finished?.map_err(BootstrapError::Disk)?;
     }
+    // Wait until Raft runs. Before that, its metrics have no members, and a voter would seem to have to join.
+    // A background task reports it if Raft has failed.
+    _ = raft.with_raft_state(|_| ()).await;
+    Ok(stay_voter(inner, bootstrapper, &bootstrapped, rng).await?)
+}
+
+/// Asks for a promotion whenever this node is a learner. A voter becomes a learner again if the log entry that promoted
+/// it is truncated. Returns only if the cluster refuses this node for good.
+async fn stay_voter(
+    inner: &Inner,
+    bootstrapper: &Bootstrapper<PeerCalls, IdentityFiles>,
+    bootstrapped: &Bootstrapped,
+    rng: &mut StdRng,
+) -> Result<(), BootstrapError> {
+    let is_founder = bootstrapped.initial_members.is_some();
     let mut must_ask = bootstrapped.is_learner;
-    // Before Raft runs, its metrics have no members, and each voter would look like a node that must join. A failure is
-    // reported elsewhere.
-    let _running = raft.with_raft_state(|_| ()).await;
-    // A node can become a learner at any time, when the log entry that made it a voter is truncated.
     loop {
-        if was_removed_while_stopped(inner) && inner.membership.is_wanted() {
+        if may_return(inner) {
             must_ask = bootstrapper.ask_to_return(bootstrapped.cluster_id).await;
         }
         let members = inner.context.metrics().map(|metrics| current_members(&metrics));
@@ -85,27 +96,29 @@ async fn run_as_member(
         if must_ask {
             match bootstrapper.become_voter(bootstrapped.cluster_id, rng).await {
                 Ok(()) => must_ask = false,
-                // The node goes on, not ready, and answers lookups.
+                // A refused node isn't ready, but keeps answering lookups.
                 Err(BootstrapError::Refused(why)) => {
                     inner.membership.set_removed(Some(why));
-                    if !was_removed_while_stopped(inner) || !inner.membership.is_wanted() {
+                    if !may_return(inner) {
                         return Ok(());
                     }
                 }
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(error),
             }
         }
         tokio::time::sleep(inner.context.config.timing.election_max).await;
     }
 }
 
-/// True for a node that was removed, and has had no leader since its start. A running node never undoes its removal.
-fn was_removed_while_stopped(inner: &Inner) -> bool {
-    inner.membership.removal_reason().is_some() && inner.context.stale_ms() >= UNKNOWN_STALE_MS
+/// True if this node was removed while it was stopped, and `--members` lists it again. A node that was removed while
+/// it ran never undoes its removal.
+fn may_return(inner: &Inner) -> bool {
+    let was_never_current = inner.context.stale_ms() >= UNKNOWN_STALE_MS;
+    inner.membership.removal_reason().is_some() && was_never_current && inner.membership.is_wanted()
 }
 
 async fn start_raft(inner: &Inner, bootstrapped: &Bootstrapped) -> Result<Raft, JoinClusterError> {
-    let (context, storage) = (&inner.context, &inner.storage);
+    let Inner { context, storage, .. } = inner;
     let me = context.identity.get_or_init(|| {
         Arc::new(PeerIdentity {
             cluster_id: bootstrapped.cluster_id,

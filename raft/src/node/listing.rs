@@ -1,5 +1,5 @@
-//! Listings of the index's entries, for watchers and operators. All listings of a node take turns at one rate, so their
-//! cost doesn't grow with their number.
+//! Lists the index's entries page by page, for watchers and operators. All listings of a node share one rate limit, so
+//! their total cost doesn't grow with their number.
 
 use crate::node::Node;
 use prefixd_index::{EntryFilter, ListedEntry, Listing, ListingPage};
@@ -11,11 +11,11 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Entries of a page. A log entry waits for at most one page.
+/// Number of entries in a page. The apply thread reads the pages, so a log entry may wait for one page.
 const PAGE_ENTRIES: usize = 1_024;
 /// Minimum time between two pages of a node.
 const PAGE_INTERVAL: Duration = Duration::from_millis(4);
-/// Entries that wait for the connection of an operator.
+/// Maximum number of entries that are buffered for an operator's connection.
 const MAX_QUEUED_ENTRIES: usize = 64;
 
 /// Response of the admin service's ListEntries.

@@ -1,4 +1,10 @@
-//! Streams and calls between members for state that isn't in the log. They need no leader, and this crate doesn't read them.
+//! Carries messages between members outside the Raft log. They need no leader, and are opaque to this crate.
+//!
+//! | exchange | started with | answered by |
+//! |---|---|---|
+//! | a stream in both directions | [`Node::subscribe`] | the *publisher* |
+//! | a request with a streamed response | [`Node::call`] | a *responder* |
+//! | a request for a node's recent traffic | [`Node::activity_of`] | the *activity source* |
 
 use crate::node::{Inner, Node};
 use crate::transport::channels::Purpose;
@@ -54,10 +60,10 @@ impl Node {
     /// The id of this node, and the names of the other members by id; `None` while it belongs to no cluster.
     pub fn other_members(&self) -> Option<(u64, BTreeMap<u64, String>)> {
         let metrics = self.inner.context.metrics()?;
-        let (own, others): (Vec<_>, _) =
-            current_members(&metrics).into_iter().partition(|one| one.node_id == metrics.id);
-        (!own.is_empty())
-            .then(|| (metrics.id, others.into_iter().map(|member| (member.node_id, member.name)).collect()))
+        let members = current_members(&metrics).into_iter();
+        let mut names: BTreeMap<u64, String> = members.map(|member| (member.node_id, member.name)).collect();
+        let is_member = names.remove(&metrics.id).is_some();
+        is_member.then_some((metrics.id, names))
     }
 
     /// Subscribes to the publisher of a member, and sends it `requests`.
@@ -105,17 +111,17 @@ impl Node {
 /// Frames of a response.
 type Response = BoxStream<'static, Result<Frame, Status>>;
 
-/// Serves a subscriber whose first frame was admitted, until this node stops.
+/// Serves a subscriber until this node stops. The caller must have checked the header in the first frame.
 pub(super) fn serve(node: &Inner, requests: Streaming<Frame>) -> Result<Response, Status> {
     response(node, node.publisher.get().and_then(|publish| publish(messages(requests))))
 }
 
-/// Answers a call that was admitted.
+/// Passes a call to the responders. The caller must have checked its header.
 pub(super) fn answer(node: &Inner, message: Bytes) -> Result<Response, Status> {
     response(node, node.responders.lock().iter().find_map(|respond| respond(message.clone())))
 }
 
-/// Answers a call of Activity that was admitted.
+/// Passes a call to the activity source. The caller must have checked its header.
 pub(super) async fn activity(node: Node) -> Result<Frame, Status> {
     let source = node.inner.activity.get().ok_or_else(not_running)?;
     source(node.clone()).await.map(frame).ok_or_else(not_running)
@@ -127,7 +133,8 @@ fn not_running() -> Status {
 
 fn response(node: &Inner, frames: Option<Frames>) -> Result<Response, Status> {
     let frames = frames.ok_or_else(not_running)?;
-    Ok(frames.map(frame).map(Ok).take_until(node.context.stopping.clone().cancelled_owned()).boxed())
+    let stopping = node.context.stopping.clone().cancelled_owned();
+    Ok(frames.map(frame).map(Ok).take_until(stopping).boxed())
 }
 
 fn with_header(first: Frame, requests: Frames) -> impl Stream<Item = Frame> + Send + 'static {
@@ -138,6 +145,7 @@ fn frame(message: Bytes) -> Frame {
     Frame { header: None, message }
 }
 
+/// Unwraps the messages of a stream, and ends at its first error.
 fn messages(frames: Streaming<Frame>) -> Frames {
-    frames.scan((), |(), frame| std::future::ready(frame.ok().map(|frame| frame.message))).boxed()
+    tokio_stream::StreamExt::map_while(frames, Result::ok).map(|frame| frame.message).boxed()
 }

@@ -1,4 +1,5 @@
-//! The public [`Node`], and how its components are put together.
+//! The public [`Node`]: its components, and its methods for writes, lookups and status. The files of this folder add the
+//! methods for its start, its stop and its other services.
 
 pub(crate) mod admin_extension;
 pub(crate) mod admin_server;
@@ -59,7 +60,7 @@ pub struct Node {
     pub(crate) inner: Arc<Inner>,
 }
 
-/// Components of a node. Each uses only those before it.
+/// The components of a node, each of which depends only on those above it, and the callbacks of its owner.
 pub(crate) struct Inner {
     pub(crate) context: Arc<Context>,
     pub(crate) membership: Arc<MembershipState>,
@@ -84,13 +85,13 @@ pub(crate) struct Inner {
     pub(crate) next_page_at: tokio::sync::Mutex<Instant>,
 }
 
-/// Answers a call.
+/// Answers a call of another member, or returns `None` for an unknown call.
 pub(crate) type Responder = Box<dyn Fn(Bytes) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
 
 /// Encodes the activity of a node.
 pub(crate) type ActivitySource = Box<dyn Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
-/// Serves a subscriber.
+/// Maps a subscriber's messages to this node's messages, or returns `None` to refuse the subscriber.
 pub(crate) type Publisher = Box<dyn Fn(BoxStream<'static, Bytes>) -> Option<BoxStream<'static, Bytes>> + Send + Sync>;
 
 /// Returns the current findings of the components around the Raft node.
@@ -113,7 +114,7 @@ impl Node {
         *self.inner.context.wanted_members.lock() = members.to_vec();
     }
 
-    /// Ids of the processes of the peers that are ready. A node has a new one after each start.
+    /// Returns the [start ids](NodeStatus::start_id) of the peers that are ready.
     pub fn ready_peers(&self) -> BTreeSet<u64> {
         let context = &self.inner.context;
         let peers = context.peer_addrs().into_values().filter_map(|addr| context.peer_statuses.recent(&addr));
@@ -148,10 +149,10 @@ impl Node {
         deltas: Vec<Delta>,
         timeline: Option<&Timeline>,
     ) -> impl Future<Output = Result<u64, SubmitError>> + Send + 'static + use<> {
-        let submitted = match self.inner.membership.removal_reason() {
-            Some(reason) => Err(Unavailable::NotReplicating { status: reason }.into()),
-            None if self.inner.context.stopping.is_cancelled() => Err(Unavailable::Stopping.into()),
-            None => self.inner.write.submit(deltas, timeline),
+        let submitted = match self.check_membership() {
+            Err(error) => Err(error),
+            Ok(()) if self.is_stopping() => Err(Unavailable::Stopping.into()),
+            Ok(()) => self.inner.write.submit(deltas, timeline),
         };
         async move { submitted?.await }
     }
@@ -189,19 +190,17 @@ impl Node {
         self.inner.context.stopped.run_until_cancelled(self.inner.write.queues().flush(ack)).await;
     }
 
-    /// Estimated size in bytes that an update may have to share a log entry with others.
+    /// Largest estimated size in bytes at which an update can share a log entry with other updates.
     pub fn max_update_bytes(&self) -> usize {
         self.inner.context.config.limits.entry_bytes
     }
 
-    /// Has a command committed by the leader. Returns its log index once it is applied on this node.
+    /// Commits a command through the leader. Returns its log index once it is applied on this node.
     ///
     /// # Errors
     /// The command was refused, or not committed in time. In the second case it may still be applied.
     pub async fn propose(&self, command: Command) -> Result<u64, SubmitError> {
-        if let Some(reason) = self.inner.membership.removal_reason() {
-            return Err(Unavailable::NotReplicating { status: reason }.into());
-        }
+        self.check_membership()?;
         let dispatcher = &self.inner.write.dispatcher;
         let refused = dispatcher.next_refusal();
         dispatcher.check_local()?;
@@ -212,20 +211,27 @@ impl Node {
         }
     }
 
-    /// [`Node::propose`] for an operator, who waits until `deadline`, also while this node refuses other writes.
+    /// Like [`Node::propose`], but for an operator: keeps trying until `deadline`, even while this node refuses other
+    /// writes.
     pub(crate) async fn propose_until(
         &self,
         command: Command,
         deadline: Option<Instant>,
     ) -> Result<CommittedCommand, SubmitError> {
+        self.check_membership()?;
+        self.inner.write.propose(command, deadline).await
+    }
+
+    /// Rejects a write if this node was removed from its cluster.
+    fn check_membership(&self) -> Result<(), SubmitError> {
         match self.inner.membership.removal_reason() {
             Some(reason) => Err(Unavailable::NotReplicating { status: reason }.into()),
-            None => self.inner.write.propose(command, deadline).await,
+            None => Ok(()),
         }
     }
 
-    /// The index, for lookups. Cheap. It changes as entries are applied; after the installation of a snapshot this returns
-    /// another one.
+    /// Returns a handle for lookups, which sees entries as they are applied. Cheap. Don't keep the handle, because the
+    /// installation of a snapshot replaces the index.
     pub fn view(&self) -> Arc<View> {
         self.published().view.load_full()
     }
@@ -299,7 +305,8 @@ impl Node {
         self.inner.context.is_leader()
     }
 
-    /// The digest of the state at a log index, if this node still remembers it; `None` for the latest.
+    /// Returns a log index and the digest of the state at that index. Without `index`, returns the latest digest.
+    /// Returns `None` if this node doesn't know the digest.
     pub fn digest(&self, index: Option<u64>) -> Option<(u64, u128)> {
         match index {
             Some(index) => self.published().digest_at(index).map(|digest| (index, digest)),
@@ -307,7 +314,8 @@ impl Node {
         }
     }
 
-    /// Waits for a fatal error and returns it. The process must then end, or call [`Node::give_up_disk_if_failed`].
+    /// Waits for a fatal error, and returns its message. The process must then end, or call
+    /// [`Node::give_up_disk_if_failed`].
     pub async fn failed(&self) -> String {
         let mut fatal_error = self.inner.context.fatal_error.subscribe();
         match fatal_error.wait_for(Option::is_some).await {

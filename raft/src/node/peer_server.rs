@@ -1,5 +1,5 @@
-//! The server side of the calls between nodes. A call that is meant for another cluster or another disk is rejected before
-//! anything else looks at it.
+//! The server side of the calls between nodes. A call between members has a header that names its cluster and its target
+//! disk. The call is *admitted* only if both match this node, and the feature levels are compatible.
 
 use crate::consensus::instance::Raft;
 use crate::consensus::no_space::no_space_status;
@@ -8,13 +8,14 @@ use crate::election::task::{VoteKind, answer_probe, answer_vote};
 use crate::entry_codec;
 use crate::node::apply_backlog::ApplyBacklog;
 use crate::node::{Inner, live_channel};
+use crate::runtime::micros;
 use crate::state::snapshot_codec;
 use crate::transport::channels::MAX_NODE_MESSAGE_BYTES;
 use crate::transport::limits::call_timeout;
 use crate::types::{TypeConfig, log_id_from_wire, log_id_to_wire, log_pos, vote_from_wire, vote_to_wire};
-use crate::write::error::{ProposeError, Rejected, SubmitError};
+use crate::write::error::{CommittedCommand, ProposeError, Rejected, SubmitError};
 use crate::write::submitter::CommandSubmitter;
-use futures::stream::{BoxStream, StreamExt};
+use futures::stream::{BoxStream, Stream, StreamExt};
 use futures::{FutureExt, stream};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
@@ -54,7 +55,9 @@ impl NodeService {
         // A node that waits to start Raft names its cluster too: the caller may have reached it by mistake.
         let identity = context.identity.get().map(|me| me.cluster_id);
         let own_cluster = identity.or_else(|| self.node.membership.bootstrap_state.state().cluster_id);
-        if let Some(own) = own_cluster.filter(|own| header.cluster_id.as_ref() != own.to_be_bytes()) {
+        if let Some(own) = own_cluster
+            && header.cluster_id.as_ref() != own.to_be_bytes()
+        {
             return Err(Status::failed_precondition(format!(
                 "cluster mismatch: the caller belongs to {}, this node ({}) to {own:032x}",
                 hex(&header.cluster_id),
@@ -96,12 +99,12 @@ impl NodeService {
         if !request.entries.is_empty() {
             self.check_disk_space()?;
         }
-        let entries = request
-            .entries
-            .into_iter()
-            .map(|e| entry_codec::decode_entry(LogPos { term: e.term, index: e.index }, e.body.as_ref().into()))
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let mut entries = Vec::with_capacity(request.entries.len());
+        for entry in request.entries {
+            let pos = LogPos { term: entry.term, index: entry.index };
+            let decoded = entry_codec::decode_entry(pos, entry.body.as_ref().into());
+            entries.push(decoded.map_err(|error| Status::invalid_argument(error.to_string()))?);
+        }
         let prev_log_id = log_id_from_wire(request.prev);
         let leader_commit = log_id_from_wire(request.commit);
         // A deposed leader may still send entries that were never committed.
@@ -120,14 +123,14 @@ impl NodeService {
         let max_bytes = context.config.limits.log_backlog_bytes();
         let required_index = stream.lock().backlog.required_index(applied_index, max_bytes);
         if required_index > applied_index {
-            // Entries that Raft has rejected are never applied.
+            // The wait needs a limit, because entries that Raft has rejected are never applied.
             let until = Instant::now() + call_timeout(&context.config.timing);
             self.node.write.dispatcher.applied(required_index, until).await;
         }
     }
 
-    /// Stops this node if a leader has another entry than this node applied at the same index: one of the two logs isn't the
-    /// cluster's.
+    /// Fails this node if the leader's entry `theirs` has the index of the last applied entry, but another term. The
+    /// two logs then have different histories.
     fn fail_if_diverged(&self, theirs: Option<LogPos>) {
         let context = &self.node.context;
         let applied = context.state.published.summary().applied;
@@ -136,8 +139,8 @@ impl NodeService {
             && theirs.term != applied.term
         {
             context.fail(format!(
-                "the leader has log entry {} of term {}, but this node applied one of term {}: its data directory is not a copy of \
-                 this cluster's log. {}",
+                "the leader has log entry {} of term {}, but this node applied one of term {}: its data directory \
+                 is not a copy of this cluster's log. {}",
                 applied.index,
                 theirs.term,
                 applied.term,
@@ -238,8 +241,8 @@ impl Node for NodeService {
         let cluster_id = self.node.context.identity.get().map_or(0, |me| me.cluster_id);
         let file = snapshot_codec::receive(store, cluster_id, &head.manifest, chunks)
             .await
-            .map_err(|e| Status::aborted(format!("the snapshot was rejected: {e}")))?;
-        let meta = file.meta().map_err(|e| Status::aborted(e.to_string()))?;
+            .map_err(|error| Status::aborted(format!("the snapshot was rejected: {error}")))?;
+        let meta = file.meta().map_err(|error| Status::aborted(error.to_string()))?;
         let snapshot = openraft::Snapshot { meta, snapshot: file };
         let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_ended)?;
         self.node.context.record_leader_contact(None);
@@ -306,45 +309,12 @@ impl Node for NodeService {
     async fn forward(&self, request: Request<wire::ForwardRequest>) -> Result<Response<wire::ForwardResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.header.as_ref())?;
-        use wire::forward_response::Outcome;
-        let mut response = wire::ForwardResponse::default();
         let bytes = request.command.len();
-        let outcome = match entry_codec::decode_forward(&request.command) {
+        let result = match entry_codec::decode_forward(&request.command) {
             Ok(command) => self.node.write.dispatcher.propose_as_leader(command, bytes).await,
             Err(error) => Err(Rejected::Codec(error).into()),
         };
-        let outcome = match outcome {
-            Ok(done) => {
-                response.index = done.index;
-                response.removed = done.reply.removed;
-                response.wants_sweep = done.reply.wants_sweep;
-                response.commit_us = u64::try_from(done.times.commit.as_micros()).unwrap_or(u64::MAX);
-                response.apply_us = u64::try_from(done.times.apply.as_micros()).unwrap_or(u64::MAX);
-                Outcome::Committed
-            }
-            Err(ProposeError::NotLeader(leader)) => {
-                response.leader = leader;
-                Outcome::NotLeader
-            }
-            Err(ProposeError::Submit(SubmitError::QueueFull(reason))) => {
-                response.reason = reason.to_string();
-                Outcome::QueueFull
-            }
-            Err(ProposeError::Submit(SubmitError::Unavailable(reason))) => {
-                response.reason = reason.to_string();
-                Outcome::Unavailable
-            }
-            Err(ProposeError::Submit(SubmitError::NoDiskSpace(reason))) => {
-                response.reason = reason.to_string();
-                Outcome::NoDiskSpace
-            }
-            Err(ProposeError::Submit(SubmitError::Rejected(reason))) => {
-                response.reason = reason.to_string();
-                Outcome::Refused
-            }
-        };
-        response.set_outcome(outcome);
-        Ok(Response::new(response))
+        Ok(Response::new(forward_response(result)))
     }
 }
 
@@ -365,10 +335,32 @@ fn serve_append_stream(
     requests: Streaming<wire::AppendEntriesRequest>,
 ) -> BoxStream<'static, Result<wire::AppendEntriesResponse, Status>> {
     let state = Arc::new(Mutex::new(AppendStream::default()));
-    let (for_requests, at_end) = (state.clone(), state.clone());
+    let final_state = state.clone();
     let context = service.node.context.clone();
     let stopped = context.stopped.clone().cancelled_owned();
-    let input = stream::unfold((service, requests, for_requests), |(service, mut requests, state)| async move {
+    let input = admitted_requests(service, requests, state.clone());
+    let responses = raft.stream_append(input).map(move |result| {
+        let result = result.map_err(raft_ended)?;
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
+            context.record_leader_contact(state.lock().commit);
+        }
+        Ok(append_response(result))
+    });
+    let rejection = async move { final_state.lock().rejection.take() }.into_stream();
+    let responses = responses.chain(rejection.filter_map(|rejection| async { rejection.map(Err) }));
+    // openraft notices that it was stopped only with the next request, which may take a minute. The open connection would keep
+    // the node port from closing.
+    responses.take_until(stopped).boxed()
+}
+
+/// Reads requests no faster than their entries are applied. Ends at the first request that isn't admitted, and leaves
+/// the rejection in `state`.
+fn admitted_requests(
+    service: NodeService,
+    requests: Streaming<wire::AppendEntriesRequest>,
+    state: Arc<Mutex<AppendStream>>,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
+    stream::unfold((service, requests, state), |(service, mut requests, state)| async move {
         service.wait_for_apply(&state).await;
         let request = match requests.message().await {
             Ok(request) => request?,
@@ -389,19 +381,7 @@ fn serve_append_stream(
                 None
             }
         }
-    });
-    let responses = raft.stream_append(input).map(move |result| {
-        let result = result.map_err(raft_ended)?;
-        if !matches!(result, Err(AppendError::HigherVote(_))) {
-            context.record_leader_contact(state.lock().commit);
-        }
-        Ok(append_response(result))
-    });
-    let rejection = async move { at_end.lock().rejection.take() }.into_stream();
-    let responses = responses.chain(rejection.filter_map(|rejection| async { rejection.map(Err) }));
-    // openraft notices that it was stopped only with the next request, which may take a minute. The open connection would keep
-    // the node port from closing.
-    responses.take_until(stopped).boxed()
+    })
 }
 
 fn append_response(result: AppendResult<TypeConfig>) -> wire::AppendEntriesResponse {
@@ -410,12 +390,50 @@ fn append_response(result: AppendResult<TypeConfig>) -> wire::AppendEntriesRespo
     let outcome = match result {
         Ok(matched) => {
             response.matched = matched.as_ref().map(log_id_to_wire);
+            // Every success is sent in this form, which names the last matching entry.
             Outcome::Partial
         }
         Err(AppendError::Conflict { .. }) => Outcome::Conflict,
         Err(AppendError::HigherVote(vote)) => {
             response.vote = Some(vote_to_wire(&vote));
             Outcome::HigherVote
+        }
+    };
+    response.set_outcome(outcome);
+    response
+}
+
+fn forward_response(result: Result<CommittedCommand, ProposeError>) -> wire::ForwardResponse {
+    use wire::forward_response::Outcome;
+    let mut response = wire::ForwardResponse::default();
+    let outcome = match result {
+        Ok(done) => {
+            response.index = done.index;
+            response.removed = done.reply.removed;
+            response.wants_sweep = done.reply.wants_sweep;
+            response.commit_us = micros(done.times.commit);
+            response.apply_us = micros(done.times.apply);
+            Outcome::Committed
+        }
+        Err(ProposeError::NotLeader(leader)) => {
+            response.leader = leader;
+            Outcome::NotLeader
+        }
+        Err(ProposeError::Submit(SubmitError::QueueFull(reason))) => {
+            response.reason = reason.to_string();
+            Outcome::QueueFull
+        }
+        Err(ProposeError::Submit(SubmitError::Unavailable(reason))) => {
+            response.reason = reason.to_string();
+            Outcome::Unavailable
+        }
+        Err(ProposeError::Submit(SubmitError::NoDiskSpace(reason))) => {
+            response.reason = reason.to_string();
+            Outcome::NoDiskSpace
+        }
+        Err(ProposeError::Submit(SubmitError::Rejected(reason))) => {
+            response.reason = reason.to_string();
+            Outcome::Refused
         }
     };
     response.set_outcome(outcome);

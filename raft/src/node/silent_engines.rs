@@ -1,15 +1,16 @@
-//! Finds registered engines that have been silent for too long. Only the leader decides this, and it counts only time in which
-//! engines could report: an outage of the cluster makes no engine silent.
+//! Finds registered engines that haven't reported for `--replica-timeout`. Only the leader decides this. It counts only
+//! the time in which engines could report, so an outage of the cluster doesn't make an engine silent.
 
 use crate::context::Context;
 use crate::membership::raft_metrics::is_newly_elected;
+use crate::runtime::micros;
 use openraft::Instant as _;
 use prefixd_index::View;
 use prefixd_index::engine::{EngineStatus, SilentEngine};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Checks during --replica-timeout. An engine that would exceed it before the next but one counts as silent, so that it is hidden in time.
+/// Number of checks within one timeout.
 const CHECKS_PER_TIMEOUT: u32 = 20;
 
 /// Remembers since when engines could report to this leader.
@@ -25,32 +26,46 @@ impl SilenceDetector {
 
     /// Engines that are silent now. Call it regularly, whether this node leads or not.
     pub(crate) fn check(&mut self, context: &Context) -> Vec<SilentEngine> {
-        let (now, timing) = (Instant::now(), &context.config.timing);
-        let can_write = context.is_leader()
-            && !context.disk_space.is_low()
-            && context.metrics().is_some_and(|metrics| {
-                let has_quorum = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() <= timing.election_max);
-                let is_alone = metrics.membership_config.membership().voter_ids().count() == 1;
-                !is_newly_elected(&metrics) && (has_quorum || is_alone)
-            });
-        if !can_write {
+        let now = Instant::now();
+        if !accepts_reports(context) {
             self.writable_since = now;
         }
-        // Entries of active engines don't expire, so even without a timeout an engine isn't active for ever.
-        let ttl = || Duration::from_micros(context.state.published.summary().meta.default_ttl_us);
-        let timeout = Some(timing.replica_timeout).filter(|timeout| !timeout.is_zero()).unwrap_or_else(ttl);
+        let timeout = silence_timeout(context);
         if now < self.next_check || now - self.writable_since < timeout {
             return Vec::new();
         }
         let interval = timeout / CHECKS_PER_TIMEOUT;
         self.next_check = now + interval;
         let published = &context.state.published;
+        // Include the engines that would time out within two intervals, so that they are hidden before the timeout.
         find_silent(&published.view.load(), published.now_us(), timeout - interval * 2)
     }
 }
 
+/// True if this node leads and can commit reports.
+fn accepts_reports(context: &Context) -> bool {
+    if !context.is_leader() || context.disk_space.is_low() {
+        return false;
+    }
+    let Some(metrics) = context.metrics() else { return false };
+    let has_quorum = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() <= context.config.timing.election_max);
+    let is_only_voter = metrics.membership_config.membership().voter_ids().count() == 1;
+    !is_newly_elected(&metrics) && (has_quorum || is_only_voter)
+}
+
+/// Returns `--replica-timeout`, or the default TTL if the flag is 0. Some timeout is needed, because the entries of an
+/// active engine never expire.
+fn silence_timeout(context: &Context) -> Duration {
+    let timeout = context.config.timing.replica_timeout;
+    if timeout.is_zero() {
+        Duration::from_micros(context.state.published.summary().meta.default_ttl_us)
+    } else {
+        timeout
+    }
+}
+
 fn find_silent(view: &View, now_us: u64, timeout: Duration) -> Vec<SilentEngine> {
-    let since_us = now_us.saturating_sub(u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX));
+    let since_us = now_us.saturating_sub(micros(timeout));
     let engines = view
         .engines()
         .into_iter()

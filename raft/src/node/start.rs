@@ -34,6 +34,11 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of connections on the node port, for peers and operators.
 const MAX_CONNECTIONS: usize = 256;
+/// HTTP/2 flow control window of a stream.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// HTTP/2 flow control window of a connection.
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// Interval of the HTTP/2 pings that the node port sends.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Error of a node's start.
@@ -73,8 +78,9 @@ impl Node {
         let hash_seed = rand::random();
         let callbacks = LogCallbacks::new();
         let opened = open(&config, &callbacks, hash_seed).await?;
-        let bound = listener.local_addr().map_err(StartError::Port)?;
-        let node = Node { inner: Arc::new(assemble(config, opened, bound.to_string(), hash_seed, callbacks)?) };
+        let bound_addr = listener.local_addr().map_err(StartError::Port)?;
+        let inner = assemble(config, opened, bound_addr.to_string(), hash_seed, callbacks)?;
+        let node = Node { inner: Arc::new(inner) };
         space_monitor::update(&node.inner.storage).await;
         if let Err(error) = serve(&node, listener) {
             // Ends the tasks of the write path.
@@ -107,25 +113,33 @@ fn check_peers(config: &NodeConfig) -> Result<(), StartError> {
     Ok(())
 }
 
+/// Creates the components of a node, and starts the apply thread and the write path.
 fn assemble(
     config: NodeConfig,
     opened: OpenedDisk,
-    bound: String,
+    bound_addr: String,
     hash_seed: u64,
     log_callbacks: LogCallbacks,
 ) -> Result<Inner, StartError> {
     let OpenedDisk { identity, bootstrap_state, log, snapshots, loaded } = opened;
-    let (disk_space, fatal_error) = (log_callbacks.disk_space.clone(), log_callbacks.fatal_error.clone());
-    let (log, log_open) = (log_or_placeholder(log, &disk_space), CancellationToken::new());
+    let disk_space = log_callbacks.disk_space.clone();
+    let fatal_error = log_callbacks.fatal_error.clone();
+    let log = log_or_placeholder(log, &disk_space);
+    // The token is a latch: cancelling it signals that the log is open.
+    let log_open = CancellationToken::new();
     if !disk_space.is_reopening() && !disk_space.has_failed() {
         log_open.cancel();
     }
     let on_end = fatal_error.clone();
     let state = ApplyHandle::start(loaded.state, &config.limits, move |why| {
-        on_end.send_if_modified(|error| error.is_none().then(|| *error = Some(why)).is_some());
+        on_end.send_if_modified(|error| {
+            let is_first = error.is_none();
+            error.get_or_insert(why);
+            is_first
+        });
     });
     let state = state.map_err(StartError::IndexThread)?;
-    let advertise_addr = config.advertise_addr.clone().unwrap_or(bound);
+    let advertise_addr = config.advertise_addr.clone().unwrap_or(bound_addr);
     let context = Arc::new(Context::new(ContextParts { config, advertise_addr, state, disk_space, fatal_error }));
     load_disk_history(&context, bootstrap_state.state().cluster_id);
     let membership = Arc::new(MembershipState::new(context.clone(), bootstrap_state));
@@ -167,7 +181,8 @@ fn assemble(
     })
 }
 
-/// Loads what this node knew of its peers' disks. Without it, only copies that are put back while nodes run are recognized.
+/// Loads the stored history of the peers' disks. It detects an outdated copy that was restored while all nodes were
+/// stopped.
 fn load_disk_history(context: &Context, cluster_id: Option<u128>) {
     if context.disk_space.has_failed() {
         return;
@@ -194,8 +209,8 @@ fn serve(node: &Node, listener: TcpListener) -> Result<(), StartError> {
     let server = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(16 << 20)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .add_service(peer_server::server(node.inner.clone()))
         .add_service(admin_server::server(node.clone()));
     tokio::spawn(async move {

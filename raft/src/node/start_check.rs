@@ -32,11 +32,8 @@ pub(crate) enum StartCheckError {
     Rejected(#[from] DiskRejected),
 }
 
-/// Returns once this node may start Raft with its data directory. Peers that don't answer have no say, so that a whole cluster can
-/// start again. Waits while most peers form another cluster.
-///
-/// # Errors
-/// A peer remembers a later state of the data directory, or another process uses a copy of it.
+/// Returns once this node may start Raft with its data directory. Peers that don't answer are ignored, so that a whole
+/// cluster can restart. Waits while most peers form another cluster.
 pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_id: u64) -> Result<(), StartCheckError> {
     let context = &inner.context;
     let addrs = member_addrs(inner).await.map_err(StartCheckError::ReadLog)?;
@@ -46,7 +43,8 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
         }
         Err(StartCheckError::CopyInUse { name: name.to_owned(), data_dir: context.config.data_dir.clone() })
     };
-    // Once peers have seen this disk, they reject other copies of it. So first look for a process that already runs with one.
+    // Once the peers have seen this start, they reject every other copy of the disk. First check this member's own
+    // address, so that a copy can't displace a running node.
     if let Some(own) = addrs.get(&context.config.node_name)
         && let Ok(status) = context.peer_statuses.ask(own).await
     {
@@ -54,7 +52,7 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
     }
     let disk = DiskState { is_starting: true, ..inner.storage.disk_state(node_id) };
     context.peer_statuses.present_disk(cluster_id, disk);
-    let mut reported = None;
+    let mut logged_reason = None;
     loop {
         let mut answers = context.peer_statuses.ask_all(addrs.clone());
         while let Some((name, answer)) = answers.next().await {
@@ -69,10 +67,10 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
             context.peer_statuses.present_disk(cluster_id, inner.storage.disk_state(node_id));
             return Ok(());
         };
-        if reported.as_ref() != Some(&reason) {
+        if logged_reason.as_ref() != Some(&reason) {
             tracing::error!("{reason}");
             context.waiting.send_replace(Some(reason.clone()));
-            reported = Some(reason);
+            logged_reason = Some(reason);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -81,7 +79,8 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
 /// Addresses of the listed peers and of the members on disk, by name. This node is one of them.
 async fn member_addrs(inner: &Inner) -> io::Result<BTreeMap<String, String>> {
     let context = &inner.context;
-    let (log, summary) = (inner.storage.log.store(), context.state.published.summary());
+    let log = inner.storage.log.store();
+    let summary = context.state.published.summary();
     let first = summary.applied.map_or(0, |pos| pos.index + 1);
     let members = blocking(move || last_membership(&log, first, summary.membership)).await?;
     let members = members_to_wire(&members).into_iter().map(|member| {

@@ -97,15 +97,17 @@ impl Inner {
 
     /// Stops the node within about `timeout`.
     async fn stop(&self, timeout: Duration) {
-        let (started, phases) = (Instant::now(), Phases::within(timeout));
+        let started = Instant::now();
+        let phases = Phases::within(timeout);
         let context = &self.context;
         context.stopping.cancel();
+        // Waits for the calls of `Node::submit_early` in progress. Later calls see that the node is stopping.
         drop(self.write.acknowledging_early.write());
         let Some((me, raft)) = context.raft() else {
             context.stopped.cancel();
             return;
         };
-        // If all nodes are stopped at once, the quorum lasts only for a moment.
+        // Flush the acknowledged writes first: if all nodes are stopped at once, the quorum lasts only for a moment.
         let queues = self.write.queues();
         let last_write = queues.early_acks().last();
         _ = tokio::time::timeout(context.config.timing.heartbeat, queues.flush(last_write)).await;
@@ -116,7 +118,7 @@ impl Inner {
         if timeout_at(started + phases.writes_drained, self.drain_writes()).await != Ok(true) {
             tracing::warn!("some pending writes are not known to be committed");
         }
-        // No caller will repeat an acknowledged write, so it also waits for an election.
+        // No caller will repeat an acknowledged write, so these writes wait even while there is no leader.
         if timeout_at(started + phases.writes_drained, queues.flush(last_write)).await.is_err() {
             tracing::warn!("gave up acknowledged writes; their entries may be stale or missing");
         }
@@ -126,7 +128,7 @@ impl Inner {
             Err(_) => tracing::warn!("Raft did not stop in time: closing its log anyway"),
         }
         context.stopped.cancel();
-        let store = self.storage.log.store().clone();
+        let store = self.storage.log.store();
         match tokio::task::spawn_blocking(move || store.close()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "the log was not closed cleanly"),

@@ -45,7 +45,7 @@ impl Voter for Inner {
     }
 
     async fn probe(&self, id: u64) -> ProbeResult {
-        let Some((addr, mut client, request)) = self.prepare_probe(id) else { return ProbeResult::Failed };
+        let Some(Probe { addr, mut client, request }) = self.prepare_probe(id) else { return ProbeResult::Failed };
         let limit = call_timeout(&self.context.config.timing);
         let asked_at = Instant::now();
         let result = match tokio::time::timeout(limit, client.probe(request)).await {
@@ -71,12 +71,21 @@ impl Voter for Inner {
     }
 }
 
+/// A probe that is ready to be sent.
+struct Probe {
+    addr: String,
+    client: NodeClient<Channel>,
+    request: wire::ProbeRequest,
+}
+
 impl Inner {
-    /// Probes use the connection of forwarded writes, so they fail when those do.
-    fn prepare_probe(&self, id: u64) -> Option<(String, NodeClient<Channel>, wire::ProbeRequest)> {
+    /// Returns `None` if Raft isn't running, or the member has no valid address. Probes share the connection of
+    /// forwarded writes, so they detect the failures that would affect writes.
+    fn prepare_probe(&self, id: u64) -> Option<Probe> {
         let (me, raft) = self.context.raft()?;
         let addr = self.context.addr_of(&raft.metrics().borrow_watched(), id)?;
         let client = self.context.dialer.node_client(&addr, Purpose::Requests).ok()?;
-        Some((addr, client, wire::ProbeRequest { header: Some(me.header(id)) }))
+        let request = wire::ProbeRequest { header: Some(me.header(id)) };
+        Some(Probe { addr, client, request })
     }
 }

@@ -16,7 +16,7 @@ pub struct Peer {
     pub addr: String,
 }
 
-/// Start of a node with an empty data directory.
+/// What a node does when it starts with an empty data directory.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapMode {
     /// Creates a cluster of one node.
@@ -75,18 +75,18 @@ impl Default for Timing {
 /// Limits of queues, batches, snapshots and the log.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Memory of the node in bytes, from which the sizes of its caches follow.
+    /// Memory of the node in bytes. The sizes of its caches and backlogs are derived from it.
     pub memory_bytes: usize,
     /// Target size of a log entry in bytes. A single larger delta still gets an entry of its own.
     pub entry_bytes: usize,
     /// Maximum bytes of deltas that wait on this node; above it, submissions get [`crate::SubmitError::QueueFull`].
     pub queue_bytes: usize,
-    /// Log entries after the last snapshot that trigger the next one, even if they are few bytes.
+    /// If set, a snapshot is also taken after this many log entries, however small they are.
     pub snapshot_log_entries: Option<u64>,
-    /// Log entries kept before the last snapshot, for peers that were away for a short time.
+    /// Number of log entries that are kept before the last snapshot, so that a peer can catch up after a short absence.
     pub keep_log_entries: u64,
-    /// Maximum number of pre-images that a snapshot in progress may hold before it is aborted and retried,
-    /// unless half of all entries are more.
+    /// A snapshot in progress keeps a *pre-image*, the old value, of each entry that changes. It is aborted and retried
+    /// when the pre-images exceed both this number and half of all entries.
     pub snapshot_preimage_entries: usize,
     /// Free bytes of the disk below which this node rejects writes. `None`: space for one snapshot and two log records
     /// (docs/index/storage.md). 0: no reserve.
@@ -99,12 +99,13 @@ impl Limits {
         (self.memory_bytes / 64).min(32 << 20)
     }
 
-    /// Bytes of log entries that may wait for the disk. As many may wait on a follower until they are applied.
+    /// Maximum bytes of log entries that wait to be written. The same limit applies to the entries that wait to be
+    /// applied on a follower.
     pub(crate) fn log_backlog_bytes(&self) -> usize {
         (self.memory_bytes / 32).min(128 << 20)
     }
 
-    /// Memory of the changes that are kept for streams of events.
+    /// Maximum bytes of the recent changes that are kept for watchers.
     pub(crate) fn change_history_bytes(&self) -> usize {
         self.memory_bytes / 16
     }
@@ -140,15 +141,15 @@ pub struct NodeConfig {
     pub peers: Vec<Peer>,
     /// The nodes that should be members; empty if operators change the members by hand.
     pub members: Vec<Peer>,
-    /// Start with an empty data directory.
+    /// What the node does if its data directory is empty.
     pub bootstrap: BootstrapMode,
     /// host:port that peers use for this node. `None`: the bound address.
     pub advertise_addr: Option<String>,
     /// Cluster parameters that this node proposes when it leads.
     pub meta: ClusterMeta,
-    /// Timing.
+    /// Intervals and timeouts.
     pub timing: Timing,
-    /// Limits.
+    /// Limits of memory and disk use.
     pub limits: Limits,
     /// When small reports are acknowledged.
     pub default_ack: DefaultAck,

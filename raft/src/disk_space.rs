@@ -1,7 +1,7 @@
 //! Tracks the [condition](DiskCondition) of a node's disk, from what other modules measure. Does no IO.
 //!
-//! The disk is *low* when its free space is below the *reserve*. The node then neither accepts nor proposes log entries,
-//! but still answers lookups. If the disk fills up nevertheless, the log fails and must be reopened.
+//! The disk is *low* when its free space is below the *reserve*. The node then neither accepts nor proposes log
+//! entries, but still answers lookups. If the disk fills up nevertheless, the log fails and must be reopened.
 
 use crate::node_status::DiskCondition;
 use prefixd_storage::RejoinHelp;

@@ -14,6 +14,7 @@
 //! - `consensus`: the implementations of openraft's traits
 //! - `state`: the thread that owns the index, snapshots, and cluster time
 //! - `transport`: channels to peers
+//! - `entry_codec`: the encoding of log entries
 
 mod config;
 mod consensus;

@@ -1,6 +1,6 @@
 //! Member of a cluster.
 
-/// A disk, by its id, under the name of a node.
+/// A member of a cluster. It is identified by its disk, so a node that loses its disk returns as a new member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Id of the disk; never 0.
@@ -18,8 +18,8 @@ pub fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Chooses the next leader among nodes, given as their ids and the ends of their logs: the node with the longest log, and
-/// among equals, with the highest id.
+/// Chooses the next leader from pairs of a node id and the end of its log. The longest log wins, and then the highest
+/// id.
 pub(crate) fn choose_successor<End: Ord>(nodes: impl IntoIterator<Item = (u64, End)>) -> Option<u64> {
     let (_, id) = nodes.into_iter().map(|(id, end)| (end, id)).max()?;
     Some(id)

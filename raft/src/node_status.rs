@@ -83,10 +83,9 @@ pub struct NodeStatus {
     pub leader: Option<u64>,
     /// Leader changes since the start.
     pub leader_changes: u64,
-    /// All members, without what only they know of themselves.
+    /// All members as Raft sees them. The fields that only a member itself knows are not set.
     pub members: Vec<MemberStatus>,
-    /// Voters that can be lost before writes stop: those heard of within the longest election timeout, minus a quorum.
-    /// Known only on the leader.
+    /// Number of further voters that can fail before writes stop; negative without a quorum. Known only on the leader.
     pub quorum_margin: Option<i64>,
     /// Last index in the log.
     pub last_log_index: u64,
@@ -106,9 +105,9 @@ pub struct NodeStatus {
     pub process_stalls: u64,
     /// Size of the newest snapshot in bytes.
     pub snapshot_bytes: u64,
-    /// Size of the log after it, as a share of the size at which the next one is taken.
+    /// Growth of the log since the newest snapshot. The next snapshot is due at 1.0.
     pub log_growth: f64,
-    /// Number of entries like the current ones that fit into the index; 0 for no limit.
+    /// Estimated capacity of the index in entries of the current average size; 0 for no limit.
     pub max_entries: u64,
     /// Age of the newest snapshot in seconds; `None` for no snapshot.
     pub snapshot_age_seconds: Option<u64>,
@@ -148,7 +147,7 @@ pub struct NodeStatus {
     pub duplicate_batches: u64,
     /// Updates that were ignored because their tenant has too many replicas.
     pub refused_updates: u64,
-    /// Reports of registered engines that were skipped, because a later one or a new registration was applied before.
+    /// Reports of registered engines that were skipped, because a later report or registration was already applied.
     pub stale_reports: u64,
 }
 
@@ -190,7 +189,7 @@ pub struct NodeFigures {
     pub proposal: Histogram,
     /// Submissions of removals that were acknowledged before their commit.
     pub early_acks: u64,
-    /// Blocks whose removal this node has acknowledged early, and has then given up.
+    /// Blocks whose removal this node acknowledged early, but then failed to commit.
     pub lost_blocks: u64,
     /// Entries that were evicted or expired while this node led.
     pub evictions: EvictionCounts,

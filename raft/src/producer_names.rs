@@ -26,7 +26,7 @@ pub fn list<T>(items: &[T], describe_item: impl Fn(&T) -> String) -> String {
     list_first(items, items.len(), describe_item)
 }
 
-/// Like [`list`], given only the first of `count` items.
+/// Like [`list`], for a list of `count` items of which `items` contains only the beginning.
 pub(crate) fn list_first<T>(items: &[T], count: usize, describe_item: impl Fn(&T) -> String) -> String {
     let mut parts: Vec<String> = items.iter().take(MAX_LISTED).map(describe_item).collect();
     if count > MAX_LISTED {

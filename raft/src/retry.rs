@@ -21,7 +21,7 @@ impl Backoff {
         self.next = self.first;
     }
 
-    /// The next pause: between half of the current step and all of it, by a random number between 0 and 1.
+    /// Returns the next pause. `random`, from 0 to 1, selects between 50% and 100% of the current step.
     pub(crate) fn pause(&mut self, random: f64) -> Duration {
         let step = self.next;
         self.next = (step * 2).min(self.max);

@@ -1,5 +1,5 @@
-//! The environment of a node: clocks, timers, tasks, random numbers and memory use. Code that also runs in the simulation
-//! must access it through [`Runtime`].
+//! The environment of a node: clocks, timers, tasks, random numbers and memory use. Code that also runs in the
+//! simulation must access it through [`Runtime`].
 
 use std::future::Future;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,6 +1,6 @@
 //! openraft's type configuration, and conversions between its types and those of the disk and the network.
 //!
-//! No type of openraft is ever serialised, because they change between its releases.
+//! No type of openraft is ever serialized, because they change between its releases.
 
 use crate::member::Member;
 use openraft::vote::RaftLeaderId;
@@ -118,10 +118,7 @@ pub(crate) fn log_pos(id: &LogId) -> LogPos {
 
 pub(crate) fn raft_vote(vote: Vote) -> Option<RaftVote> {
     let node = vote.voted_for?;
-    Some(match vote.committed {
-        true => RaftVote::new_committed(vote.term, node),
-        false => RaftVote::new(vote.term, node),
-    })
+    if vote.committed { Some(RaftVote::new_committed(vote.term, node)) } else { Some(RaftVote::new(vote.term, node)) }
 }
 
 pub(crate) fn stored_vote(vote: &RaftVote) -> Vote {
@@ -146,7 +143,7 @@ pub(crate) fn log_id_from_wire(pos: Option<wire::LogPos>) -> Option<LogId> {
     pos.map(|pos| LogId::new_term_index(pos.term, pos.index))
 }
 
-/// All members, learners included, by name.
+/// All members, learners included, sorted by name.
 pub(crate) fn members_to_wire(membership: &Membership) -> Vec<wire::Member> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let mut members: Vec<wire::Member> = membership
@@ -162,7 +159,7 @@ pub(crate) fn members_to_wire(membership: &Membership) -> Vec<wire::Member> {
     members
 }
 
-/// All members of the effective membership, learners included, by name.
+/// All members of the effective membership, learners included, sorted by name.
 pub(crate) fn current_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<Member> {
     let members = members_to_wire(metrics.membership_config.membership());
     members.into_iter().map(member_from_wire).collect()

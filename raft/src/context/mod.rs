@@ -1,5 +1,5 @@
-//! State that the components of a node share: its configuration, the running Raft instance, the connections to peers, the
-//! applied state, and the signals with which a node stops.
+//! State that the components of a node share: its configuration, the running Raft instance, the connections to peers,
+//! the applied state, and the signals with which a node stops.
 
 mod progress;
 pub(crate) mod staleness;
@@ -32,6 +32,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+/// The last known leader before the first election. No node has this id.
+const NO_LEADER: u64 = 0;
+
 /// State that the components of a node share.
 pub(crate) struct Context {
     pub(crate) config: NodeConfig,
@@ -43,6 +46,7 @@ pub(crate) struct Context {
     pub(crate) disk_history: Arc<DiskHistory>,
     /// Random id of this start.
     pub(crate) start_id: u64,
+    /// Handle to the thread that applies the log to the index.
     pub(crate) state: ApplyHandle,
     pub(crate) raft: RaftInstance,
     pub(crate) election: ElectionState,
@@ -63,13 +67,13 @@ pub(crate) struct Context {
     answered_at: Mutex<BTreeMap<u64, Instant>>,
     /// Latency of the log at the last [`Context::update_progress`].
     disk_latency: Mutex<DiskLatency>,
-    /// Id of the last known leader; 0 before the first.
+    /// Id of the last known leader.
     last_known_leader: AtomicU64,
     /// Cancelled when the node begins to stop.
     pub(crate) stopping: CancellationToken,
     /// Cancelled when Raft has stopped; the node port then closes.
     pub(crate) stopped: CancellationToken,
-    /// Why the process must end, if it must.
+    /// The message of the first fatal error. See [`crate::Node::failed`].
     pub(crate) fatal_error: watch::Sender<Option<String>>,
     /// True if a peer rejected the data directory, because it is older than what the disk has acknowledged.
     disk_rejected: AtomicBool,
@@ -93,7 +97,7 @@ pub(crate) struct DiskRejected {
     data_dir: PathBuf,
 }
 
-/// Parts of a [`Context`] that are made before it.
+/// The arguments of [`Context::new`].
 pub(crate) struct ContextParts {
     pub(crate) config: NodeConfig,
     pub(crate) advertise_addr: String,
@@ -127,7 +131,7 @@ impl Context {
             freshest_peer: Mutex::default(),
             answered_at: Mutex::default(),
             disk_latency: Mutex::default(),
-            last_known_leader: AtomicU64::default(),
+            last_known_leader: AtomicU64::new(NO_LEADER),
             stopping: CancellationToken::new(),
             stopped: CancellationToken::new(),
             fatal_error,
@@ -150,6 +154,7 @@ impl Context {
         format!("this node belongs to no cluster yet: {}", self.unready_reason().unwrap_or_default())
     }
 
+    /// A copy of openraft's metrics, while Raft is running.
     pub(crate) fn metrics(&self) -> Option<RaftMetrics<TypeConfig>> {
         self.raft().map(|(_, raft)| raft.metrics().borrow_watched().clone())
     }
@@ -163,6 +168,7 @@ impl Context {
         self.raft().is_some_and(|(_, raft)| raft.metrics().borrow_watched().state == ServerState::Leader)
     }
 
+    /// The current term, or 0 while Raft is not running.
     pub(crate) fn term(&self) -> u64 {
         self.raft().map_or(0, |(_, raft)| raft.metrics().borrow_watched().current_term)
     }
@@ -225,11 +231,10 @@ impl Context {
         let metrics = metrics.borrow_watched();
         if metrics.state == ServerState::Leader {
             let is_only_voter = metrics.membership_config.membership().voter_ids().count() == 1;
-            return match metrics.last_quorum_acked {
-                _ if is_only_voter => Duration::ZERO,
-                Some(at) => at.elapsed(),
-                None => since_start,
-            };
+            if is_only_voter {
+                return Duration::ZERO;
+            }
+            return metrics.last_quorum_acked.map_or(since_start, |at| at.elapsed());
         }
         self.leader_contact().at.map_or(since_start, |at| at.elapsed())
     }
@@ -248,7 +253,8 @@ impl Context {
 
     /// Id of the last known leader.
     pub(crate) fn last_known_leader(&self) -> Option<u64> {
-        Some(self.last_known_leader.load(Ordering::Relaxed)).filter(|id| *id != 0)
+        let id = self.last_known_leader.load(Ordering::Relaxed);
+        (id != NO_LEADER).then_some(id)
     }
 
     /// Address of a member's node port.
@@ -257,7 +263,7 @@ impl Context {
         Some(self.dialer.addr(&node.name, &node.addr))
     }
 
-    /// True if the disk of a member was low on space when it was last asked, within two seconds.
+    /// True if a member's disk accepts no writes, according to its recent status.
     pub(crate) fn has_low_disk_space(&self, metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
         if id == metrics.id {
             return self.disk_space.problem().is_some();

@@ -1,4 +1,7 @@
-//! Exchanges commit points and [staleness](super::staleness) with the peers, in the answers to probes and status polls.
+//! Tracks which peers answer, and exchanges *progress* with them in the answers to probes and status polls.
+//!
+//! Progress consists of a node's latest [`CommitPoint`], its [staleness](super::staleness), and its disk latency. A
+//! node is *current* at a moment if it has applied everything that was committed by then.
 
 use crate::context::Context;
 use crate::context::staleness::{CommitPoint, UNKNOWN_STALE_MS};
@@ -35,7 +38,8 @@ impl Context {
         self.freshest_peer.lock().map_or(Duration::ZERO, |peer| peer.write_time)
     }
 
-    /// Time within which a reachable member answers. A leader calls its followers only to poll their status.
+    /// Longest expected time between two answers of a reachable member. A leader doesn't probe its followers, so it
+    /// receives answers only at the interval of the status polls.
     pub(crate) fn longest_answer_gap(&self) -> Duration {
         self.config.timing.election_max.max(POLL_INTERVAL * 2)
     }
@@ -60,7 +64,7 @@ impl Context {
         addrs.into_keys().collect()
     }
 
-    /// Records each peer as running that another peer reaches.
+    /// Records as running each peer that has recently answered another peer.
     pub(crate) fn record_running_peers(&self) {
         let addrs = self.peer_addrs();
         let samples: Vec<_> = addrs.values().filter_map(|addr| self.peer_statuses.recent(addr)).collect();
@@ -71,7 +75,7 @@ impl Context {
         }
     }
 
-    /// What this node tells its peers.
+    /// This node's progress, for its answers to peers.
     pub(crate) fn progress(&self) -> wire::Progress {
         let point = self.commit_point_as_leader().or_else(|| self.staleness.latest());
         let disk = *self.disk_latency.lock();
@@ -109,7 +113,7 @@ impl Context {
         let Some(me) = self.identity.get() else { return };
         for addr in self.peer_addrs().values() {
             let Some(sample) = self.peer_statuses.recent(addr) else { continue };
-            if sample.status.cluster_id.as_ref() != me.cluster_id.to_be_bytes() {
+            if !me.is_in_cluster(&sample.status.cluster_id) {
                 continue;
             }
             self.record_answer(sample.status.node_id, sample.at);
@@ -118,15 +122,15 @@ impl Context {
             }
         }
 
-        let own = self.commit_point_as_leader();
+        let own_point = self.commit_point_as_leader();
         let applied = self.state.published.applied_index();
-        if let Some(point) = own {
+        if let Some(point) = own_point {
             self.staleness.record(point);
         }
         self.staleness.advance(applied);
-        // The only voter acknowledges nothing that it hasn't applied.
+        // The only voter of a cluster applies each write before it acknowledges it, so no client can see it stale.
         let keeps_up = Duration::from_millis(self.stale_ms()) < self.config.timing.election_min;
-        if own.is_some() && keeps_up && self.other_voters().is_some_and(|others| others.is_empty()) {
+        if own_point.is_some() && keeps_up && self.other_voters().is_some_and(|others| others.is_empty()) {
             self.staleness.hold_at_zero();
         }
     }
@@ -148,7 +152,8 @@ impl Context {
     }
 }
 
-/// A leader of a release without commit points doesn't say when a quorum last answered it, and is taken to be current.
+/// Estimates the progress of a leader whose release doesn't send it, during a rolling upgrade. Such a leader is assumed
+/// to be current.
 fn progress_of_older_leader(status: &wire::PeerStatusResponse) -> Option<wire::Progress> {
     let is_leader = status.has_leader && status.leader == Some(status.node_id);
     is_leader.then(|| wire::Progress { commit_index: status.committed_index, ..wire::Progress::default() })

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// signed 32-bit integer.
 pub const UNKNOWN_STALE_MS: u64 = 2_147_483_647;
 
-/// Most commit points that wait for their index to be applied.
+/// Maximum number of commit points that wait for their index to be applied.
 const MAX_PENDING: usize = 1_024;
 /// Value of [`Staleness::current_at_us`] before the node was current.
 const NEVER: i64 = i64::MIN;
@@ -76,6 +76,7 @@ impl Staleness {
             return;
         }
         let pending = &mut points.pending;
+        // The new point supersedes those whose index is no lower. In a full queue, it replaces the newest point.
         while pending.back().is_some_and(|last| last.index >= point.index) || pending.len() >= MAX_PENDING {
             pending.pop_back();
         }

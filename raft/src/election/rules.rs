@@ -293,7 +293,8 @@ impl Rules {
 
     /// Returns why this node is leaderless, if it is.
     fn leaderless_reason(&self, own: &Observation) -> Option<&'static str> {
-        // A leader sends no heartbeats while it purges its log, and the supporters of a candidate must write their votes.
+        // A leader sends no heartbeats while it purges its log, and the supporters of a candidate must write their
+        // votes.
         let mut write_time = own.disk.usual;
         for Sample { answer, .. } in self.peers.values().filter_map(|peer| peer.sample) {
             if answer.is_leader || answer.successor == Some(own.id) {

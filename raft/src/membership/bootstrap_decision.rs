@@ -87,7 +87,7 @@ pub struct DiskState {
     pub node_id: u64,
     /// The cluster that the disk belongs to.
     pub cluster_id: Option<u128>,
-    /// The promise to create a cluster. Kept until Raft is initialised.
+    /// The promise to create a cluster. Kept until Raft is initialized.
     pub promise: Option<Promise>,
 }
 
@@ -99,7 +99,7 @@ pub type Answers = BTreeMap<String, Result<PeerAnswer, AskError>>;
 pub enum Action {
     /// The disk belongs to a cluster: start Raft.
     Start {
-        /// Initialise Raft with these members, unless that has been done.
+        /// Initialize Raft with these members, unless that has been done.
         initial_members: Option<Promise>,
     },
     /// Create a cluster of one node.
@@ -113,7 +113,7 @@ pub enum Action {
     /// Write the cluster id to the disk.
     Adopt {
         cluster_id: u128,
-        /// Initialise Raft with these members; `None` if other nodes do that.
+        /// Initialize Raft with these members; `None` if other nodes do that.
         initial_members: Option<Promise>,
         /// False if this disk is a learner and must ask to be promoted.
         voter: bool,

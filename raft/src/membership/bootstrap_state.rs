@@ -125,7 +125,7 @@ impl<D: Disk> BootstrapState<D> {
         self.compare_and_change(seen, next, |disk| disk.adopt(cluster_id))
     }
 
-    /// Removes the promise of a disk that belongs to a cluster. Must be called once Raft is initialised. Blocks.
+    /// Removes the promise of a disk that belongs to a cluster. Must be called once Raft is initialized. Blocks.
     pub fn finish_bootstrap(&self) -> Result<(), DiskFailure> {
         let seen = self.state();
         if seen.cluster_id.is_some() && seen.promise.is_some() {

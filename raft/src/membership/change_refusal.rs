@@ -5,7 +5,8 @@ use crate::member::quorum;
 use crate::membership::peers::AskError;
 use crate::membership::promise::{MAX_NAME_BYTES, Promise};
 
-/// A violation of the [rules](super::change_rules). In all variants, `name` and `addr` are those of the requested member.
+/// A violation of the [rules](super::change_rules). In all variants, `name` and `addr` are those of the requested
+/// member.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal<'a> {
     // Finding the member.

@@ -1,7 +1,7 @@
 //! Decides on an operator's membership change, without IO.
 //!
-//! No decision may leave the cluster without a voter, or without a quorum of voters that answer. A member is a disk, and
-//! two members have the same name only while a new disk replaces a lost one.
+//! No decision may leave the cluster without a voter, or without a quorum of voters that answer. A member is a disk,
+//! and two members have the same name only while a new disk replaces a lost one.
 
 use crate::member::{Member, choose_successor, quorum};
 use crate::membership::change_refusal::Refusal;

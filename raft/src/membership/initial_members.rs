@@ -1,8 +1,8 @@
 //! The first membership of a new cluster.
 //!
-//! This membership must be identical on all founders, whose peer lists may have different addresses, so it has none. The
-//! first leader then adds the addresses that it uses. A node that joins later can therefore reach all members, even if
-//! its own `--peers` lists only some.
+//! This membership must be identical on all founders, whose peer lists may have different addresses, so it has none.
+//! The first leader then adds the addresses that it uses. A node that joins later can therefore reach all members, even
+//! if its own `--peers` lists only some.
 
 use crate::membership::commit;
 use crate::membership::promise::Promise;
@@ -57,8 +57,8 @@ pub(crate) enum InitialMembersError<C: RaftTypes> {
     NotStored(#[source] Box<Fatal<C>>),
 }
 
-/// Initialises Raft with the members of a promise, unless that has been done. Afterwards the log is on the disk, and the promise is no longer
-/// needed.
+/// Initializes Raft with the members of a promise, unless that has been done. Afterwards the log is on the disk, and
+/// the promise is no longer needed.
 pub(crate) async fn initialize_raft<C, M>(
     raft: &openraft::Raft<C, M>,
     promise: &Promise,
@@ -70,7 +70,7 @@ where
     let node = |(name, id): &(String, u64)| (*id, MemberNode { name: name.clone(), addr: String::new() });
     let members: BTreeMap<u64, MemberNode> = promise.members().iter().map(node).collect();
     match raft.initialize(members).await {
-        // NotAllowed: the log or the vote shows that Raft was initialised before.
+        // NotAllowed: the log or the vote shows that Raft was initialized before.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(error) => return Err(InitialMembersError::NotAccepted(Box::new(error))),
     }

@@ -1,5 +1,5 @@
-//! The leader's side of joining: answers join requests by the [rules](super::join_rules), and cleans up after interrupted
-//! changes. The free functions also run in the simulation.
+//! The leader's side of joining: answers join requests by the [rules](super::join_rules), and cleans up after
+//! interrupted changes. The free functions also run in the simulation.
 
 use crate::consensus::instance::Raft;
 use crate::membership::change_rules::MAX_MEMBER_LAG;
@@ -99,8 +99,8 @@ impl MembershipState {
         }
     }
 
-    /// Finishes a change that a former leader left incomplete. The membership stays joint until then and can't be changed. Must
-    /// be called periodically on the leader.
+    /// Finishes a change that a former leader left incomplete. The membership stays joint until then and can't be
+    /// changed. Must be called periodically on the leader.
     pub(crate) async fn finish_change(&self) {
         let Some((_, raft)) = self.context.raft() else { return };
         let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };
@@ -111,8 +111,8 @@ impl MembershipState {
         }
     }
 
-    /// Removes learners that never finished joining and whose name now belongs to a newer disk. Must be called periodically on
-    /// the leader.
+    /// Removes learners that never finished joining and whose name now belongs to a newer disk. Must be called
+    /// periodically on the leader.
     pub(crate) async fn remove_stale_learners(&self) {
         let Some((_, raft)) = self.context.raft() else { return };
         let Ok(_one_at_a_time) = self.change_lock.try_lock() else { return };

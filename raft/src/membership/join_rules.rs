@@ -1,7 +1,7 @@
 //! Decides on the leader's next step for a node that asks to join, without IO. The node asks again until it is a voter.
 //!
-//! A node that has lost its disk returns with the same name and a new id. The leader replaces the old disk only while it
-//! has no contact with it, so a node that is started with a wrong name can't replace a running member.
+//! A node that has lost its disk returns with the same name and a new id. The leader replaces the old disk only while
+//! it has no contact with it, so a node that is started with a wrong name can't replace a running member.
 
 use crate::member::{Member, quorum};
 use crate::membership::peers::JoinRequest;

@@ -10,7 +10,8 @@
 //! | removal | `removal`, `other_cluster` | `removal_watch` |
 //! | feature level | `feature_level` | `feature_upgrade` |
 //!
-//! Bootstrap must never create two clusters from one peer list, nor a new one while a member of an older one may be alive.
+//! Bootstrap must never create two clusters from one peer list, nor a new one while a member of an older one may be
+//! alive.
 
 pub(crate) mod admin_changes;
 pub(crate) mod admin_forwarding;

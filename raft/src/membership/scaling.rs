@@ -1,5 +1,6 @@
-//! Shrinks the cluster to its *wanted* members, which `--members` lists. The leader removes any other member once it has
-//! stopped running, by the same [rules](super::change_rules) as for an operator. Without a list, nothing is removed.
+//! Shrinks the cluster to its *wanted* members, which `--members` lists. The leader removes any other member once it
+//! has stopped running, by the same [rules](super::change_rules) as for an operator. Without a list, nothing is
+//! removed.
 
 use crate::membership::admin_changes::ChangeRequest;
 use crate::membership::raft_metrics::heard_ids;

@@ -1,5 +1,6 @@
 //! Limits the log entries that a follower has received but not applied. openraft reads up to 1,024 committed entries
-//! into memory at once, whatever their size, and a follower that catches up receives entries faster than it applies them.
+//! into memory at once, whatever their size, and a follower that catches up receives entries faster than it applies
+//! them.
 
 use prefixd_proto::node::AppendEntriesRequest;
 use std::collections::VecDeque;

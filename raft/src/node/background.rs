@@ -199,7 +199,8 @@ async fn watch_raft(inner: Arc<Inner>) {
     while ticker.tick().await {
         if let Some((me, raft)) = context.raft() {
             let metrics = raft.metrics().borrow_watched().clone();
-            // Raft also ends on a full disk, and is then restarted. The end is fatal only if two checks in a row see it.
+            // Raft also ends on a full disk, and is then restarted. The end is fatal only if two checks in a row see
+            // it.
             match &metrics.running_state {
                 Err(fatal) if !context.disk_space.is_reopening() => {
                     if had_ended {

@@ -37,8 +37,8 @@ pub enum MemberCallError {
 }
 
 impl Node {
-    /// Sets the function that serves a subscriber: it gets the subscriber's messages, and returns those of this node, or
-    /// `None` to refuse. Only the first call has an effect.
+    /// Sets the function that serves a subscriber: it gets the subscriber's messages, and returns those of this node,
+    /// or `None` to refuse. Only the first call has an effect.
     pub fn set_publisher(&self, publisher: impl Fn(Frames) -> Option<Frames> + Send + Sync + 'static) {
         _ = self.inner.publisher.set(Box::new(publisher));
     }

@@ -1,5 +1,5 @@
-//! The public [`Node`]: its components, and its methods for writes, lookups and status. The files of this folder add the
-//! methods for its start, its stop and its other services.
+//! The public [`Node`]: its components, and its methods for writes, lookups and status. The files of this folder add
+//! the methods for its start, its stop and its other services.
 
 pub(crate) mod admin_extension;
 pub(crate) mod admin_server;
@@ -126,9 +126,9 @@ impl Node {
         self.inner.health.outcomes.lock().calls = calls;
     }
 
-    /// Queues deltas and returns a future of their log index. It resolves once they are committed and applied on this node. The
-    /// deltas of a replica are applied in the order of the calls. Dropping the future withdraws the deltas that
-    /// haven't been sent to the leader.
+    /// Queues deltas and returns a future of their log index. It resolves once they are committed and applied on this
+    /// node. The deltas of a replica are applied in the order of the calls. Dropping the future withdraws the deltas
+    /// that haven't been sent to the leader.
     ///
     /// # Errors
     /// The queue is full, or the deltas were refused or not committed in time. In the last case they may still be
@@ -248,8 +248,8 @@ impl Node {
         self.published().now_us()
     }
 
-    /// Brings [`Node::now_us`] up to date, by having a sweep committed. After a start, the clock continues from the last
-    /// timestamp in the log, however old that is, and would jump at the next one.
+    /// Brings [`Node::now_us`] up to date, by having a sweep committed. After a start, the clock continues from the
+    /// last timestamp in the log, however old that is, and would jump at the next one.
     ///
     /// # Errors
     /// The sweep isn't applied on this node within `timeout`.
@@ -342,7 +342,8 @@ impl Node {
         self.inner.health.disk_problem().is_some()
     }
 
-    /// True if this node failed because a peer rejected its data directory as an older copy. The node can rejoin with an empty one.
+    /// True if this node failed because a peer rejected its data directory as an older copy. The node can rejoin with
+    /// an empty one.
     pub fn is_disk_rejected(&self) -> bool {
         self.inner.context.is_disk_rejected()
     }
@@ -383,7 +384,8 @@ impl Node {
         }
     }
 
-    /// Transfers leadership to another voter, if this node leads. The node goes on working, and forwards writes to the new leader.
+    /// Transfers leadership to another voter, if this node leads. The node goes on working, and forwards writes to the
+    /// new leader.
     pub async fn transfer_leadership(&self) {
         if let Some((me, raft)) = self.inner.context.raft() {
             self.inner.membership.resign(me.node_id, &raft).await;

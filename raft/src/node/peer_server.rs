@@ -1,5 +1,5 @@
-//! The server side of the calls between nodes. A call between members has a header that names its cluster and its target
-//! disk. The call is *admitted* only if both match this node, and the feature levels are compatible.
+//! The server side of the calls between nodes. A call between members has a header that names its cluster and its
+//! target disk. The call is *admitted* only if both match this node, and the feature levels are compatible.
 
 use crate::consensus::instance::Raft;
 use crate::consensus::no_space::no_space_status;
@@ -348,8 +348,8 @@ fn serve_append_stream(
     });
     let rejection = async move { final_state.lock().rejection.take() }.into_stream();
     let responses = responses.chain(rejection.filter_map(|rejection| async { rejection.map(Err) }));
-    // openraft notices that it was stopped only with the next request, which may take a minute. The open connection would keep
-    // the node port from closing.
+    // openraft notices that it was stopped only with the next request, which may take a minute. The open connection
+    // would keep the node port from closing.
     responses.take_until(stopped).boxed()
 }
 

@@ -1,5 +1,5 @@
-//! Start of a node: opens the disk, serves the node port, and starts the background tasks. Joining a cluster and catching up
-//! happen in the background.
+//! Start of a node: opens the disk, serves the node port, and starts the background tasks. Joining a cluster and
+//! catching up happen in the background.
 
 use crate::config::{BootstrapMode, NodeConfig};
 use crate::consensus::log_store::{CurrentLog, RaftLog};
@@ -62,8 +62,8 @@ pub enum StartError {
 }
 
 impl Node {
-    /// Starts a node and serves the node port. [`Node::is_ready`] tells when it has joined a cluster and caught up. Must be
-    /// called within a tokio runtime.
+    /// Starts a node and serves the node port. [`Node::is_ready`] tells when it has joined a cluster and caught up.
+    /// Must be called within a tokio runtime.
     ///
     /// # Errors
     /// The disk can't be used; the port can't be served; the configuration contradicts itself.

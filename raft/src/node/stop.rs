@@ -1,5 +1,5 @@
-//! Planned stop of a node: transfers leadership, waits for pending writes, stops Raft and closes the log. The membership stays
-//! as it is.
+//! Planned stop of a node: transfers leadership, waits for pending writes, stops Raft and closes the log. The
+//! membership stays as it is.
 
 use crate::node::{Inner, Node};
 use prefixd_storage::{DataDirError, LogError};
@@ -12,8 +12,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a stopped node checks whether its snapshots are still in use.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Deadline of each phase, from the start of the stop. Time that a phase doesn't use goes to the next. Closing the log has none,
-/// since it syncs.
+/// Deadline of each phase, from the start of the stop. Time that a phase doesn't use goes to the next. Closing the log
+/// has none, since it syncs.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 struct Phases {
     leadership_transferred: Duration,

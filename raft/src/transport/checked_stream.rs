@@ -1,8 +1,8 @@
 //! Fails a connection on which the peer has stopped answering.
 //!
-//! TCP checks only the first hop, and a proxy can keep a connection open that carries nothing. An HTTP/2 ping reaches the
-//! peer, but waits behind the data on a slow link, so its time limit must be long. This check instead requires any byte
-//! from the peer, within a limit that depends on how much data is ahead of the ping.
+//! TCP checks only the first hop, and a proxy can keep a connection open that carries nothing. An HTTP/2 ping reaches
+//! the peer, but waits behind the data on a slow link, so its time limit must be long. This check instead requires any
+//! byte from the peer, within a limit that depends on how much data is ahead of the ping.
 
 use crate::transport::limits::{MIN_RATE, PING_INTERVAL};
 use std::io;
@@ -60,8 +60,8 @@ impl<S> CheckedStream<S> {
         }
     }
 
-    /// Becomes ready when the peer has been silent for too long. The timer runs at all times, so that a write needn't wake
-    /// the reader.
+    /// Becomes ready when the peer has been silent for too long. The timer runs at all times, so that a write needn't
+    /// wake the reader.
     fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         loop {
             ready!(self.timer.as_mut().poll(context));

@@ -7,8 +7,8 @@ use crate::config::Timing;
 use socket2::SockRef;
 use std::time::Duration;
 
-/// Time without an answer, from the next hop or from the peer, after which a connection fails. A new connection notices a
-/// healed link sooner than TCP's retransmissions do.
+/// Time without an answer, from the next hop or from the peer, after which a connection fails. A new connection notices
+/// a healed link sooner than TCP's retransmissions do.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The stall timeout of connections that carry snapshots. It is longer, because an interrupted transfer restarts from
 /// the beginning.
@@ -33,8 +33,8 @@ pub(crate) const fn transfer_time(bytes: u64) -> Duration {
     Duration::from_secs(bytes / MIN_RATE)
 }
 
-/// Makes a connection fail after `stall_timeout` without progress, and keeps the kernel from queueing megabytes ahead of
-/// a ping or a small call. Accepted connections inherit both options from their listener.
+/// Makes a connection fail after `stall_timeout` without progress, and keeps the kernel from queueing megabytes ahead
+/// of a ping or a small call. Accepted connections inherit both options from their listener.
 #[cfg(target_os = "linux")]
 pub(crate) fn limit_stalls(socket: &SockRef<'_>, stall_timeout: Duration) {
     const MAX_UNSENT_BYTES: u32 = 32 << 10;

@@ -1,8 +1,9 @@
 //! Status of the peers: the one place that sends PeerStatus requests.
 //!
-//! A background task calls [`PeerStatuses::poll`] each second, which remembers the latest status of each peer. Code that
-//! must not act on an old answer calls [`PeerStatuses::ask`] or [`PeerStatuses::ask_all`] instead. A poll waits long for
-//! its answer. The time limit of the other requests is short, but grows with the time that the peer's last answer took.
+//! A background task calls [`PeerStatuses::poll`] each second, which remembers the latest status of each peer. Code
+//! that must not act on an old answer calls [`PeerStatuses::ask`] or [`PeerStatuses::ask_all`] instead. A poll waits
+//! long for its answer. The time limit of the other requests is short, but grows with the time that the peer's last
+//! answer took.
 
 use crate::transport::channels::{Dialer, Purpose};
 use crate::transport::disk_history::DiskState;

@@ -8,8 +8,9 @@ use tokio::time::Instant;
 
 /// Longest gap between two signs of a peer that keeps running.
 const MAX_GAP: Duration = Duration::from_secs(2);
-/// Time that this node gets to reconnect to a peer that has started. It must also exceed the time for which others still
-/// report a stopped peer, which is twice the age of a [recent](super::peer_statuses::PeerStatuses::recent) status.
+/// Time that this node gets to reconnect to a peer that has started. It must also exceed the time for which others
+/// still report a stopped peer, which is twice the age of a [recent](super::peer_statuses::PeerStatuses::recent)
+/// status.
 const RECONNECT_TIME: Duration = Duration::from_secs(4);
 
 /// The peers that were recently seen running, by name.

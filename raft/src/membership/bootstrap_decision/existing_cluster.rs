@@ -35,8 +35,8 @@ pub(super) fn join_existing(seen: &Observations<'_>, cluster_id: u128) -> Action
     }
 }
 
-/// Next action of a node whose peers belong to different clusters, as after a recovery that several disks have survived.
-/// The node joins a cluster once the answers prove that all other clusters have lost their quorum.
+/// Next action of a node whose peers belong to different clusters, as after a recovery that several disks have
+/// survived. The node joins a cluster once the answers prove that all other clusters have lost their quorum.
 pub(super) fn join_one_of_several(seen: &Observations<'_>) -> Action {
     let mut answers = seen.answers.clone();
     for answer in seen.answered() {

@@ -8,8 +8,8 @@
 //!    doesn't lead, or if no answer or no heartbeat arrives in time. So is a leader without a quorum.
 //! 2. A leaderless voter probes all voters. It is a *candidate* if a quorum is leaderless, and no log
 //!    in that quorum is longer than its own. Unlike a candidate in Raft, it has not raised its term yet.
-//! 3. Each leaderless voter names the candidate with the longest log as its *successor*. A candidate that a quorum names
-//!    starts an election, in which leaderless voters ignore the old leader's lease.
+//! 3. Each leaderless voter names the candidate with the longest log as its *successor*. A candidate that a quorum
+//!    names starts an election, in which leaderless voters ignore the old leader's lease.
 //!
 //! Early elections can't prevent progress. A node starts at most two until it knows a leader again, and the quorum that
 //! has named the winner reaches it in both directions, and so keeps it. They can't affect safety, because openraft

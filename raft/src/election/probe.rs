@@ -62,6 +62,7 @@ impl ProbeAnswer {
     pub(crate) fn from_wire(response: wire::ProbeResponse) -> Self {
         Self {
             is_leader: response.is_leader,
+            // An older release sends only the successor, which implies that it is leaderless.
             is_leaderless: response.is_leaderless || response.successor.is_some(),
             is_candidate: response.is_candidate,
             successor: response.successor,

@@ -399,7 +399,8 @@ pub struct EngineDelta {
     pub epoch: u64,
     /// Number of the report within the epoch, starting at 1.
     pub sequence: u64,
-    /// Start of the [period](crate::period) in which the blocks before the new ones were reported; 0 if that is unknown.
+    /// Start of the [period](crate::period) in which the blocks before the new ones were reported; 0 if that is
+    /// unknown.
     pub period_us: u64,
     /// True if the cache was emptied. Applies first.
     pub is_cleared: bool,

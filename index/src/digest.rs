@@ -1,6 +1,7 @@
 //! Digest of the state, by which nodes check that they hold the same. It is the sum, modulo 2^128, of an XXH3-128 hash
-//! of each visible entry, stats row, policy, quota, registered engine and template, so it doesn't depend on their order and can be updated with each
-//! change. docs/index/formats.md specifies the encodings; changing one requires a new version.
+//! of each visible entry, stats row, policy, quota, registered engine and template, so it doesn't depend on their order
+//! and can be updated with each change. docs/index/formats.md specifies the encodings; changing one requires a new
+//! version.
 
 use crate::delta::{EngineLoad, Stats};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration};

@@ -1,5 +1,6 @@
-//! Engines that are registered by their sidecars. Their reports are in [`crate::delta`]. A report carries the epoch of its
-//! registration and a sequence number, and the index keeps the last of both, so a report that comes late or twice changes nothing.
+//! Engines that are registered by their sidecars. Their reports are in [`crate::delta`]. A report carries the epoch of
+//! its registration and a sequence number, and the index keeps the last of both, so a report that comes late or twice
+//! changes nothing.
 
 use serde::{Deserialize, Serialize};
 
@@ -120,7 +121,7 @@ pub struct RegisteredEngine {
     pub epoch: u64,
     /// Cluster time of the first registration in microseconds.
     pub registered_us: u64,
-    /// Address of another engine that was still reporting under the same names when this one registered, and the cluster
-    /// time of that.
+    /// Address of another engine that was still reporting under the same names when this one registered, and the
+    /// cluster time of that.
     pub displaced: Option<(String, u64)>,
 }

@@ -1,12 +1,13 @@
 //! The order in which the entries of registered engines are evicted.
 //!
-//! A chain only matches from its beginning, so a block must stay at least as long as those after it. The time of a report
-//! doesn't ensure that, since the beginning of a prompt is reported first. So the index divides time into *periods*, and
-//! evicts by period, and within one the blocks with most tokens first. A producer that names a period in a report promises
-//! to have reported all blocks before the new ones in the same period. This also restores those that were evicted.
+//! A chain only matches from its beginning, so a block must stay at least as long as those after it. The time of a
+//! report doesn't ensure that, since the beginning of a prompt is reported first. So the index divides time into
+//! *periods*, and evicts by period, and within one the blocks with most tokens first. A producer that names a period in
+//! a report promises to have reported all blocks before the new ones in the same period. This also restores those that
+//! were evicted.
 //!
-//! The period is stored in place of the last-seen time, with the bit `REGISTERED`. That is later than any time, so these
-//! entries never expire: their engine reports its evictions, and they are removed with its registration.
+//! The period is stored in place of the last-seen time, with the bit `REGISTERED`. That is later than any time, so
+//! these entries never expire: their engine reports its evictions, and they are removed with its registration.
 
 use serde::{Deserialize, Serialize};
 

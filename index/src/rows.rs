@@ -144,8 +144,8 @@ impl EntryPage {
 }
 
 impl PageEntry<'_> {
-    /// True if this entry can be written with those of a run. That includes a later run whose token counts go on rising,
-    /// so that single blocks that shared a slab do so again.
+    /// True if this entry can be written with those of a run. That includes a later run whose token counts go on
+    /// rising, so that single blocks that shared a slab do so again.
     fn continues(&self, run: &EntryRun, last_tokens: i32) -> bool {
         let fields = |run: &EntryRun| (run.replica, run.partition, run.last_seen_us, run.tier, run.accesses);
         std::ptr::eq(run, self.run) || fields(run) == fields(self.run) && last_tokens <= self.tokens

@@ -1,5 +1,5 @@
-//! Infers the block sizes of each scope from its entries, for lookups by token ids. `token_histogram` infers the size of
-//! each replica, and the scope has the sizes of the most replicas.
+//! Infers the block sizes of each scope from its entries, for lookups by token ids. `token_histogram` infers the size
+//! of each replica, and the scope has the sizes of the most replicas.
 //!
 //! The result depends only on the visible entries, never on their order of arrival or their layout in memory. It is
 //! therefore equal on all nodes and after loading a snapshot, although it is neither stored nor part of the digest.

@@ -125,8 +125,8 @@ impl RecordedChanges {
         self.len == 0
     }
 
-    /// Returns the result of all changes, sorted by names and hashes, so that it is the same on all nodes. Each prefix of a replica is
-    /// in it once.
+    /// Returns the result of all changes, sorted by names and hashes, so that it is the same on all nodes. Each prefix
+    /// of a replica is in it once.
     pub fn sorted(&self) -> Vec<CacheChange> {
         let mut replicas: BTreeMap<[&Arc<str>; 3], ReplicaChanges<'_>> = BTreeMap::new();
         for (replica, change) in &self.changes {

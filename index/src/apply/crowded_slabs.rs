@@ -1,13 +1,13 @@
-//! Splits slabs with many spans. A change of a replica's entries may copy all spans of their slab, so without a limit the
-//! cost of one entry would grow with what other replicas hold.
+//! Splits slabs with many spans. A change of a replica's entries may copy all spans of their slab, so without a limit
+//! the cost of one entry would grow with what other replicas hold.
 
 use crate::apply::Index;
 use crate::store::SlabEdit;
 
 /// Slabs with up to this many spans are never split. Tests have small slabs.
 const MANY_SPANS: u32 = if cfg!(test) { 2 } else { 1_024 };
-/// Nor are slabs with up to this many spans for each replica of the model. If all replicas hold the whole slab, both halves
-/// still have a span of each, so a lower limit could split a slab without need.
+/// Nor are slabs with up to this many spans for each replica of the model. If all replicas hold the whole slab, both
+/// halves still have a span of each, so a lower limit could split a slab without need.
 const SPANS_PER_REPLICA: u32 = if cfg!(test) { 1 } else { 3 };
 
 impl Index {

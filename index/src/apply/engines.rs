@@ -1,5 +1,5 @@
-//! Applies registrations and reports of engines. A replica is hidden from lookups exactly while its engine is registered
-//! and not active.
+//! Applies registrations and reports of engines. A replica is hidden from lookups exactly while its engine is
+//! registered and not active.
 
 use crate::applied::Applied;
 use crate::apply::Index;

@@ -318,8 +318,8 @@ impl Index {
         added
     }
 
-    /// Returns the owner of blocks that were just written. If the store had no space for any of them, and the replica has no other
-    /// entries, it is removed: a replica without entries isn't in snapshots.
+    /// Returns the owner of blocks that were just written. If the store had no space for any of them, and the replica
+    /// has no other entries, it is removed: a replica without entries isn't in snapshots.
     pub(super) fn kept_owner(
         &mut self,
         guard: &CatalogGuard<'_>,

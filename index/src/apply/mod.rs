@@ -3,10 +3,10 @@
 //!
 //! - `ingest` applies reports of producers, `engines` and `engine_blocks` those of registered engines; `access_counts`,
 //!   `policy`, `stats`, `probe`, `overrides` and `templates` the other commands.
-//! - `write` writes and removes entries; `accounting` updates every count that depends on them; `crowded_slabs` limits what a
-//!   change costs.
-//! - `registry` creates and removes tenants, partitions and replicas with their first and last entry; `replica_lists` tells lookups which
-//!   replicas there are.
+//! - `write` writes and removes entries; `accounting` updates every count that depends on them; `crowded_slabs` limits
+//!   what a change costs.
+//! - `registry` creates and removes tenants, partitions and replicas with their first and last entry; `replica_lists`
+//!   tells lookups which replicas there are.
 //! - `evict` chooses and removes entries at the limits; `order` keeps the order in which they go.
 //! - `tenant_memory` measures each tenant, and limits its names.
 //! - `block_sizes` and `token_histogram` infer the block size of each scope from its entries.

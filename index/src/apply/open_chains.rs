@@ -52,8 +52,8 @@ impl OpenChains {
         self.take(partition_number, nearest?)
     }
 
-    /// Removes and returns an end with this token count. Of several it is the first one of the latest report, because an
-    /// engine reports its requests in the same order each time.
+    /// Removes and returns an end with this token count. Of several it is the first one of the latest report, because
+    /// an engine reports its requests in the same order each time.
     pub(super) fn take(&mut self, partition_number: u32, tokens: i32) -> Option<ChainTail> {
         self.tokens.contains(&tokens).then_some(())?;
         let is_match =

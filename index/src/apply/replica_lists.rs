@@ -1,5 +1,5 @@
-//! Lists of replicas that lookups read. They are replaced as a whole, so all changes of a log entry are collected and published at its end:
-//! among thousands of replicas, copying a list costs more than the change itself.
+//! Lists of replicas that lookups read. They are replaced as a whole, so all changes of a log entry are collected and
+//! published at its end: among thousands of replicas, copying a list costs more than the change itself.
 
 use crate::apply::Index;
 use crate::catalog::names::{Replica, ReplicaSlots};
@@ -21,7 +21,8 @@ pub(crate) struct ChangedLists {
     /// Domains and scopes with changed lists.
     domains: Vec<u32>,
     scopes: Vec<u32>,
-    /// Slots of removed replicas: number and id of the domain, slot. Readers find the replicas there until the slots are published.
+    /// Slots of removed replicas: number and id of the domain, slot. Readers find the replicas there until the slots
+    /// are published.
     removed_slots: Vec<(u32, u64, u32)>,
 }
 
@@ -79,7 +80,8 @@ impl Index {
         }
     }
 
-    /// Publishes all changed lists. No span of a slot that is freed may be left by then, so the spans are published first.
+    /// Publishes all changed lists. No span of a slot that is freed may be left by then, so the spans are published
+    /// first.
     pub(crate) fn publish_lists(&mut self) {
         self.store.publish_pending();
         let changed = &mut self.changed_lists;

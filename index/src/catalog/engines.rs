@@ -138,8 +138,8 @@ impl EngineCatalog {
         first_of_each_size.min_by_key(|engine| (engine.engine.registered_us, engine.id()))
     }
 
-    /// Contradiction between an update of another producer and the engines that are registered for its scope, for people. Only looks at
-    /// the first entry.
+    /// Contradiction between an update of another producer and the engines that are registered for its scope, for
+    /// people. Only looks at the first entry.
     pub(crate) fn contradiction(&self, update: &Update) -> Option<String> {
         let first = update.entries.first()?;
         let engine = self.reference(&update.tenant, &update.model, &update.scheme)?;

@@ -87,8 +87,8 @@ pub(crate) fn cache_state(tables: &Tables, tenant: &str, model: &str) -> CacheSt
     CacheState { replicas, total_prefixes, engines }
 }
 
-/// Latest stats of the replicas of a (tenant, model), and the times of their reports, by replica. Those of a heartbeat are
-/// preferred.
+/// Latest stats of the replicas of a (tenant, model), and the times of their reports, by replica. Those of a heartbeat
+/// are preferred.
 pub(crate) fn replica_stats(tables: &Tables, tenant: &str, model: &str) -> Vec<(Arc<str>, Stats, u64)> {
     let live = |engine: &Arc<SharedEngine>| {
         engine.live_stats().map(|(stats, at_us)| (engine.id().replica.as_str().into(), stats, at_us))

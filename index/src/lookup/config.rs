@@ -30,8 +30,8 @@ pub struct RankConfig {
     pub block_size: Option<u32>,
     /// How much of a chain a replica without a registration matches.
     pub match_rule: MatchRule,
-    /// True if callers must not learn whether other tenants have entries: then a tenant without entries gets UNKNOWN_TENANT even
-    /// if the index is empty.
+    /// True if callers must not learn whether other tenants have entries: then a tenant without entries gets
+    /// UNKNOWN_TENANT even if the index is empty.
     pub hides_other_tenants: bool,
 }
 

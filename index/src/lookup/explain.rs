@@ -1,5 +1,6 @@
-//! Explains one lookup: what was looked up, which gate refused it, and for each replica where its run of blocks ends and what its
-//! score is made of. The lookup itself runs, with the same functions as always, and `explain` reads what it found.
+//! Explains one lookup: what was looked up, which gate refused it, and for each replica where its run of blocks ends
+//! and what its score is made of. The lookup itself runs, with the same functions as always, and `explain` reads what
+//! it found.
 
 use crate::catalog::names::{NamedItem, Replica};
 use crate::catalog::tables::{NameKind, Tables};
@@ -175,7 +176,8 @@ fn input<B>(keys: &LookupKeys<'_, B>, request: &LookupRequest<'_, B>) -> LookupI
     LookupInput { kind, blocks, tokens }
 }
 
-/// Replicas that hold the blocks of a request, expired entries included. Remembers those of the blocks that were read last.
+/// Replicas that hold the blocks of a request, expired entries included. Remembers those of the blocks that were read
+/// last.
 struct BlockHolders<'i, 'a, B> {
     tables: &'i Tables,
     probe: ChainProbe,

@@ -23,7 +23,8 @@ pub struct Explanation {
     pub serving_replicas: u64,
     /// Replicas that hold or held the first block: first the recommended ones, then by score. At most 4,096.
     pub replicas: Vec<ReplicaMatch>,
-    /// Names that have entries, if the gate is a missing or an unknown name: tenants, models, hash schemes or adapters. At most 20.
+    /// Names that have entries, if the gate is a missing or an unknown name: tenants, models, hash schemes or adapters.
+    /// At most 20.
     pub known_names: Vec<Arc<str>>,
     /// Hash schemes and adapters of the model in which the first hash is known, if it isn't in those of the request.
     pub known_elsewhere: Vec<(Arc<str>, Arc<str>)>,

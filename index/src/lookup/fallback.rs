@@ -1,5 +1,5 @@
-//! Answers to lookups without a prefix match: the replicas with a good hit rate (TENANT_HOT), or one that is chosen by the
-//! hash of the prompt (AFFINITY_HINT).
+//! Answers to lookups without a prefix match: the replicas with a good hit rate (TENANT_HOT), or one that is chosen by
+//! the hash of the prompt (AFFINITY_HINT).
 
 use crate::catalog::engines::SharedEngine;
 use crate::catalog::names::{Replica, Scope};
@@ -44,8 +44,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         scores
     }
 
-    /// Affinity pick for a request without a better answer. The candidates are the replicas that serve the scope, and the
-    /// active registered engines that have no entry yet.
+    /// Affinity pick for a request without a better answer. The candidates are the replicas that serve the scope, and
+    /// the active registered engines that have no entry yet.
     pub(crate) fn affinity(
         &self,
         resolved: &ResolvedKeys<'_, B>,

@@ -16,9 +16,9 @@
 //!    hash), UNKNOWN_TENANT, UNKNOWN_MODEL or UNKNOWN_HASH_SCHEME, AFFINITY_HINT (`affinity`), or NO_HINT.
 //! 9. `response`: hand out the answer, borrowed from the index.
 //!
-//! An answer that isn't PREFIX_MATCH names the gate that refused it (`reason`). `explain` shows all steps of one lookup.
-//! `matches` finds the replicas that hold the first blocks, for callers that choose one themselves. `aggregates` has the
-//! queries for operators: GetCacheState, GET /snapshot and the models for metrics.
+//! An answer that isn't PREFIX_MATCH names the gate that refused it (`reason`). `explain` shows all steps of one
+//! lookup. `matches` finds the replicas that hold the first blocks, for callers that choose one themselves.
+//! `aggregates` has the queries for operators: GetCacheState, GET /snapshot and the models for metrics.
 
 pub(crate) mod affinity;
 pub(crate) mod aggregates;

@@ -1,13 +1,15 @@
 //! Ranks the matches of one lookup: best score first, equal scores by replica id.
 //!
-//! A score depends on how many replicas match at least as many tokens. Usually most replicas hold the same short prefix, such as a
-//! system prompt, and a few hold more. So the shortest matches are only counted, and only the longer ones are sorted by length.
+//! A score depends on how many replicas match at least as many tokens. Usually most replicas hold the same short
+//! prefix, such as a system prompt, and a few hold more. So the shortest matches are only counted, and only the longer
+//! ones are sorted by length.
 
 use crate::lookup::replica_set::ReplicaSet;
 use crate::lookup::sort::{self, SortKey};
 use crate::store::chain_lookup::Match;
 
-/// Ranking of one lookup's matches. Reuses its buffers. It names a replica by its order: its position among the sorted replica ids.
+/// Ranking of one lookup's matches. Reuses its buffers. It names a replica by its order: its position among the sorted
+/// replica ids.
 #[derive(Default)]
 pub(crate) struct Ranking {
     /// Matches, at most one for each replica slot. The store fills the list, and [`Ranking::group`] sets their tokens.
@@ -27,8 +29,8 @@ pub(crate) struct Ranking {
 }
 
 impl Ranking {
-    /// Sets the tokens of each match, and separates the shortest matches from the longer ones. `orders` has the replica order by
-    /// slot. Matches with fewer than `min_tokens` are left out.
+    /// Sets the tokens of each match, and separates the shortest matches from the longer ones. `orders` has the replica
+    /// order by slot. Matches with fewer than `min_tokens` are left out.
     #[inline]
     pub(crate) fn group(&mut self, orders: &[u32], min_tokens: i32, tokens_of: impl Fn(&Match) -> i32) {
         let Self { matches, positions, shortest, longer, .. } = self;
@@ -72,8 +74,9 @@ impl Ranking {
         }
     }
 
-    /// Scores and sorts the matches. `weight_of` gets a number of tokens and [`Ranking::count_at_least`] of it; it returns a factor
-    /// of the scores of such matches, or `None` to leave them out. `score_of` gets a match, its replica order and that factor.
+    /// Scores and sorts the matches. `weight_of` gets a number of tokens and [`Ranking::count_at_least`] of it; it
+    /// returns a factor of the scores of such matches, or `None` to leave them out. `score_of` gets a match, its
+    /// replica order and that factor.
     #[inline(never)]
     pub(crate) fn rank(
         &mut self,
@@ -122,8 +125,8 @@ impl Ranking {
     }
 }
 
-/// Adds the matches from position `first` on to a set, as long as they have `tokens` tokens and a replica order. Returns the position
-/// after them. Not inlined, so that the loop's variables stay in registers.
+/// Adds the matches from position `first` on to a set, as long as they have `tokens` tokens and a replica order.
+/// Returns the position after them. Not inlined, so that the loop's variables stay in registers.
 #[inline(never)]
 fn add_equal_matches(
     matches: &[Match],

@@ -53,8 +53,8 @@ impl Reason {
     }
 }
 
-/// Condition that a lookup didn't meet, so that it wasn't answered with PREFIX_MATCH. If there are several, the one that was
-/// checked first.
+/// Condition that a lookup didn't meet, so that it wasn't answered with PREFIX_MATCH. If there are several, the one
+/// that was checked first.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Gate {
     /// The tenant is the reserved one of the self-test.

@@ -16,7 +16,8 @@ impl ReplicaSet {
         self.words.resize(replicas.div_ceil(WORD_BITS as usize).max(1), 0);
     }
 
-    /// Adds orders. Bits of the same word are collected first, so that each doesn't wait for the store of the one before.
+    /// Adds orders. Bits of the same word are collected first, so that each doesn't wait for the store of the one
+    /// before.
     #[inline]
     pub(crate) fn extend(&mut self, orders: impl Iterator<Item = u32>) {
         let (mut at, mut bits) = (0, 0);

@@ -131,8 +131,8 @@ pub(crate) fn salt_root<B>(request: &LookupRequest<'_, B>) -> Option<u64> {
     (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(request.cache_salt))
 }
 
-/// Hashes the full blocks of a token sequence; only the last hash is used if chain matching is disabled. Refuses tokens without
-/// a full block, and more than [`limits::MAX_LOOKUP_TOKENS`].
+/// Hashes the full blocks of a token sequence; only the last hash is used if chain matching is disabled. Refuses tokens
+/// without a full block, and more than [`limits::MAX_LOOKUP_TOKENS`].
 fn from_tokens<'a, B>(
     tokens: &[u32],
     root: Option<u64>,

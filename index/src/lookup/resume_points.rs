@@ -1,7 +1,7 @@
 //! Shortens the matches of hybrid models to what their engines can use.
 //!
-//! Layers with a sliding window or a recurrent state keep their cache for only some positions of a prompt. The sidecar of
-//! such an engine reports the blocks of the other layers as usual, an entry for each of these positions
+//! Layers with a sliding window or a recurrent state keep their cache for only some positions of a prompt. The sidecar
+//! of such an engine reports the blocks of the other layers as usual, an entry for each of these positions
 //! ([`resume_point`]), and one that says so ([`HYBRID_MARKER`]).
 
 use crate::fingerprint::{HYBRID_MARKER, resume_point, to_bytes};

@@ -60,8 +60,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         self.answer_with_steps(scratch, |answer, _| take(answer))
     }
 
-    /// Same as [`Search::answer`], but `take` also gets the intermediate results, unless the request was refused before the index
-    /// was read.
+    /// Same as [`Search::answer`], but `take` also gets the intermediate results, unless the request was refused before
+    /// the index was read.
     #[inline]
     pub(crate) fn answer_with_steps<R>(
         &self,
@@ -319,8 +319,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
     }
 
-    /// Accesses to record for the ranked matches, if the tenant's eviction policy is LFU. Beyond [`MAX_ACCESSES`] blocks, worse
-    /// replicas get none.
+    /// Accesses to record for the ranked matches, if the tenant's eviction policy is LFU. Beyond [`MAX_ACCESSES`]
+    /// blocks, worse replicas get none.
     fn accesses(&self, keys: &LookupKeys<'_, B>, ranked: RankedMatches<'_>) -> Vec<EntryAccesses> {
         if !self.settings.is_lfu(self.request.tenant) {
             return Vec::new();
@@ -351,8 +351,9 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         })
     }
 
-    /// Gate that refuses a scope without entries: the first of tenant, model and hash scheme that has none, or the empty index if
-    /// it may be seen to be empty, or no match if an engine is active in the scope. `None` if the scope has entries.
+    /// Gate that refuses a scope without entries: the first of tenant, model and hash scheme that has none, or the
+    /// empty index if it may be seen to be empty, or no match if an engine is active in the scope. `None` if the scope
+    /// has entries.
     fn unknown_name(&self) -> Option<Gate> {
         if self.tables.entries.get() == 0 && !self.config.hides_other_tenants {
             return Some(Gate::EmptyIndex);

@@ -24,7 +24,8 @@ pub(crate) fn missing_name<B>(request: &LookupRequest<'_, B>) -> Option<Gate> {
     names.iter().zip(gates).find(|(name, _)| name.is_empty()).map(|(_, gate)| gate)
 }
 
-/// Gate that refuses a request for which no match counts, although its adapter has entries. `matches` has the runs that were found.
+/// Gate that refuses a request for which no match counts, although its adapter has entries. `matches` has the runs that
+/// were found.
 pub(crate) fn no_match<B>(keys: &LookupKeys<'_, B>, matches: &[Match], slots: &ReplicaSlots) -> Gate {
     match (keys, matches) {
         (LookupKeys::Exact([]), _) => Gate::NoInput,

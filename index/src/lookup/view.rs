@@ -99,8 +99,9 @@ impl View {
         Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted }.depths()
     }
 
-    /// Gives `take` the replicas that hold the first blocks of the request's chain (`block_hashes`), or without one its single
-    /// hash. For callers that choose a replica themselves: thresholds don't apply, and there are no scores and no order.
+    /// Gives `take` the replicas that hold the first blocks of the request's chain (`block_hashes`), or without one its
+    /// single hash. For callers that choose a replica themselves: thresholds don't apply, and there are no scores and
+    /// no order.
     pub fn matches<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
@@ -229,7 +230,8 @@ impl View {
         engines.get(id).map(|engine| engines.summary(engine, now_us))
     }
 
-    /// Contradiction between an update and the engines that are registered for its tenant, model and hash scheme, for people.
+    /// Contradiction between an update and the engines that are registered for its tenant, model and hash scheme, for
+    /// people.
     pub fn contradiction(&self, update: &Update) -> Option<String> {
         self.tables.engines.load().contradiction(update)
     }

@@ -41,7 +41,8 @@ pub(crate) struct Match {
 }
 
 impl ChainProbe {
-    /// Finds the first of some hashes. Returns its slab and position, and how many of the hashes the slab has from there on.
+    /// Finds the first of some hashes. Returns its slab and position, and how many of the hashes the slab has from
+    /// there on.
     #[inline]
     fn find<'m, B: AsRef<[u8]>>(
         &self,
@@ -58,7 +59,8 @@ impl ChainProbe {
                 return false;
             }
             slab.prefetch_spans();
-            // Assume that the whole rest of the slab matches, and prefetch the table bucket of the hash that follows then.
+            // Assume that the whole rest of the slab matches, and prefetch the table bucket of the hash that follows
+            // then.
             if let Some(likely) = hashes.get(slab.shape().used.saturating_sub(at.position) as usize) {
                 self.prefetch(shared, likely.as_ref());
             }
@@ -95,8 +97,8 @@ impl ChainProbe {
     }
 
     /// Finds the longest leading run of a chain that each replica holds. `matches` gets the runs, ascending by
-    /// replica slot, with token counts of 0. Returns an upper bound of their lengths. A repeated hash ends a run, and so does
-    /// the limit of work.
+    /// replica slot, with token counts of 0. Returns an upper bound of their lengths. A repeated hash ends a run, and
+    /// so does the limit of work.
     pub(crate) fn chain<B: AsRef<[u8]>>(
         &self,
         shared: &SharedStore,
@@ -229,8 +231,8 @@ fn split_spans(spans: &[SpanWords]) -> (&[SpanWords], &[SpanWords]) {
     spans.split_at(spans.len().min(SPANS_BEFORE_PREFETCH))
 }
 
-/// [`ChainProbe::start_runs`] for a part of the spans. The first `begun` matches are from earlier spans; returns their new number. A
-/// function of its own, so that the loop's variables stay in registers.
+/// [`ChainProbe::start_runs`] for a part of the spans. The first `begun` matches are from earlier spans; returns their
+/// new number. A function of its own, so that the loop's variables stay in registers.
 #[inline(never)]
 fn start_runs_of(spans: &[SpanWords], oldest_us: u64, segment: Segment, matches: &mut [Match], begun: usize) -> usize {
     let most = matches.len();
@@ -329,7 +331,8 @@ pub(crate) fn prefetch_first_hashes<B>(hashes: &[B]) {
     prefetch_hashes(hashes, 0..1);
 }
 
-/// Prefetches the hashes that follow. Callers first prefetch the table bucket of the first hash, which is needed sooner.
+/// Prefetches the hashes that follow. Callers first prefetch the table bucket of the first hash, which is needed
+/// sooner.
 #[inline]
 pub(crate) fn prefetch_later_hashes<B>(hashes: &[B]) {
     prefetch_hashes(hashes, 1..4);

@@ -31,8 +31,8 @@
 //!
 //! Files, from the bottom up: `memory` (the only unsafe code), `allocator`, `epoch`, `table`, `slab`, `span`,
 //! `slab_directory` (the writer's record of each slab), `insert`, `update`, `merge_slabs`, `split_slabs`, `preimages`
-//! (slabs as they were when a snapshot began), `token_changes`, `slab_cursor` (the progress of a listing). Counting, expiry
-//! and eviction are in `apply`.
+//! (slabs as they were when a snapshot began), `token_changes`, `slab_cursor` (the progress of a listing). Counting,
+//! expiry and eviction are in `apply`.
 
 mod allocator;
 pub(crate) mod atomic_word;
@@ -86,8 +86,8 @@ use std::sync::Arc;
 use table::{KEY_BYTES, TableWriter};
 use token_changes::TokenChanges;
 
-/// Granules of retired memory above which a change frees it at once, instead of at the end of the log entry: 1 MiB. A log entry
-/// may change a slab with many spans thousands of times, and each change can retire 2 MiB.
+/// Granules of retired memory above which a change frees it at once, instead of at the end of the log entry: 1 MiB. A
+/// log entry may change a slab with many spans thousands of times, and each change can retire 2 MiB.
 const MAX_RETIRED_GRANULES: u64 = 1 << 14;
 
 /// Memory of a slab in its directory and in the heaps that order slabs, on average.
@@ -111,7 +111,8 @@ pub(crate) struct Store {
     retired_granules: u64,
     retired: Vec<(u32, u32)>,
     pending: PendingSpans,
-    /// True while entries are removed to free memory. A slab is then compacted after it has lost an eighth, not two thirds.
+    /// True while entries are removed to free memory. A slab is then compacted after it has lost an eighth, not two
+    /// thirds.
     pub(crate) compacts_early: bool,
     /// Pre-images for the snapshot in progress.
     pub(crate) preimages: Option<Preimages>,
@@ -315,8 +316,8 @@ impl Store {
     /// First entry of a replica in a slab, in eviction order: fewest accesses (if `by_use`), oldest, most tokens,
     /// smallest hash.
     ///
-    /// Within a span that is the last position, because [`Store::insert`] only joins entries whose token counts rise, or
-    /// are equal while their hashes fall.
+    /// Within a span that is the last position, because [`Store::insert`] only joins entries whose token counts rise,
+    /// or are equal while their hashes fall.
     pub(crate) fn first_of(&self, number: u32, (domain, slot): (u64, u32), by_use: bool) -> Option<FirstEntry> {
         self.is_of(number, domain).then_some(())?;
         let slab = self.slab(number)?;
@@ -329,8 +330,8 @@ impl Store {
         Some(FirstEntry { accesses, seen_us, tokens, hash: BlockHash::new(&slab.hash(position)), position, start })
     }
 
-    /// Entries of a replica in a slab that go first in eviction order, as ascending ranges: `first`, and those that rank before
-    /// `bound`. At most `limit` entries.
+    /// Entries of a replica in a slab that go first in eviction order, as ascending ranges: `first`, and those that
+    /// rank before `bound`. At most `limit` entries.
     pub(crate) fn first_entries(
         &self,
         number: u32,
@@ -376,8 +377,8 @@ impl Store {
         self.slab(number).map(|slab| slab.hash(position))
     }
 
-    /// Prefixes of a slab in the order in which quotas evict, the last one first. A prefix ranks by its most recently seen
-    /// entry.
+    /// Prefixes of a slab in the order in which quotas evict, the last one first. A prefix ranks by its most recently
+    /// seen entry.
     pub(crate) fn prefixes_from_last(&self, number: u32) -> Vec<FirstEntry> {
         let Some(slab) = self.slab(number) else { return Vec::new() };
         let mut leads: Vec<Option<(u64, i32)>> = vec![None; slab.shape().used as usize];

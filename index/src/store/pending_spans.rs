@@ -1,5 +1,6 @@
-//! Spans of slabs with many replicas that the current log entry changes. Adding or removing a span copies all others, so these slabs
-//! are copied once, changed in the copy, and published at the end of the log entry. Until then lookups read the old spans.
+//! Spans of slabs with many replicas that the current log entry changes. Adding or removing a span copies all others,
+//! so these slabs are copied once, changed in the copy, and published at the end of the log entry. Until then lookups
+//! read the old spans.
 
 use crate::store::Store;
 use crate::store::slab::{SPANS, Slab};
@@ -16,7 +17,8 @@ const MANY_SPANS: usize = if cfg!(test) { 3 } else { 256 };
 /// Number of copied spans above which all are published before the log entry ends: 8 MiB.
 const MAX_PENDING: usize = if cfg!(test) { 64 } else { 1 << 18 };
 
-/// Copy of a slab's spans that isn't published yet. Removed spans are only emptied, so that the others stay where they are.
+/// Copy of a slab's spans that isn't published yet. Removed spans are only emptied, so that the others stay where they
+/// are.
 pub(super) struct SpansCopy {
     words: Vec<SpanWords>,
     /// Number of spans without the empty ones.
@@ -143,8 +145,8 @@ impl Store {
         }
     }
 
-    /// Compacts the slabs that have lost most of their keys while their spans were pending. Positions that the caller has may be wrong
-    /// afterwards.
+    /// Compacts the slabs that have lost most of their keys while their spans were pending. Positions that the caller
+    /// has may be wrong afterwards.
     pub(crate) fn compact_sparse(&mut self) {
         for number in std::mem::take(&mut self.pending.sparse) {
             let shared = Arc::clone(&self.shared);

@@ -149,7 +149,8 @@ impl<'m> Slab<'m> {
         }
     }
 
-    /// Prefetches the header and the first hashes from a position on, before the slab has been read: `width` is a guess.
+    /// Prefetches the header and the first hashes from a position on, before the slab has been read: `width` is a
+    /// guess.
     #[inline]
     pub(crate) fn prefetch(memory: &Memory, at: KeyLocation, width: usize) {
         memory.prefetch(at.granule);

@@ -1,5 +1,5 @@
-//! Builds the list of spans of one replica in a slab: cuts new blocks into spans, and joins neighbours that one span can
-//! describe.
+//! Builds the list of spans of one replica in a slab: cuts new blocks into spans, and joins neighbours that one span
+//! can describe.
 
 use crate::store::slab::Slab;
 use crate::store::span::Span;

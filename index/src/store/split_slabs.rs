@@ -1,5 +1,5 @@
-//! Moves the keys of a slab to smaller slabs: to one if most keys have no entry any more, and to two if the slab has too
-//! many spans. This changes no entry.
+//! Moves the keys of a slab to smaller slabs: to one if most keys have no entry any more, and to two if the slab has
+//! too many spans. This changes no entry.
 
 use crate::store::slab::{self, PARTITION, SHAPE, Shape, Slab};
 use crate::store::span::{self, Span};

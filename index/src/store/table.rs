@@ -172,7 +172,8 @@ impl Table {
     }
 }
 
-/// Addresses in the slots of a bucket that have a tag. Compares all slots at once, since a branch for each can't be predicted.
+/// Addresses in the slots of a bucket that have a tag. Compares all slots at once, since a branch for each can't be
+/// predicted.
 #[inline]
 fn candidates(bucket: &Line, tag: u64) -> impl Iterator<Item = KeyLocation> {
     let slots: [u64; SLOTS] = std::array::from_fn(|at| bucket[at].load(Ordering::Acquire));
@@ -185,7 +186,8 @@ fn candidates(bucket: &Line, tag: u64) -> impl Iterator<Item = KeyLocation> {
     with_tag.filter(|&slot| slot != 0).map(decode_slot)
 }
 
-/// Position of the overflow count of a tag in its word. The lowest bits choose it, which the home bucket hardly depends on.
+/// Position of the overflow count of a tag in its word. The lowest bits choose it, which the home bucket hardly depends
+/// on.
 fn overflow_shift(tag: u64) -> u64 {
     tag % 8 * 8
 }
@@ -305,8 +307,8 @@ fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<(u32, usize)> {
     None
 }
 
-/// Changes the overflow counts of a tag from its home bucket up to, but not including, `bucket`. A count that has reached
-/// its maximum stays there until the shard is rebuilt.
+/// Changes the overflow counts of a tag from its home bucket up to, but not including, `bucket`. A count that has
+/// reached its maximum stays there until the shard is rebuilt.
 fn change_overflow(memory: &Memory, shard: Shard, tag: u64, bucket: u32, change: fn(u64, u64) -> u64) {
     let mut at = shard.home_bucket(tag);
     while at != bucket {

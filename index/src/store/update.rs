@@ -1,8 +1,8 @@
 //! Changes which replica holds what in a slab. Each change computes the new spans of one replica from its old ones:
 //!
 //! - If a single word differs, that word is stored in place.
-//! - Otherwise a new span array is written and published by storing its address; the old array is retired. For slabs with many
-//!   spans this waits until the end of the log entry, see `pending_spans`.
+//! - Otherwise a new span array is written and published by storing its address; the old array is retired. For slabs
+//!   with many spans this waits until the end of the log entry, see `pending_spans`.
 //!
 //! The result is a [`SlabEdit`]. Counting is up to the caller.
 
@@ -16,8 +16,8 @@ use crate::store::{HashList, MAX_RETIRED_GRANULES, Store};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Most spans of a slab: as many as a chunk of memory has space for. Only replicas that all hold the same block can reach
-/// it, since slabs with many spans are split. Tests reach it sooner.
+/// Most spans of a slab: as many as a chunk of memory has space for. Only replicas that all hold the same block can
+/// reach it, since slabs with many spans are split. Tests reach it sooner.
 const MAX_SPANS: usize = if cfg!(test) { 4_096 } else { CHUNK_WORDS / SPAN_WORDS };
 
 /// Changes to one replica's entries in one slab.
@@ -338,7 +338,8 @@ impl Store {
         })
     }
 
-    /// Copies a slab before it changes, if a snapshot in progress needs it. `spans` are its current spans if the caller has them.
+    /// Copies a slab before it changes, if a snapshot in progress needs it. `spans` are its current spans if the caller
+    /// has them.
     pub(super) fn save_preimage(&mut self, number: u32, slab: &Slab<'_>, spans: Option<&[SpanWords]>, entries: usize) {
         if let Some(preimages) = &mut self.preimages {
             let partition = self.slabs.get(number).map_or(0, |record| record.partition);

@@ -1,5 +1,5 @@
-//! Limit of the work of one lookup. A small request can name blocks that thousands of replicas hold, and the same block many
-//! times.
+//! Limit of the work of one lookup. A small request can name blocks that thousands of replicas hold, and the same block
+//! many times.
 
 use crate::limits::{MAX_CHAIN_BLOCKS, MAX_SPANS_READ};
 use std::collections::BTreeMap;
@@ -45,8 +45,8 @@ impl<'i> WorkLimit<'i> {
         self.spans_left > 0 && !(self.is_interrupted)()
     }
 
-    /// Records that the chain goes on with `count` positions of a slab. Returns how many of them come before the first that the chain
-    /// had already: a repeated hash ends a run.
+    /// Records that the chain goes on with `count` positions of a slab. Returns how many of them come before the first
+    /// that the chain had already: a repeated hash ends a run.
     #[inline]
     pub(crate) fn without_repeats(&mut self, slab: u32, position: u32, count: u32) -> u32 {
         self.matched.add(slab, position, count)

@@ -9,8 +9,8 @@ use crate::store::{FirstEntry, SlabEdit, Store};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Prefixes of the slabs that were read since the last other change of the index, see [`Store::prefixes_from_last`]. So a slab
-/// whose prefixes are evicted one by one is read only once.
+/// Prefixes of the slabs that were read since the last other change of the index, see [`Store::prefixes_from_last`]. So
+/// a slab whose prefixes are evicted one by one is read only once.
 #[derive(Default)]
 pub(crate) struct PrefixesBySlab(BTreeMap<u32, Vec<FirstEntry>>);
 
@@ -48,8 +48,8 @@ impl Index {
         }
     }
 
-    /// Updates the order of prefixes after a replica lost a prefix that others still have. The slab gets the lowest bound, so that it
-    /// is read once before the next eviction, and not for each replica that loses the prefix.
+    /// Updates the order of prefixes after a replica lost a prefix that others still have. The slab gets the lowest
+    /// bound, so that it is read once before the next eviction, and not for each replica that loses the prefix.
     pub(crate) fn note_prefix_change(&mut self, replica: &Replica, slab: u32) {
         self.push_prefix(&replica.domain.tenant, slab, 0);
     }

@@ -29,12 +29,12 @@ pub(crate) type NameHash = [u8; 16];
 
 /// Hash of (tenant, model, replica).
 pub(crate) fn replica(tenant: &str, model: &str, replica: &str) -> NameHash {
-    xxh3_128(&strings(REPLICA, &[tenant, model, replica])).to_le_bytes()
+    xxh3_128(&encode_strings(REPLICA, &[tenant, model, replica])).to_le_bytes()
 }
 
 /// Hash of (hash scheme, adapter).
 pub(crate) fn partition(scheme: &str, adapter: &str) -> NameHash {
-    xxh3_128(&strings(PARTITION, &[scheme, adapter])).to_le_bytes()
+    xxh3_128(&encode_strings(PARTITION, &[scheme, adapter])).to_le_bytes()
 }
 
 /// Fields of an entry that its digest covers, apart from names.
@@ -108,16 +108,16 @@ pub(crate) fn stats(replica: &NameHash, stats: &Stats, payload_us: u64, liveness
     bytes.extend_from_slice(&liveness_us.to_le_bytes());
     if has_load {
         let EngineLoad { running_requests, waiting_requests, kv_usage, kv_capacity_tokens } = stats.load;
-        optional(&mut bytes, running_requests.map(u32::to_le_bytes));
-        optional(&mut bytes, waiting_requests.map(u32::to_le_bytes));
-        optional(&mut bytes, kv_usage.map(|usage| usage.to_bits().to_le_bytes()));
-        optional(&mut bytes, kv_capacity_tokens.map(u64::to_le_bytes));
+        encode_optional(&mut bytes, running_requests.map(u32::to_le_bytes));
+        encode_optional(&mut bytes, waiting_requests.map(u32::to_le_bytes));
+        encode_optional(&mut bytes, kv_usage.map(|usage| usage.to_bits().to_le_bytes()));
+        encode_optional(&mut bytes, kv_capacity_tokens.map(u64::to_le_bytes));
     }
     xxh3_128(&bytes)
 }
 
 /// Encodes an optional value: 0 for none, or 1 and the value.
-fn optional<const N: usize>(bytes: &mut Vec<u8>, value: Option<[u8; N]>) {
+fn encode_optional<const N: usize>(bytes: &mut Vec<u8>, value: Option<[u8; N]>) {
     bytes.push(u8::from(value.is_some()));
     bytes.extend(value.into_iter().flatten());
 }
@@ -130,7 +130,7 @@ pub(crate) fn engine(engine: &RegisteredEngine, state: &EngineState) -> u128 {
     let mut names = vec![&*id.tenant, &id.model, &id.replica, &info.address, &info.engine, &info.version, &info.scheme];
     names.push(displaced);
     names.extend(info.adapters.iter().map(String::as_str));
-    let mut bytes = strings(ENGINE, &names);
+    let mut bytes = encode_strings(ENGINE, &names);
     let status = match state.status {
         EngineStatus::Active => 0,
         EngineStatus::Silent => 1,
@@ -149,7 +149,7 @@ pub(crate) fn engine(engine: &RegisteredEngine, state: &EngineState) -> u128 {
 /// Digest of a prompt template.
 pub(crate) fn template(template: &Template) -> u128 {
     let Template { id: TemplateId { tenant, name }, text, revision } = template;
-    let mut bytes = strings(TEMPLATE, &[tenant, name, text]);
+    let mut bytes = encode_strings(TEMPLATE, &[tenant, name, text]);
     bytes.extend_from_slice(&revision.to_le_bytes());
     xxh3_128(&bytes)
 }
@@ -159,7 +159,7 @@ pub(crate) fn overrides(overrides: &EngineOverrides) -> u128 {
     if overrides.revision == 0 {
         return 0;
     }
-    let mut bytes = strings(OVERRIDES, &[]);
+    let mut bytes = encode_strings(OVERRIDES, &[]);
     bytes.extend_from_slice(&overrides.revision.to_le_bytes());
     for row in &overrides.rows {
         let (action, name, deadline_us) = match &row.action {
@@ -168,7 +168,7 @@ pub(crate) fn overrides(overrides: &EngineOverrides) -> u128 {
             Action::Remove => (2, "", 0),
             Action::SetRole { role } => (3, role.as_str(), 0),
         };
-        bytes.extend(strings(action, &[&row.tenant, &row.engine, name]));
+        bytes.extend(encode_strings(action, &[&row.tenant, &row.engine, name]));
         bytes.extend_from_slice(&row.since_us.to_le_bytes());
         bytes.extend_from_slice(&deadline_us.to_le_bytes());
     }
@@ -179,7 +179,7 @@ pub(crate) fn overrides(overrides: &EngineOverrides) -> u128 {
 pub(crate) fn weights(weights: &EntryWeights) -> u128 {
     let mut sum = 0u128;
     for (tenant, weight) in &weights.0 {
-        let mut bytes = strings(WEIGHT, &[tenant]);
+        let mut bytes = encode_strings(WEIGHT, &[tenant]);
         bytes.extend_from_slice(&weight.to_le_bytes());
         sum = sum.wrapping_add(xxh3_128(&bytes));
     }
@@ -195,30 +195,30 @@ pub(crate) fn policies(set: &PolicySet) -> u128 {
 
 /// Digest of a tenant's policy.
 pub(crate) fn policy(tenant: &str, policy: &TenantPolicy) -> u128 {
-    let mut bytes = strings(POLICY, &[tenant]);
-    optional(&mut bytes, policy.ttl_us.map(u64::to_le_bytes));
-    optional(&mut bytes, policy.minimum_prefix_tokens.map(i32::to_le_bytes));
-    optional(&mut bytes, policy.minimum_matched_tokens.map(i32::to_le_bytes));
-    optional(&mut bytes, policy.routing_floor_score.map(|score| score.to_bits().to_le_bytes()));
-    optional(&mut bytes, policy.lookup_timeout_ms.map(u32::to_le_bytes));
-    optional(&mut bytes, Some([u8::from(policy.eviction == EvictionPolicy::Lfu)]));
-    optional(&mut bytes, policy.affinity_routing.map(|on| [u8::from(on)]));
+    let mut bytes = encode_strings(POLICY, &[tenant]);
+    encode_optional(&mut bytes, policy.ttl_us.map(u64::to_le_bytes));
+    encode_optional(&mut bytes, policy.minimum_prefix_tokens.map(i32::to_le_bytes));
+    encode_optional(&mut bytes, policy.minimum_matched_tokens.map(i32::to_le_bytes));
+    encode_optional(&mut bytes, policy.routing_floor_score.map(|score| score.to_bits().to_le_bytes()));
+    encode_optional(&mut bytes, policy.lookup_timeout_ms.map(u32::to_le_bytes));
+    encode_optional(&mut bytes, Some([u8::from(policy.eviction == EvictionPolicy::Lfu)]));
+    encode_optional(&mut bytes, policy.affinity_routing.map(|on| [u8::from(on)]));
     let strategy = policy.strategy.map(|strategy| {
         [strategy.enable_chain_matching, strategy.require_chain, strategy.enable_tenant_hot].map(u8::from)
     });
-    optional(&mut bytes, strategy);
+    encode_optional(&mut bytes, strategy);
     xxh3_128(&bytes)
 }
 
 /// Digest of a tenant's quota.
 pub(crate) fn quota(tenant: &str, quota: u64) -> u128 {
-    let mut bytes = strings(QUOTA, &[tenant]);
+    let mut bytes = encode_strings(QUOTA, &[tenant]);
     bytes.extend_from_slice(&quota.to_le_bytes());
     xxh3_128(&bytes)
 }
 
 /// Encodes a tag, the version, and each string after its length (four bytes, little-endian).
-fn strings(tag: u8, strings: &[&str]) -> Vec<u8> {
+fn encode_strings(tag: u8, strings: &[&str]) -> Vec<u8> {
     let mut bytes = vec![tag, VERSION];
     for string in strings {
         // Names are far shorter than 4 GiB.

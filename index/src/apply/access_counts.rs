@@ -23,9 +23,9 @@ impl Index {
         let scope = tables.scope(replica.domain.id, &entry_accesses.scheme, &guard.names);
         let partition = scope.and_then(|scope| tables.partition(scope.id, &entry_accesses.adapter, &guard.names));
         let Some(partition) = partition else { return };
-        let (number, slot) = (replica.number, replica.slot);
+        let (replica_number, slot) = (replica.number, replica.slot);
         let mut digest =
-            EntryDigester::new(&self.replicas[number].name_hash, &self.partitions[partition.number].name_hash);
+            EntryDigester::new(&self.replicas[replica_number].name_hash, &self.partitions[partition.number].name_hash);
         let mut accesses = entry_accesses.hashes.iter().zip(entry_accesses.counts.iter().copied()).peekable();
         while let Some((hash, count)) = accesses.next() {
             let Some((slab, position)) = self.store.find(replica.domain.id, partition.id, hash) else { continue };
@@ -39,7 +39,7 @@ impl Index {
             }
             let edit = self.store.add_accesses(slab, slot, (position, end), count, &mut digest);
             if let Some(edit) = edit.filter(|edit| edit.changed) {
-                self.count_edit(number, partition.number, &edit);
+                self.count_edit(replica_number, partition.number, &edit);
                 self.split_crowded_slabs();
             }
         }

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 impl Index {
     /// Counts the result of one change to a replica's entries in a partition.
-    pub(crate) fn count_edit(&mut self, number: u32, partition_number: u32, edit: &SlabEdit) {
+    pub(crate) fn count_edit(&mut self, replica_number: u32, partition_number: u32, edit: &SlabEdit) {
         let (added, removed) = (u64::from(edit.added), u64::from(edit.removed));
         let partition = &mut self.partitions[partition_number];
         partition.entries = partition.entries + added - removed;
         let scope_number = partition.scope;
-        let replica = &mut self.replicas[number];
-        replica.touch();
+        let replica = &mut self.replicas[replica_number];
+        replica.forget_victim_entry();
         replica.entries = replica.entries + added - removed;
         replica.open_chains.limit_to(replica.entries);
         let shared = Arc::clone(&replica.shared);
@@ -26,11 +26,11 @@ impl Index {
         } else {
             replica.digest = replica.digest.wrapping_add(edit.digest);
             self.digest = self.digest.wrapping_add(edit.digest);
-            self.count_token_changes(scope_number, number);
+            self.count_token_changes(scope_number, replica_number);
             if added != removed {
                 self.count_in_scope(&shared, scope_number, added, removed);
-                self.count_visible(&shared.domain, added);
-                self.uncount_visible(&shared.domain, removed);
+                self.add_visible_entries(&shared.domain, added);
+                self.remove_visible_entries(&shared.domain, removed);
             }
         }
         self.store.token_changes.clear();
@@ -62,28 +62,28 @@ impl Index {
         }
     }
 
-    fn count_visible(&mut self, domain: &Domain, entries: u64) {
+    fn add_visible_entries(&mut self, domain: &Domain, entries: u64) {
         domain.entries.add(entries);
         domain.tenant.entries.add(entries);
         self.totals.entries += entries;
-        if domain.tenant.reserved {
+        if domain.tenant.is_reserved {
             self.totals.reserved_entries += entries;
         } else {
             self.tables.entries.add(entries);
-            self.resize_tenant(domain.tenant.number);
+            self.mark_tenant_resized(domain.tenant.number);
         }
     }
 
     /// Subtracts entries that are removed or no longer visible.
-    pub(crate) fn uncount_visible(&mut self, domain: &Domain, entries: u64) {
+    pub(crate) fn remove_visible_entries(&mut self, domain: &Domain, entries: u64) {
         domain.entries.sub(entries);
         domain.tenant.entries.sub(entries);
         self.totals.entries -= entries;
-        if domain.tenant.reserved {
+        if domain.tenant.is_reserved {
             self.totals.reserved_entries -= entries;
         } else {
             self.tables.entries.sub(entries);
-            self.resize_tenant(domain.tenant.number);
+            self.mark_tenant_resized(domain.tenant.number);
         }
     }
 

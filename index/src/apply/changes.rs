@@ -64,23 +64,23 @@ impl RecordedChanges {
         self.len = 0;
     }
 
-    pub(crate) fn cleared(&mut self, replica: &Arc<Replica>) {
+    pub(crate) fn record_cleared(&mut self, replica: &Arc<Replica>) {
         self.push(replica, Recorded::Cleared, 1);
     }
 
-    pub(crate) fn updated(&mut self, replica: &Arc<Replica>) {
+    pub(crate) fn record_updated(&mut self, replica: &Arc<Replica>) {
         self.push(replica, Recorded::Updated, 1);
     }
 
     /// Records prefixes that a replica reported.
-    pub(crate) fn added(&mut self, owner: &EntryOwner, blocks: &[Block<'_>]) {
+    pub(crate) fn record_added(&mut self, owner: &EntryOwner, blocks: &[Block<'_>]) {
         for blocks in blocks.chunk_by(|(a, _), (b, _)| a.len() == b.len()) {
             self.push_prefixes(&owner.replica, &owner.partition, HashList::of_blocks(blocks), true);
         }
     }
 
     /// Records prefixes that a replica no longer has.
-    pub(crate) fn removed(&mut self, replica: &Arc<Replica>, partition: &Arc<Partition>, hashes: HashList) {
+    pub(crate) fn record_removed(&mut self, replica: &Arc<Replica>, partition: &Arc<Partition>, hashes: HashList) {
         self.push_prefixes(replica, partition, hashes, false);
     }
 
@@ -90,7 +90,7 @@ impl RecordedChanges {
     }
 
     fn push(&mut self, replica: &Arc<Replica>, change: Recorded, len: usize) {
-        if !replica.domain.tenant.reserved && len > 0 {
+        if !replica.domain.tenant.is_reserved && len > 0 {
             self.changes.push((Arc::clone(replica), change));
             self.len += len;
         }

@@ -13,11 +13,11 @@ const SPANS_PER_REPLICA: u32 = if cfg!(test) { 1 } else { 3 };
 impl Index {
     /// Notes the slab of a change if it has too many spans now.
     pub(crate) fn note_crowded(&mut self, domain: u32, edit: &SlabEdit) {
-        if edit.more_spans <= MANY_SPANS {
+        if edit.grown_span_count <= MANY_SPANS {
             return;
         }
         let replicas = self.domains[domain].slots.len() as u32;
-        if edit.more_spans > replicas.saturating_mul(SPANS_PER_REPLICA) {
+        if edit.grown_span_count > replicas.saturating_mul(SPANS_PER_REPLICA) {
             self.crowded.push(edit.slab);
         }
     }

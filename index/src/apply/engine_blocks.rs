@@ -3,7 +3,7 @@
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::ingest::{effective_time_us, is_hash, is_id, valid_tier};
+use crate::apply::ingest::{effective_time_us, is_valid_hash, is_valid_name, valid_tier};
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
 use crate::delta::{EngineDelta, EntryGroup, RemovedHashes, Update};
@@ -69,14 +69,14 @@ impl Index {
         block_tokens: i32,
         applied: &mut Applied,
     ) -> u64 {
-        let Some(tier) = valid_tier(group).filter(|_| is_id(&report.update.scheme)) else {
+        let Some(tier) = valid_tier(group).filter(|_| is_valid_name(&report.update.scheme)) else {
             applied.refused += 1;
             return 0;
         };
         let chain: Vec<Block<'_>> = group.chain.iter().flat_map(|chain| chain.blocks()).collect();
         let mut later: Vec<Block<'_>> = Vec::with_capacity(group.singles.len());
         for (hash, tokens) in group.singles.iter() {
-            match is_hash(hash) && tokens >= 0 {
+            match is_valid_hash(hash) && tokens >= 0 {
                 true => later.push((hash, tokens)),
                 false => applied.refused += 1,
             }
@@ -84,14 +84,14 @@ impl Index {
         if chain.is_empty() && later.is_empty() {
             return 0;
         }
-        let Some(owner) = self.find_owner(guard, &report.update, &group.adapter, None) else { return 0 };
+        let Some(owner) = self.ensure_owner(guard, &report.update, &group.adapter, None) else { return 0 };
         let (chain_us, later_us) = period::last_seen_us(report.period_us, self.time_us);
         let attributes = EntryAttributes { seen_us: chain_us, tier, accesses: 0 };
         let mut write = GroupWrite { owner, attributes, report: report.sequence as u32, block_tokens };
         let mut added = self.write_chain(&write, &chain, None);
         write.attributes.seen_us = later_us;
         added += self.write_later_blocks(&write, &later);
-        self.kept_owner(guard, write.owner, &later, applied);
+        self.remove_owner_if_empty(guard, write.owner, &later, applied);
         added
     }
 
@@ -120,7 +120,7 @@ impl Index {
         }
         // In this order any two neighbours fit into one span.
         unrelated.sort_unstable_by_key(|(hash, tokens)| (*tokens, Reverse(*hash)));
-        self.changes.added(&write.owner, &unrelated);
+        self.changes.record_added(&write.owner, &unrelated);
         added + self.write(&write.owner, &unrelated, write.attributes, None)
     }
 
@@ -129,7 +129,7 @@ impl Index {
         if blocks.is_empty() {
             return 0;
         }
-        self.changes.added(&write.owner, blocks);
+        self.changes.record_added(&write.owner, blocks);
         let added = self.write(&write.owner, blocks, write.attributes, tail);
         self.replicas[write.owner.replica.number].keep_chain_open(write.report);
         added

@@ -18,7 +18,7 @@ const MAX_LEAVING_US: u64 = 180_000_000;
 
 impl Index {
     /// Registers an engine. `index` is that of the log entry.
-    pub(crate) fn register_engine(&mut self, index: u64, new: &Registration, applied: &mut Applied) {
+    pub(crate) fn register_engine(&mut self, log_index: u64, new: &Registration, applied: &mut Applied) {
         let old = self.engine(&new.id);
         if old.as_ref().is_some_and(|old| old.engine.registration.number == new.number) {
             return;
@@ -46,7 +46,7 @@ impl Index {
         });
         let engine = RegisteredEngine {
             registration: Registration { is_new_cache, ..new.clone() },
-            epoch: old.as_ref().map_or(0, |(old, _)| old.epoch + 1).max(index),
+            epoch: old.as_ref().map_or(0, |(old, _)| old.epoch + 1).max(log_index),
             registered_us: old.as_ref().map_or(self.time_us, |(old, _)| old.registered_us),
             displaced,
         };

@@ -53,12 +53,12 @@ impl<'u> PendingRun<'u> {
 }
 
 /// True if the name has a valid length.
-pub(super) fn is_id(id: &str) -> bool {
+pub(super) fn is_valid_name(id: &str) -> bool {
     (1..=MAX_ID_BYTES).contains(&id.len())
 }
 
 /// True if the hash has a valid length.
-pub(super) fn is_hash(hash: &[u8]) -> bool {
+pub(super) fn is_valid_hash(hash: &[u8]) -> bool {
     (1..=MAX_HASH_BYTES).contains(&hash.len())
 }
 
@@ -83,7 +83,7 @@ impl Index {
         if tenant == RESERVED_TENANT {
             return;
         }
-        if ![replica, tenant, model].into_iter().all(is_id) {
+        if ![replica, tenant, model].into_iter().all(is_valid_name) {
             applied.refused += 1;
             return;
         }
@@ -139,7 +139,7 @@ impl Index {
         }
         run.source = Some((update, at_us));
         let mut added = 0;
-        if is_id(&update.scheme) {
+        if is_valid_name(&update.scheme) {
             for group in &update.entries {
                 added += self.apply_group(guard, update, group, at_us, run, applied);
             }
@@ -153,7 +153,7 @@ impl Index {
             applied.refused += update.entries.len() as u64;
         }
         self.apply_stats(guard, update, at_us);
-        if !self.defer(added, &update.tenant, at_us) {
+        if !self.try_defer(added, &update.tenant, at_us) {
             self.enforce_limits(guard, &update.tenant, added, applied);
         }
     }
@@ -203,10 +203,10 @@ impl Index {
             };
             let attributes = EntryAttributes { seen_us: last_seen_us, tier, accesses: 0 };
             added += self.write_open_chain(guard, &owner, &blocks, attributes, None, applied);
-            run.owner = self.kept_owner(guard, owner, &blocks, applied);
+            run.owner = self.remove_owner_if_empty(guard, owner, &blocks, applied);
         }
         for (hash, token_count) in singles.iter() {
-            if !is_hash(hash) || token_count < 0 {
+            if !is_valid_hash(hash) || token_count < 0 {
                 applied.refused += 1;
             } else if !run.try_extend(adapter, tier, (hash, token_count)) {
                 added += self.write_run(guard, run, applied);
@@ -233,13 +233,13 @@ impl Index {
         run: &mut PendingRun<'_>,
         applied: &mut Applied,
     ) -> Option<EntryOwner> {
-        let owner = self.find_owner(guard, update, adapter, run.owner.take())?;
+        let owner = self.ensure_owner(guard, update, adapter, run.owner.take())?;
         if !self.has_deferred() || !self.has_older(&owner, first, last_seen_us) {
             return Some(owner);
         }
         self.evict_deferred(guard, applied);
         // The replica or partition is gone if the eviction removed its last entry.
-        self.find_owner(guard, update, adapter, None)
+        self.ensure_owner(guard, update, adapter, None)
     }
 
     /// True if the tenant has this replica or may have another one. The deferred evictions may remove replicas, so they
@@ -286,7 +286,7 @@ impl Index {
             added += self.write_open_chain(guard, &owner, blocks, attributes, parent, applied);
             rest = later;
         }
-        run.owner = self.kept_owner(guard, owner, &run.blocks, applied);
+        run.owner = self.remove_owner_if_empty(guard, owner, &run.blocks, applied);
         run.blocks.clear();
         added
     }
@@ -320,7 +320,7 @@ impl Index {
 
     /// Returns the owner of blocks that were just written. If the store had no space for any of them, and the replica
     /// has no other entries, it is removed: a replica without entries isn't in snapshots.
-    pub(super) fn kept_owner(
+    pub(super) fn remove_owner_if_empty(
         &mut self,
         guard: &CatalogGuard<'_>,
         owner: EntryOwner,
@@ -341,7 +341,7 @@ impl Index {
         found.is_some_and(|(slab, at)| self.store.has_older(slab, owner.replica.slot, (at, at + 1), seen_us))
     }
 
-    pub(super) fn find_owner(
+    pub(super) fn ensure_owner(
         &mut self,
         guard: &CatalogGuard<'_>,
         update: &Update,

@@ -130,7 +130,7 @@ impl Index {
     fn listed_partition(&self, slab: u32, filter: &EntryFilter) -> Option<&Arc<Partition>> {
         let partition = &self.partitions.get(self.store.partition_of(slab)?)?.shared;
         let domain = &partition.domain;
-        let is_listed = !domain.tenant.reserved
+        let is_listed = !domain.tenant.is_reserved
             && is_selected(&filter.tenant, &domain.tenant.name)
             && is_selected(&filter.model, &domain.model);
         is_listed.then_some(partition)

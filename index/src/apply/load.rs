@@ -119,7 +119,7 @@ impl SnapshotLoader {
             return Err("duplicate stats of a replica");
         }
         let report = StatsReport { stats, payload_us: row.payload_us, liveness_us: row.liveness_us };
-        self.index.set_report(&replica, Some(report));
+        self.index.set_stats_report(&replica, Some(report));
         Ok(())
     }
 
@@ -131,7 +131,7 @@ impl SnapshotLoader {
             let names = (entry.run.replica, entry.run.partition);
             let owner = match last_owner.take() {
                 Some((last_names, owner)) if last_names == names => owner,
-                _ => self.find_owner(&guard, entry)?,
+                _ => self.ensure_owner(&guard, entry)?,
             };
             if self.index.write_saved(&owner, blocks, entry.run) != blocks.len() as u64 {
                 return Err("duplicate entry");
@@ -143,7 +143,7 @@ impl SnapshotLoader {
         Ok(())
     }
 
-    fn find_owner(&mut self, guard: &CatalogGuard<'_>, entry: &PageEntry<'_>) -> Result<EntryOwner, &'static str> {
+    fn ensure_owner(&mut self, guard: &CatalogGuard<'_>, entry: &PageEntry<'_>) -> Result<EntryOwner, &'static str> {
         let ReplicaName { tenant, model, replica: name, cleared } = entry.replica;
         check_ids(tenant, model, name)?;
         let (scheme, adapter) = (&entry.partition.scheme, &entry.partition.adapter);
@@ -178,7 +178,7 @@ impl SnapshotLoader {
             };
         }
         let replica = self.index.create_replica(guard, &name.tenant, &name.model, &name.replica).ok_or(TOO_MANY)?;
-        replica.cleared.store(true, Ordering::Relaxed);
+        replica.is_cleared.store(true, Ordering::Relaxed);
         self.index.register_cleared(&replica, number);
         self.cleared.insert(number, Arc::clone(&replica));
         Ok(replica)

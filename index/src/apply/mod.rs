@@ -67,7 +67,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// Number of reports that [`Index::prefetch`] is ahead of the current one.
-const LOOK_AHEAD: usize = 6;
+const PREFETCH_DISTANCE: usize = 6;
 
 /// State of the index, with everything that only the writer needs. Other threads read through a [`View`].
 pub struct Index {
@@ -83,7 +83,7 @@ pub struct Index {
     tenant_sizes: TenantSizes,
     /// Slots of removed replicas that readers may still resolve: epoch of the removal, number and id of the domain,
     /// slot.
-    freed_slots: VecDeque<(u64, u32, u64, u32)>,
+    retired_slots: VecDeque<(u64, u32, u64, u32)>,
     changed_lists: ChangedLists,
     block_sizes: BlockSizes,
     /// Reusable buffers.
@@ -138,7 +138,7 @@ impl Index {
             tenants: Arena::default(),
             orders: EvictionOrders::default(),
             tenant_sizes: TenantSizes::default(),
-            freed_slots: VecDeque::new(),
+            retired_slots: VecDeque::new(),
             changed_lists: ChangedLists::default(),
             block_sizes: BlockSizes::default(),
             edits: Vec::new(),
@@ -171,7 +171,7 @@ impl Index {
     }
 
     /// Applies the log entry at `index`. Never panics, whatever the command contains.
-    pub fn apply(&mut self, index: u64, stamped: &StampedCommand) -> Applied {
+    pub fn apply(&mut self, log_index: u64, stamped: &StampedCommand) -> Applied {
         self.time_us = self.time_us.max(stamped.stamp_us);
         self.changes.clear();
         let mut applied = Applied::default();
@@ -193,18 +193,18 @@ impl Index {
             // The caller compares the digests.
             Command::Audit(_) => {}
             Command::Probe(probe) => self.apply_probe(probe, &mut applied),
-            Command::RegisterEngine(registration) => self.register_engine(index, registration, &mut applied),
+            Command::RegisterEngine(registration) => self.register_engine(log_index, registration, &mut applied),
             Command::SilenceEngine(silent) => self.silence_engine(silent),
-            Command::ChangeTemplate(change) => self.change_template(index, change),
+            Command::ChangeTemplate(change) => self.change_template(log_index, change),
             Command::SetEngineOverrides(overrides) => self.set_overrides(overrides),
             Command::SetEntryWeights(weights) => self.set_entry_weights(weights),
-            Command::Restore(step) => self.apply_restore(index, step, &mut applied),
+            Command::Restore(step) => self.apply_restore(log_index, step, &mut applied),
         }
         let evictions = &applied.evictions;
         let has_evictions = evictions.lru_cap > 0 || evictions.lfu_cap > 0 || !evictions.over_quota.is_empty();
         self.period.advance(self.time_us, self.meta.max_entries, has_evictions);
         self.sync_orders();
-        self.publish_status(index);
+        self.publish_status(log_index);
         applied
     }
 
@@ -218,7 +218,7 @@ impl Index {
         for (at, delta) in batch.deltas.iter().enumerate() {
             // Neighbours of pending evictions are already in the CPU cache.
             if self.pending_eviction.is_none()
-                && let Some(ahead) = batch.deltas.get(at + LOOK_AHEAD)
+                && let Some(ahead) = batch.deltas.get(at + PREFETCH_DISTANCE)
             {
                 self.prefetch(ahead);
             }
@@ -230,14 +230,14 @@ impl Index {
     }
 
     /// Sets the index of the last log entry and publishes the new status to readers.
-    pub(crate) fn publish_status(&mut self, index: u64) {
-        self.applied_index = index;
+    pub(crate) fn publish_status(&mut self, log_index: u64) {
+        self.applied_index = log_index;
         self.publish_lists();
         self.publish_block_sizes();
         self.store.compact_sparse();
         self.store.reclaim();
         self.tables.status.store(Arc::new(IndexStatus {
-            applied_index: index,
+            applied_index: log_index,
             time_us: self.time_us,
             digest: self.digest,
             totals: self.totals(),

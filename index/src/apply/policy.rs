@@ -58,7 +58,7 @@ impl Index {
             .filter(|(_, t)| !new.quotas.contains_key(&*t.shared.name))
             .map(|(number, _)| number)
             .collect();
-        without_quota.into_iter().for_each(|number| self.tenants[number].prefixes = None);
+        without_quota.into_iter().for_each(|number| self.tenants[number].prefix_order = None);
         self.has_lfu = new.policies.values().any(|policy| policy.eviction == EvictionPolicy::Lfu);
         self.policies = new;
         self.publish_settings();

@@ -39,7 +39,7 @@ pub(crate) struct TenantState {
     pub(crate) is_resized: bool,
     /// Slabs ordered by their oldest prefix. Only kept while the tenant has a quota, from the first time it is
     /// exceeded.
-    pub(crate) prefixes: Option<LazyHeap>,
+    pub(crate) prefix_order: Option<LazyHeap>,
     /// Clear numbers of cleared replicas that still have entries.
     pub(crate) cleared: BTreeSet<u64>,
 }
@@ -94,8 +94,8 @@ impl<'t> CatalogGuard<'t> {
         Self { tables, names: tables.names.guard() }
     }
 
-    fn add_name(&self, kind: NameKind, parent: u64, name: &Arc<str>, node: NamedItem) {
-        self.tables.names.insert(NameKey { kind, parent, name: Arc::clone(name) }, node, &self.names);
+    fn add_name(&self, kind: NameKind, parent: u64, name: &Arc<str>, item: NamedItem) {
+        self.tables.names.insert(NameKey { kind, parent, name: Arc::clone(name) }, item, &self.names);
         self.tables.name_changed(kind);
     }
 
@@ -172,7 +172,7 @@ impl Index {
             slot,
             domain: Arc::clone(&domain),
             name: name.into(),
-            cleared: false.into(),
+            is_cleared: false.into(),
             entries: Counter::default(),
             stats: None.into(),
             pressure: Default::default(),
@@ -206,14 +206,14 @@ impl Index {
 
     /// Makes slots of removed replicas available again, once no reader can mistake a new replica for the old one.
     fn free_slots(&mut self) {
-        if self.freed_slots.is_empty() {
+        if self.retired_slots.is_empty() {
             return;
         }
         let until = self.store.advance_epoch();
-        while let Some(&(stamp, number, id, slot)) = self.freed_slots.front()
+        while let Some(&(stamp, number, id, slot)) = self.retired_slots.front()
             && stamp < until
         {
-            self.freed_slots.pop_front();
+            self.retired_slots.pop_front();
             if let Some(domain) = self.domains.get_mut(number).filter(|domain| domain.id == id) {
                 domain.free_slots.push(slot);
             }
@@ -226,8 +226,8 @@ impl Index {
         }
         let number = self.domains.next_number()?;
         let tenant = self.ensure_tenant(guard, tenant)?;
-        let sums = (!tenant.reserved).then(|| ensure_model(guard, model));
-        let model = sums.as_ref().map_or_else(|| model.into(), |sums| Arc::clone(&sums.name));
+        let model_counts = (!tenant.is_reserved).then(|| ensure_model(guard, model));
+        let model = model_counts.as_ref().map_or_else(|| model.into(), |model_counts| Arc::clone(&model_counts.name));
         let domain = Arc::new(Domain {
             id: self.new_id(),
             number,
@@ -237,17 +237,17 @@ impl Index {
             prefixes: Counter::default(),
         });
         let directory = Arc::new(ReplicaDirectory::default());
-        let node = NamedItem::Domain(Arc::clone(&domain), Arc::clone(&directory));
-        guard.add_name(NameKind::Domain, tenant.id, &domain.model, node);
-        if let Some(sums) = &sums {
-            sums.domains.add(1);
+        let item = NamedItem::Domain(Arc::clone(&domain), Arc::clone(&directory));
+        guard.add_name(NameKind::Domain, tenant.id, &domain.model, item);
+        if let Some(model_counts) = &model_counts {
+            model_counts.domains.add(1);
         }
         let (slots, free_slots) = (Vec::new(), Vec::new());
         self.domains.insert(DomainState {
             id: domain.id,
             tenant: tenant.number,
             directory,
-            model: sums,
+            model: model_counts,
             replicas: 0,
             partitions: 0,
             slots,
@@ -267,7 +267,7 @@ impl Index {
             id: self.new_id(),
             number,
             name: name.into(),
-            reserved: name == RESERVED_TENANT,
+            is_reserved: name == RESERVED_TENANT,
             entries: Counter::default(),
             prefixes: Counter::default(),
         });
@@ -279,7 +279,7 @@ impl Index {
             replicas: 0,
             name_bytes: 0,
             is_resized: false,
-            prefixes: None,
+            prefix_order: None,
             cleared: BTreeSet::new(),
         })?;
         guard.add_name(NameKind::Tenant, 0, &tenant.name, NamedItem::Tenant(Arc::clone(&tenant)));
@@ -301,12 +301,12 @@ impl Index {
         {
             return Some(Arc::clone(last));
         }
-        let partition = self.find_partition(guard, domain, scheme, adapter)?;
+        let partition = self.find_or_create_partition(guard, domain, scheme, adapter)?;
         self.last_partition = Some(Arc::clone(&partition));
         Some(partition)
     }
 
-    fn find_partition(
+    fn find_or_create_partition(
         &mut self,
         guard: &CatalogGuard<'_>,
         domain: &Arc<Domain>,
@@ -315,7 +315,7 @@ impl Index {
     ) -> Option<Arc<Partition>> {
         let scope = match guard.tables.scope(domain.id, scheme, &guard.names) {
             Some(scope) => Arc::clone(scope),
-            None => self.new_scope(guard, domain, scheme)?,
+            None => self.create_scope(guard, domain, scheme)?,
         };
         if let Some(partition) = guard.tables.partition(scope.id, adapter, &guard.names) {
             return Some(Arc::clone(partition));
@@ -341,7 +341,7 @@ impl Index {
         Some(partition)
     }
 
-    fn new_scope(&mut self, guard: &CatalogGuard<'_>, domain: &Domain, scheme: &str) -> Option<Arc<Scope>> {
+    fn create_scope(&mut self, guard: &CatalogGuard<'_>, domain: &Domain, scheme: &str) -> Option<Arc<Scope>> {
         let number = self.scopes.next_number()?;
         let scope = Arc::new(Scope {
             id: self.new_id(),
@@ -392,7 +392,7 @@ impl Index {
     pub(crate) fn remove_replica(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let Some(replica) = self.replicas.remove(number) else { return };
         let shared = &replica.shared.domain;
-        self.free_slot(&replica.shared);
+        self.retire_slot(&replica.shared);
         self.remove_name_bytes(shared.tenant.number, replica.shared.counted_bytes());
         let domain = &mut self.domains[shared.number];
         domain.replicas -= 1;

@@ -68,7 +68,7 @@ impl Index {
     }
 
     /// Frees the slot of a removed replica, once no reader can mistake a new replica for it.
-    pub(crate) fn free_slot(&mut self, replica: &Replica) {
+    pub(crate) fn retire_slot(&mut self, replica: &Replica) {
         let domain = &replica.domain;
         self.changed_lists.removed_slots.push((domain.number, domain.id, replica.slot));
     }
@@ -105,7 +105,7 @@ impl Index {
         }
         let epoch = self.store.current_epoch();
         let freed = changed.removed_slots.drain(..).map(|(number, id, slot)| (epoch, number, id, slot));
-        self.freed_slots.extend(freed);
+        self.retired_slots.extend(freed);
     }
 }
 

@@ -4,7 +4,7 @@
 use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::engines::is_valid;
-use crate::apply::ingest::is_id;
+use crate::apply::ingest::is_valid_name;
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
 use crate::catalog::settings;
@@ -22,7 +22,7 @@ const FROM_BACKUP: u128 = 0;
 
 impl Index {
     /// Applies a step, if it is the next one. `index` is that of the log entry.
-    pub(crate) fn apply_restore(&mut self, index: u64, step: &RestoreStep, applied: &mut Applied) {
+    pub(crate) fn apply_restore(&mut self, log_index: u64, step: &RestoreStep, applied: &mut Applied) {
         let mut entries = match (&step.action, self.restore) {
             (RestoreAction::Begin { previous, .. }, last) if *previous == last.map(|last| last.id) => 0,
             (_, Some(last)) if last.id == step.id && last.last_step.checked_add(1) == Some(step.number) => last.entries,
@@ -32,7 +32,7 @@ impl Index {
         let guard = CatalogGuard::new(&tables);
         match &step.action {
             RestoreAction::Begin { cluster_id, .. } => self.clear_for_restore(&guard, *cluster_id),
-            RestoreAction::Engines(rows) => self.restore_engines(index, rows),
+            RestoreAction::Engines(rows) => self.restore_engines(log_index, rows),
             RestoreAction::Stats(rows) => rows.iter().for_each(|row| self.restore_stats(&guard, row)),
             RestoreAction::Entries(page) => entries = entries.saturating_add(self.restore_page(&guard, page, applied)),
             RestoreAction::End => {}
@@ -67,7 +67,7 @@ impl Index {
     /// True for a valid replica whose engine hasn't registered in this cluster.
     fn is_restorable(&self, id: &ReplicaId) -> bool {
         let is_valid =
-            [&id.tenant, &id.model, &id.replica].iter().all(|name| is_id(name)) && id.tenant != RESERVED_TENANT;
+            [&id.tenant, &id.model, &id.replica].iter().all(|name| is_valid_name(name)) && id.tenant != RESERVED_TENANT;
         is_valid && self.engine(id).is_none_or(|engine| engine.engine.registration.cluster_id == FROM_BACKUP)
     }
 
@@ -76,7 +76,7 @@ impl Index {
         self.time_us.saturating_sub(last_seen_us) >= ttl_us
     }
 
-    fn restore_engines(&mut self, index: u64, rows: &[(RegisteredEngine, EngineState)]) {
+    fn restore_engines(&mut self, log_index: u64, rows: &[(RegisteredEngine, EngineState)]) {
         let room = MAX_ENGINES.saturating_sub(self.tables.engines.load().len());
         let mut new = BTreeMap::new();
         for (saved, state) in rows {
@@ -86,7 +86,8 @@ impl Index {
             }
             let registration =
                 Registration { number: 0, cluster_id: FROM_BACKUP, is_new_cache: true, ..saved.registration.clone() };
-            let engine = RegisteredEngine { registration, epoch: index, registered_us: self.time_us, displaced: None };
+            let engine =
+                RegisteredEngine { registration, epoch: log_index, registered_us: self.time_us, displaced: None };
             // The producer of an active engine has the usual time to report.
             let last_report_us = match state.status {
                 EngineStatus::Active => self.time_us,
@@ -137,7 +138,11 @@ impl Index {
             _ => self.engine(&id).is_some(),
         };
         let PartitionName { scheme, adapter } = entry.partition;
-        cleared.is_none() && is_current && self.is_restorable(&id) && is_id(scheme) && adapter.len() <= MAX_ID_BYTES
+        cleared.is_none()
+            && is_current
+            && self.is_restorable(&id)
+            && is_valid_name(scheme)
+            && adapter.len() <= MAX_ID_BYTES
     }
 
     fn restore_chain(
@@ -162,9 +167,9 @@ impl Index {
         // The clock of the backup's cluster may have been ahead.
         let latest_us = (entry.run.last_seen_us & REGISTERED) | self.time_us;
         let run = EntryRun { last_seen_us: entry.run.last_seen_us.min(latest_us), ..*entry.run };
-        self.changes.added(&owner, blocks);
+        self.changes.record_added(&owner, blocks);
         let added = self.write_saved(&owner, blocks, &run);
-        self.kept_owner(guard, owner, blocks, applied);
+        self.remove_owner_if_empty(guard, owner, blocks, applied);
         added
     }
 }

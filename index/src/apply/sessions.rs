@@ -41,14 +41,14 @@ impl Sessions {
 
     /// Removes at most `limit` sessions that have been idle for longer than `ttl_us`. Returns how many.
     pub(crate) fn expire(&mut self, now_us: u64, ttl_us: u64, limit: u64) -> u64 {
-        let mut forgotten = 0;
-        while forgotten < limit
+        let mut removed = 0;
+        while removed < limit
             && self.by_stamp.first().is_some_and(|(stamp_us, _)| now_us.saturating_sub(*stamp_us) > ttl_us)
         {
             self.remove_longest_idle();
-            forgotten += 1;
+            removed += 1;
         }
-        forgotten
+        removed
     }
 
     /// Iterates over all sessions by id.

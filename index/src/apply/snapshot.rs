@@ -35,7 +35,7 @@ impl Index {
             slots: self.replica_slots(),
         };
         self.store.preimages = Some(Preimages::new(self.store.slab_end(), preimage_limit));
-        self.snapshot_walk = Some(SnapshotWalk::new(self.single_records(&info), names));
+        self.snapshot_walk = Some(SnapshotWalk::new(self.records_without_entries(&info), names));
         info
     }
 
@@ -46,7 +46,7 @@ impl Index {
     /// The snapshot was aborted.
     pub fn snapshot_slice(&mut self, max_entries: usize) -> Result<SnapshotSlice, SnapshotAborted> {
         let mut walk = self.snapshot_walk.take().ok_or(SnapshotAborted::NotStarted)?;
-        if let Some(preimages) = self.store.preimages.take_if(|preimages| preimages.overflowed) {
+        if let Some(preimages) = self.store.preimages.take_if(|preimages| preimages.has_overflowed) {
             return Err(SnapshotAborted::TooManyChanges { limit: preimages.limit });
         }
         let slice = walk.slice(&mut self.store, max_entries.max(1));
@@ -63,7 +63,7 @@ impl Index {
     }
 
     /// All records other than entries.
-    fn single_records(&self, info: &SnapshotInfo) -> VecDeque<SnapshotRecord> {
+    fn records_without_entries(&self, info: &SnapshotInfo) -> VecDeque<SnapshotRecord> {
         let mut records = VecDeque::from([SnapshotRecord::Header(SnapshotHeader {
             version: SNAPSHOT_VERSION,
             time_us: info.time_us,

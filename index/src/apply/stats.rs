@@ -12,22 +12,22 @@ use std::sync::Arc;
 impl Index {
     /// Replaces the stats of a replica. `at_us` is the time of the report.
     pub(crate) fn replace_stats(&mut self, replica: &Arc<Replica>, stats: &Stats, at_us: u64) {
-        self.changes.updated(replica);
+        self.changes.record_updated(replica);
         let liveness_us = replica.stats.load().as_ref().map_or(at_us, |old| old.liveness_us.max(at_us));
-        self.set_report(replica, Some(StatsReport { stats: finite(stats), payload_us: at_us, liveness_us }));
+        self.set_stats_report(replica, Some(StatsReport { stats: finite(stats), payload_us: at_us, liveness_us }));
     }
 
     /// Postpones the expiry of a replica's stats, if it has any.
     pub(crate) fn confirm_alive(&mut self, replica: &Arc<Replica>, at_us: u64) {
         let Some(old) = replica.stats.load_full() else { return };
-        self.changes.updated(replica);
+        self.changes.record_updated(replica);
         if at_us > old.liveness_us {
-            self.set_report(replica, Some(StatsReport { liveness_us: at_us, ..*old }));
+            self.set_stats_report(replica, Some(StatsReport { liveness_us: at_us, ..*old }));
         }
     }
 
     /// Replaces the stats of a replica, or removes them.
-    pub(crate) fn set_report(&mut self, replica: &Arc<Replica>, new: Option<StatsReport>) {
+    pub(crate) fn set_stats_report(&mut self, replica: &Arc<Replica>, new: Option<StatsReport>) {
         let name_hash = self.replicas[replica.number].name_hash;
         let old = replica.stats.load_full();
         let ttl = self.tenants[replica.domain.tenant.number].ttl;
@@ -54,7 +54,7 @@ impl Index {
     /// Removes the stats of a replica, and the replica if it has no entries.
     pub(crate) fn expire_stats(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let replica = Arc::clone(&self.replicas[number].shared);
-        self.set_report(&replica, None);
+        self.set_stats_report(&replica, None);
         self.remove_if_empty(guard, number);
     }
 }

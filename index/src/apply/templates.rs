@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 impl Index {
     /// Sets or removes a template. `index` is that of the log entry. Setting the same text again keeps the revision.
-    pub(crate) fn change_template(&mut self, index: u64, change: &TemplateChange) {
+    pub(crate) fn change_template(&mut self, log_index: u64, change: &TemplateChange) {
         let templates = self.tables.templates.load();
         let is_new = match (templates.get(&change.id), &change.text) {
             (Some(old), Some(text)) => old.text != *text,
@@ -17,7 +17,7 @@ impl Index {
             (old, None) => old.is_some(),
         };
         if is_new && change.check().is_ok() {
-            let template = |text: &String| Template { id: change.id.clone(), text: text.clone(), revision: index };
+            let template = |text: &String| Template { id: change.id.clone(), text: text.clone(), revision: log_index };
             self.replace_template(&change.id, change.text.as_ref().map(template));
         }
     }

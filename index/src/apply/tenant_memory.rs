@@ -22,7 +22,7 @@ impl Index {
     pub fn tenant_memory(&self) -> Vec<TenantMemory> {
         let engines = self.tables.engines.load();
         let mut by_number = BTreeMap::new();
-        for (number, state) in self.tenants.iter().filter(|(_, state)| !state.shared.reserved) {
+        for (number, state) in self.tenants.iter().filter(|(_, state)| !state.shared.is_reserved) {
             let tenant = Arc::clone(&state.shared.name);
             let cleared = state.cleared.iter().filter_map(|clear_number| self.cleared.get(clear_number));
             let dead_entries: u64 = cleared.map(|replica| self.replicas[*replica].entries).sum();

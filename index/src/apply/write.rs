@@ -8,7 +8,7 @@ use crate::apply::order::replica::EvictionCandidate;
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Partition, Replica};
 use crate::digest::EntryDigester;
-use crate::store::{Block, ChainTail, EntryAttributes, EvictionRank, FirstEntry, OwnerSlots};
+use crate::store::{Block, ChainTail, EntryAttributes, EvictionRank, FirstEntry, OwnerIds};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -52,13 +52,13 @@ impl Index {
     ) -> u64 {
         let (added, done) = self.write_until(owner, blocks, attributes, tail, self.has_deferred());
         let (written, rest) = blocks.split_at(done);
-        self.changes.added(owner, written);
+        self.changes.record_added(owner, written);
         match rest {
             [] => added,
             rest => {
                 // The replica has at least the entries just written, so it isn't removed.
                 self.evict_deferred(guard, applied);
-                self.changes.added(owner, rest);
+                self.changes.record_added(owner, rest);
                 added + self.write(owner, rest, attributes, self.replicas[owner.replica.number].tail)
             }
         }
@@ -74,25 +74,25 @@ impl Index {
         tail: Option<ChainTail>,
         stop_at_older: bool,
     ) -> (u64, usize) {
-        let (number, partition_number) = (owner.replica.number, owner.partition.number);
-        let owner_slots = OwnerSlots {
+        let (replica_number, partition_number) = (owner.replica.number, owner.partition.number);
+        let owner_slots = OwnerIds {
             domain: owner.replica.domain.id,
             partition: owner.partition.id,
             partition_number,
             slot: owner.replica.slot,
         };
         let mut digest =
-            EntryDigester::new(&self.replicas[number].name_hash, &self.partitions[partition_number].name_hash);
+            EntryDigester::new(&self.replicas[replica_number].name_hash, &self.partitions[partition_number].name_hash);
         let (mut tail, mut edits) = (tail, std::mem::take(&mut self.edits));
         edits.clear();
         let done =
             self.store.insert(&owner_slots, blocks, attributes, &mut tail, &mut digest, &mut edits, stop_at_older);
-        self.count_newest(done as u64, attributes.seen_us);
-        self.replicas[number].tail = tail;
+        self.count_fresh_entries(done as u64, attributes.seen_us);
+        self.replicas[replica_number].tail = tail;
         let mut added = 0;
         for edit in edits.iter().filter(|edit| edit.changed) {
-            self.count_edit(number, partition_number, edit);
-            self.update_orders(number, edit, attributes.seen_us);
+            self.count_edit(replica_number, partition_number, edit);
+            self.update_orders(replica_number, edit, attributes.seen_us);
             self.update_prefix_order(&owner.replica, edit, attributes.seen_us);
             added += u64::from(edit.added);
         }
@@ -105,26 +105,26 @@ impl Index {
     pub(crate) fn remove_entries(
         &mut self,
         guard: &CatalogGuard<'_>,
-        number: u32,
+        replica_number: u32,
         slab: u32,
         ranges: &[(u32, u32)],
     ) -> u64 {
         let Some(partition_number) = self.store.partition_of(slab) else { return 0 };
-        let replica = &self.replicas[number];
+        let replica = &self.replicas[replica_number];
         let shared = Arc::clone(&replica.shared);
         let mut digest = EntryDigester::new(&replica.name_hash, &self.partitions[partition_number].name_hash);
         let wanted = replica.clear_number.is_none().then_some(&mut digest);
         if wanted.is_some()
             && let Some(hashes) = self.store.hashes_in(slab, ranges)
         {
-            self.changes.removed(&shared, &self.partitions[partition_number].shared, hashes);
+            self.changes.record_removed(&shared, &self.partitions[partition_number].shared, hashes);
         }
         let Some(edit) = self.store.remove(slab, shared.slot, ranges, wanted) else { return 0 };
-        self.count_edit(number, partition_number, &edit);
+        self.count_edit(replica_number, partition_number, &edit);
         if edit.removed > edit.prefixes_removed {
-            self.note_prefix_change(&shared, slab);
+            self.reset_prefix_bound(&shared, slab);
         }
-        self.remove_if_unused(guard, number, partition_number);
+        self.remove_if_unused(guard, replica_number, partition_number);
         u64::from(edit.removed)
     }
 
@@ -139,26 +139,29 @@ impl Index {
         bound: Option<EvictionRank>,
     ) -> u64 {
         let EvictionCandidate { replica, mut top } = candidate;
-        let mut taken = 0;
+        let mut evicted_count = 0;
         loop {
-            let Some(slot) = self.replicas.get(replica).map(|replica| replica.shared.slot) else { return taken };
+            let Some(slot) = self.replicas.get(replica).map(|replica| replica.shared.slot) else {
+                return evicted_count;
+            };
             let first_bound = bound.into_iter().chain(top.next).min();
-            let first = self.store.first_entries(top.slab, (slot, by_use), &top.first, first_bound, limit - taken);
+            let first =
+                self.store.first_entries(top.slab, (slot, by_use), &top.first, first_bound, limit - evicted_count);
             let removed = self.remove_entries(guard, replica, top.slab, &first);
-            taken += removed;
-            if removed == 0 || taken >= limit {
-                return taken;
+            evicted_count += removed;
+            if removed == 0 || evicted_count >= limit {
+                return evicted_count;
             }
             match self.first_of_replica(replica, by_use) {
                 Some(next) if bound.is_none_or(|bound| eviction_rank(&next.first) < bound) => top = next,
-                _ => return taken,
+                _ => return evicted_count,
             }
         }
     }
 
     /// Removes a replica that has neither entries nor stats.
-    pub(crate) fn remove_if_empty(&mut self, guard: &CatalogGuard<'_>, number: u32) {
-        let replica = &self.replicas[number];
+    pub(crate) fn remove_if_empty(&mut self, guard: &CatalogGuard<'_>, replica_number: u32) {
+        let replica = &self.replicas[replica_number];
         if replica.entries > 0 || replica.shared.stats.load().is_some() {
             return;
         }
@@ -169,11 +172,11 @@ impl Index {
                 self.tenants[shared.domain.tenant.number].cleared.remove(&clear_number);
             }
             None => {
-                self.remove_from_orders(number);
+                self.remove_from_orders(replica_number);
                 self.unregister_replica(guard, &shared);
             }
         }
-        self.remove_replica(guard, number);
+        self.remove_replica(guard, replica_number);
     }
 }
 

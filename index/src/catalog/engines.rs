@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Time for which an engine is shown as displacing another one, in microseconds.
-const DISPLACED_SHOWN_US: u64 = 10 * 60 * 1_000_000;
+const DISPLACEMENT_WARNING_US: u64 = 10 * 60 * 1_000_000;
 
 /// Registered engine with its state, which the writer replaces with each report.
 pub(crate) struct SharedEngine {
@@ -178,7 +178,7 @@ impl EngineCatalog {
 /// Contradiction between an engine and the others, for people.
 fn conflict(engine: &RegisteredEngine, reference: Option<&Arc<SharedEngine>>, now_us: u64) -> Option<String> {
     if let Some((address, at_us)) = &engine.displaced
-        && now_us.saturating_sub(*at_us) < DISPLACED_SHOWN_US
+        && now_us.saturating_sub(*at_us) < DISPLACEMENT_WARNING_US
     {
         return Some(format!(
             "the engine at {address} reported under the same replica id; give each engine its own --replica-id"

@@ -69,7 +69,7 @@ pub(crate) struct Tenant {
     pub(crate) id: u64,
     pub(crate) number: u32,
     pub(crate) name: Arc<str>,
-    pub(crate) reserved: bool,
+    pub(crate) is_reserved: bool,
     /// Visible entries.
     pub(crate) entries: Counter,
     /// Distinct prefixes, including those of dead entries.
@@ -114,7 +114,7 @@ pub(crate) struct ReplicaDirectory {
 #[derive(Clone, Default)]
 pub(crate) struct ReplicaSlots {
     /// Replicas sorted by name. Their index in this list is called order. Lookups compare it instead of names.
-    sorted: Vec<ReplicaSlot>,
+    sorted: Vec<SortedReplica>,
     /// Order of the replica in each slot, or `NO_REPLICA`.
     orders: Vec<u32>,
     /// Replicas that lookups don't return, by slot. They have no order.
@@ -123,7 +123,7 @@ pub(crate) struct ReplicaSlots {
 
 /// Replica with its name, so that reading the name takes one step less.
 #[derive(Clone)]
-pub(crate) struct ReplicaSlot {
+pub(crate) struct SortedReplica {
     pub(crate) replica: Arc<Replica>,
     /// Name of the replica.
     pub(crate) name: Arc<str>,
@@ -139,7 +139,7 @@ const NO_REPLICA: u32 = u32::MAX;
 impl ReplicaSlots {
     /// Replicas by order.
     #[inline]
-    pub(crate) fn sorted(&self) -> &[ReplicaSlot] {
+    pub(crate) fn sorted(&self) -> &[SortedReplica] {
         &self.sorted
     }
 
@@ -156,13 +156,13 @@ impl ReplicaSlots {
 
     /// Replica with this order.
     #[inline]
-    pub(crate) fn by_order(&self, order: u32) -> Option<&ReplicaSlot> {
+    pub(crate) fn by_order(&self, order: u32) -> Option<&SortedReplica> {
         self.sorted.get(order as usize)
     }
 
     /// Replica in a slot, even if it is hidden.
     pub(crate) fn get_any(&self, slot: u32) -> Option<&Arc<Replica>> {
-        self.get(slot).map(|held| &held.replica).or_else(|| self.hidden.get(&slot))
+        self.get(slot).map(|sorted| &sorted.replica).or_else(|| self.hidden.get(&slot))
     }
 
     /// True if lookups must not return the replica in a slot.
@@ -172,12 +172,12 @@ impl ReplicaSlots {
 
     /// All replicas, also those that lookups must not return.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Replica>> {
-        self.sorted.iter().map(|held| &held.replica).chain(self.hidden.values())
+        self.sorted.iter().map(|sorted| &sorted.replica).chain(self.hidden.values())
     }
 
     /// Replica in a slot.
     #[inline]
-    pub(crate) fn get(&self, slot: u32) -> Option<&ReplicaSlot> {
+    pub(crate) fn get(&self, slot: u32) -> Option<&SortedReplica> {
         self.by_order(self.order(slot)?)
     }
 
@@ -185,19 +185,19 @@ impl ReplicaSlots {
     pub(crate) fn set(&mut self, slot: u32, replica: Option<&Arc<Replica>>) {
         let at = slot as usize;
         self.hidden.remove(&slot);
-        if let Some(gone) = self.order(slot) {
-            self.sorted.remove(gone as usize);
+        if let Some(old_order) = self.order(slot) {
+            self.sorted.remove(old_order as usize);
             self.orders[at] = NO_REPLICA;
-            let behind = self.orders.iter_mut().filter(|order| **order != NO_REPLICA && **order > gone);
-            behind.for_each(|order| *order -= 1);
+            let later_orders = self.orders.iter_mut().filter(|order| **order != NO_REPLICA && **order > old_order);
+            later_orders.for_each(|order| *order -= 1);
         }
         if let Some(replica) = replica {
             // Replica slots have fewer than 32 bits.
-            let new = self.sorted.partition_point(|held| held.name < replica.name) as u32;
+            let new = self.sorted.partition_point(|sorted| sorted.name < replica.name) as u32;
             let name = Arc::clone(&replica.name);
-            self.sorted.insert(new as usize, ReplicaSlot { replica: Arc::clone(replica), name });
-            let behind = self.orders.iter_mut().filter(|order| **order != NO_REPLICA && **order >= new);
-            behind.for_each(|order| *order += 1);
+            self.sorted.insert(new as usize, SortedReplica { replica: Arc::clone(replica), name });
+            let later_orders = self.orders.iter_mut().filter(|order| **order != NO_REPLICA && **order >= new);
+            later_orders.for_each(|order| *order += 1);
             if self.orders.len() <= at {
                 self.orders.resize(at + 1, NO_REPLICA);
             }
@@ -283,7 +283,7 @@ pub(crate) struct Replica {
     pub(crate) domain: Arc<Domain>,
     pub(crate) name: Arc<str>,
     /// True after the replica was cleared. Its entries are dead.
-    pub(crate) cleared: AtomicBool,
+    pub(crate) is_cleared: AtomicBool,
     /// Number of entries.
     pub(crate) entries: Counter,
     /// Stats, if the replica reported any.
@@ -301,7 +301,7 @@ impl Replica {
     }
 
     pub(crate) fn is_cleared(&self) -> bool {
-        self.cleared.load(Ordering::Relaxed)
+        self.is_cleared.load(Ordering::Relaxed)
     }
 }
 

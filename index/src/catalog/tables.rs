@@ -46,7 +46,7 @@ pub(crate) struct Tables {
     pub(crate) id: u64,
 }
 
-static TABLES: AtomicU64 = AtomicU64::new(1);
+static NEXT_TABLES_ID: AtomicU64 = AtomicU64::new(1);
 
 impl Tables {
     pub(crate) fn new(hash_seed: u64) -> Self {
@@ -62,7 +62,7 @@ impl Tables {
             settings: ArcSwap::default(),
             status: ArcSwap::default(),
             names_version: Counter::default(),
-            id: TABLES.fetch_add(1, Ordering::Relaxed),
+            id: NEXT_TABLES_ID.fetch_add(1, Ordering::Relaxed),
         }
     }
 
@@ -163,7 +163,7 @@ macro_rules! typed_lookup {
             guard: &'g impl papaya::Guard,
         ) -> Option<&'g Arc<$type>> {
             match self.names.get(&NameRef { kind: NameKind::$kind, parent, name }, guard) {
-                Some(NamedItem::$kind(node)) => Some(node),
+                Some(NamedItem::$kind(item)) => Some(item),
                 _ => None,
             }
         }

@@ -118,16 +118,16 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
     let mut rows: BTreeMap<ReplicaId, ReplicaStatus> = engines.into_iter().map(registered).collect();
     let guard = tables.names.guard();
     let mut first_schemes = BTreeMap::new();
-    for (_, node) in tables.names.iter(&guard) {
-        let NamedItem::Scope(scope) = node else { continue };
+    for (_, item) in tables.names.iter(&guard) {
+        let NamedItem::Scope(scope) = item else { continue };
         for replica in scope.serving.load().iter() {
             let first = first_schemes.entry((replica.domain.id, replica.number)).or_insert(&scope.scheme);
             *first = (*first).min(&scope.scheme);
         }
     }
-    for (_, node) in tables.names.iter(&guard) {
-        let NamedItem::Domain(domain, directory) = node else { continue };
-        if domain.tenant.reserved {
+    for (_, item) in tables.names.iter(&guard) {
+        let NamedItem::Domain(domain, directory) = item else { continue };
+        if domain.tenant.is_reserved {
             continue;
         }
         for replica in directory.slots.load().iter() {
@@ -150,7 +150,8 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
 
 /// Number of replicas with entries or stats.
 pub(crate) fn replica_count(tables: &Tables) -> u64 {
-    let is_replica = |item: &&NamedItem| matches!(item, NamedItem::Replica(replica) if !replica.domain.tenant.reserved);
+    let is_replica =
+        |item: &&NamedItem| matches!(item, NamedItem::Replica(replica) if !replica.domain.tenant.is_reserved);
     tables.names.pin().values().filter(is_replica).count() as u64
 }
 
@@ -160,7 +161,7 @@ pub(crate) fn models(tables: &Tables) -> Vec<(Arc<str>, u64)> {
     let mut models: Vec<(Arc<str>, u64)> = tables
         .names
         .iter(&guard)
-        .filter_map(|(_, node)| match node {
+        .filter_map(|(_, item)| match item {
             NamedItem::Model(model) if model.domains.get() > 0 => Some((Arc::clone(&model.name), model.prefixes.get())),
             _ => None,
         })
@@ -179,12 +180,12 @@ pub(crate) fn summary(tables: &Tables, hash_seed: u64) -> IndexSummary {
     }
     let mut tenants: BTreeMap<Arc<str>, u64> = BTreeMap::new();
     let guard = tables.names.guard();
-    for (key, node) in tables.names.iter(&guard) {
-        match (key.kind, node) {
-            (NameKind::Tenant, NamedItem::Tenant(tenant)) if !tenant.reserved && tenant.entries.get() > 0 => {
+    for (key, item) in tables.names.iter(&guard) {
+        match (key.kind, item) {
+            (NameKind::Tenant, NamedItem::Tenant(tenant)) if !tenant.is_reserved && tenant.entries.get() > 0 => {
                 tenants.insert(Arc::clone(&tenant.name), tenant.prefixes.get());
             }
-            (NameKind::Domain, NamedItem::Domain(domain, directory)) if !domain.tenant.reserved => {
+            (NameKind::Domain, NamedItem::Domain(domain, directory)) if !domain.tenant.is_reserved => {
                 for replica in directory.reporting.load().iter() {
                     let Some(report) = replica.stats.load_full() else { continue };
                     tenants.entry(Arc::clone(&domain.tenant.name)).or_insert(domain.tenant.prefixes.get());
@@ -213,10 +214,10 @@ fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<(Arc<Replica>, u6
     let _pin = tables.store.readers.pin(0);
     let guard = tables.names.guard();
     let mut directories: HashMap<u64, Arc<ReplicaSlots>, SeededHash> = HashMap::with_hasher(SeededHash(hash_seed));
-    for (_, node) in tables.names.iter(&guard) {
-        if let NamedItem::Partition(partition) = node
+    for (_, item) in tables.names.iter(&guard) {
+        if let NamedItem::Partition(partition) = item
             && let Domain { tenant, model, .. } = &*partition.domain
-            && !tenant.reserved
+            && !tenant.is_reserved
             && let Some((_, directory)) = tables.directory(&tenant.name, model, &guard)
         {
             directories.insert(partition.id, directory.slots.load_full());

@@ -67,13 +67,13 @@ pub(crate) struct LookupRules {
 impl LookupRules {
     /// Applies a tenant's policy to the node's defaults.
     pub(crate) fn of(policy: Option<&TenantPolicy>, config: &RankConfig) -> Self {
-        let say = policy.cloned().unwrap_or_default();
+        let policy = policy.cloned().unwrap_or_default();
         Self {
-            minimum_prefix_tokens: say.minimum_prefix_tokens,
-            minimum_matched_tokens: say.minimum_matched_tokens.unwrap_or(config.minimum_matched_tokens),
-            routing_floor_score: say.routing_floor_score.unwrap_or(config.routing_floor_score).max(0.0),
-            affinity_routing: say.affinity_routing.unwrap_or(config.affinity_routing),
-            strategy: say.strategy.unwrap_or(config.strategy),
+            minimum_prefix_tokens: policy.minimum_prefix_tokens,
+            minimum_matched_tokens: policy.minimum_matched_tokens.unwrap_or(config.minimum_matched_tokens),
+            routing_floor_score: policy.routing_floor_score.unwrap_or(config.routing_floor_score).max(0.0),
+            affinity_routing: policy.affinity_routing.unwrap_or(config.affinity_routing),
+            strategy: policy.strategy.unwrap_or(config.strategy),
         }
     }
 }

@@ -15,7 +15,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     pub(crate) fn depths(&self) -> Vec<ReplicaDepth> {
         let mut depths = Vec::new();
         let names = resolve_names(self.tables, self.request);
-        let Some(names) = names.filter(|names| !names.domain.tenant.reserved) else { return depths };
+        let Some(names) = names.filter(|names| !names.domain.tenant.is_reserved) else { return depths };
         let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
         for block_size in self.block_sizes(Some(&names)).guessed {
             match resolve(self.request, &rules, block_size, &mut Vec::new()).map(|resolved| resolved.keys) {

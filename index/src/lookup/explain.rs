@@ -129,7 +129,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             tier: reported_tier(found.coldness),
             freshness: fresh,
             pressure_factor: pressure,
-            slo_factor: scoring::biased(slo_weight, fresh),
+            slo_factor: scoring::slo_factor(slo_weight, fresh),
             distinguishing_power: power,
             score: scoring::match_score(tokens, fresh, pressure, slo_weight, power),
             gate,
@@ -236,7 +236,7 @@ fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -
     let Some((kind, parent)) = place else { return Vec::new() };
     let of_parent = tables.names.iter(&guard).filter(|(key, _)| key.kind == kind && key.parent == parent);
     let in_use = of_parent.filter(|(_, item)| match item {
-        NamedItem::Tenant(tenant) => !tenant.reserved && tenant.entries.get() > 0,
+        NamedItem::Tenant(tenant) => !tenant.is_reserved && tenant.entries.get() > 0,
         NamedItem::Domain(domain, _) => domain.entries.get() > 0,
         NamedItem::Scope(scope) => scope.entries.get() > 0,
         _ => true,
@@ -251,7 +251,7 @@ fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -
 fn known_elsewhere<B>(tables: &Tables, request: &LookupRequest<'_, B>, hash: &[u8]) -> Vec<(Arc<str>, Arc<str>)> {
     let guard = tables.names.guard();
     let Some(domain) = tables.domain(request.tenant, request.model, &guard) else { return Vec::new() };
-    let partitions = chain_lookup::partitions_with(&tables.store, domain.id, hash);
+    let partitions = chain_lookup::partitions_with_hash(&tables.store, domain.id, hash);
     if partitions.is_empty() {
         return Vec::new();
     }

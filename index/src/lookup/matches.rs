@@ -82,22 +82,22 @@ pub(crate) fn find<B: AsRef<[u8]>, R>(
     request: &LookupRequest<'_, B>,
     now_us: u64,
     scratch: &mut LookupScratch,
-    take: impl FnOnce(Holders<'_>) -> R,
+    on_result: impl FnOnce(Holders<'_>) -> R,
 ) -> R {
-    let LookupScratch { ranking, scope_cache, hint, .. } = scratch;
+    let LookupScratch { ranking, scope_cache, reader_slot_hint, .. } = scratch;
     let matches = &mut ranking.matches;
     let hashes = request.block_hashes;
     chain_lookup::prefetch_first_hashes(hashes);
     let first = hashes.first().map_or(request.prefix_hash, AsRef::as_ref);
     let names = scope_cache.find(tables, request).filter(|_| !first.is_empty() && request.tenant != RESERVED_TENANT);
     let Some((names, partition)) = names.and_then(|names| Some((names, names.partition.as_ref()?))) else {
-        return take(Holders { matches: &[], slots: &NO_SLOTS });
+        return on_result(Holders { matches: &[], slots: &NO_SLOTS });
     };
     let freshness = Freshness::new(now_us, tables.settings.load().ttl_us(request.tenant));
     let probe = ChainProbe { domain: names.domain.id, partition: partition.id, oldest_us: freshness.oldest_us() };
     probe.prefetch(&tables.store, first);
     // Pin before loading the replica slots: then none of them is reused for another replica meanwhile.
-    let _pin = tables.store.readers.pin(*hint);
+    let _pin = tables.store.readers.pin(*reader_slot_hint);
     chain_lookup::prefetch_later_hashes(hashes);
     let slots = names.directory.slots.load();
     if hashes.is_empty() {
@@ -106,5 +106,5 @@ pub(crate) fn find<B: AsRef<[u8]>, R>(
         probe.chain(&tables.store, hashes, matches, &mut WorkLimit::new(&|| false));
         resume_points::shorten(&probe, &tables.store, hashes, matches);
     }
-    take(Holders { matches, slots: &slots })
+    on_result(Holders { matches, slots: &slots })
 }

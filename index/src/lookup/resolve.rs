@@ -12,7 +12,7 @@ pub(crate) struct ResolvedKeys<'a, B> {
     /// Keys to look up.
     pub(crate) keys: LookupKeys<'a, B>,
     /// True if the request covers fewer tokens than the tenant's minimum: only an AFFINITY_HINT is allowed.
-    pub(crate) too_short: bool,
+    pub(crate) is_too_short: bool,
 }
 
 /// Keys to look up.
@@ -55,7 +55,7 @@ fn has_chain_fields<B>(request: &LookupRequest<'_, B>) -> bool {
 
 /// Input that the keys are taken from.
 enum KeySource<'a> {
-    Wire,
+    Chain,
     Hash,
     Tokens(&'a [u32]),
     Untokenized,
@@ -64,7 +64,7 @@ enum KeySource<'a> {
 
 fn source<'a, B>(request: &LookupRequest<'a, B>, rules: &LookupRules) -> KeySource<'a> {
     if rules.strategy.enable_chain_matching && has_chain_fields(request) {
-        return KeySource::Wire;
+        return KeySource::Chain;
     }
     if !request.prefix_hash.is_empty() {
         return KeySource::Hash;
@@ -102,8 +102,8 @@ pub(crate) fn resolve<'a, B>(
         return Err(Gate::ChainRequired);
     }
     let (keys, tokens) = match source(request, rules) {
-        KeySource::Wire if !has_valid_chain(request) => return Err(Gate::ChainLengths),
-        KeySource::Wire => {
+        KeySource::Chain if !has_valid_chain(request) => return Err(Gate::ChainLengths),
+        KeySource::Chain => {
             let counts = request.block_token_counts;
             // The sum is only needed if there is a minimum.
             let sum = match rules.minimum_prefix_tokens {
@@ -119,11 +119,11 @@ pub(crate) fn resolve<'a, B>(
         KeySource::Nothing if has_chain_fields(request) => return Err(Gate::ChainMatchingOff),
         KeySource::Nothing => (LookupKeys::Exact(&[]), request.prefix_token_count),
     };
-    let too_short = rules.minimum_prefix_tokens.is_some_and(|minimum| tokens < minimum);
-    if too_short && !rules.affinity_routing {
+    let is_too_short = rules.minimum_prefix_tokens.is_some_and(|minimum| tokens < minimum);
+    if is_too_short && !rules.affinity_routing {
         return Err(Gate::MinimumPrefixTokens);
     }
-    Ok(ResolvedKeys { keys, too_short })
+    Ok(ResolvedKeys { keys, is_too_short })
 }
 
 /// Start of the hash chain of the request's tokens, if they have a cache salt.

@@ -1,6 +1,6 @@
 //! Answers that borrow from the index, so that they can be written to the wire without copying names.
 
-use crate::catalog::names::{ReplicaSlot, ReplicaSlots};
+use crate::catalog::names::{ReplicaSlots, SortedReplica};
 use crate::command::EntryAccesses;
 use crate::lookup::ranking::Ranking;
 use crate::lookup::reason::{Gate, Reason};
@@ -21,7 +21,7 @@ pub(crate) struct RankedMatches<'i> {
 impl<'i> RankedMatches<'i> {
     /// Ranked matches with replica and score, best first.
     #[inline]
-    pub(crate) fn iter(self) -> impl Iterator<Item = (&'i Match, &'i ReplicaSlot, f32)> {
+    pub(crate) fn iter(self) -> impl Iterator<Item = (&'i Match, &'i SortedReplica, f32)> {
         let replicas = self.slots.sorted();
         self.ranking.iter().map(move |(key, found)| (found, &replicas[key.order() as usize], key.score()))
     }
@@ -32,7 +32,7 @@ impl<'i> RankedMatches<'i> {
             replica: &slot.name,
             score,
             matched_tokens: found.tokens,
-            hit_prob: self.freshness.of_live(found.seen_us),
+            hit_prob: self.freshness.of_unexpired(found.seen_us),
             tier: reported_tier(found.coldness),
         })
     }

@@ -32,20 +32,20 @@ fn shorten_hybrid<B: AsRef<[u8]>>(
     hybrid: &[Match],
 ) {
     let has = |replicas: &[Match], slot: u32| replicas.binary_search_by_key(&slot, |found| found.slot).is_ok();
-    let mut open: Vec<&mut Match> = matches.iter_mut().filter(|found| has(hybrid, found.slot)).collect();
-    open.sort_unstable_by_key(|found| Reverse(found.depth));
+    let mut unresolved: Vec<&mut Match> = matches.iter_mut().filter(|found| has(hybrid, found.slot)).collect();
+    unresolved.sort_unstable_by_key(|found| Reverse(found.depth));
     let (mut depth, mut holders) = (u32::MAX, Vec::new());
-    while let Some(longest) = open.first() {
+    while let Some(longest) = unresolved.first() {
         depth = depth.min(longest.depth);
         let hash = (depth as usize).checked_sub(1).and_then(|last| hashes.get(last)?.as_ref().try_into().ok());
         let Some(hash) = hash else { break };
         probe.exact(store, &to_bytes(resume_point(u64::from_be_bytes(hash))), &mut holders);
         if !holders.is_empty() {
-            let resumed = open.extract_if(.., |found| found.depth >= depth && has(&holders, found.slot));
+            let resumed = unresolved.extract_if(.., |found| found.depth >= depth && has(&holders, found.slot));
             resumed.for_each(|found| found.depth = depth);
         }
         depth -= 1;
     }
-    open.into_iter().for_each(|found| found.depth = 0);
+    unresolved.into_iter().for_each(|found| found.depth = 0);
     matches.retain(|found| found.depth > 0);
 }

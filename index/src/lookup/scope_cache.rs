@@ -38,13 +38,13 @@ impl ScopeCache {
             (self.tables, self.version) = (tables.id, version);
             self.entries.clear();
         }
-        let is_it = |names: &ResolvedNames| {
+        let is_match = |names: &ResolvedNames| {
             is_same_name(&names.scope.scheme, request.scheme)
                 && is_same_name(&names.adapter, request.adapter)
                 && is_same_name(&names.domain.model, request.model)
                 && is_same_name(&names.domain.tenant.name, request.tenant)
         };
-        let known = self.entries.iter().position(is_it);
+        let known = self.entries.iter().position(is_match);
         let at = match known {
             Some(at) => at,
             None => {

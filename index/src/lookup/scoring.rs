@@ -42,7 +42,7 @@ impl Freshness {
 
     /// Same as [`Freshness::of`], but faster and only for entries seen at [`Freshness::oldest_us`] or later.
     #[inline]
-    pub(crate) fn of_live(&self, seen_us: u64) -> f32 {
+    pub(crate) fn of_unexpired(&self, seen_us: u64) -> f32 {
         // Remaining life: all of it for entries seen now or later.
         seen_us.min(self.now_us).wrapping_sub(self.now_us.wrapping_sub(self.life_us)) as f32 / self.life
     }
@@ -62,7 +62,7 @@ pub(crate) fn pressure_factor(weight: f32, pressure: f32) -> f32 {
 /// Factor that favours fresh matches if the time-to-first-token objective is tight. `decay` is a freshness or
 /// recency.
 pub(crate) fn slo_bias(config: &RankConfig, ttft_ms: i32, decay: f32) -> f32 {
-    biased(slo_weight(config, ttft_ms), decay)
+    slo_factor(slo_weight(config, ttft_ms), decay)
 }
 
 /// Weight of freshness for a time-to-first-token objective; 0 unless it is tight.
@@ -71,7 +71,7 @@ pub(crate) fn slo_weight(config: &RankConfig, ttft_ms: i32) -> f32 {
 }
 
 /// Factor for a weight from [`slo_weight`].
-pub(crate) fn biased(weight: f32, decay: f32) -> f32 {
+pub(crate) fn slo_factor(weight: f32, decay: f32) -> f32 {
     1.0 + decay * weight
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn recency(now_us: u64, payload_us: u64, max_age_us: u64) -> f32 {
 /// Score of a match. `slo_weight` comes from [`slo_weight`], `power` is the distinguishing power.
 #[inline]
 pub(crate) fn match_score(tokens: i32, fresh: f32, pressure: f32, slo_weight: f32, power: f32) -> f32 {
-    sortable(tokens as f32 * fresh * pressure * biased(slo_weight, fresh) * power)
+    sortable(tokens as f32 * fresh * pressure * slo_factor(slo_weight, fresh) * power)
 }
 
 /// Replaces NaN by 0 and negative zero by zero, so that scores can be sorted.
@@ -126,7 +126,7 @@ mod tests {
             assert_eq!(freshness.of(seen), expected, "{now} {seen} {ttl}");
             assert_eq!(seen >= freshness.oldest_us(), expected > 0.0, "{now} {seen} {ttl}");
             if expected > 0.0 {
-                assert_eq!(freshness.of_live(seen), expected, "{now} {seen} {ttl}");
+                assert_eq!(freshness.of_unexpired(seen), expected, "{now} {seen} {ttl}");
             }
         }
         let ttl = 1_800_000_000;

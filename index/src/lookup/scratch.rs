@@ -11,13 +11,13 @@ pub struct LookupScratch {
     pub(crate) tokens: Vec<i32>,
     pub(crate) scope_cache: ScopeCache,
     /// Reader slot that this thread tries first, so that threads don't contend for the same one.
-    pub(crate) hint: usize,
+    pub(crate) reader_slot_hint: usize,
     /// Buffers for a second search within the same lookup.
     pub(crate) spare: Option<Box<LookupScratch>>,
 }
 
-/// Number of scratches created so far. It only determines `hint`.
-static SCRATCHES: AtomicUsize = AtomicUsize::new(1);
+/// Number of scratches created so far. It only determines `reader_slot_hint`.
+static NEXT_READER_SLOT_HINT: AtomicUsize = AtomicUsize::new(1);
 
 impl Default for LookupScratch {
     fn default() -> Self {
@@ -26,7 +26,7 @@ impl Default for LookupScratch {
             ranking: Ranking::default(),
             tokens: Vec::new(),
             scope_cache: ScopeCache::default(),
-            hint: SCRATCHES.fetch_add(1, Ordering::Relaxed),
+            reader_slot_hint: NEXT_READER_SLOT_HINT.fetch_add(1, Ordering::Relaxed),
             spare: None,
         }
     }

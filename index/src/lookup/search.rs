@@ -55,31 +55,31 @@ pub(crate) struct Search<'s, 'a, B> {
 }
 
 impl<B: AsRef<[u8]>> Search<'_, '_, B> {
-    /// Answers the lookup. `take` gets the answer.
-    pub(crate) fn answer<R>(&self, scratch: &mut LookupScratch, take: impl FnOnce(&AnswerRef<'_>) -> R) -> R {
-        self.answer_with_steps(scratch, |answer, _| take(answer))
+    /// Answers the lookup. `on_result` gets the answer.
+    pub(crate) fn answer<R>(&self, scratch: &mut LookupScratch, on_result: impl FnOnce(&AnswerRef<'_>) -> R) -> R {
+        self.answer_with_steps(scratch, |answer, _| on_result(answer))
     }
 
-    /// Same as [`Search::answer`], but `take` also gets the intermediate results, unless the request was refused before
-    /// the index was read.
+    /// Same as [`Search::answer`], but `on_result` also gets the intermediate results, unless the request was refused
+    /// before the index was read.
     #[inline]
     pub(crate) fn answer_with_steps<R>(
         &self,
         scratch: &mut LookupScratch,
-        take: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
+        on_result: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
     ) -> R {
         if self.request.tenant == RESERVED_TENANT {
-            return take(&AnswerRef::early(Gate::ReservedTenant), None);
+            return on_result(&AnswerRef::early(Gate::ReservedTenant), None);
         }
         let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
         if !hashes_tokens(self.request, &rules) {
-            return self.attempt(&rules, &[], scratch, take);
+            return self.answer_with_sizes(&rules, &[], scratch, on_result);
         }
         let sizes = self.block_sizes(scratch.scope_cache.find(self.tables, self.request));
         if sizes.guessed == sizes.stated {
-            return self.attempt(&rules, &sizes.stated, scratch, take);
+            return self.answer_with_sizes(&rules, &sizes.stated, scratch, on_result);
         }
-        self.guess_first(&rules, &sizes, scratch, take)
+        self.guess_first(&rules, &sizes, scratch, on_result)
     }
 
     /// Answers with the guessed block sizes if they give a match, and otherwise with the stated sizes.
@@ -88,20 +88,20 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         rules: &LookupRules,
         sizes: &LookupSizes,
         scratch: &mut LookupScratch,
-        take: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
+        on_result: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
     ) -> R {
         let mut spare = scratch.spare.take().unwrap_or_default();
         let without_affinity = LookupRules { affinity_routing: false, ..*rules };
-        let result = self.attempt(&without_affinity, &sizes.guessed, scratch, |guess, guess_steps| {
+        let result = self.answer_with_sizes(&without_affinity, &sizes.guessed, scratch, |guess, guess_steps| {
             if guess.reason == Reason::PrefixMatch {
-                return take(guess, guess_steps);
+                return on_result(guess, guess_steps);
             }
-            self.attempt(rules, &sizes.stated, &mut spare, |answer, steps| {
+            self.answer_with_sizes(rules, &sizes.stated, &mut spare, |answer, steps| {
                 // If the stated sizes find nothing at all, the guess has the better explanation.
                 if answer.gate == Some(Gate::NoMatch) && guess_steps.is_some() {
-                    return take(&AnswerRef { gate: guess.gate, accesses: Vec::new(), ..*answer }, guess_steps);
+                    return on_result(&AnswerRef { gate: guess.gate, accesses: Vec::new(), ..*answer }, guess_steps);
                 }
-                take(answer, steps)
+                on_result(answer, steps)
             })
         });
         scratch.spare = Some(spare);
@@ -110,26 +110,26 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
 
     /// Answers the lookup with some block sizes, in ascending order. A request with hashes needs none.
     #[inline]
-    fn attempt<R>(
+    fn answer_with_sizes<R>(
         &self,
         rules: &LookupRules,
         block_sizes: &[u32],
         scratch: &mut LookupScratch,
-        take: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
+        on_result: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
     ) -> R {
-        let LookupScratch { fingerprints, ranking, tokens, scope_cache, hint, .. } = scratch;
+        let LookupScratch { fingerprints, ranking, tokens, scope_cache, reader_slot_hint, .. } = scratch;
         let names = scope_cache.find(self.tables, self.request);
         let (block_size, larger_sizes) = block_sizes.split_first().unwrap_or((&0, &[]));
         let resolved = match resolve(self.request, rules, *block_size, fingerprints) {
             Ok(resolved) => resolved,
-            Err(gate) => return take(&AnswerRef::early(gate), None),
+            Err(gate) => return on_result(&AnswerRef::early(gate), None),
         };
         let probe = names.and_then(|names| self.chain_probe(names));
         if let (Some((probe, _)), Some(first)) = (&probe, resolved.keys.first()) {
             probe.prefetch(&self.tables.store, first);
         }
         // Pin before loading the replica slots: then none of them is reused for another replica during the lookup.
-        let _pin = self.tables.store.readers.pin(*hint);
+        let _pin = self.tables.store.readers.pin(*reader_slot_hint);
         chain_lookup::prefetch_later_hashes(self.request.block_hashes);
         let held = names.map(|names| names.directory.slots.load());
         let slots: &ReplicaSlots = held.as_ref().map_or(&NO_SLOTS, |held| held);
@@ -152,7 +152,10 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                 let ranked = RankedMatches { ranking, slots, freshness };
                 let (accesses, scores) = (self.accesses(&resolved.keys, ranked), Scores::Ranked(ranked));
                 let reason = Reason::PrefixMatch;
-                return take(&AnswerRef { reason, gate: None, adapter_echo: true, accesses, scores }, Some(&steps));
+                return on_result(
+                    &AnswerRef { reason, gate: None, adapter_echo: true, accesses, scores },
+                    Some(&steps),
+                );
             }
             SearchResult::TenantHot(scores, gate) => (Reason::TenantHot, gate, scores),
             SearchResult::Refused(gate) => match gate.reason() {
@@ -164,7 +167,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             },
         };
         let (accesses, scores) = (Vec::new(), Scores::Listed(&scores));
-        take(&AnswerRef { reason, gate: Some(gate), adapter_echo: true, accesses, scores }, Some(&steps))
+        on_result(&AnswerRef { reason, gate: Some(gate), adapter_echo: true, accesses, scores }, Some(&steps))
     }
 
     /// Block sizes of the request's scope.
@@ -215,7 +218,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                     let weights = WeightRule::new(rules, &resolved.keys, names, buffers.ranking);
                     self.rank(freshness, names, &weights, slots, buffers.ranking);
                     return match buffers.ranking.best() {
-                        _ if resolved.too_short => SearchResult::Refused(Gate::MinimumPrefixTokens),
+                        _ if resolved.is_too_short => SearchResult::Refused(Gate::MinimumPrefixTokens),
                         None => SearchResult::Refused(Gate::MinimumMatchedTokens),
                         Some(best) if thresholds::meets_routing_floor(rules, best) => {
                             SearchResult::PrefixMatch(*freshness)
@@ -225,14 +228,14 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                 }
                 gate = thresholds::no_match(&resolved.keys, &buffers.ranking.matches, slots);
             }
-            if resolved.too_short {
+            if resolved.is_too_short {
                 gate = Gate::MinimumPrefixTokens;
             }
             if let LookupKeys::Exact(_) = resolved.keys
                 && let scores = self.tenant_hot(&scope.serving.load())
                 && !scores.is_empty()
             {
-                let offered = rules.strategy.enable_tenant_hot && !resolved.too_short;
+                let offered = rules.strategy.enable_tenant_hot && !resolved.is_too_short;
                 return if offered { SearchResult::TenantHot(scores, gate) } else { SearchResult::Refused(gate) };
             }
         }
@@ -290,7 +293,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let weight = |tokens, at_least| weights.admits(tokens).then(|| weights.power(at_least));
         let freshness = *freshness;
         let score = move |found: &Match, pressure, power| {
-            scoring::match_score(found.tokens, freshness.of_live(found.seen_us), pressure, bias, power)
+            scoring::match_score(found.tokens, freshness.of_unexpired(found.seen_us), pressure, bias, power)
         };
         let pressure =
             |order| slots.by_order(order).map_or(1.0, |slot| self.pressure(&slot.replica, freshness.ttl_us()));

@@ -50,8 +50,8 @@ impl View {
         self.with_answer_unless(request, now_us, config, scratch, &|| false, |answer| answer.to_owned())
     }
 
-    /// Answers a lookup without copying names: `take` gets an answer that borrows from the index. `is_interrupted` is
-    /// asked now and then during a long lookup; if it returns true, the lookup ends early with an incomplete answer.
+    /// Answers a lookup without copying names: `on_result` gets an answer that borrows from the index. `is_interrupted`
+    /// is asked now and then during a long lookup; if it returns true, the lookup ends early with an incomplete answer.
     pub fn with_answer_unless<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
@@ -59,12 +59,12 @@ impl View {
         config: &RankConfig,
         scratch: &mut LookupScratch,
         is_interrupted: &dyn Fn() -> bool,
-        take: impl FnOnce(&AnswerRef<'_>) -> R,
+        on_result: impl FnOnce(&AnswerRef<'_>) -> R,
     ) -> R {
         chain_lookup::prefetch_first_hashes(request.block_hashes);
         let settings = self.tables.settings.load();
         let search = Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted };
-        search.answer(scratch, take)
+        search.answer(scratch, on_result)
     }
 
     /// True if the answer depends on the tokens of the request's prompt text, which has [`crate::Prompt::Untokenized`].
@@ -99,17 +99,17 @@ impl View {
         Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted }.depths()
     }
 
-    /// Gives `take` the replicas that hold the first blocks of the request's chain (`block_hashes`), or without one its
-    /// single hash. For callers that choose a replica themselves: thresholds don't apply, and there are no scores and
-    /// no order.
+    /// Gives `on_result` the replicas that hold the first blocks of the request's chain (`block_hashes`), or without
+    /// one its single hash. For callers that choose a replica themselves: thresholds don't apply, and there are no
+    /// scores and no order.
     pub fn matches<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
         now_us: u64,
         scratch: &mut LookupScratch,
-        take: impl FnOnce(Holders<'_>) -> R,
+        on_result: impl FnOnce(Holders<'_>) -> R,
     ) -> R {
-        matches::find(&self.tables, request, now_us, scratch, take)
+        matches::find(&self.tables, request, now_us, scratch, on_result)
     }
 
     /// True if an update only moves entries that the replica holds to a colder tier. Makes one lookup for each entry.

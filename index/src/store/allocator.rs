@@ -11,17 +11,17 @@ use crate::store::memory::{CHUNK_GRANULES, Memory};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Granules of a page.
-const PAGE: u32 = 64;
+const PAGE_GRANULES: u32 = 64;
 /// Pages of an extent.
 const EXTENT_PAGES: u32 = 4;
 /// Granules of an extent.
-const EXTENT: u32 = PAGE * EXTENT_PAGES;
-const CHUNK_PAGES: u32 = CHUNK_GRANULES / PAGE;
+const EXTENT_GRANULES: u32 = PAGE_GRANULES * EXTENT_PAGES;
+const CHUNK_PAGES: u32 = CHUNK_GRANULES / PAGE_GRANULES;
 /// Pages that must have been freed before some are returned to the system. At least an eighth of all pages must be
 /// free too.
-const RELEASE_PAGES: u32 = 512;
+const RELEASE_INTERVAL_PAGES: u32 = 512;
 /// Shortest run of free pages that is returned to the system.
-const RELEASE_RUN: u32 = 32;
+const MIN_RELEASED_PAGES: u32 = 32;
 /// First free pages, which are kept because they are reused next: 4 MiB.
 const KEPT_PAGES: u32 = 1_024;
 /// Free pages above which a chunk gets small pages: then returning the free ones is worth more than the huge page.
@@ -29,12 +29,12 @@ const MOSTLY_FREE: u32 = CHUNK_PAGES / 4 * 3;
 /// Free pages below which a chunk gets a huge page again.
 const MOSTLY_USED: u32 = CHUNK_PAGES / 8;
 /// Chunks that one call of `release` looks at.
-const RELEASE_CHUNKS: usize = 16;
+const CHUNKS_PER_RELEASE: usize = 16;
 /// Size classes in granules. Each is the largest size of which as many pieces fit into an extent.
 const SIZE_CLASSES: [u32; 28] =
     [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 23, 25, 28, 32, 36, 42, 51, 64];
 /// Largest size class.
-const MAX_SMALL: u32 = 64;
+const MAX_CLASS_GRANULES: u32 = 64;
 
 /// Extent that is divided into pieces of one size class.
 struct Extent {
@@ -50,7 +50,7 @@ struct Chunk {
     /// Pages that became free since the last release.
     freed_pages: u32,
     /// True if half of the chunk was in use at some time.
-    was_used: bool,
+    was_half_full: bool,
     /// True if the chunk is backed by small pages.
     uses_small_pages: bool,
 }
@@ -63,7 +63,7 @@ pub(crate) struct Allocator {
     extents: Vec<Option<Box<Extent>>>,
     /// Extents with free pieces, by size class. The lowest one is used first.
     partly_free: [BTreeSet<u32>; SIZE_CLASSES.len()],
-    classes: [u8; MAX_SMALL as usize + 1],
+    classes: [u8; MAX_CLASS_GRANULES as usize + 1],
     used_granules: u64,
     /// Free pages of all chunks.
     free_pages: u32,
@@ -93,8 +93,8 @@ impl Allocator {
     /// Granules that an allocation of `granules` really takes.
     pub(crate) fn rounded(&self, granules: u32) -> u32 {
         match self.class(granules) {
-            Some(class) => SIZE_CLASSES.get(class).copied().unwrap_or(MAX_SMALL),
-            None => granules.next_multiple_of(PAGE),
+            Some(class) => SIZE_CLASSES.get(class).copied().unwrap_or(MAX_CLASS_GRANULES),
+            None => granules.next_multiple_of(PAGE_GRANULES),
         }
     }
 
@@ -113,7 +113,7 @@ impl Allocator {
         let granules = granules.max(1);
         let first = match self.class(granules) {
             Some(class) => self.allocate_small(memory, class)?,
-            None => self.allocate_pages(memory, granules.div_ceil(PAGE), 1)? * PAGE,
+            None => self.allocate_pages(memory, granules.div_ceil(PAGE_GRANULES), 1)? * PAGE_GRANULES,
         };
         self.used_granules += u64::from(self.rounded(granules));
         Some(first)
@@ -125,9 +125,9 @@ impl Allocator {
         self.used_granules -= u64::from(self.rounded(granules));
         match self.class(granules) {
             Some(class) => self.free_small(first, class),
-            None => self.free_run(first / PAGE, granules.div_ceil(PAGE)),
+            None => self.free_run(first / PAGE_GRANULES, granules.div_ceil(PAGE_GRANULES)),
         }
-        if self.freed_pages >= RELEASE_PAGES {
+        if self.freed_pages >= RELEASE_INTERVAL_PAGES {
             self.freed_pages = 0;
             self.release(memory);
         }
@@ -136,26 +136,26 @@ impl Allocator {
     /// Returns long runs of free pages to the system, if at least an eighth of all pages is free.
     fn release(&mut self, memory: &Memory) {
         let reused_until = self.end_of_kept();
-        for _ in 0..RELEASE_CHUNKS.min(self.chunks.len()) {
+        for _ in 0..CHUNKS_PER_RELEASE.min(self.chunks.len()) {
             if (self.free_pages as usize) < self.chunks.len() * CHUNK_PAGES as usize / 8 {
                 return;
             }
             let number = self.next % self.chunks.len();
             self.next = number + 1;
             let chunk = &mut self.chunks[number];
-            if chunk.freed_pages < RELEASE_RUN {
+            if chunk.freed_pages < MIN_RELEASED_PAGES {
                 continue;
             }
             chunk.freed_pages = 0;
-            if chunk.was_used && !chunk.uses_small_pages && chunk.free >= MOSTLY_FREE {
+            if chunk.was_half_full && !chunk.uses_small_pages && chunk.free >= MOSTLY_FREE {
                 chunk.uses_small_pages = true;
                 memory.disable_huge_pages(number as u32);
             }
             let first = number as u32 * CHUNK_PAGES;
             for (&first, &len) in self.free.range(first..first + CHUNK_PAGES) {
                 let begin = first.max(reused_until);
-                if begin + RELEASE_RUN <= first + len {
-                    memory.release(begin * PAGE, (first + len - begin) * PAGE);
+                if begin + MIN_RELEASED_PAGES <= first + len {
+                    memory.release(begin * PAGE_GRANULES, (first + len - begin) * PAGE_GRANULES);
                 }
             }
         }
@@ -170,7 +170,7 @@ impl Allocator {
                 return first + len - (kept - KEPT_PAGES);
             }
         }
-        u32::MAX - RELEASE_RUN
+        u32::MAX - MIN_RELEASED_PAGES
     }
 
     fn allocate_small(&mut self, memory: &Memory, class: usize) -> Option<u32> {
@@ -185,15 +185,15 @@ impl Allocator {
         extent.used += 1;
         let piece = at as u32 * 64 + bit;
         let size = SIZE_CLASSES[class];
-        if extent.used == EXTENT / size {
+        if extent.used == EXTENT_GRANULES / size {
             self.partly_free[class].remove(&number);
         }
-        Some(number * EXTENT + piece * size)
+        Some(number * EXTENT_GRANULES + piece * size)
     }
 
     fn new_extent(&mut self, memory: &Memory, class: usize) -> Option<u32> {
         let number = self.allocate_pages(memory, EXTENT_PAGES, EXTENT_PAGES)? / EXTENT_PAGES;
-        let pieces = EXTENT / SIZE_CLASSES[class];
+        let pieces = EXTENT_GRANULES / SIZE_CLASSES[class];
         let free = std::array::from_fn(|at| match pieces.saturating_sub(at as u32 * 64) {
             64.. => u64::MAX,
             left => (1 << left) - 1,
@@ -207,10 +207,10 @@ impl Allocator {
     }
 
     fn free_small(&mut self, first: u32, class: usize) {
-        let number = first / EXTENT;
+        let number = first / EXTENT_GRANULES;
         let Some(Some(extent)) = self.extents.get_mut(number as usize) else { return };
         debug_assert_eq!(extent.class, class);
-        let piece = first % EXTENT / SIZE_CLASSES[class];
+        let piece = first % EXTENT_GRANULES / SIZE_CLASSES[class];
         extent.free[piece as usize / 64] |= 1 << (piece % 64);
         extent.used -= 1;
         if extent.used == 0 {
@@ -234,11 +234,11 @@ impl Allocator {
         let (first, len, begin) = match self.free.iter().find_map(fit) {
             Some(found) => found,
             None => {
-                let first = memory.grow(u32::try_from(self.chunks.len()).ok()?)? / PAGE;
+                let first = memory.grow(u32::try_from(self.chunks.len()).ok()?)? / PAGE_GRANULES;
                 // Granule 0 means "none" wherever an address is stored, so its page is never allocated.
                 let skipped = u32::from(first == 0);
                 let free = CHUNK_PAGES - skipped;
-                self.chunks.push(Chunk { free, freed_pages: free, was_used: false, uses_small_pages: false });
+                self.chunks.push(Chunk { free, freed_pages: free, was_half_full: false, uses_small_pages: false });
                 self.free_pages += free;
                 self.free.insert(first + skipped, free);
                 self.free.iter().find_map(fit)?
@@ -255,7 +255,7 @@ impl Allocator {
         let number = begin / CHUNK_PAGES;
         let chunk = self.chunks.get_mut(number as usize)?;
         chunk.free -= count;
-        chunk.was_used |= chunk.free < CHUNK_PAGES / 2;
+        chunk.was_half_full |= chunk.free < CHUNK_PAGES / 2;
         if chunk.uses_small_pages && chunk.free < MOSTLY_USED {
             chunk.uses_small_pages = false;
             memory.enable_huge_pages(number);
@@ -328,18 +328,18 @@ mod tests {
         let (memory, mut allocator) = (Memory::new(), Allocator::new());
         let uses_small_pages =
             |allocator: &Allocator| allocator.chunks.iter().map(|chunk| chunk.uses_small_pages).collect::<Vec<_>>();
-        let mut held: Vec<u32> = (0..127).map(|_| allocator.allocate(&memory, EXTENT).unwrap()).collect();
-        held.extend((0..128).map(|_| allocator.allocate(&memory, EXTENT).unwrap()));
+        let mut held: Vec<u32> = (0..127).map(|_| allocator.allocate(&memory, EXTENT_GRANULES).unwrap()).collect();
+        held.extend((0..128).map(|_| allocator.allocate(&memory, EXTENT_GRANULES).unwrap()));
         assert_eq!(uses_small_pages(&allocator), [false, false]);
         while held.len() > 127 {
-            allocator.free(&memory, held.pop().unwrap(), EXTENT);
+            allocator.free(&memory, held.pop().unwrap(), EXTENT_GRANULES);
         }
         assert_eq!(uses_small_pages(&allocator), [false, true], "the full chunk keeps its huge page");
         while held.len() < 127 + 128 - 16 {
-            held.push(allocator.allocate(&memory, EXTENT).unwrap());
+            held.push(allocator.allocate(&memory, EXTENT_GRANULES).unwrap());
             assert!(uses_small_pages(&allocator)[1], "not yet");
         }
-        held.push(allocator.allocate(&memory, EXTENT).unwrap());
+        held.push(allocator.allocate(&memory, EXTENT_GRANULES).unwrap());
         assert_eq!(uses_small_pages(&allocator), [false, false]);
     }
 }

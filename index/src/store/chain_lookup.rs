@@ -9,7 +9,7 @@
 //! While one step runs, the memory for the next is prefetched.
 
 use crate::store::memory;
-use crate::store::slab::{self, Slab};
+use crate::store::slab::Slab;
 use crate::store::span::{self, HeldRange, SPAN_WORDS};
 use crate::store::table::SharedStore;
 use crate::store::work_limit::WorkLimit;
@@ -54,7 +54,7 @@ impl ChainProbe {
         let mut found = None;
         table.find(memory, table_hash, |at| {
             Slab::prefetch(memory, at, hashes.first().map_or(0, |hash| hash.as_ref().len()));
-            let slab = slab::slab_at(memory, at);
+            let slab = Slab::at(memory, at.granule);
             if slab.partition() != self.partition {
                 return false;
             }
@@ -108,39 +108,39 @@ impl ChainProbe {
     ) -> u32 {
         let SharedStore { memory, table, .. } = shared;
         let table_hash = |hash: &B| table.hash(self.domain, hash.as_ref());
-        let (mut done, mut rest) = (0, limit.chain(hashes));
+        let (mut depth, mut rest) = (0, limit.chain(hashes));
         let mut next = rest.first().map(table_hash);
         while let Some((slab, position, matching)) = next.and_then(|next| self.find(shared, next, rest)) {
-            let count = limit.without_repeats(slab.granule, position, matching);
+            let count = limit.count_until_repeat(slab.granule, position, matching);
             let spans = slab.spans();
-            if !limit.allows_spans(spans.len()) {
+            if !limit.charge_spans(spans.len()) {
                 break;
             }
             let Some(after) = rest.get(count as usize..).filter(|_| count > 0) else { break };
             next = after.first().map(table_hash).inspect(|&next| table.prefetch_search(memory, next));
-            let segment = Segment { position, end: position + count, done };
+            let segment = Segment { position, end: position + count, depth };
             // Prefetches the slab that comes next, while the spans of this one are read.
-            let ahead = || {
+            let prefetch_next = || {
                 if let (Some(table_hash), Some(hash)) = (next, after.first())
                     && let Some(at) = table.first_candidate(memory, table_hash)
                 {
                     Slab::prefetch(memory, at, hash.as_ref().len());
                 }
             };
-            let reaches_end = match done {
-                0 => self.start_runs(spans, segment, matches, ahead),
-                _ => self.extend_runs(spans, segment, matches, ahead),
+            let reaches_end = match depth {
+                0 => self.start_runs(spans, segment, matches, prefetch_next),
+                _ => self.extend_runs(spans, segment, matches, prefetch_next),
             };
-            done += count;
+            depth += count;
             if !reaches_end || count < matching {
                 break;
             }
             rest = after;
         }
-        if done == 0 {
+        if depth == 0 {
             matches.clear();
         }
-        done
+        depth
     }
 
     /// Finds the deepest block of a chain that each replica holds, whatever it lacks before that block. `matches` gets
@@ -154,23 +154,23 @@ impl ChainProbe {
     ) {
         let hashes = limit.chain(hashes);
         matches.clear();
-        let mut done = 0;
-        while let Some(rest @ [hash, ..]) = hashes.get(done as usize..) {
-            if let Some(later) = rest.get(MISSES_AHEAD) {
+        let mut depth = 0;
+        while let Some(rest @ [hash, ..]) = hashes.get(depth as usize..) {
+            if let Some(later) = rest.get(PREFETCH_DISTANCE) {
                 self.prefetch(shared, later.as_ref());
             }
             let table_hash = shared.table.hash(self.domain, hash.as_ref());
             let Some((slab, position, matching)) = self.find(shared, table_hash, rest) else {
-                done += 1;
+                depth += 1;
                 continue;
             };
-            let count = limit.without_repeats(slab.granule, position, matching);
+            let count = limit.count_until_repeat(slab.granule, position, matching);
             let spans = slab.spans();
-            if count == 0 || !limit.allows_spans(spans.len()) {
+            if count == 0 || !limit.charge_spans(spans.len()) {
                 break;
             }
-            self.deepen(spans, Segment { position, end: position + count, done }, matches);
-            done += count;
+            self.deepen(spans, Segment { position, end: position + count, depth }, matches);
+            depth += count;
         }
         matches.retain(|found| found.depth > 0);
     }
@@ -186,7 +186,7 @@ impl ChainProbe {
             if by_slot.len() <= slot {
                 by_slot.resize(slot + 1, Match::default());
             }
-            let depth = segment.done + end - segment.position;
+            let depth = segment.depth + end - segment.position;
             if depth > by_slot[slot].depth {
                 let coldness = span::coldness(range.tier);
                 by_slot[slot] = Match { slot: range.slot, coldness, tokens: 0, depth, seen_us: range.seen_us };
@@ -197,31 +197,43 @@ impl ChainProbe {
     /// Starts a run for each replica that holds the first position, replacing the content of `matches`. Returns true
     /// if a run reaches the end of the segment.
     #[inline]
-    fn start_runs(&self, spans: &[SpanWords], segment: Segment, matches: &mut Vec<Match>, ahead: impl Fn()) -> bool {
-        let (near, far) = split_spans(spans);
+    fn start_runs(
+        &self,
+        spans: &[SpanWords],
+        segment: Segment,
+        matches: &mut Vec<Match>,
+        prefetch_next: impl Fn(),
+    ) -> bool {
+        let (head, tail) = split_spans(spans);
         // Keep old elements: they are overwritten, so usually nothing needs to be initialised.
         if matches.len() < spans.len() {
             matches.resize(spans.len(), Match::default());
         }
-        let mut begun = start_runs_of(near, self.oldest_us, segment, matches, 0);
-        if !far.is_empty() {
-            ahead();
-            begun = start_runs_of(far, self.oldest_us, segment, matches, begun);
+        let mut run_count = start_runs_of(head, self.oldest_us, segment, matches, 0);
+        if !tail.is_empty() {
+            prefetch_next();
+            run_count = start_runs_of(tail, self.oldest_us, segment, matches, run_count);
         }
-        matches.truncate(begun);
+        matches.truncate(run_count);
         matches.iter().any(|found| found.depth == segment.end - segment.position)
     }
 
     /// Extends the runs that reach the segment. Returns true if one reaches its end.
     #[inline]
-    fn extend_runs(&self, spans: &[SpanWords], segment: Segment, matches: &mut [Match], ahead: impl Fn()) -> bool {
-        let (near, far) = split_spans(spans);
-        let (reaches_end, rest) = extend_runs_of(near, self.oldest_us, segment, matches);
-        if far.is_empty() || rest.is_empty() {
+    fn extend_runs(
+        &self,
+        spans: &[SpanWords],
+        segment: Segment,
+        matches: &mut [Match],
+        prefetch_next: impl Fn(),
+    ) -> bool {
+        let (head, tail) = split_spans(spans);
+        let (reaches_end, rest) = extend_runs_of(head, self.oldest_us, segment, matches);
+        if tail.is_empty() || rest.is_empty() {
             return reaches_end;
         }
-        ahead();
-        extend_runs_of(far, self.oldest_us, segment, rest).0 | reaches_end
+        prefetch_next();
+        extend_runs_of(tail, self.oldest_us, segment, rest).0 | reaches_end
     }
 }
 
@@ -231,14 +243,20 @@ fn split_spans(spans: &[SpanWords]) -> (&[SpanWords], &[SpanWords]) {
     spans.split_at(spans.len().min(SPANS_BEFORE_PREFETCH))
 }
 
-/// [`ChainProbe::start_runs`] for a part of the spans. The first `begun` matches are from earlier spans; returns their
-/// new number. A function of its own, so that the loop's variables stay in registers.
+/// [`ChainProbe::start_runs`] for a part of the spans. The first `run_count` matches are from earlier spans; returns
+/// their new number. A function of its own, so that the loop's variables stay in registers.
 #[inline(never)]
-fn start_runs_of(spans: &[SpanWords], oldest_us: u64, segment: Segment, matches: &mut [Match], begun: usize) -> usize {
-    let most = matches.len();
-    let (before, room) = matches.split_at_mut(begun);
+fn start_runs_of(
+    spans: &[SpanWords],
+    oldest_us: u64,
+    segment: Segment,
+    matches: &mut [Match],
+    run_count: usize,
+) -> usize {
+    let capacity = matches.len();
+    let (before, unused) = matches.split_at_mut(run_count);
     let mut no_match = Match { slot: u32::MAX, ..Match::default() };
-    let (mut last, mut room) = (before.last_mut().unwrap_or(&mut no_match), room.iter_mut());
+    let (mut last, mut unused) = (before.last_mut().unwrap_or(&mut no_match), unused.iter_mut());
     for words in spans {
         let range = span::read_range(words);
         if range.seen_us < oldest_us || range.end <= segment.position {
@@ -251,13 +269,13 @@ fn start_runs_of(spans: &[SpanWords], oldest_us: u64, segment: Segment, matches:
                 segment.extend(last, &range);
             }
         } else if range.start <= segment.position {
-            let Some(found) = room.next() else { break };
+            let Some(found) = unused.next() else { break };
             let (coldness, depth) = (span::coldness(range.tier), range.end.min(segment.end) - segment.position);
             *found = Match { slot: range.slot, coldness, tokens: 0, depth, seen_us: range.seen_us };
             last = found;
         }
     }
-    most - room.len()
+    capacity - unused.len()
 }
 
 /// [`ChainProbe::extend_runs`] for a part of the spans. Also returns the runs that later spans may extend.
@@ -298,7 +316,7 @@ type SpanWords = [AtomicU64; SPAN_WORDS];
 const SPANS_BEFORE_PREFETCH: usize = 24;
 
 /// Number of hashes by which the prefetching is ahead of a search that goes on after a missing hash.
-const MISSES_AHEAD: usize = 8;
+const PREFETCH_DISTANCE: usize = 8;
 
 /// Range of a slab's positions that match a part of the chain.
 #[derive(Copy, Clone)]
@@ -306,7 +324,7 @@ struct Segment {
     position: u32,
     end: u32,
     /// Blocks of the chain before this range.
-    done: u32,
+    depth: u32,
 }
 
 impl Segment {
@@ -314,11 +332,11 @@ impl Segment {
     #[inline(always)]
     fn extend(&self, found: &mut Match, span: &HeldRange) -> bool {
         let start = span.start.max(self.position);
-        if found.depth != self.done + start - self.position {
+        if found.depth != self.depth + start - self.position {
             return false;
         }
         let end = span.end.min(self.end);
-        found.depth = self.done + end - self.position;
+        found.depth = self.depth + end - self.position;
         found.seen_us = found.seen_us.min(span.seen_us);
         found.coldness = found.coldness.max(span::coldness(span.tier));
         end == self.end
@@ -352,11 +370,11 @@ fn prefetch_hashes<B>(hashes: &[B], parts: Range<usize>) {
 }
 
 /// Partitions of a domain in which a hash is known. May include partitions of other domains. The caller must be pinned.
-pub(crate) fn partitions_with(shared: &SharedStore, domain: u64, hash: &[u8]) -> Vec<u64> {
+pub(crate) fn partitions_with_hash(shared: &SharedStore, domain: u64, hash: &[u8]) -> Vec<u64> {
     let SharedStore { memory, table, .. } = shared;
     let mut found = Vec::new();
     let _ = table.find(memory, table.hash(domain, hash), |at| {
-        let slab = slab::slab_at(memory, at);
+        let slab = Slab::at(memory, at.granule);
         if slab.holds(at.position, hash) {
             found.push(slab.partition());
         }
@@ -372,7 +390,7 @@ pub(crate) fn for_each_span(shared: &SharedStore, mut each: impl FnMut(u64, u32,
         shared.table.scan(&shared.memory, shard, |at| {
             // Every slab has exactly one position 0, so each slab is visited once.
             if at.position == 0 {
-                let slab = slab::slab_at(&shared.memory, at);
+                let slab = Slab::at(&shared.memory, at.granule);
                 for span in slab.spans().iter().map(span::read) {
                     each(slab.partition(), span.slot, u64::from(span.len()), span.seen_us);
                 }
@@ -391,8 +409,8 @@ mod tests {
         let words = |slot, end| Span::empty(slot).cut(0, end).encode(0).map(AtomicU64::new);
         let spans = [words(1, 2), words(1, 4), words(2, 4)];
         let mut matches = [Match::default(); 3];
-        let begun = start_runs_of(&spans, 0, Segment { position: 0, end: 4, done: 0 }, &mut matches, 0);
-        let runs: Vec<_> = matches[..begun].iter().map(|found| (found.slot, found.depth)).collect();
+        let run_count = start_runs_of(&spans, 0, Segment { position: 0, end: 4, depth: 0 }, &mut matches, 0);
+        let runs: Vec<_> = matches[..run_count].iter().map(|found| (found.slot, found.depth)).collect();
         assert_eq!(runs, [(1, 2), (2, 4)]);
     }
 }

@@ -14,9 +14,9 @@ impl HashList {
     /// Copies the hashes of blocks, which must have the same width.
     pub(crate) fn of_blocks(blocks: &[Block<'_>]) -> Self {
         let width = blocks.first().map_or(0, |(hash, _)| hash.len() as u32);
-        let word = |bytes: &[u8]| slab::padded(bytes).to_le_bytes();
-        let mut words = Vec::with_capacity(blocks.len() * slab::words_of(width));
-        match slab::words_of(width) {
+        let word = |bytes: &[u8]| slab::padded_word(bytes).to_le_bytes();
+        let mut words = Vec::with_capacity(blocks.len() * slab::words_per_hash(width));
+        match slab::words_per_hash(width) {
             1 => words.extend(blocks.iter().map(|(hash, _)| word(hash))),
             _ => blocks.iter().for_each(|(hash, _)| words.extend(hash.chunks(8).map(word))),
         }
@@ -47,7 +47,7 @@ impl HashList {
     /// Bytes of each hash.
     #[inline]
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
-        let hashes = self.words.chunks_exact(slab::words_of(self.width).max(1));
+        let hashes = self.words.chunks_exact(slab::words_per_hash(self.width).max(1));
         hashes.map(|words| &words.as_flattened()[..self.width as usize])
     }
 }

@@ -30,7 +30,7 @@ const CHUNK_BYTES: usize = CHUNK_WORDS * size_of::<u64>();
 const MAX_CHUNKS: usize = (1 << GRANULE_BITS) / CHUNK_GRANULES as usize;
 
 /// Returned for addresses outside of all chunks.
-static NOTHING: [AtomicU64; GRANULE_WORDS] = [const { AtomicU64::new(0) }; GRANULE_WORDS];
+static ZERO_LINE: [AtomicU64; GRANULE_WORDS] = [const { AtomicU64::new(0) }; GRANULE_WORDS];
 
 /// Words of one granule.
 pub(crate) type Line = [AtomicU64; GRANULE_WORDS];
@@ -57,7 +57,8 @@ impl Memory {
     /// Allocates a chunk of zeroed words and returns its first granule; `None` if it exists, is beyond the limit or
     /// there is no memory.
     pub(crate) fn grow(&self, chunk: u32) -> Option<u32> {
-        let place = self.chunks.get(chunk as usize).filter(|place| place.load(Ordering::Acquire).is_null())?;
+        let chunk_pointer =
+            self.chunks.get(chunk as usize).filter(|chunk_pointer| chunk_pointer.load(Ordering::Acquire).is_null())?;
         // SAFETY: `BLOCK` has a size above 0.
         let block = unsafe { alloc(BLOCK) };
         if block.is_null() {
@@ -73,7 +74,7 @@ impl Memory {
         unsafe { words.write_bytes(0, CHUNK_WORDS) };
         // The zeroed bytes are initialised `AtomicU64`s, which have the representation of a `u64`. This establishes
         // invariant 1.
-        match place.compare_exchange(ptr::null_mut(), words, Ordering::Release, Ordering::Relaxed) {
+        match chunk_pointer.compare_exchange(ptr::null_mut(), words, Ordering::Release, Ordering::Relaxed) {
             Ok(_) => Some(chunk * CHUNK_GRANULES),
             Err(_) => {
                 // SAFETY: `block` was allocated above with this layout, and no pointer to it was published.
@@ -85,8 +86,8 @@ impl Memory {
 
     #[inline]
     fn chunk(&self, granule: u32) -> Option<ptr::NonNull<AtomicU64>> {
-        let place = self.chunks.get((granule / CHUNK_GRANULES) as usize)?;
-        ptr::NonNull::new(place.load(Ordering::Acquire))
+        let chunk_pointer = self.chunks.get((granule / CHUNK_GRANULES) as usize)?;
+        ptr::NonNull::new(chunk_pointer.load(Ordering::Acquire))
     }
 
     /// Words of a granule; zeroes if it is outside of all chunks.
@@ -100,7 +101,7 @@ impl Memory {
                 // (invariant 2).
                 unsafe { words.add(offset).cast::<Line>().as_ref() }
             }
-            None => &NOTHING,
+            None => &ZERO_LINE,
         }
     }
 
@@ -176,8 +177,8 @@ impl Memory {
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        for place in &mut *self.chunks {
-            let words = *place.get_mut();
+        for chunk_pointer in &mut *self.chunks {
+            let words = *chunk_pointer.get_mut();
             if !words.is_null() {
                 // SAFETY: `words` is the second half of an allocation with layout `BLOCK` (invariant 1), so the
                 // subtraction yields its beginning. It is freed only here, and no reference to it is left (invariant

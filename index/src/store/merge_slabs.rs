@@ -1,7 +1,7 @@
 //! Merges short slabs. If many chains grow at the same time, block by block, each block ends up in a slab of its own.
 //! When such a chain is reported as a whole, its slabs are merged. This moves keys and changes no entry.
 
-use crate::store::insert::OwnerSlots;
+use crate::store::insert::OwnerIds;
 use crate::store::slab::{self, SHAPE, Shape, Slab};
 use crate::store::span::{self, Span};
 use crate::store::span_list::Block;
@@ -29,7 +29,7 @@ impl Store {
     /// `number` is the slab of the first block. Returns true if the blocks were moved.
     pub(super) fn merge_short_slabs(
         &mut self,
-        owner: &OwnerSlots,
+        owner: &OwnerIds,
         number: u32,
         blocks: &[Block<'_>],
         tail: Option<ChainTail>,
@@ -70,7 +70,7 @@ impl Store {
     }
 
     /// Returns the slab if a single span covers it. Those with pending spans have several published ones.
-    fn single_span_slab(&self, owner: &OwnerSlots, number: u32) -> Option<SingleSpanSlab> {
+    fn single_span_slab(&self, owner: &OwnerIds, number: u32) -> Option<SingleSpanSlab> {
         self.record(number).filter(|record| record.partition == owner.partition_number)?;
         let slab = self.slab(number)?;
         let [only] = slab.spans() else { return None };
@@ -84,7 +84,7 @@ impl Store {
 
     /// Merges slabs into one. It keeps the number of the slab that was seen longest ago: the lazy heaps that order
     /// slabs by age then still have a valid lower bound for it.
-    fn merge(&mut self, owner: &OwnerSlots, parts: &[SingleSpanSlab], total: u32, width: u32) -> Option<()> {
+    fn merge(&mut self, owner: &OwnerIds, parts: &[SingleSpanSlab], total: u32, width: u32) -> Option<()> {
         let number = parts.iter().min_by_key(|part| part.span.seen_us)?.number;
         let record = *self.record(number)?;
         let shared = Arc::clone(&self.shared);
@@ -107,7 +107,7 @@ impl Store {
         crate::store::span_list::join(&new, &mut spans);
         new.header[SHAPE].store(Shape { used: total, ..new.shape() }.encode(), Ordering::Release);
         if self.publish(&new, (0, &[], &spans)).is_none() {
-            self.allocator.free(memory, target, slab::granules(new.shape().room, width));
+            self.allocator.free(memory, target, slab::granules(new.shape().capacity, width));
             return None;
         }
         let mut position = 0;

@@ -66,7 +66,7 @@ mod update;
 pub(crate) mod work_limit;
 
 pub(crate) use hash_list::HashList;
-pub(crate) use insert::{ChainTail, OwnerSlots};
+pub(crate) use insert::{ChainTail, OwnerIds};
 pub(crate) use preimages::{Preimages, SlabImage};
 pub(crate) use slab::HashBytes;
 pub(crate) use slab_cursor::SlabCursor;
@@ -180,17 +180,17 @@ impl Store {
     }
 
     /// Updates [`Store::bytes_of`] after a change of a slab.
-    fn count_bytes(&mut self, number: u32) {
-        let Some(slab) = self.slab(number) else { return };
+    fn count_bytes(&mut self, slab_number: u32) {
+        let Some(slab) = self.slab(slab_number) else { return };
         let shape = slab.shape();
-        let mut granules = self.allocator.rounded(slab::granules(shape.room, shape.width));
+        let mut granules = self.allocator.rounded(slab::granules(shape.capacity, shape.width));
         let (span_array, spans) = slab.spans_word();
         if span_array != 0 {
             granules += self.allocator.rounded(update::array_granules(spans));
         }
         let key_bytes = u64::from(shape.used) * KEY_BYTES;
         let bytes = u64::from(granules) * memory::LINE_BYTES as u64 + key_bytes + SLAB_RECORD_BYTES;
-        self.slabs.set_bytes(number, u32::try_from(bytes).unwrap_or(u32::MAX));
+        self.slabs.set_bytes(slab_number, u32::try_from(bytes).unwrap_or(u32::MAX));
     }
 
     /// Upper bound of the slab numbers in use; some below it may be free.
@@ -199,58 +199,58 @@ impl Store {
     }
 
     /// Partition of a slab; `None` if no slab has this number.
-    pub(crate) fn partition_of(&self, number: u32) -> Option<u32> {
-        self.record(number).map(|record| record.partition)
+    pub(crate) fn partition_of(&self, slab_number: u32) -> Option<u32> {
+        self.record(slab_number).map(|record| record.partition)
     }
 
-    fn record(&self, number: u32) -> Option<&SlabRecord> {
-        self.slabs.get(number)
+    fn record(&self, slab_number: u32) -> Option<&SlabRecord> {
+        self.slabs.get(slab_number)
     }
 
     /// True if the slab exists and its partition belongs to the domain.
-    fn is_of(&self, number: u32, domain: u64) -> bool {
-        self.record(number).is_some_and(|record| self.slabs.domain(record) == domain)
+    fn is_in_domain(&self, slab_number: u32, domain: u64) -> bool {
+        self.record(slab_number).is_some_and(|record| self.slabs.domain(record) == domain)
     }
 
-    fn slab(&self, number: u32) -> Option<Slab<'_>> {
-        self.record(number).map(|record| Slab::at(&self.shared.memory, record.granule))
+    fn slab(&self, slab_number: u32) -> Option<Slab<'_>> {
+        self.record(slab_number).map(|record| Slab::at(&self.shared.memory, record.granule))
     }
 
     /// Hashes in these ranges of a slab's positions.
-    pub(crate) fn hashes_in(&self, number: u32, ranges: &[(u32, u32)]) -> Option<HashList> {
-        self.slab(number).map(|slab| HashList::of_slab(&slab, ranges))
+    pub(crate) fn hashes_in(&self, slab_number: u32, ranges: &[(u32, u32)]) -> Option<HashList> {
+        self.slab(slab_number).map(|slab| HashList::of_slab(&slab, ranges))
     }
 
     /// Width of a slab's hashes in bytes.
-    fn width_of(&self, number: u32) -> u64 {
-        self.slab(number).map_or(0, |slab| u64::from(slab.shape().width))
+    fn width_of(&self, slab_number: u32) -> u64 {
+        self.slab(slab_number).map_or(0, |slab| u64::from(slab.shape().width))
     }
 
     /// Finds a key: its slab and position.
     pub(crate) fn find(&self, domain: u64, partition: u64, hash: &[u8]) -> Option<(u32, u32)> {
         let SharedStore { memory, table, .. } = &*self.shared;
-        let is_it = |at: table::KeyLocation| {
-            let slab = slab::slab_at(memory, at);
+        let is_match = |at: table::KeyLocation| {
+            let slab = Slab::at(memory, at.granule);
             slab.partition() == partition && slab.holds(at.position, hash)
         };
-        let at = table.find(memory, table.hash(domain, hash), is_it)?;
-        Some((slab::slab_at(memory, at).number(), at.position))
+        let at = table.find(memory, table.hash(domain, hash), is_match)?;
+        Some((Slab::at(memory, at.granule).number(), at.position))
     }
 
     /// True if the slab has this hash at the position.
     #[inline]
-    pub(crate) fn is_at(&self, number: u32, position: u32, hash: &[u8]) -> bool {
-        self.slab(number).is_some_and(|slab| slab.holds(position, hash))
+    pub(crate) fn is_at(&self, slab_number: u32, position: u32, hash: &[u8]) -> bool {
+        self.slab(slab_number).is_some_and(|slab| slab.holds(position, hash))
     }
 
     /// Finds a hash in every partition of a domain, and adds slab and position of each to `found`.
     pub(crate) fn find_all(&self, domain: u64, hash: &[u8], found: &mut Vec<(u32, u32)>) {
         let SharedStore { memory, table, .. } = &*self.shared;
         let _ = table.find(memory, table.hash(domain, hash), |at| {
-            let slab = slab::slab_at(memory, at);
-            let number = slab.number();
-            if slab.holds(at.position, hash) && self.is_of(number, domain) {
-                found.push((number, at.position));
+            let slab = Slab::at(memory, at.granule);
+            let slab_number = slab.number();
+            if slab.holds(at.position, hash) && self.is_in_domain(slab_number, domain) {
+                found.push((slab_number, at.position));
             }
             false
         });
@@ -299,18 +299,18 @@ impl Store {
     }
 
     /// Replica slots that hold a position.
-    pub(crate) fn slots_at(&self, number: u32, position: u32) -> Vec<u32> {
-        self.spans(number).filter(|span| span.covers(position)).map(|span| span.slot).collect()
+    pub(crate) fn slots_at(&self, slab_number: u32, position: u32) -> Vec<u32> {
+        self.spans(slab_number).filter(|span| span.covers(position)).map(|span| span.slot).collect()
     }
 
     /// Span of a replica slot that covers a position.
-    pub(crate) fn span(&self, number: u32, slot: u32, position: u32) -> Option<Span> {
-        self.spans_of(number, slot).find(|span| span.covers(position))
+    pub(crate) fn span(&self, slab_number: u32, slot: u32, position: u32) -> Option<Span> {
+        self.spans_of(slab_number, slot).find(|span| span.covers(position))
     }
 
     /// True if a replica slot holds a position in `start..end` that was last seen before `seen_us`.
-    pub(crate) fn has_older(&self, number: u32, slot: u32, (start, end): (u32, u32), seen_us: u64) -> bool {
-        self.spans_of(number, slot).any(|span| span.seen_us < seen_us && span.start < end && start < span.end)
+    pub(crate) fn has_older(&self, slab_number: u32, slot: u32, (start, end): (u32, u32), seen_us: u64) -> bool {
+        self.spans_of(slab_number, slot).any(|span| span.seen_us < seen_us && span.start < end && start < span.end)
     }
 
     /// First entry of a replica in a slab, in eviction order: fewest accesses (if `by_use`), oldest, most tokens,
@@ -318,10 +318,10 @@ impl Store {
     ///
     /// Within a span that is the last position, because [`Store::insert`] only joins entries whose token counts rise,
     /// or are equal while their hashes fall.
-    pub(crate) fn first_of(&self, number: u32, (domain, slot): (u64, u32), by_use: bool) -> Option<FirstEntry> {
-        self.is_of(number, domain).then_some(())?;
-        let slab = self.slab(number)?;
-        let first = self.spans_of(number, slot).min_by(|a, b| {
+    pub(crate) fn first_of(&self, slab_number: u32, (domain, slot): (u64, u32), by_use: bool) -> Option<FirstEntry> {
+        self.is_in_domain(slab_number, domain).then_some(())?;
+        let slab = self.slab(slab_number)?;
+        let first = self.spans_of(slab_number, slot).min_by(|a, b| {
             let by_rank = rank(a, a.end - 1, by_use).cmp(&rank(b, b.end - 1, by_use));
             by_rank.then_with(|| slab.cmp_hashes(a.end - 1, b.end - 1))
         })?;
@@ -334,16 +334,16 @@ impl Store {
     /// rank before `bound`. At most `limit` entries.
     pub(crate) fn first_entries(
         &self,
-        number: u32,
+        slab_number: u32,
         (slot, by_use): (u32, bool),
         first: &FirstEntry,
         bound: Option<EvictionRank>,
         limit: u64,
     ) -> Vec<(u32, u32)> {
-        let Some(slab) = self.slab(number) else { return Vec::new() };
+        let Some(slab) = self.slab(slab_number) else { return Vec::new() };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).max(1);
         let mut entries: Vec<(EvictionRank, u32)> = Vec::new();
-        for span in self.spans_of(number, slot) {
+        for span in self.spans_of(slab_number, slot) {
             let ranked = (span.start..span.end).rev().map(|at| (rank(&span, at, by_use), at));
             let is_before =
                 |(rank, at): &(EvictionRank, u32)| *at == first.position || bound.is_none_or(|bound| *rank < bound);
@@ -364,25 +364,25 @@ impl Store {
     /// Spans of a replica in a slab that were last seen exactly at `seen_us`, ascending by position.
     pub(crate) fn spans_at(
         &self,
-        number: u32,
+        slab_number: u32,
         (domain, slot): (u64, u32),
         seen_us: u64,
     ) -> impl Iterator<Item = Span> + '_ {
-        let is_own = self.is_of(number, domain);
-        self.spans_of(number, slot).filter(move |span| is_own && span.seen_us == seen_us)
+        let is_own = self.is_in_domain(slab_number, domain);
+        self.spans_of(slab_number, slot).filter(move |span| is_own && span.seen_us == seen_us)
     }
 
     /// Hash at a position of a slab.
-    pub(crate) fn hash_of(&self, number: u32, position: u32) -> Option<HashBytes> {
-        self.slab(number).map(|slab| slab.hash(position))
+    pub(crate) fn hash_of(&self, slab_number: u32, position: u32) -> Option<HashBytes> {
+        self.slab(slab_number).map(|slab| slab.hash(position))
     }
 
     /// Prefixes of a slab in the order in which quotas evict, the last one first. A prefix ranks by its most recently
     /// seen entry.
-    pub(crate) fn prefixes_from_last(&self, number: u32) -> Vec<FirstEntry> {
-        let Some(slab) = self.slab(number) else { return Vec::new() };
+    pub(crate) fn prefixes_from_last(&self, slab_number: u32) -> Vec<FirstEntry> {
+        let Some(slab) = self.slab(slab_number) else { return Vec::new() };
         let mut leads: Vec<Option<(u64, i32)>> = vec![None; slab.shape().used as usize];
-        for span in self.spans(number) {
+        for span in self.spans(slab_number) {
             for (position, lead) in (0u32..).zip(&mut leads).take(span.end as usize).skip(span.start as usize) {
                 *lead = (*lead).max(Some((span.seen_us, span.tokens(position))));
             }
@@ -401,22 +401,22 @@ impl Store {
     }
 
     /// First prefix of a slab in the order in which quotas evict, if only one replica has entries there, in one span.
-    pub(crate) fn first_of_only_span(&self, number: u32) -> Option<FirstEntry> {
-        let mut spans = self.spans(number);
+    pub(crate) fn first_of_only_span(&self, slab_number: u32) -> Option<FirstEntry> {
+        let mut spans = self.spans(slab_number);
         let (Some(only), None) = (spans.next(), spans.next()) else { return None };
-        let domain = self.slabs.domain(self.record(number)?);
-        self.first_of(number, (domain, only.slot), false)
+        let domain = self.slabs.domain(self.record(slab_number)?);
+        self.first_of(slab_number, (domain, only.slot), false)
     }
 
     /// Oldest last-seen time in a slab.
-    pub(crate) fn oldest_us(&self, number: u32) -> Option<u64> {
-        self.spans(number).map(|span| span.seen_us).min()
+    pub(crate) fn oldest_us(&self, slab_number: u32) -> Option<u64> {
+        self.spans(slab_number).map(|span| span.seen_us).min()
     }
 
     /// Replica slots that have entries in a slab, each with its oldest last-seen time there.
-    pub(crate) fn oldest_by_slot(&self, number: u32) -> Vec<(u32, u64)> {
+    pub(crate) fn oldest_by_slot(&self, slab_number: u32) -> Vec<(u32, u64)> {
         let mut oldest: Vec<(u32, u64)> = Vec::new();
-        for span in self.spans(number) {
+        for span in self.spans(slab_number) {
             match oldest.last_mut().filter(|(slot, _)| *slot == span.slot) {
                 Some((_, seen_us)) => *seen_us = span.seen_us.min(*seen_us),
                 None => oldest.push((span.slot, span.seen_us)),
@@ -426,9 +426,9 @@ impl Store {
     }
 
     /// Copy of a slab's current content.
-    pub(crate) fn image(&self, number: u32) -> Option<SlabImage> {
-        let (record, slab) = (self.record(number)?, self.slab(number)?);
-        Some(SlabImage::of(record.partition, &slab, self.spans(number)))
+    pub(crate) fn image(&self, slab_number: u32) -> Option<SlabImage> {
+        let (record, slab) = (self.record(slab_number)?, self.slab(slab_number)?);
+        Some(SlabImage::of(record.partition, &slab, self.spans(slab_number)))
     }
 
     /// Frees the retired memory that no reader can still use.
@@ -461,7 +461,7 @@ impl Store {
         self.retired_memory.push_back((self.shared.readers.current(), (granule, granules)));
     }
 
-    fn retire_tables(&mut self) {
+    fn retire_old_buckets(&mut self) {
         while let Some((granule, granules)) = self.retired.pop() {
             self.retire(granule, granules);
         }

@@ -27,7 +27,7 @@ pub(super) struct SpansCopy {
 
 impl SpansCopy {
     /// Copies the spans of a slab if there are so many that a change waits for the end of the log entry.
-    pub(super) fn of_many(spans: &[SpanWords]) -> Option<Self> {
+    pub(super) fn if_many(spans: &[SpanWords]) -> Option<Self> {
         let copied = |words: &SpanWords| std::array::from_fn(|at| AtomicU64::new(words[at].load(Ordering::Relaxed)));
         (spans.len() >= MANY_SPANS).then(|| Self { words: spans.iter().map(copied).collect(), used: spans.len() })
     }
@@ -71,66 +71,66 @@ pub(super) struct PendingSpans {
 impl PendingSpans {
     /// Current spans of a slab, if they aren't published yet.
     #[inline]
-    pub(super) fn get(&self, number: u32) -> Option<&SpansCopy> {
-        if self.slabs.is_empty() { None } else { self.slabs.get(&number) }
+    pub(super) fn get(&self, slab_number: u32) -> Option<&SpansCopy> {
+        if self.slabs.is_empty() { None } else { self.slabs.get(&slab_number) }
     }
 
     /// Takes the copy of a slab's spans out, to change it.
     #[inline]
-    pub(super) fn take(&mut self, number: u32) -> Option<SpansCopy> {
+    pub(super) fn take(&mut self, slab_number: u32) -> Option<SpansCopy> {
         if self.slabs.is_empty() {
             return None;
         }
-        let copy = self.slabs.remove(&number)?;
+        let copy = self.slabs.remove(&slab_number)?;
         self.spans -= copy.words.len();
         Some(copy)
     }
 
     /// Notes a slab that has lost most of its keys.
-    pub(super) fn note_sparse(&mut self, number: u32) {
-        if self.sparse.last() != Some(&number) {
-            self.sparse.push(number);
+    pub(super) fn note_sparse(&mut self, slab_number: u32) {
+        if self.sparse.last() != Some(&slab_number) {
+            self.sparse.push(slab_number);
         }
     }
 
-    fn put(&mut self, number: u32, copy: SpansCopy) {
+    fn put(&mut self, slab_number: u32, copy: SpansCopy) {
         self.spans += copy.words.len();
-        self.slabs.insert(number, copy);
+        self.slabs.insert(slab_number, copy);
     }
 }
 
 impl Store {
     /// Encoded spans of a slab, ascending by replica slot. Some may be empty.
-    fn span_words(&self, number: u32) -> &[SpanWords] {
-        match self.pending.get(number) {
+    fn span_words(&self, slab_number: u32) -> &[SpanWords] {
+        match self.pending.get(slab_number) {
             Some(copy) => copy.words(),
-            None => self.slab(number).map_or(&[], |slab| slab.spans()),
+            None => self.slab(slab_number).map_or(&[], |slab| slab.spans()),
         }
     }
 
     /// Current spans of a slab, ascending by replica slot, then start.
-    pub(super) fn spans(&self, number: u32) -> impl Iterator<Item = Span> + '_ {
-        self.span_words(number).iter().map(span::read).filter(|span| span.len() > 0)
+    pub(super) fn spans(&self, slab_number: u32) -> impl Iterator<Item = Span> + '_ {
+        self.span_words(slab_number).iter().map(span::read).filter(|span| span.len() > 0)
     }
 
     /// Current spans of a replica in a slab, ascending by start.
-    pub(super) fn spans_of(&self, number: u32, slot: u32) -> impl Iterator<Item = Span> + '_ {
-        let spans = self.span_words(number);
+    pub(super) fn spans_of(&self, slab_number: u32, slot: u32) -> impl Iterator<Item = Span> + '_ {
+        let spans = self.span_words(slab_number);
         let begin = spans.partition_point(|words| span::slot(words) < slot);
         let own = spans.get(begin..).unwrap_or(&[]).iter().map(span::read).take_while(move |span| span.slot == slot);
         own.filter(|span| span.len() > 0)
     }
 
     /// Current spans of a slab from a replica slot on, ascending by replica slot, then start.
-    pub(crate) fn spans_from(&self, number: u32, slot: u32) -> impl Iterator<Item = Span> + '_ {
-        let spans = self.span_words(number);
+    pub(crate) fn spans_from(&self, slab_number: u32, slot: u32) -> impl Iterator<Item = Span> + '_ {
+        let spans = self.span_words(slab_number);
         let begin = spans.partition_point(|words| span::slot(words) < slot);
         spans.get(begin..).unwrap_or(&[]).iter().map(span::read).filter(|span| span.len() > 0)
     }
 
     /// Keeps the changed spans of a slab until they are published.
-    pub(super) fn keep_pending(&mut self, number: u32, copy: SpansCopy) {
-        self.pending.put(number, copy);
+    pub(super) fn keep_pending(&mut self, slab_number: u32, copy: SpansCopy) {
+        self.pending.put(slab_number, copy);
         if self.pending.spans > MAX_PENDING {
             self.publish_pending();
         }
@@ -139,38 +139,38 @@ impl Store {
     /// Publishes all changed spans. This moves no key, so it can happen at any time.
     pub(crate) fn publish_pending(&mut self) {
         self.pending.spans = 0;
-        for (number, copy) in std::mem::take(&mut self.pending.slabs) {
+        for (slab_number, copy) in std::mem::take(&mut self.pending.slabs) {
             // What can't be published is kept for the next time.
-            _ = self.publish_copy(number, copy);
+            _ = self.publish_copy(slab_number, copy);
         }
     }
 
     /// Compacts the slabs that have lost most of their keys while their spans were pending. Positions that the caller
     /// has may be wrong afterwards.
     pub(crate) fn compact_sparse(&mut self) {
-        for number in std::mem::take(&mut self.pending.sparse) {
+        for slab_number in std::mem::take(&mut self.pending.sparse) {
             let shared = Arc::clone(&self.shared);
-            if self.publish_pending_of(number).is_some()
-                && let Some(record) = self.record(number)
+            if self.publish_pending_of(slab_number).is_some()
+                && let Some(record) = self.record(slab_number)
                 && let slab = Slab::at(&shared.memory, record.granule)
                 && record.held * 3 < slab.shape().used
             {
-                self.compact(number, &slab);
+                self.compact(slab_number, &slab);
             }
         }
     }
 
     /// Publishes the spans of a slab. `None` if there is no memory.
-    pub(super) fn publish_pending_of(&mut self, number: u32) -> Option<()> {
-        match self.pending.take(number) {
-            Some(copy) => self.publish_copy(number, copy),
+    pub(super) fn publish_pending_of(&mut self, slab_number: u32) -> Option<()> {
+        match self.pending.take(slab_number) {
+            Some(copy) => self.publish_copy(slab_number, copy),
             None => Some(()),
         }
     }
 
-    fn publish_copy(&mut self, number: u32, copy: SpansCopy) -> Option<()> {
+    fn publish_copy(&mut self, slab_number: u32, copy: SpansCopy) -> Option<()> {
         let shared = Arc::clone(&self.shared);
-        let slab = Slab::at(&shared.memory, self.record(number)?.granule);
+        let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
         let write = |places: &[SpanWords]| {
             let used = copy.words.iter().filter(|words| !span::is_empty(words));
             used.zip(places).for_each(|(from, to)| span::copy(from, to));
@@ -180,10 +180,10 @@ impl Store {
             let old = slab.spans_word();
             slab.header[SPANS].store(0, Ordering::Release);
             self.retire_array(old);
-            self.pending.put(number, copy);
+            self.pending.put(slab_number, copy);
             return None;
         }
-        self.count_bytes(number);
+        self.count_bytes(slab_number);
         Some(())
     }
 }

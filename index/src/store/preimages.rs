@@ -42,7 +42,7 @@ pub(crate) struct Preimages {
     pub(crate) next: u32,
     pub(crate) end: u32,
     pub(crate) limit: usize,
-    pub(crate) overflowed: bool,
+    pub(crate) has_overflowed: bool,
     /// Copies of changed slabs that the snapshot hasn't reached, with the number of changed entries. `None` if the
     /// number was free when the snapshot began.
     pub(crate) saved: BTreeMap<u32, (Option<SlabImage>, usize)>,
@@ -52,16 +52,16 @@ pub(crate) struct Preimages {
 
 impl Preimages {
     pub(crate) fn new(end: u32, limit: usize) -> Self {
-        Self { next: 0, end, limit, overflowed: false, saved: BTreeMap::new(), changed: 0, size: 0 }
+        Self { next: 0, end, limit, has_overflowed: false, saved: BTreeMap::new(), changed: 0, size: 0 }
     }
 
     /// Copies a slab before `entries` of its entries change, if the snapshot still needs it.
-    pub(super) fn save(&mut self, number: u32, entries: usize, was: impl FnOnce() -> Option<SlabImage>) {
-        if number < self.next || number >= self.end || self.overflowed {
+    pub(super) fn save(&mut self, slab_number: u32, entries: usize, was: impl FnOnce() -> Option<SlabImage>) {
+        if slab_number < self.next || slab_number >= self.end || self.has_overflowed {
             return;
         }
         let size = &mut self.size;
-        let (was, changed) = self.saved.entry(number).or_insert_with(|| {
+        let (was, changed) = self.saved.entry(slab_number).or_insert_with(|| {
             let was = was();
             *size += was.as_ref().map_or(0, SlabImage::size);
             (was, 0)
@@ -71,7 +71,7 @@ impl Preimages {
         *changed += more;
         self.changed += more;
         if self.changed > self.limit || self.size > self.limit.saturating_mul(4).saturating_add(EXTRA_SIZE) {
-            self.overflowed = true;
+            self.has_overflowed = true;
             self.saved.clear();
         }
     }

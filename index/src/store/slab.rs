@@ -38,13 +38,13 @@ const MAX_GRANULES: u32 = 64;
 pub(crate) struct Shape {
     pub(crate) number: u32,
     pub(crate) width: u32,
-    pub(crate) room: u32,
+    pub(crate) capacity: u32,
     pub(crate) used: u32,
 }
 
 impl Shape {
     pub(crate) fn encode(self) -> u64 {
-        let lengths = (self.width << 16) | (self.room << 8) | self.used;
+        let lengths = (self.width << 16) | (self.capacity << 8) | self.used;
         (u64::from(self.number) << 32) | u64::from(lengths)
     }
 
@@ -53,31 +53,31 @@ impl Shape {
         Self {
             number: (word >> 32) as u32,
             width: (lengths >> 16) & 0xff,
-            room: (lengths >> 8) & 0xff,
+            capacity: (lengths >> 8) & 0xff,
             used: lengths & 0xff,
         }
     }
 }
 
 /// Words that a hash of `width` bytes takes.
-pub(crate) fn words_of(width: u32) -> usize {
+pub(crate) fn words_per_hash(width: u32) -> usize {
     (width as usize).div_ceil(size_of::<u64>())
 }
 
 /// Most positions of a slab whose hashes have this width.
 pub(crate) fn max_positions(width: u32) -> u32 {
-    room(MAX_GRANULES, width)
+    capacity(MAX_GRANULES, width)
 }
 
 /// Capacity in positions of a slab with this many granules.
-pub(crate) fn room(granules: u32, width: u32) -> u32 {
+pub(crate) fn capacity(granules: u32, width: u32) -> u32 {
     let words = (granules * GRANULE_WORDS as u32).saturating_sub(HASHES as u32);
-    (words / words_of(width).max(1) as u32).min(MAX_POSITIONS)
+    (words / words_per_hash(width).max(1) as u32).min(MAX_POSITIONS)
 }
 
 /// Granules that a slab with this capacity takes.
 pub(crate) fn granules(positions: u32, width: u32) -> u32 {
-    (HASHES as u32 + positions * words_of(width) as u32).div_ceil(GRANULE_WORDS as u32)
+    (HASHES as u32 + positions * words_per_hash(width) as u32).div_ceil(GRANULE_WORDS as u32)
 }
 
 /// Read access to a slab.
@@ -161,7 +161,7 @@ impl<'m> Slab<'m> {
     /// Words of the hashes from a position on, at most `count` hashes.
     #[inline]
     pub(crate) fn hash_words(&self, position: u32, count: u32, width: u32) -> &'m [AtomicU64] {
-        let each = words_of(width);
+        let each = words_per_hash(width);
         self.memory.words(self.granule, HASHES + position as usize * each, count as usize * each)
     }
 
@@ -204,7 +204,7 @@ impl<'m> Slab<'m> {
             16 => matching_words::<2, T>(words, items, bytes),
             32 => matching_words::<4, T>(words, items, bytes),
             width => {
-                let pairs = words.chunks_exact(words_of(width).max(1)).zip(items);
+                let pairs = words.chunks_exact(words_per_hash(width).max(1)).zip(items);
                 let is_next = |(words, item): &(&[AtomicU64], &T)| {
                     bytes(item).len() == width as usize && is_same_hash(words, bytes(item))
                 };
@@ -223,11 +223,13 @@ const STRIDE: usize = 8;
 fn matching_words<const N: usize, T>(words: &[AtomicU64], items: &[T], bytes: impl Fn(&T) -> &[u8]) -> usize {
     let words = words.as_chunks::<N>().0;
     // Zero if equal.
-    let odds = |words: &[AtomicU64; N], item: &T| match bytes(item).as_chunks::<8>() {
+    let difference = |words: &[AtomicU64; N], item: &T| match bytes(item).as_chunks::<8>() {
         (parts, []) => match <&[[u8; 8]; N]>::try_from(parts) {
             Ok(parts) => {
                 let pairs = parts.iter().zip(words);
-                pairs.fold(0, |odd, (part, word)| odd | (u64::from_le_bytes(*part) ^ word.load(Ordering::Relaxed)))
+                pairs.fold(0, |differing_bits, (part, word)| {
+                    differing_bits | (u64::from_le_bytes(*part) ^ word.load(Ordering::Relaxed))
+                })
             }
             Err(_) => 1,
         },
@@ -235,33 +237,29 @@ fn matching_words<const N: usize, T>(words: &[AtomicU64], items: &[T], bytes: im
     };
     let strides = words.as_chunks::<STRIDE>().0.iter().zip(items.as_chunks::<STRIDE>().0);
     let is_same = |(words, items): &(&[[AtomicU64; N]; STRIDE], &[T; STRIDE])| {
-        let odd = words.iter().zip(*items).fold(0, |odd, (words, item)| odd | odds(words, item));
+        let differing_bits =
+            words.iter().zip(*items).fold(0, |differing_bits, (words, item)| differing_bits | difference(words, item));
         // Without black_box the compiler turns this into one branch per hash.
-        std::hint::black_box(odd) == 0
+        std::hint::black_box(differing_bits) == 0
     };
     let done = strides.take_while(is_same).count() * STRIDE;
-    let rest = words.iter().zip(items).skip(done).take_while(|(words, item)| odds(words, item) == 0);
+    let rest = words.iter().zip(items).skip(done).take_while(|(words, item)| difference(words, item) == 0);
     done + rest.count()
 }
 
 /// True if the words hold this hash. Both have the same length.
 #[inline]
 fn is_same_hash(words: &[AtomicU64], hash: &[u8]) -> bool {
-    words.iter().zip(hash.chunks(8)).all(|(word, bytes)| word.load(Ordering::Relaxed) == padded(bytes))
+    words.iter().zip(hash.chunks(8)).all(|(word, bytes)| word.load(Ordering::Relaxed) == padded_word(bytes))
 }
 
 /// Converts up to 8 bytes to a word, padded with zeroes.
 #[inline]
-pub(crate) fn padded(bytes: &[u8]) -> u64 {
+pub(crate) fn padded_word(bytes: &[u8]) -> u64 {
     match <[u8; 8]>::try_from(bytes) {
         Ok(bytes) => u64::from_le_bytes(bytes),
         Err(_) => bytes.iter().rev().fold(0, |word, &byte| (word << 8) | u64::from(byte)),
     }
-}
-
-/// Slab that a table slot points to.
-pub(crate) fn slab_at(memory: &Memory, at: KeyLocation) -> Slab<'_> {
-    Slab::at(memory, at.granule)
 }
 
 pub(super) fn copy_hash(from: &Slab<'_>, at: u32, to: &Slab<'_>, place: u32, width: u32) {
@@ -280,12 +278,12 @@ mod tests {
         memory.grow(0);
         for width in [1, 8, 11] {
             let slab = Slab::at(&memory, 3);
-            slab.header[SHAPE].store(Shape { number: 1, width, room: 9, used: 3 }.encode(), Ordering::Relaxed);
+            slab.header[SHAPE].store(Shape { number: 1, width, capacity: 9, used: 3 }.encode(), Ordering::Relaxed);
             let hashes = [[1u8; 11], [2; 11], std::array::from_fn(|at| if at == 0 { 1 } else { 3 })];
             for (position, hash) in (0..).zip(&hashes) {
                 let bytes = &hash[..width as usize];
                 for (word, bytes) in slab.hash_words(position, 1, width).iter().zip(bytes.chunks(8)) {
-                    word.store(padded(bytes), Ordering::Relaxed);
+                    word.store(padded_word(bytes), Ordering::Relaxed);
                 }
             }
             for (a, b) in [(0, 1), (1, 0), (0, 2), (2, 1), (2, 2)] {
@@ -302,11 +300,11 @@ mod tests {
             assert!((31..=255).contains(&most), "{width}: {most}");
             for positions in 1..=most {
                 let granules = granules(positions, width);
-                assert!(granules <= MAX_GRANULES && room(granules, width) >= positions, "{width}: {positions}");
+                assert!(granules <= MAX_GRANULES && capacity(granules, width) >= positions, "{width}: {positions}");
             }
         }
-        let shape = Shape { number: u32::MAX - 1, width: 128, room: 255, used: 254 };
+        let shape = Shape { number: u32::MAX - 1, width: 128, capacity: 255, used: 254 };
         assert_eq!(Shape::decode(shape.encode()), shape);
-        assert_eq!((padded(&[1]), padded(&[0, 2])), (1, 512));
+        assert_eq!((padded_word(&[1]), padded_word(&[0, 2])), (1, 512));
     }
 }

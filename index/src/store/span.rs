@@ -56,22 +56,23 @@ impl Span {
 
     /// Encodes the span. `version` changes with each change of the range.
     pub(crate) fn encode(&self, version: u64) -> [u64; SPAN_WORDS] {
-        let place = (version << 40) | (u64::from(self.slot) << 16) | (u64::from(self.start) << 8) | u64::from(self.end);
+        let range_word =
+            (version << 40) | (u64::from(self.slot) << 16) | (u64::from(self.start) << 8) | u64::from(self.end);
         let pair = |high: u32, low: u32| (u64::from(high) << 32) | u64::from(low);
-        [self.seen_us, place, pair(self.base as u32, self.step as u32), pair(self.tier as u32, self.accesses)]
+        [self.seen_us, range_word, pair(self.base as u32, self.step as u32), pair(self.tier as u32, self.accesses)]
     }
 
     #[inline]
     fn decode(words: [u64; SPAN_WORDS]) -> Self {
-        let [seen_us, place, tokens, rest] = words;
-        let (start, end) = positions_of(place);
+        let [seen_us, range_word, tokens, tier_word] = words;
+        let (start, end) = positions_of(range_word);
         Self {
-            slot: slot_of(place),
+            slot: slot_of(range_word),
             start,
             end,
             seen_us,
-            tier: (rest >> 32) as i32,
-            accesses: rest as u32,
+            tier: (tier_word >> 32) as i32,
+            accesses: tier_word as u32,
             base: (tokens >> 32) as i32,
             step: tokens as i32,
         }
@@ -90,21 +91,21 @@ pub(crate) fn is_empty<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> bool {
     start == end
 }
 
-fn positions_of(place: u64) -> (u32, u32) {
-    ((place >> 8) as u32 & 0xff, place as u32 & 0xff)
+fn positions_of(range_word: u64) -> (u32, u32) {
+    ((range_word >> 8) as u32 & 0xff, range_word as u32 & 0xff)
 }
 
-fn slot_of(place: u64) -> u32 {
-    (place >> 16) as u32 & ((1 << REPLICA_SLOT_BITS) - 1)
+fn slot_of(range_word: u64) -> u32 {
+    (range_word >> 16) as u32 & ((1 << REPLICA_SLOT_BITS) - 1)
 }
 
 /// Reads a consistent span.
 #[inline]
 pub(crate) fn read<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> Span {
-    let (place, seen_us, rest) = read_changing_words(words);
+    let (range_word, seen_us, tier_word) = read_changing_words(words);
     // Token counts never change in place.
     let tokens = words[2].load(Ordering::Relaxed);
-    Span::decode([seen_us, place, tokens, rest])
+    Span::decode([seen_us, range_word, tokens, tier_word])
 }
 
 /// Part of a span that chain matching needs: no token counts, no accesses.
@@ -120,8 +121,8 @@ pub(crate) struct HeldRange {
 /// Reads the part of a span that chain matching needs.
 #[inline]
 pub(crate) fn read_range<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> HeldRange {
-    let (place, seen_us, rest) = read_changing_words(words);
-    let Span { slot, start, end, seen_us, tier, .. } = Span::decode([seen_us, place, 0, rest]);
+    let (range_word, seen_us, tier_word) = read_changing_words(words);
+    let Span { slot, start, end, seen_us, tier, .. } = Span::decode([seen_us, range_word, 0, tier_word]);
     HeldRange { slot, start, end, seen_us, tier }
 }
 
@@ -129,13 +130,13 @@ pub(crate) fn read_range<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> HeldRange {
 #[inline]
 fn read_changing_words<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> (u64, u64, u64) {
     loop {
-        let place = words[1].load(Ordering::Acquire);
+        let range_word = words[1].load(Ordering::Acquire);
         let seen_us = words[0].load(Ordering::Acquire);
-        let rest = words[3].load(Ordering::Relaxed);
+        let tier_word = words[3].load(Ordering::Relaxed);
         // If `seen_us` was stored after a change of the range, then the acquire load above makes that change visible
         // here.
-        if words[1].load(Ordering::Relaxed) == place {
-            return (place, seen_us, rest);
+        if words[1].load(Ordering::Relaxed) == range_word {
+            return (range_word, seen_us, tier_word);
         }
     }
 }

@@ -62,7 +62,7 @@ fn base(tokens: i32, step: i32, at: u32) -> Option<i32> {
 }
 
 /// Adds a new span, split so that existing entries keep their access counts.
-pub(super) fn with_accesses(piece: &Span, old: &[Span], new: &mut Vec<Span>) {
+pub(super) fn push_keeping_accesses(piece: &Span, old: &[Span], new: &mut Vec<Span>) {
     let mut from = piece.start;
     for span in old.iter().filter(|span| span.end > piece.start && span.start < piece.end) {
         let (low, high) = (span.start.max(piece.start), span.end.min(piece.end));
@@ -85,13 +85,13 @@ pub(super) fn join(slab: &Slab<'_>, spans: &mut Vec<Span>) {
 }
 
 fn joined(slab: &Slab<'_>, left: &Span, right: &Span) -> Option<Span> {
-    let says = |span: &Span| (span.slot, span.seen_us, span.tier, span.accesses);
-    if left.end != right.start || says(left) != says(right) {
+    let attributes = |span: &Span| (span.slot, span.seen_us, span.tier, span.accesses);
+    if left.end != right.start || attributes(left) != attributes(right) {
         return None;
     }
     let step = right.tokens(right.start).checked_sub(left.tokens(left.end - 1))?;
-    let is_steady = |span: &Span| span.len() == 1 || span.step == step;
-    if step < 0 || !is_steady(left) || !is_steady(right) {
+    let has_step = |span: &Span| span.len() == 1 || span.step == step;
+    if step < 0 || !has_step(left) || !has_step(right) {
         return None;
     }
     if step == 0 && *slab.hash(right.start) >= *slab.hash(left.end - 1) {

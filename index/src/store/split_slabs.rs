@@ -22,28 +22,28 @@ struct SlabPart {
 impl Store {
     /// Moves a slab that mostly has keys without entries to a smaller one without them. Does nothing if that saves no
     /// memory.
-    pub(super) fn compact(&mut self, number: u32, slab: &Slab<'_>) -> Option<()> {
-        let record = *self.record(number)?;
+    pub(super) fn compact(&mut self, slab_number: u32, slab: &Slab<'_>) -> Option<()> {
+        let record = *self.record(slab_number)?;
         let shape = slab.shape();
-        let (before, after) = (slab::granules(shape.room, shape.width), slab::granules(record.held, shape.width));
+        let (before, after) = (slab::granules(shape.capacity, shape.width), slab::granules(record.held, shape.width));
         if self.allocator.rounded(after) >= self.allocator.rounded(before) && !self.compacts_early {
             return None;
         }
-        let part = self.copy_part(number, slab, (0, shape.used))?;
-        self.replace_slab(number, slab, &[(number, part)]);
+        let part = self.copy_part(slab_number, slab, (0, shape.used))?;
+        self.replace_slab(slab_number, slab, &[(slab_number, part)]);
         Some(())
     }
 
     /// Splits a slab so that about as many spans start in both halves. The first half keeps the number. Returns the
     /// number of the second; `None` if only one position has entries, or there is no memory.
-    pub(crate) fn split(&mut self, number: u32) -> Option<u32> {
-        self.publish_pending_of(number)?;
+    pub(crate) fn split(&mut self, slab_number: u32) -> Option<u32> {
+        self.publish_pending_of(slab_number)?;
         let shared = Arc::clone(&self.shared);
-        let slab = Slab::at(&shared.memory, self.record(number)?.granule);
+        let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
         let middle = middle(&slab)?;
         let other = self.slabs.next()?;
-        self.save_preimage(number, &slab, None, 0);
-        let first = self.copy_part(number, &slab, (0, middle))?;
+        self.save_preimage(slab_number, &slab, None, 0);
+        let first = self.copy_part(slab_number, &slab, (0, middle))?;
         let Some(second) = self.copy_part(other, &slab, (middle, slab.shape().used)) else {
             self.retire_slab(&Slab::at(&shared.memory, first.granule));
             return None;
@@ -51,15 +51,15 @@ impl Store {
         if let Some(preimages) = &mut self.preimages {
             preimages.save(other, 0, || None);
         }
-        let record = *self.record(number)?;
+        let record = *self.record(slab_number)?;
         self.slabs.insert(SlabRecord { granule: second.granule, held: second.held, bytes: 0, ..record });
-        self.replace_slab(number, &slab, &[(number, first), (other, second)]);
-        self.moves.record(number, other);
+        self.replace_slab(slab_number, &slab, &[(slab_number, first), (other, second)]);
+        self.moves.record(slab_number, other);
         Some(other)
     }
 
     /// Copies the positions of `start..end` that have entries to a new slab with this number.
-    fn copy_part(&mut self, number: u32, slab: &Slab<'_>, (start, end): (u32, u32)) -> Option<SlabPart> {
+    fn copy_part(&mut self, slab_number: u32, slab: &Slab<'_>, (start, end): (u32, u32)) -> Option<SlabPart> {
         let width = slab.shape().width;
         let cut = |span: Span| {
             let (low, high) = (span.start.max(start), span.end.min(end));
@@ -83,7 +83,7 @@ impl Store {
             *span = Span { base: span.base.wrapping_add(span.step.wrapping_mul(by)), ..span.cut(to, to + span.len()) };
         }
         let record = SlabRecord { granule: 0, partition: 0, held, bytes: 0 };
-        let granule = self.allocate_slab(number, &record, width, held)?;
+        let granule = self.allocate_slab(slab_number, &record, width, held)?;
         let shared = Arc::clone(&self.shared);
         let new = Slab::at(&shared.memory, granule);
         new.header[PARTITION].store(slab.partition(), Ordering::Relaxed);
@@ -94,22 +94,22 @@ impl Store {
         }
         new.header[SHAPE].store(Shape { used: held, ..new.shape() }.encode(), Ordering::Release);
         if self.publish(&new, (0, &[], &spans)).is_none() {
-            self.allocator.free(&shared.memory, granule, slab::granules(new.shape().room, width));
+            self.allocator.free(&shared.memory, granule, slab::granules(new.shape().capacity, width));
             return None;
         }
         Some(SlabPart { granule, held, start, places })
     }
 
     /// Points the keys of a slab to its parts, which have these slab numbers, and retires the slab.
-    fn replace_slab(&mut self, number: u32, slab: &Slab<'_>, parts: &[(u32, SlabPart)]) {
-        let Some(domain) = self.record(number).map(|record| self.slabs.domain(record)) else { return };
+    fn replace_slab(&mut self, slab_number: u32, slab: &Slab<'_>, parts: &[(u32, SlabPart)]) {
+        let Some(domain) = self.record(slab_number).map(|record| self.slabs.domain(record)) else { return };
         let shared = Arc::clone(&self.shared);
         let SharedStore { memory, table, .. } = &*shared;
-        for (number, part) in parts {
-            if let Some(record) = self.slabs.get_mut(*number) {
+        for (slab_number, part) in parts {
+            if let Some(record) = self.slabs.get_mut(*slab_number) {
                 (record.granule, record.held) = (part.granule, part.held);
             }
-            self.count_bytes(*number);
+            self.count_bytes(*slab_number);
             for (position, place) in (part.start..).zip(&part.places) {
                 let hash = table.hash(domain, &slab.hash(position));
                 let old = KeyLocation { granule: slab.granule, position };
@@ -121,7 +121,7 @@ impl Store {
                 }
             }
         }
-        self.retire_tables();
+        self.retire_old_buckets();
         self.retire_slab(slab);
     }
 }

@@ -90,11 +90,12 @@ impl Table {
     /// Table hash of a block hash. It is seeded, because clients choose the block hashes.
     #[inline]
     pub(crate) fn hash(&self, domain: u64, hash: &[u8]) -> u64 {
-        let seed = fold(self.seed ^ domain, 0xd6e8_feb8_6659_fd93);
+        let seed = folded_multiply(self.seed ^ domain, 0xd6e8_feb8_6659_fd93);
         match <[u8; 8]>::try_from(hash) {
-            Ok(bytes) => {
-                fold(fold(u64::from_le_bytes(bytes) ^ seed, 0x9e37_79b9_7f4a_7c15 ^ seed.rotate_left(32)), seed | 1)
-            }
+            Ok(bytes) => folded_multiply(
+                folded_multiply(u64::from_le_bytes(bytes) ^ seed, 0x9e37_79b9_7f4a_7c15 ^ seed.rotate_left(32)),
+                seed | 1,
+            ),
             Err(_) => xxhash_rust::xxh3::xxh3_64_with_seed(hash, seed),
         }
     }
@@ -127,19 +128,19 @@ impl Table {
         candidates(line, tag).next()
     }
 
-    /// Address of a key: the first one with a matching tag that `is_it` accepts.
+    /// Address of a key: the first one with a matching tag that `is_match` accepts.
     #[inline]
     pub(crate) fn find(
         &self,
         memory: &Memory,
         hash: u64,
-        mut is_it: impl FnMut(KeyLocation) -> bool,
+        mut is_match: impl FnMut(KeyLocation) -> bool,
     ) -> Option<KeyLocation> {
         let (shard, tag) = (self.shard(hash), tag(hash));
         let mut bucket = shard.home_bucket(tag);
         for _ in 0..shard.buckets {
             let line = shard.bucket(memory, bucket);
-            if let Some(found) = candidates(line, tag).find(|&at| is_it(at)) {
+            if let Some(found) = candidates(line, tag).find(|&at| is_match(at)) {
                 return Some(found);
             }
             if overflow_count(line[OVERFLOW].load(Ordering::Acquire), tag) == 0 {
@@ -151,8 +152,8 @@ impl Table {
     }
 
     /// Calls `each` with every address in a shard.
-    pub(crate) fn scan(&self, memory: &Memory, number: usize, mut each: impl FnMut(KeyLocation)) {
-        let Some(word) = self.shards.get(number) else { return };
+    pub(crate) fn scan(&self, memory: &Memory, shard_number: usize, mut each: impl FnMut(KeyLocation)) {
+        let Some(word) = self.shards.get(shard_number) else { return };
         let word = word.load(Ordering::Acquire);
         let shard = Shard { granule: (word >> BUCKET_BITS) as u32, buckets: word as u32 & ((1 << BUCKET_BITS) - 1) };
         for bucket in 0..shard.buckets {
@@ -196,7 +197,7 @@ fn overflow_count(counts: u64, tag: u64) -> u8 {
     (counts >> overflow_shift(tag)) as u8
 }
 
-fn fold(a: u64, b: u64) -> u64 {
+fn folded_multiply(a: u64, b: u64) -> u64 {
     let wide = u128::from(a) * u128::from(b);
     (wide >> 64) as u64 ^ wide as u64
 }
@@ -229,17 +230,19 @@ impl TableWriter {
         location: KeyLocation,
         retired: &mut Vec<RetiredMemory>,
     ) -> bool {
-        let number = (hash >> (64 - SHARD_BITS)) as usize;
+        let shard_number = (hash >> (64 - SHARD_BITS)) as usize;
         let shard = table.shard(hash);
-        let count = self.counts[number] + 1;
+        let count = self.counts[shard_number] + 1;
         if u64::from(count) * 100 > u64::from(shard.buckets) * SLOTS as u64 * MAX_LOAD_PERCENT {
             let buckets = shard.buckets * 5 / 4 + 1;
-            if !rebuild((table, memory, allocator), number, buckets, retired) && count >= shard.buckets * SLOTS as u32 {
+            if !rebuild((table, memory, allocator), shard_number, buckets, retired)
+                && count >= shard.buckets * SLOTS as u32
+            {
                 return false;
             }
         }
         store_slot(memory, table.shard(hash), encode_slot(location, tag(hash)));
-        self.counts[number] = count;
+        self.counts[shard_number] = count;
         self.total += 1;
         true
     }
@@ -252,7 +255,7 @@ impl TableWriter {
         location: KeyLocation,
         retired: &mut Vec<RetiredMemory>,
     ) {
-        let number = (hash >> (64 - SHARD_BITS)) as usize;
+        let shard_number = (hash >> (64 - SHARD_BITS)) as usize;
         let (shard, word) = (table.shard(hash), encode_slot(location, tag(hash)));
         let Some((bucket, index)) = find_slot(memory, shard, word) else {
             debug_assert!(false, "a key isn't at its address");
@@ -260,14 +263,14 @@ impl TableWriter {
         };
         shard.bucket(memory, bucket)[index].store(0, Ordering::Release);
         change_overflow(memory, shard, tag(hash), bucket, u64::wrapping_sub);
-        self.counts[number] -= 1;
+        self.counts[shard_number] -= 1;
         self.total -= 1;
-        let count = self.counts[number];
+        let count = self.counts[shard_number];
         if count == 0 {
-            table.shards[number].store(0, Ordering::Release);
+            table.shards[shard_number].store(0, Ordering::Release);
             retired.push((shard.granule, shard.buckets));
         } else if shard.buckets > 8 && u64::from(count) * 100 < u64::from(shard.buckets) * SLOTS as u64 * 25 {
-            rebuild((table, memory, allocator), number, count / 4 + 1, retired);
+            rebuild((table, memory, allocator), shard_number, count / 4 + 1, retired);
         }
     }
 
@@ -341,11 +344,11 @@ fn store_slot(memory: &Memory, shard: Shard, word: u64) {
 /// Moves a shard to at least `buckets` buckets; returns false if there is no memory for them.
 fn rebuild(
     (table, memory, allocator): (&Table, &Memory, &mut Allocator),
-    number: usize,
+    shard_number: usize,
     buckets: u32,
     retired: &mut Vec<RetiredMemory>,
 ) -> bool {
-    let word = table.shards[number].load(Ordering::Relaxed);
+    let word = table.shards[shard_number].load(Ordering::Relaxed);
     let old = Shard { granule: (word >> BUCKET_BITS) as u32, buckets: word as u32 & ((1 << BUCKET_BITS) - 1) };
     let buckets = allocator.rounded(buckets);
     let Some(granule) = allocator.allocate(memory, buckets) else { return false };
@@ -357,7 +360,7 @@ fn rebuild(
         let slots = old.bucket(memory, bucket)[..SLOTS].iter().map(|word| word.load(Ordering::Relaxed));
         slots.filter(|&word| word != 0).for_each(|word| store_slot(memory, new, word));
     }
-    table.shards[number].store((u64::from(granule) << BUCKET_BITS) | u64::from(buckets), Ordering::Release);
+    table.shards[shard_number].store((u64::from(granule) << BUCKET_BITS) | u64::from(buckets), Ordering::Release);
     if old.buckets > 0 {
         retired.push((old.granule, old.buckets));
     }

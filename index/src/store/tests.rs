@@ -8,7 +8,7 @@ use crate::lookup::scoring;
 use crate::store::chain_lookup::{ChainProbe, Match};
 use crate::store::work_limit::WorkLimit;
 use crate::store::{
-    ChainTail, EntryAttributes, FirstEntry, MAX_RETIRED_GRANULES, OwnerSlots, SharedStore, SlabEdit, Store,
+    ChainTail, EntryAttributes, FirstEntry, MAX_RETIRED_GRANULES, OwnerIds, SharedStore, SlabEdit, Store,
 };
 use crate::tests::{TestRng, setting};
 use std::cmp::Reverse;
@@ -90,10 +90,10 @@ impl StoreTest {
         chain.split_off(from)
     }
 
-    fn owner(&mut self) -> OwnerSlots {
+    fn owner(&mut self) -> OwnerIds {
         let partition_number = self.rng.below(2) as u32;
         let slot = self.rng.below(SLOTS) as u32;
-        OwnerSlots { domain: 5, partition: 40 + u64::from(partition_number), partition_number, slot }
+        OwnerIds { domain: 5, partition: 40 + u64::from(partition_number), partition_number, slot }
     }
 
     fn digest_of(slot: u32, partition: u64) -> (NameHash, NameHash) {
@@ -262,7 +262,7 @@ fn merges_slabs_of_chains_reported_block_by_block() {
     const BLOCKS: u64 = 50;
     let shared = Arc::new(SharedStore::new(3));
     let mut store = Store::new(Arc::clone(&shared));
-    let owner = OwnerSlots { domain: 5, partition: 9, partition_number: 0, slot: 2 };
+    let owner = OwnerIds { domain: 5, partition: 9, partition_number: 0, slot: 2 };
     let hash = |chain: u64, at: u64| (chain << 32 | at).to_le_bytes();
     let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
     let (mut sum, mut held) = (0u128, 0);
@@ -321,7 +321,7 @@ fn merges_slabs_of_chains_reported_block_by_block() {
 fn frees_replaced_spans_before_the_log_entry_ends() {
     let mut store = Store::new(Arc::new(SharedStore::new(3)));
     let write = |store: &mut Store, slot: u32, tier: i32| {
-        let owner = OwnerSlots { domain: 5, partition: 9, partition_number: 0, slot };
+        let owner = OwnerIds { domain: 5, partition: 9, partition_number: 0, slot };
         let attributes = EntryAttributes { seen_us: 100, tier, accesses: 0 };
         let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
         let mut edits = Vec::new();
@@ -345,7 +345,7 @@ fn frees_replaced_spans_before_the_log_entry_ends() {
 fn publishes_slabs_with_many_spans_once() {
     let mut test = StoreTest::new(5);
     let hash = [7; 8];
-    let owner = |slot| OwnerSlots { domain: 5, partition: 40, partition_number: 0, slot };
+    let owner = |slot| OwnerIds { domain: 5, partition: 40, partition_number: 0, slot };
     let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
     let mut write = |store: &mut Store, slot| {
         let attributes = EntryAttributes { seen_us: NOW_US, tier: 1, accesses: 0 };

@@ -41,7 +41,7 @@ pub(crate) struct SlabEdit {
     /// True if anything changed.
     pub(crate) changed: bool,
     /// Spans of the slab, of all replicas, if the change added some; otherwise 0.
-    pub(crate) more_spans: u32,
+    pub(crate) grown_span_count: u32,
 }
 
 /// Change of a replica's spans in a slab.
@@ -94,7 +94,7 @@ impl Store {
     /// doesn't exist or there is no memory.
     pub(super) fn edit(
         &mut self,
-        number: u32,
+        slab_number: u32,
         slot: u32,
         (start, end): (u32, u32),
         digest: Option<&mut EntryDigester>,
@@ -104,8 +104,8 @@ impl Store {
             self.reclaim();
         }
         let shared = Arc::clone(&self.shared);
-        let slab = Slab::at(&shared.memory, self.record(number)?.granule);
-        let mut pending = self.pending.take(number);
+        let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
+        let mut pending = self.pending.take(slab_number);
         let spans = current_spans(&pending, &slab);
         let low = spans.partition_point(|words| span::slot(words) < slot);
         let own = spans.get(low..).unwrap_or(&[]).iter().map(span::read).take_while(|span| span.slot == slot);
@@ -120,22 +120,22 @@ impl Store {
         change(&slab, &old, &mut new);
         let span_change = SpanChange { slot, low, high, old: &old, new: &new };
         let hash_bytes = slab.shape().width;
-        let edit = self.replace(number, &slab, &mut pending, &span_change, (start, end), digest);
+        let edit = self.replace(slab_number, &slab, &mut pending, &span_change, (start, end), digest);
         if edit.is_some_and(|edit| edit.changed) {
             self.token_changes.record(hash_bytes, (start, end), &old, &new);
         }
         (self.old, self.new) = (old, new);
         if let Some(copy) = pending {
-            self.keep_pending(number, copy);
+            self.keep_pending(slab_number, copy);
         }
-        self.count_bytes(number);
+        self.count_bytes(slab_number);
         edit
     }
 
     /// Replaces the spans of a replica. `pending` are the slab's spans if they aren't published yet.
     fn replace(
         &mut self,
-        number: u32,
+        slab_number: u32,
         slab: &Slab<'_>,
         pending: &mut Option<SpansCopy>,
         span_change: &SpanChange<'_>,
@@ -145,12 +145,12 @@ impl Store {
         let &SpanChange { low, high, old, new, .. } = span_change;
         let oldest_us = old.iter().map(|span| span.seen_us).min();
         let newest_us = old.iter().map(|span| span.seen_us).max();
-        let mut edit = SlabEdit { slab: number, oldest_us, newest_us, ..SlabEdit::default() };
+        let mut edit = SlabEdit { slab: slab_number, oldest_us, newest_us, ..SlabEdit::default() };
         if old == new {
             return Some(edit);
         }
         let spans = current_spans(pending, slab);
-        self.save_preimage(number, slab, Some(spans), (end - start) as usize);
+        self.save_preimage(slab_number, slab, Some(spans), (end - start) as usize);
         let (was, is) = (union(old), union(new));
         let (added, removed) = (zip(is, was, |is, was| is & !was), zip(was, is, |was, is| was & !is));
         let other = covered_by_others(spans, (low, high), zip(added, removed, |a, b| a | b));
@@ -163,25 +163,25 @@ impl Store {
             let sum = |digest: &mut EntryDigester, spans: &[Span]| sum(slab, spans, (start, end), digest);
             edit.digest = sum(digest, new).wrapping_sub(sum(digest, old));
         }
-        let record = self.slabs.get_mut(number)?;
+        let record = self.slabs.get_mut(slab_number)?;
         let held = record.held + edit.prefixes_added - edit.prefixes_removed;
         if held == 0 {
             *pending = None;
-            self.remove_slab(number, slab);
+            self.remove_slab(slab_number, slab);
             return Some(edit);
         }
         self.change_spans(slab, pending, span_change)?;
-        if let Some(record) = self.slabs.get_mut(number) {
+        if let Some(record) = self.slabs.get_mut(slab_number) {
             record.held = held;
         }
         if new.len() > old.len() {
-            edit.more_spans = pending.as_ref().map_or_else(|| slab.spans().len(), SpansCopy::used) as u32;
+            edit.grown_span_count = pending.as_ref().map_or_else(|| slab.spans().len(), SpansCopy::used) as u32;
         }
         let used = slab.shape().used;
         if edit.prefixes_removed > 0 && (held * 3 < used || self.compacts_early && held * 8 <= used * 7) {
             match pending {
-                Some(_) => self.pending.note_sparse(number),
-                None => _ = self.compact(number, slab),
+                Some(_) => self.pending.note_sparse(slab_number),
+                None => _ = self.compact(slab_number, slab),
             }
         }
         Some(edit)
@@ -208,7 +208,7 @@ impl Store {
             return None;
         }
         if pending.is_none() {
-            *pending = SpansCopy::of_many(spans);
+            *pending = SpansCopy::if_many(spans);
         }
         match pending {
             Some(copy) => copy.replace(slot, (low, high), old.len(), new),
@@ -262,8 +262,8 @@ impl Store {
     }
 
     /// Removes a slab without entries, and its keys. Readers that have found it still see its old content.
-    fn remove_slab(&mut self, number: u32, slab: &Slab<'_>) {
-        let Some(record) = self.slabs.remove(number) else { return };
+    fn remove_slab(&mut self, slab_number: u32, slab: &Slab<'_>) {
+        let Some(record) = self.slabs.remove(slab_number) else { return };
         let (domain, granule) = (self.slabs.domain(&record), record.granule);
         let shape = slab.shape();
         let shared = Arc::clone(&self.shared);
@@ -278,7 +278,7 @@ impl Store {
             let parts = (table, memory, &mut self.allocator);
             self.keys.remove(parts, hash, KeyLocation { granule, position }, &mut self.retired);
         }
-        self.retire_tables();
+        self.retire_old_buckets();
         self.retire_slab(slab);
     }
 
@@ -286,19 +286,19 @@ impl Store {
     pub(super) fn retire_slab(&mut self, slab: &Slab<'_>) {
         let shape = slab.shape();
         self.retire_array(slab.spans_word());
-        self.retire(slab.granule, slab::granules(shape.room, shape.width));
+        self.retire(slab.granule, slab::granules(shape.capacity, shape.width));
     }
 
     /// Removes a replica's entries in these ranges, which ascend.
     pub(crate) fn remove(
         &mut self,
-        number: u32,
+        slab_number: u32,
         slot: u32,
         ranges: &[(u32, u32)],
         digest: Option<&mut EntryDigester>,
     ) -> Option<SlabEdit> {
         let (start, end) = (ranges.first()?.0, ranges.last()?.1);
-        self.edit(number, slot, (start, end), digest, |_, old, new| {
+        self.edit(slab_number, slot, (start, end), digest, |_, old, new| {
             for span in old {
                 let mut from = span.start;
                 for &(start, end) in ranges.iter().filter(|(start, end)| *start < span.end && *end > span.start) {
@@ -313,13 +313,13 @@ impl Store {
     /// Adds accesses to a replica's entries in `start..end` that cover any tokens.
     pub(crate) fn add_accesses(
         &mut self,
-        number: u32,
+        slab_number: u32,
         slot: u32,
         (start, end): (u32, u32),
         count: u32,
         digest: &mut EntryDigester,
     ) -> Option<SlabEdit> {
-        self.edit(number, slot, (start, end), Some(digest), |slab, old, new| {
+        self.edit(slab_number, slot, (start, end), Some(digest), |slab, old, new| {
             for span in old {
                 let (low, high) = (span.start.max(start), span.end.min(end));
                 if low >= high {
@@ -340,13 +340,20 @@ impl Store {
 
     /// Copies a slab before it changes, if a snapshot in progress needs it. `spans` are its current spans if the caller
     /// has them.
-    pub(super) fn save_preimage(&mut self, number: u32, slab: &Slab<'_>, spans: Option<&[SpanWords]>, entries: usize) {
+    pub(super) fn save_preimage(
+        &mut self,
+        slab_number: u32,
+        slab: &Slab<'_>,
+        spans: Option<&[SpanWords]>,
+        entries: usize,
+    ) {
         if let Some(preimages) = &mut self.preimages {
-            let partition = self.slabs.get(number).map_or(0, |record| record.partition);
-            let spans = spans.or_else(|| self.pending.get(number).map(SpansCopy::words));
+            let partition = self.slabs.get(slab_number).map_or(0, |record| record.partition);
+            let spans = spans.or_else(|| self.pending.get(slab_number).map(SpansCopy::words));
             let spans = spans.unwrap_or_else(|| slab.spans());
-            preimages
-                .save(number, entries, || Some(super::SlabImage::of(partition, slab, spans.iter().map(span::read))));
+            preimages.save(slab_number, entries, || {
+                Some(super::SlabImage::of(partition, slab, spans.iter().map(span::read)))
+            });
         }
     }
 }
@@ -384,7 +391,7 @@ fn covered_by_others(spans: &[SpanWords], (low, high): (usize, usize), wanted: P
 fn sum(slab: &Slab<'_>, spans: &[Span], (start, end): (u32, u32), digest: &mut EntryDigester) -> u128 {
     let mut sum = 0u128;
     let width = slab.shape().width;
-    let each = slab::words_of(width).max(1);
+    let each = slab::words_per_hash(width).max(1);
     for span in spans {
         let (low, high) = (span.start.max(start), span.end.min(end));
         if low >= high {

@@ -35,7 +35,7 @@ impl<'i> WorkLimit<'i> {
 
     /// Returns false if so many spans must not be read any more.
     #[inline]
-    pub(crate) fn allows_spans(&mut self, spans: usize) -> bool {
+    pub(crate) fn charge_spans(&mut self, spans: usize) -> bool {
         self.spans_left = self.spans_left.saturating_sub(spans);
         if self.spans_until_check > spans {
             self.spans_until_check -= spans;
@@ -48,7 +48,7 @@ impl<'i> WorkLimit<'i> {
     /// Records that the chain goes on with `count` positions of a slab. Returns how many of them come before the first
     /// that the chain had already: a repeated hash ends a run.
     #[inline]
-    pub(crate) fn without_repeats(&mut self, slab: u32, position: u32, count: u32) -> u32 {
+    pub(crate) fn count_until_repeat(&mut self, slab: u32, position: u32, count: u32) -> u32 {
         self.matched.add(slab, position, count)
     }
 }
@@ -126,10 +126,10 @@ mod tests {
             asked.get() > 3
         };
         let mut limit = WorkLimit::new(&count);
-        let read = (0..).take_while(|_| limit.allows_spans(1_000)).count();
+        let read = (0..).take_while(|_| limit.charge_spans(1_000)).count();
         assert_eq!((asked.get(), read * 1_000 / SPANS_PER_CHECK), (4, 4));
         let mut limit = WorkLimit::new(&|| false);
-        let read = (0..).take_while(|_| limit.allows_spans(1_000)).count();
+        let read = (0..).take_while(|_| limit.charge_spans(1_000)).count();
         assert_eq!(read, MAX_SPANS_READ / 1_000);
     }
 }

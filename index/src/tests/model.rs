@@ -186,9 +186,9 @@ impl Model {
 
     fn clear(&mut self, who: &Who) {
         self.stats.remove(who);
-        let is_it =
+        let is_match =
             |(key, replica): &(Key, String), _: &mut Entry| (&key.0, &key.1, replica) == (&who.0, &who.1, &who.2);
-        let gone: BTreeMap<_, _> = self.live.extract_if(.., is_it).collect();
+        let gone: BTreeMap<_, _> = self.live.extract_if(.., is_match).collect();
         if !gone.is_empty() {
             self.dead.insert(self.retirements, gone);
             self.retirements += 1;
@@ -211,8 +211,8 @@ impl Model {
         for removed in &report.removed {
             for hash in removed.hashes.iter() {
                 self.live.retain(|(key, replica), _| {
-                    let is_it = (&key.0, &key.1, replica) == (&id.0, &id.1, &id.2);
-                    !(is_it && *key.3 == *removed.adapter && key.4 == hash)
+                    let is_match = (&key.0, &key.1, replica) == (&id.0, &id.1, &id.2);
+                    !(is_match && *key.3 == *removed.adapter && key.4 == hash)
                 });
             }
         }
@@ -306,11 +306,11 @@ impl Model {
     }
 
     fn event(&mut self, event: &Event, out: &mut Applied) {
-        let is_it =
+        let is_match =
             |key: &Key, replica: &String| key.0 == event.tenant && key.1 == event.model && *replica == event.replica;
         match &event.kind {
             EventKind::PrefixEvicted { hash, adapter } => self.live.retain(|(key, replica), _| {
-                let named = is_it(key, replica) && key.4 == *hash && (adapter.is_empty() || key.3 == *adapter);
+                let named = is_match(key, replica) && key.4 == *hash && (adapter.is_empty() || key.3 == *adapter);
                 !named
             }),
             EventKind::AllCleared => {

@@ -190,8 +190,8 @@ fn rejects_inconsistent_records() {
     assert_eq!(load(good[1..].to_vec(), digest).err(), Some(LoadError::Header));
     assert_eq!(load([&good[..1], &good[..]].concat(), digest).err(), Some(LoadError::Header));
     assert!(load(vec![], digest).is_err());
-    let twice = |is_it: fn(&SnapshotRecord) -> bool| {
-        let extra = good.iter().find(|record| is_it(record)).unwrap().clone();
+    let twice = |is_match: fn(&SnapshotRecord) -> bool| {
+        let extra = good.iter().find(|record| is_match(record)).unwrap().clone();
         load(good.iter().cloned().chain([extra]).collect(), digest).err()
     };
     let entries = |record: &SnapshotRecord| matches!(record, SnapshotRecord::Entries(_));

@@ -14,14 +14,14 @@ use std::sync::atomic::Ordering;
 impl Index {
     /// Clears a replica: removes its stats and makes its entries dead.
     pub(crate) fn clear_replica(&mut self, guard: &CatalogGuard<'_>, replica: &Arc<Replica>) {
-        self.changes.cleared(replica);
-        self.set_report(replica, None);
+        self.changes.record_cleared(replica);
+        self.set_stats_report(replica, None);
         let state = &self.replicas[replica.number];
         if state.entries == 0 {
             self.remove_if_empty(guard, replica.number);
             return;
         }
-        replica.cleared.store(true, Ordering::Relaxed);
+        replica.is_cleared.store(true, Ordering::Relaxed);
         self.remove_from_orders(replica.number);
         self.unregister_replica(guard, replica);
         let state = &mut self.replicas[replica.number];
@@ -29,7 +29,7 @@ impl Index {
         let digest = std::mem::take(&mut state.digest);
         let entries = state.entries;
         self.digest = self.digest.wrapping_sub(digest);
-        self.uncount_visible(&replica.domain, entries);
+        self.remove_visible_entries(&replica.domain, entries);
         for (scope, in_scope) in scopes {
             self.scopes[scope].shared.entries.sub(in_scope);
             self.set_serving(scope, replica, false);
@@ -42,10 +42,10 @@ impl Index {
     }
 
     /// Sets the clear number of a replica.
-    pub(crate) fn register_cleared(&mut self, replica: &Replica, number: u64) {
-        self.replicas[replica.number].clear_number = Some(number);
-        self.cleared.insert(number, replica.number);
-        self.tenants[replica.domain.tenant.number].cleared.insert(number);
+    pub(crate) fn register_cleared(&mut self, replica: &Replica, clear_number: u64) {
+        self.replicas[replica.number].clear_number = Some(clear_number);
+        self.cleared.insert(clear_number, replica.number);
+        self.tenants[replica.domain.tenant.number].cleared.insert(clear_number);
     }
 
     /// True if there are dead entries.
@@ -57,9 +57,9 @@ impl Index {
     pub(crate) fn purge(&mut self, guard: &CatalogGuard<'_>, limit: u64) -> u64 {
         let mut purged = 0;
         while purged < limit
-            && let Some((&number, _)) = self.cleared.first_key_value()
+            && let Some((&clear_number, _)) = self.cleared.first_key_value()
         {
-            match self.purge_same_age(guard, number, limit - purged) {
+            match self.purge_same_age(guard, clear_number, limit - purged) {
                 0 => break,
                 some => purged += some,
             }
@@ -69,18 +69,18 @@ impl Index {
 
     /// Purges the oldest dead entries of one replica. Removes all that are equally old in one step if the limit allows
     /// it.
-    fn purge_same_age(&mut self, guard: &CatalogGuard<'_>, number: u64, limit: u64) -> u64 {
-        let Some(&replica) = self.cleared.get(&number) else { return 0 };
+    fn purge_same_age(&mut self, guard: &CatalogGuard<'_>, clear_number: u64, limit: u64) -> u64 {
+        let Some(&replica) = self.cleared.get(&clear_number) else { return 0 };
         let Some(top) = self.first_of_replica(replica, false) else { return 0 };
         match self.evict_same_age(guard, &[replica], top.first.seen_us, limit) {
-            Some(taken) => taken.iter().map(|(_, removed)| removed).sum(),
-            None => self.purge_of(guard, number, limit),
+            Some(evicted_count) => evicted_count.iter().map(|(_, removed)| removed).sum(),
+            None => self.purge_replica(guard, clear_number, limit),
         }
     }
 
     /// Purges at most `limit` dead entries of one replica. Returns how many.
-    pub(crate) fn purge_of(&mut self, guard: &CatalogGuard<'_>, number: u64, limit: u64) -> u64 {
-        let Some(&replica) = self.cleared.get(&number) else { return 0 };
+    pub(crate) fn purge_replica(&mut self, guard: &CatalogGuard<'_>, clear_number: u64, limit: u64) -> u64 {
+        let Some(&replica) = self.cleared.get(&clear_number) else { return 0 };
         match self.first_of_replica(replica, false) {
             Some(top) => self.evict_from(guard, EvictionCandidate { replica, top }, false, limit, None),
             None => 0,

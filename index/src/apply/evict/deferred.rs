@@ -32,7 +32,7 @@ impl Index {
     /// Makes the deferred evictions.
     pub(crate) fn evict_deferred(&mut self, guard: &CatalogGuard<'_>, applied: &mut Applied) {
         let entries = std::mem::take(&mut self.deferred.entries);
-        if self.evict_class(guard, self.deferred.class, entries, applied) > 0 {
+        if self.evict_from_tenant(guard, self.deferred.class, entries, applied) > 0 {
             self.period.full_us = self.time_us;
         }
     }
@@ -49,7 +49,7 @@ impl Index {
 
     /// Defers the evictions that an update with `added` new entries requires. Returns false if they must be made at
     /// once.
-    pub(crate) fn defer(&mut self, added: u64, tenant: &str, at_us: u64) -> bool {
+    pub(crate) fn try_defer(&mut self, added: u64, tenant: &str, at_us: u64) -> bool {
         let over = self.excess_entries();
         // An excess from before, say after the cap was lowered, is removed in limited steps instead.
         let is_own = over <= self.deferred.entries + added;
@@ -86,7 +86,7 @@ impl Index {
     }
 
     /// Counts entries that were written or refreshed with this last-seen time.
-    pub(crate) fn count_newest(&mut self, entries: u64, seen_us: u64) {
+    pub(crate) fn count_fresh_entries(&mut self, entries: u64, seen_us: u64) {
         if seen_us == self.time_us {
             self.deferred.fresh = (seen_us, self.fresh().saturating_add(entries));
         }

@@ -8,7 +8,7 @@
 use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::evict::quota::PrefixesBySlab;
-use crate::apply::evict::same_age::SMALL;
+use crate::apply::evict::same_age::SMALL_GROUP;
 use crate::apply::order::eviction_order::VictimClass;
 use crate::apply::order::replica::EvictionCandidate;
 use crate::apply::registry::CatalogGuard;
@@ -48,7 +48,7 @@ impl Index {
         {
             match self.evict_excess(guard, &excess, budget - removed, &mut too_large, applied) {
                 0 => break,
-                taken => removed += taken,
+                evicted_count => removed += evicted_count,
             }
             self.period.full_us = self.time_us;
         }
@@ -56,7 +56,7 @@ impl Index {
     }
 
     /// Evicts the first entries of a class. Returns how many.
-    pub(crate) fn evict_class(
+    pub(crate) fn evict_from_tenant(
         &mut self,
         guard: &CatalogGuard<'_>,
         class: VictimClass,
@@ -68,7 +68,7 @@ impl Index {
             let excess = Excess { class, entries: entries - removed };
             match self.evict_excess(guard, &excess, entries - removed, &mut too_large, applied) {
                 0 => break,
-                taken => removed += taken,
+                evicted_count => removed += evicted_count,
             }
         }
         removed
@@ -97,9 +97,9 @@ impl Index {
         let bound = next.map(|next| (next.accesses, next.age.last_seen_us, next.age.tokens));
         let group = Some((excess.class, candidate.top.first.seen_us));
         if *too_large != group {
-            if let Some(taken) = self.evict_same_age_victims(guard, &candidate, excess, budget) {
-                applied.evictions.lru_cap += taken;
-                return taken;
+            if let Some(evicted_count) = self.evict_same_age_victims(guard, &candidate, excess, budget) {
+                applied.evictions.lru_cap += evicted_count;
+                return evicted_count;
             }
             *too_large = group;
         }
@@ -107,13 +107,13 @@ impl Index {
         let limit = excess.entries.clamp(1, budget);
         // Engines lose the ends of many chains at once, which would free nothing for a long time.
         self.store.compacts_early = candidate.top.first.seen_us & REGISTERED != 0;
-        let taken = self.evict_from(guard, candidate, is_lfu, limit, bound);
+        let evicted_count = self.evict_from(guard, candidate, is_lfu, limit, bound);
         self.store.compacts_early = false;
         match is_lfu {
-            true => applied.evictions.lfu_cap += taken,
-            false => applied.evictions.lru_cap += taken,
+            true => applied.evictions.lfu_cap += evicted_count,
+            false => applied.evictions.lru_cap += evicted_count,
         }
-        taken
+        evicted_count
     }
 
     /// Evicts entries that are as old as the candidate together, as many as the class has to lose. Returns `None` if
@@ -129,7 +129,7 @@ impl Index {
         let victims = self.orders.victims.iter(excess.class);
         let as_old = victims.take_while(|key| key.age.last_seen_us <= seen_us && key.accesses == 0);
         // Each replica has at least one slab, so more of them would be too large a group.
-        let most = usize::try_from(excess.entries.max(SMALL)).unwrap_or(usize::MAX);
+        let most = usize::try_from(excess.entries.max(SMALL_GROUP)).unwrap_or(usize::MAX);
         let replicas: Vec<u32> = as_old.take(most.saturating_add(1)).map(|key| key.age.replica.number).collect();
         if excess.entries < 2
             || !(1..=most).contains(&replicas.len())
@@ -137,8 +137,8 @@ impl Index {
         {
             return None;
         }
-        let taken = self.evict_same_age(guard, &replicas, seen_us, excess.entries.min(budget))?;
-        Some(taken.iter().map(|(_, removed)| removed).sum())
+        let evicted_count = self.evict_same_age(guard, &replicas, seen_us, excess.entries.min(budget))?;
+        Some(evicted_count.iter().map(|(_, removed)| removed).sum())
     }
 
     /// Evicts the oldest prefixes of a tenant until it is within its quota, or until `budget` entries are removed.
@@ -159,7 +159,7 @@ impl Index {
         let (mut removed, mut prefixes, mut known) = (0, 0, PrefixesBySlab::default());
         while removed < budget && tenant.prefixes.get() > quota {
             if let Some(&number) = self.tenants[tenant.number].cleared.first() {
-                if self.purge_of(guard, number, 1) == 0 {
+                if self.purge_replica(guard, number, 1) == 0 {
                     break;
                 }
                 known = PrefixesBySlab::default();
@@ -196,7 +196,7 @@ impl Index {
             return 0;
         }
         let over = tenant.entries.get().saturating_sub(quota.saturating_mul(each));
-        self.evict_class(guard, VictimClass(tenant.number), over.min(budget), applied)
+        self.evict_from_tenant(guard, VictimClass(tenant.number), over.min(budget), applied)
     }
 
     /// True if the replica's tenant has an LFU policy.

@@ -40,7 +40,7 @@ impl Index {
     /// Updates the order of prefixes after entries were added or refreshed.
     pub(crate) fn update_prefix_order(&mut self, replica: &Replica, edit: &SlabEdit, seen_us: u64) {
         let tenant = &replica.domain.tenant;
-        let Some(prefixes) = &self.tenants[tenant.number].prefixes else { return };
+        let Some(prefixes) = &self.tenants[tenant.number].prefix_order else { return };
         // With equal last-seen times, a larger token count moves the prefix forward.
         let is_older = edit.newest_us.is_some_and(|newest_us| seen_us <= newest_us);
         if edit.prefixes_added > 0 || is_older || prefixes.is_exact_at(seen_us) {
@@ -50,14 +50,14 @@ impl Index {
 
     /// Updates the order of prefixes after a replica lost a prefix that others still have. The slab gets the lowest
     /// bound, so that it is read once before the next eviction, and not for each replica that loses the prefix.
-    pub(crate) fn note_prefix_change(&mut self, replica: &Replica, slab: u32) {
+    pub(crate) fn reset_prefix_bound(&mut self, replica: &Replica, slab: u32) {
         self.push_prefix(&replica.domain.tenant, slab, 0);
     }
 
     /// Adds a slab to the order of prefixes, if there is one.
     pub(crate) fn push_prefix(&mut self, tenant: &Tenant, slab: u32, seen_us: u64) {
         let Self { tenants, store, .. } = self;
-        if let Some(prefixes) = &mut tenants[tenant.number].prefixes {
+        if let Some(prefixes) = &mut tenants[tenant.number].prefix_order {
             prefixes.push(0, seen_us, slab);
             prefixes.compact(|slab| store.oldest_us(slab).map(|oldest_us| (0, oldest_us)));
         }
@@ -65,7 +65,7 @@ impl Index {
 
     /// First prefix in eviction order.
     fn first_prefix(&mut self, tenant: &Tenant, known: &mut PrefixesBySlab) -> Option<HeapTop> {
-        if self.tenants[tenant.number].prefixes.is_none() {
+        if self.tenants[tenant.number].prefix_order.is_none() {
             let mut prefixes = LazyHeap::default();
             for slab in 0..self.store.slab_end() {
                 let partition = self.store.partition_of(slab).and_then(|at| self.partitions.get(at));
@@ -73,10 +73,10 @@ impl Index {
                     prefixes.push(0, self.store.oldest_us(slab).unwrap_or(0), slab);
                 }
             }
-            self.tenants[tenant.number].prefixes = Some(prefixes);
+            self.tenants[tenant.number].prefix_order = Some(prefixes);
         }
         let Self { tenants, store, partitions, .. } = self;
-        let prefixes = tenants[tenant.number].prefixes.as_mut()?;
+        let prefixes = tenants[tenant.number].prefix_order.as_mut()?;
         prefixes.first(|slab| {
             let partition = &partitions.get(store.partition_of(slab)?)?.shared;
             let is_own = partition.domain.tenant.id == tenant.id;

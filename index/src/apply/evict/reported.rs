@@ -19,7 +19,7 @@ pub(crate) struct PendingEviction {
     span_start: u32,
     span_end: u32,
     /// True if the domain has only this partition. Then no other one can contain the hashes.
-    is_alone: bool,
+    is_only_partition: bool,
 }
 
 impl PendingEviction {
@@ -96,7 +96,8 @@ impl Index {
         hash: &[u8],
         adapter: Option<&str>,
     ) -> bool {
-        let Some(pending) = self.pending_eviction.as_mut().filter(|pending| pending.is_alone && adapter.is_none())
+        let Some(pending) =
+            self.pending_eviction.as_mut().filter(|pending| pending.is_only_partition && adapter.is_none())
         else {
             return false;
         };
@@ -128,7 +129,7 @@ impl Index {
 
     fn start_pending_eviction(&self, replica: &Replica, slab: u32, position: u32) -> Option<PendingEviction> {
         let span = self.store.span(slab, replica.slot, position)?;
-        let is_alone = self.domains.get(replica.domain.number).is_some_and(|domain| domain.partitions == 1);
+        let is_only_partition = self.domains.get(replica.domain.number).is_some_and(|domain| domain.partitions == 1);
         let (span_start, span_end) = (span.start, span.end);
         Some(PendingEviction {
             replica: replica.number,
@@ -137,7 +138,7 @@ impl Index {
             end: position + 1,
             span_start,
             span_end,
-            is_alone,
+            is_only_partition,
         })
     }
 }

@@ -10,9 +10,9 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 /// Give up on a group with more than this many times the entries to evict.
-const MAX_SHARE: u64 = 16;
+const MAX_GROUP_FACTOR: u64 = 16;
 /// Groups of up to this many entries or slabs are always searched.
-pub(super) const SMALL: u64 = 64;
+pub(super) const SMALL_GROUP: u64 = 64;
 
 /// Range of a replica's entries in a slab with the same last-seen time.
 struct EntryRange {
@@ -42,7 +42,7 @@ impl Index {
         limit: u64,
     ) -> Option<Vec<(u32, u64)>> {
         let mut ranges = Vec::new();
-        let (most, most_slabs) = (limit.saturating_mul(MAX_SHARE).max(SMALL), limit.max(SMALL));
+        let (most, most_slabs) = (limit.saturating_mul(MAX_GROUP_FACTOR).max(SMALL_GROUP), limit.max(SMALL_GROUP));
         let mut total = 0;
         for &replica in replicas {
             let state = self.replicas.get_mut(replica)?;
@@ -64,7 +64,7 @@ impl Index {
         if total > limit {
             self.choose_entries(&mut ranges, limit);
         }
-        let mut taken = Vec::new();
+        let mut evicted_count = Vec::new();
         for of_slab in ranges.chunk_by(|a, b| (a.replica, a.slab) == (b.replica, b.slab)) {
             let &[EntryRange { replica, slab, slot, .. }, ..] = of_slab else { continue };
             // Read the spans again, since the removal from another replica may have compacted the slab.
@@ -76,10 +76,10 @@ impl Index {
             }
             match self.remove_entries(guard, replica, slab, &evicted) {
                 0 => break,
-                removed => taken.push((replica, removed)),
+                removed => evicted_count.push((replica, removed)),
             }
         }
-        Some(taken)
+        Some(evicted_count)
     }
 
     /// Sets how many entries of each range to evict, `limit` in total: those with more tokens first, then by their

@@ -44,8 +44,8 @@ impl Index {
             let replicas = self.orders.ages.expired_at(seen_us, self.time_us, self.meta.default_ttl_us);
             let are_lfu: Vec<bool> = replicas.iter().map(|&replica| self.is_lfu(replica)).collect();
             let fits = too_large_us != Some(seen_us);
-            if fits && let Some(taken) = self.evict_same_age(guard, &replicas, seen_us, limit - expired) {
-                for (replica, removed) in taken {
+            if fits && let Some(evicted_count) = self.evict_same_age(guard, &replicas, seen_us, limit - expired) {
+                for (replica, removed) in evicted_count {
                     let is_lfu = replicas.iter().zip(&are_lfu).any(|(held, is_lfu)| *held == replica && *is_lfu);
                     match is_lfu {
                         true => applied.evictions.lfu_ttl += removed,
@@ -60,13 +60,13 @@ impl Index {
             let next = self.orders.ages.second_expired(self.time_us, self.meta.default_ttl_us);
             let next = next.map(|next| (0, next.last_seen_us, next.tokens));
             let bound = next.into_iter().chain([self.first_unexpired(candidate.replica)]).min();
-            let taken = self.evict_from(guard, candidate, false, limit - expired, bound);
+            let evicted_count = self.evict_from(guard, candidate, false, limit - expired, bound);
             match is_lfu {
-                true => applied.evictions.lfu_ttl += taken,
-                false => applied.evictions.lru_ttl += taken,
+                true => applied.evictions.lfu_ttl += evicted_count,
+                false => applied.evictions.lru_ttl += evicted_count,
             }
-            expired += taken;
-            if taken == 0 {
+            expired += evicted_count;
+            if evicted_count == 0 {
                 break;
             }
         }

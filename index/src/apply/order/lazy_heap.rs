@@ -63,7 +63,7 @@ impl ExactKey {
         (self.accesses, self.seen_us, Reverse(self.tokens))
     }
 
-    fn is_of(&self, first: &FirstEntry, partition: &Arc<Partition>) -> bool {
+    fn describes(&self, first: &FirstEntry, partition: &Arc<Partition>) -> bool {
         let rank = (first.accesses, first.seen_us, Reverse(first.tokens));
         self.rank() == rank && Arc::ptr_eq(&self.partition, partition) && self.hash == first.hash
     }
@@ -91,7 +91,7 @@ impl PartialEq for ExactKey {
 impl Eq for ExactKey {}
 
 /// Below this number of items the heap is never compacted.
-const FEW: usize = 64;
+const MIN_COMPACTION_LEN: usize = 64;
 /// Items for which an empty heap may keep memory.
 const SPARE_ITEMS: usize = 4;
 
@@ -101,9 +101,9 @@ pub(crate) struct LazyHeap {
     bounds: BinaryHeap<Reverse<LowerBound>>,
     exact: BinaryHeap<Reverse<ExactKey>>,
     /// Newest last-seen time of any exact key. Entries added later can't precede one, so their slab needs no new item.
-    exact_us: Option<u64>,
+    newest_exact_us: Option<u64>,
     /// Number of items at which the heap is compacted.
-    limit: usize,
+    compaction_len: usize,
 }
 
 /// First entry of all slabs.
@@ -118,7 +118,12 @@ pub(crate) struct HeapTop {
 
 impl Default for LazyHeap {
     fn default() -> Self {
-        Self { bounds: BinaryHeap::new(), exact: BinaryHeap::new(), exact_us: None, limit: FEW }
+        Self {
+            bounds: BinaryHeap::new(),
+            exact: BinaryHeap::new(),
+            newest_exact_us: None,
+            compaction_len: MIN_COMPACTION_LEN,
+        }
     }
 }
 
@@ -148,33 +153,33 @@ impl LazyHeap {
 
     /// True if there may be an exact key with this last-seen time or a later one, which the new entry could precede.
     pub(crate) fn is_exact_at(&self, seen_us: u64) -> bool {
-        self.exact_us.is_some_and(|us| seen_us <= us)
+        self.newest_exact_us.is_some_and(|us| seen_us <= us)
     }
 
-    /// Returns the first entry. `current` reads the first entry of a slab; `None` if it has none left.
+    /// Returns the first entry. `read_first` reads the first entry of a slab; `None` if it has none left.
     pub(crate) fn first(
         &mut self,
-        mut current: impl FnMut(u32) -> Option<(FirstEntry, Arc<Partition>)>,
+        mut read_first: impl FnMut(u32) -> Option<(FirstEntry, Arc<Partition>)>,
     ) -> Option<HeapTop> {
         // Entry that was read last. The next iteration usually needs it again.
-        let mut known: Option<(u32, FirstEntry, Arc<Partition>)> = None;
+        let mut last_read: Option<(u32, FirstEntry, Arc<Partition>)> = None;
         loop {
             if self.is_bound_first() {
-                known = self.resolve_bound(&mut current).or(known);
+                last_read = self.resolve_bound(&mut read_first).or(last_read);
                 continue;
             }
             let mut top = self.exact.peek_mut()?;
             let slab = top.0.slab;
-            let asked = match known.take() {
+            let entry = match last_read.take() {
                 Some((of, first, partition)) if of == slab => Some((first, partition)),
-                _ => current(slab),
+                _ => read_first(slab),
             };
-            let Some((first, partition)) = asked else {
+            let Some((first, partition)) = entry else {
                 PeekMut::pop(top);
                 self.shrink();
                 continue;
             };
-            if top.0.is_of(&first, &partition) {
+            if top.0.describes(&first, &partition) {
                 drop(top);
                 let others = self.exact.as_slice().get(1..).unwrap_or(&[]).iter().take(2);
                 let bound = self.bounds.peek().map(|bound| bound.0.rank());
@@ -187,8 +192,8 @@ impl LazyHeap {
             } else {
                 top.0 = ExactKey::new(slab, &first, &partition);
                 drop(top);
-                self.exact_us = self.exact_us.max(Some(first.seen_us));
-                known = Some((slab, first, partition));
+                self.newest_exact_us = self.newest_exact_us.max(Some(first.seen_us));
+                last_read = Some((slab, first, partition));
             }
         }
     }
@@ -205,11 +210,11 @@ impl LazyHeap {
     /// by an exact key and returns the entry.
     fn resolve_bound(
         &mut self,
-        mut current: impl FnMut(u32) -> Option<(FirstEntry, Arc<Partition>)>,
+        mut read_first: impl FnMut(u32) -> Option<(FirstEntry, Arc<Partition>)>,
     ) -> Option<(u32, FirstEntry, Arc<Partition>)> {
         let mut top = self.bounds.peek_mut()?;
         let slab = top.0.slab();
-        let Some((first, partition)) = current(slab) else {
+        let Some((first, partition)) = read_first(slab) else {
             PeekMut::pop(top);
             self.shrink();
             return None;
@@ -219,20 +224,20 @@ impl LazyHeap {
             return None;
         }
         PeekMut::pop(top);
-        self.exact_us = self.exact_us.max(Some(first.seen_us));
+        self.newest_exact_us = self.newest_exact_us.max(Some(first.seen_us));
         self.exact.push(Reverse(ExactKey::new(slab, &first, &partition)));
         Some((slab, first, partition))
     }
 
-    /// Removes the slabs whose bound or exact key is not after `seen_us`, at most `most` + 1, and returns them.
-    pub(crate) fn remove_at(&mut self, seen_us: u64, most: u64) -> Vec<u32> {
+    /// Removes the slabs whose bound or exact key is not after `seen_us`, at most `max_slabs` + 1, and returns them.
+    pub(crate) fn remove_at(&mut self, seen_us: u64, max_slabs: u64) -> Vec<u32> {
         let mut slabs = Vec::new();
-        while slabs.len() as u64 <= most
+        while slabs.len() as u64 <= max_slabs
             && let Some(top) = self.exact.peek_mut().filter(|top| top.0.seen_us <= seen_us)
         {
             slabs.push(PeekMut::pop(top).0.slab);
         }
-        while slabs.len() as u64 <= most
+        while slabs.len() as u64 <= max_slabs
             && let Some(top) = self.bounds.peek_mut().filter(|top| top.0.sort_prefix() <= sort_prefix(0, seen_us))
         {
             slabs.push(PeekMut::pop(top).0.slab());
@@ -245,24 +250,24 @@ impl LazyHeap {
 
     /// Releases unused memory after the number of slabs has fallen.
     fn shrink(&mut self) {
-        let is_roomy = |len: usize, room: usize| room > SPARE_ITEMS + len * 2;
-        if is_roomy(self.bounds.len(), self.bounds.capacity()) {
+        let is_oversized = |len: usize, capacity: usize| capacity > SPARE_ITEMS + len * 2;
+        if is_oversized(self.bounds.len(), self.bounds.capacity()) {
             self.bounds.shrink_to(self.bounds.len() * 5 / 4);
         }
-        if is_roomy(self.exact.len(), self.exact.capacity()) {
+        if is_oversized(self.exact.len(), self.exact.capacity()) {
             self.exact.shrink_to(self.exact.len() * 5 / 4);
         }
     }
 
     /// Lowers the compaction threshold after slabs were merged.
     pub(crate) fn slabs_merged(&mut self, slabs: u32) {
-        self.limit = self.limit.saturating_sub(slabs as usize * 2).max(FEW);
+        self.compaction_len = self.compaction_len.saturating_sub(slabs as usize * 2).max(MIN_COMPACTION_LEN);
     }
 
-    /// Removes duplicate and outdated items if there are many. `current` reads access count and last-seen time of a
+    /// Removes duplicate and outdated items if there are many. `read_first` reads access count and last-seen time of a
     /// slab's first entry.
-    pub(crate) fn compact(&mut self, current: impl Fn(u32) -> Option<(u32, u64)>) {
-        if self.bounds.len() + self.exact.len() <= self.limit {
+    pub(crate) fn compact(&mut self, read_first: impl Fn(u32) -> Option<(u32, u64)>) {
+        if self.bounds.len() + self.exact.len() <= self.compaction_len {
             return;
         }
         let mut slabs: Vec<u32> = self.slabs().collect();
@@ -270,11 +275,11 @@ impl LazyHeap {
         slabs.dedup();
         let mut bounds = Vec::with_capacity(slabs.len());
         let bound =
-            |slab: u32| current(slab).map(|(accesses, seen_us)| Reverse(LowerBound::new(accesses, seen_us, slab)));
+            |slab: u32| read_first(slab).map(|(accesses, seen_us)| Reverse(LowerBound::new(accesses, seen_us, slab)));
         bounds.extend(slabs.into_iter().filter_map(bound));
         *self = Self { bounds: bounds.into(), ..Self::default() };
         self.shrink();
-        self.limit = self.bounds.len() * 2 + FEW;
+        self.compaction_len = self.bounds.len() * 2 + MIN_COMPACTION_LEN;
     }
 
     /// All slabs in the heap. May contain duplicates.

@@ -34,7 +34,7 @@ pub(crate) struct ReplicaState {
     /// Slabs with entries of the replica, by age.
     pub(crate) by_age: LazyHeap,
     /// The same slabs by access count; only for LFU tenants.
-    uses: Option<LazyHeap>,
+    by_accesses: Option<LazyHeap>,
     order_keys: OrderKeys,
     is_dirty: bool,
 }
@@ -61,7 +61,7 @@ impl ReplicaState {
             tail: None,
             open_chains: OpenChains::default(),
             by_age: LazyHeap::default(),
-            uses: is_lfu.then(LazyHeap::default),
+            by_accesses: is_lfu.then(LazyHeap::default),
             order_keys: OrderKeys::default(),
             is_dirty: false,
         }
@@ -70,8 +70,8 @@ impl ReplicaState {
     /// Adds a slab to the orders of the replica's slabs. `oldest_us` is the time of its oldest entry there.
     pub(crate) fn add_slab(&mut self, slab: u32, oldest_us: u64) {
         self.by_age.push(0, oldest_us, slab);
-        if let Some(uses) = &mut self.uses {
-            uses.push(0, 0, slab);
+        if let Some(by_accesses) = &mut self.by_accesses {
+            by_accesses.push(0, 0, slab);
         }
     }
 
@@ -83,16 +83,16 @@ impl ReplicaState {
     }
 
     /// Invalidates what is only valid until the next change.
-    pub(crate) fn touch(&mut self) {
+    pub(crate) fn forget_victim_entry(&mut self) {
         self.order_keys.victim_entry = None;
     }
 
     /// Starts or stops ordering the entries by access count.
     pub(crate) fn set_lfu(&mut self, is_lfu: bool) {
-        self.uses = is_lfu.then(|| {
-            let mut uses = LazyHeap::default();
-            self.by_age.slabs().for_each(|slab| uses.push(0, 0, slab));
-            uses
+        self.by_accesses = is_lfu.then(|| {
+            let mut by_accesses = LazyHeap::default();
+            self.by_age.slabs().for_each(|slab| by_accesses.push(0, 0, slab));
+            by_accesses
         });
     }
 
@@ -111,11 +111,11 @@ pub(crate) struct EvictionCandidate {
 
 impl Index {
     /// Updates the orders after entries of a replica were added or refreshed at `seen_us`.
-    pub(crate) fn update_orders(&mut self, number: u32, edit: &SlabEdit, seen_us: u64) {
+    pub(crate) fn update_orders(&mut self, replica_number: u32, edit: &SlabEdit, seen_us: u64) {
         let Self { replicas, store, orders, .. } = self;
-        let replica = &mut replicas[number];
+        let replica = &mut replicas[replica_number];
         let slot = (replica.shared.domain.id, replica.shared.slot);
-        let mut is_behind = false;
+        let mut has_stale_keys = false;
         if edit.merged > 0 {
             replica.by_age.slabs_merged(edit.merged);
             replica.by_age.compact(|slab| store.first_of(slab, slot, false).map(|first| (0, first.seen_us)));
@@ -123,36 +123,36 @@ impl Index {
         if replica.by_age.needs_bound(edit.oldest_us, seen_us) {
             replica.by_age.push(0, seen_us, edit.slab);
             replica.by_age.compact(|slab| store.first_of(slab, slot, false).map(|first| (0, first.seen_us)));
-            is_behind = replica.may_precede(seen_us);
+            has_stale_keys = replica.may_precede(seen_us);
         }
         let may_lower = edit.added > 0 || edit.newest_us.is_none_or(|newest_us| seen_us <= newest_us);
-        if let Some(uses) = replica.uses.as_mut().filter(|_| may_lower) {
-            uses.push(0, 0, edit.slab);
-            uses.compact(|slab| store.first_of(slab, slot, true).map(|first| (first.accesses, first.seen_us)));
-            is_behind = true;
+        if let Some(by_accesses) = replica.by_accesses.as_mut().filter(|_| may_lower) {
+            by_accesses.push(0, 0, edit.slab);
+            by_accesses.compact(|slab| store.first_of(slab, slot, true).map(|first| (first.accesses, first.seen_us)));
+            has_stale_keys = true;
         }
-        if is_behind && !replica.is_dirty && replica.clear_number.is_none() {
+        if has_stale_keys && !replica.is_dirty && replica.clear_number.is_none() {
             replica.is_dirty = true;
-            orders.dirty.push(number);
+            orders.dirty.push(replica_number);
         }
     }
 
     /// Marks a replica whose first entries may have changed.
-    pub(crate) fn mark_dirty(&mut self, number: u32) {
-        let replica = &mut self.replicas[number];
+    pub(crate) fn mark_dirty(&mut self, replica_number: u32) {
+        let replica = &mut self.replicas[replica_number];
         if !replica.is_dirty && replica.clear_number.is_none() {
             replica.is_dirty = true;
-            self.orders.dirty.push(number);
+            self.orders.dirty.push(replica_number);
         }
     }
 
     /// First entry of a replica by age, or in eviction order if `by_use` is true and the tenant is LFU.
-    pub(crate) fn first_of_replica(&mut self, number: u32, by_use: bool) -> Option<HeapTop> {
+    pub(crate) fn first_of_replica(&mut self, replica_number: u32, by_use: bool) -> Option<HeapTop> {
         let Self { replicas, store, partitions, .. } = self;
-        let replica = replicas.get_mut(number)?;
+        let replica = replicas.get_mut(replica_number)?;
         let slot = (replica.shared.domain.id, replica.shared.slot);
-        let heap = match &mut replica.uses {
-            Some(uses) if by_use => uses,
+        let heap = match &mut replica.by_accesses {
+            Some(by_accesses) if by_use => by_accesses,
             _ => &mut replica.by_age,
         };
         heap.first(|slab| {
@@ -163,12 +163,12 @@ impl Index {
 
     /// Updates the keys of all marked replicas.
     pub(crate) fn sync_orders(&mut self) {
-        while let Some(number) = self.orders.dirty.pop() {
+        while let Some(replica_number) = self.orders.dirty.pop() {
             // The number may have been reused for another replica. Updating that one does no harm.
-            if self.replicas.get(number).is_some_and(|replica| replica.clear_number.is_none()) {
-                self.replicas[number].is_dirty = false;
-                self.update_age_key(number);
-                self.update_victim_key(number);
+            if self.replicas.get(replica_number).is_some_and(|replica| replica.clear_number.is_none()) {
+                self.replicas[replica_number].is_dirty = false;
+                self.update_age_key(replica_number);
+                self.update_victim_key(replica_number);
             }
         }
     }
@@ -202,13 +202,13 @@ impl Index {
     }
 
     /// Updates a replica's key in age order. Returns its oldest entry if the key was up to date.
-    fn update_age_key(&mut self, number: u32) -> Option<HeapTop> {
-        let top = self.first_of_replica(number, false);
+    fn update_age_key(&mut self, replica_number: u32) -> Option<HeapTop> {
+        let top = self.first_of_replica(replica_number, false);
         let Self { replicas, tenants, orders, .. } = self;
-        let replica = replicas.get_mut(number)?;
+        let replica = replicas.get_mut(replica_number)?;
         let ttl = tenants[replica.shared.domain.tenant.number].ttl;
-        if let (Some(held), Some(top)) = (&replica.order_keys.age, &top)
-            && is_current(held, top)
+        if let (Some(key), Some(top)) = (&replica.order_keys.age, &top)
+            && is_current(key, top)
         {
             return Some(top.clone());
         }
@@ -223,18 +223,18 @@ impl Index {
     }
 
     /// Same as `update_age_key` for the eviction order at the cap, which the reserved tenant isn't part of.
-    fn update_victim_key(&mut self, number: u32) -> Option<HeapTop> {
-        let tenant = &self.replicas.get(number)?.shared.domain.tenant;
-        if tenant.reserved {
+    fn update_victim_key(&mut self, replica_number: u32) -> Option<HeapTop> {
+        let tenant = &self.replicas.get(replica_number)?.shared.domain.tenant;
+        if tenant.is_reserved {
             return None;
         }
         let (is_lfu, class) = (self.tenants[tenant.number].is_lfu, VictimClass(tenant.number));
-        let top = self.first_of_replica(number, is_lfu);
+        let top = self.first_of_replica(replica_number, is_lfu);
         let Self { replicas, orders, .. } = self;
-        let replica = replicas.get_mut(number)?;
-        if let (Some(held), Some(top)) = (&replica.order_keys.victim, &top)
-            && held.accesses == top.first.accesses
-            && is_current(&held.age, top)
+        let replica = replicas.get_mut(replica_number)?;
+        if let (Some(key), Some(top)) = (&replica.order_keys.victim, &top)
+            && key.accesses == top.first.accesses
+            && is_current(&key.age, top)
         {
             return Some(top.clone());
         }
@@ -251,10 +251,10 @@ impl Index {
     }
 
     /// Removes a replica from the orders, before it is removed or cleared or its tenant's policy changes.
-    pub(crate) fn remove_from_orders(&mut self, number: u32) {
-        let class = VictimClass(self.replicas[number].shared.domain.tenant.number);
+    pub(crate) fn remove_from_orders(&mut self, replica_number: u32) {
+        let class = VictimClass(self.replicas[replica_number].shared.domain.tenant.number);
         let Self { replicas, tenants, orders, .. } = self;
-        let replica = &mut replicas[number];
+        let replica = &mut replicas[replica_number];
         let ttl = tenants[replica.shared.domain.tenant.number].ttl;
         let order_keys = std::mem::take(&mut replica.order_keys);
         if let Some(key) = order_keys.age {

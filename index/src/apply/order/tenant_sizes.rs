@@ -95,7 +95,7 @@ impl Index {
     }
 
     /// Records that the size of a tenant has changed.
-    pub(crate) fn resize_tenant(&mut self, number: u32) {
+    pub(crate) fn mark_tenant_resized(&mut self, number: u32) {
         if !std::mem::replace(&mut self.tenants[number].is_resized, true) {
             self.tenant_sizes.changed.insert(number);
         }

@@ -45,3 +45,4 @@ pub(crate) mod search;
 pub(crate) mod sort;
 pub(crate) mod thresholds;
 pub(crate) mod view;
+pub(crate) mod weight_rule;

@@ -18,6 +18,7 @@ use crate::lookup::response::{AnswerRef, RankedMatches, Scores};
 use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
 use crate::lookup::scoring::Freshness;
 use crate::lookup::scratch::LookupScratch;
+use crate::lookup::weight_rule::WeightRule;
 use crate::lookup::{block_size, resume_points, scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use std::cmp::Reverse;
@@ -380,40 +381,6 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let Some(domain) = domain else { return Some(Gate::UnknownModel) };
         let scope = self.tables.scope(domain.id, scheme, guard).filter(|scope| scope.entries.get() > 0);
         scope.is_none().then_some(Gate::UnknownHashScheme)
-    }
-}
-
-/// Data that determine the weight of a match.
-pub(crate) struct WeightRule<'t> {
-    rules: &'t LookupRules,
-    pub(crate) is_chain: bool,
-    /// Number of replicas with a match.
-    matching: usize,
-    /// Number of replicas that serve the scope.
-    serving: usize,
-}
-
-impl<'t> WeightRule<'t> {
-    pub(crate) fn new<B>(
-        rules: &'t LookupRules,
-        keys: &LookupKeys<'_, B>,
-        names: &ResolvedNames,
-        ranking: &Ranking,
-    ) -> Self {
-        let is_chain = !matches!(keys, LookupKeys::Exact(_));
-        Self { rules, is_chain, matching: ranking.match_count(), serving: names.scope.serving_count.get() as usize }
-    }
-
-    /// True if so many tokens are enough to recommend a replica.
-    #[inline]
-    pub(crate) fn admits(&self, tokens: i32) -> bool {
-        thresholds::meets_matched_minimum(self.rules, tokens)
-    }
-
-    /// Distinguishing power of a match. `at_least` is the number of matches with at least as many tokens.
-    #[inline]
-    pub(crate) fn power(&self, at_least: usize) -> f32 {
-        scoring::distinguishing_power(if self.is_chain { at_least } else { self.matching }, self.serving)
     }
 }
 

@@ -1,0 +1,42 @@
+//! Decides whether a match is long enough to be recommended, and computes its weight: the distinguishing power, which
+//! is higher the fewer other replicas match equally well.
+
+use crate::lookup::config::LookupRules;
+use crate::lookup::ranking::Ranking;
+use crate::lookup::resolve::LookupKeys;
+use crate::lookup::scope_cache::ResolvedNames;
+use crate::lookup::{scoring, thresholds};
+
+/// Data that determine the weight of a match.
+pub(crate) struct WeightRule<'t> {
+    rules: &'t LookupRules,
+    pub(crate) is_chain: bool,
+    /// Number of replicas with a match.
+    matching: usize,
+    /// Number of replicas that serve the scope.
+    serving: usize,
+}
+
+impl<'t> WeightRule<'t> {
+    pub(crate) fn new<B>(
+        rules: &'t LookupRules,
+        keys: &LookupKeys<'_, B>,
+        names: &ResolvedNames,
+        ranking: &Ranking,
+    ) -> Self {
+        let is_chain = !matches!(keys, LookupKeys::Exact(_));
+        Self { rules, is_chain, matching: ranking.match_count(), serving: names.scope.serving_count.get() as usize }
+    }
+
+    /// True if so many tokens are enough to recommend a replica.
+    #[inline]
+    pub(crate) fn admits(&self, tokens: i32) -> bool {
+        thresholds::meets_matched_minimum(self.rules, tokens)
+    }
+
+    /// Distinguishing power of a match. `at_least` is the number of matches with at least as many tokens.
+    #[inline]
+    pub(crate) fn power(&self, at_least: usize) -> f32 {
+        scoring::distinguishing_power(if self.is_chain { at_least } else { self.matching }, self.serving)
+    }
+}

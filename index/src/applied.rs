@@ -29,6 +29,13 @@ pub struct EvictionCounts {
     pub over_quota: BTreeMap<String, u64>,
 }
 
+impl EvictionCounts {
+    /// True if the cap or a quota has evicted anything.
+    pub(crate) fn has_any_for_space(&self) -> bool {
+        self.lru_cap > 0 || self.lfu_cap > 0 || !self.over_quota.is_empty()
+    }
+}
+
 /// Result of applying one log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Applied {

@@ -126,9 +126,10 @@ fn encode_optional<const N: usize>(bytes: &mut Vec<u8>, value: Option<[u8; N]>) 
 pub(crate) fn engine(engine: &RegisteredEngine, state: &EngineState) -> u128 {
     let RegisteredEngine { registration, epoch, registered_us, displaced } = engine;
     let Registration { number, cluster_id: _, id, is_new_cache, info } = registration;
-    let (displaced, displaced_us) = displaced.as_ref().map_or(("", 0), |(address, at_us)| (address.as_str(), *at_us));
+    let displaced_address = displaced.as_ref().map_or("", |displaced| &displaced.address);
+    let displaced_us = displaced.as_ref().map_or(0, |displaced| displaced.at_us);
     let mut names = vec![&*id.tenant, &id.model, &id.replica, &info.address, &info.engine, &info.version, &info.scheme];
-    names.push(displaced);
+    names.push(displaced_address);
     names.extend(info.adapters.iter().map(String::as_str));
     let mut bytes = encode_strings(ENGINE, &names);
     let status = match state.status {

@@ -121,7 +121,15 @@ pub struct RegisteredEngine {
     pub epoch: u64,
     /// Cluster time of the first registration in microseconds.
     pub registered_us: u64,
-    /// Address of another engine that was still reporting under the same names when this one registered, and the
-    /// cluster time of that.
-    pub displaced: Option<(String, u64)>,
+    /// The engine that this registration has displaced, if any.
+    pub displaced: Option<DisplacedEngine>,
+}
+
+/// An active engine whose registration was replaced by an engine with the same names and another address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DisplacedEngine {
+    /// Address of the replaced engine.
+    pub address: String,
+    /// Cluster time of the replacement in microseconds.
+    pub at_us: u64,
 }

@@ -32,3 +32,13 @@ pub const MAX_SPANS_READ: usize = 1 << 20;
 
 /// Maximum number of blocks whose use one lookup records in an LFU tenant.
 pub const MAX_ACCESSES: usize = 1 << 16;
+
+/// True if the name of a replica, tenant, model or hash scheme has a valid length.
+pub(crate) fn is_valid_name(name: &str) -> bool {
+    (1..=MAX_ID_BYTES).contains(&name.len())
+}
+
+/// True if a hash has a valid length.
+pub(crate) fn is_valid_hash(hash: &[u8]) -> bool {
+    (1..=MAX_HASH_BYTES).contains(&hash.len())
+}

@@ -78,6 +78,15 @@ pub struct EntryRun {
 }
 
 impl EntryRun {
+    /// True if the entries of both runs differ only in their hashes and token counts.
+    pub(crate) fn has_same_attributes(&self, other: &Self) -> bool {
+        self.replica == other.replica
+            && self.partition == other.partition
+            && self.last_seen_us == other.last_seen_us
+            && self.tier == other.tier
+            && self.accesses == other.accesses
+    }
+
     /// Token count of the entry at `position`; `None` if it exceeds 32 bits.
     pub(crate) fn tokens_at(&self, position: u32) -> Option<i32> {
         let tokens = i64::from(self.tokens) + i64::from(self.step) * i64::from(position);
@@ -147,7 +156,6 @@ impl PageEntry<'_> {
     /// True if this entry can be written with those of a run. That includes a later run whose token counts go on
     /// rising, so that single blocks that shared a slab do so again.
     fn continues(&self, run: &EntryRun, last_tokens: i32) -> bool {
-        let fields = |run: &EntryRun| (run.replica, run.partition, run.last_seen_us, run.tier, run.accesses);
-        std::ptr::eq(run, self.run) || fields(run) == fields(self.run) && last_tokens <= self.tokens
+        std::ptr::eq(run, self.run) || (run.has_same_attributes(self.run) && last_tokens <= self.tokens)
     }
 }

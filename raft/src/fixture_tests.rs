@@ -14,7 +14,9 @@ use prefixd_index::command::{Audit, Batch, ClusterMeta, Command, EntryAccesses, 
 use prefixd_index::delta::{
     Chain, Delta, EngineDelta, EngineLoad, EntryGroup, Event, EventKind, PackedHashes, RemovedHashes, Stats, Update,
 };
-use prefixd_index::engine::{EngineInfo, EngineState, RegisteredEngine, Registration, ReplicaId, SilentEngine};
+use prefixd_index::engine::{
+    DisplacedEngine, EngineInfo, EngineState, RegisteredEngine, Registration, ReplicaId, SilentEngine,
+};
 use prefixd_index::overrides::{Action, EngineOverride, EngineOverrides};
 use prefixd_index::period::Period;
 use prefixd_index::policy::{EvictionPolicy, PolicySet, Strategy, TenantPolicy};
@@ -282,7 +284,7 @@ fn snapshot_records() -> Vec<(&'static str, SnapshotRecord)> {
         runs: vec![run],
         hashes: hashes(),
     };
-    let displaced = Some(("http://10.0.0.2:8000".into(), 6));
+    let displaced = Some(DisplacedEngine { address: "http://10.0.0.2:8000".into(), at_us: 6 });
     let engine = RegisteredEngine { registration: registration(), epoch: 5, registered_us: 7, displaced };
     vec![
         ("header", SnapshotRecord::Header(header)),

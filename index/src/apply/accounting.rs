@@ -1,5 +1,7 @@
-//! Updates all counts after a change of the store. Dead entries are only in `Totals::dead_entries`, in the counts of
-//! prefixes, and in the count of their partition, which keeps the partition registered.
+//! Updates all counters after a change of the store.
+//!
+//! The entries of a cleared replica are *dead* until they are purged, and all other entries are *visible*. Dead entries
+//! count only in `Totals::dead_entries`, in the numbers of prefixes, and in their partition, which they keep alive.
 
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
@@ -40,25 +42,26 @@ impl Index {
         self.note_crowded(shared.domain.number, edit);
     }
 
+    /// Counts a replica's entries in a scope. The replica serves the scope from its first entry to its last.
     fn count_in_scope(&mut self, replica: &Arc<Replica>, scope_number: u32, added: u64, removed: u64) {
         let in_scope = self.replicas[replica.number].scopes.entry(scope_number).or_insert(0);
-        let was = *in_scope;
-        *in_scope = was + added - removed;
-        let is = *in_scope;
-        if was == 0 {
+        let enters_scope = *in_scope == 0;
+        *in_scope = *in_scope + added - removed;
+        let leaves_scope = *in_scope == 0;
+        if enters_scope {
             self.add_name_bytes(replica.domain.tenant.number, REPLICA_IN_SCOPE_BYTES);
         }
-        if is == 0 {
+        if leaves_scope {
             self.replicas[replica.number].scopes.remove(&scope_number);
             self.remove_name_bytes(replica.domain.tenant.number, REPLICA_IN_SCOPE_BYTES);
         }
         let scope = &self.scopes[scope_number].shared;
         scope.entries.add(added);
         scope.entries.sub(removed);
-        if was == 0 && !self.replicas[replica.number].is_hidden {
-            self.set_serving(scope_number, replica, true);
-        } else if is == 0 {
-            self.set_serving(scope_number, replica, false);
+        if enters_scope && !self.replicas[replica.number].is_hidden {
+            self.add_serving(scope_number, replica);
+        } else if leaves_scope {
+            self.remove_serving(scope_number, replica);
         }
     }
 

@@ -52,9 +52,14 @@ impl<T> Arena<T> {
         (0u32..).zip(&self.values).filter_map(|(number, value)| Some((number, value.as_ref()?)))
     }
 
-    /// Iterates over all numbers in order, `None` for free ones.
-    pub(crate) fn values(&self) -> impl Iterator<Item = Option<&T>> {
-        self.values.iter().map(Option::as_ref)
+    /// Iterates over the values.
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.values.iter_mut().flatten()
+    }
+
+    /// Converts all values. The result is indexed by number, and has `None` for free numbers.
+    pub(crate) fn map_by_number<U>(&self, convert: impl Fn(&T) -> U) -> Vec<Option<U>> {
+        self.values.iter().map(|value| value.as_ref().map(&convert)).collect()
     }
 }
 
@@ -63,10 +68,7 @@ impl<T> Index<u32> for Arena<T> {
 
     #[expect(clippy::panic, reason = "numbers come from this arena; a free one is a bug")]
     fn index(&self, number: u32) -> &T {
-        match self.get(number) {
-            Some(value) => value,
-            None => panic!("number {number} of {} is free", self.values.len()),
-        }
+        self.get(number).unwrap_or_else(|| panic!("number {number} of {} is free", self.values.len()))
     }
 }
 
@@ -74,9 +76,6 @@ impl<T> IndexMut<u32> for Arena<T> {
     #[expect(clippy::panic, reason = "numbers come from this arena; a free one is a bug")]
     fn index_mut(&mut self, number: u32) -> &mut T {
         let len = self.values.len();
-        match self.values.get_mut(number as usize).and_then(Option::as_mut) {
-            Some(value) => value,
-            None => panic!("number {number} of {len} is free"),
-        }
+        self.get_mut(number).unwrap_or_else(|| panic!("number {number} of {len} is free"))
     }
 }

@@ -1,27 +1,28 @@
 //! Infers the block sizes of each scope from its entries, for lookups by token ids. `token_histogram` infers the size
-//! of each replica, and the scope has the sizes of the most replicas.
+//! of each replica, and each replica *votes* for its size. The sizes with the most votes become the sizes of the scope.
 //!
 //! The result depends only on the visible entries, never on their order of arrival or their layout in memory. It is
 //! therefore equal on all nodes and after loading a snapshot, although it is neither stored nor part of the digest.
 
 use crate::apply::Index;
 use crate::apply::token_histogram::{InferredSize, TokenHistogram};
-use crate::catalog::names::ReplicaBlockSize;
+use crate::catalog::names::{ReplicaBlockSize, ScopedReplica};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Links from which a replica's size is certain. Two hashes of whole prefixes can form one link by chance.
+/// A replica's size is certain once it has this many links, which are pairs of entries that can be consecutive blocks.
+/// Two unrelated hashes can form one link by chance.
 const MIN_CERTAIN_LINKS: u64 = 2;
 
 /// The writer's state for inferring block sizes. Scopes and replicas are named by their numbers.
 #[derive(Default)]
 pub(crate) struct BlockSizes {
-    /// By scope and replica. No histogram is empty.
-    replicas: BTreeMap<(u32, u32), ReplicaSize>,
+    /// No histogram is empty.
+    replicas: BTreeMap<ScopedReplica, ReplicaSize>,
     /// By scope and block size.
     votes: BTreeMap<(u32, u32), Votes>,
     /// Keys of `replicas` whose histograms the current log entry has changed.
-    changed_replicas: Vec<(u32, u32)>,
+    changed_replicas: Vec<ScopedReplica>,
     /// Scopes whose votes the current log entry has changed.
     changed_scopes: BTreeSet<u32>,
 }
@@ -94,29 +95,29 @@ impl Index {
         if changes.added == changes.removed {
             return;
         }
-        let state = self.block_sizes.replicas.entry((scope, replica)).or_default();
+        let state = self.block_sizes.replicas.entry(ScopedReplica { scope, replica }).or_default();
         state.histogram.add(&changes.added);
         state.histogram.remove(&changes.removed);
         if state.histogram.is_empty() {
             self.forget_block_size(scope, replica);
         } else if !state.is_changed {
             state.is_changed = true;
-            self.block_sizes.changed_replicas.push((scope, replica));
+            self.block_sizes.changed_replicas.push(ScopedReplica { scope, replica });
         }
     }
 
     /// Removes the histogram and the vote of a replica in a scope. This can't wait for the end of the log entry,
     /// because both numbers may be reused before.
     pub(super) fn forget_block_size(&mut self, scope: u32, replica: u32) {
-        if let Some(state) = self.block_sizes.replicas.remove(&(scope, replica)) {
+        if let Some(state) = self.block_sizes.replicas.remove(&ScopedReplica { scope, replica }) {
             self.change_vote(scope, replica, state.inferred, None);
         }
     }
 
     /// Infers the sizes of the replicas and scopes that have changed, and publishes them to readers.
     pub(super) fn publish_block_sizes(&mut self) {
-        while let Some((scope, replica)) = self.block_sizes.changed_replicas.pop() {
-            let Some(state) = self.block_sizes.replicas.get_mut(&(scope, replica)) else { continue };
+        while let Some(ScopedReplica { scope, replica }) = self.block_sizes.changed_replicas.pop() {
+            let Some(state) = self.block_sizes.replicas.get_mut(&ScopedReplica { scope, replica }) else { continue };
             state.is_changed = false;
             let new = state.histogram.infer();
             let old = std::mem::replace(&mut state.inferred, new);
@@ -131,6 +132,7 @@ impl Index {
         }
     }
 
+    /// Replaces the vote of a replica, and publishes the replica's size if it is certain.
     fn change_vote(&mut self, scope: u32, replica: u32, old: Option<InferredSize>, new: Option<InferredSize>) {
         if old == new {
             return;
@@ -150,7 +152,7 @@ impl Index {
     fn publish_replica_size(&self, scope: u32, replica: u32, block_tokens: Option<u32>) {
         let published = self.tables.block_sizes.pin();
         let Some(block_tokens) = block_tokens else {
-            published.remove(&(scope, replica));
+            published.remove(&ScopedReplica { scope, replica });
             return;
         };
         let size = ReplicaBlockSize {
@@ -158,6 +160,6 @@ impl Index {
             replica: Arc::clone(&self.replicas[replica].shared),
             block_tokens,
         };
-        published.insert((scope, replica), size);
+        published.insert(ScopedReplica { scope, replica }, size);
     }
 }

@@ -15,7 +15,7 @@ pub enum ChangeKind {
     Updated,
     /// The replica reported that it has the prefix. It may have had it before.
     Added,
-    /// The replica no longer has the prefix, because it said so, or because the index removed it.
+    /// The replica reported the prefix as evicted, or the index removed it.
     Removed,
 }
 
@@ -40,22 +40,35 @@ pub struct CacheChange {
 #[derive(Default)]
 pub struct RecordedChanges {
     changes: Vec<(Arc<Replica>, Recorded)>,
+    /// Number of changes, counting each hash separately.
     len: usize,
 }
 
 enum Recorded {
     Cleared,
     Updated,
-    Prefixes { partition: Arc<Partition>, hashes: HashList, are_added: bool },
+    Prefixes { partition: Arc<Partition>, hashes: HashList, kind: ChangeKind },
 }
 
-/// Result of all changes of a replica.
+/// Net effect of all changes of a replica.
 #[derive(Default)]
 struct ReplicaChanges<'c> {
     is_cleared: bool,
     is_updated: bool,
-    /// True for each prefix that the replica has.
-    prefixes: BTreeMap<(&'c str, &'c str, &'c [u8]), (bool, &'c Partition)>,
+    /// The last change of each prefix.
+    prefixes: BTreeMap<PrefixKey<'c>, PrefixChange<'c>>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PrefixKey<'c> {
+    scheme: &'c str,
+    adapter: &'c str,
+    hash: &'c [u8],
+}
+
+struct PrefixChange<'c> {
+    kind: ChangeKind,
+    partition: &'c Partition,
 }
 
 impl RecordedChanges {
@@ -75,18 +88,24 @@ impl RecordedChanges {
     /// Records prefixes that a replica reported.
     pub(crate) fn record_added(&mut self, owner: &EntryOwner, blocks: &[Block<'_>]) {
         for blocks in blocks.chunk_by(|(a, _), (b, _)| a.len() == b.len()) {
-            self.push_prefixes(&owner.replica, &owner.partition, HashList::of_blocks(blocks), true);
+            self.push_prefixes(&owner.replica, &owner.partition, HashList::of_blocks(blocks), ChangeKind::Added);
         }
     }
 
     /// Records prefixes that a replica no longer has.
     pub(crate) fn record_removed(&mut self, replica: &Arc<Replica>, partition: &Arc<Partition>, hashes: HashList) {
-        self.push_prefixes(replica, partition, hashes, false);
+        self.push_prefixes(replica, partition, hashes, ChangeKind::Removed);
     }
 
-    fn push_prefixes(&mut self, replica: &Arc<Replica>, partition: &Arc<Partition>, hashes: HashList, are_added: bool) {
+    fn push_prefixes(
+        &mut self,
+        replica: &Arc<Replica>,
+        partition: &Arc<Partition>,
+        hashes: HashList,
+        kind: ChangeKind,
+    ) {
         let len = hashes.len();
-        self.push(replica, Recorded::Prefixes { partition: Arc::clone(partition), hashes, are_added }, len);
+        self.push(replica, Recorded::Prefixes { partition: Arc::clone(partition), hashes, kind }, len);
     }
 
     fn push(&mut self, replica: &Arc<Replica>, change: Recorded, len: usize) {
@@ -105,6 +124,7 @@ impl RecordedChanges {
     pub fn estimated_bytes(&self) -> usize {
         let mut bytes = self.changes.capacity() * size_of::<(Arc<Replica>, Recorded)>();
         bytes += self.len * size_of::<CacheChange>();
+        // Consecutive changes usually share their names, which then count once.
         let mut last_replica = None;
         let mut last_partition = None;
         for (replica, change) in &self.changes {
@@ -112,6 +132,7 @@ impl RecordedChanges {
                 bytes += replica.counted_bytes() as usize;
             }
             let Recorded::Prefixes { partition, hashes, .. } = change else { continue };
+            // The sorted copy has the hashes too.
             bytes += 2 * hashes.bytes();
             if last_partition.replace(partition.id) != Some(partition.id) {
                 bytes += partition.counted_bytes() as usize;
@@ -125,8 +146,8 @@ impl RecordedChanges {
         self.len == 0
     }
 
-    /// Returns the result of all changes, sorted by names and hashes, so that it is the same on all nodes. Each prefix
-    /// of a replica is in it once.
+    /// Returns the net effect of all changes, with at most one change for each prefix of a replica. It is sorted by
+    /// names and hashes, and is therefore the same on all nodes.
     pub fn sorted(&self) -> Vec<CacheChange> {
         let mut replicas: BTreeMap<[&Arc<str>; 3], ReplicaChanges<'_>> = BTreeMap::new();
         for (replica, change) in &self.changes {
@@ -135,9 +156,11 @@ impl RecordedChanges {
             match change {
                 Recorded::Cleared => *result = ReplicaChanges { is_cleared: true, ..Default::default() },
                 Recorded::Updated => result.is_updated = true,
-                Recorded::Prefixes { partition, hashes, are_added } => {
-                    let key = |hash| (&*partition.scheme, &*partition.adapter, hash);
-                    result.prefixes.extend(hashes.iter().map(|hash| (key(hash), (*are_added, &**partition))));
+                Recorded::Prefixes { partition, hashes, kind } => {
+                    for hash in hashes.iter() {
+                        let key = PrefixKey { scheme: &partition.scheme, adapter: &partition.adapter, hash };
+                        result.prefixes.insert(key, PrefixChange { kind: *kind, partition });
+                    }
                 }
             }
         }
@@ -151,11 +174,15 @@ impl RecordedChanges {
                 partition: partition.map(|names| (Arc::clone(&names.scheme), Arc::clone(&names.adapter))),
                 hash: hash.into(),
             };
-            sorted.extend(changes.is_cleared.then(|| change(ChangeKind::Cleared, None, &[])));
-            sorted.extend(changes.is_updated.then(|| change(ChangeKind::Updated, None, &[])));
-            sorted.extend(changes.prefixes.into_iter().map(|((_, _, hash), (is_added, partition))| {
-                change(if is_added { ChangeKind::Added } else { ChangeKind::Removed }, Some(partition), hash)
-            }));
+            if changes.is_cleared {
+                sorted.push(change(ChangeKind::Cleared, None, &[]));
+            }
+            if changes.is_updated {
+                sorted.push(change(ChangeKind::Updated, None, &[]));
+            }
+            for (key, prefix) in changes.prefixes {
+                sorted.push(change(prefix.kind, Some(prefix.partition), key.hash));
+            }
         }
         sorted
     }

@@ -1,28 +1,26 @@
-//! Splits slabs with many spans. A change of a replica's entries may copy all spans of their slab, so without a limit
-//! the cost of one entry would grow with what other replicas hold.
+//! Splits *crowded* slabs, which have too many spans (see [`crate::store`]). A change of one replica's entries may copy
+//! all spans of the slab, so without a limit its cost would grow with what other replicas hold.
 
 use crate::apply::Index;
 use crate::store::SlabEdit;
 
 /// Slabs with up to this many spans are never split. Tests have small slabs.
 const MANY_SPANS: u32 = if cfg!(test) { 2 } else { 1_024 };
-/// Nor are slabs with up to this many spans for each replica of the model. If all replicas hold the whole slab, both
-/// halves still have a span of each, so a lower limit could split a slab without need.
+/// A slab is split only if it has more than this many spans for each replica of the model. A split can't reduce the
+/// count below one span per replica if all replicas hold the whole slab.
 const SPANS_PER_REPLICA: u32 = if cfg!(test) { 1 } else { 3 };
 
 impl Index {
-    /// Notes the slab of a change if it has too many spans now.
+    /// Marks the edited slab for splitting if it has become crowded.
     pub(crate) fn note_crowded(&mut self, domain: u32, edit: &SlabEdit) {
-        if edit.grown_span_count <= MANY_SPANS {
-            return;
-        }
+        let Some(spans) = edit.grown_span_count.filter(|spans| *spans > MANY_SPANS) else { return };
         let replicas = self.domains[domain].slots.len() as u32;
-        if edit.grown_span_count > replicas.saturating_mul(SPANS_PER_REPLICA) {
+        if spans > replicas.saturating_mul(SPANS_PER_REPLICA) {
             self.crowded.push(edit.slab);
         }
     }
 
-    /// Splits the slabs that were noted. Slab numbers and positions that the caller has may be wrong afterwards.
+    /// Splits the marked slabs. Invalidates all slab positions that the caller holds.
     pub(crate) fn split_crowded_slabs(&mut self) {
         while let Some(slab) = self.crowded.pop() {
             if let Some(new) = self.store.split(slab) {
@@ -31,10 +29,10 @@ impl Index {
         }
     }
 
-    /// Adds a slab to the orders of all replicas that have entries in it, and to that of the tenant's prefixes.
+    /// Adds a new slab to the eviction orders of its replicas and of its tenant.
     fn add_to_orders(&mut self, slab: u32) {
-        let Some(partition) = self.store.partition_of(slab).and_then(|at| self.partitions.get(at)) else { return };
-        let domain = &partition.shared.domain;
+        let Some(partition) = self.partition_of_slab(slab) else { return };
+        let domain = &partition.domain;
         let tenant = domain.tenant.clone();
         let slots = &self.domains[domain.number].slots;
         for (slot, oldest_us) in self.store.oldest_by_slot(slab) {

@@ -1,24 +1,26 @@
-//! Removes and writes the blocks in a report of a registered engine. The result is that of one block after the other,
-//! but blocks are grouped so that they take few slabs and few changes of each.
+//! Removes and writes the blocks in a report of a registered engine. The result is the same as applying the blocks one
+//! by one, but they are grouped so that they occupy few slabs and change each slab only a few times.
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::ingest::{effective_time_us, is_valid_hash, is_valid_name, valid_tier};
+use crate::apply::ingest::{effective_time_us, valid_tier};
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
 use crate::delta::{EngineDelta, EntryGroup, RemovedHashes, Update};
+use crate::limits::{is_valid_hash, is_valid_name};
 use crate::period;
-use crate::store::{Block, ChainTail, EntryAttributes};
+use crate::store::{Block, ChainTail, EntryAttributes, HeldRanges};
 use std::cmp::Reverse;
 
-/// Least number of unrelated blocks that share a slab. Fewer get one each, in which their chains can go on.
+/// Unrelated blocks are packed into one slab if there are at least this many. Otherwise each block gets its own slab,
+/// in which its chain can grow.
 const MIN_PACKED_BLOCKS: usize = 4;
 
-/// What all blocks of a group are written with.
+/// The parameters that all blocks of an [`EntryGroup`] share.
 struct GroupWrite {
     owner: EntryOwner,
     attributes: EntryAttributes,
-    /// Low bits of the report's number.
+    /// Low bits of the report's sequence number.
     report: u32,
     /// Tokens of a block of the engine.
     block_tokens: i32,
@@ -26,14 +28,17 @@ struct GroupWrite {
 
 impl Index {
     /// Removes hashes from a replica, in all hash schemes.
-    pub(super) fn remove_blocks(&mut self, guard: &CatalogGuard<'_>, names: &Update, removed: &RemovedHashes) {
-        let Some(replica) = self.find_replica(guard, &names.tenant, &names.model, &names.replica) else { return };
+    pub(super) fn remove_blocks(&mut self, guard: &CatalogGuard<'_>, update: &Update, removed: &RemovedHashes) {
+        let Some(replica) = self.find_replica(guard, &update.tenant, &update.model, &update.replica) else { return };
         let hashes: Vec<&[u8]> = removed.hashes.iter().collect();
-        let scopes = self.replicas[replica.number].scopes.keys().map(|scope| self.scopes[*scope].shared.id);
-        let partitions = scopes.filter_map(|scope| guard.tables.partition(scope, &removed.adapter, &guard.names));
-        let held = |partition: u64| self.store.held_ranges((replica.domain.id, partition), replica.slot, &hashes);
-        let slabs: Vec<_> = partitions.flat_map(|partition| held(partition.id)).collect();
-        for (slab, ranges) in slabs {
+        let mut held = Vec::new();
+        for &scope in self.replicas[replica.number].scopes.keys() {
+            let scope_id = self.scopes[scope].shared.id;
+            if let Some(partition) = guard.tables.partition(scope_id, &removed.adapter, &guard.names) {
+                held.extend(self.store.held_ranges(replica.domain_slot(), partition.id, &hashes));
+            }
+        }
+        for HeldRanges { slab, ranges } in held {
             self.remove_entries(guard, replica.number, slab, &ranges);
         }
         self.split_crowded_slabs();
@@ -53,8 +58,10 @@ impl Index {
             return;
         }
         let block_tokens = i32::try_from(block_tokens).unwrap_or(0);
-        let store = |group| self.store_group(guard, report, group, block_tokens, applied);
-        let added = update.entries.iter().map(store).sum();
+        let mut added = 0;
+        for group in &update.entries {
+            added += self.store_group(guard, report, group, block_tokens, applied);
+        }
         self.period.added = self.period.added.saturating_add(added);
         self.apply_stats(guard, update, effective_time_us(update.timestamp_us, self.time_us));
         self.enforce_limits(guard, &update.tenant, added, applied);
@@ -85,43 +92,50 @@ impl Index {
             return 0;
         }
         let Some(owner) = self.ensure_owner(guard, &report.update, &group.adapter, None) else { return 0 };
-        let (chain_us, later_us) = period::last_seen_us(report.period_us, self.time_us);
-        let attributes = EntryAttributes { seen_us: chain_us, tier, accesses: 0 };
+        let seen_us = period::chain_seen_us(report.period_us, self.time_us);
+        let attributes = EntryAttributes { seen_us, tier, accesses: 0 };
         let mut write = GroupWrite { owner, attributes, report: report.sequence as u32, block_tokens };
         let mut added = self.write_chain(&write, &chain, None);
-        write.attributes.seen_us = later_us;
+        write.attributes.seen_us = period::later_blocks_seen_us(report.period_us, self.time_us);
         added += self.write_later_blocks(&write, &later);
         self.remove_owner_if_empty(guard, write.owner, &later, applied);
         added
     }
 
-    /// Writes blocks that don't begin a prompt, behind their parents as far as these can be guessed.
+    /// Writes blocks that continue a prompt, each after its probable parent. Returns the number of new entries.
     fn write_later_blocks(&mut self, write: &GroupWrite, blocks: &[Block<'_>]) -> u64 {
         let EntryOwner { replica, partition } = &write.owner;
-        let is_new = |index: &Self, hash| index.store.find(replica.domain.id, partition.id, hash).is_none();
         let runs = || blocks.chunk_by(|(_, before), (_, tokens)| tokens - before == write.block_tokens);
-        runs().filter_map(<[_]>::first).for_each(|(hash, _)| self.store.prefetch(replica.domain.id, hash));
+        for (hash, _) in runs().map(|run| run[0]) {
+            self.store.prefetch(replica.domain.id, hash);
+        }
         let (mut added, mut unrelated) = (0, Vec::new());
         for run in runs() {
-            let Some(&(hash, tokens)) = run.first() else { continue };
+            let (hash, tokens) = run[0];
             let tail = self.replicas[replica.number].open_chains.take(partition.number, tokens - write.block_tokens);
-            match run.len() == 1 && tail.is_none() && is_new(self, hash) {
+            match run.len() == 1 && tail.is_none() && self.find_key(&write.owner, hash).is_none() {
                 true => unrelated.push((hash, tokens)),
                 false => added += self.write_chain(write, run, tail),
             }
         }
-        // Of equal hashes the last one counts. That is the one that has been written, if any has.
+        added + self.write_unrelated_blocks(write, unrelated)
+    }
+
+    /// Writes new single blocks whose parents are unknown. Returns the number of new entries.
+    fn write_unrelated_blocks(&mut self, write: &GroupWrite, mut unrelated: Vec<Block<'_>>) -> u64 {
+        // If a hash occurs several times in the report, its last occurrence wins.
         unrelated.reverse();
         unrelated.sort_by_key(|(hash, _)| *hash);
         unrelated.dedup_by_key(|(hash, _)| *hash);
-        unrelated.retain(|(hash, _)| is_new(self, hash));
+        // A key that exists by now was written by a later run of the report.
+        unrelated.retain(|(hash, _)| self.find_key(&write.owner, hash).is_none());
         if unrelated.len() < MIN_PACKED_BLOCKS {
-            return added + unrelated.chunks(1).map(|block| self.write_chain(write, block, None)).sum::<u64>();
+            return unrelated.chunks(1).map(|block| self.write_chain(write, block, None)).sum();
         }
         // In this order any two neighbours fit into one span.
         unrelated.sort_unstable_by_key(|(hash, tokens)| (*tokens, Reverse(*hash)));
         self.changes.record_added(&write.owner, &unrelated);
-        added + self.write(&write.owner, &unrelated, write.attributes, None)
+        self.write(&write.owner, &unrelated, write.attributes, None)
     }
 
     /// Writes consecutive blocks, and remembers where they end.

@@ -6,68 +6,70 @@ use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::engines::SharedEngine;
 use crate::catalog::names::Replica;
-use crate::catalog::settings;
-use crate::delta::{EngineDelta, EventKind, Update};
+use crate::delta::{EngineDelta, Update};
 use crate::digest;
-use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId, SilentEngine};
-use crate::limits::{MAX_ENGINES, MAX_ID_BYTES, MAX_REGISTRATION_BYTES, RESERVED_TENANT};
+use crate::engine::{
+    DisplacedEngine, EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId, SilentEngine,
+};
+use crate::limits::{MAX_ENGINES, MAX_REGISTRATION_BYTES, RESERVED_TENANT, is_valid_name};
 use std::sync::Arc;
 
 /// Longest time that an engine stays registered after it has said that it stops, in microseconds.
 const MAX_LEAVING_US: u64 = 180_000_000;
 
 impl Index {
-    /// Registers an engine. `index` is that of the log entry.
+    /// Registers an engine, or replaces its registration. A repeated registration changes nothing.
     pub(crate) fn register_engine(&mut self, log_index: u64, new: &Registration, applied: &mut Applied) {
         let old = self.engine(&new.id);
         if old.as_ref().is_some_and(|old| old.engine.registration.number == new.number) {
             return;
         }
-        if !is_valid(new) {
+        if !is_valid_registration(new) {
             applied.refused += 1;
             return;
         }
-        let has_place = old.is_some() || self.make_room_for_engine(&new.id.tenant);
-        if !has_place || !self.admits_registration(new, old.as_ref().map(|old| &old.engine.registration)) {
+        let has_room = old.is_some() || self.make_room_for_engine(&new.id.tenant);
+        if !has_room || !self.admits_registration(new, old.as_ref().map(|old| &old.engine.registration)) {
             applied.refuse_replica(new.id.clone());
             return;
         }
-        let old = old.map(|old| (old.engine.clone(), **old.state.load()));
-        let is_new_cache = match &old {
-            // An earlier sidecar may have registered a new cache, and stopped before its first report.
-            Some((old, state)) => new.is_new_cache || old.registration.is_new_cache && state.sequence == 0,
-            // Nothing is known about entries that other producers reported.
-            None => true,
+        let mut engine = RegisteredEngine {
+            // A first registration clears the replica, because entries from other producers may be stale.
+            registration: Registration { is_new_cache: true, ..new.clone() },
+            epoch: log_index,
+            registered_us: self.time_us,
+            displaced: None,
         };
-        let displaced = old.as_ref().and_then(|(old, state)| {
-            let address = &old.registration.info.address;
-            let is_other = state.status == EngineStatus::Active && *address != new.info.address;
-            is_other.then(|| (address.clone(), self.time_us))
-        });
-        let engine = RegisteredEngine {
-            registration: Registration { is_new_cache, ..new.clone() },
-            epoch: old.as_ref().map_or(0, |(old, _)| old.epoch + 1).max(log_index),
-            registered_us: old.as_ref().map_or(self.time_us, |(old, _)| old.registered_us),
-            displaced,
-        };
-        let status = old.map_or(EngineStatus::Active, |(_, state)| state.status);
-        self.set_engines(vec![(engine, EngineState { sequence: 0, last_report_us: self.time_us, status })]);
+        let mut state = EngineState { sequence: 0, last_report_us: self.time_us, status: EngineStatus::Active };
+        if let Some(old) = old {
+            // The previous producer may have registered a new cache, and stopped before its first report.
+            engine.registration.is_new_cache = new.is_new_cache || awaits_clear(&old);
+            engine.epoch = log_index.max(old.engine.epoch + 1);
+            engine.registered_us = old.engine.registered_us;
+            state.status = old.state.load().status;
+            let old_address = &old.engine.registration.info.address;
+            if state.status == EngineStatus::Active && *old_address != new.info.address {
+                engine.displaced = Some(DisplacedEngine { address: old_address.clone(), at_us: self.time_us });
+            }
+        }
+        self.set_engines(vec![(engine, state)]);
     }
 
-    /// True if a tenant may register another engine. At a limit, it replaces the one that has been away longest.
+    /// Returns true if a tenant may register another engine. At a limit, removes the tenant's engine that has been
+    /// inactive longest, if there is one.
     fn make_room_for_engine(&mut self, tenant: &str) -> bool {
         let engines = self.tables.engines.load_full();
         let limit = match self.meta.tenant_limits.max_replicas {
             0 => MAX_ENGINES,
             limit => limit as usize,
         };
-        if engines.len() < limit.min(MAX_ENGINES)
-            || engines.len() < MAX_ENGINES && engines.of_tenant(tenant).count() < limit
-        {
+        // The first comparison usually avoids counting the tenant's engines.
+        let tenant_has_room = engines.len() < limit || engines.of_tenant(tenant).count() < limit;
+        if tenant_has_room && engines.len() < MAX_ENGINES {
             return true;
         }
-        let away = engines.of_tenant(tenant).filter(|engine| engine.is_hidden());
-        let Some(oldest) = away.min_by_key(|engine| engine.state.load().last_report_us) else { return false };
+        let inactive = engines.of_tenant(tenant).filter(|engine| engine.is_hidden());
+        let Some(oldest) = inactive.min_by_key(|engine| engine.state.load().last_report_us) else { return false };
         let tables = Arc::clone(&self.tables);
         self.remove_engines(&CatalogGuard::new(&tables), &[oldest]);
         true
@@ -90,8 +92,8 @@ impl Index {
             return;
         }
         let Update { tenant, model, replica, .. } = &report.update;
-        if report.is_cleared || engine.engine.registration.is_new_cache && last.sequence == 0 {
-            self.apply_event(guard, (tenant, model, replica), &EventKind::AllCleared, self.time_us, applied);
+        if report.is_cleared || awaits_clear(&engine) {
+            self.apply_all_cleared(guard, tenant, model, replica, applied);
         }
         report.removed.iter().for_each(|removed| self.remove_blocks(guard, &report.update, removed));
         self.store_blocks(guard, report, engine.engine.registration.info.block_tokens, applied);
@@ -105,8 +107,8 @@ impl Index {
     pub(crate) fn silence_engine(&mut self, silent: &SilentEngine) {
         let Some(engine) = self.engine(&silent.id) else { return };
         let state = **engine.state.load();
-        if (engine.engine.epoch, state.sequence, state.status) == (silent.epoch, silent.sequence, EngineStatus::Active)
-        {
+        let is_unchanged = engine.engine.epoch == silent.epoch && state.sequence == silent.sequence;
+        if is_unchanged && state.status == EngineStatus::Active {
             let last_report_us = silent.since_us.min(self.time_us).max(state.last_report_us);
             self.set_engine_state(&engine, EngineState { status: EngineStatus::Silent, last_report_us, ..state });
             let tables = Arc::clone(&self.tables);
@@ -114,18 +116,17 @@ impl Index {
         }
     }
 
-    /// Removes engines that have been away for their tenant's TTL, or have left a few minutes ago. Returns how many.
+    /// Removes up to `limit` engines that have been inactive for too long. Returns how many.
     pub(crate) fn expire_engines(&mut self, guard: &CatalogGuard<'_>, limit: u64) -> u64 {
         let engines = self.tables.engines.load_full();
         let is_expired = |engine: &&Arc<SharedEngine>| {
-            let ttl_us =
-                settings::policy_ttl_us(&self.policies, &engine.id().tenant).unwrap_or(self.meta.default_ttl_us);
+            let ttl_us = self.ttl_us(&engine.id().tenant);
             let state = engine.state.load();
-            let away_us = self.time_us.saturating_sub(state.last_report_us);
+            let inactive_us = self.time_us.saturating_sub(state.last_report_us);
             match state.status {
                 EngineStatus::Active => false,
-                EngineStatus::Silent => away_us >= ttl_us,
-                EngineStatus::Leaving => away_us >= ttl_us.min(MAX_LEAVING_US),
+                EngineStatus::Silent => inactive_us >= ttl_us,
+                EngineStatus::Leaving => inactive_us >= ttl_us.min(MAX_LEAVING_US),
             }
         };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
@@ -137,16 +138,16 @@ impl Index {
     }
 
     /// Removes registrations, and clears their replicas.
-    pub(super) fn remove_engines(&mut self, guard: &CatalogGuard<'_>, gone: &[&Arc<SharedEngine>]) {
-        let left = self.tables.engines.load().without(gone.iter().map(|engine| engine.id()));
-        for engine in gone {
+    pub(super) fn remove_engines(&mut self, guard: &CatalogGuard<'_>, engines: &[&Arc<SharedEngine>]) {
+        let remaining = self.tables.engines.load().without(engines.iter().map(|engine| engine.id()));
+        for engine in engines {
             self.digest = self.digest.wrapping_sub(digest::engine(&engine.engine, &engine.state.load()));
             let ReplicaId { tenant, model, replica } = engine.id();
             if let Some(replica) = self.find_replica(guard, tenant, model, replica) {
                 self.clear_replica(guard, &replica);
             }
         }
-        self.tables.engines.store(Arc::new(left));
+        self.tables.engines.store(Arc::new(remaining));
     }
 
     /// Adds registered engines, or replaces them.
@@ -188,37 +189,57 @@ impl Index {
             return;
         }
         if engines.get(&replica.id()).is_some_and(|engine| engine.is_hidden()) {
-            self.set_hidden(replica, true);
+            self.hide_replica(replica);
         }
     }
 
     fn update_visibility(&mut self, guard: &CatalogGuard<'_>, engine: &SharedEngine) {
         let ReplicaId { tenant, model, replica } = engine.id();
-        if let Some(replica) = self.find_replica(guard, tenant, model, replica) {
-            self.set_hidden(&replica, engine.is_hidden());
+        let Some(replica) = self.find_replica(guard, tenant, model, replica) else { return };
+        if engine.is_hidden() {
+            self.hide_replica(&replica);
+        } else {
+            self.show_replica(&replica);
         }
     }
 
-    /// Hides a replica from lookups, or shows it again. Its entries stay.
-    fn set_hidden(&mut self, replica: &Arc<Replica>, is_hidden: bool) {
+    /// Hides a replica from lookups. Its entries stay.
+    fn hide_replica(&mut self, replica: &Arc<Replica>) {
         let state = &mut self.replicas[replica.number];
-        if std::mem::replace(&mut state.is_hidden, is_hidden) == is_hidden {
+        if state.is_hidden {
             return;
         }
+        state.is_hidden = true;
         let scopes: Vec<u32> = state.scopes.keys().copied().collect();
-        match is_hidden {
-            true => self.hide_slot(replica),
-            false => self.set_slot(replica, true),
-        }
+        self.hide_slot(replica);
         for scope in scopes {
-            self.set_serving(scope, replica, !is_hidden);
+            self.remove_serving(scope, replica);
+        }
+    }
+
+    /// Makes a hidden replica visible to lookups again.
+    fn show_replica(&mut self, replica: &Arc<Replica>) {
+        let state = &mut self.replicas[replica.number];
+        if !state.is_hidden {
+            return;
+        }
+        state.is_hidden = false;
+        let scopes: Vec<u32> = state.scopes.keys().copied().collect();
+        self.fill_slot(replica);
+        for scope in scopes {
+            self.add_serving(scope, replica);
         }
     }
 }
 
-pub(super) fn is_valid(registration: &Registration) -> bool {
+/// True if the engine has registered a new cache, and its first report, which clears the replica, is still to come.
+fn awaits_clear(shared: &SharedEngine) -> bool {
+    shared.engine.registration.is_new_cache && shared.state.load().sequence == 0
+}
+
+pub(super) fn is_valid_registration(registration: &Registration) -> bool {
     let ReplicaId { tenant, model, replica } = &registration.id;
-    [tenant, model, replica, &registration.info.scheme].iter().all(|id| (1..=MAX_ID_BYTES).contains(&id.len()))
+    [tenant, model, replica, &registration.info.scheme].iter().all(|name| is_valid_name(name))
         && tenant != RESERVED_TENANT
         && registration.estimated_bytes() <= MAX_REGISTRATION_BYTES
 }

@@ -1,81 +1,88 @@
-//! Applies reports of producers. A log may contain anything, so whatever exceeds the limits of the API contract is
-//! rejected and counted here again, and the rest of the report is applied.
+//! Applies the deltas that were made from the reports of producers. A log may contain anything, so the limits of the
+//! API contract are checked again. An invalid part is counted as refused, and the rest of the delta is applied.
+//!
+//! The *owner* of an entry is its replica and partition. Single entries are collected in a *run* before they are
+//! written, see [`PendingRun`].
 
 use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
-use crate::apply::write::{EntryOwner, continues_chain};
+use crate::apply::write::{EntryOwner, continues_chain, is_next_block};
 use crate::catalog::names::is_same_name;
 use crate::delta::{Delta, EntryGroup, Event, EventKind, Update};
-use crate::limits::{MAX_CHAIN_BLOCKS, MAX_HASH_BYTES, MAX_ID_BYTES, RESERVED_TENANT};
-use crate::store::{Block, ChainTail, EntryAttributes};
+use crate::limits::{MAX_CHAIN_BLOCKS, MAX_HASH_BYTES, MAX_ID_BYTES, RESERVED_TENANT, is_valid_hash, is_valid_name};
+use crate::store::{Block, ChainTail, EntryAttributes, PositionRange, SlabPosition};
+
+/// Tier of the entries whose report specifies none.
+const DEFAULT_TIER: i32 = 1;
+
+/// An update, and the last-seen time of its entries.
+#[derive(Copy, Clone)]
+struct TimedUpdate<'u> {
+    update: &'u Update,
+    at_us: u64,
+}
 
 /// Consecutive single entries that look like blocks of one chain. They are written together, like a reported chain,
 /// even if each is in an update of its own.
 #[derive(Default)]
 pub(crate) struct PendingRun<'u> {
     /// Update of the last entry, and its time.
-    source: Option<(&'u Update, u64)>,
+    source: Option<TimedUpdate<'u>>,
     /// Replica and partition of the entries, or of the entry before them.
     owner: Option<EntryOwner>,
     tier: i32,
     /// Difference between the token counts of neighbours; 0 for a single entry.
     step: i32,
-    blocks: Vec<(&'u [u8], i32)>,
+    blocks: Vec<Block<'u>>,
 }
 
 impl<'u> PendingRun<'u> {
     /// True if the run isn't empty and the update has the same replica, tenant, model, hash scheme and time.
     fn is_from(&self, update: &Update, at_us: u64) -> bool {
-        let is_same_source = |of: &Update| {
-            is_same_name(&of.replica, &update.replica)
-                && is_same_name(&of.model, &update.model)
-                && is_same_name(&of.tenant, &update.tenant)
-                && is_same_name(&of.scheme, &update.scheme)
-        };
-        !self.blocks.is_empty() && self.source.is_some_and(|(of, of_us)| of_us == at_us && is_same_source(of))
+        let Some(source) = self.source else { return false };
+        !self.blocks.is_empty()
+            && source.at_us == at_us
+            && is_same_name(&source.update.replica, &update.replica)
+            && is_same_name(&source.update.model, &update.model)
+            && is_same_name(&source.update.tenant, &update.tenant)
+            && is_same_name(&source.update.scheme, &update.scheme)
     }
 
     /// Adds the entry if it continues the run. Returns false if it doesn't.
-    fn try_extend(&mut self, adapter: &str, tier: i32, (hash, token_count): (&'u [u8], i32)) -> bool {
-        let (Some(owner), Some(&(_, tokens))) = (&self.owner, self.blocks.last()) else { return false };
-        let partition_number = owner.partition.number;
-        let tail = ChainTail { slab: 0, position: 0, partition_number, tokens, step: self.step };
+    fn try_extend(&mut self, adapter: &str, tier: i32, hash: &'u [u8], token_count: i32) -> bool {
+        let Some(owner) = &self.owner else { return false };
+        let Some(&(_, last_tokens)) = self.blocks.last() else { return false };
         let is_next = *owner.partition.adapter == *adapter
             && self.tier == tier
-            && continues_chain(&tail, partition_number, token_count);
+            && is_next_block(last_tokens, self.step, token_count);
         if is_next {
-            self.step = token_count - tokens;
+            self.step = token_count - last_tokens;
             self.blocks.push((hash, token_count));
         }
         is_next
     }
 }
 
-/// True if the name has a valid length.
-pub(super) fn is_valid_name(id: &str) -> bool {
-    (1..=MAX_ID_BYTES).contains(&id.len())
-}
-
-/// True if the hash has a valid length.
-pub(super) fn is_valid_hash(hash: &[u8]) -> bool {
-    (1..=MAX_HASH_BYTES).contains(&hash.len())
-}
-
 /// Tier of a group's entries; `None` if the group is invalid.
 pub(super) fn valid_tier(group: &EntryGroup) -> Option<i32> {
     let EntryGroup { adapter, chain, singles, tier } = group;
-    let is_valid = chain.as_ref().map_or(!singles.is_empty(), |chain| chain.is_valid(MAX_HASH_BYTES, MAX_CHAIN_BLOCKS));
-    (is_valid && adapter.len() <= MAX_ID_BYTES).then_some(if *tier == 0 { 1 } else { *tier })
+    let has_valid_entries = match chain {
+        Some(chain) => chain.is_valid(MAX_HASH_BYTES, MAX_CHAIN_BLOCKS),
+        None => !singles.is_empty(),
+    };
+    if !has_valid_entries || adapter.len() > MAX_ID_BYTES {
+        return None;
+    }
+    Some(if *tier == 0 { DEFAULT_TIER } else { *tier })
 }
 
 impl Index {
-    /// Applies one report. `stamp_us` is the time of the log entry.
+    /// Applies one delta. Its single entries may remain in `run`, which the caller must write in the end.
     pub(crate) fn apply_delta<'u>(
         &mut self,
         guard: &CatalogGuard<'_>,
         delta: &'u Delta,
-        stamp_us: u64,
         run: &mut PendingRun<'u>,
         applied: &mut Applied,
     ) {
@@ -88,12 +95,11 @@ impl Index {
             return;
         }
         match delta {
-            Delta::Update(update) => self.apply_update(guard, update, stamp_us, run, applied),
+            Delta::Update(update) => self.apply_update(guard, update, run, applied),
             Delta::Event(event) => {
                 self.write_run(guard, run, applied);
                 self.evict_deferred(guard, applied);
-                let names = (event.tenant.as_str(), event.model.as_str(), event.replica.as_str());
-                self.apply_event(guard, names, &event.kind, stamp_us, applied);
+                self.apply_event(guard, event, applied);
             }
             Delta::Engine(report) => {
                 self.write_run(guard, run, applied);
@@ -107,8 +113,8 @@ impl Index {
 
     /// Prefetches the table bucket for an eviction event, if it has the same tenant and model as the last report.
     pub(crate) fn prefetch(&self, delta: &Delta) {
-        if let (Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, tenant, model, .. }), Some(last)) =
-            (delta, &self.last_replica)
+        if let Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, tenant, model, .. }) = delta
+            && let Some(last) = &self.last_replica
             && *last.domain.model == **model
             && *last.domain.tenant.name == **tenant
         {
@@ -120,12 +126,11 @@ impl Index {
         &mut self,
         guard: &CatalogGuard<'_>,
         update: &'u Update,
-        stamp_us: u64,
         run: &mut PendingRun<'u>,
         applied: &mut Applied,
     ) {
         self.finish_pending_eviction(guard);
-        let at_us = effective_time_us(update.timestamp_us, stamp_us);
+        let at_us = effective_time_us(update.timestamp_us, self.time_us);
         if !self.can_defer(&update.tenant, at_us) {
             self.evict_deferred(guard, applied);
         }
@@ -137,11 +142,12 @@ impl Index {
             self.write_run(guard, run, applied);
             run.owner = None;
         }
-        run.source = Some((update, at_us));
+        let source = TimedUpdate { update, at_us };
+        run.source = Some(source);
         let mut added = 0;
         if is_valid_name(&update.scheme) {
             for group in &update.entries {
-                added += self.apply_group(guard, update, group, at_us, run, applied);
+                added += self.apply_group(guard, source, group, run, applied);
             }
             if update.stats.is_none() && self.is_free_of_limits(&update.tenant, run.blocks.len()) {
                 // No limit can remove anything, not even after the run is written. So the next update may extend the
@@ -181,9 +187,8 @@ impl Index {
     fn apply_group<'u>(
         &mut self,
         guard: &CatalogGuard<'_>,
-        update: &'u Update,
+        source: TimedUpdate<'u>,
         group: &'u EntryGroup,
-        last_seen_us: u64,
         run: &mut PendingRun<'u>,
         applied: &mut Applied,
     ) -> u64 {
@@ -198,19 +203,19 @@ impl Index {
             let mut blocks: Vec<Block<'_>> = Vec::with_capacity(chain.len());
             blocks.extend(chain.blocks());
             let Some(&(first, _)) = blocks.first() else { return added };
-            let Some(owner) = self.prepare_owner(guard, update, adapter, first, last_seen_us, run, applied) else {
+            let Some(owner) = self.prepare_owner(guard, source, adapter, first, run, applied) else {
                 return added;
             };
-            let attributes = EntryAttributes { seen_us: last_seen_us, tier, accesses: 0 };
+            let attributes = EntryAttributes { seen_us: source.at_us, tier, accesses: 0 };
             added += self.write_open_chain(guard, &owner, &blocks, attributes, None, applied);
             run.owner = self.remove_owner_if_empty(guard, owner, &blocks, applied);
         }
         for (hash, token_count) in singles.iter() {
             if !is_valid_hash(hash) || token_count < 0 {
                 applied.refused += 1;
-            } else if !run.try_extend(adapter, tier, (hash, token_count)) {
+            } else if !run.try_extend(adapter, tier, hash, token_count) {
                 added += self.write_run(guard, run, applied);
-                let owner = self.prepare_owner(guard, update, adapter, hash, last_seen_us, run, applied);
+                let owner = self.prepare_owner(guard, source, adapter, hash, run, applied);
                 let Some(owner) = owner else { return added };
                 run.owner = Some(owner);
                 (run.tier, run.step) = (tier, 0);
@@ -222,28 +227,26 @@ impl Index {
 
     /// Finds or creates the replica and partition of entries that start with the hash `first`. Makes the deferred
     /// evictions if they might include that entry.
-    #[expect(clippy::too_many_arguments, reason = "a struct would only be used for this call")]
     fn prepare_owner(
         &mut self,
         guard: &CatalogGuard<'_>,
-        update: &Update,
+        source: TimedUpdate<'_>,
         adapter: &str,
         first: &[u8],
-        last_seen_us: u64,
         run: &mut PendingRun<'_>,
         applied: &mut Applied,
     ) -> Option<EntryOwner> {
-        let owner = self.ensure_owner(guard, update, adapter, run.owner.take())?;
-        if !self.has_deferred() || !self.has_older(&owner, first, last_seen_us) {
+        let owner = self.ensure_owner(guard, source.update, adapter, run.owner.take())?;
+        if !self.has_deferred() || !self.has_older(&owner, first, source.at_us) {
             return Some(owner);
         }
         self.evict_deferred(guard, applied);
         // The replica or partition is gone if the eviction removed its last entry.
-        self.ensure_owner(guard, update, adapter, None)
+        self.ensure_owner(guard, source.update, adapter, None)
     }
 
-    /// True if the tenant has this replica or may have another one. The deferred evictions may remove replicas, so they
-    /// are made before one is rejected.
+    /// True if the update's replica exists, or its tenant may have another replica. The deferred evictions may remove
+    /// replicas, so they run before an update is refused.
     pub(super) fn admits_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
         let limit = self.meta.tenant_limits.max_replicas;
         if limit == 0 {
@@ -273,14 +276,18 @@ impl Index {
         run: &mut PendingRun<'_>,
         applied: &mut Applied,
     ) -> u64 {
-        let Some((_, seen_us)) = run.source.filter(|_| !run.blocks.is_empty()) else { return 0 };
+        if run.blocks.is_empty() {
+            return 0;
+        }
+        let Some(source) = run.source else { return 0 };
         let Some(owner) = run.owner.take() else { return 0 };
-        let attributes = EntryAttributes { seen_us, tier: run.tier, accesses: 0 };
+        let attributes = EntryAttributes { seen_us: source.at_us, tier: run.tier, accesses: 0 };
         let mut added = 0;
         let mut rest = run.blocks.as_slice();
         while let Some(&(hash, tokens)) = rest.first() {
-            let parent = self.take_parent(&owner, (hash, tokens));
-            // The blocks of different answers can look like a run, but are further apart than a block and its parent.
+            let parent = self.take_parent(&owner, hash, tokens);
+            // Blocks of different prompts can look like a run. A parent that is closer than the run's step reveals
+            // that.
             let is_alone = parent.is_some_and(|parent| tokens - parent.tokens < run.step);
             let (blocks, later) = rest.split_at(if is_alone { 1 } else { rest.len() });
             added += self.write_open_chain(guard, &owner, blocks, attributes, parent, applied);
@@ -292,8 +299,8 @@ impl Index {
     }
 
     /// Returns the end of the chain that a single entry probably continues.
-    fn take_parent(&mut self, owner: &EntryOwner, (hash, tokens): Block<'_>) -> Option<ChainTail> {
-        let is_new = self.store.find(owner.replica.domain.id, owner.partition.id, hash).is_none();
+    fn take_parent(&mut self, owner: &EntryOwner, hash: &[u8], tokens: i32) -> Option<ChainTail> {
+        let is_new = self.find_key(owner, hash).is_none();
         let replica = &mut self.replicas[owner.replica.number];
         if is_new && let Some(parent) = replica.open_chains.take_nearest(owner.partition.number, tokens) {
             return Some(parent);
@@ -318,8 +325,8 @@ impl Index {
         added
     }
 
-    /// Returns the owner of blocks that were just written. If the store had no space for any of them, and the replica
-    /// has no other entries, it is removed: a replica without entries isn't in snapshots.
+    /// Removes the owner if it has no entries, which happens if the store had no space for any of `blocks`. A snapshot
+    /// couldn't represent such a replica. Returns the owner if it still exists.
     pub(super) fn remove_owner_if_empty(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -337,10 +344,12 @@ impl Index {
 
     /// True if the replica has this block with a last-seen time before `seen_us`.
     pub(super) fn has_older(&self, owner: &EntryOwner, hash: &[u8], seen_us: u64) -> bool {
-        let found = self.store.find(owner.replica.domain.id, owner.partition.id, hash);
-        found.is_some_and(|(slab, at)| self.store.has_older(slab, owner.replica.slot, (at, at + 1), seen_us))
+        let Some(SlabPosition { slab, position }) = self.find_key(owner, hash) else { return false };
+        self.store.has_older(slab, owner.replica.slot, PositionRange::single(position), seen_us)
     }
 
+    /// Finds or creates the owner of an update's entries for one adapter. `last` is the owner of the preceding entries
+    /// of the same replica, which saves looking up the names again.
     pub(super) fn ensure_owner(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -348,49 +357,47 @@ impl Index {
         adapter: &str,
         last: Option<EntryOwner>,
     ) -> Option<EntryOwner> {
-        match last {
-            Some(last) if *last.partition.adapter == *adapter => Some(last),
-            last => {
-                let replica = match last {
-                    Some(last) => last.replica,
-                    None => self.ensure_replica(guard, &update.tenant, &update.model, &update.replica)?,
-                };
-                let partition = self.ensure_partition(guard, &replica.domain, &update.scheme, adapter)?;
-                Some(EntryOwner { replica, partition })
+        let replica = match last {
+            Some(last) if *last.partition.adapter == *adapter => return Some(last),
+            Some(last) => last.replica,
+            None => self.ensure_replica(guard, &update.tenant, &update.model, &update.replica)?,
+        };
+        let partition = self.ensure_partition(guard, &replica.domain, &update.scheme, adapter)?;
+        Some(EntryOwner { replica, partition })
+    }
+
+    #[inline]
+    fn apply_event(&mut self, guard: &CatalogGuard<'_>, event: &Event, applied: &mut Applied) {
+        let Event { kind, tenant, model, replica } = event;
+        match kind {
+            EventKind::PrefixEvicted { hash, adapter } => {
+                let adapter = (!adapter.is_empty()).then_some(adapter.as_str());
+                self.evict_reported(guard, event, hash, adapter);
+            }
+            EventKind::AllCleared => self.apply_all_cleared(guard, tenant, model, replica, applied),
+            EventKind::ReplicaUpdated { timestamp_us } => {
+                self.finish_pending_eviction(guard);
+                if let Some(replica) = self.find_replica(guard, tenant, model, replica) {
+                    self.confirm_alive(&replica, effective_time_us(*timestamp_us, self.time_us));
+                }
             }
         }
     }
 
-    #[inline]
-    pub(crate) fn apply_event(
+    /// Clears a replica, and purges one slice of dead entries.
+    pub(super) fn apply_all_cleared(
         &mut self,
         guard: &CatalogGuard<'_>,
-        (tenant, model, replica): (&str, &str, &str),
-        kind: &EventKind,
-        stamp_us: u64,
+        tenant: &str,
+        model: &str,
+        replica: &str,
         applied: &mut Applied,
     ) {
-        if let EventKind::PrefixEvicted { hash, adapter } = kind {
-            let adapter = Some(adapter.as_str()).filter(|adapter| !adapter.is_empty());
-            self.evict_reported(guard, (tenant, model, replica), hash, adapter);
-            return;
-        }
         self.finish_pending_eviction(guard);
-        let replica = self.find_replica(guard, tenant, model, replica);
-        match kind {
-            EventKind::PrefixEvicted { .. } => {}
-            EventKind::AllCleared => {
-                if let Some(replica) = replica {
-                    self.clear_replica(guard, &replica);
-                }
-                applied.purged += self.purge(guard, self.slice_entries());
-            }
-            EventKind::ReplicaUpdated { timestamp_us } => {
-                if let Some(replica) = replica {
-                    self.confirm_alive(&replica, effective_time_us(*timestamp_us, stamp_us));
-                }
-            }
+        if let Some(replica) = self.find_replica(guard, tenant, model, replica) {
+            self.clear_replica(guard, &replica);
         }
+        applied.purged += self.purge(guard, self.slice_entries());
     }
 }
 

@@ -6,7 +6,7 @@
 
 use crate::apply::Index;
 use crate::catalog::names::{Partition, Replica};
-use crate::store::{HashList, SlabCursor, Span};
+use crate::store::{HashList, SlabCursor, SlabVisit, Span};
 use std::sync::Arc;
 
 /// Cost of listing an entry or of skipping a span, in steps. Passing a slab number costs one step.
@@ -105,13 +105,14 @@ impl Index {
         let mut steps = max_entries.max(1).saturating_mul(STEPS_PER_ENTRY);
         listing.cursor.follow_moves(&self.store);
         while steps > 0 {
-            let Some((slab, first_slot)) = listing.cursor.next_visit() else {
+            let Some(SlabVisit { slab, first_slot }) = listing.cursor.next_visit() else {
                 return ListingPage { log_index, rest: None, spans };
             };
             steps -= 1;
             let Some(partition) = self.listed_partition(slab, &listing.filter) else { continue };
             let mut last_slot = None;
             for span in self.store.spans_from(slab, first_slot) {
+                // A visit can resume only at the first span of a replica.
                 if steps == 0 && last_slot.is_some_and(|slot| slot != span.slot) {
                     listing.cursor.interrupt(slab, span.slot);
                     break;
@@ -128,7 +129,7 @@ impl Index {
 
     /// Returns the partition of a slab, if the slab exists and the filter matches its tenant and model.
     fn listed_partition(&self, slab: u32, filter: &EntryFilter) -> Option<&Arc<Partition>> {
-        let partition = &self.partitions.get(self.store.partition_of(slab)?)?.shared;
+        let partition = self.partition_of_slab(slab)?;
         let domain = &partition.domain;
         let is_listed = !domain.tenant.is_reserved
             && is_selected(&filter.tenant, &domain.tenant.name)
@@ -144,12 +145,11 @@ impl Index {
         span: Span,
         filter: &EntryFilter,
     ) -> Option<ListedSpan> {
-        let number = *self.domains.get(partition.domain.number)?.slots.get(span.slot as usize)?;
-        let replica = self.replicas.get(number)?;
+        let replica = self.replica_in_slot(&partition.domain, span.slot)?;
         if replica.clear_number.is_some() || !is_selected(&filter.replica, &replica.shared.name) {
             return None;
         }
-        let hashes = self.store.hashes_in(slab, &[(span.start, span.end)])?;
+        let hashes = self.store.hashes_in(slab, &[span.range()])?;
         Some(ListedSpan { replica: Arc::clone(&replica.shared), partition: Arc::clone(partition), span, hashes })
     }
 }

@@ -7,7 +7,7 @@
 //!   what a change costs.
 //! - `registry` creates and removes tenants, partitions and replicas with their first and last entry; `replica_lists`
 //!   tells lookups which replicas there are.
-//! - `evict` chooses and removes entries at the limits; `order` keeps the order in which they go.
+//! - `evict` chooses and removes entries at the limits; `order` maintains the eviction order.
 //! - `tenant_memory` measures each tenant, and limits its names.
 //! - `block_sizes` and `token_histogram` infer the block size of each scope from its entries.
 //! - `changes` records what happened, for streams of events; `listing` lists the current entries.
@@ -50,7 +50,7 @@ use crate::period::Period;
 use crate::policy::PolicySet;
 use crate::restore::RestoreProgress;
 use crate::snapshot::walk::SnapshotWalk;
-use crate::store::{SlabEdit, Store};
+use crate::store::{SlabEdit, SlabPosition, Store};
 use arena::Arena;
 use block_sizes::BlockSizes;
 use changes::RecordedChanges;
@@ -61,12 +61,12 @@ use order::eviction_order::EvictionOrders;
 use order::replica::ReplicaState;
 use order::tenant_sizes::TenantSizes;
 use registry::{CatalogGuard, DomainState, PartitionState, ScopeState, TenantState};
-use replica_lists::ChangedLists;
+use replica_lists::{ChangedLists, RetiredSlot};
 use sessions::Sessions;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// Number of reports that [`Index::prefetch`] is ahead of the current one.
+/// Table buckets are prefetched this many deltas in advance.
 const PREFETCH_DISTANCE: usize = 6;
 
 /// State of the index, with everything that only the writer needs. Other threads read through a [`View`].
@@ -81,14 +81,13 @@ pub struct Index {
     tenants: Arena<TenantState>,
     orders: EvictionOrders,
     tenant_sizes: TenantSizes,
-    /// Slots of removed replicas that readers may still resolve: epoch of the removal, number and id of the domain,
-    /// slot.
-    retired_slots: VecDeque<(u64, u32, u64, u32)>,
+    /// Slots of removed replicas that readers may still use, oldest first.
+    retired_slots: VecDeque<RetiredSlot>,
     changed_lists: ChangedLists,
     block_sizes: BlockSizes,
     /// Reusable buffers.
     edits: Vec<SlabEdit>,
-    positions: Vec<(u32, u32)>,
+    positions: Vec<SlabPosition>,
     /// Evictions reported by the current batch that aren't removed from the store yet.
     pending_eviction: Option<PendingEviction>,
     deferred: DeferredEvictions,
@@ -100,10 +99,11 @@ pub struct Index {
     last_partition: Option<Arc<Partition>>,
     /// Snapshot in progress.
     pub(crate) snapshot_walk: Option<SnapshotWalk>,
-    /// Cleared replicas that still have entries, by clear number.
+    /// Numbers of the cleared replicas that still have entries, by clear number.
     cleared: BTreeMap<u64, u32>,
     pub(crate) next_clear_number: u64,
-    next_id: u64,
+    /// The id that was last assigned to a tenant, domain, scope or partition.
+    last_id: u64,
     pub(crate) sessions: Sessions,
     meta: ClusterMeta,
     policies: PolicySet,
@@ -118,7 +118,9 @@ pub struct Index {
     /// Memory of all replicas and partitions in bytes.
     name_bytes: u64,
     pub(crate) period: Period,
+    /// True if the last sweep exhausted a budget.
     pub(crate) sweep_was_full: bool,
+    /// Progress of the last restore.
     restore: Option<RestoreProgress>,
 }
 
@@ -151,7 +153,7 @@ impl Index {
             snapshot_walk: None,
             cleared: BTreeMap::new(),
             next_clear_number: 0,
-            next_id: 0,
+            last_id: 0,
             sessions: Sessions::default(),
             meta: ClusterMeta::default(),
             policies: PolicySet::default(),
@@ -170,7 +172,7 @@ impl Index {
         index
     }
 
-    /// Applies the log entry at `index`. Never panics, whatever the command contains.
+    /// Applies the log entry at `log_index`. Never panics, whatever the command contains.
     pub fn apply(&mut self, log_index: u64, stamped: &StampedCommand) -> Applied {
         self.time_us = self.time_us.max(stamped.stamp_us);
         self.changes.clear();
@@ -187,7 +189,9 @@ impl Index {
             Command::Sweep => self.sweep(&mut applied),
             Command::SetPolicy(policies) => self.set_policies(policies),
             Command::AccessCounts(accesses) => {
-                accesses.iter().for_each(|entry_accesses| self.record_accesses(entry_accesses))
+                for entry_accesses in accesses {
+                    self.record_accesses(entry_accesses);
+                }
             }
             Command::ClusterMeta(meta) => self.set_meta(meta),
             // The caller compares the digests.
@@ -200,9 +204,8 @@ impl Index {
             Command::SetEntryWeights(weights) => self.set_entry_weights(weights),
             Command::Restore(step) => self.apply_restore(log_index, step, &mut applied),
         }
-        let evictions = &applied.evictions;
-        let has_evictions = evictions.lru_cap > 0 || evictions.lfu_cap > 0 || !evictions.over_quota.is_empty();
-        self.period.advance(self.time_us, self.meta.max_entries, has_evictions);
+        self.period.has_evictions |= applied.evictions.has_any_for_space();
+        self.period.advance(self.time_us, self.meta.max_entries);
         self.sync_orders();
         self.publish_status(log_index);
         applied
@@ -222,7 +225,7 @@ impl Index {
             {
                 self.prefetch(ahead);
             }
-            self.apply_delta(&guard, delta, self.time_us, &mut run, applied);
+            self.apply_delta(&guard, delta, &mut run, applied);
         }
         self.write_run(&guard, &mut run, applied);
         self.finish_pending_eviction(&guard);

@@ -1,6 +1,6 @@
-//! The ends of the chains that an engine may extend. It decodes many answers at once, and reports each block alone. A
-//! block is stored behind the one with the preceding token count, which is nearly always its parent. A wrong guess
-//! changes only the layout in memory.
+//! Remembers the ends of the chains that an engine may extend. An engine decodes many answers at once, and reports each
+//! block without its parent. The index stores the block after the chain end with the preceding token count, which is
+//! nearly always the parent. A wrong guess affects only the layout in memory.
 
 use crate::store::ChainTail;
 use std::collections::VecDeque;
@@ -10,12 +10,18 @@ const MAX_CHAINS: usize = 256;
 /// Largest difference between the token counts of neighbouring blocks, if the chain has only one block so far.
 pub(super) const MAX_BLOCK_TOKENS: i32 = 256;
 
-/// Ends of chains, the latest last.
+struct ChainEnd {
+    tail: ChainTail,
+    /// Identifies the report that wrote the block: the low bits of its sequence number or its time.
+    report: u32,
+}
+
+/// The open chains of one replica.
 #[derive(Default)]
 pub(crate) struct OpenChains {
-    /// Each end with the low bits of the number or the time of its report.
-    ends: VecDeque<(ChainTail, u32)>,
-    /// Their token counts alone, which are much faster to search.
+    /// Oldest first.
+    ends: VecDeque<ChainEnd>,
+    /// The token counts of `ends`, stored separately because that is much faster to search.
     tokens: VecDeque<i32>,
 }
 
@@ -26,7 +32,7 @@ impl OpenChains {
             self.ends.pop_front();
             self.tokens.pop_front();
         }
-        self.ends.push_back((tail, report));
+        self.ends.push_back(ChainEnd { tail, report });
         self.tokens.push_back(tail.tokens);
     }
 
@@ -43,7 +49,7 @@ impl OpenChains {
     /// That is the nearest end, unless its distance exceeds the size of its own last block.
     pub(super) fn take_nearest(&mut self, partition_number: u32, tokens: i32) -> Option<ChainTail> {
         let mut nearest = None;
-        for (tail, _) in &self.ends {
+        for ChainEnd { tail, .. } in &self.ends {
             let max_distance = if tail.step > 0 { tail.step } else { MAX_BLOCK_TOKENS };
             if (1..=max_distance).contains(&(tokens - tail.tokens)) && tail.partition_number == partition_number {
                 nearest = nearest.max(Some(tail.tokens));
@@ -52,17 +58,25 @@ impl OpenChains {
         self.take(partition_number, nearest?)
     }
 
-    /// Removes and returns an end with this token count. Of several it is the first one of the latest report, because
-    /// an engine reports its requests in the same order each time.
+    /// Removes and returns an end with this token count. If several match, takes the first match of the latest report,
+    /// because an engine reports its requests in the same order each time.
     pub(super) fn take(&mut self, partition_number: u32, tokens: i32) -> Option<ChainTail> {
-        self.tokens.contains(&tokens).then_some(())?;
-        let is_match =
-            |(tail, _): &(ChainTail, u32)| (tail.tokens, tail.partition_number) == (tokens, partition_number);
+        if !self.tokens.contains(&tokens) {
+            return None;
+        }
+        let is_match = |end: &ChainEnd| end.tail.tokens == tokens && end.tail.partition_number == partition_number;
         let last = self.ends.iter().rposition(is_match)?;
-        let report = self.ends.get(last)?.1;
-        let of_report = self.ends.iter().enumerate().take(last + 1).rev().take_while(|(_, end)| end.1 == report);
-        let (first, _) = of_report.filter(|(_, end)| is_match(end)).last()?;
+        let report = self.ends[last].report;
+        let mut first = last;
+        for (index, end) in self.ends.range(..last).enumerate().rev() {
+            if end.report != report {
+                break;
+            }
+            if is_match(end) {
+                first = index;
+            }
+        }
         self.tokens.remove(first);
-        self.ends.remove(first).map(|(tail, _)| tail)
+        self.ends.remove(first).map(|end| end.tail)
     }
 }

@@ -1,78 +1,90 @@
 //! Applies changes of policies and parameters.
 
 use crate::apply::Index;
-use crate::apply::order::eviction_order::TtlClass;
+use crate::apply::order::eviction_order::{StatsKey, TtlClass};
 use crate::apply::stats;
 use crate::catalog::settings;
 use crate::catalog::settings::LookupSettings;
 use crate::command::ClusterMeta;
 use crate::digest;
-use crate::limits::MAX_ID_BYTES;
+use crate::limits::is_valid_name;
 use crate::policy::{EvictionPolicy, PolicySet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Index {
     /// Replaces the policy set. Removes nothing: new quotas and TTLs take effect with the next update or sweep.
     pub(crate) fn set_policies(&mut self, new: &PolicySet) {
-        let is_valid = |tenant: &String| (1..=MAX_ID_BYTES).contains(&tenant.len());
         let mut new = new.clone();
-        new.policies.retain(|tenant, _| is_valid(tenant));
-        new.quotas.retain(|tenant, _| is_valid(tenant));
+        new.policies.retain(|tenant, _| is_valid_name(tenant));
+        new.quotas.retain(|tenant, _| is_valid_name(tenant));
         let old_digest = digest::policies(&self.policies);
         let new_digest = digest::policies(&new);
         self.digest = self.digest.wrapping_sub(old_digest).wrapping_add(new_digest);
 
-        let changed: Vec<(u32, TtlClass, bool)> = self
-            .tenants
-            .iter()
-            .filter_map(|(number, tenant)| {
-                let name = &tenant.shared.name;
-                let (ttl, is_lfu) = (TtlClass::of(&new, name), settings::is_lfu(&new, name));
-                ((ttl, is_lfu) != (tenant.ttl, tenant.is_lfu)).then_some((number, ttl, is_lfu))
-            })
-            .collect();
-        let is_affected = |tenant: u32| changed.binary_search_by_key(&tenant, |&(number, ..)| number).is_ok();
-        let affected: Vec<u32> = self
-            .replicas
-            .iter()
-            .filter(|(_, replica)| replica.clear_number.is_none() && is_affected(replica.shared.domain.tenant.number))
-            .map(|(number, _)| number)
-            .collect();
-        for &replica in &affected {
-            self.remove_from_orders(replica);
-            self.link_stats(replica, false);
-        }
-        for (number, ttl, is_lfu) in changed {
-            let tenant = &mut self.tenants[number];
-            (tenant.ttl, tenant.is_lfu) = (ttl, is_lfu);
-        }
-        for &replica in &affected {
-            let is_lfu = self.is_lfu(replica);
-            self.replicas[replica].set_lfu(is_lfu);
-            self.mark_dirty(replica);
-            self.link_stats(replica, true);
-        }
-        let without_quota: Vec<u32> = self
-            .tenants
-            .iter()
-            .filter(|(_, t)| !new.quotas.contains_key(&*t.shared.name))
-            .map(|(number, _)| number)
-            .collect();
-        without_quota.into_iter().for_each(|number| self.tenants[number].prefix_order = None);
         self.has_lfu = new.policies.values().any(|policy| policy.eviction == EvictionPolicy::Lfu);
         self.policies = new;
+        self.update_tenants();
         self.publish_settings();
     }
 
-    /// Adds a replica's stats row to the expiry order of its tenant's TTL, or removes it.
-    fn link_stats(&mut self, number: u32, is_in: bool) {
-        let replica = &self.replicas[number].shared;
-        let Some(report) = replica.stats.load_full() else { return };
-        let (key, ttl) = (stats::key(replica, &report), self.tenants[replica.domain.tenant.number].ttl);
-        match is_in {
-            true => self.orders.stats.insert(ttl, key),
-            false => self.orders.stats.remove(ttl, &key),
+    /// Applies the current policies to the state of all tenants.
+    fn update_tenants(&mut self) {
+        // The policy determines where a replica is in the orders, so it must leave them before the policy changes.
+        let replicas = self.replicas_to_reorder();
+        for &replica in &replicas {
+            self.remove_from_orders(replica);
+            if let Some((ttl, key)) = self.stats_order_key(replica) {
+                self.orders.stats.remove(ttl, &key);
+            }
         }
+        for tenant in self.tenants.values_mut() {
+            let name = &*tenant.shared.name;
+            tenant.ttl = TtlClass::of(&self.policies, name);
+            tenant.is_lfu = settings::is_lfu(&self.policies, name);
+            if !self.policies.quotas.contains_key(name) {
+                tenant.prefix_order = None;
+            }
+        }
+        for &replica in &replicas {
+            let state = &mut self.replicas[replica];
+            state.set_rank_by(self.tenants[state.shared.domain.tenant.number].rank_by());
+            self.mark_dirty(replica);
+            if let Some((ttl, key)) = self.stats_order_key(replica) {
+                self.orders.stats.insert(ttl, key);
+            }
+        }
+    }
+
+    /// Returns the numbers of the replicas whose tenant has a new TTL or eviction policy, except for cleared replicas.
+    fn replicas_to_reorder(&self) -> Vec<u32> {
+        let mut changed_tenants = BTreeSet::new();
+        for (number, tenant) in self.tenants.iter() {
+            let ttl = TtlClass::of(&self.policies, &tenant.shared.name);
+            let is_lfu = settings::is_lfu(&self.policies, &tenant.shared.name);
+            if ttl != tenant.ttl || is_lfu != tenant.is_lfu {
+                changed_tenants.insert(number);
+            }
+        }
+        let mut replicas = Vec::new();
+        for (number, replica) in self.replicas.iter() {
+            if replica.clear_number.is_none() && changed_tenants.contains(&replica.shared.domain.tenant.number) {
+                replicas.push(number);
+            }
+        }
+        replicas
+    }
+
+    /// Returns the place of a replica's stats in the expiry order, if it has stats.
+    fn stats_order_key(&self, replica_number: u32) -> Option<(TtlClass, StatsKey)> {
+        let replica = &self.replicas[replica_number].shared;
+        let report = replica.stats.load_full()?;
+        Some((self.tenants[replica.domain.tenant.number].ttl, stats::expiry_key(replica, &report)))
+    }
+
+    /// Returns the TTL of a tenant in microseconds.
+    pub(super) fn ttl_us(&self, tenant: &str) -> u64 {
+        settings::policy_ttl_us(&self.policies, tenant).unwrap_or(self.meta.default_ttl_us)
     }
 
     /// Replaces the parameters. Lower limits take effect with the next updates and sweeps.

@@ -6,42 +6,45 @@ use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
 use crate::command::Probe;
-use crate::limits::{MAX_HASH_BYTES, MAX_ID_BYTES, RESERVED_TENANT};
-use crate::store::EntryAttributes;
+use crate::limits::{RESERVED_TENANT, is_valid_hash, is_valid_name};
+use crate::store::{EntryAttributes, PositionRange, SlabPosition};
 use std::sync::Arc;
 
 /// Token count of the block.
 const PROBE_TOKENS: i32 = 1;
+/// Cache tier of the block.
 const PROBE_TIER: i32 = 1;
+/// The block belongs to the base model.
+const PROBE_ADAPTER: &str = "";
 
 impl Index {
     pub(crate) fn apply_probe(&mut self, probe: &Probe, applied: &mut Applied) {
         let Probe { replica, model, scheme, hash, present } = probe;
-        let are_ids = [replica, model, scheme].into_iter().all(|id| (1..=MAX_ID_BYTES).contains(&id.len()));
-        if !are_ids || !(1..=MAX_HASH_BYTES).contains(&hash.len()) {
+        let has_valid_names = [replica, model, scheme].into_iter().all(|name| is_valid_name(name));
+        if !has_valid_names || !is_valid_hash(hash) {
             applied.refused += 1;
             return;
         }
         let tables = Arc::clone(&self.tables);
         let guard = CatalogGuard::new(&tables);
         if !present {
-            if let Some((replica, slab, position)) = self.probe_entry(&guard, probe) {
-                self.remove_entries(&guard, replica, slab, &[(position, position + 1)]);
-            }
+            self.remove_probe_entry(&guard, probe);
             return;
         }
         let Some(replica) = self.ensure_replica(&guard, RESERVED_TENANT, model, replica) else { return };
-        let Some(partition) = self.ensure_partition(&guard, &replica.domain, scheme, "") else { return };
+        let Some(partition) = self.ensure_partition(&guard, &replica.domain, scheme, PROBE_ADAPTER) else { return };
         let attributes = EntryAttributes { seen_us: self.time_us, tier: PROBE_TIER, accesses: 0 };
         self.write(&EntryOwner { replica, partition }, &[(hash, PROBE_TOKENS)], attributes, None);
     }
 
-    fn probe_entry(&self, guard: &CatalogGuard<'_>, probe: &Probe) -> Option<(u32, u32, u32)> {
-        let replica = self.find_replica(guard, RESERVED_TENANT, &probe.model, &probe.replica)?;
-        let scope = guard.tables.scope(replica.domain.id, &probe.scheme, &guard.names)?;
-        let partition = guard.tables.partition(scope.id, "", &guard.names)?;
-        let (slab, position) = self.store.find(replica.domain.id, partition.id, &probe.hash)?;
-        self.store.span(slab, replica.slot, position)?;
-        Some((replica.number, slab, position))
+    fn remove_probe_entry(&mut self, guard: &CatalogGuard<'_>, probe: &Probe) {
+        if let Some(replica) = self.find_replica(guard, RESERVED_TENANT, &probe.model, &probe.replica)
+            && let Some(scope) = guard.tables.scope(replica.domain.id, &probe.scheme, &guard.names)
+            && let Some(partition) = guard.tables.partition(scope.id, PROBE_ADAPTER, &guard.names)
+            && let Some(SlabPosition { slab, position }) = self.store.find(replica.domain.id, partition.id, &probe.hash)
+            && self.store.span(slab, replica.slot, position).is_some()
+        {
+            self.remove_entries(guard, replica.number, slab, &[PositionRange::single(position)]);
+        }
     }
 }

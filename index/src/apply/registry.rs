@@ -5,7 +5,8 @@
 //! - scope:     (tenant, model, hash scheme)
 //! - partition: (tenant, model, hash scheme, adapter)
 //!
-//! Numbers and ids differ between nodes and have no influence on results.
+//! An item's *number* is its index in the writer's arena, and is reused. Its *id* is never reused. Both differ between
+//! nodes, and have no influence on results.
 
 use crate::apply::Index;
 use crate::apply::order::eviction_order::TtlClass;
@@ -16,9 +17,10 @@ use crate::catalog::names::{
     Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaDirectory, Scope, Tenant, is_same_name,
 };
 use crate::catalog::settings;
-use crate::catalog::tables::{NameKey, NameKind, NameRef, Tables};
+use crate::catalog::tables::{NO_PARENT, NameKey, NameKind, NameRef, Tables};
 use crate::digest::{self, NameHash};
 use crate::limits::RESERVED_TENANT;
+use crate::store::RankBy;
 use papaya::LocalGuard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,6 +32,7 @@ pub(crate) struct TenantState {
     pub(crate) ttl: TtlClass,
     /// True if entries are evicted by access count.
     pub(crate) is_lfu: bool,
+    /// Count of the tenant's domains.
     domains: u32,
     /// Replicas with visible entries or stats, counted once for each model.
     pub(crate) replicas: u32,
@@ -44,6 +47,13 @@ pub(crate) struct TenantState {
     pub(crate) cleared: BTreeSet<u64>,
 }
 
+impl TenantState {
+    /// Returns the order in which the cap evicts the entries of this tenant.
+    pub(crate) fn rank_by(&self) -> RankBy {
+        if self.is_lfu { RankBy::Accesses } else { RankBy::Age }
+    }
+}
+
 /// State of a (tenant, model) that only the writer needs.
 pub(crate) struct DomainState {
     pub(crate) id: u64,
@@ -55,7 +65,7 @@ pub(crate) struct DomainState {
     replicas: u32,
     /// Partitions with entries, including dead ones.
     pub(crate) partitions: u32,
-    /// Number of the replica in each slot. A free slot keeps that of its last replica.
+    /// Number of the replica in each slot. A free slot keeps the number of its last replica.
     pub(crate) slots: Vec<u32>,
     pub(crate) free_slots: Vec<u32>,
     pub(crate) lists: DomainLists,
@@ -64,6 +74,7 @@ pub(crate) struct DomainState {
 /// State of a (tenant, model, hash scheme) that only the writer needs.
 pub(crate) struct ScopeState {
     pub(crate) shared: Arc<Scope>,
+    /// Id of the domain.
     domain: u64,
     partitions: u32,
     /// Changed list of the replicas with entries that isn't published yet.
@@ -73,6 +84,7 @@ pub(crate) struct ScopeState {
 /// State of a (tenant, model, hash scheme, adapter) that only the writer needs.
 pub(crate) struct PartitionState {
     pub(crate) shared: Arc<Partition>,
+    /// Number of the scope.
     pub(crate) scope: u32,
     /// Hash of hash scheme and adapter for digests.
     pub(crate) name_hash: NameHash,
@@ -111,7 +123,7 @@ fn ensure_model(guard: &CatalogGuard<'_>, name: &str) -> Arc<Model> {
         return Arc::clone(model);
     }
     let model = Arc::new(Model { name: name.into(), domains: Counter::default(), prefixes: Counter::default() });
-    guard.add_name(NameKind::Model, 0, &model.name, NamedItem::Model(Arc::clone(&model)));
+    guard.add_name(NameKind::Model, NO_PARENT, &model.name, NamedItem::Model(Arc::clone(&model)));
     model
 }
 
@@ -125,9 +137,7 @@ impl Index {
         name: &str,
     ) -> Option<Arc<Replica>> {
         if let Some(last) = &self.last_replica
-            && is_same_name(&last.name, name)
-            && is_same_name(&last.domain.model, model)
-            && is_same_name(&last.domain.tenant.name, tenant)
+            && last.has_names(tenant, model, name)
         {
             return Some(Arc::clone(last));
         }
@@ -149,7 +159,7 @@ impl Index {
         }
         let replica = self.create_replica(guard, tenant, model, name)?;
         guard.add_name(NameKind::Replica, replica.domain.id, &replica.name, NamedItem::Replica(Arc::clone(&replica)));
-        self.set_slot(&replica, true);
+        self.fill_slot(&replica);
         self.totals.replicas += 1;
         self.tenants[replica.domain.tenant.number].replicas += 1;
         self.hide_if_inactive(&replica);
@@ -178,8 +188,9 @@ impl Index {
             pressure: Default::default(),
             live: Default::default(),
         });
-        let is_lfu = self.tenants[domain.tenant.number].is_lfu;
-        self.replicas.insert(ReplicaState::new(Arc::clone(&replica), digest::replica(tenant, model, name), is_lfu))?;
+        let name_hash = digest::replica(tenant, model, name);
+        let rank_by = self.tenants[domain.tenant.number].rank_by();
+        self.replicas.insert(ReplicaState::new(Arc::clone(&replica), name_hash, rank_by))?;
         self.domains[domain.number].replicas += 1;
         self.add_name_bytes(domain.tenant.number, replica.counted_bytes());
         Some(replica)
@@ -188,7 +199,7 @@ impl Index {
     /// Assigns a replica slot: the number by which spans refer to the replica.
     fn assign_slot(&mut self, domain: u32, replica: u32) -> Option<u32> {
         self.limit_waiting_slots();
-        self.free_slots();
+        self.reclaim_slots();
         let domain = &mut self.domains[domain];
         if let Some(slot) = domain.free_slots.pop() {
             domain.slots[slot as usize] = replica;
@@ -199,25 +210,21 @@ impl Index {
         Some(slot)
     }
 
+    /// Returns the replica that a span of this domain refers to.
+    pub(crate) fn replica_in_slot(&self, domain: &Domain, slot: u32) -> Option<&ReplicaState> {
+        let number = *self.domains.get(domain.number)?.slots.get(slot as usize)?;
+        self.replicas.get(number)
+    }
+
+    /// Returns the partition of a slab, or `None` if the slab doesn't exist.
+    pub(crate) fn partition_of_slab(&self, slab: u32) -> Option<&Arc<Partition>> {
+        let number = self.store.partition_of(slab)?;
+        Some(&self.partitions.get(number)?.shared)
+    }
+
     /// Replica number in each slot, by domain id.
     pub(crate) fn replica_slots(&self) -> BTreeMap<u64, Vec<u32>> {
         self.domains.iter().map(|(_, domain)| (domain.id, domain.slots.clone())).collect()
-    }
-
-    /// Makes slots of removed replicas available again, once no reader can mistake a new replica for the old one.
-    fn free_slots(&mut self) {
-        if self.retired_slots.is_empty() {
-            return;
-        }
-        let until = self.store.advance_epoch();
-        while let Some(&(stamp, number, id, slot)) = self.retired_slots.front()
-            && stamp < until
-        {
-            self.retired_slots.pop_front();
-            if let Some(domain) = self.domains.get_mut(number).filter(|domain| domain.id == id) {
-                domain.free_slots.push(slot);
-            }
-        }
     }
 
     fn ensure_domain(&mut self, guard: &CatalogGuard<'_>, tenant: &str, model: &str) -> Option<Arc<Domain>> {
@@ -242,7 +249,6 @@ impl Index {
         if let Some(model_counts) = &model_counts {
             model_counts.domains.add(1);
         }
-        let (slots, free_slots) = (Vec::new(), Vec::new());
         self.domains.insert(DomainState {
             id: domain.id,
             tenant: tenant.number,
@@ -250,8 +256,8 @@ impl Index {
             model: model_counts,
             replicas: 0,
             partitions: 0,
-            slots,
-            free_slots,
+            slots: Vec::new(),
+            free_slots: Vec::new(),
             lists: DomainLists::default(),
         })?;
         self.tenants[tenant.number].domains += 1;
@@ -282,7 +288,7 @@ impl Index {
             prefix_order: None,
             cleared: BTreeSet::new(),
         })?;
-        guard.add_name(NameKind::Tenant, 0, &tenant.name, NamedItem::Tenant(Arc::clone(&tenant)));
+        guard.add_name(NameKind::Tenant, NO_PARENT, &tenant.name, NamedItem::Tenant(Arc::clone(&tenant)));
         Some(tenant)
     }
 
@@ -362,7 +368,7 @@ impl Index {
         Some(scope)
     }
 
-    /// Removes a partition without entries, and its scope if that has no other.
+    /// Removes an empty partition. Also removes its scope if no other partition is left.
     pub(crate) fn remove_partition(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let Some(partition) = self.partitions.remove(number) else { return };
         self.last_partition = None;
@@ -383,12 +389,13 @@ impl Index {
     pub(crate) fn unregister_replica(&mut self, guard: &CatalogGuard<'_>, replica: &Arc<Replica>) {
         self.last_replica = None;
         guard.remove_name(NameKind::Replica, replica.domain.id, &replica.name);
-        self.set_slot(replica, false);
+        self.empty_slot(replica);
         self.totals.replicas -= 1;
         self.tenants[replica.domain.tenant.number].replicas -= 1;
     }
 
-    /// Removes a replica without name, entries and stats, and its domain and tenant if they have no other.
+    /// Removes an unregistered replica without entries and stats. Also removes its domain and tenant if they become
+    /// empty.
     pub(crate) fn remove_replica(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let Some(replica) = self.replicas.remove(number) else { return };
         let shared = &replica.shared.domain;
@@ -403,21 +410,21 @@ impl Index {
         if let Some(model) = &domain.model {
             model.domains.sub(1);
             if model.domains.get() == 0 {
-                guard.remove_name(NameKind::Model, 0, &shared.model);
+                guard.remove_name(NameKind::Model, NO_PARENT, &shared.model);
             }
         }
         self.domains.remove(shared.number);
         let tenant = &mut self.tenants[shared.tenant.number];
         tenant.domains -= 1;
         if tenant.domains == 0 {
-            guard.remove_name(NameKind::Tenant, 0, &shared.tenant.name);
+            guard.remove_name(NameKind::Tenant, NO_PARENT, &shared.tenant.name);
             self.tenant_sizes.remove(shared.tenant.number);
             self.tenants.remove(shared.tenant.number);
         }
     }
 
     fn new_id(&mut self) -> u64 {
-        self.next_id += 1;
-        self.next_id
+        self.last_id += 1;
+        self.last_id
     }
 }

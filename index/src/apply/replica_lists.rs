@@ -1,11 +1,17 @@
-//! Lists of replicas that lookups read. They are replaced as a whole, so all changes of a log entry are collected and
-//! published at its end: among thousands of replicas, copying a list costs more than the change itself.
+//! Maintains the lists of replicas that lookups read:
+//!
+//! - the *slots* of a domain, through which spans refer to replicas;
+//! - the *reporting* replicas of a domain, which have stats;
+//! - the *serving* replicas of a scope, which have entries and aren't hidden.
+//!
+//! A list is published by replacing it as a whole. With thousands of replicas, the copy costs more than the change. So
+//! each list is copied at its first change in a log entry, and published at the end of the log entry.
 
 use crate::apply::Index;
 use crate::catalog::names::{Replica, ReplicaSlots};
 use std::sync::Arc;
 
-/// Number of slots that wait for the next publication, from which on it isn't delayed.
+/// Publish early once this many slots wait.
 const MAX_WAITING_SLOTS: usize = 1_024;
 
 /// Changed lists of a domain that aren't published yet.
@@ -21,23 +27,42 @@ pub(crate) struct ChangedLists {
     /// Domains and scopes with changed lists.
     domains: Vec<u32>,
     scopes: Vec<u32>,
-    /// Slots of removed replicas: number and id of the domain, slot. Readers find the replicas there until the slots
-    /// are published.
-    removed_slots: Vec<(u32, u64, u32)>,
+    /// Slots in which readers still find a removed replica.
+    removed_slots: Vec<RemovedSlot>,
+}
+
+/// The slot of a removed replica.
+#[derive(Copy, Clone)]
+struct RemovedSlot {
+    domain_number: u32,
+    /// Distinguishes the domain from a later domain with the same number.
+    domain_id: u64,
+    slot: u32,
+}
+
+/// A slot whose removal was published in `epoch`. Readers that were pinned by then may still use it.
+#[derive(Copy, Clone)]
+pub(crate) struct RetiredSlot {
+    epoch: u64,
+    removed: RemovedSlot,
 }
 
 impl Index {
-    /// Puts a replica into its slot, or empties the slot.
-    pub(crate) fn set_slot(&mut self, replica: &Arc<Replica>, is_in: bool) {
-        self.slots_of(replica).set(replica.slot, is_in.then_some(replica));
+    /// Makes a replica visible to lookups in its slot.
+    pub(crate) fn fill_slot(&mut self, replica: &Arc<Replica>) {
+        self.slots_mut(replica).insert(replica);
     }
 
-    /// Takes a replica out of its slot for lookups.
+    pub(crate) fn empty_slot(&mut self, replica: &Replica) {
+        self.slots_mut(replica).remove(replica.slot);
+    }
+
+    /// Hides a replica from lookups. It keeps its slot.
     pub(crate) fn hide_slot(&mut self, replica: &Arc<Replica>) {
-        self.slots_of(replica).hide(replica);
+        self.slots_mut(replica).hide(replica);
     }
 
-    fn slots_of(&mut self, replica: &Replica) -> &mut ReplicaSlots {
+    fn slots_mut(&mut self, replica: &Replica) -> &mut ReplicaSlots {
         let number = replica.domain.number;
         let domain = &mut self.domains[number];
         if domain.lists.slots.is_none() {
@@ -46,31 +71,62 @@ impl Index {
         domain.lists.slots.get_or_insert_with(|| (**domain.directory.slots.load()).clone())
     }
 
-    /// Adds a replica to those with stats in its domain, or removes it.
-    pub(crate) fn set_reporting(&mut self, replica: &Arc<Replica>, is_in: bool) {
+    pub(crate) fn add_reporting(&mut self, replica: &Arc<Replica>) {
+        insert_sorted(self.reporting_mut(replica), replica);
+    }
+
+    pub(crate) fn remove_reporting(&mut self, replica: &Arc<Replica>) {
+        remove_sorted(self.reporting_mut(replica), replica);
+    }
+
+    fn reporting_mut(&mut self, replica: &Replica) -> &mut Vec<Arc<Replica>> {
         let number = replica.domain.number;
         let domain = &mut self.domains[number];
         if domain.lists.reporting.is_none() {
             self.changed_lists.domains.push(number);
         }
-        let reporting = domain.lists.reporting.get_or_insert_with(|| (**domain.directory.reporting.load()).clone());
-        set_member(reporting, replica, is_in);
+        domain.lists.reporting.get_or_insert_with(|| (**domain.directory.reporting.load()).clone())
     }
 
-    /// Adds a replica to those with entries in a scope, or removes it.
-    pub(crate) fn set_serving(&mut self, number: u32, replica: &Arc<Replica>, is_in: bool) {
+    pub(crate) fn add_serving(&mut self, scope: u32, replica: &Arc<Replica>) {
+        insert_sorted(self.serving_mut(scope), replica);
+    }
+
+    pub(crate) fn remove_serving(&mut self, scope: u32, replica: &Arc<Replica>) {
+        remove_sorted(self.serving_mut(scope), replica);
+    }
+
+    fn serving_mut(&mut self, number: u32) -> &mut Vec<Arc<Replica>> {
         let scope = &mut self.scopes[number];
         if scope.serving.is_none() {
             self.changed_lists.scopes.push(number);
         }
-        let serving = scope.serving.get_or_insert_with(|| (**scope.shared.serving.load()).clone());
-        set_member(serving, replica, is_in);
+        scope.serving.get_or_insert_with(|| (**scope.shared.serving.load()).clone())
     }
 
-    /// Frees the slot of a removed replica, once no reader can mistake a new replica for it.
+    /// Schedules the slot of a removed replica for reuse, once no reader can mistake a new replica for the old one.
     pub(crate) fn retire_slot(&mut self, replica: &Replica) {
         let domain = &replica.domain;
-        self.changed_lists.removed_slots.push((domain.number, domain.id, replica.slot));
+        let removed = RemovedSlot { domain_number: domain.number, domain_id: domain.id, slot: replica.slot };
+        self.changed_lists.removed_slots.push(removed);
+    }
+
+    /// Frees the retired slots that no reader can still use.
+    pub(crate) fn reclaim_slots(&mut self) {
+        if self.retired_slots.is_empty() {
+            return;
+        }
+        let oldest_pinned_epoch = self.store.advance_epoch();
+        while let Some(&RetiredSlot { epoch, removed }) = self.retired_slots.front()
+            && epoch < oldest_pinned_epoch
+        {
+            self.retired_slots.pop_front();
+            if let Some(domain) = self.domains.get_mut(removed.domain_number)
+                && domain.id == removed.domain_id
+            {
+                domain.free_slots.push(removed.slot);
+            }
+        }
     }
 
     /// Publishes the lists early if many slots wait for it, so that one log entry can't use up all slots.
@@ -80,13 +136,12 @@ impl Index {
         }
     }
 
-    /// Publishes all changed lists. No span of a slot that is freed may be left by then, so the spans are published
-    /// first.
+    /// Publishes all changed lists. Pending spans are published first, so that no span refers to a retired slot.
     pub(crate) fn publish_lists(&mut self) {
         self.store.publish_pending();
         let changed = &mut self.changed_lists;
         for number in changed.domains.drain(..) {
-            // A removed domain has no readers that matter.
+            // The domain may have been removed since its lists changed.
             let Some(domain) = self.domains.get_mut(number) else { continue };
             if let Some(slots) = domain.lists.slots.take() {
                 domain.directory.slots.store(Arc::new(slots));
@@ -104,21 +159,22 @@ impl Index {
             }
         }
         let epoch = self.store.current_epoch();
-        let freed = changed.removed_slots.drain(..).map(|(number, id, slot)| (epoch, number, id, slot));
-        self.retired_slots.extend(freed);
+        self.retired_slots.extend(changed.removed_slots.drain(..).map(|removed| RetiredSlot { epoch, removed }));
     }
 }
 
-/// Adds a replica to a list that is sorted by name, or removes it.
-fn set_member(list: &mut Vec<Arc<Replica>>, replica: &Arc<Replica>, is_in: bool) {
-    let at = list.partition_point(|held| held.name < replica.name);
-    if is_in {
-        list.insert(at, Arc::clone(replica));
-        return;
-    }
+/// Adds a replica to a list that is sorted by name.
+fn insert_sorted(list: &mut Vec<Arc<Replica>>, replica: &Arc<Replica>) {
+    let index = list.partition_point(|other| other.name < replica.name);
+    list.insert(index, Arc::clone(replica));
+}
+
+/// Removes a replica from a list that is sorted by name, if the list contains it.
+fn remove_sorted(list: &mut Vec<Arc<Replica>>, replica: &Arc<Replica>) {
+    let first = list.partition_point(|other| other.name < replica.name);
     // A cleared replica and its successor have the same name.
-    let same_name = list.iter().skip(at).take_while(|held| held.name == replica.name);
-    if let Some(behind) = same_name.clone().position(|held| Arc::ptr_eq(held, replica)) {
-        list.remove(at + behind);
+    let mut same_name = list[first..].iter().take_while(|other| other.name == replica.name);
+    if let Some(offset) = same_name.position(|other| Arc::ptr_eq(other, replica)) {
+        list.remove(first + offset);
     }
 }

@@ -3,14 +3,12 @@
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::engines::is_valid;
-use crate::apply::ingest::is_valid_name;
+use crate::apply::engines::is_valid_registration;
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
-use crate::catalog::settings;
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
-use crate::limits::{MAX_ENGINES, MAX_ID_BYTES, RESERVED_TENANT};
-use crate::period::REGISTERED;
+use crate::limits::{MAX_ENGINES, MAX_ID_BYTES, RESERVED_TENANT, is_valid_name};
+use crate::period::{self, REGISTERED};
 use crate::restore::{RestoreAction, RestoreProgress, RestoreStep};
 use crate::rows::{EntryPage, EntryRun, PageEntry, PartitionName, ReplicaName, StatsRow};
 use crate::store::Block;
@@ -21,13 +19,9 @@ use std::sync::Arc;
 const FROM_BACKUP: u128 = 0;
 
 impl Index {
-    /// Applies a step, if it is the next one. `index` is that of the log entry.
+    /// Applies a step, unless it is out of sequence.
     pub(crate) fn apply_restore(&mut self, log_index: u64, step: &RestoreStep, applied: &mut Applied) {
-        let mut entries = match (&step.action, self.restore) {
-            (RestoreAction::Begin { previous, .. }, last) if *previous == last.map(|last| last.id) => 0,
-            (_, Some(last)) if last.id == step.id && last.last_step.checked_add(1) == Some(step.number) => last.entries,
-            _ => return,
-        };
+        let Some(mut entries) = self.entries_restored_before(step) else { return };
         let tables = Arc::clone(&self.tables);
         let guard = CatalogGuard::new(&tables);
         match &step.action {
@@ -47,6 +41,19 @@ impl Index {
         });
     }
 
+    /// Returns the number of entries that the earlier steps have added, or `None` if `step` is out of sequence.
+    fn entries_restored_before(&self, step: &RestoreStep) -> Option<u64> {
+        if let RestoreAction::Begin { previous, .. } = step.action
+            && previous == self.restore.map(|last| last.id)
+        {
+            return Some(0);
+        }
+        let last = self.restore?;
+        let is_next = last.id == step.id && last.last_step.checked_add(1) == Some(step.number);
+        is_next.then_some(last.entries)
+    }
+
+    /// Removes the registrations from other clusters, and clears all replicas without a registration.
     fn clear_for_restore(&mut self, guard: &CatalogGuard<'_>, cluster_id: u128) {
         let engines = self.tables.engines.load_full();
         let foreign =
@@ -72,8 +79,7 @@ impl Index {
     }
 
     fn has_expired(&self, tenant: &str, last_seen_us: u64) -> bool {
-        let ttl_us = settings::policy_ttl_us(&self.policies, tenant).unwrap_or(self.meta.default_ttl_us);
-        self.time_us.saturating_sub(last_seen_us) >= ttl_us
+        self.time_us.saturating_sub(last_seen_us) >= self.ttl_us(tenant)
     }
 
     fn restore_engines(&mut self, log_index: u64, rows: &[(RegisteredEngine, EngineState)]) {
@@ -81,7 +87,7 @@ impl Index {
         let mut new = BTreeMap::new();
         for (saved, state) in rows {
             let id = &saved.registration.id;
-            if new.len() >= room || !is_valid(&saved.registration) || self.engine(id).is_some() {
+            if new.len() >= room || !is_valid_registration(&saved.registration) || self.engine(id).is_some() {
                 continue;
             }
             let registration =
@@ -112,7 +118,7 @@ impl Index {
         }
     }
 
-    /// Returns the number of new entries.
+    /// Restores a page, and then enforces the limits. Returns the number of new entries.
     fn restore_page(&mut self, guard: &CatalogGuard<'_>, page: &EntryPage, applied: &mut Applied) -> u64 {
         let mut added_by_tenant: BTreeMap<&str, u64> = BTreeMap::new();
         let restored = page.each_chain(|entry, blocks| {
@@ -129,22 +135,22 @@ impl Index {
         added_by_tenant.values().sum()
     }
 
+    /// True if an entry is valid, is neither cleared nor expired, and belongs to a restorable replica.
     fn is_wanted(&self, entry: &PageEntry<'_>) -> bool {
         let ReplicaName { tenant, model, replica, cleared } = entry.replica.clone();
         let id = ReplicaId { tenant, model, replica };
         // The entries of a registered engine expire only with its registration.
-        let is_current = match entry.run.last_seen_us & REGISTERED {
-            0 => !self.has_expired(&id.tenant, entry.run.last_seen_us),
-            _ => self.engine(&id).is_some(),
+        let is_current = if period::is_registered(entry.run.last_seen_us) {
+            self.engine(&id).is_some()
+        } else {
+            !self.has_expired(&id.tenant, entry.run.last_seen_us)
         };
         let PartitionName { scheme, adapter } = entry.partition;
-        cleared.is_none()
-            && is_current
-            && self.is_restorable(&id)
-            && is_valid_name(scheme)
-            && adapter.len() <= MAX_ID_BYTES
+        let has_valid_partition = is_valid_name(scheme) && adapter.len() <= MAX_ID_BYTES;
+        cleared.is_none() && is_current && has_valid_partition && self.is_restorable(&id)
     }
 
+    /// Writes `blocks` with the names and attributes of `entry`. Returns the number of new entries.
     fn restore_chain(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -163,6 +169,7 @@ impl Index {
         for (hash, _) in blocks.iter() {
             self.store.prefetch(owner.replica.domain.id, hash);
         }
+        // Skip the blocks that the replica already holds, whatever their age.
         blocks.retain(|(hash, _)| !self.has_older(&owner, hash, u64::MAX));
         // The clock of the backup's cluster may have been ahead.
         let latest_us = (entry.run.last_seen_us & REGISTERED) | self.time_us;

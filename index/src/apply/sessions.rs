@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Remembered sessions.
 #[derive(Clone, Default)]
 pub(crate) struct Sessions {
-    /// Last sequence number and time of the last batch, by session.
-    rows: BTreeMap<u128, (u64, u64)>,
-    /// Sessions by the time of their last batch.
+    /// Sessions by id.
+    rows: BTreeMap<u128, SessionRow>,
+    /// The time of the last batch and the id of each session, longest idle first.
     by_stamp: BTreeSet<(u64, u128)>,
 }
 
@@ -21,7 +21,7 @@ impl Sessions {
 
     /// Records a batch. Returns true if it must be applied, that is, if its number is above the session's last one.
     pub(crate) fn accept(&mut self, session: u128, sequence: u64, stamp_us: u64) -> bool {
-        let last = self.rows.get(&session).map(|&(last, _)| last);
+        let last = self.rows.get(&session).map(|row| row.sequence);
         let is_new = last.is_none_or(|last| sequence > last);
         let row = SessionRow { session, sequence: last.unwrap_or(sequence).max(sequence), stamp_us };
         self.insert(row);
@@ -30,8 +30,8 @@ impl Sessions {
 
     /// Adds or replaces a session. Removes the longest idle one if there are too many.
     pub(crate) fn insert(&mut self, row: SessionRow) {
-        if let Some((_, stamp_us)) = self.rows.insert(row.session, (row.sequence, row.stamp_us)) {
-            self.by_stamp.remove(&(stamp_us, row.session));
+        if let Some(old) = self.rows.insert(row.session, row) {
+            self.by_stamp.remove(&(old.stamp_us, old.session));
         }
         self.by_stamp.insert((row.stamp_us, row.session));
         while self.rows.len() > MAX_SESSIONS {
@@ -53,7 +53,7 @@ impl Sessions {
 
     /// Iterates over all sessions by id.
     pub(crate) fn rows(&self) -> impl Iterator<Item = SessionRow> + '_ {
-        self.rows.iter().map(|(&session, &(sequence, stamp_us))| SessionRow { session, sequence, stamp_us })
+        self.rows.values().copied()
     }
 
     fn remove_longest_idle(&mut self) {

@@ -4,7 +4,7 @@ use crate::apply::Index;
 use crate::delta::EngineLoad;
 use crate::engine::{EngineState, RegisteredEngine};
 use crate::rows::StatsRow;
-use crate::snapshot::page::SnapshotNames;
+use crate::snapshot::page::{SnapshotNames, SnapshotReplica};
 use crate::snapshot::record::{MAX_RECORD_BYTES, SNAPSHOT_VERSION, SessionRow, SnapshotHeader, SnapshotRecord};
 use crate::snapshot::walk::SnapshotWalk;
 use crate::snapshot::{SnapshotAborted, SnapshotInfo, SnapshotSlice};
@@ -16,22 +16,24 @@ use std::sync::Arc;
 /// Size in bytes at which a record is finished. Half the limit leaves room for any single item.
 const RECORD_BYTES: usize = MAX_RECORD_BYTES / 2;
 
+// The encoded size of each kind of item without its strings, rounded up.
+const POLICY_BYTES: usize = 80;
+const QUOTA_BYTES: usize = 16;
+const STATS_BYTES: usize = 80 + size_of::<EngineLoad>();
+const ENGINE_BYTES: usize = 128;
+const TEMPLATE_BYTES: usize = 32;
+
 impl Index {
     /// Begins a snapshot of the current state, and aborts one that is in progress. At most `preimage_limit` entries
     /// may change before they are read.
     pub fn begin_snapshot(&mut self, preimage_limit: usize) -> SnapshotInfo {
         let info = SnapshotInfo { digest: self.digest(), totals: self.totals(), time_us: self.time_us };
         let names = SnapshotNames {
-            replicas: self
-                .replicas
-                .values()
-                .map(|replica| replica.map(|replica| (Arc::clone(&replica.shared), replica.clear_number)))
-                .collect(),
-            partitions: self
-                .partitions
-                .values()
-                .map(|partition| partition.map(|partition| Arc::clone(&partition.shared)))
-                .collect(),
+            replicas: self.replicas.map_by_number(|state| SnapshotReplica {
+                replica: Arc::clone(&state.shared),
+                clear_number: state.clear_number,
+            }),
+            partitions: self.partitions.map_by_number(|state| Arc::clone(&state.shared)),
             slots: self.replica_slots(),
         };
         self.store.preimages = Some(Preimages::new(self.store.slab_end(), preimage_limit));
@@ -43,7 +45,7 @@ impl Index {
     /// slices.
     ///
     /// # Errors
-    /// The snapshot was aborted.
+    /// Fails if no snapshot is in progress, or if too many entries have changed, which aborts the snapshot.
     pub fn snapshot_slice(&mut self, max_entries: usize) -> Result<SnapshotSlice, SnapshotAborted> {
         let mut walk = self.snapshot_walk.take().ok_or(SnapshotAborted::NotStarted)?;
         if let Some(preimages) = self.store.preimages.take_if(|preimages| preimages.has_overflowed) {
@@ -75,21 +77,28 @@ impl Index {
             totals: info.totals,
         })]);
         let policies = self.policies().policies.iter().map(|(tenant, policy)| (tenant.clone(), policy.clone()));
-        chunk(policies, |(tenant, _)| tenant.len() + 80, SnapshotRecord::Policies, &mut records);
+        push_records(policies, |(tenant, _)| tenant.len() + POLICY_BYTES, SnapshotRecord::Policies, &mut records);
+
         let quotas = self.policies().quotas.iter().map(|(tenant, &quota)| (tenant.clone(), quota));
-        chunk(quotas, |(tenant, _)| tenant.len() + 16, SnapshotRecord::Quotas, &mut records);
-        chunk(self.sessions.rows(), |_| size_of::<SessionRow>(), SnapshotRecord::Sessions, &mut records);
-        let size =
-            |row: &StatsRow| row.tenant.len() + row.model.len() + row.replica.len() + 80 + size_of::<EngineLoad>();
-        chunk(self.stats_rows(), size, SnapshotRecord::Stats, &mut records);
+        push_records(quotas, |(tenant, _)| tenant.len() + QUOTA_BYTES, SnapshotRecord::Quotas, &mut records);
+
+        push_records(self.sessions.rows(), |_| size_of::<SessionRow>(), SnapshotRecord::Sessions, &mut records);
+
+        let size = |row: &StatsRow| row.tenant.len() + row.model.len() + row.replica.len() + STATS_BYTES;
+        push_records(self.stats_rows(), size, SnapshotRecord::Stats, &mut records);
+
         let engines = self.tables.engines.load();
         let engines = engines.iter().map(|engine| (engine.engine.clone(), **engine.state.load()));
-        let size = |(engine, _): &(RegisteredEngine, EngineState)| engine.registration.estimated_bytes() + 128;
-        chunk(engines, size, SnapshotRecord::Engines, &mut records);
+        let size = |(engine, _): &(RegisteredEngine, EngineState)| engine.registration.estimated_bytes() + ENGINE_BYTES;
+        push_records(engines, size, SnapshotRecord::Engines, &mut records);
+
         let templates = self.tables.templates.load();
         let templates = templates.values().map(|template| (**template).clone());
-        let size = |template: &Template| template.id.tenant.len() + template.id.name.len() + template.text.len() + 32;
-        chunk(templates, size, SnapshotRecord::Templates, &mut records);
+        let size = |template: &Template| {
+            template.id.tenant.len() + template.id.name.len() + template.text.len() + TEMPLATE_BYTES
+        };
+        push_records(templates, size, SnapshotRecord::Templates, &mut records);
+
         let overrides = self.tables.overrides.load();
         if overrides.revision > 0 {
             records.push_back(SnapshotRecord::EngineOverrides((**overrides).clone()));
@@ -117,22 +126,22 @@ impl Index {
 }
 
 /// Groups items into records of about [`RECORD_BYTES`].
-fn chunk<T>(
+fn push_records<T>(
     items: impl Iterator<Item = T>,
     bytes: impl Fn(&T) -> usize,
     record: impl Fn(Vec<T>) -> SnapshotRecord,
     records: &mut VecDeque<SnapshotRecord>,
 ) {
-    let (mut held, mut size) = (Vec::new(), 0);
+    let (mut group, mut size) = (Vec::new(), 0);
     for item in items {
         size += bytes(&item);
-        held.push(item);
+        group.push(item);
         if size >= RECORD_BYTES {
-            records.push_back(record(std::mem::take(&mut held)));
+            records.push_back(record(std::mem::take(&mut group)));
             size = 0;
         }
     }
-    if !held.is_empty() {
-        records.push_back(record(held));
+    if !group.is_empty() {
+        records.push_back(record(group));
     }
 }

@@ -34,17 +34,19 @@ impl Index {
         if let Some(old) = &old {
             self.digest =
                 self.digest.wrapping_sub(digest::stats(&name_hash, &old.stats, old.payload_us, old.liveness_us));
-            self.orders.stats.remove(ttl, &key(replica, old));
+            self.orders.stats.remove(ttl, &expiry_key(replica, old));
             self.totals.stats_rows -= 1;
         }
         if let Some(new) = &new {
             self.digest =
                 self.digest.wrapping_add(digest::stats(&name_hash, &new.stats, new.payload_us, new.liveness_us));
-            self.orders.stats.insert(ttl, key(replica, new));
+            self.orders.stats.insert(ttl, expiry_key(replica, new));
             self.totals.stats_rows += 1;
         }
-        if old.is_some() != new.is_some() {
-            self.set_reporting(replica, new.is_some());
+        match (&old, &new) {
+            (None, Some(_)) => self.add_reporting(replica),
+            (Some(_), None) => self.remove_reporting(replica),
+            _ => {}
         }
         // Store the report first: a reader that finds the pressure cell changing reads the report instead.
         replica.stats.store(new.map(Arc::new));
@@ -59,7 +61,8 @@ impl Index {
     }
 }
 
-pub(crate) fn key(replica: &Replica, report: &StatsReport) -> StatsKey {
+/// Returns the key of a replica's stats in the expiry order.
+pub(crate) fn expiry_key(replica: &Replica, report: &StatsReport) -> StatsKey {
     StatsKey {
         liveness_us: report.liveness_us,
         tenant: Arc::clone(&replica.domain.tenant.name),
@@ -69,7 +72,7 @@ pub(crate) fn key(replica: &Replica, report: &StatsReport) -> StatsKey {
     }
 }
 
-/// Replaces NaN and infinities by 0, or by "unknown" where that exists.
+/// Replaces NaN and infinities by 0, or by `None` in optional fields.
 fn finite(stats: &Stats) -> Stats {
     let finite = |value: f32| if value.is_finite() { value } else { 0.0 };
     let load = EngineLoad { kv_usage: stats.load.kv_usage.filter(|usage| usage.is_finite()), ..stats.load };

@@ -8,21 +8,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Index {
-    /// Sets or removes a template. `index` is that of the log entry. Setting the same text again keeps the revision.
+    /// Sets or removes a template. Setting the same text again keeps the revision. An invalid change is ignored, and so
+    /// is a new template beyond [`MAX_TEMPLATES`].
     pub(crate) fn change_template(&mut self, log_index: u64, change: &TemplateChange) {
         let templates = self.tables.templates.load();
-        let is_new = match (templates.get(&change.id), &change.text) {
+        let has_effect = match (templates.get(&change.id), &change.text) {
             (Some(old), Some(text)) => old.text != *text,
             (None, Some(_)) => templates.len() < MAX_TEMPLATES,
             (old, None) => old.is_some(),
         };
-        if is_new && change.check().is_ok() {
+        if has_effect && change.check().is_ok() {
             let template = |text: &String| Template { id: change.id.clone(), text: text.clone(), revision: log_index };
             self.replace_template(&change.id, change.text.as_ref().map(template));
         }
     }
 
-    /// Replaces a template, if there is one of these names, by another or by nothing.
+    /// Stores `new` under `id`, or removes the template if `new` is `None`. Updates the digest.
     pub(crate) fn replace_template(&mut self, id: &TemplateId, new: Option<Template>) {
         let mut templates = BTreeMap::clone(&self.tables.templates.load());
         if let Some(old) = templates.remove(id) {

@@ -10,9 +10,11 @@ use crate::shares::{self, TenantMemory};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The names of a tenant may take one in so many bytes of the index. Its registrations may take half as much.
+/// The names of a tenant may take the memory of the index, divided by this number.
 const NAME_BYTES_DIVISOR: u64 = 8;
-/// Bytes that the names of a tenant may take in the smallest index.
+/// The registrations of a tenant may take its limit for names, divided by this number.
+const REGISTRATION_BYTES_DIVISOR: u64 = 2;
+/// Lowest limit for the names of a tenant, however small the index is.
 const MIN_NAME_BYTES: u64 = 512 << 10;
 /// Memory of a replica for each scope in which it has entries.
 pub(super) const REPLICA_IN_SCOPE_BYTES: u64 = 256;
@@ -57,19 +59,24 @@ impl Index {
     /// True if the tenant may have more names, or the update adds none. The deferred evictions may remove names, so
     /// they are made before an update is refused.
     pub(super) fn admits_names(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
-        if !self.is_full_of_names(guard, &update.tenant) {
+        if !self.is_at_name_limit(guard, &update.tenant) {
             return true;
         }
         self.evict_deferred(guard, applied);
-        !self.is_full_of_names(guard, &update.tenant) || self.has_all_names(guard, update)
+        !self.is_at_name_limit(guard, &update.tenant) || self.has_all_names(guard, update)
     }
 
-    fn is_full_of_names(&self, guard: &CatalogGuard<'_>, tenant: &str) -> bool {
-        let Some(limit) = self.max_name_bytes().filter(|limit| self.name_bytes >= *limit) else { return false };
+    fn is_at_name_limit(&self, guard: &CatalogGuard<'_>, tenant: &str) -> bool {
+        let Some(limit) = self.max_name_bytes() else { return false };
+        // Fast path: the names of all tenants together are within the limit.
+        if self.name_bytes < limit {
+            return false;
+        }
         let tenant = guard.tables.tenant(tenant, &guard.names);
         tenant.is_some_and(|tenant| self.tenants[tenant.number].name_bytes >= limit)
     }
 
+    /// True if the update needs no new replica, scope or partition.
     fn has_all_names(&self, guard: &CatalogGuard<'_>, update: &Update) -> bool {
         let Some(replica) = self.find_replica(guard, &update.tenant, &update.model, &update.replica) else {
             return false;
@@ -87,6 +94,7 @@ impl Index {
     pub(super) fn admits_registration(&self, new: &Registration, old: Option<&Registration>) -> bool {
         let Some(max_name_bytes) = self.max_name_bytes() else { return true };
         let growth = new.counted_bytes().saturating_sub(old.map_or(0, Registration::counted_bytes));
-        growth == 0 || self.tables.engines.load().bytes_of(&new.id.tenant) + growth <= max_name_bytes / 2
+        let limit = max_name_bytes / REGISTRATION_BYTES_DIVISOR;
+        growth == 0 || self.tables.engines.load().bytes_of(&new.id.tenant) + growth <= limit
     }
 }

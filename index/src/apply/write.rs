@@ -8,8 +8,10 @@ use crate::apply::order::replica::EvictionCandidate;
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Partition, Replica};
 use crate::digest::EntryDigester;
-use crate::store::{Block, ChainTail, EntryAttributes, EvictionRank, FirstEntry, OwnerIds};
-use std::cmp::Reverse;
+use crate::store::{
+    Block, ChainTail, EntryAttributes, EvictionRank, Insertion, OnOlderEntry, OwnerIds, PositionRange, RankBy,
+    SlabPosition,
+};
 use std::sync::Arc;
 
 /// Replica and partition of an entry.
@@ -21,12 +23,28 @@ pub(crate) struct EntryOwner {
 
 /// True if an entry with `tokens` tokens looks like the next block of the chain that ends with `tail`.
 pub(crate) fn continues_chain(tail: &ChainTail, partition_number: u32, tokens: i32) -> bool {
-    let step = i64::from(tokens) - i64::from(tail.tokens);
-    let is_likely = if tail.step == 0 { step <= i64::from(MAX_BLOCK_TOKENS) } else { step == i64::from(tail.step) };
-    tail.partition_number == partition_number && step > 0 && is_likely
+    tail.partition_number == partition_number && is_next_block(tail.tokens, tail.step, tokens)
+}
+
+/// True if `tokens` is one block more than `last_tokens`. `last_step` is the size of the last block, or 0 if unknown.
+pub(crate) fn is_next_block(last_tokens: i32, last_step: i32, tokens: i32) -> bool {
+    let step = i64::from(tokens) - i64::from(last_tokens);
+    let is_block_size = if last_step == 0 { step <= i64::from(MAX_BLOCK_TOKENS) } else { step == i64::from(last_step) };
+    step > 0 && is_block_size
+}
+
+/// The result of a write that may have stopped early.
+struct Written {
+    blocks: usize,
+    new_entries: u64,
 }
 
 impl Index {
+    /// Finds a hash in the owner's partition, whichever replicas hold it.
+    pub(super) fn find_key(&self, owner: &EntryOwner, hash: &[u8]) -> Option<SlabPosition> {
+        self.store.find(owner.replica.domain.id, owner.partition.id, hash)
+    }
+
     /// Adds or refreshes entries. A refresh keeps the access count. `tail` is the end of the chain that the blocks
     /// continue, if any. Returns the number of new entries.
     pub(crate) fn write(
@@ -36,11 +54,11 @@ impl Index {
         attributes: EntryAttributes,
         tail: Option<ChainTail>,
     ) -> u64 {
-        self.write_until(owner, blocks, attributes, tail, false).0
+        self.write_until(owner, blocks, attributes, tail, OnOlderEntry::Refresh).new_entries
     }
 
-    /// Same as [`Index::write`] while evictions may be deferred: before it refreshes an entry that might be due for
-    /// eviction, the deferred evictions are made.
+    /// Like [`Index::write`], but runs the deferred evictions before it refreshes an entry that they might remove. Also
+    /// records the changes for watchers.
     pub(crate) fn write_at_cap(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -50,32 +68,31 @@ impl Index {
         tail: Option<ChainTail>,
         applied: &mut Applied,
     ) -> u64 {
-        let (added, done) = self.write_until(owner, blocks, attributes, tail, self.has_deferred());
-        let (written, rest) = blocks.split_at(done);
-        self.changes.record_added(owner, written);
-        match rest {
-            [] => added,
-            rest => {
-                // The replica has at least the entries just written, so it isn't removed.
-                self.evict_deferred(guard, applied);
-                self.changes.record_added(owner, rest);
-                added + self.write(owner, rest, attributes, self.replicas[owner.replica.number].tail)
-            }
+        let on_older = if self.has_deferred() { OnOlderEntry::Stop } else { OnOlderEntry::Refresh };
+        let written = self.write_until(owner, blocks, attributes, tail, on_older);
+        let (head, rest) = blocks.split_at(written.blocks);
+        self.changes.record_added(owner, head);
+        if rest.is_empty() {
+            return written.new_entries;
         }
+        // The replica has at least the entries just written, so it isn't removed.
+        self.evict_deferred(guard, applied);
+        self.changes.record_added(owner, rest);
+        let tail = self.replicas[owner.replica.number].tail;
+        written.new_entries + self.write(owner, rest, attributes, tail)
     }
 
-    /// Adds or refreshes entries. With `stop_at_older` it stops before the first block that the replica already has
-    /// with an older last-seen time. Returns the number of new entries and of blocks written.
+    /// Adds or refreshes entries, until `on_older` or a lack of memory stops the write.
     fn write_until(
         &mut self,
         owner: &EntryOwner,
         blocks: &[Block<'_>],
         attributes: EntryAttributes,
         tail: Option<ChainTail>,
-        stop_at_older: bool,
-    ) -> (u64, usize) {
+        on_older: OnOlderEntry,
+    ) -> Written {
         let (replica_number, partition_number) = (owner.replica.number, owner.partition.number);
-        let owner_slots = OwnerIds {
+        let owner_ids = OwnerIds {
             domain: owner.replica.domain.id,
             partition: owner.partition.id,
             partition_number,
@@ -83,12 +100,13 @@ impl Index {
         };
         let mut digest =
             EntryDigester::new(&self.replicas[replica_number].name_hash, &self.partitions[partition_number].name_hash);
-        let (mut tail, mut edits) = (tail, std::mem::take(&mut self.edits));
+        let mut edits = std::mem::take(&mut self.edits);
         edits.clear();
-        let done =
-            self.store.insert(&owner_slots, blocks, attributes, &mut tail, &mut digest, &mut edits, stop_at_older);
-        self.count_fresh_entries(done as u64, attributes.seen_us);
-        self.replicas[replica_number].tail = tail;
+        let mut insertion =
+            Insertion { owner: owner_ids, attributes, on_older, tail, digester: &mut digest, edits: &mut edits };
+        let written_blocks = self.store.insert(&mut insertion, blocks);
+        self.count_fresh_entries(written_blocks as u64, attributes.seen_us);
+        self.replicas[replica_number].tail = insertion.tail;
         let mut added = 0;
         for edit in edits.iter().filter(|edit| edit.changed) {
             self.count_edit(replica_number, partition_number, edit);
@@ -98,28 +116,29 @@ impl Index {
         }
         self.edits = edits;
         self.split_crowded_slabs();
-        (added, done)
+        Written { blocks: written_blocks, new_entries: added }
     }
 
-    /// Removes ranges of a slab, which ascend, from a replica. Returns the number of entries removed.
+    /// Removes a replica's entries in the sorted `ranges` of a slab. Returns how many were removed.
     pub(crate) fn remove_entries(
         &mut self,
         guard: &CatalogGuard<'_>,
         replica_number: u32,
         slab: u32,
-        ranges: &[(u32, u32)],
+        ranges: &[PositionRange],
     ) -> u64 {
         let Some(partition_number) = self.store.partition_of(slab) else { return 0 };
         let replica = &self.replicas[replica_number];
         let shared = Arc::clone(&replica.shared);
         let mut digest = EntryDigester::new(&replica.name_hash, &self.partitions[partition_number].name_hash);
-        let wanted = replica.clear_number.is_none().then_some(&mut digest);
-        if wanted.is_some()
-            && let Some(hashes) = self.store.hashes_in(slab, ranges)
-        {
+        // The entries of a cleared replica have already left the digest and the streams of changes.
+        let is_visible = replica.clear_number.is_none();
+        if is_visible && let Some(hashes) = self.store.hashes_in(slab, ranges) {
             self.changes.record_removed(&shared, &self.partitions[partition_number].shared, hashes);
         }
-        let Some(edit) = self.store.remove(slab, shared.slot, ranges, wanted) else { return 0 };
+        let Some(edit) = self.store.remove(slab, shared.slot, ranges, is_visible.then_some(&mut digest)) else {
+            return 0;
+        };
         self.count_edit(replica_number, partition_number, &edit);
         if edit.removed > edit.prefixes_removed {
             self.reset_prefix_bound(&shared, slab);
@@ -134,7 +153,7 @@ impl Index {
         &mut self,
         guard: &CatalogGuard<'_>,
         candidate: EvictionCandidate,
-        by_use: bool,
+        rank_by: RankBy,
         limit: u64,
         bound: Option<EvictionRank>,
     ) -> u64 {
@@ -144,16 +163,15 @@ impl Index {
             let Some(slot) = self.replicas.get(replica).map(|replica| replica.shared.slot) else {
                 return evicted_count;
             };
-            let first_bound = bound.into_iter().chain(top.next).min();
-            let first =
-                self.store.first_entries(top.slab, (slot, by_use), &top.first, first_bound, limit - evicted_count);
-            let removed = self.remove_entries(guard, replica, top.slab, &first);
+            let slab_bound = bound.into_iter().chain(top.next).min();
+            let ranges = self.store.first_entries(top.position(), slot, rank_by, slab_bound, limit - evicted_count);
+            let removed = self.remove_entries(guard, replica, top.slab, &ranges);
             evicted_count += removed;
             if removed == 0 || evicted_count >= limit {
                 return evicted_count;
             }
-            match self.first_of_replica(replica, by_use) {
-                Some(next) if bound.is_none_or(|bound| eviction_rank(&next.first) < bound) => top = next,
+            match self.first_of_replica(replica, rank_by) {
+                Some(next) if bound.is_none_or(|bound| next.first.rank() < bound) => top = next,
                 _ => return evicted_count,
             }
         }
@@ -178,9 +196,4 @@ impl Index {
         }
         self.remove_replica(guard, replica_number);
     }
-}
-
-/// Rank of an entry in the eviction order, without the tie-breakers.
-pub(crate) fn eviction_rank(first: &FirstEntry) -> EvictionRank {
-    (first.accesses, first.seen_us, Reverse(first.tokens))
 }

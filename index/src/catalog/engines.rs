@@ -1,7 +1,7 @@
 //! Registered engines, as lookups and operators see them.
 
 use crate::delta::{Heartbeat, Stats, Update};
-use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
+use crate::engine::{DisplacedEngine, EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
 use crate::fingerprint::HASH_BYTES;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use std::collections::BTreeMap;
@@ -177,7 +177,7 @@ impl EngineCatalog {
 
 /// Contradiction between an engine and the others, for people.
 fn conflict(engine: &RegisteredEngine, reference: Option<&Arc<SharedEngine>>, now_us: u64) -> Option<String> {
-    if let Some((address, at_us)) = &engine.displaced
+    if let Some(DisplacedEngine { address, at_us }) = &engine.displaced
         && now_us.saturating_sub(*at_us) < DISPLACEMENT_WARNING_US
     {
         return Some(format!(

@@ -6,6 +6,7 @@ use crate::catalog::pressure_cell::PressureCell;
 use crate::delta::Stats;
 use crate::engine::ReplicaId;
 use crate::limits::MAX_BLOCK_SIZES;
+use crate::store::DomainSlot;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -181,27 +182,35 @@ impl ReplicaSlots {
         self.by_order(self.order(slot)?)
     }
 
-    /// Puts a replica into a slot, or empties the slot.
-    pub(crate) fn set(&mut self, slot: u32, replica: Option<&Arc<Replica>>) {
-        let at = slot as usize;
-        self.hidden.remove(&slot);
-        if let Some(old_order) = self.order(slot) {
-            self.sorted.remove(old_order as usize);
-            self.orders[at] = NO_REPLICA;
-            let later_orders = self.orders.iter_mut().filter(|order| **order != NO_REPLICA && **order > old_order);
-            later_orders.for_each(|order| *order -= 1);
-        }
-        if let Some(replica) = replica {
-            // Replica slots have fewer than 32 bits.
-            let new = self.sorted.partition_point(|sorted| sorted.name < replica.name) as u32;
-            let name = Arc::clone(&replica.name);
-            self.sorted.insert(new as usize, SortedReplica { replica: Arc::clone(replica), name });
-            let later_orders = self.orders.iter_mut().filter(|order| **order != NO_REPLICA && **order >= new);
-            later_orders.for_each(|order| *order += 1);
-            if self.orders.len() <= at {
-                self.orders.resize(at + 1, NO_REPLICA);
+    /// Makes a replica visible in its slot, and replaces any other replica there.
+    pub(crate) fn insert(&mut self, replica: &Arc<Replica>) {
+        self.remove(replica.slot);
+        // The cast is lossless, because there are fewer than 2^32 slots.
+        let new_order = self.sorted.partition_point(|other| other.name < replica.name) as u32;
+        let name = Arc::clone(&replica.name);
+        self.sorted.insert(new_order as usize, SortedReplica { replica: Arc::clone(replica), name });
+        for order in &mut self.orders {
+            if *order != NO_REPLICA && *order >= new_order {
+                *order += 1;
             }
-            self.orders[at] = new;
+        }
+        let slot = replica.slot as usize;
+        if self.orders.len() <= slot {
+            self.orders.resize(slot + 1, NO_REPLICA);
+        }
+        self.orders[slot] = new_order;
+    }
+
+    /// Empties a slot.
+    pub(crate) fn remove(&mut self, slot: u32) {
+        self.hidden.remove(&slot);
+        let Some(old_order) = self.order(slot) else { return };
+        self.sorted.remove(old_order as usize);
+        self.orders[slot as usize] = NO_REPLICA;
+        for order in &mut self.orders {
+            if *order != NO_REPLICA && *order > old_order {
+                *order -= 1;
+            }
         }
         while self.orders.last() == Some(&NO_REPLICA) {
             self.orders.pop();
@@ -210,7 +219,7 @@ impl ReplicaSlots {
 
     /// Takes a replica out of its slot for lookups.
     pub(crate) fn hide(&mut self, replica: &Arc<Replica>) {
-        self.set(replica.slot, None);
+        self.remove(replica.slot);
         self.hidden.insert(replica.slot, Arc::clone(replica));
     }
 }
@@ -242,6 +251,13 @@ impl Scope {
     }
 }
 
+/// A replica in a scope, identified by the numbers of both.
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct ScopedReplica {
+    pub(crate) scope: u32,
+    pub(crate) replica: u32,
+}
+
 /// Block size that was inferred from the entries of a replica in a scope.
 pub(crate) struct ReplicaBlockSize {
     pub(crate) scope: Arc<Scope>,
@@ -262,6 +278,14 @@ impl Partition {
     /// Memory in bytes, as if the partition had a scope of its own.
     pub(crate) fn counted_bytes(&self) -> u64 {
         (512 + self.scheme.len() + self.adapter.len()) as u64
+    }
+
+    /// Compares tenant, model, hash scheme and adapter.
+    pub(crate) fn cmp_with_tenant(&self, other: &Self) -> std::cmp::Ordering {
+        if Arc::ptr_eq(&self.domain, &other.domain) {
+            return self.key_order(other);
+        }
+        self.domain.tenant.name.cmp(&other.domain.tenant.name).then_with(|| self.key_order(other))
     }
 
     /// Compares model, hash scheme and adapter, for the order of entries of one tenant.
@@ -300,6 +324,24 @@ impl Replica {
         (2_048 + self.domain.tenant.name.len() + self.domain.model.len() + self.name.len()) as u64
     }
 
+    /// Returns a copy of the replica's names.
+    pub(crate) fn id(&self) -> ReplicaId {
+        let Domain { tenant, model, .. } = &*self.domain;
+        ReplicaId { tenant: tenant.name.to_string(), model: model.to_string(), replica: self.name.to_string() }
+    }
+
+    #[inline]
+    pub(crate) fn has_names(&self, tenant: &str, model: &str, replica: &str) -> bool {
+        is_same_name(&self.name, replica)
+            && is_same_name(&self.domain.model, model)
+            && is_same_name(&self.domain.tenant.name, tenant)
+    }
+
+    /// Returns the identity of the replica in the store.
+    pub(crate) fn domain_slot(&self) -> DomainSlot {
+        DomainSlot { domain: self.domain.id, slot: self.slot }
+    }
+
     pub(crate) fn is_cleared(&self) -> bool {
         self.is_cleared.load(Ordering::Relaxed)
     }
@@ -311,12 +353,4 @@ pub(crate) struct StatsReport {
     pub(crate) stats: Stats,
     pub(crate) payload_us: u64,
     pub(crate) liveness_us: u64,
-}
-
-impl Replica {
-    /// Names of the replica.
-    pub(crate) fn id(&self) -> ReplicaId {
-        let Domain { tenant, model, .. } = &*self.domain;
-        ReplicaId { tenant: tenant.name.to_string(), model: model.to_string(), replica: self.name.to_string() }
-    }
 }

@@ -4,7 +4,8 @@
 use crate::applied::IndexStatus;
 use crate::catalog::engines::EngineCatalog;
 use crate::catalog::names::{
-    Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaBlockSize, ReplicaDirectory, Scope, Tenant,
+    Counter, Domain, Model, NamedItem, Partition, Replica, ReplicaBlockSize, ReplicaDirectory, Scope, ScopedReplica,
+    Tenant,
 };
 use crate::catalog::settings::LookupSettings;
 use crate::overrides::EngineOverrides;
@@ -27,7 +28,7 @@ pub(crate) struct Tables {
     /// Visible entries, without the reserved tenant.
     pub(crate) entries: Counter,
     /// Block sizes of the replicas whose entries leave no doubt, by the numbers of the scope and the replica.
-    pub(crate) block_sizes: HashMap<(u32, u32), ReplicaBlockSize, SeededHash>,
+    pub(crate) block_sizes: HashMap<ScopedReplica, ReplicaBlockSize, SeededHash>,
     /// Registered engines.
     pub(crate) engines: ArcSwap<EngineCatalog>,
     /// Number of heartbeats that were recorded.
@@ -45,6 +46,9 @@ pub(crate) struct Tables {
     /// Unique id of these tables in the process, for caches.
     pub(crate) id: u64,
 }
+
+/// Parent id of tenants and models, which have no parent. Real ids start at 1.
+pub(crate) const NO_PARENT: u64 = 0;
 
 static NEXT_TABLES_ID: AtomicU64 = AtomicU64::new(1);
 
@@ -176,14 +180,14 @@ impl Tables {
     typed_lookup!(replica, Replica, Replica);
 
     pub(crate) fn tenant<'g>(&self, name: &str, guard: &'g impl papaya::Guard) -> Option<&'g Arc<Tenant>> {
-        match self.names.get(&NameRef { kind: NameKind::Tenant, parent: 0, name }, guard) {
+        match self.names.get(&NameRef { kind: NameKind::Tenant, parent: NO_PARENT, name }, guard) {
             Some(NamedItem::Tenant(tenant)) => Some(tenant),
             _ => None,
         }
     }
 
     pub(crate) fn model<'g>(&self, name: &str, guard: &'g impl papaya::Guard) -> Option<&'g Arc<Model>> {
-        match self.names.get(&NameRef { kind: NameKind::Model, parent: 0, name }, guard) {
+        match self.names.get(&NameRef { kind: NameKind::Model, parent: NO_PARENT, name }, guard) {
             Some(NamedItem::Model(model)) => Some(model),
             _ => None,
         }

@@ -225,10 +225,10 @@ fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<(Arc<Replica>, u6
     }
     let mut entries_per_replica: HashMap<*const Replica, (&Arc<Replica>, u64, u64), SeededHash> =
         HashMap::with_hasher(SeededHash(hash_seed));
-    for_each_span(&tables.store, |partition, slot, entries, seen_us| {
-        if let Some(replica) = directories.get(&partition).and_then(|slots| slots.get_any(slot)) {
+    for_each_span(&tables.store, |partition, span| {
+        if let Some(replica) = directories.get(&partition).and_then(|slots| slots.get_any(span.slot)) {
             let sum = entries_per_replica.entry(Arc::as_ptr(replica)).or_insert((replica, 0, 0));
-            *sum = (replica, sum.1 + entries, sum.2.max(seen_us));
+            *sum = (replica, sum.1 + u64::from(span.len()), sum.2.max(span.seen_us));
         }
     });
     // The entries of a registered engine have no time of their own.

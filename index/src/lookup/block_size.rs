@@ -1,6 +1,6 @@
 //! Chooses the block sizes with which token ids are hashed, and finds the replicas that report an unusual size.
 
-use crate::catalog::names::{ReplicaBlockSize, Scope};
+use crate::catalog::names::{ReplicaBlockSize, Scope, ScopedReplica};
 use crate::catalog::tables::Tables;
 use crate::engine::ReplicaId;
 use crate::limits::MAX_BLOCK_SIZES;
@@ -147,7 +147,7 @@ pub(crate) fn conflict_of(
     let scope = tables.scope(domain.id, scheme, &guard)?;
     let replica = tables.replica(domain.id, &id.replica, &guard)?;
     let sizes = tables.block_sizes.pin();
-    let size = sizes.get(&(scope.number, replica.number))?;
+    let size = sizes.get(&ScopedReplica { scope: scope.number, replica: replica.number })?;
     // The writer may have given the numbers to another tenant in the meantime.
     if !Arc::ptr_eq(&size.replica, replica) {
         return None;

@@ -6,25 +6,45 @@ use crate::catalog::names::{Partition, Replica};
 use crate::delta::PackedHashes;
 use crate::rows::{EntryPage, EntryRun, PartitionName, ReplicaName};
 use crate::snapshot::record::{MAX_RECORD_BYTES, SnapshotRecord};
-use crate::store::Span;
+use crate::store::{PositionRange, SlabImage, Span};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Size at which a page is finished. Half the limit leaves room for any single entry.
 const PAGE_BYTES: usize = MAX_RECORD_BYTES / 2;
+/// Upper bounds of the encoded size of a [`ReplicaName`] and a [`PartitionName`], without their text.
+const REPLICA_OVERHEAD_BYTES: usize = 40;
+const PARTITION_OVERHEAD_BYTES: usize = 24;
 
-/// Names that slabs and spans referred to when the snapshot began.
+/// A replica as it was when the snapshot began.
+pub(crate) struct SnapshotReplica {
+    pub(crate) replica: Arc<Replica>,
+    /// Number of the ALL_CLEARED event that cleared the replica, if any.
+    pub(crate) clear_number: Option<u64>,
+}
+
+/// The names that slabs and spans referred to when the snapshot began.
 pub(crate) struct SnapshotNames {
-    /// Replicas, with the number of the ALL_CLEARED event if they were cleared.
-    pub(crate) replicas: Vec<Option<(Arc<Replica>, Option<u64>)>>,
+    /// By replica number.
+    pub(crate) replicas: Vec<Option<SnapshotReplica>>,
+    /// By partition number.
     pub(crate) partitions: Vec<Option<Arc<Partition>>>,
-    /// Replica in each replica slot, by domain.
+    /// The replica number in each slot, by domain id.
     pub(crate) slots: BTreeMap<u64, Vec<u32>>,
+}
+
+impl SnapshotNames {
+    fn replica_number(&self, partition_number: u32, slot: u32) -> Option<u32> {
+        let partition = self.partitions.get(partition_number as usize)?.as_ref()?;
+        self.slots.get(&partition.domain.id)?.get(slot as usize).copied()
+    }
 }
 
 /// Builds the pages of one slice.
 pub(crate) struct PageBuilder<'n> {
     names: &'n SnapshotNames,
+    /// Receives the finished pages.
+    records: &'n mut Vec<SnapshotRecord>,
     replicas: Vec<ReplicaName>,
     partitions: Vec<PartitionName>,
     /// Indexes into `replicas` and `partitions`, by the writer's numbers.
@@ -32,13 +52,15 @@ pub(crate) struct PageBuilder<'n> {
     known_partitions: BTreeMap<u32, u32>,
     runs: Vec<EntryRun>,
     hashes: Vec<BlockHash>,
+    /// Estimated size of the current page.
     bytes: usize,
 }
 
 impl<'n> PageBuilder<'n> {
-    pub(crate) fn new(names: &'n SnapshotNames) -> Self {
+    pub(crate) fn new(names: &'n SnapshotNames, records: &'n mut Vec<SnapshotRecord>) -> Self {
         Self {
             names,
+            records,
             replicas: Vec::new(),
             partitions: Vec::new(),
             known_replicas: BTreeMap::new(),
@@ -49,17 +71,17 @@ impl<'n> PageBuilder<'n> {
         }
     }
 
-    /// Adds an entry. If the page is full, it is added to `records`.
-    pub(crate) fn push(
-        &mut self,
-        (replica, partition): (u32, u32),
-        (span, position): (&Span, u32),
-        hash: &[u8],
-        records: &mut Vec<SnapshotRecord>,
-    ) {
-        let (Some(replica), Some(partition)) = (self.replica(replica), self.partition(partition)) else {
-            return;
-        };
+    /// Adds the entries of a span at the positions in `range`. Finishes each page that becomes full.
+    pub(crate) fn push_entries(&mut self, slab: &SlabImage, span: &Span, range: PositionRange) {
+        let Some(replica_number) = self.names.replica_number(slab.partition, span.slot) else { return };
+        for position in range.iter() {
+            self.push_entry(replica_number, slab, span, position);
+        }
+    }
+
+    fn push_entry(&mut self, replica_number: u32, slab: &SlabImage, span: &Span, position: u32) {
+        let Some(replica) = self.replica_index(replica_number) else { return };
+        let Some(partition) = self.partition_index(slab.partition) else { return };
         let run = EntryRun {
             replica,
             partition,
@@ -70,68 +92,73 @@ impl<'n> PageBuilder<'n> {
             step: 0,
             blocks: 1,
         };
-        if !self.runs.last_mut().is_some_and(|last| extend(last, &run)) {
+        if !self.runs.last_mut().is_some_and(|last| try_extend(last, &run)) {
             self.runs.push(run);
             self.bytes += size_of::<EntryRun>();
         }
+        let hash = slab.hash(position);
+        // One more byte may be needed for the length.
         self.bytes += hash.len() + 1;
         self.hashes.push(BlockHash::new(hash));
         if self.bytes >= PAGE_BYTES {
-            self.finish(records);
+            self.finish_page();
         }
     }
 
     /// Finishes the current page and adds it to `records`.
-    pub(crate) fn finish(&mut self, records: &mut Vec<SnapshotRecord>) {
+    pub(crate) fn finish_page(&mut self) {
         let hashes = std::mem::take(&mut self.hashes);
         // Can't fail: stored hashes are shorter than 255 bytes.
         if let Some(hashes) = PackedHashes::pack(&hashes).filter(|hashes| !hashes.is_empty()) {
-            records.push(SnapshotRecord::Entries(EntryPage {
+            self.records.push(SnapshotRecord::Entries(EntryPage {
                 replicas: std::mem::take(&mut self.replicas),
                 partitions: std::mem::take(&mut self.partitions),
                 runs: std::mem::take(&mut self.runs),
                 hashes,
             }));
         }
-        *self = Self::new(self.names);
+        self.known_replicas.clear();
+        self.known_partitions.clear();
+        self.bytes = 0;
     }
 
-    fn replica(&mut self, at: u32) -> Option<u32> {
-        if let Some(&known) = self.known_replicas.get(&at) {
+    /// Returns the index of a replica in the current page, and adds its name if necessary.
+    fn replica_index(&mut self, number: u32) -> Option<u32> {
+        if let Some(&known) = self.known_replicas.get(&number) {
             return Some(known);
         }
-        let (replica, cleared) = self.names.replicas.get(at as usize)?.as_ref()?;
+        let SnapshotReplica { replica, clear_number } = self.names.replicas.get(number as usize)?.as_ref()?;
         let name = ReplicaName {
             tenant: replica.domain.tenant.name.to_string(),
             model: replica.domain.model.to_string(),
             replica: replica.name.to_string(),
-            cleared: *cleared,
+            cleared: *clear_number,
         };
-        self.bytes += name.tenant.len() + name.model.len() + name.replica.len() + 40;
-        let position = u32::try_from(self.replicas.len()).ok()?;
+        self.bytes += name.tenant.len() + name.model.len() + name.replica.len() + REPLICA_OVERHEAD_BYTES;
+        let index = u32::try_from(self.replicas.len()).ok()?;
         self.replicas.push(name);
-        self.known_replicas.insert(at, position);
-        Some(position)
+        self.known_replicas.insert(number, index);
+        Some(index)
     }
 
-    fn partition(&mut self, at: u32) -> Option<u32> {
-        if let Some(&known) = self.known_partitions.get(&at) {
+    /// Returns the index of a partition in the current page, and adds its name if necessary.
+    fn partition_index(&mut self, number: u32) -> Option<u32> {
+        if let Some(&known) = self.known_partitions.get(&number) {
             return Some(known);
         }
-        let partition = self.names.partitions.get(at as usize)?.as_ref()?;
+        let partition = self.names.partitions.get(number as usize)?.as_ref()?;
         let name = PartitionName { scheme: partition.scheme.to_string(), adapter: partition.adapter.to_string() };
-        self.bytes += name.scheme.len() + name.adapter.len() + 24;
-        let position = u32::try_from(self.partitions.len()).ok()?;
+        self.bytes += name.scheme.len() + name.adapter.len() + PARTITION_OVERHEAD_BYTES;
+        let index = u32::try_from(self.partitions.len()).ok()?;
         self.partitions.push(name);
-        self.known_partitions.insert(at, position);
-        Some(position)
+        self.known_partitions.insert(number, index);
+        Some(index)
     }
 }
 
-/// Extends a run by one entry if it continues it.
-fn extend(run: &mut EntryRun, next: &EntryRun) -> bool {
-    let fields = |run: &EntryRun| (run.replica, run.partition, run.last_seen_us, run.tier, run.accesses);
-    if fields(run) != fields(next) || run.blocks == u32::MAX {
+/// Appends the single entry `next` to `run`. Returns false if the entry doesn't continue the run.
+fn try_extend(run: &mut EntryRun, next: &EntryRun) -> bool {
+    if !run.has_same_attributes(next) || run.blocks == u32::MAX {
         return false;
     }
     if run.blocks == 1 {

@@ -5,7 +5,7 @@
 use crate::snapshot::SnapshotSlice;
 use crate::snapshot::page::{PageBuilder, SnapshotNames};
 use crate::snapshot::record::SnapshotRecord;
-use crate::store::{SlabImage, Store};
+use crate::store::{PositionRange, SlabImage, Store};
 use std::collections::VecDeque;
 
 /// Records other than entries that one slice may contain.
@@ -13,8 +13,8 @@ const RECORDS_PER_SLICE: usize = 4;
 
 /// Snapshot in progress.
 pub(crate) struct SnapshotWalk {
-    /// Slab that is being read, with the index of the next span and the next position in that.
-    current: Option<(SlabImage, usize, u32)>,
+    current: Option<SlabReader>,
+    /// Records without entries that no slice has returned yet.
     pending: VecDeque<SnapshotRecord>,
     names: SnapshotNames,
 }
@@ -27,67 +27,74 @@ impl SnapshotWalk {
 
     /// Returns the next records, from at most `max_entries` entries.
     pub(crate) fn slice(&mut self, store: &mut Store, max_entries: usize) -> SnapshotSlice {
-        let singles = self.pending.len().min(RECORDS_PER_SLICE);
-        let mut records: Vec<SnapshotRecord> = self.pending.drain(..singles).collect();
-        let is_walked = self.step(store, max_entries, &mut records);
-        SnapshotSlice { records, done: is_walked && self.pending.is_empty() }
+        let count = self.pending.len().min(RECORDS_PER_SLICE);
+        let mut records: Vec<SnapshotRecord> = self.pending.drain(..count).collect();
+        let has_read_all = self.read_entries(store, max_entries, &mut records);
+        SnapshotSlice { records, done: has_read_all && self.pending.is_empty() }
     }
 
-    /// Reads at most `steps` entries. Returns true if all have been read.
-    fn step(&mut self, store: &mut Store, mut steps: usize, records: &mut Vec<SnapshotRecord>) -> bool {
-        let mut pages = PageBuilder::new(&self.names);
-        let is_done = loop {
-            let Some((slab, at, position)) = &mut self.current else {
-                match next_slab(store) {
-                    // A free slab number counts as a step, so that the work of a slice is limited.
-                    Some(slab) if steps > 0 => {
-                        steps -= usize::from(slab.is_none());
-                        self.current = slab.map(|slab| (slab, 0, 0));
-                        continue;
-                    }
-                    Some(slab) => {
-                        self.current = slab.map(|slab| (slab, 0, 0));
-                        break false;
-                    }
-                    None => break true,
+    /// Reads at most `budget` entries into `records`. Returns true if no entries are left.
+    fn read_entries(&mut self, store: &mut Store, mut budget: usize, records: &mut Vec<SnapshotRecord>) -> bool {
+        let mut pages = PageBuilder::new(&self.names, records);
+        let has_read_all = loop {
+            if let Some(reader) = &mut self.current {
+                budget -= reader.read(budget, &mut pages);
+                if !reader.is_finished() {
+                    break false;
                 }
-            };
-            let Some(span) = slab.spans.get(*at).copied() else {
                 self.current = None;
-                continue;
-            };
-            if steps == 0 {
+            }
+            if !store.has_unread_slabs() {
+                break true;
+            }
+            self.current = store.read_next_slab().map(SlabReader::new);
+            if budget == 0 {
                 break false;
             }
-            *position = (*position).max(span.start);
-            let end = span.end.min(position.saturating_add(u32::try_from(steps).unwrap_or(u32::MAX)));
-            steps -= (end - *position) as usize;
-            let partition = slab.partition;
-            let names = self.names.partitions.get(partition as usize).and_then(Option::as_ref);
-            let slots = names.and_then(|partition| self.names.slots.get(&partition.domain.id));
-            if let Some(&replica) = slots.and_then(|slots| slots.get(span.slot as usize)) {
-                for position in *position..end {
-                    pages.push((replica, partition), (&span, position), slab.hash(position), records);
-                }
-            }
-            *position = end;
-            if end == span.end {
-                (*at, *position) = (*at + 1, 0);
+            // A free slab number costs as much as an entry, so that the work of a slice is bounded.
+            if self.current.is_none() {
+                budget -= 1;
             }
         };
-        pages.finish(records);
-        is_done
+        pages.finish_page();
+        has_read_all
     }
 }
 
-/// Next slab as it was when the snapshot began. The inner option is `None` for a free number, the outer one after the
-/// last slab.
-fn next_slab(store: &mut Store) -> Option<Option<SlabImage>> {
-    let preimages = store.preimages.as_mut().filter(|preimages| preimages.next < preimages.end)?;
-    let number = preimages.next;
-    preimages.next += 1;
-    match preimages.saved.remove(&number) {
-        Some((was, _)) => Some(was),
-        None => Some(store.image(number)),
+/// Reads the entries of one slab, possibly over several slices.
+struct SlabReader {
+    slab: SlabImage,
+    /// Index of the span that is being read.
+    span_index: usize,
+    /// Number of that span's entries that were read.
+    offset: u32,
+}
+
+impl SlabReader {
+    fn new(slab: SlabImage) -> Self {
+        Self { slab, span_index: 0, offset: 0 }
+    }
+
+    fn is_finished(&self) -> bool {
+        self.span_index == self.slab.spans.len()
+    }
+
+    /// Adds at most `limit` entries to `pages`, and returns how many.
+    fn read(&mut self, limit: usize, pages: &mut PageBuilder<'_>) -> usize {
+        let mut total = 0;
+        while total < limit
+            && let Some(span) = self.slab.spans.get(self.span_index)
+        {
+            let start = span.start + self.offset;
+            let count = (limit - total).min((span.end - start) as usize);
+            pages.push_entries(&self.slab, span, PositionRange::new(start, start + count as u32));
+            total += count;
+            self.offset += count as u32;
+            if self.offset == span.len() {
+                self.span_index += 1;
+                self.offset = 0;
+            }
+        }
+        total
     }
 }

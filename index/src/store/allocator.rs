@@ -1,5 +1,5 @@
-//! The writer's allocator for the granules of [`crate::store::memory`]. It never reads or writes the memory that it
-//! manages.
+//! The writer's allocator for the granules (units of 64 bytes) of [`crate::store::memory`], which grows in chunks of 2
+//! MiB. It never reads or writes the memory that it manages.
 //!
 //! - Up to 64 granules: the allocation is rounded up to a size class and taken from an extent, 16 KiB that are
 //!   divided into pieces of one size class. An empty extent can be used for any size class again.
@@ -17,29 +17,38 @@ const EXTENT_PAGES: u32 = 4;
 /// Granules of an extent.
 const EXTENT_GRANULES: u32 = PAGE_GRANULES * EXTENT_PAGES;
 const CHUNK_PAGES: u32 = CHUNK_GRANULES / PAGE_GRANULES;
-/// Pages that must have been freed before some are returned to the system. At least an eighth of all pages must be
-/// free too.
+/// Try to return memory to the system each time this many pages have been freed.
 const RELEASE_INTERVAL_PAGES: u32 = 512;
 /// Shortest run of free pages that is returned to the system.
 const MIN_RELEASED_PAGES: u32 = 32;
-/// First free pages, which are kept because they are reused next: 4 MiB.
+/// The lowest free pages are reused next, so this many (4 MiB) are never returned.
 const KEPT_PAGES: u32 = 1_024;
-/// Free pages above which a chunk gets small pages: then returning the free ones is worth more than the huge page.
+/// A chunk with this many free pages stops using a huge page, so that its free pages can be returned.
 const MOSTLY_FREE: u32 = CHUNK_PAGES / 4 * 3;
-/// Free pages below which a chunk gets a huge page again.
+/// A chunk with fewer free pages uses a huge page again. No memory is returned while the average chunk has fewer.
 const MOSTLY_USED: u32 = CHUNK_PAGES / 8;
 /// Chunks that one call of `release` looks at.
 const CHUNKS_PER_RELEASE: usize = 16;
-/// Size classes in granules. Each is the largest size of which as many pieces fit into an extent.
+/// Size classes in granules. Each is the largest size that divides an extent into a given number of pieces.
 const SIZE_CLASSES: [u32; 28] =
     [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 23, 25, 28, 32, 36, 42, 51, 64];
 /// Largest size class.
 const MAX_CLASS_GRANULES: u32 = 64;
 
+/// Consecutive granules that were allocated together.
+#[derive(Copy, Clone)]
+pub(crate) struct Allocation {
+    pub(crate) first: u32,
+    pub(crate) granules: u32,
+}
+
 /// Extent that is divided into pieces of one size class.
 struct Extent {
+    /// Index into [`SIZE_CLASSES`].
     class: usize,
+    /// Number of allocated pieces.
     used: u32,
+    /// Bitmap of the free pieces.
     free: [u64; 4],
 }
 
@@ -60,9 +69,11 @@ pub(crate) struct Allocator {
     chunks: Vec<Chunk>,
     /// Runs of free pages, from first page to length. No run crosses the end of a chunk.
     free: BTreeMap<u32, u32>,
+    /// Extents by number, which is the first page divided by [`EXTENT_PAGES`].
     extents: Vec<Option<Box<Extent>>>,
     /// Extents with free pieces, by size class. The lowest one is used first.
     partly_free: [BTreeSet<u32>; SIZE_CLASSES.len()],
+    /// Index into [`SIZE_CLASSES`], by the requested number of granules.
     classes: [u8; MAX_CLASS_GRANULES as usize + 1],
     used_granules: u64,
     /// Free pages of all chunks.
@@ -135,9 +146,9 @@ impl Allocator {
 
     /// Returns long runs of free pages to the system, if at least an eighth of all pages is free.
     fn release(&mut self, memory: &Memory) {
-        let reused_until = self.end_of_kept();
+        let kept_end = self.end_of_kept();
         for _ in 0..CHUNKS_PER_RELEASE.min(self.chunks.len()) {
-            if (self.free_pages as usize) < self.chunks.len() * CHUNK_PAGES as usize / 8 {
+            if (self.free_pages as usize) < self.chunks.len() * MOSTLY_USED as usize {
                 return;
             }
             let number = self.next % self.chunks.len();
@@ -151,9 +162,10 @@ impl Allocator {
                 chunk.uses_small_pages = true;
                 memory.disable_huge_pages(number as u32);
             }
-            let first = number as u32 * CHUNK_PAGES;
-            for (&first, &len) in self.free.range(first..first + CHUNK_PAGES) {
-                let begin = first.max(reused_until);
+            let Some(kept_end) = kept_end else { continue };
+            let chunk_start = number as u32 * CHUNK_PAGES;
+            for (&first, &len) in self.free.range(chunk_start..chunk_start + CHUNK_PAGES) {
+                let begin = first.max(kept_end);
                 if begin + MIN_RELEASED_PAGES <= first + len {
                     memory.release(begin * PAGE_GRANULES, (first + len - begin) * PAGE_GRANULES);
                 }
@@ -161,16 +173,16 @@ impl Allocator {
         }
     }
 
-    /// Page before which there are [`KEPT_PAGES`] free ones.
-    fn end_of_kept(&self) -> u32 {
+    /// Returns the page after the lowest [`KEPT_PAGES`] free pages, or `None` if fewer pages are free.
+    fn end_of_kept(&self) -> Option<u32> {
         let mut kept = 0;
         for (&first, &len) in &self.free {
             kept += len;
             if kept >= KEPT_PAGES {
-                return first + len - (kept - KEPT_PAGES);
+                return Some(first + len - (kept - KEPT_PAGES));
             }
         }
-        u32::MAX - MIN_RELEASED_PAGES
+        None
     }
 
     fn allocate_small(&mut self, memory: &Memory, class: usize) -> Option<u32> {
@@ -183,7 +195,7 @@ impl Allocator {
         let bit = word.trailing_zeros();
         *word &= *word - 1;
         extent.used += 1;
-        let piece = at as u32 * 64 + bit;
+        let piece = at as u32 * u64::BITS + bit;
         let size = SIZE_CLASSES[class];
         if extent.used == EXTENT_GRANULES / size {
             self.partly_free[class].remove(&number);
@@ -194,8 +206,8 @@ impl Allocator {
     fn new_extent(&mut self, memory: &Memory, class: usize) -> Option<u32> {
         let number = self.allocate_pages(memory, EXTENT_PAGES, EXTENT_PAGES)? / EXTENT_PAGES;
         let pieces = EXTENT_GRANULES / SIZE_CLASSES[class];
-        let free = std::array::from_fn(|at| match pieces.saturating_sub(at as u32 * 64) {
-            64.. => u64::MAX,
+        let free = std::array::from_fn(|at| match pieces.saturating_sub(at as u32 * u64::BITS) {
+            u64::BITS.. => u64::MAX,
             left => (1 << left) - 1,
         });
         if self.extents.len() <= number as usize {
@@ -211,7 +223,7 @@ impl Allocator {
         let Some(Some(extent)) = self.extents.get_mut(number as usize) else { return };
         debug_assert_eq!(extent.class, class);
         let piece = first % EXTENT_GRANULES / SIZE_CLASSES[class];
-        extent.free[piece as usize / 64] |= 1 << (piece % 64);
+        extent.free[(piece / u64::BITS) as usize] |= 1 << (piece % u64::BITS);
         extent.used -= 1;
         if extent.used == 0 {
             self.extents[number as usize] = None;
@@ -227,24 +239,15 @@ impl Allocator {
         if count > CHUNK_PAGES {
             return None;
         }
-        let fit = |(&first, &len): (&u32, &u32)| {
-            let begin = first.next_multiple_of(align);
-            (begin + count <= first + len).then_some((first, len, begin))
-        };
-        let (first, len, begin) = match self.free.iter().find_map(fit) {
-            Some(found) => found,
+        let first = match self.find_run(count, align) {
+            Some(first) => first,
             None => {
-                let first = memory.grow(u32::try_from(self.chunks.len()).ok()?)? / PAGE_GRANULES;
-                // Granule 0 means "none" wherever an address is stored, so its page is never allocated.
-                let skipped = u32::from(first == 0);
-                let free = CHUNK_PAGES - skipped;
-                self.chunks.push(Chunk { free, freed_pages: free, was_half_full: false, uses_small_pages: false });
-                self.free_pages += free;
-                self.free.insert(first + skipped, free);
-                self.free.iter().find_map(fit)?
+                self.add_chunk(memory)?;
+                self.find_run(count, align)?
             }
         };
-        self.free.remove(&first);
+        let len = self.free.remove(&first)?;
+        let begin = first.next_multiple_of(align);
         if begin > first {
             self.free.insert(first, begin - first);
         }
@@ -263,6 +266,30 @@ impl Allocator {
         Some(begin)
     }
 
+    /// Returns the first page of the lowest free run that contains `count` aligned pages.
+    fn find_run(&self, count: u32, align: u32) -> Option<u32> {
+        for (&first, &len) in &self.free {
+            if first.next_multiple_of(align) + count <= first + len {
+                return Some(first);
+            }
+        }
+        None
+    }
+
+    /// Grows the region by one chunk of free pages. Returns `None` if there is no memory.
+    fn add_chunk(&mut self, memory: &Memory) -> Option<()> {
+        let number = u32::try_from(self.chunks.len()).ok()?;
+        let first = memory.grow(number)? / PAGE_GRANULES;
+        // Granule 0 means "none" wherever an address is stored, so its page is never allocated.
+        let skipped = u32::from(first == 0);
+        let free = CHUNK_PAGES - skipped;
+        self.chunks.push(Chunk { free, freed_pages: free, was_half_full: false, uses_small_pages: false });
+        self.free_pages += free;
+        self.free.insert(first + skipped, free);
+        Some(())
+    }
+
+    /// Frees `count` pages, and merges them with the adjacent free runs of the same chunk.
     fn free_run(&mut self, mut first: u32, mut count: u32) {
         self.freed_pages += count;
         self.free_pages += count;
@@ -276,7 +303,8 @@ impl Allocator {
             && in_one_chunk(before, first)
         {
             self.free.remove(&before);
-            (first, count) = (before, len + count);
+            first = before;
+            count += len;
         }
         let end = first + count;
         if in_one_chunk(first, end)

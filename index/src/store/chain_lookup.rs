@@ -7,16 +7,27 @@
 //!
 //! The search stops when a hash isn't found or repeated, no replica's run goes on, or the limit of work is reached.
 //! While one step runs, the memory for the next is prefetched.
+//!
+//! A replica's *run* is the leading blocks of the chain that the replica holds. A *segment* is the part of the chain
+//! that one slab contains. All callers must be pinned, see `epoch`.
 
 use crate::store::memory;
 use crate::store::slab::Slab;
-use crate::store::span::{self, HeldRange, SPAN_WORDS};
+use crate::store::span::{self, HeldRange, Span, SpanWords};
 use crate::store::table::SharedStore;
 use crate::store::work_limit::WorkLimit;
 use std::ops::Range;
-use std::sync::atomic::AtomicU64;
 
-/// Scope of a lookup in the store.
+/// Spans to read before the next slab is prefetched: by then its table bucket has probably arrived.
+const SPANS_BEFORE_PREFETCH: usize = 24;
+/// [`ChainProbe::deepest`] prefetches table buckets this many hashes in advance.
+const PREFETCH_DISTANCE: usize = 8;
+/// Cache lines in each part of a request's hashes that is prefetched at once.
+const LINES_PER_PART: usize = 8;
+/// Number of leading parts that are prefetched.
+const PREFETCHED_PARTS: usize = 4;
+
+/// Selects the entries that a lookup may match, by the ids of their domain and partition and by their age.
 #[derive(Copy, Clone)]
 pub(crate) struct ChainProbe {
     pub(crate) domain: u64,
@@ -40,16 +51,19 @@ pub(crate) struct Match {
     pub(crate) seen_us: u64,
 }
 
+/// Consecutive hashes of a chain that were found in one slab.
+struct SlabHit<'m> {
+    slab: Slab<'m>,
+    /// Position of the first hash.
+    position: u32,
+    /// Number of hashes.
+    matching: u32,
+}
+
 impl ChainProbe {
-    /// Finds the first of some hashes. Returns its slab and position, and how many of the hashes the slab has from
-    /// there on.
+    /// Finds the slab that contains the first of `hashes`, whose table hash is `table_hash`.
     #[inline]
-    fn find<'m, B: AsRef<[u8]>>(
-        &self,
-        shared: &'m SharedStore,
-        table_hash: u64,
-        hashes: &[B],
-    ) -> Option<(Slab<'m>, u32, u32)> {
+    fn find<'m, B: AsRef<[u8]>>(&self, shared: &'m SharedStore, table_hash: u64, hashes: &[B]) -> Option<SlabHit<'m>> {
         let SharedStore { memory, table, .. } = shared;
         let mut found = None;
         table.find(memory, table_hash, |at| {
@@ -65,7 +79,7 @@ impl ChainProbe {
                 self.prefetch(shared, likely.as_ref());
             }
             let matching = slab.matching(at.position, hashes, |hash| hash.as_ref());
-            found = Some((slab, at.position, matching));
+            found = Some(SlabHit { slab, position: at.position, matching });
             matching > 0
         })?;
         found
@@ -74,7 +88,8 @@ impl ChainProbe {
     /// Finds all replicas that hold `hash`, with their stored token counts.
     pub(crate) fn exact(&self, shared: &SharedStore, hash: &[u8], matches: &mut Vec<Match>) {
         matches.clear();
-        let Some((slab, position, _)) = self.find(shared, shared.table.hash(self.domain, hash), &[hash]) else {
+        let Some(SlabHit { slab, position, .. }) = self.find(shared, shared.table.hash(self.domain, hash), &[hash])
+        else {
             return;
         };
         let spans = slab.spans().iter().map(span::read);
@@ -96,9 +111,8 @@ impl ChainProbe {
         shared.table.prefetch_search(&shared.memory, shared.table.hash(self.domain, hash));
     }
 
-    /// Finds the longest leading run of a chain that each replica holds. `matches` gets the runs, ascending by
-    /// replica slot, with token counts of 0. Returns an upper bound of their lengths. A repeated hash ends a run, and
-    /// so does the limit of work.
+    /// Replaces `matches` with the run of each replica, sorted by slot and with token counts of 0. Returns an upper
+    /// bound of the runs' lengths. All runs end at a repeated hash, or when `limit` is exhausted.
     pub(crate) fn chain<B: AsRef<[u8]>>(
         &self,
         shared: &SharedStore,
@@ -108,16 +122,20 @@ impl ChainProbe {
     ) -> u32 {
         let SharedStore { memory, table, .. } = shared;
         let table_hash = |hash: &B| table.hash(self.domain, hash.as_ref());
-        let (mut depth, mut rest) = (0, limit.chain(hashes));
+        let mut depth = 0;
+        let mut rest = limit.chain(hashes);
         let mut next = rest.first().map(table_hash);
-        while let Some((slab, position, matching)) = next.and_then(|next| self.find(shared, next, rest)) {
+        while let Some(SlabHit { slab, position, matching }) = next.and_then(|next| self.find(shared, next, rest)) {
             let count = limit.count_until_repeat(slab.granule, position, matching);
             let spans = slab.spans();
-            if !limit.charge_spans(spans.len()) {
+            if !limit.charge_spans(spans.len()) || count == 0 {
                 break;
             }
-            let Some(after) = rest.get(count as usize..).filter(|_| count > 0) else { break };
-            next = after.first().map(table_hash).inspect(|&next| table.prefetch_search(memory, next));
+            let Some(after) = rest.get(count as usize..) else { break };
+            next = after.first().map(table_hash);
+            if let Some(next) = next {
+                table.prefetch_search(memory, next);
+            }
             let segment = Segment { position, end: position + count, depth };
             // Prefetches the slab that comes next, while the spans of this one are read.
             let prefetch_next = || {
@@ -143,8 +161,8 @@ impl ChainProbe {
         depth
     }
 
-    /// Finds the deepest block of a chain that each replica holds, whatever it lacks before that block. `matches` gets
-    /// the depth, the tier and the last-seen time of these blocks, ascending by replica slot.
+    /// Replaces `matches` with the deepest block of the chain that each replica holds, sorted by slot. The replica may
+    /// lack earlier blocks.
     pub(crate) fn deepest<B: AsRef<[u8]>>(
         &self,
         shared: &SharedStore,
@@ -160,7 +178,7 @@ impl ChainProbe {
                 self.prefetch(shared, later.as_ref());
             }
             let table_hash = shared.table.hash(self.domain, hash.as_ref());
-            let Some((slab, position, matching)) = self.find(shared, table_hash, rest) else {
+            let Some(SlabHit { slab, position, matching }) = self.find(shared, table_hash, rest) else {
                 depth += 1;
                 continue;
             };
@@ -233,7 +251,8 @@ impl ChainProbe {
             return reaches_end;
         }
         prefetch_next();
-        extend_runs_of(tail, self.oldest_us, segment, rest).0 | reaches_end
+        let (tail_reaches_end, _) = extend_runs_of(tail, self.oldest_us, segment, rest);
+        reaches_end || tail_reaches_end
     }
 }
 
@@ -243,8 +262,8 @@ fn split_spans(spans: &[SpanWords]) -> (&[SpanWords], &[SpanWords]) {
     spans.split_at(spans.len().min(SPANS_BEFORE_PREFETCH))
 }
 
-/// [`ChainProbe::start_runs`] for a part of the spans. The first `run_count` matches are from earlier spans; returns
-/// their new number. A function of its own, so that the loop's variables stay in registers.
+/// Implements [`ChainProbe::start_runs`] for a part of the spans. The first `run_count` matches come from earlier
+/// spans. Returns the new number of runs. Not inlined, so that the loop's variables stay in registers.
 #[inline(never)]
 fn start_runs_of(
     spans: &[SpanWords],
@@ -255,6 +274,7 @@ fn start_runs_of(
 ) -> usize {
     let capacity = matches.len();
     let (before, unused) = matches.split_at_mut(run_count);
+    // No span has this slot. The placeholder saves the loop a test for the first run.
     let mut no_match = Match { slot: u32::MAX, ..Match::default() };
     let (mut last, mut unused) = (before.last_mut().unwrap_or(&mut no_match), unused.iter_mut());
     for words in spans {
@@ -295,7 +315,7 @@ fn extend_runs_of<'f>(
         }
         let skip = match rest {
             [found, ..] if found.slot >= range.slot => 0,
-            // Most often it is the next replica's turn.
+            // The span usually belongs to the next replica.
             [_, next, ..] if next.slot >= range.slot => 1,
             _ => rest.partition_point(|found| found.slot < range.slot),
         };
@@ -308,15 +328,6 @@ fn extend_runs_of<'f>(
     }
     (reaches_end, rest)
 }
-
-/// Encoded span.
-type SpanWords = [AtomicU64; SPAN_WORDS];
-
-/// Spans to read before the next slab is prefetched: by then its table bucket has probably arrived.
-const SPANS_BEFORE_PREFETCH: usize = 24;
-
-/// Number of hashes by which the prefetching is ahead of a search that goes on after a missing hash.
-const PREFETCH_DISTANCE: usize = 8;
 
 /// Range of a slab's positions that match a part of the chain.
 #[derive(Copy, Clone)]
@@ -353,46 +364,44 @@ pub(crate) fn prefetch_first_hashes<B>(hashes: &[B]) {
 /// sooner.
 #[inline]
 pub(crate) fn prefetch_later_hashes<B>(hashes: &[B]) {
-    prefetch_hashes(hashes, 1..4);
+    prefetch_hashes(hashes, 1..PREFETCHED_PARTS);
 }
 
-/// Prefetches parts of a list of hashes. Each part has 8 cache lines.
+/// Prefetches the given parts of a list of hashes, see [`LINES_PER_PART`].
 #[inline]
 fn prefetch_hashes<B>(hashes: &[B], parts: Range<usize>) {
-    const LINES: usize = 8;
-    let part_len = (LINES * memory::LINE_BYTES).div_ceil(size_of::<B>().max(1));
+    let part_len = (LINES_PER_PART * memory::LINE_BYTES).div_ceil(size_of::<B>().max(1));
+    let last_start = hashes.len().saturating_sub(part_len);
     // The end of a short list is prefetched repeatedly, which costs less than a branch.
     for part in parts {
-        if let Some(first) = hashes.get((part * part_len).min(hashes.len().saturating_sub(part_len))) {
-            memory::prefetch::<LINES, B>(first);
+        if let Some(first) = hashes.get((part * part_len).min(last_start)) {
+            memory::prefetch::<LINES_PER_PART, B>(first);
         }
     }
 }
 
-/// Partitions of a domain in which a hash is known. May include partitions of other domains. The caller must be pinned.
+/// Returns the ids of a domain's partitions that contain a hash. May include partitions of other domains.
 pub(crate) fn partitions_with_hash(shared: &SharedStore, domain: u64, hash: &[u8]) -> Vec<u64> {
     let SharedStore { memory, table, .. } = shared;
     let mut found = Vec::new();
-    let _ = table.find(memory, table.hash(domain, hash), |at| {
+    table.for_each_candidate(memory, table.hash(domain, hash), |at| {
         let slab = Slab::at(memory, at.granule);
         if slab.holds(at.position, hash) {
             found.push(slab.partition());
         }
-        false
     });
     found
 }
 
-/// Calls `each` for every span, those of cleared replicas included: partition id, replica slot, number of entries and
-/// last-seen time. The caller must be pinned.
-pub(crate) fn for_each_span(shared: &SharedStore, mut each: impl FnMut(u64, u32, u64, u64)) {
+/// Calls `each` with every span and the id of its partition. Includes the spans of cleared replicas.
+pub(crate) fn for_each_span(shared: &SharedStore, mut each: impl FnMut(u64, Span)) {
     for shard in 0..shared.table.shards() {
         shared.table.scan(&shared.memory, shard, |at| {
             // Every slab has exactly one position 0, so each slab is visited once.
             if at.position == 0 {
                 let slab = Slab::at(&shared.memory, at.granule);
                 for span in slab.spans().iter().map(span::read) {
-                    each(slab.partition(), span.slot, u64::from(span.len()), span.seen_us);
+                    each(slab.partition(), span);
                 }
             }
         });
@@ -402,7 +411,7 @@ pub(crate) fn for_each_span(shared: &SharedStore, mut each: impl FnMut(u64, u32,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::span::Span;
+    use std::sync::atomic::AtomicU64;
 
     #[test]
     fn overlapping_spans_of_a_replica_start_one_run() {

@@ -11,8 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Readers that can be pinned at the same time; further ones spin until a slot is free.
 const SLOTS: usize = 256;
+/// Value of a slot without a reader. Epochs start at 1.
+const UNPINNED: u64 = 0;
 
-/// Reader slot on a cache line of its own: the epoch in which its reader was pinned, or 0.
+/// Reader slot on a cache line of its own: the epoch in which its reader was pinned, or [`UNPINNED`].
 #[repr(align(64))]
 pub(crate) struct ReaderSlot<W>(pub(crate) W);
 
@@ -21,7 +23,7 @@ pub(crate) struct Readers<W = AtomicU64> {
     /// Current epoch, from 1. Only the writer advances it.
     epoch: W,
     slots: Box<[ReaderSlot<W>]>,
-    /// Slots from here on were never used.
+    /// Highest slot that was ever used, plus one. The writer scans only this many slots.
     used_slots: W,
 }
 
@@ -32,14 +34,14 @@ pub(crate) struct PinGuard<'r, W: AtomicWord = AtomicU64> {
 
 impl<W: AtomicWord> Drop for PinGuard<'_, W> {
     fn drop(&mut self) {
-        self.slot.0.store(0, Ordering::Release);
+        self.slot.0.store(UNPINNED, Ordering::Release);
     }
 }
 
 impl<W: AtomicWord> Readers<W> {
     /// Creates a set of this many slots.
     pub(crate) fn with_slots(slots: usize) -> Self {
-        let slots = (0..slots.max(1)).map(|_| ReaderSlot(W::new(0))).collect();
+        let slots = (0..slots.max(1)).map(|_| ReaderSlot(W::new(UNPINNED))).collect();
         Self { epoch: W::new(1), slots, used_slots: W::new(0) }
     }
 
@@ -49,20 +51,26 @@ impl<W: AtomicWord> Readers<W> {
     pub(crate) fn pin(&self, hint: usize) -> PinGuard<'_, W> {
         let mut at = hint;
         loop {
-            let place = at % self.slots.len();
-            let mut used_slots = self.used_slots.load(Ordering::Relaxed);
-            while used_slots <= place as u64 && !self.used_slots.compare_swap(used_slots, place as u64 + 1) {
-                used_slots = self.used_slots.load(Ordering::Relaxed);
-            }
-            let slot = &self.slots[place];
+            let index = at % self.slots.len();
+            self.raise_used_slots(index as u64 + 1);
+            let slot = &self.slots[index];
             let epoch = self.epoch.load(Ordering::Acquire);
             // Sequentially consistent: either the writer's `advance` sees this slot, or the reader sees everything that
             // the writer made unreachable before that `advance`.
-            if slot.0.compare_swap(0, epoch) {
+            if slot.0.compare_swap(UNPINNED, epoch) {
                 fence_after_swap();
                 return PinGuard { slot };
             }
             at = at.wrapping_add(1);
+        }
+    }
+
+    /// Raises `used_slots` to at least `count`.
+    #[inline]
+    fn raise_used_slots(&self, count: u64) {
+        let mut used_slots = self.used_slots.load(Ordering::Relaxed);
+        while used_slots < count && !self.used_slots.compare_swap(used_slots, count) {
+            used_slots = self.used_slots.load(Ordering::Relaxed);
         }
     }
 
@@ -79,7 +87,7 @@ impl<W: AtomicWord> Readers<W> {
         fence(Ordering::SeqCst);
         let used_slots = self.used_slots.load(Ordering::SeqCst);
         let pinned = self.slots.iter().take(used_slots as usize).map(|slot| slot.0.load(Ordering::SeqCst));
-        pinned.filter(|&epoch_of_reader| epoch_of_reader != 0).min().unwrap_or(epoch)
+        pinned.filter(|&epoch_of_reader| epoch_of_reader != UNPINNED).min().unwrap_or(epoch)
     }
 }
 

@@ -3,7 +3,9 @@
 
 use crate::block_hash::BlockHash;
 use crate::store::Store;
+use crate::store::positions::{PositionRange, SlabPosition};
 use crate::store::span::Span;
+use std::cmp::Reverse;
 
 /// First entry of a replica in a slab, in eviction order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,104 +19,151 @@ pub(crate) struct FirstEntry {
     pub(crate) start: u32,
 }
 
-/// Eviction rank of an entry, compared before its key: access count (0 unless LFU), last-seen time, and larger token
-/// counts first.
-pub(crate) type EvictionRank = (u32, u64, std::cmp::Reverse<i32>);
+/// A replica, identified by the id of its domain and its slot in that domain.
+#[derive(Copy, Clone)]
+pub(crate) struct DomainSlot {
+    pub(crate) domain: u64,
+    pub(crate) slot: u32,
+}
 
-/// Rank of the entry at a position of a span. Access counts matter only with `by_use`.
-fn rank(span: &Span, position: u32, by_use: bool) -> EvictionRank {
-    (if by_use { span.accesses } else { 0 }, span.seen_us, std::cmp::Reverse(span.tokens(position)))
+/// The primary criterion of an eviction order.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(crate) enum RankBy {
+    /// Oldest first. All access counts are treated as 0.
+    Age,
+    /// Fewest accesses first, and then oldest first.
+    Accesses,
+}
+
+/// Rank of an entry. The fields are compared in order, and the lowest rank is evicted first. Keys break ties.
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EvictionRank {
+    pub(crate) accesses: u32,
+    pub(crate) seen_us: u64,
+    pub(crate) tokens: Reverse<i32>,
+}
+
+impl EvictionRank {
+    /// Returns the lowest rank with this access count and last-seen time.
+    pub(crate) fn lowest(accesses: u32, seen_us: u64) -> Self {
+        Self { accesses, seen_us, tokens: Reverse(i32::MAX) }
+    }
+
+    fn of_entry(span: &Span, position: u32, rank_by: RankBy) -> Self {
+        let accesses = match rank_by {
+            RankBy::Age => 0,
+            RankBy::Accesses => span.accesses,
+        };
+        Self { accesses, seen_us: span.seen_us, tokens: Reverse(span.tokens(position)) }
+    }
+}
+
+impl FirstEntry {
+    pub(crate) fn rank(&self) -> EvictionRank {
+        EvictionRank { accesses: self.accesses, seen_us: self.seen_us, tokens: Reverse(self.tokens) }
+    }
+}
+
+/// The fields by which a prefix is ranked. They are compared in order to find its newest entry.
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct NewestEntry {
+    seen_us: u64,
+    tokens: i32,
 }
 
 impl Store {
-    /// First entry of a replica in a slab, in eviction order: fewest accesses (if `by_use`), oldest, most tokens,
-    /// smallest hash.
+    /// Returns the first entry of a replica in a slab. Of entries with equal ranks, it has the smallest hash.
     ///
-    /// Within a span that is the last position, because [`Store::insert`] only joins entries whose token counts rise,
-    /// or are equal while their hashes fall.
-    pub(crate) fn first_of(&self, slab_number: u32, (domain, slot): (u64, u32), by_use: bool) -> Option<FirstEntry> {
-        self.is_in_domain(slab_number, domain).then_some(())?;
+    /// The first entry of a span is at its last position, because [`Store::insert`] only joins entries whose token
+    /// counts rise, or are equal while their hashes fall.
+    pub(crate) fn first_of(&self, slab_number: u32, replica: DomainSlot, rank_by: RankBy) -> Option<FirstEntry> {
+        if !self.is_in_domain(slab_number, replica.domain) {
+            return None;
+        }
         let slab = self.slab(slab_number)?;
-        let first = self.spans_of(slab_number, slot).min_by(|a, b| {
-            let by_rank = rank(a, a.end - 1, by_use).cmp(&rank(b, b.end - 1, by_use));
-            by_rank.then_with(|| slab.cmp_hashes(a.end - 1, b.end - 1))
-        })?;
-        let (position, accesses) = (first.end - 1, if by_use { first.accesses } else { 0 });
-        let (seen_us, tokens, start) = (first.seen_us, first.tokens(position), first.start);
-        Some(FirstEntry { accesses, seen_us, tokens, hash: BlockHash::new(&slab.hash(position)), position, start })
+        let rank = |span: &Span| EvictionRank::of_entry(span, span.end - 1, rank_by);
+        let span = self
+            .spans_of(slab_number, replica.slot)
+            .min_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| slab.cmp_hashes(a.end - 1, b.end - 1)))?;
+        let EvictionRank { accesses, seen_us, tokens: Reverse(tokens) } = rank(&span);
+        let position = span.end - 1;
+        let hash = BlockHash::new(&slab.hash(position));
+        Some(FirstEntry { accesses, seen_us, tokens, hash, position, start: span.start })
     }
 
-    /// Entries of a replica in a slab that go first in eviction order, as ascending ranges: `first`, and those that
-    /// rank before `bound`. At most `limit` entries.
+    /// Returns the next entries to evict from a replica in one slab, as ascending ranges: the entry at `first`, and the
+    /// entries that rank before `bound`. Returns at most `limit` entries.
     pub(crate) fn first_entries(
         &self,
-        slab_number: u32,
-        (slot, by_use): (u32, bool),
-        first: &FirstEntry,
+        first: SlabPosition,
+        slot: u32,
+        rank_by: RankBy,
         bound: Option<EvictionRank>,
         limit: u64,
-    ) -> Vec<(u32, u32)> {
-        let Some(slab) = self.slab(slab_number) else { return Vec::new() };
+    ) -> Vec<PositionRange> {
+        let Some(slab) = self.slab(first.slab) else { return Vec::new() };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).max(1);
-        let mut entries: Vec<(EvictionRank, u32)> = Vec::new();
-        for span in self.spans_of(slab_number, slot) {
-            let ranked = (span.start..span.end).rev().map(|at| (rank(&span, at, by_use), at));
-            let is_before =
-                |(rank, at): &(EvictionRank, u32)| *at == first.position || bound.is_none_or(|bound| *rank < bound);
-            entries.extend(ranked.take_while(is_before).take(limit));
+        let mut entries = Vec::new();
+        for span in self.spans_of(first.slab, slot) {
+            for position in span.range().iter().rev().take(limit) {
+                let rank = EvictionRank::of_entry(&span, position, rank_by);
+                if position != first.position && bound.is_some_and(|bound| rank >= bound) {
+                    break;
+                }
+                entries.push((rank, position));
+            }
         }
         if entries.len() > limit {
-            entries.select_nth_unstable_by(limit - 1, |(a, a_at), (b, b_at)| {
-                a.cmp(b).then_with(|| slab.cmp_hashes(*a_at, *b_at))
+            entries.select_nth_unstable_by(limit - 1, |(a_rank, a_position), (b_rank, b_position)| {
+                a_rank.cmp(b_rank).then_with(|| slab.cmp_hashes(*a_position, *b_position))
             });
             entries.truncate(limit);
         }
-        let mut positions: Vec<u32> = entries.into_iter().map(|(_, at)| at).collect();
+        let mut positions: Vec<u32> = entries.into_iter().map(|(_, position)| position).collect();
         positions.sort_unstable();
-        let ranges = positions.chunk_by(|a, b| a + 1 == *b);
-        ranges.filter_map(|range| Some((*range.first()?, range.last()? + 1))).collect()
+        let runs = positions.chunk_by(|a, b| a + 1 == *b);
+        runs.map(|run| PositionRange::new(run[0], run[0] + run.len() as u32)).collect()
     }
 
     /// Spans of a replica in a slab that were last seen exactly at `seen_us`, ascending by position.
     pub(crate) fn spans_at(
         &self,
         slab_number: u32,
-        (domain, slot): (u64, u32),
+        replica: DomainSlot,
         seen_us: u64,
     ) -> impl Iterator<Item = Span> + '_ {
-        let is_own = self.is_in_domain(slab_number, domain);
-        self.spans_of(slab_number, slot).filter(move |span| is_own && span.seen_us == seen_us)
+        let is_in_domain = self.is_in_domain(slab_number, replica.domain);
+        self.spans_of(slab_number, replica.slot).filter(move |span| is_in_domain && span.seen_us == seen_us)
     }
 
-    /// Prefixes of a slab in the order in which quotas evict, the last one first. A prefix ranks by its most recently
-    /// seen entry.
+    /// Returns the prefixes of a slab in reverse order of eviction by a quota. A prefix has the rank of its newest
+    /// entry on any replica.
     pub(crate) fn prefixes_from_last(&self, slab_number: u32) -> Vec<FirstEntry> {
         let Some(slab) = self.slab(slab_number) else { return Vec::new() };
-        let mut leads: Vec<Option<(u64, i32)>> = vec![None; slab.shape().used as usize];
+        let mut newest_by_position = vec![None; slab.shape().used as usize];
         for span in self.spans(slab_number) {
-            for (position, lead) in (0u32..).zip(&mut leads).take(span.end as usize).skip(span.start as usize) {
-                *lead = (*lead).max(Some((span.seen_us, span.tokens(position))));
+            for position in span.range().iter() {
+                let Some(newest) = newest_by_position.get_mut(position as usize) else { break };
+                let entry = NewestEntry { seen_us: span.seen_us, tokens: span.tokens(position) };
+                *newest = Some(entry).max(*newest);
             }
         }
-        let entry = |(position, lead): (u32, &Option<(u64, i32)>)| {
-            let (seen_us, tokens) = (*lead)?;
+        let mut prefixes = Vec::new();
+        for (position, newest) in (0..).zip(newest_by_position) {
+            let Some(NewestEntry { seen_us, tokens }) = newest else { continue };
             let hash = BlockHash::new(&slab.hash(position));
-            Some(FirstEntry { accesses: 0, seen_us, tokens, hash, position, start: position })
-        };
-        let mut prefixes: Vec<FirstEntry> = (0u32..).zip(&leads).filter_map(entry).collect();
-        prefixes.sort_unstable_by(|a, b| {
-            let by_rank = b.seen_us.cmp(&a.seen_us).then(a.tokens.cmp(&b.tokens));
-            by_rank.then_with(|| b.hash.as_bytes().cmp(a.hash.as_bytes()))
-        });
+            prefixes.push(FirstEntry { accesses: 0, seen_us, tokens, hash, position, start: position });
+        }
+        prefixes.sort_unstable_by(|a, b| b.rank().cmp(&a.rank()).then_with(|| b.hash.cmp(&a.hash)));
         prefixes
     }
 
-    /// First prefix of a slab in the order in which quotas evict, if only one replica has entries there, in one span.
+    /// Returns the first entry of a slab, or `None` unless the slab has exactly one span.
     pub(crate) fn first_of_only_span(&self, slab_number: u32) -> Option<FirstEntry> {
         let mut spans = self.spans(slab_number);
         let (Some(only), None) = (spans.next(), spans.next()) else { return None };
         let domain = self.slabs.domain(self.record(slab_number)?);
-        self.first_of(slab_number, (domain, only.slot), false)
+        self.first_of(slab_number, DomainSlot { domain, slot: only.slot }, RankBy::Age)
     }
 
     /// Oldest last-seen time in a slab.

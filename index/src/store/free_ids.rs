@@ -1,5 +1,5 @@
-//! Set of numbers with a fast minimum: a bitmap with summary levels. A bit of a summary word says whether the 64 bits
-//! below it are not all 0. Every operation takes as many steps as there are levels.
+//! A set of numbers that finds its minimum quickly: a hierarchical bitmap. Level 0 has one bit for each number. Each
+//! higher level has one bit for each word of the level below, which is set if that word isn't 0.
 
 const BITS: usize = u64::BITS as usize;
 
@@ -13,29 +13,30 @@ pub(super) struct FreeIds {
 impl FreeIds {
     /// Lowest number in the set.
     pub(super) fn first(&self) -> Option<u32> {
+        if self.levels.is_empty() {
+            return None;
+        }
         let mut at = 0;
         for level in self.levels.iter().rev() {
             let word = level.get(at).copied().filter(|&word| word != 0)?;
             at = at * BITS + word.trailing_zeros() as usize;
         }
-        u32::try_from(at).ok().filter(|_| !self.levels.is_empty())
+        u32::try_from(at).ok()
     }
 
     pub(super) fn insert(&mut self, number: u32) {
-        self.make_room(number as usize / BITS + 1);
+        self.grow(number as usize / BITS + 1);
         let mut at = number as usize;
         for level in &mut self.levels {
-            let (word, bit) = split(at);
-            if let Some(of) = level.get_mut(word) {
-                *of |= bit;
+            if let Some(word) = level.get_mut(at / BITS) {
+                *word |= bit_of(at);
             }
-            at = word;
+            at /= BITS;
         }
     }
 
     pub(super) fn remove(&mut self, number: u32) {
-        let (word, bit) = split(number as usize);
-        self.clear(word, bit);
+        self.clear(number as usize / BITS, bit_of(number as usize));
     }
 
     /// Removes the consecutive numbers just below `end`, and returns the lowest number removed (`end` if there was
@@ -43,29 +44,30 @@ impl FreeIds {
     pub(super) fn remove_trailing(&mut self, end: u32) -> u32 {
         let mut end = end as usize;
         while let Some(last) = end.checked_sub(1) {
-            let (word, _) = split(last);
-            let Some(&of) = self.levels.first().and_then(|level| level.get(word)) else { break };
-            let above = BITS - 1 - last % BITS;
-            let run = (of << above).leading_ones() as usize;
-            if run == 0 {
+            let word_index = last / BITS;
+            let Some(&word) = self.levels.first().and_then(|level| level.get(word_index)) else { break };
+            let bits_above_last = BITS - 1 - last % BITS;
+            let run_len = (word << bits_above_last).leading_ones() as usize;
+            if run_len == 0 {
                 break;
             }
-            end -= run;
-            self.clear(word, u64::MAX >> (BITS - run) << (end % BITS));
+            end -= run_len;
+            let run_mask = u64::MAX >> (BITS - run_len);
+            self.clear(word_index, run_mask << (end % BITS));
         }
         u32::try_from(end).unwrap_or(u32::MAX)
     }
 
     /// Clears bits of a word, and the summary bits of words that become 0.
-    fn clear(&mut self, word: usize, bits: u64) {
-        let (mut word, mut bits) = (word, bits);
+    fn clear(&mut self, mut word_index: usize, mut mask: u64) {
         for level in &mut self.levels {
-            let Some(of) = level.get_mut(word) else { return };
-            *of &= !bits;
-            if *of != 0 {
+            let Some(word) = level.get_mut(word_index) else { return };
+            *word &= !mask;
+            if *word != 0 {
                 return;
             }
-            (word, bits) = split(word);
+            mask = bit_of(word_index);
+            word_index /= BITS;
         }
     }
 
@@ -79,23 +81,13 @@ impl FreeIds {
         }
     }
 
-    fn make_room(&mut self, words: usize) {
-        let mut words = words;
-        for at in 0.. {
-            match self.levels.get_mut(at) {
+    /// Grows level 0 to at least `words` words, and the higher levels accordingly.
+    fn grow(&mut self, mut words: usize) {
+        for height in 0.. {
+            match self.levels.get_mut(height) {
                 Some(level) if level.len() < words => level.resize(words, 0),
                 Some(level) => words = level.len(),
-                None => {
-                    // The level below has outgrown one word (or there is none yet): only its first word can be in
-                    // use.
-                    let below = at.checked_sub(1).and_then(|at| self.levels.get(at));
-                    let is_any = |words: &[u64]| words.iter().any(|word| *word != 0);
-                    let first = below.map_or(0, |below| u64::from(below.first().is_some_and(|word| *word != 0)));
-                    debug_assert!(below.is_none_or(|below| !is_any(below.get(1..).unwrap_or(&[]))));
-                    let mut level = vec![0; words];
-                    level[0] = first;
-                    self.levels.push(level);
-                }
+                None => self.push_level(words),
             }
             if words == 1 {
                 return;
@@ -103,10 +95,21 @@ impl FreeIds {
             words = words.div_ceil(BITS);
         }
     }
+
+    fn push_level(&mut self, words: usize) {
+        let mut level = vec![0; words];
+        if let Some(below) = self.levels.last() {
+            // The former top level had a single word until now, so only that word can have bits.
+            debug_assert!(below[1..].iter().all(|word| *word == 0));
+            level[0] = u64::from(below[0] != 0);
+        }
+        self.levels.push(level);
+    }
 }
 
-fn split(at: usize) -> (usize, u64) {
-    (at / BITS, 1 << (at % BITS))
+/// Returns the mask that selects the bit with this index within its word.
+fn bit_of(index: usize) -> u64 {
+    1 << (index % BITS)
 }
 
 #[cfg(test)]

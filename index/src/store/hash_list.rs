@@ -1,11 +1,13 @@
 //! Copies of many hashes in one allocation.
 
+use crate::store::positions::PositionRange;
 use crate::store::slab::{self, Slab};
 use crate::store::span_list::Block;
 use std::sync::atomic::Ordering;
 
 /// Hashes of the same width. Each is padded to whole words, as in a slab, so that it is copied word by word.
 pub(crate) struct HashList {
+    /// Length of each hash in bytes.
     width: u32,
     words: Vec<[u8; 8]>,
 }
@@ -16,9 +18,13 @@ impl HashList {
         let width = blocks.first().map_or(0, |(hash, _)| hash.len() as u32);
         let word = |bytes: &[u8]| slab::padded_word(bytes).to_le_bytes();
         let mut words = Vec::with_capacity(blocks.len() * slab::words_per_hash(width));
-        match slab::words_per_hash(width) {
-            1 => words.extend(blocks.iter().map(|(hash, _)| word(hash))),
-            _ => blocks.iter().for_each(|(hash, _)| words.extend(hash.chunks(8).map(word))),
+        if slab::words_per_hash(width) == 1 {
+            // Fast path for the usual width.
+            words.extend(blocks.iter().map(|(hash, _)| word(hash)));
+        } else {
+            for (hash, _) in blocks {
+                words.extend(hash.chunks(8).map(word));
+            }
         }
         Self { width, words }
     }
@@ -29,9 +35,9 @@ impl HashList {
     }
 
     /// Copies the hashes in these ranges of a slab's positions.
-    pub(super) fn of_slab(slab: &Slab<'_>, ranges: &[(u32, u32)]) -> Self {
+    pub(super) fn of_slab(slab: &Slab<'_>, ranges: &[PositionRange]) -> Self {
         let width = slab.shape().width;
-        let parts = ranges.iter().map(|&(start, end)| slab.hash_words(start, end - start, width));
+        let parts = ranges.iter().map(|range| slab.hash_words(range.start, range.len(), width));
         let mut words = Vec::with_capacity(parts.clone().map(<[_]>::len).sum());
         for part in parts {
             words.extend(part.iter().map(|word| word.load(Ordering::Relaxed).to_le_bytes()));
@@ -44,7 +50,7 @@ impl HashList {
         self.iter().len()
     }
 
-    /// Bytes of each hash.
+    /// Iterates over the hashes, without their padding.
     #[inline]
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         let hashes = self.words.chunks_exact(slab::words_per_hash(self.width).max(1));

@@ -19,7 +19,8 @@
 //! - A **slab** holds the hashes. They are appended and never changed.
 //! - A **span** says that one replica holds a range of positions of a slab, and since when.
 //! - A **key** is a hash in a partition. It has one position in one slab; the **table** finds it.
-//! - A **replica slot** is the number by which spans name a replica of a (tenant, model).
+//! - A **replica slot** is the number by which spans name a replica of a **domain**, which is a tenant and a model.
+//! - A **slab number** identifies a slab for the writer. It stays the same when the slab moves in memory.
 //!
 //! One thread, the writer, owns [`Store`]. Readers use [`SharedStore`], take no lock and never wait:
 //!
@@ -30,9 +31,9 @@
 //! 4. Replaced memory is reused once no reader is pinned that could still find it (epoch-based reclamation).
 //!
 //! Files, from the bottom up: `memory` (the only unsafe code), `allocator`, `epoch`, `table`, `slab`, `span`,
-//! `slab_directory` (the writer's record of each slab), `insert`, `update`, `merge_slabs`, `split_slabs`, `preimages`
-//! (slabs as they were when a snapshot began), `token_changes`, `slab_cursor` (the progress of a listing). Counting,
-//! expiry and eviction are in `apply`.
+//! `slab_directory` (the writer's record of each slab), `insert`, `update`, `merge_slabs`, `split_slabs`,
+//! `eviction_rank`, `preimages` (slabs as they were when a snapshot began), `token_changes`, `slab_cursor` (the
+//! progress of a listing). Counting, expiry and eviction are in `apply`.
 
 mod allocator;
 pub(crate) mod atomic_word;
@@ -51,6 +52,7 @@ mod merge_slabs;
 #[cfg(all(test, loom))]
 mod models;
 mod pending_spans;
+mod positions;
 mod preimages;
 mod slab;
 mod slab_cursor;
@@ -66,18 +68,19 @@ pub(crate) mod token_changes;
 mod update;
 pub(crate) mod work_limit;
 
-pub(crate) use eviction_rank::{EvictionRank, FirstEntry};
+pub(crate) use eviction_rank::{DomainSlot, EvictionRank, FirstEntry, RankBy};
 pub(crate) use hash_list::HashList;
-pub(crate) use insert::{ChainTail, OwnerIds};
+pub(crate) use insert::{ChainTail, Insertion, OnOlderEntry, OwnerIds};
+pub(crate) use positions::{PositionRange, SlabPosition};
 pub(crate) use preimages::{Preimages, SlabImage};
 pub(crate) use slab::HashBytes;
-pub(crate) use slab_cursor::SlabCursor;
+pub(crate) use slab_cursor::{SlabCursor, SlabVisit};
 pub(crate) use span::{REPLICA_SLOT_BITS, Span, reported_tier};
 pub(crate) use span_list::{Block, EntryAttributes};
 pub(crate) use table::SharedStore;
 pub(crate) use update::SlabEdit;
 
-use allocator::Allocator;
+use allocator::{Allocation, Allocator};
 use pending_spans::PendingSpans;
 use slab::Slab;
 use slab_cursor::KeyMoves;
@@ -87,41 +90,64 @@ use std::sync::Arc;
 use table::{KEY_BYTES, TableWriter};
 use token_changes::TokenChanges;
 
-/// Granules of retired memory above which a change frees it at once, instead of at the end of the log entry: 1 MiB. A
-/// log entry may change a slab with many spans thousands of times, and each change can retire 2 MiB.
+/// Reclaim memory before the end of the log entry once this many granules (1 MiB) are retired. A log entry may change a
+/// slab with many spans thousands of times, and each change can retire 2 MiB.
 const MAX_RETIRED_GRANULES: u64 = 1 << 14;
 
 /// Memory of a slab in its directory and in the heaps that order slabs, on average.
 const SLAB_RECORD_BYTES: u64 = 64;
-/// Number of hashes that the prefetching of table buckets is ahead.
+/// Table buckets are prefetched this many hashes in advance.
 const PREFETCH_AHEAD: usize = 4;
 
-/// All entries, with what only the writer needs.
+/// The writer's handle to the entries.
 pub(crate) struct Store {
     shared: Arc<SharedStore>,
     allocator: Allocator,
     keys: TableWriter,
     slabs: SlabDirectory,
-    /// Slabs merged into others since the last [`SlabEdit`] reported it.
+    /// Number of slabs that were merged into others since the last [`SlabEdit`].
     merged: u32,
     /// The latest splits and merges, for listings.
     moves: KeyMoves,
-    /// Retired memory that readers may still use: the epoch of its retirement, first granule, number of granules.
-    retired_memory: VecDeque<(u64, (u32, u32))>,
-    /// Sum of these numbers of granules.
+    /// Memory that waits to be freed, oldest first.
+    retired_memory: VecDeque<RetiredMemory>,
+    /// Total size of `retired_memory`.
     retired_granules: u64,
-    retired: Vec<(u32, u32)>,
     pending: PendingSpans,
-    /// True while entries are removed to free memory. A slab is then compacted after it has lost an eighth, not two
-    /// thirds.
+    /// True while entries are removed to free memory. A slab is then compacted after it has lost an eighth of its keys
+    /// instead of two thirds.
     pub(crate) compacts_early: bool,
     /// Pre-images for the snapshot in progress.
     pub(crate) preimages: Option<Preimages>,
     /// Token counts of the latest changes. The caller clears them when it counts a [`SlabEdit`].
     pub(crate) token_changes: TokenChanges,
-    old: Vec<Span>,
-    new: Vec<Span>,
-    hashes: Vec<u64>,
+    /// Reusable buffers for the spans of one replica before and after a change.
+    old_spans: Vec<Span>,
+    new_spans: Vec<Span>,
+    /// Reusable buffer for the table hashes of keys that are added or removed together.
+    table_hashes: Vec<u64>,
+}
+
+/// Memory that new readers can no longer find, but pinned readers may still use.
+#[derive(Copy, Clone)]
+struct RetiredMemory {
+    /// Epoch in which the memory became unreachable.
+    epoch: u64,
+    allocation: Allocation,
+}
+
+/// Adjacent positions of the slab with this number.
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SlabRange {
+    slab: u32,
+    range: PositionRange,
+}
+
+/// The positions that a replica holds in the slab with this number.
+pub(crate) struct HeldRanges {
+    pub(crate) slab: u32,
+    /// In ascending order, and never empty.
+    pub(crate) ranges: Vec<PositionRange>,
 }
 
 impl Store {
@@ -135,14 +161,13 @@ impl Store {
             moves: KeyMoves::default(),
             retired_memory: VecDeque::new(),
             retired_granules: 0,
-            retired: Vec::new(),
             pending: PendingSpans::default(),
             compacts_early: false,
             preimages: None,
             token_changes: TokenChanges::default(),
-            old: Vec::new(),
-            new: Vec::new(),
-            hashes: Vec::new(),
+            old_spans: Vec::new(),
+            new_spans: Vec::new(),
+            table_hashes: Vec::new(),
         }
     }
 
@@ -164,9 +189,9 @@ impl Store {
         let Some(slab) = self.slab(slab_number) else { return };
         let shape = slab.shape();
         let mut granules = self.allocator.rounded(slab::granules(shape.capacity, shape.width));
-        let (span_array, spans) = slab.spans_word();
-        if span_array != 0 {
-            granules += self.allocator.rounded(update::array_granules(spans));
+        let spans = slab.span_array();
+        if !spans.is_inline() {
+            granules += self.allocator.rounded(update::array_granules(spans.len));
         }
         let key_bytes = u64::from(shape.used) * KEY_BYTES;
         let bytes = u64::from(granules) * memory::LINE_BYTES as u64 + key_bytes + SLAB_RECORD_BYTES;
@@ -178,7 +203,7 @@ impl Store {
         self.slabs.end()
     }
 
-    /// Partition of a slab; `None` if no slab has this number.
+    /// Returns the number of a slab's partition, or `None` if the slab doesn't exist.
     pub(crate) fn partition_of(&self, slab_number: u32) -> Option<u32> {
         self.record(slab_number).map(|record| record.partition)
     }
@@ -197,24 +222,24 @@ impl Store {
     }
 
     /// Hashes in these ranges of a slab's positions.
-    pub(crate) fn hashes_in(&self, slab_number: u32, ranges: &[(u32, u32)]) -> Option<HashList> {
+    pub(crate) fn hashes_in(&self, slab_number: u32, ranges: &[PositionRange]) -> Option<HashList> {
         self.slab(slab_number).map(|slab| HashList::of_slab(&slab, ranges))
     }
 
     /// Width of a slab's hashes in bytes.
-    fn width_of(&self, slab_number: u32) -> u64 {
-        self.slab(slab_number).map_or(0, |slab| u64::from(slab.shape().width))
+    fn width_of(&self, slab_number: u32) -> u32 {
+        self.slab(slab_number).map_or(0, |slab| slab.shape().width)
     }
 
     /// Finds a key: its slab and position.
-    pub(crate) fn find(&self, domain: u64, partition: u64, hash: &[u8]) -> Option<(u32, u32)> {
+    pub(crate) fn find(&self, domain: u64, partition: u64, hash: &[u8]) -> Option<SlabPosition> {
         let SharedStore { memory, table, .. } = &*self.shared;
         let is_match = |at: table::KeyLocation| {
             let slab = Slab::at(memory, at.granule);
             slab.partition() == partition && slab.holds(at.position, hash)
         };
         let at = table.find(memory, table.hash(domain, hash), is_match)?;
-        Some((Slab::at(memory, at.granule).number(), at.position))
+        Some(SlabPosition { slab: Slab::at(memory, at.granule).number(), position: at.position })
     }
 
     /// True if the slab has this hash at the position.
@@ -224,52 +249,64 @@ impl Store {
     }
 
     /// Finds a hash in every partition of a domain, and adds slab and position of each to `found`.
-    pub(crate) fn find_all(&self, domain: u64, hash: &[u8], found: &mut Vec<(u32, u32)>) {
+    pub(crate) fn find_all(&self, domain: u64, hash: &[u8], found: &mut Vec<SlabPosition>) {
         let SharedStore { memory, table, .. } = &*self.shared;
-        let _ = table.find(memory, table.hash(domain, hash), |at| {
+        table.for_each_candidate(memory, table.hash(domain, hash), |at| {
             let slab = Slab::at(memory, at.granule);
             let slab_number = slab.number();
             if slab.holds(at.position, hash) && self.is_in_domain(slab_number, domain) {
-                found.push((slab_number, at.position));
+                found.push(SlabPosition { slab: slab_number, position: at.position });
             }
-            false
         });
     }
 
-    /// Finds those of some hashes that a replica slot holds in a partition: each slab with ascending ranges of it.
-    pub(crate) fn held_ranges(
-        &self,
-        (domain, partition): (u64, u64),
-        slot: u32,
-        hashes: &[&[u8]],
-    ) -> Vec<(u32, Vec<(u32, u32)>)> {
-        // Slab, start and end. Engines evict chains from their end, so most hashes precede the last one in its slab.
-        let mut runs: Vec<(u32, u32, u32)> = Vec::new();
-        for (at, hash) in hashes.iter().enumerate() {
-            match runs.last_mut() {
-                Some((slab, start, _)) if *start > 0 && self.is_at(*slab, *start - 1, hash) => *start -= 1,
-                Some((slab, _, end)) if self.is_at(*slab, *end, hash) => *end += 1,
-                _ => {
-                    hashes.get(at + PREFETCH_AHEAD).into_iter().for_each(|later| self.prefetch(domain, later));
-                    runs.extend(self.find(domain, partition, hash).map(|(slab, at)| (slab, at, at + 1)));
-                }
+    /// Returns the positions at which a replica holds any of `hashes` in a partition, grouped by slab.
+    pub(crate) fn held_ranges(&self, replica: DomainSlot, partition: u64, hashes: &[&[u8]]) -> Vec<HeldRanges> {
+        let mut held = Vec::new();
+        for in_slab in self.find_ranges(replica.domain, partition, hashes).chunk_by(|a, b| a.slab == b.slab) {
+            let slab = in_slab[0].slab;
+            let mut ranges = Vec::new();
+            for span in self.spans_of(slab, replica.slot) {
+                ranges.extend(in_slab.iter().filter_map(|found| found.range.intersection(span.range())));
+            }
+            if !ranges.is_empty() {
+                held.push(HeldRanges { slab, ranges });
             }
         }
-        runs.sort_unstable();
-        runs.dedup_by(|(slab, start, end), last| {
-            let joins = *slab == last.0 && *start <= last.2;
-            last.2 = if joins { last.2.max(*end) } else { last.2 };
-            joins
-        });
-        let held = |runs: &[(u32, u32, u32)]| {
-            let (slab, mut ranges) = (runs.first()?.0, Vec::new());
-            for span in self.spans_of(slab, slot) {
-                let overlaps = runs.iter().map(|(_, start, end)| (span.start.max(*start), span.end.min(*end)));
-                ranges.extend(overlaps.filter(|(start, end)| start < end));
+        held
+    }
+
+    /// Returns the positions of `hashes` in a partition, as sorted and disjoint ranges.
+    fn find_ranges(&self, domain: u64, partition: u64, hashes: &[&[u8]]) -> Vec<SlabRange> {
+        let mut found: Vec<SlabRange> = Vec::new();
+        for (index, hash) in hashes.iter().enumerate() {
+            // Engines evict a chain block by block, so most hashes are adjacent to the previous hash.
+            if let Some(SlabRange { slab, range }) = found.last_mut() {
+                if range.start > 0 && self.is_at(*slab, range.start - 1, hash) {
+                    range.start -= 1;
+                    continue;
+                }
+                if self.is_at(*slab, range.end, hash) {
+                    range.end += 1;
+                    continue;
+                }
             }
-            (!ranges.is_empty()).then_some((slab, ranges))
-        };
-        runs.chunk_by(|a, b| a.0 == b.0).filter_map(held).collect()
+            if let Some(later) = hashes.get(index + PREFETCH_AHEAD) {
+                self.prefetch(domain, later);
+            }
+            if let Some(SlabPosition { slab, position }) = self.find(domain, partition, hash) {
+                found.push(SlabRange { slab, range: PositionRange::single(position) });
+            }
+        }
+        found.sort_unstable();
+        found.dedup_by(|next, previous| {
+            let is_contiguous = next.slab == previous.slab && next.range.start <= previous.range.end;
+            if is_contiguous {
+                previous.range.end = previous.range.end.max(next.range.end);
+            }
+            is_contiguous
+        });
+        found
     }
 
     /// Prefetches the table bucket that [`Store::find`] or [`Store::find_all`] will read.
@@ -288,9 +325,9 @@ impl Store {
         self.spans_of(slab_number, slot).find(|span| span.covers(position))
     }
 
-    /// True if a replica slot holds a position in `start..end` that was last seen before `seen_us`.
-    pub(crate) fn has_older(&self, slab_number: u32, slot: u32, (start, end): (u32, u32), seen_us: u64) -> bool {
-        self.spans_of(slab_number, slot).any(|span| span.seen_us < seen_us && span.start < end && start < span.end)
+    /// True if a replica slot holds a position in `range` that was last seen before `seen_us`.
+    pub(crate) fn has_older(&self, slab_number: u32, slot: u32, range: PositionRange, seen_us: u64) -> bool {
+        self.spans_of(slab_number, slot).any(|span| span.seen_us < seen_us && span.range().overlaps(range))
     }
 
     /// Hash at a position of a slab.
@@ -309,17 +346,17 @@ impl Store {
         if self.retired_memory.is_empty() {
             return;
         }
-        let until = self.shared.readers.advance();
-        while let Some(&(epoch, (granule, granules))) = self.retired_memory.front()
-            && epoch < until
+        let oldest_pinned_epoch = self.shared.readers.advance();
+        while let Some(&RetiredMemory { epoch, allocation }) = self.retired_memory.front()
+            && epoch < oldest_pinned_epoch
         {
             self.retired_memory.pop_front();
-            self.retired_granules -= u64::from(granules);
-            self.allocator.free(&self.shared.memory, granule, granules);
+            self.retired_granules -= u64::from(allocation.granules);
+            self.allocator.free(&self.shared.memory, allocation.first, allocation.granules);
         }
     }
 
-    /// Current epoch: what becomes unreachable now is retired in it.
+    /// Returns the epoch in which memory that becomes unreachable now is retired.
     pub(crate) fn current_epoch(&self) -> u64 {
         self.shared.readers.current()
     }
@@ -329,14 +366,16 @@ impl Store {
         self.shared.readers.advance()
     }
 
-    fn retire(&mut self, granule: u32, granules: u32) {
-        self.retired_granules += u64::from(granules);
-        self.retired_memory.push_back((self.shared.readers.current(), (granule, granules)));
+    /// Schedules memory to be freed once no reader can still use it.
+    fn retire(&mut self, allocation: Allocation) {
+        self.retired_granules += u64::from(allocation.granules);
+        self.retired_memory.push_back(RetiredMemory { epoch: self.current_epoch(), allocation });
     }
 
+    /// Retires the buckets that the table has replaced while it grew or shrank.
     fn retire_old_buckets(&mut self) {
-        while let Some((granule, granules)) = self.retired.pop() {
-            self.retire(granule, granules);
+        while let Some(buckets) = self.keys.pop_replaced_buckets() {
+            self.retire(buckets);
         }
     }
 }

@@ -1,20 +1,18 @@
-//! Spans of slabs with many replicas that the current log entry changes. Adding or removing a span copies all others,
-//! so these slabs are copied once, changed in the copy, and published at the end of the log entry. Until then lookups
-//! read the old spans.
+//! Batches the changes to slabs that many replicas share. Adding or removing a published span copies all other spans of
+//! its slab. So the writer copies the spans of such a slab once, changes this *pending* copy, and publishes it at the
+//! end of the log entry. Until then, lookups read the old spans.
 
 use crate::store::Store;
 use crate::store::slab::{SPANS, Slab};
-use crate::store::span::{self, SPAN_WORDS, Span};
+use crate::store::span::{self, Span, SpanWords};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Encoded span.
-pub(super) type SpanWords = [AtomicU64; SPAN_WORDS];
-
-/// Slabs with fewer spans are changed at once. Tests have small slabs.
+/// Changes are batched for slabs with at least this many spans. Tests have small slabs.
 const MANY_SPANS: usize = if cfg!(test) { 3 } else { 256 };
-/// Number of copied spans above which all are published before the log entry ends: 8 MiB.
+/// Publish early once more than this many spans (8 MiB) are pending.
 const MAX_PENDING: usize = if cfg!(test) { 64 } else { 1 << 18 };
 
 /// Copy of a slab's spans that isn't published yet. Removed spans are only emptied, so that the others stay where they
@@ -26,10 +24,13 @@ pub(super) struct SpansCopy {
 }
 
 impl SpansCopy {
-    /// Copies the spans of a slab if there are so many that a change waits for the end of the log entry.
+    /// Copies the spans of a slab if there are at least [`MANY_SPANS`].
     pub(super) fn if_many(spans: &[SpanWords]) -> Option<Self> {
-        let copied = |words: &SpanWords| std::array::from_fn(|at| AtomicU64::new(words[at].load(Ordering::Relaxed)));
-        (spans.len() >= MANY_SPANS).then(|| Self { words: spans.iter().map(copied).collect(), used: spans.len() })
+        if spans.len() < MANY_SPANS {
+            return None;
+        }
+        let copy = |words: &SpanWords| words.each_ref().map(|word| AtomicU64::new(word.load(Ordering::Relaxed)));
+        Some(Self { words: spans.iter().map(copy).collect(), used: spans.len() })
     }
 
     /// All spans, ascending by replica slot.
@@ -42,17 +43,17 @@ impl SpansCopy {
         self.used
     }
 
-    /// Replaces the spans of a replica slot, which lie in `low..high`. `old` of them aren't empty.
-    pub(super) fn replace(&mut self, slot: u32, (low, high): (usize, usize), old: usize, new: &[Span]) {
-        self.used = self.used + new.len() - old;
-        match self.words.get(low..high).filter(|places| places.len() >= new.len()) {
+    /// Replaces the spans at `indexes`, which belong to the replica in `slot`. `old_count` of them aren't empty.
+    pub(super) fn replace(&mut self, slot: u32, indexes: Range<usize>, old_count: usize, new: &[Span]) {
+        self.used = self.used + new.len() - old_count;
+        match self.words.get(indexes.clone()).filter(|places| places.len() >= new.len()) {
             Some(places) => {
                 let spans = new.iter().copied().chain(std::iter::repeat(Span::empty(slot)));
                 places.iter().zip(spans).for_each(|(words, span)| span::write(words, &span));
             }
             None => {
                 let encoded = new.iter().map(|span| span.encode(0).map(AtomicU64::new));
-                self.words.splice(low..high, encoded);
+                self.words.splice(indexes, encoded);
             }
         }
     }
@@ -86,7 +87,7 @@ impl PendingSpans {
         Some(copy)
     }
 
-    /// Notes a slab that has lost most of its keys.
+    /// Marks a slab for [`Store::compact_sparse`].
     pub(super) fn note_sparse(&mut self, slab_number: u32) {
         if self.sparse.last() != Some(&slab_number) {
             self.sparse.push(slab_number);
@@ -117,15 +118,15 @@ impl Store {
     pub(super) fn spans_of(&self, slab_number: u32, slot: u32) -> impl Iterator<Item = Span> + '_ {
         let spans = self.span_words(slab_number);
         let begin = spans.partition_point(|words| span::slot(words) < slot);
-        let own = spans.get(begin..).unwrap_or(&[]).iter().map(span::read).take_while(move |span| span.slot == slot);
-        own.filter(|span| span.len() > 0)
+        let later = spans[begin..].iter().map(span::read);
+        later.take_while(move |span| span.slot == slot).filter(|span| span.len() > 0)
     }
 
     /// Current spans of a slab from a replica slot on, ascending by replica slot, then start.
     pub(crate) fn spans_from(&self, slab_number: u32, slot: u32) -> impl Iterator<Item = Span> + '_ {
         let spans = self.span_words(slab_number);
         let begin = spans.partition_point(|words| span::slot(words) < slot);
-        spans.get(begin..).unwrap_or(&[]).iter().map(span::read).filter(|span| span.len() > 0)
+        spans[begin..].iter().map(span::read).filter(|span| span.len() > 0)
     }
 
     /// Keeps the changed spans of a slab until they are published.
@@ -140,20 +141,19 @@ impl Store {
     pub(crate) fn publish_pending(&mut self) {
         self.pending.spans = 0;
         for (slab_number, copy) in std::mem::take(&mut self.pending.slabs) {
-            // What can't be published is kept for the next time.
+            // Without memory, the copy stays pending until the next call.
             _ = self.publish_copy(slab_number, copy);
         }
     }
 
-    /// Compacts the slabs that have lost most of their keys while their spans were pending. Positions that the caller
-    /// has may be wrong afterwards.
+    /// Compacts the slabs that have lost most of their keys while their spans were pending. Invalidates positions.
     pub(crate) fn compact_sparse(&mut self) {
         for slab_number in std::mem::take(&mut self.pending.sparse) {
             let shared = Arc::clone(&self.shared);
             if self.publish_pending_of(slab_number).is_some()
                 && let Some(record) = self.record(slab_number)
                 && let slab = Slab::at(&shared.memory, record.granule)
-                && record.held * 3 < slab.shape().used
+                && slab.is_sparse(record.held)
             {
                 self.compact(slab_number, &slab);
             }
@@ -168,6 +168,7 @@ impl Store {
         }
     }
 
+    /// Publishes a copy. If there is no memory, keeps it pending and returns `None`.
     fn publish_copy(&mut self, slab_number: u32, copy: SpansCopy) -> Option<()> {
         let shared = Arc::clone(&self.shared);
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
@@ -177,7 +178,7 @@ impl Store {
         };
         if self.publish_array(&slab, copy.used, write).is_none() {
             // Lookups must not find what was removed, so they find nothing here until there is memory.
-            let old = slab.spans_word();
+            let old = slab.span_array();
             slab.header[SPANS].store(0, Ordering::Release);
             self.retire_array(old);
             self.pending.put(slab_number, copy);

@@ -1,18 +1,25 @@
 //! Pre-images for a snapshot in progress: before a slab that the snapshot hasn't reached yet changes for the first
-//! time, its content is copied. The number of changed entries is limited; beyond the limit the snapshot is given up.
+//! time, its content is copied. The number of changed entries is limited; beyond the limit the snapshot is aborted.
 
+use crate::store::Store;
 use crate::store::slab::Slab;
-use crate::store::span::Span;
+use crate::store::span::{SPAN_WORDS, Span};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-/// Hashes and spans that may be copied beyond the limit on entries, since a slab is always copied whole.
-const EXTRA_SIZE: usize = 65_536;
+/// Words that the copies may take for each entry that is allowed to change.
+const WORDS_PER_ENTRY: usize = 4;
+/// Additional words that the copies may take, since a slab is always copied whole.
+const EXTRA_WORDS: usize = 65_536;
 
 /// Copy of a slab's content.
 #[derive(Clone, Debug)]
 pub(crate) struct SlabImage {
+    /// Number of the partition.
     pub(crate) partition: u32,
+    /// Length of each hash in bytes.
     width: usize,
+    /// All hashes, concatenated.
     bytes: Vec<u8>,
     pub(crate) spans: Vec<Span>,
 }
@@ -31,48 +38,93 @@ impl SlabImage {
         self.bytes.get(at..at + self.width).unwrap_or(&[])
     }
 
-    fn size(&self) -> usize {
-        self.bytes.len() / 8 + self.spans.len() * 4
+    fn words(&self) -> usize {
+        self.bytes.len() / size_of::<u64>() + self.spans.len() * SPAN_WORDS
+    }
+
+    fn entries(&self) -> usize {
+        self.spans.iter().map(|span| span.len() as usize).sum()
     }
 }
 
-/// Pre-images of one snapshot, and how far it has come.
+/// A slab as it was when the snapshot began.
+struct Preimage {
+    /// `None` if the slab number was free.
+    image: Option<SlabImage>,
+    /// Number of its entries that have changed since.
+    changed_entries: usize,
+}
+
+/// The pre-images and the progress of one snapshot.
 pub(crate) struct Preimages {
-    /// Next slab number that the snapshot reads, and the end of the numbers that existed when it began.
-    pub(crate) next: u32,
-    pub(crate) end: u32,
+    /// Maximum of `changed_entries`.
     pub(crate) limit: usize,
+    /// True if a limit was exceeded, so the snapshot must be aborted.
     pub(crate) has_overflowed: bool,
-    /// Copies of changed slabs that the snapshot hasn't reached, with the number of changed entries. `None` if the
-    /// number was free when the snapshot began.
-    pub(crate) saved: BTreeMap<u32, (Option<SlabImage>, usize)>,
-    changed: usize,
-    size: usize,
+    /// Slab numbers that the snapshot has yet to read.
+    unread: Range<u32>,
+    /// The unread slabs that have changed, by number.
+    saved: BTreeMap<u32, Preimage>,
+    /// Entries that have changed before the snapshot read them.
+    changed_entries: usize,
+    /// Size of all copies that were made.
+    copied_words: usize,
 }
 
 impl Preimages {
-    pub(crate) fn new(end: u32, limit: usize) -> Self {
-        Self { next: 0, end, limit, has_overflowed: false, saved: BTreeMap::new(), changed: 0, size: 0 }
+    /// Begins a snapshot of the slabs with numbers below `slab_end`.
+    pub(crate) fn new(slab_end: u32, limit: usize) -> Self {
+        Self {
+            limit,
+            has_overflowed: false,
+            unread: 0..slab_end,
+            saved: BTreeMap::new(),
+            changed_entries: 0,
+            copied_words: 0,
+        }
     }
 
     /// Copies a slab before `entries` of its entries change, if the snapshot still needs it.
-    pub(super) fn save(&mut self, slab_number: u32, entries: usize, was: impl FnOnce() -> Option<SlabImage>) {
-        if slab_number < self.next || slab_number >= self.end || self.has_overflowed {
+    pub(super) fn save(&mut self, slab_number: u32, entries: usize, copy: impl FnOnce() -> Option<SlabImage>) {
+        if !self.unread.contains(&slab_number) || self.has_overflowed {
             return;
         }
-        let size = &mut self.size;
-        let (was, changed) = self.saved.entry(slab_number).or_insert_with(|| {
-            let was = was();
-            *size += was.as_ref().map_or(0, SlabImage::size);
-            (was, 0)
+        let preimage = self.saved.entry(slab_number).or_insert_with(|| {
+            let image = copy();
+            self.copied_words += image.as_ref().map_or(0, SlabImage::words);
+            Preimage { image, changed_entries: 0 }
         });
-        let all: usize = was.as_ref().map_or(0, |was| was.spans.iter().map(|span| span.len() as usize).sum());
-        let more = entries.min(all.saturating_sub(*changed));
-        *changed += more;
-        self.changed += more;
-        if self.changed > self.limit || self.size > self.limit.saturating_mul(4).saturating_add(EXTRA_SIZE) {
+        // However often a slab changes, it counts with at most the entries that it had.
+        let original_entries = preimage.image.as_ref().map_or(0, SlabImage::entries);
+        let newly_changed = entries.min(original_entries.saturating_sub(preimage.changed_entries));
+        preimage.changed_entries += newly_changed;
+        self.changed_entries += newly_changed;
+        let max_words = self.limit.saturating_mul(WORDS_PER_ENTRY).saturating_add(EXTRA_WORDS);
+        if self.changed_entries > self.limit || self.copied_words > max_words {
             self.has_overflowed = true;
             self.saved.clear();
+        }
+    }
+
+    /// Records that a slab number is free, before a new slab takes it.
+    pub(super) fn save_free(&mut self, slab_number: u32) {
+        self.save(slab_number, 0, || None);
+    }
+}
+
+impl Store {
+    /// True if a snapshot is in progress and hasn't read all slab numbers.
+    pub(crate) fn has_unread_slabs(&self) -> bool {
+        self.preimages.as_ref().is_some_and(|preimages| !preimages.unread.is_empty())
+    }
+
+    /// Advances the snapshot by one slab number. Returns the slab that had this number when the snapshot began, if any.
+    pub(crate) fn read_next_slab(&mut self) -> Option<SlabImage> {
+        let preimages = self.preimages.as_mut()?;
+        let slab_number = preimages.unread.next()?;
+        match preimages.saved.remove(&slab_number) {
+            Some(preimage) => preimage.image,
+            None => self.image(slab_number),
         }
     }
 }

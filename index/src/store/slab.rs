@@ -10,35 +10,39 @@
 //! readers.
 
 use crate::limits::MAX_HASH_BYTES;
+use crate::store::allocator::Allocation;
 use crate::store::memory::{GRANULE_WORDS, Line, Memory};
-use crate::store::span::SPAN_WORDS;
+use crate::store::span::{SPAN_WORDS, SpanWords};
 use crate::store::table::KeyLocation;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Word with the address of the span array (first granule, number of spans). Granule 0: the span is in the header.
+/// Word with the [`SpanArray`].
 pub(crate) const SPANS: usize = 0;
 /// First word of the span in the header.
 const INLINE: usize = 1;
 /// Word with the partition's id.
 pub(crate) const PARTITION: usize = 5;
-/// Word with the slab's number, hash width in bytes, capacity and number of hashes.
+/// Word with the [`Shape`].
 pub(crate) const SHAPE: usize = 6;
 /// First word of the hashes. It is in the header's cache line, so that a short hash needs no second one.
 const HASHES: usize = 7;
 
 /// Most positions of a slab: span ends are stored in a byte.
-const MAX_POSITIONS: u32 = 255;
-/// Cache lines of hashes or spans to prefetch. A fixed number needs no loop, whose end couldn't be predicted.
+pub(super) const MAX_POSITIONS: u32 = 255;
+/// Cache lines of hashes or spans to prefetch. A fixed number avoids an unpredictable branch.
 const PREFETCH_LINES: usize = 9;
 /// Largest slab in granules, header included.
 const MAX_GRANULES: u32 = 64;
 
-/// Decoded shape word of a slab.
+/// Decoded [`SHAPE`] word of a slab. The number takes the upper half, and each other field one byte.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shape {
     pub(crate) number: u32,
+    /// Length of each hash in bytes.
     pub(crate) width: u32,
+    /// Number of hashes that fit into the allocation.
     pub(crate) capacity: u32,
+    /// Number of hashes.
     pub(crate) used: u32,
 }
 
@@ -56,6 +60,30 @@ impl Shape {
             capacity: (lengths >> 8) & 0xff,
             used: lengths & 0xff,
         }
+    }
+}
+
+/// Decoded [`SPANS`] word of a slab.
+#[derive(Copy, Clone)]
+pub(crate) struct SpanArray {
+    /// First granule of the array, unless the span [is inline](Self::is_inline).
+    pub(crate) granule: u32,
+    /// Number of spans.
+    pub(crate) len: usize,
+}
+
+impl SpanArray {
+    /// A single span in the header.
+    pub(crate) const INLINE: Self = Self { granule: 0, len: 1 };
+
+    /// True if no array is allocated: the slab has at most one span, which is in its header.
+    #[inline]
+    pub(crate) fn is_inline(self) -> bool {
+        self.granule == 0
+    }
+
+    pub(crate) fn encode(self) -> u64 {
+        (u64::from(self.granule) << 32) | self.len as u64
     }
 }
 
@@ -80,7 +108,7 @@ pub(crate) fn granules(positions: u32, width: u32) -> u32 {
     (HASHES as u32 + positions * words_per_hash(width) as u32).div_ceil(GRANULE_WORDS as u32)
 }
 
-/// Read access to a slab.
+/// A handle to a slab in shared memory. Only the writer may change the slab.
 #[derive(Copy, Clone)]
 pub(crate) struct Slab<'m> {
     memory: &'m Memory,
@@ -122,20 +150,41 @@ impl<'m> Slab<'m> {
         self.shape().number
     }
 
-    /// Address of the span array (0 if the span is in the header) and number of spans.
+    /// Returns the address by which the table refers to a position.
+    pub(super) fn location(&self, position: u32) -> KeyLocation {
+        KeyLocation { granule: self.granule, position }
+    }
+
+    /// Returns the memory of the header and the hashes.
+    pub(super) fn allocation(&self) -> Allocation {
+        let shape = self.shape();
+        Allocation { first: self.granule, granules: granules(shape.capacity, shape.width) }
+    }
+
+    /// True if `held` positions are less than a third of the slab, which is then worth compacting.
+    pub(super) fn is_sparse(&self, held: u32) -> bool {
+        held * 3 < self.shape().used
+    }
+
     #[inline]
-    pub(crate) fn spans_word(&self) -> (u32, usize) {
+    pub(crate) fn span_array(&self) -> SpanArray {
         let word = self.header[SPANS].load(Ordering::Acquire);
-        ((word >> 32) as u32, word as u32 as usize)
+        SpanArray { granule: (word >> 32) as u32, len: word as u32 as usize }
+    }
+
+    /// Returns the words of the span in the header.
+    pub(super) fn inline_span(&self) -> Option<&'m SpanWords> {
+        self.header[INLINE..].first_chunk()
     }
 
     /// Spans of the slab, ascending by replica slot, then start.
     #[inline]
-    pub(crate) fn spans(&self) -> &'m [[AtomicU64; SPAN_WORDS]] {
-        let (granule, count) = self.spans_word();
-        let words = match granule {
-            0 => self.header.get(INLINE..INLINE + SPAN_WORDS * count.min(1)).unwrap_or(&[]),
-            _ => self.memory.words(granule, 0, count * SPAN_WORDS),
+    pub(crate) fn spans(&self) -> &'m [SpanWords] {
+        let array = self.span_array();
+        let words = if array.is_inline() {
+            &self.header[INLINE..INLINE + SPAN_WORDS * array.len.min(1)]
+        } else {
+            self.memory.words(array.granule, 0, array.len * SPAN_WORDS)
         };
         words.as_chunks().0
     }
@@ -143,9 +192,9 @@ impl<'m> Slab<'m> {
     /// Prefetches the first spans, unless they are in the header.
     #[inline]
     pub(crate) fn prefetch_spans(&self) {
-        let (granule, _) = self.spans_word();
-        if granule != 0 {
-            self.memory.prefetch_row::<PREFETCH_LINES>(granule);
+        let array = self.span_array();
+        if !array.is_inline() {
+            self.memory.prefetch_row::<PREFETCH_LINES>(array.granule);
         }
     }
 
@@ -161,8 +210,8 @@ impl<'m> Slab<'m> {
     /// Words of the hashes from a position on, at most `count` hashes.
     #[inline]
     pub(crate) fn hash_words(&self, position: u32, count: u32, width: u32) -> &'m [AtomicU64] {
-        let each = words_per_hash(width);
-        self.memory.words(self.granule, HASHES + position as usize * each, count as usize * each)
+        let hash_len = words_per_hash(width);
+        self.memory.words(self.granule, HASHES + position as usize * hash_len, count as usize * hash_len)
     }
 
     /// Hash at a position.
@@ -174,6 +223,19 @@ impl<'m> Slab<'m> {
             bytes.copy_from_slice(&word.load(Ordering::Relaxed).to_le_bytes());
         }
         hash
+    }
+
+    /// Writes a hash of the slab's width to a position that isn't published yet.
+    #[inline]
+    pub(super) fn write_hash(&self, position: u32, hash: &[u8]) {
+        for (word, bytes) in self.hash_words(position, 1, hash.len() as u32).iter().zip(hash.chunks(8)) {
+            word.store(padded_word(bytes), Ordering::Relaxed);
+        }
+    }
+
+    /// Makes the first `used` hashes visible to readers.
+    pub(super) fn publish_used(&self, used: u32) {
+        self.header[SHAPE].store(Shape { used, ..self.shape() }.encode(), Ordering::Release);
     }
 
     /// Compares the hashes at two positions, byte by byte.
@@ -222,29 +284,31 @@ const STRIDE: usize = 8;
 #[inline]
 fn matching_words<const N: usize, T>(words: &[AtomicU64], items: &[T], bytes: impl Fn(&T) -> &[u8]) -> usize {
     let words = words.as_chunks::<N>().0;
-    // Zero if equal.
-    let difference = |words: &[AtomicU64; N], item: &T| match bytes(item).as_chunks::<8>() {
-        (parts, []) => match <&[[u8; 8]; N]>::try_from(parts) {
-            Ok(parts) => {
-                let pairs = parts.iter().zip(words);
-                pairs.fold(0, |differing_bits, (part, word)| {
-                    differing_bits | (u64::from_le_bytes(*part) ^ word.load(Ordering::Relaxed))
-                })
-            }
-            Err(_) => 1,
-        },
-        _ => 1,
-    };
+    let difference = |words: &[AtomicU64; N], item: &T| hash_difference(words, bytes(item));
     let strides = words.as_chunks::<STRIDE>().0.iter().zip(items.as_chunks::<STRIDE>().0);
     let is_same = |(words, items): &(&[[AtomicU64; N]; STRIDE], &[T; STRIDE])| {
-        let differing_bits =
-            words.iter().zip(*items).fold(0, |differing_bits, (words, item)| differing_bits | difference(words, item));
+        let mut differing_bits = 0;
+        for (words, item) in words.iter().zip(*items) {
+            differing_bits |= difference(words, item);
+        }
         // Without black_box the compiler turns this into one branch per hash.
         std::hint::black_box(differing_bits) == 0
     };
     let done = strides.take_while(is_same).count() * STRIDE;
     let rest = words.iter().zip(items).skip(done).take_while(|(words, item)| difference(words, item) == 0);
     done + rest.count()
+}
+
+/// Returns 0 if and only if `words` equals `hash`. Doesn't branch on their content.
+#[inline(always)]
+fn hash_difference<const N: usize>(words: &[AtomicU64; N], hash: &[u8]) -> u64 {
+    let (parts, []) = hash.as_chunks::<8>() else { return 1 };
+    let Ok(parts) = <&[[u8; 8]; N]>::try_from(parts) else { return 1 };
+    let mut differing_bits = 0;
+    for (part, word) in parts.iter().zip(words) {
+        differing_bits |= u64::from_le_bytes(*part) ^ word.load(Ordering::Relaxed);
+    }
+    differing_bits
 }
 
 /// True if the words hold this hash. Both have the same length.
@@ -262,8 +326,9 @@ pub(crate) fn padded_word(bytes: &[u8]) -> u64 {
     }
 }
 
-pub(super) fn copy_hash(from: &Slab<'_>, at: u32, to: &Slab<'_>, place: u32, width: u32) {
-    for (new, old) in to.hash_words(place, 1, width).iter().zip(from.hash_words(at, 1, width)) {
+/// Copies a hash of `width` bytes to a position that isn't published yet.
+pub(super) fn copy_hash(from: &Slab<'_>, from_position: u32, to: &Slab<'_>, to_position: u32, width: u32) {
+    for (new, old) in to.hash_words(to_position, 1, width).iter().zip(from.hash_words(from_position, 1, width)) {
         new.store(old.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 }

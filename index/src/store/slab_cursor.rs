@@ -13,11 +13,27 @@ use std::sync::{Arc, Weak};
 /// Moves that are retained: 128 KiB. Tests reach the limit sooner.
 const MAX_MOVES: usize = if cfg!(test) { 16 } else { 16_384 };
 
+/// Keys have moved between the slabs with these numbers.
+#[derive(Copy, Clone)]
+struct KeyMove {
+    source: u32,
+    target: u32,
+}
+
+/// A visit to the spans of a slab.
+#[derive(Copy, Clone)]
+pub(crate) struct SlabVisit {
+    /// Number of the slab, which may be free.
+    pub(crate) slab: u32,
+    /// The spans of lower replica slots were already visited.
+    pub(crate) first_slot: u32,
+}
+
 /// The latest moves of keys between slabs.
 #[derive(Default)]
 pub(super) struct KeyMoves {
-    /// Numbers of the source and the target slab, oldest first.
-    latest: VecDeque<(u32, u32)>,
+    /// Oldest first.
+    latest: VecDeque<KeyMove>,
     /// Number of all moves so far.
     count: u64,
 }
@@ -28,7 +44,7 @@ impl KeyMoves {
         if self.latest.len() == MAX_MOVES {
             self.latest.pop_front();
         }
-        self.latest.push_back((source, target));
+        self.latest.push_back(KeyMove { source, target });
         self.count += 1;
     }
 
@@ -50,8 +66,8 @@ pub(crate) struct SlabCursor {
     ahead: Range<u32>,
     /// Other slabs that have received keys from unvisited slabs.
     targets: BTreeSet<u32>,
-    /// Slab whose visit was interrupted, and the replica slot at which the visit continues.
-    interrupted: Option<(u32, u32)>,
+    /// The remainder of an interrupted visit.
+    interrupted: Option<SlabVisit>,
 }
 
 impl SlabCursor {
@@ -61,7 +77,7 @@ impl SlabCursor {
         let shared = Arc::downgrade(&store.shared);
         match store.moves.position_after(self.seen_moves) {
             Some(first) if self.store.ptr_eq(&shared) => {
-                for &(source, target) in store.moves.latest.range(first..) {
+                for &KeyMove { source, target } in store.moves.latest.range(first..) {
                     self.follow_move(source, target);
                 }
             }
@@ -71,24 +87,24 @@ impl SlabCursor {
     }
 
     fn follow_move(&mut self, source: u32, target: u32) {
-        let is_interrupted = self.interrupted.is_some_and(|(slab, _)| slab == source);
+        let is_interrupted = self.interrupted.is_some_and(|visit| visit.slab == source);
         let is_unvisited = is_interrupted || self.ahead.contains(&source) || self.targets.contains(&source);
         if is_unvisited && !self.ahead.contains(&target) {
             self.targets.insert(target);
         }
     }
 
-    /// Returns the next slab number, which may be free, and the replica slot at which to begin. `None` after the last.
-    pub(crate) fn next_visit(&mut self) -> Option<(u32, u32)> {
+    /// Returns the next visit, or `None` if all slabs were visited.
+    pub(crate) fn next_visit(&mut self) -> Option<SlabVisit> {
         if self.interrupted.is_some() {
             return self.interrupted.take();
         }
         let slab = self.targets.pop_first().or_else(|| self.ahead.next())?;
-        Some((slab, 0))
+        Some(SlabVisit { slab, first_slot: 0 })
     }
 
     /// Interrupts the visit of a slab. The next visit continues at a replica slot, since positions can change.
     pub(crate) fn interrupt(&mut self, slab: u32, slot: u32) {
-        self.interrupted = Some((slab, slot));
+        self.interrupted = Some(SlabVisit { slab, first_slot: slot });
     }
 }

@@ -9,16 +9,20 @@ use std::collections::BTreeMap;
 pub(super) struct SlabRecord {
     /// First granule of the slab; 0 if the number is free.
     pub(super) granule: u32,
+    /// Number of the partition.
     pub(super) partition: u32,
-    /// Positions that at least one replica holds.
+    /// Number of positions that at least one replica holds.
     pub(super) held: u32,
     /// Memory of the slab, as it is counted for its domain.
     pub(super) bytes: u32,
 }
 
+/// The record of a free number. Granule 0 is never allocated.
 const FREE: SlabRecord = SlabRecord { granule: 0, partition: 0, held: 0, bytes: 0 };
 /// Spare capacity that is never released, in records.
 const SPARE_RECORDS: usize = 2_048;
+/// Minimum growth of the capacity, in records.
+const MIN_GROWTH: usize = 64;
 
 /// Records of all slabs.
 #[derive(Default)]
@@ -35,7 +39,7 @@ pub(super) struct SlabDirectory {
 }
 
 impl SlabDirectory {
-    /// Domain of a slab's partition.
+    /// Returns the id of the domain (the tenant and model) to which a slab belongs.
     pub(super) fn domain(&self, record: &SlabRecord) -> u64 {
         self.domains.get(record.partition as usize).copied().unwrap_or(0)
     }
@@ -46,9 +50,7 @@ impl SlabDirectory {
         if self.domains.len() <= at {
             self.domains.resize(at + 1, 0);
         }
-        if let Some(place) = self.domains.get_mut(at) {
-            *place = domain;
-        }
+        self.domains[at] = domain;
     }
 
     /// Memory of a domain's slabs in bytes.
@@ -56,7 +58,7 @@ impl SlabDirectory {
         self.domain_bytes.get(&domain).copied().unwrap_or(0)
     }
 
-    /// Sets the memory of a slab.
+    /// Sets the memory of a slab, and updates the total of its domain.
     pub(super) fn set_bytes(&mut self, number: u32, bytes: u32) {
         let Some(record) = self.get_mut(number).filter(|record| record.bytes != bytes) else { return };
         let old = *record;
@@ -90,7 +92,8 @@ impl SlabDirectory {
 
     /// Number that the next slab will get; `None` if all 32-bit numbers are in use.
     pub(super) fn next(&self) -> Option<u32> {
-        self.free.first().or_else(|| Some(self.end()).filter(|&end| end < u32::MAX))
+        let number = self.free.first().unwrap_or_else(|| self.end());
+        (number < u32::MAX).then_some(number)
     }
 
     /// Adds a slab under the number that [`SlabDirectory::next`] returns.
@@ -99,14 +102,14 @@ impl SlabDirectory {
         match self.free.first() {
             Some(number) => {
                 self.free.remove(number);
-                if let Some(place) = self.records.get_mut(number as usize) {
-                    *place = record;
+                if let Some(free_record) = self.records.get_mut(number as usize) {
+                    *free_record = record;
                 }
             }
             None => {
                 // Grow by an eighth instead of doubling: this can be one of the largest vectors.
                 if self.records.len() == self.records.capacity() {
-                    self.records.reserve_exact((self.records.len() / 8).max(64));
+                    self.records.reserve_exact((self.records.len() / 8).max(MIN_GROWTH));
                 }
                 self.records.push(record);
             }
@@ -121,6 +124,7 @@ impl SlabDirectory {
         self.free.insert(number);
         let end = self.free.remove_trailing(self.end());
         self.records.truncate(end as usize);
+        // Shrink once a third of the capacity is unused, and keep one step of growth.
         if self.records.capacity() > SPARE_RECORDS + self.records.len() * 3 / 2 {
             self.records.shrink_to(self.records.len() * 9 / 8);
             self.free.shrink_to(end);

@@ -5,12 +5,32 @@
 //! reader loads all words and retries if the range changed meanwhile. So readers never wait for the writer.
 
 use crate::store::atomic_word::AtomicWord;
-use std::sync::atomic::Ordering;
+use crate::store::positions::PositionRange;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Words of a span.
 pub(crate) const SPAN_WORDS: usize = 4;
 /// Bits of a replica slot.
 pub(crate) const REPLICA_SLOT_BITS: u32 = 24;
+
+/// Word with the last-seen time.
+const SEEN: usize = 0;
+/// Word with, from the highest bit: a version (24 bits), the replica slot (24), the start (8) and the end (8).
+const RANGE: usize = 1;
+/// Word with the base and the step of the token counts.
+const TOKENS: usize = 2;
+/// Word with the tier and the access count.
+const TIER: usize = 3;
+
+const START_SHIFT: u32 = 8;
+const SLOT_SHIFT: u32 = 16;
+const VERSION_SHIFT: u32 = SLOT_SHIFT + REPLICA_SLOT_BITS;
+
+/// The coldest tier that the API defines.
+const COLDEST_TIER: u32 = 3;
+
+/// Encoded span.
+pub(super) type SpanWords = [AtomicU64; SPAN_WORDS];
 
 /// Decoded span.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -54,10 +74,41 @@ impl Span {
         Self { start, end, ..*self }
     }
 
+    #[inline]
+    pub(crate) fn range(&self) -> PositionRange {
+        PositionRange::new(self.start, self.end)
+    }
+
+    /// Returns the part of the span before `position`, if there is any.
+    #[inline]
+    pub(super) fn part_before(&self, position: u32) -> Option<Self> {
+        (self.start < position).then(|| self.cut(self.start, self.end.min(position)))
+    }
+
+    /// Returns the part of the span from `position` on, if there is any.
+    #[inline]
+    pub(super) fn part_from(&self, position: u32) -> Option<Self> {
+        (self.end > position).then(|| self.cut(self.start.max(position), self.end))
+    }
+
+    /// Returns the part of the span within `range`, if there is any.
+    #[inline]
+    pub(super) fn part_in(&self, range: PositionRange) -> Option<Self> {
+        self.range().intersection(range).map(|part| self.cut(part.start, part.end))
+    }
+
+    /// Returns the same entries, with the same token counts, at the positions from `start` on.
+    pub(super) fn moved_to(&self, start: u32) -> Self {
+        let base = self.tokens(self.start).wrapping_sub(self.step.wrapping_mul(start as i32));
+        Self { base, ..self.cut(start, start + self.len()) }
+    }
+
     /// Encodes the span. `version` changes with each change of the range.
     pub(crate) fn encode(&self, version: u64) -> [u64; SPAN_WORDS] {
-        let range_word =
-            (version << 40) | (u64::from(self.slot) << 16) | (u64::from(self.start) << 8) | u64::from(self.end);
+        let range_word = (version << VERSION_SHIFT)
+            | (u64::from(self.slot) << SLOT_SHIFT)
+            | (u64::from(self.start) << START_SHIFT)
+            | u64::from(self.end);
         let pair = |high: u32, low: u32| (u64::from(high) << 32) | u64::from(low);
         [self.seen_us, range_word, pair(self.base as u32, self.step as u32), pair(self.tier as u32, self.accesses)]
     }
@@ -65,7 +116,7 @@ impl Span {
     #[inline]
     fn decode(words: [u64; SPAN_WORDS]) -> Self {
         let [seen_us, range_word, tokens, tier_word] = words;
-        let (start, end) = positions_of(range_word);
+        let PositionRange { start, end } = positions_of(range_word);
         Self {
             slot: slot_of(range_word),
             start,
@@ -81,31 +132,31 @@ impl Span {
 
 /// Reads the positions `start..end` alone. Only the writer may call it.
 #[inline]
-pub(crate) fn positions<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> (u32, u32) {
-    positions_of(words[1].load(Ordering::Relaxed))
+pub(crate) fn positions<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> PositionRange {
+    positions_of(words[RANGE].load(Ordering::Relaxed))
 }
 
 /// True if the span has no positions. Only the writer may call it.
 pub(crate) fn is_empty<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> bool {
-    let (start, end) = positions(words);
+    let PositionRange { start, end } = positions(words);
     start == end
 }
 
-fn positions_of(range_word: u64) -> (u32, u32) {
-    ((range_word >> 8) as u32 & 0xff, range_word as u32 & 0xff)
+fn positions_of(range_word: u64) -> PositionRange {
+    PositionRange::new((range_word >> START_SHIFT) as u32 & 0xff, range_word as u32 & 0xff)
 }
 
 fn slot_of(range_word: u64) -> u32 {
-    (range_word >> 16) as u32 & ((1 << REPLICA_SLOT_BITS) - 1)
+    (range_word >> SLOT_SHIFT) as u32 & ((1 << REPLICA_SLOT_BITS) - 1)
 }
 
 /// Reads a consistent span.
 #[inline]
 pub(crate) fn read<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> Span {
-    let (range_word, seen_us, tier_word) = read_changing_words(words);
+    let mut values = read_changing_words(words);
     // Token counts never change in place.
-    let tokens = words[2].load(Ordering::Relaxed);
-    Span::decode([seen_us, range_word, tokens, tier_word])
+    values[TOKENS] = words[TOKENS].load(Ordering::Relaxed);
+    Span::decode(values)
 }
 
 /// Part of a span that chain matching needs: no token counts, no accesses.
@@ -121,22 +172,21 @@ pub(crate) struct HeldRange {
 /// Reads the part of a span that chain matching needs.
 #[inline]
 pub(crate) fn read_range<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> HeldRange {
-    let (range_word, seen_us, tier_word) = read_changing_words(words);
-    let Span { slot, start, end, seen_us, tier, .. } = Span::decode([seen_us, range_word, 0, tier_word]);
+    let Span { slot, start, end, seen_us, tier, .. } = Span::decode(read_changing_words(words));
     HeldRange { slot, start, end, seen_us, tier }
 }
 
-/// Loads the words that can change in place, consistently: range, last-seen time, tier and accesses.
+/// Loads a consistent copy of the words that can change in place. The [`TOKENS`] word of the result is 0.
 #[inline]
-fn read_changing_words<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> (u64, u64, u64) {
+fn read_changing_words<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> [u64; SPAN_WORDS] {
     loop {
-        let range_word = words[1].load(Ordering::Acquire);
-        let seen_us = words[0].load(Ordering::Acquire);
-        let tier_word = words[3].load(Ordering::Relaxed);
+        let range_word = words[RANGE].load(Ordering::Acquire);
+        let seen_us = words[SEEN].load(Ordering::Acquire);
+        let tier_word = words[TIER].load(Ordering::Relaxed);
         // If `seen_us` was stored after a change of the range, then the acquire load above makes that change visible
         // here.
-        if words[1].load(Ordering::Relaxed) == range_word {
-            return (range_word, seen_us, tier_word);
+        if words[RANGE].load(Ordering::Relaxed) == range_word {
+            return [seen_us, range_word, 0, tier_word];
         }
     }
 }
@@ -144,7 +194,7 @@ fn read_changing_words<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> (u64, u64, u64
 /// Reads the replica slot alone. It never changes in place.
 #[inline]
 pub(crate) fn slot<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> u32 {
-    slot_of(words[1].load(Ordering::Relaxed))
+    slot_of(words[RANGE].load(Ordering::Relaxed))
 }
 
 /// Writes a span that isn't published yet.
@@ -154,7 +204,7 @@ pub(crate) fn write<W: AtomicWord>(words: &[W; SPAN_WORDS], span: &Span) {
     }
 }
 
-/// Copies a span to where none is published yet. Only the writer may call it.
+/// Copies a span into memory that isn't published yet. Only the writer may call it.
 pub(crate) fn copy<W: AtomicWord>(from: &[W; SPAN_WORDS], to: &[W; SPAN_WORDS]) {
     to.iter().zip(from).for_each(|(to, from)| to.store(from.load(Ordering::Relaxed), Ordering::Relaxed));
 }
@@ -163,16 +213,17 @@ pub(crate) fn copy<W: AtomicWord>(from: &[W; SPAN_WORDS], to: &[W; SPAN_WORDS]) 
 /// Only the writer may call it.
 pub(crate) fn change<W: AtomicWord>(words: &[W; SPAN_WORDS], new: &Span) -> bool {
     let old = read(words);
-    let same_range = (old.start, old.end) == (new.start, new.end);
-    let is = |other: Span| *new == other;
-    if same_range && is(Span { seen_us: new.seen_us, ..old }) {
-        words[0].store(new.seen_us, Ordering::Release);
-    } else if is(old.cut(new.start, new.end)) {
-        let version = (words[1].load(Ordering::Relaxed) >> 40).wrapping_add(1);
-        words[1].store(new.encode(version)[1], Ordering::Release);
-    } else if same_range && is(Span { accesses: new.accesses, ..old }) {
+    let is_refreshed = *new == Span { seen_us: new.seen_us, ..old };
+    let is_resized = *new == old.cut(new.start, new.end);
+    let is_accessed = *new == Span { accesses: new.accesses, ..old };
+    if is_refreshed {
+        words[SEEN].store(new.seen_us, Ordering::Release);
+    } else if is_resized {
+        let version = (words[RANGE].load(Ordering::Relaxed) >> VERSION_SHIFT).wrapping_add(1);
+        words[RANGE].store(new.encode(version)[RANGE], Ordering::Release);
+    } else if is_accessed {
         // Relaxed is enough: chain matching ignores access counts.
-        words[3].store(new.encode(0)[3], Ordering::Relaxed);
+        words[TIER].store(new.encode(0)[TIER], Ordering::Relaxed);
     } else {
         return false;
     }
@@ -188,13 +239,12 @@ pub(crate) fn coldness(tier: i32) -> u32 {
 
 /// Tier on the wire for a [`coldness`]: 1 to 3, or 0 if unspecified.
 pub(crate) fn reported_tier(coldness: u32) -> i32 {
-    if coldness <= 3 { coldness as i32 } else { 0 }
+    if coldness <= COLDEST_TIER { coldness as i32 } else { 0 }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::AtomicU64;
 
     #[test]
     fn encodes_a_span_and_changes_single_words() {

@@ -16,8 +16,9 @@ pub(crate) struct EntryAttributes {
 /// Hash and cumulative token count of a block.
 pub(crate) type Block<'h> = (&'h [u8], i32);
 
-/// Splits blocks into spans. Within a span, token counts rise by a constant step, or are equal while hashes fall; so
-/// its last position is the first in eviction order.
+/// Splits `blocks`, which start at `position`, into spans, and calls `each` with them. Within a span, the token counts
+/// rise by a constant step, or are equal while the hashes fall. The last entry of a span is therefore always the first
+/// to be evicted.
 pub(super) fn cut_into_spans(
     slot: u32,
     position: u32,
@@ -26,20 +27,12 @@ pub(super) fn cut_into_spans(
     mut each: impl FnMut(Span),
 ) {
     let mut begin = 0;
-    while let Some(&(_, first)) = blocks.get(begin) {
-        let step_to = |at: usize| {
-            let (hash, tokens) = *blocks.get(at)?;
-            let (before, was) = *blocks.get(at - 1)?;
-            let step = tokens.checked_sub(was)?;
-            (step > 0 || (step == 0 && hash < before)).then_some(step)
-        };
+    while let Some(&(_, first_tokens)) = blocks.get(begin) {
         let start = position + begin as u32;
-        let step = step_to(begin + 1).filter(|step| base(first, *step, start).is_some());
+        let step = step_to(blocks, begin + 1).filter(|step| base(first_tokens, *step, start).is_some());
         let mut end = begin + 1;
-        if let Some(step) = step {
-            while step_to(end) == Some(step) {
-                end += 1;
-            }
+        while step.is_some() && step_to(blocks, end) == step {
+            end += 1;
         }
         let step = step.unwrap_or(0);
         each(Span {
@@ -49,28 +42,39 @@ pub(super) fn cut_into_spans(
             seen_us: attributes.seen_us,
             tier: attributes.tier,
             accesses: attributes.accesses,
-            base: base(first, step, start).unwrap_or(first),
+            base: base(first_tokens, step, start).unwrap_or(first_tokens),
             step,
         });
         begin = end;
     }
 }
 
-/// Token count at position 0, if it is `tokens` at position `at`.
+/// Returns the rise of the token count from the previous block to the block at `index`, if both may share a span.
+#[inline]
+fn step_to(blocks: &[Block<'_>], index: usize) -> Option<i32> {
+    let (hash, tokens) = *blocks.get(index)?;
+    let (previous_hash, previous_tokens) = *blocks.get(index - 1)?;
+    let step = tokens.checked_sub(previous_tokens)?;
+    let keeps_eviction_order = step > 0 || (step == 0 && hash < previous_hash);
+    keeps_eviction_order.then_some(step)
+}
+
+/// Extrapolates the token count `tokens` at position `at` to position 0. Returns `None` on overflow.
 fn base(tokens: i32, step: i32, at: u32) -> Option<i32> {
     tokens.checked_sub(step.checked_mul(i32::try_from(at).ok()?)?)
 }
 
-/// Adds a new span, split so that existing entries keep their access counts.
-pub(super) fn push_keeping_accesses(piece: &Span, old: &[Span], new: &mut Vec<Span>) {
-    let mut from = piece.start;
-    for span in old.iter().filter(|span| span.end > piece.start && span.start < piece.end) {
-        let (low, high) = (span.start.max(piece.start), span.end.min(piece.end));
-        new.extend((from < low).then(|| piece.cut(from, low)));
-        new.push(Span { accesses: span.accesses, ..piece.cut(low, high) });
-        from = high;
+/// Appends `span` to `new`. Where it overlaps the `old` spans, it is split and takes their access counts.
+pub(super) fn push_keeping_accesses(span: &Span, old: &[Span], new: &mut Vec<Span>) {
+    let mut next = span.start;
+    for overlap in old.iter().filter_map(|old| old.part_in(span.range())) {
+        if next < overlap.start {
+            new.push(span.cut(next, overlap.start));
+        }
+        new.push(Span { accesses: overlap.accesses, ..span.cut(overlap.start, overlap.end) });
+        next = overlap.end;
     }
-    new.extend((from < piece.end).then(|| piece.cut(from, piece.end)));
+    new.extend(span.part_from(next));
 }
 
 /// Joins neighbouring spans that one span can represent.
@@ -84,6 +88,7 @@ pub(super) fn join(slab: &Slab<'_>, spans: &mut Vec<Span>) {
     });
 }
 
+/// Returns one span with the entries of `left` and `right`, if the rules of [`cut_into_spans`] allow it.
 fn joined(slab: &Slab<'_>, left: &Span, right: &Span) -> Option<Span> {
     let attributes = |span: &Span| (span.slot, span.seen_us, span.tier, span.accesses);
     if left.end != right.start || attributes(left) != attributes(right) {

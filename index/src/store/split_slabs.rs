@@ -1,37 +1,39 @@
-//! Moves the keys of a slab to smaller slabs: to one if most keys have no entry any more, and to two if the slab has
-//! too many spans. This changes no entry.
+//! Moves the keys of a slab to smaller slabs. *Compacting* drops the keys that no replica holds any more. *Splitting*
+//! divides a slab that has too many spans. Both change positions, but no entry.
 
-use crate::store::slab::{self, PARTITION, SHAPE, Shape, Slab};
+use crate::store::positions::{PositionRange, PositionSet};
+use crate::store::slab::{self, Slab};
 use crate::store::span::{self, Span};
-use crate::store::table::{KeyLocation, SharedStore};
-use crate::store::update::{Positions, union};
+use crate::store::table::KeyLocation;
 use crate::store::{SlabRecord, Store};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Copy of a range of a slab's positions, without those that have no entry.
 struct SlabPart {
+    slab_number: u32,
     granule: u32,
     /// Number of positions.
     held: u32,
-    /// First position in the old slab, and the new position of each from there on.
-    start: u32,
-    places: Vec<Option<u32>>,
+    /// The positions of the old slab that the part replaces.
+    old_range: PositionRange,
+    /// The new position for each position in `old_range`, or `None` if its key is dropped.
+    new_positions: Vec<Option<u32>>,
 }
 
 impl Store {
-    /// Moves a slab that mostly has keys without entries to a smaller one without them. Does nothing if that saves no
-    /// memory.
-    pub(super) fn compact(&mut self, slab_number: u32, slab: &Slab<'_>) -> Option<()> {
-        let record = *self.record(slab_number)?;
+    /// Drops the keys without entries from a slab. Unless `compacts_early` is set, it does nothing if the slab would
+    /// stay in the same size class.
+    pub(super) fn compact(&mut self, slab_number: u32, slab: &Slab<'_>) {
+        let Some(record) = self.record(slab_number) else { return };
         let shape = slab.shape();
-        let (before, after) = (slab::granules(shape.capacity, shape.width), slab::granules(record.held, shape.width));
-        if self.allocator.rounded(after) >= self.allocator.rounded(before) && !self.compacts_early {
-            return None;
+        let old_granules = self.allocator.rounded(slab.allocation().granules);
+        let new_granules = self.allocator.rounded(slab::granules(record.held, shape.width));
+        if new_granules >= old_granules && !self.compacts_early {
+            return;
         }
-        let part = self.copy_part(slab_number, slab, (0, shape.used))?;
-        self.replace_slab(slab_number, slab, &[(slab_number, part)]);
-        Some(())
+        if let Some(part) = self.copy_part(slab_number, slab, PositionRange::new(0, shape.used)) {
+            self.replace_slab(slab_number, slab, &[part]);
+        }
     }
 
     /// Splits a slab so that about as many spans start in both halves. The first half keeps the number. Returns the
@@ -41,83 +43,73 @@ impl Store {
         let shared = Arc::clone(&self.shared);
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
         let middle = middle(&slab)?;
-        let other = self.slabs.next()?;
-        self.save_preimage(slab_number, &slab, None, 0);
-        let first = self.copy_part(slab_number, &slab, (0, middle))?;
-        let Some(second) = self.copy_part(other, &slab, (middle, slab.shape().used)) else {
+        let second_number = self.slabs.next()?;
+        self.save_preimage(slab_number, &slab);
+        let first = self.copy_part(slab_number, &slab, PositionRange::new(0, middle))?;
+        let Some(second) = self.copy_part(second_number, &slab, PositionRange::new(middle, slab.shape().used)) else {
             self.retire_slab(&Slab::at(&shared.memory, first.granule));
             return None;
         };
         if let Some(preimages) = &mut self.preimages {
-            preimages.save(other, 0, || None);
+            preimages.save_free(second_number);
         }
         let record = *self.record(slab_number)?;
         self.slabs.insert(SlabRecord { granule: second.granule, held: second.held, bytes: 0, ..record });
-        self.replace_slab(slab_number, &slab, &[(slab_number, first), (other, second)]);
-        self.moves.record(slab_number, other);
-        Some(other)
+        self.replace_slab(slab_number, &slab, &[first, second]);
+        self.moves.record(slab_number, second_number);
+        Some(second_number)
     }
 
-    /// Copies the positions of `start..end` that have entries to a new slab with this number.
-    fn copy_part(&mut self, slab_number: u32, slab: &Slab<'_>, (start, end): (u32, u32)) -> Option<SlabPart> {
-        let width = slab.shape().width;
-        let cut = |span: Span| {
-            let (low, high) = (span.start.max(start), span.end.min(end));
-            (low < high).then(|| span.cut(low, high))
-        };
-        let mut spans: Vec<Span> = slab.spans().iter().map(span::read).filter_map(cut).collect();
-        let held: Positions = union(&spans);
-        let mut next = 0;
-        let mut place = |at: u32| {
-            let is_held = held.get(at as usize / 64).is_some_and(|word| word >> (at % 64) & 1 == 1);
-            let place = is_held.then_some(next);
-            next += u32::from(is_held);
-            place
-        };
-        let places: Vec<Option<u32>> = (start..end).map(&mut place).collect();
-        let held = next;
+    /// Copies the positions in `old_range` that have entries to a new slab. Returns `None` if there is no memory.
+    fn copy_part(&mut self, slab_number: u32, old: &Slab<'_>, old_range: PositionRange) -> Option<SlabPart> {
+        let mut spans: Vec<Span> =
+            old.spans().iter().filter_map(|words| span::read(words).part_in(old_range)).collect();
+        let held_positions = PositionSet::of_ranges(spans.iter().map(Span::range));
+        let mut new_positions = vec![None; old_range.len() as usize];
+        let mut held = 0;
+        for (old_position, new_position) in old_range.iter().zip(&mut new_positions) {
+            if held_positions.contains(old_position) {
+                *new_position = Some(held);
+                held += 1;
+            }
+        }
         for span in &mut spans {
             // All positions of a span have an entry, so its range stays contiguous.
-            let to = (*places.get((span.start - start) as usize)?)?;
-            let by = i32::try_from(span.start - to).ok()?;
-            *span = Span { base: span.base.wrapping_add(span.step.wrapping_mul(by)), ..span.cut(to, to + span.len()) };
+            let new_start = new_positions[(span.start - old_range.start) as usize]?;
+            *span = span.moved_to(new_start);
         }
-        let record = SlabRecord { granule: 0, partition: 0, held, bytes: 0 };
-        let granule = self.allocate_slab(slab_number, &record, width, held)?;
+
+        let width = old.shape().width;
+        let granule = self.allocate_slab(slab_number, old.partition(), width, held)?;
         let shared = Arc::clone(&self.shared);
         let new = Slab::at(&shared.memory, granule);
-        new.header[PARTITION].store(slab.partition(), Ordering::Relaxed);
-        for (at, place) in (start..).zip(&places) {
-            if let Some(place) = place {
-                slab::copy_hash(slab, at, &new, *place, width);
+        for (old_position, new_position) in old_range.iter().zip(&new_positions) {
+            if let Some(new_position) = *new_position {
+                slab::copy_hash(old, old_position, &new, new_position, width);
             }
         }
-        new.header[SHAPE].store(Shape { used: held, ..new.shape() }.encode(), Ordering::Release);
-        if self.publish(&new, (0, &[], &spans)).is_none() {
-            self.allocator.free(&shared.memory, granule, slab::granules(new.shape().capacity, width));
-            return None;
-        }
-        Some(SlabPart { granule, held, start, places })
+        self.finish_new_slab(&new, held, &spans)?;
+        Some(SlabPart { slab_number, granule, held, old_range, new_positions })
     }
 
-    /// Points the keys of a slab to its parts, which have these slab numbers, and retires the slab.
-    fn replace_slab(&mut self, slab_number: u32, slab: &Slab<'_>, parts: &[(u32, SlabPart)]) {
+    /// Points the keys of a slab to its parts, and retires the slab.
+    fn replace_slab(&mut self, slab_number: u32, slab: &Slab<'_>, parts: &[SlabPart]) {
         let Some(domain) = self.record(slab_number).map(|record| self.slabs.domain(record)) else { return };
         let shared = Arc::clone(&self.shared);
-        let SharedStore { memory, table, .. } = &*shared;
-        for (slab_number, part) in parts {
-            if let Some(record) = self.slabs.get_mut(*slab_number) {
-                (record.granule, record.held) = (part.granule, part.held);
+        for part in parts {
+            if let Some(record) = self.slabs.get_mut(part.slab_number) {
+                record.granule = part.granule;
+                record.held = part.held;
             }
-            self.count_bytes(*slab_number);
-            for (position, place) in (part.start..).zip(&part.places) {
-                let hash = table.hash(domain, &slab.hash(position));
-                let old = KeyLocation { granule: slab.granule, position };
-                match *place {
+            self.count_bytes(part.slab_number);
+            for (old_position, new_position) in part.old_range.iter().zip(&part.new_positions) {
+                let hash = shared.table.hash(domain, &slab.hash(old_position));
+                let old = slab.location(old_position);
+                match *new_position {
                     Some(position) => {
-                        self.keys.repoint(table, memory, hash, (old, KeyLocation { granule: part.granule, position }))
+                        self.keys.repoint(&shared, hash, old, KeyLocation { granule: part.granule, position })
                     }
-                    None => self.keys.remove((table, memory, &mut self.allocator), hash, old, &mut self.retired),
+                    None => self.keys.remove(&shared, &mut self.allocator, hash, old),
                 }
             }
         }
@@ -128,17 +120,19 @@ impl Store {
 
 /// Position before which about half of the spans start. Both sides have entries. `None` if only one position has any.
 fn middle(slab: &Slab<'_>) -> Option<u32> {
-    let mut starts = [0usize; 256];
+    let mut starts_by_position = [0usize; slab::MAX_POSITIONS as usize + 1];
     let mut last = 0;
     for span in slab.spans().iter().map(span::read) {
-        *starts.get_mut(span.start as usize)? += 1;
+        *starts_by_position.get_mut(span.start as usize)? += 1;
         last = last.max(span.end - 1);
     }
     let half = slab.spans().len().div_ceil(2);
-    let mut before = 0;
-    let is_middle = |at: &u32| {
-        before += starts.get(*at as usize - 1).copied().unwrap_or(0);
-        before >= half || (before > 0 && *at == last)
-    };
-    (1..=last).find(is_middle)
+    let mut spans_before = 0;
+    for position in 1..=last {
+        spans_before += starts_by_position[position as usize - 1];
+        if spans_before >= half || (spans_before > 0 && position == last) {
+            return Some(position);
+        }
+    }
+    None
 }

@@ -8,7 +8,7 @@
 //! - The tag determines the home bucket, so resizing a shard reads no keys.
 
 use crate::limits::MAX_INDEX_BYTES;
-use crate::store::allocator::Allocator;
+use crate::store::allocator::{Allocation, Allocator};
 use crate::store::epoch::Readers;
 use crate::store::memory::{CHUNK_GRANULES, GRANULE_BITS, GRANULE_WORDS, Line, Memory};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,11 +21,21 @@ const TAG_MASK: u64 = (1 << TAG_BITS) - 1;
 const SLOTS: usize = GRANULE_WORDS - 1;
 /// Word of a bucket with its overflow counts, a byte each.
 const OVERFLOW: usize = SLOTS;
+/// Bits of an encoded [`Shard`] that hold its number of buckets.
 const BUCKET_BITS: u32 = 24;
-/// Share of the slots in use above which a shard grows. Keys don't move back when others are removed, so while keys are
-/// replaced a search for an absent one reads 1.4 buckets at this load, and 14 at 86%.
+/// A shard grows when a larger share of its slots is in use. Keys don't move back when others are removed. With
+/// constant turnover, a search for an absent key reads 1.4 buckets at this load, but 14 buckets at 86%.
 const MAX_LOAD_PERCENT: u64 = 70;
-/// Memory of a key, on average: a bucket of 64 bytes has between 3.9 and 4.9.
+/// A shard shrinks when a smaller share of its slots is in use.
+const MIN_LOAD_PERCENT: u64 = 25;
+/// A shard with at most this many buckets doesn't shrink until it is empty.
+const SMALL_SHARD_BUCKETS: u32 = 8;
+/// Average number of keys in a bucket after a shard has shrunk.
+const KEYS_PER_SHRUNK_BUCKET: u32 = 4;
+/// Arbitrary odd multipliers with evenly distributed bits, for [`Table::hash`].
+const SEED_MULTIPLIER: u64 = 0xd6e8_feb8_6659_fd93;
+const KEY_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+/// Average memory of a key. A bucket of 64 bytes holds between 3.9 and 4.9 keys.
 pub(crate) const KEY_BYTES: u64 = 15;
 
 // A shard can't be larger than a chunk, so it stops growing at four fifths of one or more. By then the table must have
@@ -50,6 +60,11 @@ fn decode_slot(slot: u64) -> KeyLocation {
     KeyLocation { granule: (slot >> (64 - GRANULE_BITS)) as u32, position: (slot >> TAG_BITS) as u32 & 0xff }
 }
 
+#[inline]
+fn shard_of(hash: u64) -> usize {
+    (hash >> (64 - SHARD_BITS)) as usize
+}
+
 fn tag(hash: u64) -> u64 {
     (hash >> (64 - SHARD_BITS - TAG_BITS)) & TAG_MASK
 }
@@ -61,6 +76,7 @@ pub(crate) struct Table {
     seed: u64,
 }
 
+/// The buckets of a shard, which take consecutive granules.
 #[derive(Copy, Clone)]
 struct Shard {
     granule: u32,
@@ -68,6 +84,31 @@ struct Shard {
 }
 
 impl Shard {
+    #[inline]
+    fn decode(word: u64) -> Self {
+        Self { granule: (word >> BUCKET_BITS) as u32, buckets: word as u32 & ((1 << BUCKET_BITS) - 1) }
+    }
+
+    fn encode(&self) -> u64 {
+        (u64::from(self.granule) << BUCKET_BITS) | u64::from(self.buckets)
+    }
+
+    fn slots(&self) -> u64 {
+        u64::from(self.buckets) * SLOTS as u64
+    }
+
+    fn allocation(&self) -> Allocation {
+        Allocation { first: self.granule, granules: self.buckets }
+    }
+
+    fn is_overloaded(&self, keys: u32) -> bool {
+        u64::from(keys) * 100 > self.slots() * MAX_LOAD_PERCENT
+    }
+
+    fn is_underloaded(&self, keys: u32) -> bool {
+        self.buckets > SMALL_SHARD_BUCKETS && u64::from(keys) * 100 < self.slots() * MIN_LOAD_PERCENT
+    }
+
     fn home_bucket(&self, tag: u64) -> u32 {
         // Less than `buckets`, because the tag is less than 2^TAG_BITS.
         ((tag * u64::from(self.buckets)) >> TAG_BITS) as u32
@@ -90,20 +131,20 @@ impl Table {
     /// Table hash of a block hash. It is seeded, because clients choose the block hashes.
     #[inline]
     pub(crate) fn hash(&self, domain: u64, hash: &[u8]) -> u64 {
-        let seed = folded_multiply(self.seed ^ domain, 0xd6e8_feb8_6659_fd93);
+        let seed = folded_multiply(self.seed ^ domain, SEED_MULTIPLIER);
         match <[u8; 8]>::try_from(hash) {
-            Ok(bytes) => folded_multiply(
-                folded_multiply(u64::from_le_bytes(bytes) ^ seed, 0x9e37_79b9_7f4a_7c15 ^ seed.rotate_left(32)),
-                seed | 1,
-            ),
+            Ok(bytes) => {
+                let mixed = folded_multiply(u64::from_le_bytes(bytes) ^ seed, KEY_MULTIPLIER ^ seed.rotate_left(32));
+                folded_multiply(mixed, seed | 1)
+            }
             Err(_) => xxhash_rust::xxh3::xxh3_64_with_seed(hash, seed),
         }
     }
 
     #[inline]
     fn shard(&self, hash: u64) -> Shard {
-        let word = self.shards[(hash >> (64 - SHARD_BITS)) as usize].load(Ordering::Acquire);
-        Shard { granule: (word >> BUCKET_BITS) as u32, buckets: word as u32 & ((1 << BUCKET_BITS) - 1) }
+        let word = self.shards[shard_of(hash)].load(Ordering::Acquire);
+        Shard::decode(word)
     }
 
     /// Prefetches the home bucket of a hash.
@@ -151,11 +192,19 @@ impl Table {
         None
     }
 
+    /// Calls `each` with every address whose tag matches `hash`.
+    pub(crate) fn for_each_candidate(&self, memory: &Memory, hash: u64, mut each: impl FnMut(KeyLocation)) {
+        self.find(memory, hash, |location| {
+            each(location);
+            false
+        });
+    }
+
     /// Calls `each` with every address in a shard.
     pub(crate) fn scan(&self, memory: &Memory, shard_number: usize, mut each: impl FnMut(KeyLocation)) {
         let Some(word) = self.shards.get(shard_number) else { return };
         let word = word.load(Ordering::Acquire);
-        let shard = Shard { granule: (word >> BUCKET_BITS) as u32, buckets: word as u32 & ((1 << BUCKET_BITS) - 1) };
+        let shard = Shard::decode(word);
         for bucket in 0..shard.buckets {
             let slots = shard.bucket(memory, bucket)[..SLOTS].iter().map(|word| word.load(Ordering::Acquire));
             slots.filter(|&word| word != 0).for_each(|word| each(decode_slot(word)));
@@ -164,7 +213,7 @@ impl Table {
 
     /// Granules of all shards.
     pub(crate) fn granules(&self) -> u64 {
-        self.shards.iter().map(|word| word.load(Ordering::Relaxed) & ((1 << BUCKET_BITS) - 1)).sum()
+        self.shards.iter().map(|word| u64::from(Shard::decode(word.load(Ordering::Relaxed)).buckets)).sum()
     }
 
     /// Number of shards.
@@ -187,8 +236,8 @@ fn candidates(bucket: &Line, tag: u64) -> impl Iterator<Item = KeyLocation> {
     with_tag.filter(|&slot| slot != 0).map(decode_slot)
 }
 
-/// Position of the overflow count of a tag in its word. The lowest bits choose it, which the home bucket hardly depends
-/// on.
+/// Returns the bit offset of a tag's overflow count. It uses the lowest bits of the tag, which are nearly independent
+/// of the home bucket.
 fn overflow_shift(tag: u64) -> u64 {
     tag % 8 * 8
 }
@@ -197,23 +246,29 @@ fn overflow_count(counts: u64, tag: u64) -> u8 {
     (counts >> overflow_shift(tag)) as u8
 }
 
+/// Mixes two words: multiplies them to 128 bits, and combines the halves with XOR.
 fn folded_multiply(a: u64, b: u64) -> u64 {
     let wide = u128::from(a) * u128::from(b);
     (wide >> 64) as u64 ^ wide as u64
 }
 
-/// Part of the table that only the writer uses: number of keys, by shard.
+/// Part of the table that only the writer uses.
 pub(crate) struct TableWriter {
+    /// Number of keys in each shard.
     counts: Vec<u32>,
     total: u64,
+    /// Old buckets of resized shards, which readers may still use.
+    replaced: Vec<Allocation>,
 }
-
-/// Retired memory: first granule and number of granules.
-pub(crate) type RetiredMemory = (u32, u32);
 
 impl TableWriter {
     pub(crate) fn new() -> Self {
-        Self { counts: vec![0; SHARDS], total: 0 }
+        Self { counts: vec![0; SHARDS], total: 0, replaced: Vec::new() }
+    }
+
+    /// Takes the old buckets of a resized shard. The caller must retire them.
+    pub(crate) fn pop_replaced_buckets(&mut self) -> Option<Allocation> {
+        self.replaced.pop()
     }
 
     /// Number of keys.
@@ -221,23 +276,23 @@ impl TableWriter {
         self.total
     }
 
-    /// Inserts a key that isn't in the table; returns false if there is no memory. If the shard grows, its old
-    /// buckets are added to `retired`.
+    /// Inserts a key that isn't in the table. Returns false if there is no memory.
     pub(crate) fn insert(
         &mut self,
-        (table, memory, allocator): (&Table, &Memory, &mut Allocator),
+        shared: &SharedStore,
+        allocator: &mut Allocator,
         hash: u64,
         location: KeyLocation,
-        retired: &mut Vec<RetiredMemory>,
     ) -> bool {
-        let shard_number = (hash >> (64 - SHARD_BITS)) as usize;
+        let SharedStore { table, memory, .. } = shared;
+        let shard_number = shard_of(hash);
         let shard = table.shard(hash);
         let count = self.counts[shard_number] + 1;
-        if u64::from(count) * 100 > u64::from(shard.buckets) * SLOTS as u64 * MAX_LOAD_PERCENT {
+        if shard.is_overloaded(count) {
+            // Grow by a quarter.
             let buckets = shard.buckets * 5 / 4 + 1;
-            if !rebuild((table, memory, allocator), shard_number, buckets, retired)
-                && count >= shard.buckets * SLOTS as u32
-            {
+            let has_grown = rebuild(shared, allocator, shard_number, buckets, &mut self.replaced);
+            if !has_grown && u64::from(count) >= shard.slots() {
                 return false;
             }
         }
@@ -248,14 +303,9 @@ impl TableWriter {
     }
 
     /// Removes the key that is stored at `location`.
-    pub(crate) fn remove(
-        &mut self,
-        (table, memory, allocator): (&Table, &Memory, &mut Allocator),
-        hash: u64,
-        location: KeyLocation,
-        retired: &mut Vec<RetiredMemory>,
-    ) {
-        let shard_number = (hash >> (64 - SHARD_BITS)) as usize;
+    pub(crate) fn remove(&mut self, shared: &SharedStore, allocator: &mut Allocator, hash: u64, location: KeyLocation) {
+        let SharedStore { table, memory, .. } = shared;
+        let shard_number = shard_of(hash);
         let (shard, word) = (table.shard(hash), encode_slot(location, tag(hash)));
         let Some((bucket, index)) = find_slot(memory, shard, word) else {
             debug_assert!(false, "a key isn't at its address");
@@ -268,20 +318,15 @@ impl TableWriter {
         let count = self.counts[shard_number];
         if count == 0 {
             table.shards[shard_number].store(0, Ordering::Release);
-            retired.push((shard.granule, shard.buckets));
-        } else if shard.buckets > 8 && u64::from(count) * 100 < u64::from(shard.buckets) * SLOTS as u64 * 25 {
-            rebuild((table, memory, allocator), shard_number, count / 4 + 1, retired);
+            self.replaced.push(shard.allocation());
+        } else if shard.is_underloaded(count) {
+            rebuild(shared, allocator, shard_number, count / KEYS_PER_SHRUNK_BUCKET + 1, &mut self.replaced);
         }
     }
 
     /// Changes the address of a key.
-    pub(crate) fn repoint(
-        &mut self,
-        table: &Table,
-        memory: &Memory,
-        hash: u64,
-        (old, new): (KeyLocation, KeyLocation),
-    ) {
+    pub(crate) fn repoint(&mut self, shared: &SharedStore, hash: u64, old: KeyLocation, new: KeyLocation) {
+        let SharedStore { table, memory, .. } = shared;
         let (shard, tag) = (table.shard(hash), tag(hash));
         match find_slot(memory, shard, encode_slot(old, tag)) {
             Some((bucket, index)) => {
@@ -292,7 +337,7 @@ impl TableWriter {
     }
 }
 
-/// Finds a slot by its value. Returns its bucket and its index in that.
+/// Finds a slot by its value. Returns its bucket, and its index within the bucket.
 fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<(u32, usize)> {
     let tag = word & TAG_MASK;
     let mut bucket = shard.home_bucket(tag);
@@ -343,13 +388,15 @@ fn store_slot(memory: &Memory, shard: Shard, word: u64) {
 
 /// Moves a shard to at least `buckets` buckets; returns false if there is no memory for them.
 fn rebuild(
-    (table, memory, allocator): (&Table, &Memory, &mut Allocator),
+    shared: &SharedStore,
+    allocator: &mut Allocator,
     shard_number: usize,
     buckets: u32,
-    retired: &mut Vec<RetiredMemory>,
+    replaced: &mut Vec<Allocation>,
 ) -> bool {
+    let SharedStore { table, memory, .. } = shared;
     let word = table.shards[shard_number].load(Ordering::Relaxed);
-    let old = Shard { granule: (word >> BUCKET_BITS) as u32, buckets: word as u32 & ((1 << BUCKET_BITS) - 1) };
+    let old = Shard::decode(word);
     let buckets = allocator.rounded(buckets);
     let Some(granule) = allocator.allocate(memory, buckets) else { return false };
     let new = Shard { granule, buckets };
@@ -360,9 +407,9 @@ fn rebuild(
         let slots = old.bucket(memory, bucket)[..SLOTS].iter().map(|word| word.load(Ordering::Relaxed));
         slots.filter(|&word| word != 0).for_each(|word| store_slot(memory, new, word));
     }
-    table.shards[shard_number].store((u64::from(granule) << BUCKET_BITS) | u64::from(buckets), Ordering::Release);
+    table.shards[shard_number].store(new.encode(), Ordering::Release);
     if old.buckets > 0 {
-        retired.push((old.granule, old.buckets));
+        replaced.push(old.allocation());
     }
     true
 }
@@ -390,31 +437,31 @@ mod tests {
         let (shared, mut allocator, mut keys) = (SharedStore::new(5), Allocator::new(), TableWriter::new());
         let mut rng = crate::tests::TestRng(8);
         let mut held: BTreeMap<u64, KeyLocation> = BTreeMap::new();
-        let mut retired = Vec::new();
         for step in 0..60_000u64 {
             // Few distinct high bits, so that some shards fill up while others stay empty.
             let hash = shared.table.hash(1, &rng.below(9_000).to_le_bytes()) & !(0x7ff << 53);
-            let parts = (&shared.table, &shared.memory, &mut allocator);
             let is_growing = step % 20_000 < 12_000;
             match held.get(&hash).copied() {
                 None if is_growing => {
                     let location =
                         KeyLocation { granule: 1 + rng.below(1 << 27) as u32, position: rng.below(256) as u32 };
-                    assert!(keys.insert(parts, hash, location, &mut retired));
+                    assert!(keys.insert(&shared, &mut allocator, hash, location));
                     held.insert(hash, location);
                 }
                 Some(location) if rng.one_in(3) || !is_growing => {
-                    keys.remove(parts, hash, location, &mut retired);
+                    keys.remove(&shared, &mut allocator, hash, location);
                     held.remove(&hash);
                 }
                 Some(location) => {
                     let new = KeyLocation { position: rng.below(256) as u32, ..location };
-                    keys.repoint(&shared.table, &shared.memory, hash, (location, new));
+                    keys.repoint(&shared, hash, location, new);
                     held.insert(hash, new);
                 }
                 None => {}
             }
-            retired.drain(..).for_each(|(granule, granules)| allocator.free(&shared.memory, granule, granules));
+            while let Some(buckets) = keys.pop_replaced_buckets() {
+                allocator.free(&shared.memory, buckets.first, buckets.granules);
+            }
             let found = shared.table.find(&shared.memory, hash, |at| held.get(&hash) == Some(&at));
             assert_eq!(found, held.get(&hash).copied());
             assert_eq!(keys.total(), held.len() as u64);
@@ -437,13 +484,13 @@ mod tests {
         }
 
         fn insert(&mut self, hash: u64, granule: u32) {
-            let Self(SharedStore { table, memory, .. }, allocator, keys) = self;
-            assert!(keys.insert((table, memory, allocator), hash, KeyLocation { granule, position: 0 }, &mut vec![]));
+            let Self(shared, allocator, keys) = self;
+            assert!(keys.insert(shared, allocator, hash, KeyLocation { granule, position: 0 }));
         }
 
         fn remove(&mut self, hash: u64, granule: u32) {
-            let Self(SharedStore { table, memory, .. }, allocator, keys) = self;
-            keys.remove((table, memory, allocator), hash, KeyLocation { granule, position: 0 }, &mut vec![]);
+            let Self(shared, allocator, keys) = self;
+            keys.remove(shared, allocator, hash, KeyLocation { granule, position: 0 });
         }
 
         /// Number of buckets that the search for an absent key reads.

@@ -8,7 +8,8 @@ use crate::lookup::scoring;
 use crate::store::chain_lookup::{ChainProbe, Match};
 use crate::store::work_limit::WorkLimit;
 use crate::store::{
-    ChainTail, EntryAttributes, FirstEntry, MAX_RETIRED_GRANULES, OwnerIds, SharedStore, SlabEdit, Store,
+    ChainTail, DomainSlot, EntryAttributes, FirstEntry, Insertion, MAX_RETIRED_GRANULES, OnOlderEntry, OwnerIds,
+    PositionRange, RankBy, SharedStore, SlabEdit, SlabPosition, Store,
 };
 use crate::tests::{TestRng, setting};
 use std::cmp::Reverse;
@@ -45,6 +46,15 @@ struct Entry {
 }
 
 type Key = (u64, Vec<u8>);
+
+fn insertion<'a>(
+    owner: OwnerIds,
+    attributes: EntryAttributes,
+    digester: &'a mut EntryDigester,
+    edits: &'a mut Vec<SlabEdit>,
+) -> Insertion<'a> {
+    Insertion { owner, attributes, on_older: OnOlderEntry::Refresh, tail: None, digester, edits }
+}
 
 struct StoreTest {
     rng: TestRng,
@@ -118,7 +128,9 @@ impl StoreTest {
         // Sometimes one block per call.
         let by = if self.rng.one_in(3) { 1 } else { blocks.len() };
         for blocks in blocks.chunks(by) {
-            self.store.insert(&owner, blocks, attributes, &mut last, &mut digest, &mut edits, false);
+            let mut insertion = Insertion { tail: last, ..insertion(owner, attributes, &mut digest, &mut edits) };
+            self.store.insert(&mut insertion, blocks);
+            last = insertion.tail;
         }
         self.tails[owner.slot as usize] = last;
         let (mut added, mut prefixes_added) = (0, 0);
@@ -143,7 +155,7 @@ impl StoreTest {
     fn remove_or_add_accesses(&mut self) {
         let Some((partition, hash)) = self.some_key() else { return };
         let slot = self.rng.below(SLOTS) as u32;
-        let (number, position) = self.store.find(5, partition, &hash).unwrap();
+        let SlabPosition { slab: number, position } = self.store.find(5, partition, &hash).unwrap();
         let (replica, name) = Self::digest_of(slot, partition);
         let mut digest = EntryDigester::new(&replica, &name);
         // Neighbouring positions, whatever they hold.
@@ -152,7 +164,8 @@ impl StoreTest {
         let end = (position + 1 + self.rng.below(5) as u32).min(used.max(position + 1));
         let keys: Vec<Key> = (position..end).map(|at| (partition, slab.hash(at).to_vec())).collect();
         if self.rng.one_in(3) {
-            let edit = self.store.add_accesses(number, slot, (position, end), 2, &mut digest).unwrap();
+            let edit =
+                self.store.add_accesses(number, slot, PositionRange::new(position, end), 2, &mut digest).unwrap();
             for key in keys {
                 if let Some(entry) = self.map.get_mut(&key).and_then(|holders| holders.get_mut(&slot))
                     && entry.tokens != 0
@@ -163,7 +176,7 @@ impl StoreTest {
             self.digest = self.digest.wrapping_add(edit.digest);
             return;
         }
-        let edit = self.store.remove(number, slot, &[(position, end)], Some(&mut digest)).unwrap();
+        let edit = self.store.remove(number, slot, &[PositionRange::new(position, end)], Some(&mut digest)).unwrap();
         let (mut removed, mut prefixes_removed) = (0, 0);
         for key in keys {
             let Some(holders) = self.map.get_mut(&key) else { continue };
@@ -185,7 +198,7 @@ impl StoreTest {
     fn check_state(&self) {
         let mut all = 0u128;
         for ((partition, hash), holders) in &self.map {
-            let (number, position) =
+            let SlabPosition { slab: number, position } =
                 self.store.find(5, *partition, hash).unwrap_or_else(|| panic!("{hash:?} is missing"));
             assert_eq!(self.store.hash_at(number, position).unwrap().as_bytes(), hash);
             assert_eq!(self.store.slots_at(number, position), holders.keys().copied().collect::<Vec<_>>());
@@ -203,14 +216,19 @@ impl StoreTest {
             let Some(partition) = self.store.partition_of(number).map(|at| 40 + u64::from(at)) else { continue };
             let slab = self.store.image(number).unwrap();
             for slot in 0..SLOTS as u32 {
-                for by_use in [false, true] {
+                for rank_by in [RankBy::Age, RankBy::Accesses] {
                     let held = slab.spans.iter().filter(|span| span.slot == slot);
                     let entries = held.flat_map(|span| (span.start..span.end).map(|at| slab.hash(at).to_vec()));
                     let first = entries.map(|hash| {
                         let entry = &self.map[&(partition, hash.clone())][&slot];
-                        (if by_use { entry.accesses } else { 0 }, entry.seen_us, Reverse(entry.tokens), hash)
+                        (
+                            if rank_by == RankBy::Accesses { entry.accesses } else { 0 },
+                            entry.seen_us,
+                            Reverse(entry.tokens),
+                            hash,
+                        )
                     });
-                    let found = self.store.first_of(number, (5, slot), by_use);
+                    let found = self.store.first_of(number, DomainSlot { domain: 5, slot }, rank_by);
                     let found = found.map(|FirstEntry { accesses, seen_us, tokens, hash, .. }| {
                         (accesses, seen_us, Reverse(tokens), hash.as_bytes().to_vec())
                     });
@@ -269,15 +287,8 @@ fn merges_slabs_of_chains_reported_block_by_block() {
     let mut put = |store: &mut Store, seen_us: u64, blocks: &[([u8; 8], i32)]| {
         let blocks: Vec<(&[u8], i32)> = blocks.iter().map(|(hash, tokens)| (hash.as_slice(), *tokens)).collect();
         let mut edits = Vec::new();
-        store.insert(
-            &owner,
-            &blocks,
-            EntryAttributes { seen_us, tier: 1, accesses: 0 },
-            &mut None,
-            &mut digest,
-            &mut edits,
-            false,
-        );
+        let attributes = EntryAttributes { seen_us, tier: 1, accesses: 0 };
+        store.insert(&mut insertion(owner, attributes, &mut digest, &mut edits), &blocks);
         sum = edits.iter().fold(sum, |sum, edit| sum.wrapping_add(edit.digest));
         held = edits.iter().fold(held, |held, edit| held + edit.added - edit.removed);
         sum
@@ -310,7 +321,7 @@ fn merges_slabs_of_chains_reported_block_by_block() {
         let mut edits = Vec::new();
         let attributes = EntryAttributes { seen_us: 200, tier: 1, accesses: 0 };
         let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
-        fresh.insert(&owner, &blocks, attributes, &mut None, &mut digest, &mut edits, false);
+        fresh.insert(&mut insertion(owner, attributes, &mut digest, &mut edits), &blocks);
         edits.iter().fold(sum, |sum, edit| sum.wrapping_add(edit.digest))
     });
     assert_eq!(last, whole, "digest differs from that of chains reported as a whole");
@@ -325,7 +336,7 @@ fn frees_replaced_spans_before_the_log_entry_ends() {
         let attributes = EntryAttributes { seen_us: 100, tier, accesses: 0 };
         let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
         let mut edits = Vec::new();
-        store.insert(&owner, &[(b"block", 0)], attributes, &mut None, &mut digest, &mut edits, false);
+        store.insert(&mut insertion(owner, attributes, &mut digest, &mut edits), &[(b"block", 0)]);
         assert!(edits.iter().all(|edit| edit.changed));
     };
     (0..2).for_each(|slot| write(&mut store, slot, 1));
@@ -349,7 +360,7 @@ fn publishes_slabs_with_many_spans_once() {
     let mut digest = EntryDigester::new(&[0; 16], &[1; 16]);
     let mut write = |store: &mut Store, slot| {
         let attributes = EntryAttributes { seen_us: NOW_US, tier: 1, accesses: 0 };
-        store.insert(&owner(slot), &[(&hash, 16)], attributes, &mut None, &mut digest, &mut Vec::new(), false);
+        store.insert(&mut insertion(owner(slot), attributes, &mut digest, &mut Vec::new()), &[(&hash, 16)]);
     };
     let found = |shared: &SharedStore| {
         let (mut matches, probe) = (Vec::new(), ChainProbe { domain: 5, partition: 40, oldest_us: 0 });
@@ -362,8 +373,8 @@ fn publishes_slabs_with_many_spans_once() {
     assert_eq!(found(&test.shared), [0, 1, 2, 3]);
     test.store.reclaim();
     (4..50).for_each(|slot| write(&mut test.store, slot));
-    let (number, _) = test.store.find(5, 40, &hash).unwrap();
-    test.store.remove(number, 0, &[(0, 1)], None).unwrap();
+    let SlabPosition { slab: number, .. } = test.store.find(5, 40, &hash).unwrap();
+    test.store.remove(number, 0, &[PositionRange::new(0, 1)], None).unwrap();
     assert_eq!((test.store.spans_in(number), test.store.retired_granules), (49, 0));
     assert_eq!(found(&test.shared), [0, 1, 2, 3], "lookups still read the old spans");
     test.store.publish_pending();
@@ -392,9 +403,9 @@ fn store_behaves_like_a_map() {
             }
         }
         while let Some((partition, hash)) = test.some_key() {
-            let (number, _) = test.store.find(5, partition, &hash).unwrap();
+            let SlabPosition { slab: number, .. } = test.store.find(5, partition, &hash).unwrap();
             for slot in 0..SLOTS as u32 {
-                let edit = test.store.remove(number, slot, &[(0, 255)], None);
+                let edit = test.store.remove(number, slot, &[PositionRange::new(0, 255)], None);
                 assert!(edit.is_none_or(|edit| edit.added == 0));
             }
             test.map.retain(|(partition, hash), _| test.store.find(5, *partition, hash).is_some());

@@ -2,6 +2,7 @@
 
 use crate::fingerprint;
 use crate::period::REGISTERED;
+use crate::store::positions::PositionRange;
 use crate::store::span::Span;
 
 /// Highest token count that is recorded. It covers two blocks of 4,096 tokens, and limits the memory of a histogram.
@@ -21,7 +22,7 @@ pub(crate) struct TokenChanges {
 
 impl TokenChanges {
     /// Records that the spans `new` have replaced `old` in a range of a slab's positions.
-    pub(super) fn record(&mut self, hash_bytes: u32, range: (u32, u32), old: &[Span], new: &[Span]) {
+    pub(super) fn record(&mut self, hash_bytes: u32, range: PositionRange, old: &[Span], new: &[Span]) {
         if hash_bytes as usize == fingerprint::HASH_BYTES {
             push_token_counts(&mut self.removed, old, range);
             push_token_counts(&mut self.added, new, range);
@@ -35,9 +36,9 @@ impl TokenChanges {
     }
 }
 
-fn push_token_counts(list: &mut Vec<u32>, spans: &[Span], (start, end): (u32, u32)) {
+fn push_token_counts(list: &mut Vec<u32>, spans: &[Span], range: PositionRange) {
     for span in spans.iter().filter(|span| span.seen_us & REGISTERED == 0) {
-        for position in span.start.max(start)..span.end.min(end) {
+        for position in span.start.max(range.start)..span.end.min(range.end) {
             let tokens = span.tokens(position).cast_unsigned();
             if (1..=MAX_RECORDED_TOKENS).contains(&tokens) {
                 list.push(tokens);

@@ -4,20 +4,25 @@
 //! - Otherwise a new span array is written and published by storing its address; the old array is retired. For slabs
 //!   with many spans this waits until the end of the log entry, see `pending_spans`.
 //!
-//! The result is a [`SlabEdit`]. Counting is up to the caller.
+//! The result is a [`SlabEdit`]. Counting is up to the caller. The functions that publish spans return `None` if there
+//! is no memory, or if the slab would exceed [`MAX_SPANS`].
 
 use crate::digest::EntryDigester;
+use crate::store::allocator::Allocation;
 use crate::store::memory::{CHUNK_WORDS, GRANULE_WORDS};
-use crate::store::pending_spans::{SpanWords, SpansCopy};
-use crate::store::slab::{self, SPANS, Slab};
-use crate::store::span::{self, SPAN_WORDS, Span};
-use crate::store::table::{KeyLocation, SharedStore};
-use crate::store::{HashList, MAX_RETIRED_GRANULES, Store};
+use crate::store::pending_spans::SpansCopy;
+use crate::store::positions::{PositionRange, PositionSet};
+use crate::store::slab::{self, SPANS, Slab, SpanArray};
+use crate::store::span::{self, SPAN_WORDS, Span, SpanWords};
+use crate::store::span_list::join;
+use crate::store::table::SharedStore;
+use crate::store::{HashList, MAX_RETIRED_GRANULES, SlabImage, Store};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Most spans of a slab: as many as a chunk of memory has space for. Only replicas that all hold the same block can
-/// reach it, since slabs with many spans are split. Tests reach it sooner.
+/// Maximum number of spans in a slab, which is what fits into a chunk. Slabs with many spans are split, so it is
+/// reached only if that many replicas hold the same block. Tests use a lower limit.
 const MAX_SPANS: usize = if cfg!(test) { 4_096 } else { CHUNK_WORDS / SPAN_WORDS };
 
 /// Changes to one replica's entries in one slab.
@@ -40,18 +45,31 @@ pub(crate) struct SlabEdit {
     pub(crate) merged: u32,
     /// True if anything changed.
     pub(crate) changed: bool,
-    /// Spans of the slab, of all replicas, if the change added some; otherwise 0.
-    pub(crate) grown_span_count: u32,
+    /// Number of the slab's spans, of all replicas, if the change has increased it.
+    pub(crate) grown_span_count: Option<u32>,
 }
 
 /// Change of a replica's spans in a slab.
 struct SpanChange<'s> {
     slot: u32,
-    /// Where they are among all spans, empty ones included.
-    low: usize,
-    high: usize,
+    /// The positions that may differ between `old` and `new`.
+    range: PositionRange,
+    /// Indexes of the replica's old spans among all spans of the slab, including empty spans.
+    indexes: Range<usize>,
     old: &'s [Span],
     new: &'s [Span],
+}
+
+impl SpanChange<'_> {
+    /// Applies the change to `spans` if it affects a single word of a single span. Returns false otherwise.
+    fn try_in_place(&self, spans: &[SpanWords]) -> bool {
+        if self.new.len() != self.old.len() || self.indexes.len() != self.old.len() {
+            return false;
+        }
+        let mut changed = (0..self.old.len()).filter(|&index| self.old[index] != self.new[index]);
+        let Some(index) = changed.next() else { return false };
+        changed.next().is_none() && span::change(&spans[self.indexes.start + index], &self.new[index])
+    }
 }
 
 /// Encoded spans of a slab that may have an unpublished copy.
@@ -62,41 +80,15 @@ fn current_spans<'s>(pending: &'s Option<SpansCopy>, slab: &Slab<'s>) -> &'s [Sp
     }
 }
 
-/// Bitmap of positions.
-pub(super) type Positions = [u64; 4];
-
-fn positions((start, end): (u32, u32)) -> Positions {
-    std::array::from_fn(|at| {
-        let low = 64 * at as u32;
-        let below = |end: u32| match end.saturating_sub(low) {
-            64.. => u64::MAX,
-            bits => (1u64 << bits) - 1,
-        };
-        below(end) & !below(start)
-    })
-}
-
-fn count(set: Positions) -> u32 {
-    set.iter().map(|word| word.count_ones()).sum()
-}
-
-fn zip(a: Positions, b: Positions, f: impl Fn(u64, u64) -> u64) -> Positions {
-    std::array::from_fn(|at| f(a[at], b[at]))
-}
-
-pub(super) fn union<'s>(spans: impl IntoIterator<Item = &'s Span>) -> Positions {
-    spans.into_iter().fold([0; 4], |set, span| zip(set, positions((span.start, span.end)), |a, b| a | b))
-}
-
 impl Store {
     /// Replaces the spans of a replica in a slab by those that `change` computes. It may only change positions in
-    /// `start..end`. `digest`, if given, computes the change of the replica's digest. Returns `None` if the slab
+    /// `range`. `digest`, if given, computes the change of the replica's digest. Returns `None` if the slab
     /// doesn't exist or there is no memory.
     pub(super) fn edit(
         &mut self,
         slab_number: u32,
         slot: u32,
-        (start, end): (u32, u32),
+        range: PositionRange,
         digest: Option<&mut EntryDigester>,
         change: impl FnOnce(&Slab<'_>, &[Span], &mut Vec<Span>),
     ) -> Option<SlabEdit> {
@@ -107,24 +99,26 @@ impl Store {
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
         let mut pending = self.pending.take(slab_number);
         let spans = current_spans(&pending, &slab);
-        let low = spans.partition_point(|words| span::slot(words) < slot);
-        let own = spans.get(low..).unwrap_or(&[]).iter().map(span::read).take_while(|span| span.slot == slot);
-        let (mut old, mut new) = (std::mem::take(&mut self.old), std::mem::take(&mut self.new));
+        let first_index = spans.partition_point(|words| span::slot(words) < slot);
+        let mut old = std::mem::take(&mut self.old_spans);
+        let mut new = std::mem::take(&mut self.new_spans);
         old.clear();
         new.clear();
-        old.extend(own);
-        let high = low + old.len();
+        old.extend(spans[first_index..].iter().map(span::read).take_while(|span| span.slot == slot));
+        let indexes = first_index..first_index + old.len();
         if pending.is_some() {
             old.retain(|span| span.len() > 0);
         }
         change(&slab, &old, &mut new);
-        let span_change = SpanChange { slot, low, high, old: &old, new: &new };
+
+        let span_change = SpanChange { slot, range, indexes, old: &old, new: &new };
         let hash_bytes = slab.shape().width;
-        let edit = self.replace(slab_number, &slab, &mut pending, &span_change, (start, end), digest);
+        let edit = self.replace(slab_number, &slab, &mut pending, &span_change, digest);
         if edit.is_some_and(|edit| edit.changed) {
-            self.token_changes.record(hash_bytes, (start, end), &old, &new);
+            self.token_changes.record(hash_bytes, range, &old, &new);
         }
-        (self.old, self.new) = (old, new);
+        self.old_spans = old;
+        self.new_spans = new;
         if let Some(copy) = pending {
             self.keep_pending(slab_number, copy);
         }
@@ -139,10 +133,9 @@ impl Store {
         slab: &Slab<'_>,
         pending: &mut Option<SpansCopy>,
         span_change: &SpanChange<'_>,
-        (start, end): (u32, u32),
         digest: Option<&mut EntryDigester>,
     ) -> Option<SlabEdit> {
-        let &SpanChange { low, high, old, new, .. } = span_change;
+        let &SpanChange { range, old, new, .. } = span_change;
         let oldest_us = old.iter().map(|span| span.seen_us).min();
         let newest_us = old.iter().map(|span| span.seen_us).max();
         let mut edit = SlabEdit { slab: slab_number, oldest_us, newest_us, ..SlabEdit::default() };
@@ -150,19 +143,27 @@ impl Store {
             return Some(edit);
         }
         let spans = current_spans(pending, slab);
-        self.save_preimage(slab_number, slab, Some(spans), (end - start) as usize);
-        let (was, is) = (union(old), union(new));
-        let (added, removed) = (zip(is, was, |is, was| is & !was), zip(was, is, |was, is| was & !is));
-        let other = covered_by_others(spans, (low, high), zip(added, removed, |a, b| a | b));
-        (edit.added, edit.removed) = (count(added), count(removed));
-        edit.prefixes_added = count(zip(added, other, |set, other| set & !other));
-        edit.prefixes_removed = count(zip(removed, other, |set, other| set & !other));
+        if let Some(preimages) = &mut self.preimages {
+            let partition = self.slabs.get(slab_number)?.partition;
+            let copy = || Some(SlabImage::of(partition, slab, spans.iter().map(span::read)));
+            preimages.save(slab_number, range.len() as usize, copy);
+        }
+
+        let old_positions = PositionSet::of_ranges(old.iter().map(Span::range));
+        let new_positions = PositionSet::of_ranges(new.iter().map(Span::range));
+        let added = new_positions.difference(old_positions);
+        let removed = old_positions.difference(new_positions);
+        let held_by_others = covered_by_others(spans, &span_change.indexes, added.union(removed));
+        edit.added = added.len();
+        edit.removed = removed.len();
+        edit.prefixes_added = added.difference(held_by_others).len();
+        edit.prefixes_removed = removed.difference(held_by_others).len();
         edit.changed = true;
         edit.merged = std::mem::take(&mut self.merged);
         if let Some(digest) = digest {
-            let sum = |digest: &mut EntryDigester, spans: &[Span]| sum(slab, spans, (start, end), digest);
-            edit.digest = sum(digest, new).wrapping_sub(sum(digest, old));
+            edit.digest = sum_digests(slab, new, range, digest).wrapping_sub(sum_digests(slab, old, range, digest));
         }
+
         let record = self.slabs.get_mut(slab_number)?;
         let held = record.held + edit.prefixes_added - edit.prefixes_removed;
         if held == 0 {
@@ -175,16 +176,22 @@ impl Store {
             record.held = held;
         }
         if new.len() > old.len() {
-            edit.grown_span_count = pending.as_ref().map_or_else(|| slab.spans().len(), SpansCopy::used) as u32;
+            let count = pending.as_ref().map_or_else(|| slab.spans().len(), SpansCopy::used);
+            edit.grown_span_count = Some(count as u32);
         }
-        let used = slab.shape().used;
-        if edit.prefixes_removed > 0 && (held * 3 < used || self.compacts_early && held * 8 <= used * 7) {
+        if edit.prefixes_removed > 0 && self.should_compact(slab, held) {
             match pending {
                 Some(_) => self.pending.note_sparse(slab_number),
-                None => _ = self.compact(slab_number, slab),
+                None => self.compact(slab_number, slab),
             }
         }
         Some(edit)
+    }
+
+    /// True if a slab in which only `held` positions have entries is worth compacting.
+    fn should_compact(&self, slab: &Slab<'_>, held: u32) -> bool {
+        let has_lost_an_eighth = held * 8 <= slab.shape().used * 7;
+        slab.is_sparse(held) || (self.compacts_early && has_lost_an_eighth)
     }
 
     /// Changes the spans of a replica, in place if that takes a single word.
@@ -192,16 +199,12 @@ impl Store {
         &mut self,
         slab: &Slab<'_>,
         pending: &mut Option<SpansCopy>,
-        &SpanChange { slot, low, high, old, new }: &SpanChange<'_>,
+        change: &SpanChange<'_>,
     ) -> Option<()> {
+        let &SpanChange { slot, old, new, .. } = change;
         let spans = current_spans(pending, slab);
-        if old.len() == new.len() && high - low == old.len() {
-            let mut changed = old.iter().zip(new).enumerate().filter(|(_, (old, new))| old != new);
-            if let (Some((at, (_, new))), None) = (changed.next(), changed.next())
-                && spans.get(low + at).is_some_and(|words| span::change(words, new))
-            {
-                return Some(());
-            }
+        if change.try_in_place(spans) {
+            return Some(());
         }
         let count = pending.as_ref().map_or(spans.len(), SpansCopy::used);
         if count - old.len() + new.len() > MAX_SPANS {
@@ -211,23 +214,35 @@ impl Store {
             *pending = SpansCopy::if_many(spans);
         }
         match pending {
-            Some(copy) => copy.replace(slot, (low, high), old.len(), new),
-            None => self.publish(slab, (low, old, new))?,
+            Some(copy) => copy.replace(slot, change.indexes.clone(), old.len(), new),
+            None => self.publish(slab, change.indexes.clone(), new)?,
         }
         Some(())
     }
 
-    /// Publishes the new spans of a replica.
-    pub(super) fn publish(&mut self, slab: &Slab<'_>, (low, old, new): (usize, &[Span], &[Span])) -> Option<()> {
-        if let ([], [only], (0, 0)) = (old, new, slab.spans_word()) {
-            // New slab: write its only span into the header, which happens once.
-            let words = slab.header.get(1..1 + SPAN_WORDS).and_then(|words| words.as_chunks().0.first())?;
-            span::write(words, only);
-            slab.header[SPANS].store(1, Ordering::Release);
+    /// Sets the length and the spans of a newly allocated slab. If there is no memory, frees it and returns `None`.
+    pub(super) fn finish_new_slab(&mut self, slab: &Slab<'_>, used: u32, spans: &[Span]) -> Option<()> {
+        slab.publish_used(used);
+        let published = self.publish(slab, 0..0, spans);
+        if published.is_none() {
+            self.allocator.free(&self.shared.memory, slab.granule, slab.allocation().granules);
+        }
+        published
+    }
+
+    /// Replaces the published spans at `indexes` with `new`.
+    fn publish(&mut self, slab: &Slab<'_>, indexes: Range<usize>, new: &[Span]) -> Option<()> {
+        let array = slab.span_array();
+        let is_new_slab = array.is_inline() && array.len == 0;
+        // Only a new slab stores its span in the header, because no reader can be reading those words yet.
+        if is_new_slab && let [only] = new {
+            span::write(slab.inline_span()?, only);
+            slab.header[SPANS].store(SpanArray::INLINE.encode(), Ordering::Release);
             return Some(());
         }
         let spans = slab.spans();
-        let (head, tail) = (spans.get(..low)?, spans.get(low + old.len()..)?);
+        let head = spans.get(..indexes.start)?;
+        let tail = spans.get(indexes.end..)?;
         self.publish_array(slab, head.len() + new.len() + tail.len(), |places| {
             let mut places = places.iter();
             head.iter().zip(places.by_ref()).for_each(|(from, to)| span::copy(from, to));
@@ -246,37 +261,36 @@ impl Store {
         if count > MAX_SPANS {
             return None;
         }
-        let place = self.allocator.allocate(&self.shared.memory, array_granules(count))?;
-        write(self.shared.memory.words(place, 0, count * SPAN_WORDS).as_chunks().0);
-        let old = slab.spans_word();
-        slab.header[SPANS].store((u64::from(place) << 32) | count as u64, Ordering::Release);
+        let granule = self.allocator.allocate(&self.shared.memory, array_granules(count))?;
+        write(self.shared.memory.words(granule, 0, count * SPAN_WORDS).as_chunks().0);
+        let old = slab.span_array();
+        slab.header[SPANS].store(SpanArray { granule, len: count }.encode(), Ordering::Release);
         self.retire_array(old);
         Some(())
     }
 
-    /// Retires a span array: its first granule, 0 if there is none, and its number of spans.
-    pub(super) fn retire_array(&mut self, (granule, len): (u32, usize)) {
-        if granule != 0 {
-            self.retire(granule, array_granules(len));
+    /// Retires the memory of a span array, if it has any.
+    pub(super) fn retire_array(&mut self, array: SpanArray) {
+        if !array.is_inline() {
+            self.retire(Allocation { first: array.granule, granules: array_granules(array.len) });
         }
     }
 
     /// Removes a slab without entries, and its keys. Readers that have found it still see its old content.
     fn remove_slab(&mut self, slab_number: u32, slab: &Slab<'_>) {
         let Some(record) = self.slabs.remove(slab_number) else { return };
-        let (domain, granule) = (self.slabs.domain(&record), record.granule);
+        let domain = self.slabs.domain(&record);
         let shape = slab.shape();
         let shared = Arc::clone(&self.shared);
         let SharedStore { memory, table, .. } = &*shared;
-        self.hashes.clear();
-        for hash in HashList::of_slab(slab, &[(0, shape.used)]).iter() {
+        self.table_hashes.clear();
+        for hash in HashList::of_slab(slab, &[PositionRange::new(0, shape.used)]).iter() {
             let hash = table.hash(domain, hash);
             table.prefetch(memory, hash);
-            self.hashes.push(hash);
+            self.table_hashes.push(hash);
         }
-        for (position, &hash) in (0..).zip(&self.hashes) {
-            let parts = (table, memory, &mut self.allocator);
-            self.keys.remove(parts, hash, KeyLocation { granule, position }, &mut self.retired);
+        for (position, &hash) in (0..).zip(&self.table_hashes) {
+            self.keys.remove(&shared, &mut self.allocator, hash, slab.location(position));
         }
         self.retire_old_buckets();
         self.retire_slab(slab);
@@ -284,77 +298,66 @@ impl Store {
 
     /// Retires the memory of a slab that can no longer be found.
     pub(super) fn retire_slab(&mut self, slab: &Slab<'_>) {
-        let shape = slab.shape();
-        self.retire_array(slab.spans_word());
-        self.retire(slab.granule, slab::granules(shape.capacity, shape.width));
+        self.retire_array(slab.span_array());
+        self.retire(slab.allocation());
     }
 
-    /// Removes a replica's entries in these ranges, which ascend.
+    /// Removes a replica's entries in `ranges`, which must be sorted.
     pub(crate) fn remove(
         &mut self,
         slab_number: u32,
         slot: u32,
-        ranges: &[(u32, u32)],
+        ranges: &[PositionRange],
         digest: Option<&mut EntryDigester>,
     ) -> Option<SlabEdit> {
-        let (start, end) = (ranges.first()?.0, ranges.last()?.1);
-        self.edit(slab_number, slot, (start, end), digest, |_, old, new| {
+        let bounds = PositionRange::new(ranges.first()?.start, ranges.last()?.end);
+        self.edit(slab_number, slot, bounds, digest, |_, old, new| {
             for span in old {
-                let mut from = span.start;
-                for &(start, end) in ranges.iter().filter(|(start, end)| *start < span.end && *end > span.start) {
-                    new.extend((from < start).then(|| span.cut(from, start)));
-                    from = end;
+                let mut next = span.start;
+                for removed in ranges.iter().filter(|range| range.overlaps(span.range())) {
+                    if next < removed.start {
+                        new.push(span.cut(next, removed.start));
+                    }
+                    next = removed.end;
                 }
-                new.extend((from < span.end).then(|| span.cut(from, span.end)));
+                new.extend(span.part_from(next));
             }
         })
     }
 
-    /// Adds accesses to a replica's entries in `start..end` that cover any tokens.
+    /// Adds `count` accesses to a replica's entries in `range`, except for entries with 0 tokens.
     pub(crate) fn add_accesses(
         &mut self,
         slab_number: u32,
         slot: u32,
-        (start, end): (u32, u32),
+        range: PositionRange,
         count: u32,
         digest: &mut EntryDigester,
     ) -> Option<SlabEdit> {
-        self.edit(slab_number, slot, (start, end), Some(digest), |slab, old, new| {
+        self.edit(slab_number, slot, range, Some(digest), |slab, old, new| {
             for span in old {
-                let (low, high) = (span.start.max(start), span.end.min(end));
-                if low >= high {
+                let Some(overlap) = span.range().intersection(range) else {
                     new.push(*span);
                     continue;
-                }
-                new.extend((span.start < low).then(|| span.cut(span.start, low)));
+                };
+                new.extend(span.part_before(overlap.start));
                 let accessed = Span { accesses: span.accesses.saturating_add(count), ..*span };
-                for at in low..high {
+                for at in overlap.iter() {
                     let attributes = if span.tokens(at) == 0 { span } else { &accessed };
                     new.push(attributes.cut(at, at + 1));
                 }
-                new.extend((high < span.end).then(|| span.cut(high, span.end)));
+                new.extend(span.part_from(overlap.end));
             }
-            crate::store::span_list::join(slab, new);
+            join(slab, new);
         })
     }
 
-    /// Copies a slab before it changes, if a snapshot in progress needs it. `spans` are its current spans if the caller
-    /// has them.
-    pub(super) fn save_preimage(
-        &mut self,
-        slab_number: u32,
-        slab: &Slab<'_>,
-        spans: Option<&[SpanWords]>,
-        entries: usize,
-    ) {
-        if let Some(preimages) = &mut self.preimages {
-            let partition = self.slabs.get(slab_number).map_or(0, |record| record.partition);
-            let spans = spans.or_else(|| self.pending.get(slab_number).map(SpansCopy::words));
-            let spans = spans.unwrap_or_else(|| slab.spans());
-            preimages.save(slab_number, entries, || {
-                Some(super::SlabImage::of(partition, slab, spans.iter().map(span::read)))
-            });
-        }
+    /// Copies a slab before its layout changes, if a snapshot in progress needs it. No entry counts as changed.
+    pub(super) fn save_preimage(&mut self, slab_number: u32, slab: &Slab<'_>) {
+        let Some(preimages) = &mut self.preimages else { return };
+        let Some(record) = self.slabs.get(slab_number) else { return };
+        let spans = self.pending.get(slab_number).map_or_else(|| slab.spans(), SpansCopy::words);
+        preimages.save(slab_number, 0, || Some(SlabImage::of(record.partition, slab, spans.iter().map(span::read))));
     }
 }
 
@@ -364,42 +367,31 @@ pub(super) fn array_granules(spans: usize) -> u32 {
     u32::try_from((spans * SPAN_WORDS).div_ceil(GRANULE_WORDS)).unwrap_or(u32::MAX)
 }
 
-/// Positions that spans outside of `low..high` cover. May stop early once all of `wanted` are covered.
-fn covered_by_others(spans: &[SpanWords], (low, high): (usize, usize), wanted: Positions) -> Positions {
-    let mut set = [0; 4];
-    if wanted == set {
-        return set;
-    }
-    let bits = || wanted.iter().zip(0..).filter(|(word, _)| **word != 0);
-    let first = bits().next().map_or(0, |(word, at)| 64 * at + word.trailing_zeros());
-    let last = bits().last().map_or(0, |(word, at)| 64 * at + word.ilog2());
-    // Those behind first: replicas often lose a block one after the other, which leaves empty spans.
-    let others = spans.get(high..).unwrap_or(&[]).iter().chain(spans.get(..low).unwrap_or(&[]));
-    for range in others.map(span::positions).filter(|(start, end)| *start <= last && *end > first) {
-        let covered = zip(positions(range), wanted, |covered, wanted| covered & wanted);
-        if covered != [0; 4] {
-            set = zip(set, covered, |a, b| a | b);
-            if set == wanted {
-                break;
-            }
+/// Returns the positions of `wanted` that are covered by any span outside the indexes `own`.
+fn covered_by_others(spans: &[SpanWords], own: &Range<usize>, wanted: PositionSet) -> PositionSet {
+    let mut covered = PositionSet::default();
+    let Some(bounds) = wanted.bounds() else { return covered };
+    // Search the later spans first. Replicas often lose a block in slot order, which leaves the earlier spans empty.
+    let others = spans[own.end..].iter().chain(&spans[..own.start]);
+    for range in others.map(span::positions).filter(|range| range.overlaps(bounds)) {
+        covered = covered.union(PositionSet::of_range(range).intersection(wanted));
+        if covered == wanted {
+            break;
         }
     }
-    set
+    covered
 }
 
-/// Sum of the digests of the entries of `spans` in `start..end`.
-fn sum(slab: &Slab<'_>, spans: &[Span], (start, end): (u32, u32), digest: &mut EntryDigester) -> u128 {
+/// Sum of the digests of the entries of `spans` in `range`.
+fn sum_digests(slab: &Slab<'_>, spans: &[Span], range: PositionRange, digest: &mut EntryDigester) -> u128 {
     let mut sum = 0u128;
     let width = slab.shape().width;
-    let each = slab::words_per_hash(width).max(1);
+    let words_per_hash = slab::words_per_hash(width).max(1);
     for span in spans {
-        let (low, high) = (span.start.max(start), span.end.min(end));
-        if low >= high {
-            continue;
-        }
+        let Some(overlap) = span.range().intersection(range) else { continue };
         digest.set_attributes(span.seen_us, span.tier, span.accesses);
-        let words = slab.hash_words(low, high - low, width);
-        for (at, words) in (low..high).zip(words.chunks_exact(each)) {
+        let words = slab.hash_words(overlap.start, overlap.len(), width);
+        for (at, words) in overlap.iter().zip(words.chunks_exact(words_per_hash)) {
             let words = words.iter().map(|word| word.load(Ordering::Relaxed));
             sum = sum.wrapping_add(digest.entry(span.tokens(at), words, width as usize));
         }

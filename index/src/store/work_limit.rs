@@ -2,11 +2,12 @@
 //! many times.
 
 use crate::limits::{MAX_CHAIN_BLOCKS, MAX_SPANS_READ};
+use crate::store::positions::{PositionRange, PositionSet};
 use std::collections::BTreeMap;
 
-/// Spans that are read between two questions whether the lookup was interrupted: 0.1 to 0.2 ms.
+/// Check for an interruption each time this many spans have been read, which takes 0.1 to 0.2 ms.
 const SPANS_PER_CHECK: usize = 1 << 16;
-/// Matched ranges that are kept in a list before they go into the map.
+/// Number of matched ranges that are tracked without an allocation.
 const LISTED_RANGES: usize = 8;
 
 /// Work that a lookup may still do.
@@ -18,7 +19,8 @@ pub(crate) struct WorkLimit<'i> {
 }
 
 impl<'i> WorkLimit<'i> {
-    /// `is_interrupted` is asked now and then; when it returns true, the lookup ends.
+    /// Creates the budget of one lookup. `is_interrupted` is polled periodically, and ends the lookup by returning
+    /// true.
     pub(crate) fn new(is_interrupted: &'i dyn Fn() -> bool) -> Self {
         Self {
             is_interrupted,
@@ -33,7 +35,7 @@ impl<'i> WorkLimit<'i> {
         hashes.get(..MAX_CHAIN_BLOCKS).unwrap_or(hashes)
     }
 
-    /// Returns false if so many spans must not be read any more.
+    /// Deducts `spans` from the budget. Returns false if the budget is exhausted or the lookup was interrupted.
     #[inline]
     pub(crate) fn charge_spans(&mut self, spans: usize) -> bool {
         self.spans_left = self.spans_left.saturating_sub(spans);
@@ -45,57 +47,59 @@ impl<'i> WorkLimit<'i> {
         self.spans_left > 0 && !(self.is_interrupted)()
     }
 
-    /// Records that the chain goes on with `count` positions of a slab. Returns how many of them come before the first
-    /// that the chain had already: a repeated hash ends a run.
+    /// Records that the chain continues with `count` positions of a slab. Returns how many of them precede the first
+    /// position that was already matched, since a repeated hash ends a match.
     #[inline]
     pub(crate) fn count_until_repeat(&mut self, slab: u32, position: u32, count: u32) -> u32 {
         self.matched.add(slab, position, count)
     }
 }
 
+#[derive(Copy, Clone, Default)]
+struct MatchedRange {
+    slab: u32,
+    range: PositionRange,
+}
+
 /// Ranges of slab positions that a chain has matched.
 #[derive(Default)]
 struct MatchedRanges {
-    /// Slab, first position and end.
-    listed: [(u32, u32, u32); LISTED_RANGES],
+    /// The first ranges, of which `count` are in use.
+    listed: [MatchedRange; LISTED_RANGES],
     count: usize,
-    /// All positions of each slab, once there are more ranges: a bit for each.
-    more: BTreeMap<u32, [u64; 4]>,
+    /// The positions of all further ranges, by slab.
+    more: BTreeMap<u32, PositionSet>,
 }
 
 impl MatchedRanges {
+    /// See [`WorkLimit::count_until_repeat`].
     #[inline]
     fn add(&mut self, slab: u32, position: u32, count: u32) -> u32 {
-        let end = position + count;
-        let listed = self.listed.get(..self.count).unwrap_or(&self.listed);
-        let repeated = listed
-            .iter()
-            .filter(|(of, start, until)| *of == slab && *start < end && position < *until)
-            .map(|(_, start, _)| (*start).max(position))
-            .min();
-        let new = repeated.unwrap_or(end) - position;
+        let wanted = PositionRange::new(position, position + count);
+        let mut end = wanted.end;
+        for earlier in self.listed.iter().take(self.count) {
+            if earlier.slab == slab && earlier.range.overlaps(wanted) {
+                end = end.min(earlier.range.start.max(position));
+            }
+        }
+        let range = PositionRange::new(position, end);
         match self.listed.get_mut(self.count) {
             Some(free) => {
-                *free = (slab, position, position + new);
+                *free = MatchedRange { slab, range };
                 self.count += 1;
-                new
+                range.len()
             }
-            None => self.add_to_map(slab, position, new),
+            None => self.add_to_map(slab, range),
         }
     }
 
     #[cold]
-    fn add_to_map(&mut self, slab: u32, position: u32, count: u32) -> u32 {
-        let bits = self.more.entry(slab).or_default();
-        for at in position..position + count {
-            let Some(word) = bits.get_mut(at as usize / 64) else { return at - position };
-            let bit = 1 << (at % 64);
-            if *word & bit != 0 {
-                return at - position;
-            }
-            *word |= bit;
-        }
-        count
+    fn add_to_map(&mut self, slab: u32, wanted: PositionRange) -> u32 {
+        let matched = self.more.entry(slab).or_default();
+        let first_repeat = wanted.iter().find(|&position| matched.contains(position));
+        let range = PositionRange::new(wanted.start, first_repeat.unwrap_or(wanted.end));
+        *matched = matched.union(PositionSet::of_range(range));
+        range.len()
     }
 }
 

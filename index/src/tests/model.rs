@@ -4,7 +4,9 @@
 
 use crate::command::{ClusterMeta, Command, EntryAccesses, Probe, StampedCommand};
 use crate::delta::{Delta, EngineDelta, Event, EventKind, Stats, Update};
-use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId, SilentEngine};
+use crate::engine::{
+    DisplacedEngine, EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId, SilentEngine,
+};
 use crate::policy::{EvictionPolicy, PolicySet};
 use crate::shares::EntryWeights;
 use crate::template::{Template, TemplateChange, TemplateId};
@@ -172,7 +174,7 @@ impl Model {
                 registered_us = old.registered_us;
                 let address = old.registration.info.address;
                 if last.status == EngineStatus::Active && address != new.info.address {
-                    displaced = Some((address, time));
+                    displaced = Some(DisplacedEngine { address, at_us: time });
                 }
             }
         }
@@ -645,7 +647,7 @@ impl Model {
         }
         for (RegisteredEngine { registration, epoch, registered_us, displaced }, state) in self.engines.values() {
             let (id, info) = (&registration.id, &registration.info);
-            let (address, at) = displaced.clone().unwrap_or_default();
+            let (address, at) = displaced.clone().map(|other| (other.address, other.at_us)).unwrap_or_default();
             let mut names = vec![&id.tenant, &id.model, &id.replica];
             names.extend([&info.address, &info.engine, &info.version, &info.scheme, &address]);
             names.extend(&info.adapters);

@@ -1,13 +1,15 @@
-//! Clears replicas (ALL_CLEARED). Clearing takes constant time for any number of entries: the replica gets a clear
-//! number and its entries are dead, which means that no lookup, count, digest or limit includes them. They are purged
-//! later in limited steps, in the order of clear numbers and the oldest entries first. Until then they still count as
-//! prefixes.
+//! Clears replicas (ALL_CLEARED) in constant time. The replica receives the next *clear number*, and its entries become
+//! *dead*: lookups, entry counts, the digest and the cap ignore them.
+//!
+//! Dead entries are *purged* from the store later, in bounded steps: by ascending clear number, and the oldest entries
+//! of a replica first. Until then, their prefixes still count.
 
 use crate::apply::Index;
 use crate::apply::order::replica::EvictionCandidate;
 use crate::apply::registry::CatalogGuard;
 use crate::apply::tenant_memory::REPLICA_IN_SCOPE_BYTES;
 use crate::catalog::names::Replica;
+use crate::store::RankBy;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -32,7 +34,7 @@ impl Index {
         self.remove_visible_entries(&replica.domain, entries);
         for (scope, in_scope) in scopes {
             self.scopes[scope].shared.entries.sub(in_scope);
-            self.set_serving(scope, replica, false);
+            self.remove_serving(scope, replica);
             self.forget_block_size(scope, replica.number);
             self.remove_name_bytes(replica.domain.tenant.number, REPLICA_IN_SCOPE_BYTES);
         }
@@ -61,7 +63,7 @@ impl Index {
         {
             match self.purge_same_age(guard, clear_number, limit - purged) {
                 0 => break,
-                some => purged += some,
+                count => purged += count,
             }
         }
         purged
@@ -71,9 +73,9 @@ impl Index {
     /// it.
     fn purge_same_age(&mut self, guard: &CatalogGuard<'_>, clear_number: u64, limit: u64) -> u64 {
         let Some(&replica) = self.cleared.get(&clear_number) else { return 0 };
-        let Some(top) = self.first_of_replica(replica, false) else { return 0 };
+        let Some(top) = self.first_of_replica(replica, RankBy::Age) else { return 0 };
         match self.evict_same_age(guard, &[replica], top.first.seen_us, limit) {
-            Some(evicted_count) => evicted_count.iter().map(|(_, removed)| removed).sum(),
+            Some(evictions) => evictions.iter().map(|eviction| eviction.entries).sum(),
             None => self.purge_replica(guard, clear_number, limit),
         }
     }
@@ -81,8 +83,8 @@ impl Index {
     /// Purges at most `limit` dead entries of one replica. Returns how many.
     pub(crate) fn purge_replica(&mut self, guard: &CatalogGuard<'_>, clear_number: u64, limit: u64) -> u64 {
         let Some(&replica) = self.cleared.get(&clear_number) else { return 0 };
-        match self.first_of_replica(replica, false) {
-            Some(top) => self.evict_from(guard, EvictionCandidate { replica, top }, false, limit, None),
+        match self.first_of_replica(replica, RankBy::Age) {
+            Some(top) => self.evict_from(guard, EvictionCandidate { replica, top }, RankBy::Age, limit, None),
             None => 0,
         }
     }

@@ -1,15 +1,17 @@
-//! Defers evictions at the cap to the end of a log entry. At the cap every update evicts as many entries as it adds.
-//! Evicting after each update would change the same old chains again and again, so it is done once for all updates of a
-//! log entry.
+//! Defers evictions at the cap to the end of a log entry. In a full index, every update evicts as many entries as it
+//! adds. Evicting after each update would change the same old chains repeatedly, so it is done once for all updates.
 //!
-//! The state after the log entry must be the same as with immediate eviction. So the deferred evictions are made at
-//! once before anything that could observe a difference: the refresh of an entry that might be due for eviction, an
-//! event, an update with an older timestamp or of a tenant with a quota, LFU tenants, dead entries, and
-//! entries of registered engines, which are evicted after those of the current log entry.
+//! The state after the log entry must be the same as with immediate eviction. So the deferred evictions run before
+//! anything that could observe a difference:
+//!
+//! - an event, or the refresh of an entry that might be due for eviction;
+//! - an update with an older timestamp, or of a tenant with a quota;
+//! - any update while there are LFU tenants or cleared replicas.
+//!
+//! Nothing is deferred for a tenant with registered engines, whose entries rank after even the newest other entries.
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::order::eviction_order::VictimClass;
 use crate::apply::registry::CatalogGuard;
 
 /// Evictions that are still to be made.
@@ -17,10 +19,12 @@ use crate::apply::registry::CatalogGuard;
 pub(crate) struct DeferredEvictions {
     /// Number of entries to evict.
     entries: u64,
-    /// Class from which they are evicted.
-    class: VictimClass,
-    /// Last cluster time, and an upper bound of the entries last seen at that time.
-    fresh: (u64, u64),
+    /// Number of the tenant that loses them.
+    tenant: u32,
+    /// Upper bound of the number of entries that were last seen at `fresh_us`.
+    fresh_entries: u64,
+    /// Cluster time of the latest write.
+    fresh_us: u64,
 }
 
 impl Index {
@@ -29,10 +33,10 @@ impl Index {
         self.deferred.entries > 0
     }
 
-    /// Makes the deferred evictions.
+    /// Runs the deferred evictions.
     pub(crate) fn evict_deferred(&mut self, guard: &CatalogGuard<'_>, applied: &mut Applied) {
         let entries = std::mem::take(&mut self.deferred.entries);
-        if self.evict_from_tenant(guard, self.deferred.class, entries, applied) > 0 {
+        if self.evict_from_tenant(guard, self.deferred.tenant, entries, applied) > 0 {
             self.period.full_us = self.time_us;
         }
     }
@@ -50,28 +54,28 @@ impl Index {
     /// Defers the evictions that an update with `added` new entries requires. Returns false if they must be made at
     /// once.
     pub(crate) fn try_defer(&mut self, added: u64, tenant: &str, at_us: u64) -> bool {
-        let over = self.excess_entries();
-        // An excess from before, say after the cap was lowered, is removed in limited steps instead.
-        let is_own = over <= self.deferred.entries + added;
-        if !is_own || !self.can_defer(tenant, at_us) {
+        let excess = self.excess_entries();
+        // An older excess, for example after the cap was lowered, is removed in bounded steps instead.
+        let has_older_excess = excess > self.deferred.entries + added;
+        if has_older_excess || !self.can_defer(tenant, at_us) {
             return false;
         }
-        let (class, entries) = match over > 0 {
-            false => (self.deferred.class, 0),
-            // All of them must come from one tenant, because updates in between change which one is the largest.
-            true => match self.largest_tenant() {
-                Some((tenant, lead)) if lead >= over && !self.has_engines(tenant) => {
-                    (VictimClass(tenant), self.tenants[tenant].shared.entries.get())
-                }
-                _ => return false,
-            },
-        };
-        let is_same_class = !self.has_deferred() || over > 0 && self.deferred.class == class;
-        let may = is_same_class && over <= entries.saturating_sub(self.fresh());
-        if may {
-            (self.deferred.entries, self.deferred.class) = (over, class);
+        if excess == 0 {
+            return !self.has_deferred();
         }
-        may
+        // All entries must come from one tenant, because later updates can change which tenant is the largest.
+        let Some(largest) = self.largest_tenant() else { return false };
+        let changes_tenant = self.has_deferred() && self.deferred.tenant != largest.number;
+        if changes_tenant || largest.lead_entries < excess || self.has_engines(largest.number) {
+            return false;
+        }
+        let older_entries = self.tenants[largest.number].shared.entries.get().saturating_sub(self.fresh_entries());
+        if older_entries < excess {
+            return false;
+        }
+        self.deferred.entries = excess;
+        self.deferred.tenant = largest.number;
+        true
     }
 
     fn has_engines(&self, tenant: u32) -> bool {
@@ -80,15 +84,15 @@ impl Index {
     }
 
     /// Upper bound of the entries last seen at the current cluster time. All others are older.
-    fn fresh(&self) -> u64 {
-        let (stamp_us, entries) = self.deferred.fresh;
-        if stamp_us == self.time_us { entries } else { 0 }
+    fn fresh_entries(&self) -> u64 {
+        if self.deferred.fresh_us == self.time_us { self.deferred.fresh_entries } else { 0 }
     }
 
     /// Counts entries that were written or refreshed with this last-seen time.
     pub(crate) fn count_fresh_entries(&mut self, entries: u64, seen_us: u64) {
         if seen_us == self.time_us {
-            self.deferred.fresh = (seen_us, self.fresh().saturating_add(entries));
+            self.deferred.fresh_entries = self.fresh_entries().saturating_add(entries);
+            self.deferred.fresh_us = seen_us;
         }
     }
 }

@@ -1,27 +1,34 @@
-//! Enforces the limits on size: the cap on entries, and the quotas of tenants. Entries are evicted in the
-//! order that the API contract defines. Every step has a budget.
+//! Enforces the *cap* on the entries of the whole index, and the *quotas* on the prefixes of each tenant. Entries are
+//! evicted in the order that the API contract defines. Every step has a budget of entries.
 //!
-//! The cap evicts from the largest tenant. That is always one with more than its share of the cap, so a tenant that
-//! keeps to its share loses nothing. A quota also limits entries, because one prefix may have an entry on each of many
-//! replicas.
+//! The cap evicts from the largest tenant, which always has more than an equal share. So a tenant that keeps to its
+//! share loses nothing. A quota also limits entries, because one prefix may have an entry on each of many replicas.
 
 use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::evict::quota::PrefixesBySlab;
 use crate::apply::evict::same_age::SMALL_GROUP;
-use crate::apply::order::eviction_order::VictimClass;
+use crate::apply::order::eviction_order::VictimKey;
 use crate::apply::order::replica::EvictionCandidate;
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::Tenant;
 use crate::limits::RESERVED_TENANT;
-use crate::period::REGISTERED;
+use crate::period;
+use crate::store::RankBy;
 use std::sync::Arc;
 
-/// Entries that a class of victims has to lose; above 0.
-#[derive(Copy, Clone)]
+/// The entries that a tenant has to lose.
 struct Excess {
-    class: VictimClass,
+    tenant: u32,
+    /// At least 1.
     entries: u64,
+}
+
+/// The entries of a tenant that have the same last-seen time.
+#[derive(Copy, Clone, PartialEq, Eq)]
+struct AgeGroup {
+    tenant: u32,
+    seen_us: u64,
 }
 
 impl Index {
@@ -37,7 +44,8 @@ impl Index {
 
     /// Entries above the cap.
     pub(crate) fn excess_entries(&self) -> u64 {
-        excess(self.capped_entries(), self.meta.max_entries)
+        let has_cap = self.meta.max_entries > 0;
+        if has_cap { self.capped_entries().saturating_sub(self.meta.max_entries) } else { 0 }
     }
 
     /// Evicts entries until the index is within the cap, at most `budget`. Returns how many.
@@ -55,17 +63,17 @@ impl Index {
         removed
     }
 
-    /// Evicts the first entries of a class. Returns how many.
+    /// Evicts up to `entries` entries of the tenant with this number. Returns how many.
     pub(crate) fn evict_from_tenant(
         &mut self,
         guard: &CatalogGuard<'_>,
-        class: VictimClass,
+        tenant: u32,
         entries: u64,
         applied: &mut Applied,
     ) -> u64 {
         let (mut removed, mut too_large) = (0, None);
         while removed < entries {
-            let excess = Excess { class, entries: entries - removed };
+            let excess = Excess { tenant, entries: entries - removed };
             match self.evict_excess(guard, &excess, entries - removed, &mut too_large, applied) {
                 0 => break,
                 evicted_count => removed += evicted_count,
@@ -74,28 +82,32 @@ impl Index {
         removed
     }
 
-    /// Entries that the next class of victims has to lose for the cap; `None` if the index is within it.
+    /// Chooses the next tenant to evict from. Returns `None` if the index is within the cap.
     fn next_excess(&mut self) -> Option<Excess> {
-        let entries = Some(self.excess_entries()).filter(|entries| *entries > 0)?;
-        let (tenant, lead) = self.largest_tenant()?;
-        Some(Excess { class: VictimClass(tenant), entries: entries.min(lead) })
+        let entries = self.excess_entries();
+        if entries == 0 {
+            return None;
+        }
+        let largest = self.largest_tenant()?;
+        Some(Excess { tenant: largest.number, entries: entries.min(largest.lead_entries) })
     }
 
-    /// Evicts the first entries of a class: at least one, and not more than it has to lose. Returns how many.
-    /// `too_large` remembers the last-seen time of a group that is too large to evict together.
+    /// Evicts a part of the excess, at most `budget` entries. Returns how many. `too_large` remembers the last group
+    /// that couldn't be evicted together, so that it isn't searched again.
     fn evict_excess(
         &mut self,
         guard: &CatalogGuard<'_>,
         excess: &Excess,
         budget: u64,
-        too_large: &mut Option<(VictimClass, u64)>,
+        too_large: &mut Option<AgeGroup>,
         applied: &mut Applied,
     ) -> u64 {
-        let Some(candidate) = self.first_victim(excess.class) else { return 0 };
-        let is_lfu = self.is_lfu(candidate.replica);
-        let next = self.orders.victims.iter(excess.class).nth(1);
-        let bound = next.map(|next| (next.accesses, next.age.last_seen_us, next.age.tokens));
-        let group = Some((excess.class, candidate.top.first.seen_us));
+        let Some(candidate) = self.first_victim(excess.tenant) else { return 0 };
+        let rank_by = self.tenants[excess.tenant].rank_by();
+        // Evict from this replica until the first entry of the next replica is due.
+        let bound = self.orders.victims.iter(excess.tenant).nth(1).map(VictimKey::rank);
+        let seen_us = candidate.top.first.seen_us;
+        let group = Some(AgeGroup { tenant: excess.tenant, seen_us });
         if *too_large != group {
             if let Some(evicted_count) = self.evict_same_age_victims(guard, &candidate, excess, budget) {
                 applied.evictions.lru_cap += evicted_count;
@@ -103,21 +115,20 @@ impl Index {
             }
             *too_large = group;
         }
-        // Not more than would be evicted one by one.
         let limit = excess.entries.clamp(1, budget);
-        // Engines lose the ends of many chains at once, which would free nothing for a long time.
-        self.store.compacts_early = candidate.top.first.seen_us & REGISTERED != 0;
-        let evicted_count = self.evict_from(guard, candidate, is_lfu, limit, bound);
+        // Registered engines lose the ends of many chains at once, which frees no memory until the slabs are compacted.
+        self.store.compacts_early = period::is_registered(seen_us);
+        let evicted_count = self.evict_from(guard, candidate, rank_by, limit, bound);
         self.store.compacts_early = false;
-        match is_lfu {
-            true => applied.evictions.lfu_cap += evicted_count,
-            false => applied.evictions.lru_cap += evicted_count,
+        match rank_by {
+            RankBy::Accesses => applied.evictions.lfu_cap += evicted_count,
+            RankBy::Age => applied.evictions.lru_cap += evicted_count,
         }
         evicted_count
     }
 
-    /// Evicts entries that are as old as the candidate together, as many as the class has to lose. Returns `None` if
-    /// that is only one, if LFU tenants are involved, or if the group is too large.
+    /// Evicts the entries that are as old as the candidate together, up to the excess. Returns `None` without a change
+    /// if the excess is a single entry, the tenant uses LFU, or the group is too large.
     fn evict_same_age_victims(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -126,19 +137,20 @@ impl Index {
         budget: u64,
     ) -> Option<u64> {
         let seen_us = candidate.top.first.seen_us;
-        let victims = self.orders.victims.iter(excess.class);
+        let victims = self.orders.victims.iter(excess.tenant);
         let as_old = victims.take_while(|key| key.age.last_seen_us <= seen_us && key.accesses == 0);
         // Each replica has at least one slab, so more of them would be too large a group.
-        let most = usize::try_from(excess.entries.max(SMALL_GROUP)).unwrap_or(usize::MAX);
-        let replicas: Vec<u32> = as_old.take(most.saturating_add(1)).map(|key| key.age.replica.number).collect();
+        let max_replicas = usize::try_from(excess.entries.max(SMALL_GROUP)).unwrap_or(usize::MAX);
+        let replicas: Vec<u32> =
+            as_old.take(max_replicas.saturating_add(1)).map(|key| key.age.replica.number).collect();
         if excess.entries < 2
-            || !(1..=most).contains(&replicas.len())
+            || !(1..=max_replicas).contains(&replicas.len())
             || replicas.iter().any(|&replica| self.is_lfu(replica))
         {
             return None;
         }
-        let evicted_count = self.evict_same_age(guard, &replicas, seen_us, excess.entries.min(budget))?;
-        Some(evicted_count.iter().map(|(_, removed)| removed).sum())
+        let evictions = self.evict_same_age(guard, &replicas, seen_us, excess.entries.min(budget))?;
+        Some(evictions.iter().map(|eviction| eviction.entries).sum())
     }
 
     /// Evicts the oldest prefixes of a tenant until it is within its quota, or until `budget` entries are removed.
@@ -156,22 +168,22 @@ impl Index {
         }
         let Some(&quota) = self.policies.quotas.get(tenant) else { return 0 };
         let Some(tenant) = guard.tables.tenant(tenant, &guard.names).map(Arc::clone) else { return 0 };
-        let (mut removed, mut prefixes, mut known) = (0, 0, PrefixesBySlab::default());
+        let (mut removed, mut prefixes, mut cache) = (0, 0, PrefixesBySlab::default());
         while removed < budget && tenant.prefixes.get() > quota {
-            if let Some(&number) = self.tenants[tenant.number].cleared.first() {
-                if self.purge_replica(guard, number, 1) == 0 {
+            if let Some(&clear_number) = self.tenants[tenant.number].cleared.first() {
+                if self.purge_replica(guard, clear_number, 1) == 0 {
                     break;
                 }
-                known = PrefixesBySlab::default();
+                cache = PrefixesBySlab::default();
                 applied.purged += 1;
                 removed += 1;
                 continue;
             }
             let too_many = tenant.prefixes.get() - quota;
-            let (gone, entries) = self.evict_prefixes(guard, &tenant, &mut known, too_many, budget - removed);
-            prefixes += gone;
-            removed += entries;
-            if gone == 0 {
+            let evicted = self.evict_prefixes(guard, &tenant, &mut cache, too_many, budget - removed);
+            prefixes += evicted.prefixes;
+            removed += evicted.entries;
+            if evicted.prefixes == 0 {
                 break;
             }
         }
@@ -191,21 +203,16 @@ impl Index {
         budget: u64,
         applied: &mut Applied,
     ) -> u64 {
-        let each = u64::from(self.meta.tenant_limits.entries_per_prefix);
-        if each == 0 {
+        let entries_per_prefix = u64::from(self.meta.tenant_limits.entries_per_prefix);
+        if entries_per_prefix == 0 {
             return 0;
         }
-        let over = tenant.entries.get().saturating_sub(quota.saturating_mul(each));
-        self.evict_from_tenant(guard, VictimClass(tenant.number), over.min(budget), applied)
+        let excess = tenant.entries.get().saturating_sub(quota.saturating_mul(entries_per_prefix));
+        self.evict_from_tenant(guard, tenant.number, excess.min(budget), applied)
     }
 
     /// True if the replica's tenant has an LFU policy.
     pub(crate) fn is_lfu(&self, replica: u32) -> bool {
         self.tenants[self.replicas[replica].shared.domain.tenant.number].is_lfu
     }
-}
-
-/// Amount by which `value` exceeds `cap`; a cap of 0 means no limit.
-fn excess(value: u64, cap: u64) -> u64 {
-    if cap > 0 { value.saturating_sub(cap) } else { 0 }
 }

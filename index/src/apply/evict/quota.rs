@@ -2,15 +2,15 @@
 //! have been over quota; it is built by a scan of all slabs.
 
 use crate::apply::Index;
-use crate::apply::order::lazy_heap::{HeapTop, LazyHeap};
+use crate::apply::order::lazy_heap::{HeapTop, LazyHeap, SlabEntry};
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Replica, Tenant};
-use crate::store::{FirstEntry, SlabEdit, Store};
+use crate::store::{EvictionRank, FirstEntry, PositionRange, RankBy, SlabEdit, Store};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Prefixes of the slabs that were read since the last other change of the index, see [`Store::prefixes_from_last`]. So
-/// a slab whose prefixes are evicted one by one is read only once.
+/// Caches [`Store::prefixes_from_last`] by slab number, so that a slab whose prefixes are evicted one by one is sorted
+/// only once. Any other change of the index invalidates the cache.
 #[derive(Default)]
 pub(crate) struct PrefixesBySlab(BTreeMap<u32, Vec<FirstEntry>>);
 
@@ -21,7 +21,7 @@ impl PrefixesBySlab {
             return Some(first);
         }
         let prefixes = self.0.entry(slab).or_default();
-        // An eviction may have moved the others.
+        // An eviction may have compacted the slab, which changes the positions.
         if prefixes.last().is_none_or(|first| !store.is_at(slab, first.position, first.hash.as_bytes())) {
             *prefixes = store.prefixes_from_last(slab);
         }
@@ -29,11 +29,18 @@ impl PrefixesBySlab {
     }
 
     /// Removes the first prefix of a slab after it was evicted.
-    fn evicted(&mut self, slab: u32) {
+    fn pop_first(&mut self, slab: u32) {
         if let Some(prefixes) = self.0.get_mut(&slab) {
             prefixes.pop();
         }
     }
+}
+
+/// The result of [`Index::evict_prefixes`].
+#[derive(Default)]
+pub(crate) struct EvictedPrefixes {
+    pub(crate) prefixes: u64,
+    pub(crate) entries: u64,
 }
 
 impl Index {
@@ -48,8 +55,8 @@ impl Index {
         }
     }
 
-    /// Updates the order of prefixes after a replica lost a prefix that others still have. The slab gets the lowest
-    /// bound, so that it is read once before the next eviction, and not for each replica that loses the prefix.
+    /// Moves a slab to the front of the order, after a replica lost a prefix that other replicas still hold. The slab
+    /// is then ranked again once before the next eviction, instead of once for each such replica.
     pub(crate) fn reset_prefix_bound(&mut self, replica: &Replica, slab: u32) {
         self.push_prefix(&replica.domain.tenant, slab, 0);
     }
@@ -58,65 +65,74 @@ impl Index {
     pub(crate) fn push_prefix(&mut self, tenant: &Tenant, slab: u32, seen_us: u64) {
         let Self { tenants, store, .. } = self;
         if let Some(prefixes) = &mut tenants[tenant.number].prefix_order {
-            prefixes.push(0, seen_us, slab);
-            prefixes.compact(|slab| store.oldest_us(slab).map(|oldest_us| (0, oldest_us)));
+            prefixes.push_by_age(slab, seen_us);
+            prefixes.compact(|slab| store.oldest_us(slab).map(|oldest_us| EvictionRank::lowest(0, oldest_us)));
         }
     }
 
     /// First prefix in eviction order.
-    fn first_prefix(&mut self, tenant: &Tenant, known: &mut PrefixesBySlab) -> Option<HeapTop> {
+    fn first_prefix(&mut self, tenant: &Tenant, cache: &mut PrefixesBySlab) -> Option<HeapTop> {
         if self.tenants[tenant.number].prefix_order.is_none() {
-            let mut prefixes = LazyHeap::default();
-            for slab in 0..self.store.slab_end() {
-                let partition = self.store.partition_of(slab).and_then(|at| self.partitions.get(at));
-                if partition.is_some_and(|partition| partition.shared.domain.tenant.id == tenant.id) {
-                    prefixes.push(0, self.store.oldest_us(slab).unwrap_or(0), slab);
-                }
-            }
-            self.tenants[tenant.number].prefix_order = Some(prefixes);
+            self.tenants[tenant.number].prefix_order = Some(self.build_prefix_order(tenant));
         }
         let Self { tenants, store, partitions, .. } = self;
         let prefixes = tenants[tenant.number].prefix_order.as_mut()?;
         prefixes.first(|slab| {
             let partition = &partitions.get(store.partition_of(slab)?)?.shared;
-            let is_own = partition.domain.tenant.id == tenant.id;
-            is_own.then(|| known.first(store, slab)).flatten().map(|first| (first, Arc::clone(partition)))
+            // The slab number may have been reused for another tenant.
+            if partition.domain.tenant.id != tenant.id {
+                return None;
+            }
+            Some(SlabEntry { slab, partition: Arc::clone(partition), first: cache.first(store, slab)? })
         })
     }
 
-    /// Evicts the first prefix of a tenant from all replicas. Continues with the next ones of the same span, if only
-    /// one replica has them. Evicts at most `limit` prefixes. Returns the numbers of prefixes and entries.
+    fn build_prefix_order(&self, tenant: &Tenant) -> LazyHeap {
+        let mut order = LazyHeap::default();
+        for slab in 0..self.store.slab_end() {
+            if self.partition_of_slab(slab).is_some_and(|partition| partition.domain.tenant.id == tenant.id) {
+                order.push_by_age(slab, self.store.oldest_us(slab).unwrap_or(0));
+            }
+        }
+        order
+    }
+
+    /// Evicts the oldest prefix of a tenant from all replicas. If a single replica holds it, also evicts the next
+    /// prefixes of the slab, up to `limit` prefixes and `budget` entries.
     pub(crate) fn evict_prefixes(
         &mut self,
         guard: &CatalogGuard<'_>,
         tenant: &Tenant,
-        known: &mut PrefixesBySlab,
+        cache: &mut PrefixesBySlab,
         limit: u64,
         budget: u64,
-    ) -> (u64, u64) {
-        let Some(top) = self.first_prefix(tenant, known) else { return (0, 0) };
+    ) -> EvictedPrefixes {
+        let Some(top) = self.first_prefix(tenant, cache) else { return EvictedPrefixes::default() };
         let slots = self.store.slots_at(top.slab, top.first.position);
         if let [slot] = slots[..]
             && top.first.start < top.first.position
         {
-            let first = self.store.first_entries(top.slab, (slot, false), &top.first, top.next, limit.min(budget));
+            let first = self.store.first_entries(top.position(), slot, RankBy::Age, top.next, limit.min(budget));
             let removed = self.remove_from_slot(guard, &top, slot, &first);
-            return (removed, removed);
+            return EvictedPrefixes { prefixes: removed, entries: removed };
         }
-        let position = top.first.position;
-        let removed =
-            slots.into_iter().map(|slot| self.remove_from_slot(guard, &top, slot, &[(position, position + 1)])).sum();
-        known.evicted(top.slab);
+        let mut removed = 0;
+        for slot in slots {
+            removed += self.remove_from_slot(guard, &top, slot, &[PositionRange::single(top.first.position)]);
+        }
+        cache.pop_first(top.slab);
         self.split_crowded_slabs();
-        (u64::from(removed > 0), removed)
+        EvictedPrefixes { prefixes: u64::from(removed > 0), entries: removed }
     }
 
-    fn remove_from_slot(&mut self, guard: &CatalogGuard<'_>, top: &HeapTop, slot: u32, ranges: &[(u32, u32)]) -> u64 {
-        let domain = self.domains.get(top.partition.domain.number);
-        let replica = domain.and_then(|domain| domain.slots.get(slot as usize).copied());
-        match replica.filter(|&at| self.replicas.get(at).is_some()) {
-            Some(at) => self.remove_entries(guard, at, top.slab, ranges),
-            None => 0,
-        }
+    fn remove_from_slot(
+        &mut self,
+        guard: &CatalogGuard<'_>,
+        top: &HeapTop,
+        slot: u32,
+        ranges: &[PositionRange],
+    ) -> u64 {
+        let Some(replica) = self.replica_in_slot(&top.partition.domain, slot) else { return 0 };
+        self.remove_entries(guard, replica.shared.number, top.slab, ranges)
     }
 }

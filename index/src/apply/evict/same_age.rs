@@ -1,15 +1,15 @@
-//! Evicts entries of several replicas with equal last-seen times together. If all of them go, their order doesn't
-//! matter and whole ranges are removed. If only some of them go, the token counts decide, and names and hashes among
-//! equal ones.
+//! Evicts a *group*: the entries of several replicas that have the same last-seen time. If the whole group is evicted,
+//! the order doesn't matter, and whole spans are removed. Otherwise the entries with the most tokens are evicted, and
+//! names and hashes break ties.
 
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Partition, Replica};
-use crate::store::Span;
+use crate::store::{DomainSlot, HashBytes, PositionRange, Span};
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// Give up on a group with more than this many times the entries to evict.
+/// A group isn't searched if it exceeds the number of entries to evict by more than this factor.
 const MAX_GROUP_FACTOR: u64 = 16;
 /// Groups of up to this many entries or slabs are always searched.
 pub(super) const SMALL_GROUP: u64 = 64;
@@ -18,7 +18,7 @@ pub(super) const SMALL_GROUP: u64 = 64;
 struct EntryRange {
     replica: u32,
     slab: u32,
-    slot: (u64, u32),
+    slot: DomainSlot,
     span: Span,
     /// Number of entries to evict, from the end of the range.
     count: u32,
@@ -31,95 +31,106 @@ impl EntryRange {
     }
 }
 
+/// The number of entries that were evicted from one slab of a replica.
+pub(crate) struct ReplicaEviction {
+    pub(crate) replica: u32,
+    pub(crate) entries: u64,
+}
+
 impl Index {
-    /// Evicts entries last seen at `seen_us` from these replicas, which must have no older ones, at most `limit`.
-    /// Returns the number evicted from each replica, or `None` without a change if there are too many to search.
+    /// Evicts at most `limit` entries that were last seen at `seen_us` from `replicas`, which must have no older
+    /// entries. Returns `None` without a change if the group is too large to search.
     pub(crate) fn evict_same_age(
         &mut self,
         guard: &CatalogGuard<'_>,
         replicas: &[u32],
         seen_us: u64,
         limit: u64,
-    ) -> Option<Vec<(u32, u64)>> {
+    ) -> Option<Vec<ReplicaEviction>> {
         let mut ranges = Vec::new();
-        let (most, most_slabs) = (limit.saturating_mul(MAX_GROUP_FACTOR).max(SMALL_GROUP), limit.max(SMALL_GROUP));
+        let (max_entries, max_slabs) =
+            (limit.saturating_mul(MAX_GROUP_FACTOR).max(SMALL_GROUP), limit.max(SMALL_GROUP));
         let mut total = 0;
         for &replica in replicas {
             let state = self.replicas.get_mut(replica)?;
-            let slot = (state.shared.domain.id, state.shared.slot);
-            let slabs = state.by_age.remove_at(seen_us, most_slabs);
-            let are_few = slabs.len() as u64 <= most_slabs;
+            let slot = state.shared.domain_slot();
+            let slabs = state.by_age.remove_at(seen_us, max_slabs);
+            let has_too_many_slabs = slabs.len() as u64 > max_slabs;
             for slab in slabs {
                 for span in self.store.spans_at(slab, slot, seen_us) {
                     total += u64::from(span.len());
                     ranges.push(EntryRange { replica, slab, slot, span, count: span.len() });
                 }
                 // Put the slab back into the heap: it may have other entries, and nothing may be evicted after all.
-                self.replicas[replica].by_age.push(0, seen_us, slab);
+                self.replicas[replica].by_age.push_by_age(slab, seen_us);
             }
-            if !are_few || total > most || ranges.len() as u64 > most_slabs {
+            if has_too_many_slabs || total > max_entries || ranges.len() as u64 > max_slabs {
                 return None;
             }
         }
         if total > limit {
             self.choose_entries(&mut ranges, limit);
         }
-        let mut evicted_count = Vec::new();
+        Some(self.remove_chosen(guard, &ranges, seen_us))
+    }
+
+    fn remove_chosen(&mut self, guard: &CatalogGuard<'_>, ranges: &[EntryRange], seen_us: u64) -> Vec<ReplicaEviction> {
+        let mut evictions = Vec::new();
         for of_slab in ranges.chunk_by(|a, b| (a.replica, a.slab) == (b.replica, b.slab)) {
             let &[EntryRange { replica, slab, slot, .. }, ..] = of_slab else { continue };
             // Read the spans again, since the removal from another replica may have compacted the slab.
-            let spans = self.store.spans_at(slab, slot, seen_us).zip(of_slab).filter(|(_, range)| range.count > 0);
-            let evicted: Vec<(u32, u32)> =
-                spans.map(|(span, range)| (span.end.saturating_sub(range.count), span.end)).collect();
+            let mut evicted = Vec::new();
+            for (span, range) in self.store.spans_at(slab, slot, seen_us).zip(of_slab) {
+                if range.count > 0 {
+                    evicted.push(PositionRange::new(span.end.saturating_sub(range.count), span.end));
+                }
+            }
             if evicted.is_empty() {
                 continue;
             }
             match self.remove_entries(guard, replica, slab, &evicted) {
                 0 => break,
-                removed => evicted_count.push((replica, removed)),
+                entries => evictions.push(ReplicaEviction { replica, entries }),
             }
         }
-        Some(evicted_count)
+        evictions
     }
 
     /// Sets how many entries of each range to evict, `limit` in total: those with more tokens first, then by their
     /// keys.
     fn choose_entries(&self, ranges: &mut [EntryRange], limit: u64) {
         let mut tokens: Vec<i32> = ranges.iter().flat_map(EntryRange::tokens).collect();
-        let Some(last) = usize::try_from(limit).ok().and_then(|limit| limit.checked_sub(1)) else { return };
-        if last >= tokens.len() {
+        let mut remaining = usize::try_from(limit).unwrap_or(usize::MAX);
+        if !(1..=tokens.len()).contains(&remaining) {
             return;
         }
-        let (_, &mut least, _) = tokens.select_nth_unstable_by(last, |a, b| b.cmp(a));
-        let mut left = limit;
-        // Entries with as many tokens as the last one to evict.
-        let mut equal: Vec<(TieBreaker<'_>, usize)> = Vec::new();
-        for (at, range) in ranges.iter_mut().enumerate() {
-            let more = range.tokens().take_while(|&tokens| tokens > least).count();
-            let ties = range.tokens().skip(more).take_while(|&tokens| tokens == least).count();
-            range.count = more as u32;
-            left = left.saturating_sub(more as u64);
-            let end = range.span.end - range.count;
-            let ties =
-                (end.saturating_sub(ties as u32)..end).rev().filter_map(|position| self.tie_breaker(range, position));
-            equal.extend(ties.map(|tie_breaker| (tie_breaker, at)));
-        }
-        let before = |(a, _): &(TieBreaker<'_>, usize), (b, _): &(TieBreaker<'_>, usize)| a.cmp(b);
-        if let Some(last) = usize::try_from(left).ok().and_then(|left| left.checked_sub(1))
-            && last < equal.len()
-        {
-            equal.select_nth_unstable_by(last, before);
-        }
-        // Within a range, equal token counts mean descending hashes, so the last entries go first.
-        for (_, at) in equal.iter().take(usize::try_from(left).unwrap_or(usize::MAX)) {
-            if let Some(range) = ranges.get_mut(*at) {
-                range.count += 1;
+        // All entries above the threshold are evicted, and as many entries at the threshold as the limit allows.
+        let (_, &mut threshold, _) = tokens.select_nth_unstable_by(remaining - 1, |a, b| b.cmp(a));
+        let mut ties = Vec::new();
+        for (range_index, range) in ranges.iter_mut().enumerate() {
+            let above = range.tokens().take_while(|&tokens| tokens > threshold).count();
+            range.count = above as u32;
+            remaining = remaining.saturating_sub(above);
+            for position in (range.span.start..range.span.end - range.count).rev() {
+                if range.span.tokens(position) != threshold {
+                    break;
+                }
+                if let Some(tie_breaker) = self.tie_breaker(range, position) {
+                    ties.push((tie_breaker, range_index));
+                }
             }
+        }
+        if (1..=ties.len()).contains(&remaining) {
+            ties.select_nth_unstable_by(remaining - 1, |(a, _), (b, _)| a.cmp(b));
+        }
+        // Within a range, equal token counts mean descending hashes, so the chosen entries are the last ones.
+        for (_, range_index) in ties.iter().take(remaining) {
+            ranges[*range_index].count += 1;
         }
     }
 
     fn tie_breaker(&self, range: &EntryRange, position: u32) -> Option<TieBreaker<'_>> {
-        let partition = &self.partitions.get(self.store.partition_of(range.slab)?)?.shared;
+        let partition = self.partition_of_slab(range.slab)?;
         let replica = &self.replicas.get(range.replica)?.shared;
         Some(TieBreaker { partition, replica, hash: self.store.hash_of(range.slab, position)? })
     }
@@ -129,16 +140,14 @@ impl Index {
 struct TieBreaker<'i> {
     partition: &'i Arc<Partition>,
     replica: &'i Arc<Replica>,
-    hash: crate::store::HashBytes,
+    hash: HashBytes,
 }
 
 impl TieBreaker<'_> {
     /// Same order as [`AgeKey`](crate::apply::order::eviction_order::AgeKey).
     fn cmp(&self, other: &Self) -> Ordering {
-        let (own, others) = (&self.partition.domain, &other.partition.domain);
-        let tenants = if Arc::ptr_eq(own, others) { Ordering::Equal } else { own.tenant.name.cmp(&others.tenant.name) };
-        tenants
-            .then_with(|| self.partition.key_order(other.partition))
+        self.partition
+            .cmp_with_tenant(other.partition)
             .then_with(|| (*self.hash).cmp(&*other.hash))
             .then_with(|| self.replica.name.cmp(&other.replica.name))
             .then_with(|| self.replica.number.cmp(&other.replica.number))

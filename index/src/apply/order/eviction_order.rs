@@ -1,10 +1,11 @@
-//! Eviction order over all replicas. The ordered sets contain only the first entry of each replica. The keys include
-//! every tie-breaker of the API contract.
+//! The orders of eviction and expiry across all replicas. The ordered sets contain only the *first* entry of each
+//! replica, which is its next entry to be removed. The keys include every tie-breaker of the API contract.
 
 use crate::block_hash::BlockHash;
 use crate::catalog::names::{Partition, Replica};
 use crate::catalog::settings;
 use crate::policy::PolicySet;
+use crate::store::EvictionRank;
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,22 +20,20 @@ pub(crate) struct AgeKey {
     pub(crate) replica: Arc<Replica>,
 }
 
-fn tenant(key: &AgeKey) -> &str {
-    &key.partition.domain.tenant.name
+impl AgeKey {
+    pub(crate) fn rank(&self) -> EvictionRank {
+        EvictionRank { accesses: 0, seen_us: self.last_seen_us, tokens: self.tokens }
+    }
 }
 
 impl Ord for AgeKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        let rank = |key: &Self| (key.last_seen_us, key.tokens);
-        rank(self).cmp(&rank(other)).then_with(|| {
-            let is_one_domain = Arc::ptr_eq(&self.replica.domain, &other.replica.domain);
-            let tenants = if is_one_domain { Ordering::Equal } else { tenant(self).cmp(tenant(other)) };
-            tenants
-                .then_with(|| self.partition.key_order(&other.partition))
-                .then_with(|| self.hash.cmp(&other.hash))
-                .then_with(|| self.replica.name.cmp(&other.replica.name))
-                .then_with(|| self.replica.number.cmp(&other.replica.number))
-        })
+        self.rank()
+            .cmp(&other.rank())
+            .then_with(|| self.partition.cmp_with_tenant(&other.partition))
+            .then_with(|| self.hash.cmp(&other.hash))
+            .then_with(|| self.replica.name.cmp(&other.replica.name))
+            .then_with(|| self.replica.number.cmp(&other.replica.number))
     }
 }
 
@@ -59,6 +58,12 @@ pub(crate) struct VictimKey {
     pub(crate) age: AgeKey,
 }
 
+impl VictimKey {
+    pub(crate) fn rank(&self) -> EvictionRank {
+        EvictionRank { accesses: self.accesses, ..self.age.rank() }
+    }
+}
+
 /// Position of a stats row in expiry order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StatsKey {
@@ -66,6 +71,7 @@ pub(crate) struct StatsKey {
     pub(crate) tenant: Arc<str>,
     pub(crate) model: Arc<str>,
     pub(crate) replica: Arc<str>,
+    /// Number of the replica.
     pub(crate) number: u32,
 }
 
@@ -81,6 +87,10 @@ impl TtlClass {
         settings::policy_ttl_us(policies, tenant).map_or(Self::Default, Self::Own)
     }
 
+    fn has_expired(self, since_us: u64, now_us: u64, default_ttl_us: u64) -> bool {
+        now_us.saturating_sub(since_us) >= self.ttl_us(default_ttl_us)
+    }
+
     pub(crate) fn ttl_us(self, default_us: u64) -> u64 {
         match self {
             Self::Default => default_us,
@@ -89,15 +99,11 @@ impl TtlClass {
     }
 }
 
-/// Ordered keys in classes.
+/// A separate ordered set of keys `K` for each class `C`.
 pub(crate) struct ClassOrder<C, K>(BTreeMap<C, BTreeSet<K>>);
 
 /// Ordered keys by TTL. The expired ones of each class are at its beginning.
 pub(crate) type TtlOrder<K> = ClassOrder<TtlClass, K>;
-
-/// Entries that compete for space at the cap: those of the tenant with this number.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct VictimClass(pub(crate) u32);
 
 impl<C, K> Default for ClassOrder<C, K> {
     fn default() -> Self {
@@ -143,12 +149,11 @@ impl<C: Ord, K: Ord> ClassOrder<C, K> {
 }
 
 impl<K: Aged> TtlOrder<K> {
-    /// Second expired key over all classes, taking the first two of each.
+    /// Returns the expired key that follows [`Self::first_expired`].
     pub(crate) fn second_expired(&self, now_us: u64, default_ttl_us: u64) -> Option<&K> {
         let mut firsts: Vec<&K> = Vec::new();
         for (class, keys) in &self.0 {
-            let ttl_us = class.ttl_us(default_ttl_us);
-            firsts.extend(keys.iter().take(2).filter(|key| now_us.saturating_sub(key.since_us()) >= ttl_us));
+            firsts.extend(keys.iter().take(2).filter(|key| class.has_expired(key.since_us(), now_us, default_ttl_us)));
         }
         firsts.sort_unstable();
         firsts.get(1).copied()
@@ -156,21 +161,17 @@ impl<K: Aged> TtlOrder<K> {
 
     /// First expired key over all classes.
     pub(crate) fn first_expired(&self, now_us: u64, default_ttl_us: u64) -> Option<&K> {
-        let expired = |(class, keys): (&TtlClass, &'_ BTreeSet<K>)| {
-            let ttl_us = class.ttl_us(default_ttl_us);
-            keys.first().is_some_and(|key| now_us.saturating_sub(key.since_us()) >= ttl_us)
-        };
-        self.0.iter().filter(|(class, keys)| expired((class, keys))).filter_map(|(_, keys)| keys.first()).min()
+        let first_of_each_class = self.0.iter().filter_map(|(class, keys)| {
+            keys.first().filter(|key| class.has_expired(key.since_us(), now_us, default_ttl_us))
+        });
+        first_of_each_class.min()
     }
 }
 
 impl TtlOrder<AgeKey> {
     /// Replicas whose first entry was last seen at `seen_us` and has expired.
     pub(crate) fn expired_at(&self, seen_us: u64, now_us: u64, default_ttl_us: u64) -> Vec<u32> {
-        let expired = self.0.iter().filter(|(class, _)| {
-            let ttl_us = class.ttl_us(default_ttl_us);
-            now_us.saturating_sub(seen_us) >= ttl_us
-        });
+        let expired = self.0.iter().filter(|(class, _)| class.has_expired(seen_us, now_us, default_ttl_us));
         let keys = expired.flat_map(|(_, keys)| keys.iter().take_while(|key| key.last_seen_us <= seen_us));
         keys.map(|key| key.replica.number).collect()
     }
@@ -179,8 +180,8 @@ impl TtlOrder<AgeKey> {
 /// All orders.
 #[derive(Default)]
 pub(crate) struct EvictionOrders {
-    /// Lower bound of the first entry of each replica, in eviction order at the cap.
-    pub(crate) victims: ClassOrder<VictimClass, VictimKey>,
+    /// Lower bound of each replica's first entry in the eviction order at the cap, by tenant number.
+    pub(crate) victims: ClassOrder<u32, VictimKey>,
     /// Lower bound of the oldest entry of each replica.
     pub(crate) ages: TtlOrder<AgeKey>,
     /// All stats rows.

@@ -1,9 +1,12 @@
-//! Lazy min-heap of slabs, ordered by their first entry. Refreshes, the most frequent change, don't touch it: each slab
-//! has a lower bound, which is replaced by the current first entry only when the slab reaches the top.
+//! A min-heap of slabs, ordered by their *first* entry, which is the next to be evicted.
+//!
+//! The heap is lazy: a refresh, which is the most frequent change, doesn't update it. Each slab has a *lower bound* for
+//! the rank of its first entry. Only when the bound reaches the top is the slab read, and the bound either raised or
+//! replaced by an *exact key*. The heap may contain duplicates and removed slabs until it is compacted.
 
 use crate::block_hash::BlockHash;
 use crate::catalog::names::Partition;
-use crate::store::{EvictionRank, FirstEntry};
+use crate::store::{EvictionRank, FirstEntry, SlabPosition};
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
@@ -28,7 +31,9 @@ impl LowerBound {
     }
 
     fn rank(self) -> EvictionRank {
-        ((self.sort_prefix() >> u64::BITS) as u32, self.sort_prefix() as u64, Reverse(i32::MAX))
+        let accesses = (self.sort_prefix() >> u64::BITS) as u32;
+        let seen_us = self.sort_prefix() as u64;
+        EvictionRank::lowest(accesses, seen_us)
     }
 }
 
@@ -39,7 +44,7 @@ fn sort_prefix(accesses: u32, seen_us: u64) -> u128 {
 
 /// Exact position of a slab: its first entry when it was last read.
 struct ExactKey {
-    // Fields of an [`EvictionRank`], ordered so that the struct is smaller than with a tuple.
+    // The fields of an `EvictionRank`.
     seen_us: u64,
     accesses: u32,
     tokens: i32,
@@ -49,10 +54,10 @@ struct ExactKey {
 }
 
 impl ExactKey {
-    fn new(slab: u32, first: &FirstEntry, partition: &Arc<Partition>) -> Self {
-        let FirstEntry { accesses, seen_us, tokens, hash, .. } = first;
-        let (partition, hash) = (Arc::clone(partition), hash.clone());
-        Self { seen_us: *seen_us, accesses: *accesses, tokens: *tokens, slab, partition, hash }
+    fn new(entry: &SlabEntry) -> Self {
+        let FirstEntry { accesses, seen_us, tokens, .. } = entry.first;
+        let partition = Arc::clone(&entry.partition);
+        Self { seen_us, accesses, tokens, slab: entry.slab, partition, hash: entry.first.hash.clone() }
     }
 
     fn sort_prefix(&self) -> u128 {
@@ -60,12 +65,13 @@ impl ExactKey {
     }
 
     fn rank(&self) -> EvictionRank {
-        (self.accesses, self.seen_us, Reverse(self.tokens))
+        EvictionRank { accesses: self.accesses, seen_us: self.seen_us, tokens: Reverse(self.tokens) }
     }
 
-    fn describes(&self, first: &FirstEntry, partition: &Arc<Partition>) -> bool {
-        let rank = (first.accesses, first.seen_us, Reverse(first.tokens));
-        self.rank() == rank && Arc::ptr_eq(&self.partition, partition) && self.hash == first.hash
+    fn describes(&self, entry: &SlabEntry) -> bool {
+        self.rank() == entry.first.rank()
+            && Arc::ptr_eq(&self.partition, &entry.partition)
+            && self.hash == entry.first.hash
     }
 }
 
@@ -95,15 +101,21 @@ const MIN_COMPACTION_LEN: usize = 64;
 /// Items for which an empty heap may keep memory.
 const SPARE_ITEMS: usize = 4;
 
-/// Slabs by their first entry. Most have only a lower bound. A slab gets an exact key when it reaches the top, and a
-/// bound again if its first entry was refreshed since.
+/// Slabs, ordered by their first entry.
 pub(crate) struct LazyHeap {
     bounds: BinaryHeap<Reverse<LowerBound>>,
     exact: BinaryHeap<Reverse<ExactKey>>,
-    /// Newest last-seen time of any exact key. Entries added later can't precede one, so their slab needs no new item.
+    /// Newest last-seen time of any exact key. A newer entry can't precede an exact key, so it needs no new bound.
     newest_exact_us: Option<u64>,
     /// Number of items at which the heap is compacted.
     compaction_len: usize,
+}
+
+/// The first entry of one slab.
+pub(crate) struct SlabEntry {
+    pub(crate) slab: u32,
+    pub(crate) partition: Arc<Partition>,
+    pub(crate) first: FirstEntry,
 }
 
 /// First entry of all slabs.
@@ -114,6 +126,12 @@ pub(crate) struct HeapTop {
     pub(crate) first: FirstEntry,
     /// Lower bound of the entries in other slabs.
     pub(crate) next: Option<EvictionRank>,
+}
+
+impl HeapTop {
+    pub(crate) fn position(&self) -> SlabPosition {
+        SlabPosition { slab: self.slab, position: self.first.position }
+    }
 }
 
 impl Default for LazyHeap {
@@ -128,8 +146,17 @@ impl Default for LazyHeap {
 }
 
 impl LazyHeap {
-    /// Adds a lower bound for a slab.
-    pub(crate) fn push(&mut self, accesses: u32, seen_us: u64, slab: u32) {
+    /// Adds a slab that has no entry older than `seen_us`.
+    pub(crate) fn push_by_age(&mut self, slab: u32, seen_us: u64) {
+        self.push(0, seen_us, slab);
+    }
+
+    /// Adds a slab with the lowest possible bound, so that it is read before the next eviction.
+    pub(crate) fn push_unranked(&mut self, slab: u32) {
+        self.push(0, 0, slab);
+    }
+
+    fn push(&mut self, accesses: u32, seen_us: u64, slab: u32) {
         let bound = Reverse(LowerBound::new(accesses, seen_us, slab));
         // A quota removes a prefix from one replica after the other, and each removal adds the same bound.
         if self.bounds.peek() == Some(&bound) {
@@ -137,7 +164,7 @@ impl LazyHeap {
         }
         // Grow by a quarter instead of doubling: saves memory, at the cost of more copies.
         if self.bounds.len() == self.bounds.capacity() {
-            self.bounds.reserve_exact((self.bounds.len() / 4).max(4));
+            self.bounds.reserve_exact((self.bounds.len() / 4).max(SPARE_ITEMS));
         }
         self.bounds.push(bound);
     }
@@ -157,12 +184,9 @@ impl LazyHeap {
     }
 
     /// Returns the first entry. `read_first` reads the first entry of a slab; `None` if it has none left.
-    pub(crate) fn first(
-        &mut self,
-        mut read_first: impl FnMut(u32) -> Option<(FirstEntry, Arc<Partition>)>,
-    ) -> Option<HeapTop> {
+    pub(crate) fn first(&mut self, mut read_first: impl FnMut(u32) -> Option<SlabEntry>) -> Option<HeapTop> {
         // Entry that was read last. The next iteration usually needs it again.
-        let mut last_read: Option<(u32, FirstEntry, Arc<Partition>)> = None;
+        let mut last_read: Option<SlabEntry> = None;
         loop {
             if self.is_bound_first() {
                 last_read = self.resolve_bound(&mut read_first).or(last_read);
@@ -170,32 +194,40 @@ impl LazyHeap {
             }
             let mut top = self.exact.peek_mut()?;
             let slab = top.0.slab;
-            let entry = match last_read.take() {
-                Some((of, first, partition)) if of == slab => Some((first, partition)),
-                _ => read_first(slab),
-            };
-            let Some((first, partition)) = entry else {
+            let cached = last_read.take().filter(|entry| entry.slab == slab);
+            let Some(entry) = cached.or_else(|| read_first(slab)) else {
                 PeekMut::pop(top);
                 self.shrink();
                 continue;
             };
-            if top.0.describes(&first, &partition) {
+            if top.0.describes(&entry) {
                 drop(top);
-                let others = self.exact.as_slice().get(1..).unwrap_or(&[]).iter().take(2);
-                let bound = self.bounds.peek().map(|bound| bound.0.rank());
-                let next = others.map(|item| item.0.rank()).chain(bound).min();
-                return Some(HeapTop { slab, partition, first, next });
+                return Some(HeapTop {
+                    slab,
+                    partition: entry.partition,
+                    first: entry.first,
+                    next: self.second_rank(),
+                });
             }
+            let first = &entry.first;
             if sort_prefix(first.accesses, first.seen_us) > top.0.sort_prefix() {
                 PeekMut::pop(top);
                 self.push(first.accesses, first.seen_us, slab);
             } else {
-                top.0 = ExactKey::new(slab, &first, &partition);
+                top.0 = ExactKey::new(&entry);
                 drop(top);
                 self.newest_exact_us = self.newest_exact_us.max(Some(first.seen_us));
-                last_read = Some((slab, first, partition));
+                last_read = Some(entry);
             }
         }
+    }
+
+    /// Returns the lowest rank apart from the first exact key.
+    fn second_rank(&self) -> Option<EvictionRank> {
+        // In a binary heap, the second item is one of the two children of the root.
+        let children = self.exact.as_slice().iter().skip(1).take(2);
+        let first_bound = self.bounds.peek().map(|Reverse(bound)| bound.rank());
+        children.map(|Reverse(key)| key.rank()).chain(first_bound).min()
     }
 
     /// True if the first item is a lower bound. A bound goes before an exact key with the same time.
@@ -208,28 +240,27 @@ impl LazyHeap {
 
     /// Reads the slab with the first lower bound. Raises the bound if its first entry is newer; otherwise replaces it
     /// by an exact key and returns the entry.
-    fn resolve_bound(
-        &mut self,
-        mut read_first: impl FnMut(u32) -> Option<(FirstEntry, Arc<Partition>)>,
-    ) -> Option<(u32, FirstEntry, Arc<Partition>)> {
+    fn resolve_bound(&mut self, mut read_first: impl FnMut(u32) -> Option<SlabEntry>) -> Option<SlabEntry> {
         let mut top = self.bounds.peek_mut()?;
         let slab = top.0.slab();
-        let Some((first, partition)) = read_first(slab) else {
+        let Some(entry) = read_first(slab) else {
             PeekMut::pop(top);
             self.shrink();
             return None;
         };
+        let first = &entry.first;
         if sort_prefix(first.accesses, first.seen_us) > top.0.sort_prefix() {
             top.0 = LowerBound::new(first.accesses, first.seen_us, slab);
             return None;
         }
         PeekMut::pop(top);
         self.newest_exact_us = self.newest_exact_us.max(Some(first.seen_us));
-        self.exact.push(Reverse(ExactKey::new(slab, &first, &partition)));
-        Some((slab, first, partition))
+        self.exact.push(Reverse(ExactKey::new(&entry)));
+        Some(entry)
     }
 
-    /// Removes the slabs whose bound or exact key is not after `seen_us`, at most `max_slabs` + 1, and returns them.
+    /// Removes and returns the slabs that may have an entry from `seen_us` or earlier. Stops once it has exceeded
+    /// `max_slabs`, which the caller can detect from the length.
     pub(crate) fn remove_at(&mut self, seen_us: u64, max_slabs: u64) -> Vec<u32> {
         let mut slabs = Vec::new();
         while slabs.len() as u64 <= max_slabs
@@ -264,9 +295,8 @@ impl LazyHeap {
         self.compaction_len = self.compaction_len.saturating_sub(slabs as usize * 2).max(MIN_COMPACTION_LEN);
     }
 
-    /// Removes duplicate and outdated items if there are many. `read_first` reads access count and last-seen time of a
-    /// slab's first entry.
-    pub(crate) fn compact(&mut self, read_first: impl Fn(u32) -> Option<(u32, u64)>) {
+    /// Removes duplicate and outdated items if there are many. `read_first` returns the rank of a slab's first entry.
+    pub(crate) fn compact(&mut self, read_first: impl Fn(u32) -> Option<EvictionRank>) {
         if self.bounds.len() + self.exact.len() <= self.compaction_len {
             return;
         }
@@ -274,9 +304,11 @@ impl LazyHeap {
         slabs.sort_unstable();
         slabs.dedup();
         let mut bounds = Vec::with_capacity(slabs.len());
-        let bound =
-            |slab: u32| read_first(slab).map(|(accesses, seen_us)| Reverse(LowerBound::new(accesses, seen_us, slab)));
-        bounds.extend(slabs.into_iter().filter_map(bound));
+        for slab in slabs {
+            if let Some(rank) = read_first(slab) {
+                bounds.push(Reverse(LowerBound::new(rank.accesses, rank.seen_us, slab)));
+            }
+        }
         *self = Self { bounds: bounds.into(), ..Self::default() };
         self.shrink();
         self.compaction_len = self.bounds.len() * 2 + MIN_COMPACTION_LEN;

@@ -1,13 +1,16 @@
-//! State of a replica that only the writer needs: its sums and the order of its entries. Both are kept for each
-//! replica, so that clearing one takes constant time.
+//! The writer's state of a replica: its counters, and the eviction order of its slabs. Both are kept for each replica,
+//! so that clearing a replica takes constant time.
+//!
+//! A replica's *first* entry is its next to be evicted. The orders across replicas hold a lower bound of that entry,
+//! the replica's *key*. A replica is *dirty* while its keys may be too high, until [`Index::sync_orders`] runs.
 
 use crate::apply::Index;
 use crate::apply::open_chains::OpenChains;
-use crate::apply::order::eviction_order::{AgeKey, VictimClass, VictimKey};
-use crate::apply::order::lazy_heap::{HeapTop, LazyHeap};
+use crate::apply::order::eviction_order::{AgeKey, VictimKey};
+use crate::apply::order::lazy_heap::{HeapTop, LazyHeap, SlabEntry};
 use crate::catalog::names::Replica;
 use crate::digest::NameHash;
-use crate::store::{ChainTail, SlabEdit};
+use crate::store::{ChainTail, RankBy, SlabEdit};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,14 +45,16 @@ pub(crate) struct ReplicaState {
 /// Keys of a replica in the orders over all replicas: lower bounds of its first entries.
 #[derive(Clone, Default)]
 struct OrderKeys {
+    /// Key in the order of expiry.
     age: Option<AgeKey>,
+    /// Key in the order of eviction at the cap.
     victim: Option<VictimKey>,
     /// Entry of the key `victim`. Only valid until the next change of the replica.
     victim_entry: Option<HeapTop>,
 }
 
 impl ReplicaState {
-    pub(crate) fn new(shared: Arc<Replica>, name_hash: NameHash, is_lfu: bool) -> Self {
+    pub(crate) fn new(shared: Arc<Replica>, name_hash: NameHash, rank_by: RankBy) -> Self {
         Self {
             shared,
             name_hash,
@@ -61,7 +66,7 @@ impl ReplicaState {
             tail: None,
             open_chains: OpenChains::default(),
             by_age: LazyHeap::default(),
-            by_accesses: is_lfu.then(LazyHeap::default),
+            by_accesses: (rank_by == RankBy::Accesses).then(LazyHeap::default),
             order_keys: OrderKeys::default(),
             is_dirty: false,
         }
@@ -69,9 +74,9 @@ impl ReplicaState {
 
     /// Adds a slab to the orders of the replica's slabs. `oldest_us` is the time of its oldest entry there.
     pub(crate) fn add_slab(&mut self, slab: u32, oldest_us: u64) {
-        self.by_age.push(0, oldest_us, slab);
+        self.by_age.push_by_age(slab, oldest_us);
         if let Some(by_accesses) = &mut self.by_accesses {
-            by_accesses.push(0, 0, slab);
+            by_accesses.push_unranked(slab);
         }
     }
 
@@ -82,16 +87,16 @@ impl ReplicaState {
         }
     }
 
-    /// Invalidates what is only valid until the next change.
+    /// Drops the cached first entry. Call it after every change of the replica's entries.
     pub(crate) fn forget_victim_entry(&mut self) {
         self.order_keys.victim_entry = None;
     }
 
     /// Starts or stops ordering the entries by access count.
-    pub(crate) fn set_lfu(&mut self, is_lfu: bool) {
-        self.by_accesses = is_lfu.then(|| {
+    pub(crate) fn set_rank_by(&mut self, rank_by: RankBy) {
+        self.by_accesses = (rank_by == RankBy::Accesses).then(|| {
             let mut by_accesses = LazyHeap::default();
-            self.by_age.slabs().for_each(|slab| by_accesses.push(0, 0, slab));
+            self.by_age.slabs().for_each(|slab| by_accesses.push_unranked(slab));
             by_accesses
         });
     }
@@ -112,28 +117,29 @@ pub(crate) struct EvictionCandidate {
 impl Index {
     /// Updates the orders after entries of a replica were added or refreshed at `seen_us`.
     pub(crate) fn update_orders(&mut self, replica_number: u32, edit: &SlabEdit, seen_us: u64) {
-        let Self { replicas, store, orders, .. } = self;
+        let Self { replicas, store, .. } = self;
         let replica = &mut replicas[replica_number];
-        let slot = (replica.shared.domain.id, replica.shared.slot);
+        let slot = replica.shared.domain_slot();
+        let first_rank = |slab, rank_by| store.first_of(slab, slot, rank_by).map(|first| first.rank());
         let mut has_stale_keys = false;
         if edit.merged > 0 {
             replica.by_age.slabs_merged(edit.merged);
-            replica.by_age.compact(|slab| store.first_of(slab, slot, false).map(|first| (0, first.seen_us)));
+            replica.by_age.compact(|slab| first_rank(slab, RankBy::Age));
         }
         if replica.by_age.needs_bound(edit.oldest_us, seen_us) {
-            replica.by_age.push(0, seen_us, edit.slab);
-            replica.by_age.compact(|slab| store.first_of(slab, slot, false).map(|first| (0, first.seen_us)));
+            replica.by_age.push_by_age(edit.slab, seen_us);
+            replica.by_age.compact(|slab| first_rank(slab, RankBy::Age));
             has_stale_keys = replica.may_precede(seen_us);
         }
-        let may_lower = edit.added > 0 || edit.newest_us.is_none_or(|newest_us| seen_us <= newest_us);
-        if let Some(by_accesses) = replica.by_accesses.as_mut().filter(|_| may_lower) {
-            by_accesses.push(0, 0, edit.slab);
-            by_accesses.compact(|slab| store.first_of(slab, slot, true).map(|first| (first.accesses, first.seen_us)));
+        // A refresh with a later time can only raise the rank of the slab.
+        let may_lower_rank = edit.added > 0 || edit.newest_us.is_none_or(|newest_us| seen_us <= newest_us);
+        if may_lower_rank && let Some(by_accesses) = &mut replica.by_accesses {
+            by_accesses.push_unranked(edit.slab);
+            by_accesses.compact(|slab| first_rank(slab, RankBy::Accesses));
             has_stale_keys = true;
         }
-        if has_stale_keys && !replica.is_dirty && replica.clear_number.is_none() {
-            replica.is_dirty = true;
-            orders.dirty.push(replica_number);
+        if has_stale_keys {
+            self.mark_dirty(replica_number);
         }
     }
 
@@ -146,18 +152,19 @@ impl Index {
         }
     }
 
-    /// First entry of a replica by age, or in eviction order if `by_use` is true and the tenant is LFU.
-    pub(crate) fn first_of_replica(&mut self, replica_number: u32, by_use: bool) -> Option<HeapTop> {
+    /// Returns the first entry of a replica. [`RankBy::Accesses`] requires an LFU tenant.
+    pub(crate) fn first_of_replica(&mut self, replica_number: u32, rank_by: RankBy) -> Option<HeapTop> {
         let Self { replicas, store, partitions, .. } = self;
         let replica = replicas.get_mut(replica_number)?;
-        let slot = (replica.shared.domain.id, replica.shared.slot);
+        let slot = replica.shared.domain_slot();
         let heap = match &mut replica.by_accesses {
-            Some(by_accesses) if by_use => by_accesses,
+            Some(by_accesses) if rank_by == RankBy::Accesses => by_accesses,
             _ => &mut replica.by_age,
         };
         heap.first(|slab| {
-            let first = store.first_of(slab, slot, by_use)?;
-            Some((first, Arc::clone(&partitions.get(store.partition_of(slab)?)?.shared)))
+            let first = store.first_of(slab, slot, rank_by)?;
+            let partition = partitions.get(store.partition_of(slab)?)?;
+            Some(SlabEntry { slab, partition: Arc::clone(&partition.shared), first })
         })
     }
 
@@ -184,11 +191,11 @@ impl Index {
         }
     }
 
-    /// First entry of a class to evict at the cap.
-    pub(crate) fn first_victim(&mut self, class: VictimClass) -> Option<EvictionCandidate> {
+    /// Returns the entry of a tenant that the cap evicts next.
+    pub(crate) fn first_victim(&mut self, tenant_number: u32) -> Option<EvictionCandidate> {
         loop {
             self.sync_orders();
-            let replica = self.orders.victims.iter(class).next()?.age.replica.number;
+            let replica = self.orders.victims.iter(tenant_number).next()?.age.replica.number;
             // The slab may have been compacted after a change by another replica.
             if let Some(top) = self.replicas.get_mut(replica)?.order_keys.victim_entry.take()
                 && self.store.is_at(top.slab, top.first.position, top.first.hash.as_bytes())
@@ -203,7 +210,7 @@ impl Index {
 
     /// Updates a replica's key in age order. Returns its oldest entry if the key was up to date.
     fn update_age_key(&mut self, replica_number: u32) -> Option<HeapTop> {
-        let top = self.first_of_replica(replica_number, false);
+        let top = self.first_of_replica(replica_number, RankBy::Age);
         let Self { replicas, tenants, orders, .. } = self;
         let replica = replicas.get_mut(replica_number)?;
         let ttl = tenants[replica.shared.domain.tenant.number].ttl;
@@ -228,8 +235,8 @@ impl Index {
         if tenant.is_reserved {
             return None;
         }
-        let (is_lfu, class) = (self.tenants[tenant.number].is_lfu, VictimClass(tenant.number));
-        let top = self.first_of_replica(replica_number, is_lfu);
+        let tenant_number = tenant.number;
+        let top = self.first_of_replica(replica_number, self.tenants[tenant_number].rank_by());
         let Self { replicas, orders, .. } = self;
         let replica = replicas.get_mut(replica_number)?;
         if let (Some(key), Some(top)) = (&replica.order_keys.victim, &top)
@@ -242,17 +249,17 @@ impl Index {
             top.as_ref().map(|top| VictimKey { accesses: top.first.accesses, age: age_key(&replica.shared, top) });
         replica.order_keys.victim_entry = top;
         if let Some(old) = std::mem::replace(&mut replica.order_keys.victim, new) {
-            orders.victims.remove(class, &old);
+            orders.victims.remove(tenant_number, &old);
         }
         if let Some(new) = &replica.order_keys.victim {
-            orders.victims.insert(class, new.clone());
+            orders.victims.insert(tenant_number, new.clone());
         }
         None
     }
 
     /// Removes a replica from the orders, before it is removed or cleared or its tenant's policy changes.
     pub(crate) fn remove_from_orders(&mut self, replica_number: u32) {
-        let class = VictimClass(self.replicas[replica_number].shared.domain.tenant.number);
+        let tenant_number = self.replicas[replica_number].shared.domain.tenant.number;
         let Self { replicas, tenants, orders, .. } = self;
         let replica = &mut replicas[replica_number];
         let ttl = tenants[replica.shared.domain.tenant.number].ttl;
@@ -261,7 +268,7 @@ impl Index {
             orders.ages.remove(ttl, &key);
         }
         if let Some(key) = order_keys.victim {
-            orders.victims.remove(class, &key);
+            orders.victims.remove(tenant_number, &key);
         }
     }
 }

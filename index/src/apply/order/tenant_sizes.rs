@@ -1,6 +1,7 @@
-//! Tenants by size, to find the largest one when the cap is exceeded. That is the one whose entries
-//! [weigh](crate::shares) most, if it has more than its share of the memory, and otherwise the one with most entries.
-//! Sizes change with almost every report, so the orders are only updated when they are read.
+//! Finds the largest tenant, from which the cap evicts. If the tenant whose entries [weigh](crate::shares) most has
+//! more than an equal share of the memory, it is the largest. Otherwise the tenant with the most entries is.
+//!
+//! Sizes change with almost every report, so the orders are updated only when they are read.
 
 use crate::apply::Index;
 use crate::digest;
@@ -10,10 +11,28 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Size, name and number of a tenant. Of equally large tenants, the one with the smallest name comes last.
-type SizeKey = (u128, Reverse<Arc<str>>, u32);
+/// The tenant to evict from.
+pub(crate) struct LargestTenant {
+    pub(crate) number: u32,
+    /// Number of entries that the tenant can lose before the choice must be made again.
+    pub(crate) lead_entries: u64,
+}
 
-/// Tenants with visible entries by their number.
+impl LargestTenant {
+    fn new(number: u32, lead_entries: u128) -> Self {
+        Self { number, lead_entries: u64::try_from(lead_entries).unwrap_or(u64::MAX) }
+    }
+}
+
+/// Orders tenants by size. Of two tenants of equal size, the tenant with the smaller name is the larger.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SizeKey {
+    size: u128,
+    name: Reverse<Arc<str>>,
+    number: u32,
+}
+
+/// The tenants with visible entries, ordered by size.
 #[derive(Default)]
 pub(crate) struct TenantSizes {
     by_entries: SizeOrder,
@@ -32,7 +51,7 @@ struct SizeOrder {
 
 impl SizeOrder {
     fn insert(&mut self, number: u32, name: &Arc<str>, size: u128) {
-        let key = (size, Reverse(Arc::clone(name)), number);
+        let key = SizeKey { size, name: Reverse(Arc::clone(name)), number };
         self.order.insert(key.clone());
         self.keys.insert(number, key);
     }
@@ -43,13 +62,14 @@ impl SizeOrder {
         }
     }
 
-    /// The largest tenant, and the size that it must lose until another one is the largest.
+    /// Returns the largest tenant, and its lead: the size that it must lose to drop to second place. The lead of the
+    /// only tenant is unlimited.
     fn largest(&self) -> Option<(&SizeKey, u128)> {
         let mut descending = self.order.iter().rev();
-        let largest @ (size, name, _) = descending.next()?;
-        let Some((next_size, next_name, _)) = descending.next() else { return Some((largest, u128::MAX)) };
-        // If both are equally large, the one with the smaller name still counts as the largest.
-        Some((largest, size - next_size + u128::from(name > next_name)))
+        let largest = descending.next()?;
+        let Some(second) = descending.next() else { return Some((largest, u128::MAX)) };
+        let wins_tie = largest.name > second.name;
+        Some((largest, largest.size - second.size + u128::from(wins_tie)))
     }
 }
 
@@ -61,19 +81,21 @@ impl TenantSizes {
         self.by_weight.remove(tenant);
     }
 
-    /// The heaviest tenant if it exceeds an equal share of `max_bytes`, and the entries for which that holds.
-    fn heaviest_above_share(&self, max_bytes: u64) -> Option<(u32, u128)> {
+    /// Returns the heaviest tenant, if it exceeds an equal share of `max_bytes`.
+    fn heaviest_above_share(&self, max_bytes: u64) -> Option<LargestTenant> {
         if self.weights.0.is_empty() {
             return None;
         }
-        let ((weight, name, number), lead) = self.by_weight.largest()?;
+        let (heaviest, lead) = self.by_weight.largest()?;
         let share = u128::from(max_bytes) * u128::from(WEIGHT_PER_BYTE) / self.by_weight.keys.len() as u128;
-        let excess = lead.min(weight.saturating_sub(share));
-        (excess > 0).then(|| (*number, excess.div_ceil(self.weights.of(&name.0).into())))
+        let excess = lead.min(heaviest.size.saturating_sub(share));
+        let Reverse(name) = &heaviest.name;
+        let entry_weight = u128::from(self.weights.of(name));
+        (excess > 0).then(|| LargestTenant::new(heaviest.number, excess.div_ceil(entry_weight)))
     }
 
-    fn most_entries(&self) -> Option<(u32, u128)> {
-        self.by_entries.largest().map(|((_, _, number), lead)| (*number, lead))
+    fn most_entries(&self) -> Option<LargestTenant> {
+        self.by_entries.largest().map(|(largest, lead)| LargestTenant::new(largest.number, lead))
     }
 }
 
@@ -101,8 +123,8 @@ impl Index {
         }
     }
 
-    /// Largest tenant, and how many entries must be removed from it until another one is the largest.
-    pub(crate) fn largest_tenant(&mut self) -> Option<(u32, u64)> {
+    /// Updates the orders, and returns the largest tenant. Returns `None` if no tenant has entries.
+    pub(crate) fn largest_tenant(&mut self) -> Option<LargestTenant> {
         let Self { tenant_sizes: sizes, tenants, .. } = self;
         while let Some(&number) = sizes.changed.first() {
             sizes.remove(number);
@@ -115,7 +137,6 @@ impl Index {
                 sizes.by_weight.insert(number, name, entries * u128::from(sizes.weights.of(name)));
             }
         }
-        let (number, entries) = sizes.heaviest_above_share(self.meta.max_bytes).or_else(|| sizes.most_entries())?;
-        Some((number, u64::try_from(entries).unwrap_or(u64::MAX)))
+        sizes.heaviest_above_share(self.meta.max_bytes).or_else(|| sizes.most_entries())
     }
 }

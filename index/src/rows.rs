@@ -1,7 +1,7 @@
 //! Entries and stats as snapshots and restores carry them. The derived encodings are part of both formats.
 
 use crate::delta::{PackedHashes, Stats};
-use crate::limits::MAX_HASH_BYTES;
+use crate::limits::is_valid_hash;
 use serde::{Deserialize, Serialize};
 
 /// Stats of a replica in a (tenant, model).
@@ -94,6 +94,50 @@ impl EntryRun {
     }
 }
 
+/// The reason why a page of entries or a row of stats is invalid.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RowError {
+    /// [`EntryRun::replica`] is out of range.
+    #[error("a run refers to a replica that isn't in the page")]
+    UnknownReplica,
+    /// [`EntryRun::partition`] is out of range.
+    #[error("a run refers to a partition that isn't in the page")]
+    UnknownPartition,
+    /// The hashes of a page end before its runs.
+    #[error("the page has fewer hashes than entries")]
+    TooFewHashes,
+    /// The runs of a page end before its hashes.
+    #[error("the page has more hashes than entries")]
+    TooManyHashes,
+    /// A token count exceeds 32 bits.
+    #[error("a token count is out of range")]
+    TokenOverflow,
+    /// A hash is empty or too long, or a token count is negative.
+    #[error("an entry has an invalid hash length or token count")]
+    InvalidEntry,
+    /// The name of a tenant, model or replica is empty or too long.
+    #[error("an id has an invalid length")]
+    InvalidReplicaName,
+    /// A hash scheme is empty or too long, or an adapter is too long.
+    #[error("a partition's name has an invalid length")]
+    InvalidPartitionName,
+    /// An entry was already loaded.
+    #[error("duplicate entry")]
+    DuplicateEntry,
+    /// The stats of the replica were already loaded.
+    #[error("duplicate stats of a replica")]
+    DuplicateStats,
+    /// [`ReplicaName::cleared`] is already used by another replica.
+    #[error("two replicas have the same ALL_CLEARED number")]
+    DuplicateClearNumber,
+    /// [`ReplicaName::cleared`] wasn't assigned yet when the snapshot began.
+    #[error("the number of an ALL_CLEARED event is higher than in the header")]
+    UnassignedClearNumber,
+    /// The index has no free number for a name.
+    #[error("too many names or replicas")]
+    TooManyNames,
+}
+
 /// Entry of a page.
 pub(crate) struct PageEntry<'p> {
     pub(crate) replica: &'p ReplicaName,
@@ -104,57 +148,55 @@ pub(crate) struct PageEntry<'p> {
 }
 
 impl EntryPage {
-    /// Calls `take` for every entry of the page. Returns an error if the page is invalid.
+    /// Calls `visit` for every entry of the page. Returns an error if the page is invalid.
     pub(crate) fn each<'p>(
         &'p self,
-        mut take: impl FnMut(PageEntry<'p>) -> Result<(), &'static str>,
-    ) -> Result<(), &'static str> {
+        mut visit: impl FnMut(PageEntry<'p>) -> Result<(), RowError>,
+    ) -> Result<(), RowError> {
         let mut hashes = self.hashes.iter();
         for run in &self.runs {
-            let replica =
-                self.replicas.get(run.replica as usize).ok_or("a run refers to a replica that isn't in the page")?;
-            let partition = self.partitions.get(run.partition as usize);
-            let partition = partition.ok_or("a run refers to a partition that isn't in the page")?;
+            let replica = self.replicas.get(run.replica as usize).ok_or(RowError::UnknownReplica)?;
+            let partition = self.partitions.get(run.partition as usize).ok_or(RowError::UnknownPartition)?;
             for position in 0..run.blocks {
-                let hash = hashes.next().ok_or("the page has fewer hashes than entries")?;
-                let tokens = run.tokens_at(position).ok_or("a token count is out of range")?;
-                take(PageEntry { replica, partition, run, hash, tokens })?;
+                let hash = hashes.next().ok_or(RowError::TooFewHashes)?;
+                let tokens = run.tokens_at(position).ok_or(RowError::TokenOverflow)?;
+                visit(PageEntry { replica, partition, run, hash, tokens })?;
             }
         }
         match hashes.next() {
             None => Ok(()),
-            Some(_) => Err("the page has more hashes than entries"),
+            Some(_) => Err(RowError::TooManyHashes),
         }
     }
 
-    /// Calls `take` for each group of consecutive entries that can be written together, with its first entry, and with
-    /// the hashes and token counts of all. Returns an error if the page is invalid.
+    /// Calls `visit` for each group of consecutive entries that can be written together. It receives the first entry,
+    /// and the hash and token count of every entry in the group. Returns an error if the page is invalid.
     pub(crate) fn each_chain<'p>(
         &'p self,
-        mut take: impl FnMut(&PageEntry<'p>, &mut Vec<(&'p [u8], i32)>) -> Result<(), &'static str>,
-    ) -> Result<(), &'static str> {
+        mut visit: impl FnMut(&PageEntry<'p>, &mut Vec<(&'p [u8], i32)>) -> Result<(), RowError>,
+    ) -> Result<(), RowError> {
         let mut first: Option<PageEntry<'p>> = None;
         let mut blocks = Vec::new();
         self.each(|entry| {
-            if !(1..=MAX_HASH_BYTES).contains(&entry.hash.len()) || entry.tokens < 0 {
-                return Err("an entry has an invalid hash length or token count");
+            if !is_valid_hash(entry.hash) || entry.tokens < 0 {
+                return Err(RowError::InvalidEntry);
             }
             let last_tokens = blocks.last().map_or(0, |(_, tokens)| *tokens);
             if let Some(ended) = first.take_if(|first| !entry.continues(first.run, last_tokens)) {
-                take(&ended, &mut blocks)?;
+                visit(&ended, &mut blocks)?;
                 blocks.clear();
             }
             blocks.push((entry.hash, entry.tokens));
             first.get_or_insert(entry);
             Ok(())
         })?;
-        first.map_or(Ok(()), |first| take(&first, &mut blocks))
+        first.map_or(Ok(()), |first| visit(&first, &mut blocks))
     }
 }
 
 impl PageEntry<'_> {
-    /// True if this entry can be written with those of a run. That includes a later run whose token counts go on
-    /// rising, so that single blocks that shared a slab do so again.
+    /// True if this entry can join a group that began in `run`. It may belong to a later run if the token counts keep
+    /// rising, so that single blocks that shared a slab share one again.
     fn continues(&self, run: &EntryRun, last_tokens: i32) -> bool {
         std::ptr::eq(run, self.run) || (run.has_same_attributes(self.run) && last_tokens <= self.tokens)
     }

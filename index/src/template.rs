@@ -1,6 +1,6 @@
 //! Prompt templates of tenants. The index only stores their text; the gRPC server renders them.
 
-use crate::limits::{MAX_ID_BYTES, MAX_TEMPLATE_BYTES, RESERVED_TENANT};
+use crate::limits::{MAX_ID_BYTES, MAX_TEMPLATE_BYTES, RESERVED_TENANT, is_valid_name};
 use serde::{Deserialize, Serialize};
 
 /// Names of a template.
@@ -32,26 +32,41 @@ pub struct Template {
     pub revision: u64,
 }
 
+/// The reason why a [`TemplateChange`] is invalid.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidTemplate {
+    /// The tenant is empty or too long.
+    #[error("the tenant must have 1 to {MAX_ID_BYTES} bytes")]
+    TenantLength,
+    /// The name is empty or too long.
+    #[error("the name must have 1 to {MAX_ID_BYTES} bytes")]
+    NameLength,
+    /// The tenant is reserved for the self-test.
+    #[error("the tenant {RESERVED_TENANT} is reserved")]
+    ReservedTenant,
+    /// The text is too long.
+    #[error("the template is larger than {MAX_TEMPLATE_BYTES} bytes")]
+    TooLarge,
+}
+
 impl TemplateChange {
     /// Checks the names and the size. The index ignores an invalid change.
     ///
     /// # Errors
-    /// What is invalid.
-    pub fn check(&self) -> Result<(), String> {
-        let TemplateId { tenant, name } = &self.id;
-        if let Some((what, _)) =
-            [("tenant", tenant), ("name", name)].into_iter().find(|(_, id)| !(1..=MAX_ID_BYTES).contains(&id.len()))
-        {
-            return Err(format!("the {what} must have 1 to {MAX_ID_BYTES} bytes"));
+    /// Returns the first rule that the change violates.
+    pub fn check(&self) -> Result<(), InvalidTemplate> {
+        if !is_valid_name(&self.id.tenant) {
+            return Err(InvalidTemplate::TenantLength);
         }
-        if tenant == RESERVED_TENANT {
-            return Err(format!("the tenant {tenant} is reserved"));
+        if !is_valid_name(&self.id.name) {
+            return Err(InvalidTemplate::NameLength);
         }
-        match &self.text {
-            Some(text) if text.len() > MAX_TEMPLATE_BYTES => {
-                Err(format!("the template is larger than {MAX_TEMPLATE_BYTES} bytes"))
-            }
-            _ => Ok(()),
+        if self.id.tenant == RESERVED_TENANT {
+            return Err(InvalidTemplate::ReservedTenant);
         }
+        if self.text.as_ref().is_some_and(|text| text.len() > MAX_TEMPLATE_BYTES) {
+            return Err(InvalidTemplate::TooLarge);
+        }
+        Ok(())
     }
 }

@@ -5,9 +5,9 @@ use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::{EntryOwner, continues_chain};
 use crate::catalog::names::{Replica, StatsReport};
-use crate::limits::MAX_ID_BYTES;
+use crate::limits::{MAX_ID_BYTES, is_valid_name};
 use crate::policy::PolicySet;
-use crate::rows::{EntryPage, EntryRun, PageEntry, ReplicaName, StatsRow};
+use crate::rows::{EntryPage, EntryRun, PageEntry, ReplicaName, RowError, StatsRow};
 use crate::snapshot::LoadError;
 use crate::snapshot::record::{SnapshotHeader, SnapshotRecord};
 use crate::store::{Block, EntryAttributes};
@@ -35,46 +35,29 @@ impl SnapshotLoader {
     /// # Errors
     /// The record is invalid, or out of order.
     pub fn push(&mut self, record: SnapshotRecord) -> Result<(), LoadError> {
-        if self.header.is_some() == matches!(record, SnapshotRecord::Header(_)) {
+        let is_header = matches!(record, SnapshotRecord::Header(_));
+        let expects_header = self.header.is_none();
+        if is_header != expects_header {
             return Err(LoadError::Header);
         }
         match record {
-            SnapshotRecord::Header(header) => self.header(header),
-            SnapshotRecord::Policies(policies) => {
-                self.policies.policies.extend(policies);
-                Ok(())
+            SnapshotRecord::Header(header) => self.load_header(header)?,
+            SnapshotRecord::Policies(policies) => self.policies.policies.extend(policies),
+            SnapshotRecord::Quotas(quotas) => self.policies.quotas.extend(quotas),
+            SnapshotRecord::Sessions(rows) => rows.into_iter().for_each(|row| self.index.sessions.insert(row)),
+            SnapshotRecord::Stats(rows) => rows.iter().try_for_each(|row| self.load_stats(row))?,
+            SnapshotRecord::Engines(rows) => self.index.set_engines(rows),
+            SnapshotRecord::EngineOverrides(overrides) => self.index.replace_overrides(overrides),
+            SnapshotRecord::EntryWeights(weights) => self.index.set_entry_weights(&weights),
+            SnapshotRecord::Restore(progress) => self.index.restore = Some(progress),
+            SnapshotRecord::Templates(templates) => {
+                for template in templates {
+                    self.index.replace_template(&template.id.clone(), Some(template));
+                }
             }
-            SnapshotRecord::Quotas(quotas) => {
-                self.policies.quotas.extend(quotas);
-                Ok(())
-            }
-            SnapshotRecord::Sessions(rows) => {
-                rows.into_iter().for_each(|row| self.index.sessions.insert(row));
-                Ok(())
-            }
-            SnapshotRecord::Stats(rows) => rows.iter().try_for_each(|row| self.stats(row)).map_err(LoadError::Record),
-            SnapshotRecord::Engines(rows) => {
-                self.index.set_engines(rows);
-                Ok(())
-            }
-            SnapshotRecord::EngineOverrides(overrides) => {
-                self.index.replace_overrides(overrides);
-                Ok(())
-            }
-            SnapshotRecord::EntryWeights(weights) => {
-                self.index.set_entry_weights(&weights);
-                Ok(())
-            }
-            SnapshotRecord::Restore(progress) => {
-                self.index.restore = Some(progress);
-                Ok(())
-            }
-            SnapshotRecord::Templates(rows) => {
-                rows.into_iter().for_each(|row| self.index.replace_template(&row.id.clone(), Some(row)));
-                Ok(())
-            }
-            SnapshotRecord::Entries(page) => self.page(&page).map_err(LoadError::Record),
+            SnapshotRecord::Entries(page) => self.load_page(&page)?,
         }
+        Ok(())
     }
 
     /// Finishes the index at `log_index`, if its digest is the expected one.
@@ -92,13 +75,13 @@ impl SnapshotLoader {
         }
         let totals = self.index.totals();
         if totals != header.totals {
-            return Err(LoadError::Totals(format!("{totals:?}, not {:?}", header.totals)));
+            return Err(LoadError::Totals { found: Box::new(totals), expected: Box::new(header.totals) });
         }
         self.index.publish_status(log_index);
         Ok(self.index)
     }
 
-    fn header(&mut self, header: SnapshotHeader) -> Result<(), LoadError> {
+    fn load_header(&mut self, header: SnapshotHeader) -> Result<(), LoadError> {
         header.check_version()?;
         self.index.time_us = header.time_us;
         self.index.next_clear_number = header.next_clear_number;
@@ -109,21 +92,22 @@ impl SnapshotLoader {
         Ok(())
     }
 
-    fn stats(&mut self, row: &StatsRow) -> Result<(), &'static str> {
+    fn load_stats(&mut self, row: &StatsRow) -> Result<(), RowError> {
         let stats = row.stats;
-        check_ids(&row.tenant, &row.model, &row.replica)?;
+        check_names(&row.tenant, &row.model, &row.replica)?;
         let tables = Arc::clone(&self.index.tables);
         let guard = CatalogGuard::new(&tables);
-        let replica = self.index.ensure_replica(&guard, &row.tenant, &row.model, &row.replica).ok_or(TOO_MANY)?;
+        let replica =
+            self.index.ensure_replica(&guard, &row.tenant, &row.model, &row.replica).ok_or(RowError::TooManyNames)?;
         if replica.stats.load().is_some() {
-            return Err("duplicate stats of a replica");
+            return Err(RowError::DuplicateStats);
         }
         let report = StatsReport { stats, payload_us: row.payload_us, liveness_us: row.liveness_us };
         self.index.set_stats_report(&replica, Some(report));
         Ok(())
     }
 
-    fn page(&mut self, page: &EntryPage) -> Result<(), &'static str> {
+    fn load_page(&mut self, page: &EntryPage) -> Result<(), RowError> {
         let tables = Arc::clone(&self.index.tables);
         let guard = CatalogGuard::new(&tables);
         let mut last_owner = None;
@@ -134,7 +118,7 @@ impl SnapshotLoader {
                 _ => self.ensure_owner(&guard, entry)?,
             };
             if self.index.write_saved(&owner, blocks, entry.run) != blocks.len() as u64 {
-                return Err("duplicate entry");
+                return Err(RowError::DuplicateEntry);
             }
             last_owner = Some((names, owner));
             Ok(())
@@ -143,41 +127,39 @@ impl SnapshotLoader {
         Ok(())
     }
 
-    fn ensure_owner(&mut self, guard: &CatalogGuard<'_>, entry: &PageEntry<'_>) -> Result<EntryOwner, &'static str> {
+    fn ensure_owner(&mut self, guard: &CatalogGuard<'_>, entry: &PageEntry<'_>) -> Result<EntryOwner, RowError> {
         let ReplicaName { tenant, model, replica: name, cleared } = entry.replica;
-        check_ids(tenant, model, name)?;
+        check_names(tenant, model, name)?;
         let (scheme, adapter) = (&entry.partition.scheme, &entry.partition.adapter);
-        if !(1..=MAX_ID_BYTES).contains(&scheme.len()) || adapter.len() > MAX_ID_BYTES {
-            return Err("a partition's name has an invalid length");
+        if !is_valid_name(scheme) || adapter.len() > MAX_ID_BYTES {
+            return Err(RowError::InvalidPartitionName);
         }
         let replica = match cleared {
-            None => self.index.ensure_replica(guard, tenant, model, name).ok_or(TOO_MANY)?,
-            Some(number) => self.find_cleared(guard, entry.replica, *number)?,
+            None => self.index.ensure_replica(guard, tenant, model, name).ok_or(RowError::TooManyNames)?,
+            Some(number) => self.ensure_cleared_replica(guard, entry.replica, *number)?,
         };
-        let partition = self.index.ensure_partition(guard, &replica.domain, scheme, adapter).ok_or(TOO_MANY)?;
+        let partition =
+            self.index.ensure_partition(guard, &replica.domain, scheme, adapter).ok_or(RowError::TooManyNames)?;
         Ok(EntryOwner { replica, partition })
     }
 
-    fn find_cleared(
+    fn ensure_cleared_replica(
         &mut self,
         guard: &CatalogGuard<'_>,
         name: &ReplicaName,
         number: u64,
-    ) -> Result<Arc<Replica>, &'static str> {
+    ) -> Result<Arc<Replica>, RowError> {
         if number >= self.index.next_clear_number {
-            return Err("the number of an ALL_CLEARED event is higher than in the header");
+            return Err(RowError::UnassignedClearNumber);
         }
         if let Some(replica) = self.cleared.get(&number) {
-            let domain = &replica.domain;
-            let is_same_name =
-                *domain.tenant.name == *name.tenant && *domain.model == *name.model && *replica.name == *name.replica;
-            return if is_same_name {
-                Ok(Arc::clone(replica))
-            } else {
-                Err("two replicas have the same ALL_CLEARED number")
-            };
+            if !replica.has_names(&name.tenant, &name.model, &name.replica) {
+                return Err(RowError::DuplicateClearNumber);
+            }
+            return Ok(Arc::clone(replica));
         }
-        let replica = self.index.create_replica(guard, &name.tenant, &name.model, &name.replica).ok_or(TOO_MANY)?;
+        let replica =
+            self.index.create_replica(guard, &name.tenant, &name.model, &name.replica).ok_or(RowError::TooManyNames)?;
         replica.is_cleared.store(true, Ordering::Relaxed);
         self.index.register_cleared(&replica, number);
         self.cleared.insert(number, Arc::clone(&replica));
@@ -190,16 +172,14 @@ impl Index {
     pub(super) fn write_saved(&mut self, owner: &EntryOwner, blocks: &[Block<'_>], run: &EntryRun) -> u64 {
         let attributes = EntryAttributes { seen_us: run.last_seen_us, tier: run.tier, accesses: run.accesses };
         // If the run continues the previous one, it is appended to the same slab.
-        let last = self.replicas[owner.replica.number].tail;
-        let first = blocks.first().map(|(_, tokens)| *tokens);
-        let last = last.filter(|last| first.is_some_and(|first| continues_chain(last, owner.partition.number, first)));
-        self.write(owner, blocks, attributes, last)
+        let tail = match (self.replicas[owner.replica.number].tail, blocks.first()) {
+            (Some(tail), Some(&(_, tokens))) if continues_chain(&tail, owner.partition.number, tokens) => Some(tail),
+            _ => None,
+        };
+        self.write(owner, blocks, attributes, tail)
     }
 }
 
-const TOO_MANY: &str = "too many names or replicas";
-
-fn check_ids(tenant: &str, model: &str, name: &str) -> Result<(), &'static str> {
-    let are_ids = [tenant, model, name].into_iter().all(|id| (1..=MAX_ID_BYTES).contains(&id.len()));
-    if are_ids { Ok(()) } else { Err("an id has an invalid length") }
+fn check_names(tenant: &str, model: &str, name: &str) -> Result<(), RowError> {
+    if [tenant, model, name].into_iter().all(is_valid_name) { Ok(()) } else { Err(RowError::InvalidReplicaName) }
 }

@@ -2,7 +2,7 @@
 //! state's digest before the snapshot is used.
 
 use crate::digest::{self, EntryFields, NameHash};
-use crate::rows::StatsRow;
+use crate::rows::{EntryPage, RowError, StatsRow};
 use crate::snapshot::LoadError;
 use crate::snapshot::record::SnapshotRecord;
 
@@ -19,7 +19,9 @@ impl RecordDigest {
     /// # Errors
     /// The record is invalid, or out of order.
     pub fn push(&mut self, record: &SnapshotRecord) -> Result<(), LoadError> {
-        if self.has_header == matches!(record, SnapshotRecord::Header(_)) {
+        let is_header = matches!(record, SnapshotRecord::Header(_));
+        let expects_header = !self.has_header;
+        if is_header != expects_header {
             return Err(LoadError::Header);
         }
         match record {
@@ -41,34 +43,7 @@ impl RecordDigest {
             SnapshotRecord::EntryWeights(weights) => self.add(digest::weights(weights)),
             SnapshotRecord::Templates(rows) => rows.iter().for_each(|template| self.add(digest::template(template))),
             SnapshotRecord::Stats(rows) => rows.iter().for_each(|row| self.add_stats(row)),
-            SnapshotRecord::Entries(page) => {
-                let replicas: Vec<NameHash> = page
-                    .replicas
-                    .iter()
-                    .map(|replica| digest::replica(&replica.tenant, &replica.model, &replica.replica))
-                    .collect();
-                let partitions: Vec<NameHash> = page
-                    .partitions
-                    .iter()
-                    .map(|partition| digest::partition(&partition.scheme, &partition.adapter))
-                    .collect();
-                page.each(|entry| {
-                    let run = entry.run;
-                    let names = replicas.get(run.replica as usize).zip(partitions.get(run.partition as usize));
-                    let fields = EntryFields {
-                        hash: entry.hash,
-                        last_seen_us: run.last_seen_us,
-                        tokens: entry.tokens,
-                        tier: run.tier,
-                        accesses: run.accesses,
-                    };
-                    if let Some((replica, partition)) = names.filter(|_| entry.replica.cleared.is_none()) {
-                        self.add(digest::entry(replica, partition, &fields));
-                    }
-                    Ok(())
-                })
-                .map_err(LoadError::Record)?;
-            }
+            SnapshotRecord::Entries(page) => self.add_page(page)?,
         }
         Ok(())
     }
@@ -76,6 +51,29 @@ impl RecordDigest {
     /// Digest of all records.
     pub fn finish(self) -> u128 {
         self.digest
+    }
+
+    fn add_page(&mut self, page: &EntryPage) -> Result<(), RowError> {
+        let replicas: Vec<NameHash> =
+            page.replicas.iter().map(|name| digest::replica(&name.tenant, &name.model, &name.replica)).collect();
+        let partitions: Vec<NameHash> =
+            page.partitions.iter().map(|name| digest::partition(&name.scheme, &name.adapter)).collect();
+        page.each(|entry| {
+            if entry.replica.cleared.is_some() {
+                return Ok(());
+            }
+            let run = entry.run;
+            let fields = EntryFields {
+                hash: entry.hash,
+                last_seen_us: run.last_seen_us,
+                tokens: entry.tokens,
+                tier: run.tier,
+                accesses: run.accesses,
+            };
+            // `each` has checked both indexes.
+            self.add(digest::entry(&replicas[run.replica as usize], &partitions[run.partition as usize], &fields));
+            Ok(())
+        })
     }
 
     fn add_stats(&mut self, row: &StatsRow) {

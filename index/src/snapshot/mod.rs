@@ -12,7 +12,7 @@ pub(crate) mod walk;
 
 pub use check::RecordDigest;
 
-pub use crate::rows::{EntryPage, EntryRun, PartitionName, ReplicaName, StatsRow};
+pub use crate::rows::{EntryPage, EntryRun, PartitionName, ReplicaName, RowError, StatsRow};
 pub use record::{MAX_RECORD_BYTES, SNAPSHOT_VERSION, SessionRow, SnapshotHeader, SnapshotRecord};
 
 use crate::applied::Totals;
@@ -67,7 +67,7 @@ pub enum LoadError {
     },
     /// A record is invalid.
     #[error("bad record: {0}")]
-    Record(&'static str),
+    Record(#[from] RowError),
     /// The digest of the loaded state is wrong.
     #[error("snapshot has digest {found:032x}, expected {expected:032x}")]
     Digest {
@@ -77,6 +77,11 @@ pub enum LoadError {
         expected: u128,
     },
     /// The sizes of the loaded state differ from those in the header.
-    #[error("sizes of the snapshot differ from its header: {0}")]
-    Totals(String),
+    #[error("sizes of the snapshot differ from its header: {found:?}, not {expected:?}")]
+    Totals {
+        /// Sizes of the loaded state.
+        found: Box<Totals>,
+        /// Sizes in the header.
+        expected: Box<Totals>,
+    },
 }

@@ -3,6 +3,7 @@
 use crate::command::{Batch, ClusterMeta, Command, StampedCommand};
 use crate::delta::{Chain, Delta, EntryGroup, Event, EventKind, SingleHashes, Update};
 use crate::policy::{PolicySet, TenantPolicy};
+use crate::rows::RowError;
 use crate::snapshot::{EntryPage, MAX_RECORD_BYTES};
 use crate::tests::commands::CommandGenerator;
 use crate::{Index, LoadError, RecordDigest, SnapshotAborted, SnapshotLoader, SnapshotRecord};
@@ -195,9 +196,9 @@ fn rejects_inconsistent_records() {
         load(good.iter().cloned().chain([extra]).collect(), digest).err()
     };
     let entries = |record: &SnapshotRecord| matches!(record, SnapshotRecord::Entries(_));
-    assert_eq!(twice(entries), Some(LoadError::Record("duplicate entry")));
+    assert_eq!(twice(entries), Some(LoadError::Record(RowError::DuplicateEntry)));
     let stats = |record: &SnapshotRecord| matches!(record, SnapshotRecord::Stats(_));
-    assert_eq!(twice(stats), Some(LoadError::Record("duplicate stats of a replica")));
+    assert_eq!(twice(stats), Some(LoadError::Record(RowError::DuplicateStats)));
 
     let header = |change: fn(&mut crate::snapshot::SnapshotHeader)| {
         let mut records = good.clone();
@@ -207,8 +208,8 @@ fn rejects_inconsistent_records() {
         load(records, digest).err()
     };
     assert_eq!(header(|header| header.version = 2), Some(LoadError::Version { found: 2, known: 1 }));
-    assert!(matches!(header(|header| header.totals.prefixes += 1), Some(LoadError::Totals(_))));
-    assert!(matches!(header(|header| header.totals.sessions += 1), Some(LoadError::Totals(_))));
+    assert!(matches!(header(|header| header.totals.prefixes += 1), Some(LoadError::Totals { .. })));
+    assert!(matches!(header(|header| header.totals.sessions += 1), Some(LoadError::Totals { .. })));
     let mut check = RecordDigest::default();
     assert_eq!(check.push(&good[1]), Err(LoadError::Header));
 }
@@ -246,7 +247,7 @@ fn loading_damaged_records_never_panics() {
     assert!(refused > 0);
     let page = EntryPage { replicas: vec![], partitions: vec![], runs: vec![], hashes: index_hashes(&good) };
     let records = good.into_iter().take(1).chain([SnapshotRecord::Entries(page)]).collect();
-    assert_eq!(load(records, digest).err(), Some(LoadError::Record("the page has more hashes than entries")));
+    assert_eq!(load(records, digest).err(), Some(LoadError::Record(RowError::TooManyHashes)));
 }
 
 fn index_hashes(records: &[SnapshotRecord]) -> crate::delta::PackedHashes {

@@ -95,7 +95,7 @@ impl AdminService {
         change: TemplateChange,
         deadline: Option<Instant>,
     ) -> Result<wire::ChangeTemplateResponse, Status> {
-        change.check().map_err(Status::invalid_argument)?;
+        change.check().map_err(|error| Status::invalid_argument(error.to_string()))?;
         let id = change.id.clone();
         let is_set = change.text.is_some();
         let revision = || self.node.view().template(&id).map(|template| template.revision);

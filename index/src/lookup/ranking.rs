@@ -5,7 +5,7 @@
 //! ones are sorted by length.
 
 use crate::lookup::replica_set::ReplicaSet;
-use crate::lookup::sort::{self, SortKey};
+use crate::lookup::sort::SortKey;
 use crate::store::chain_lookup::Match;
 
 /// Ranking of one lookup's matches. Reuses its buffers. It names a replica by its order: its position among the sorted
@@ -25,7 +25,6 @@ pub(crate) struct Ranking {
     longer: Vec<(i32, u32)>,
     /// Ranked matches, best first.
     sort_keys: Vec<SortKey>,
-    spare: Vec<SortKey>,
 }
 
 impl Ranking {
@@ -84,7 +83,7 @@ impl Ranking {
         score_of: impl Fn(&Match, u32, f32) -> f32 + Copy,
     ) {
         let shortest_weight = weight_of(self.shortest_tokens, self.match_count());
-        let Self { matches, positions, shortest, longer, sort_keys, spare, .. } = self;
+        let Self { matches, positions, shortest, longer, sort_keys, .. } = self;
         let (matches, positions) = (&matches[..], &positions[..]);
         let key = move |order: u32, weight| {
             SortKey::new(score_of(&matches[positions[order as usize] as usize], order, weight), order)
@@ -100,7 +99,7 @@ impl Ranking {
         if let Some(weight) = shortest_weight.filter(|&weight| weight != 0.0) {
             shortest.append_to(sort_keys, move |order| key(order, weight));
         }
-        sort::sort(sort_keys, spare);
+        sort_keys.sort_unstable();
         // A prefix that all replicas hold has the weight 0, so its scores needn't be computed or compared.
         if shortest_weight == Some(0.0) {
             let are_last = sort_keys.last().is_none_or(|worst| worst.score() > 0.0);

@@ -346,6 +346,15 @@ pub struct Stats {
     pub load: EngineLoad,
 }
 
+/// The stats of a replica at a point in time.
+#[derive(Copy, Clone, Debug, PartialEq)]
+pub struct TimedStats {
+    /// The reported values.
+    pub stats: Stats,
+    /// Cluster time in microseconds.
+    pub at_us: u64,
+}
+
 /// Load of an engine. `None` means unknown. Shown to operators; ranking ignores it so far.
 #[derive(Copy, Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
 pub struct EngineLoad {
@@ -437,8 +446,8 @@ impl Heartbeat {
         (self.stored_blocks > 0).then(|| f64::from(self.unplaced_blocks) / f64::from(self.stored_blocks))
     }
 
-    pub(crate) fn timed_stats(&self) -> Option<(Stats, u64)> {
-        Some((self.stats?, self.at_us))
+    pub(crate) fn timed_stats(&self) -> Option<TimedStats> {
+        Some(TimedStats { stats: self.stats?, at_us: self.at_us })
     }
 }
 

@@ -41,7 +41,7 @@ pub use apply::changes::{CacheChange, ChangeKind, RecordedChanges};
 pub use apply::listing::{EntryFilter, ListedEntry, Listing, ListingPage};
 pub use apply::load::SnapshotLoader;
 pub use catalog::engines::EngineSummary;
-pub use lookup::aggregates::{CacheState, IndexSummary, LatestStats, ReplicaStatus, ReplicaSummary};
+pub use lookup::aggregates::{CacheState, IndexSummary, LatestStats, ReplicaStatus, ReplicaSummary, ReportedStats};
 pub use lookup::block_size::{BlockSize, BlockSizeConflict, BlockSizeConflicts, BlockSizeSource};
 pub use lookup::config::RankConfig;
 pub use lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDepth, ReplicaMatch, RunEnd};

@@ -5,6 +5,7 @@ use crate::apply::Index;
 use crate::apply::order::eviction_order::StatsKey;
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Replica, StatsReport};
+use crate::catalog::pressure_cell::TimedPressure;
 use crate::delta::{EngineLoad, Stats};
 use crate::digest;
 use std::sync::Arc;
@@ -50,7 +51,7 @@ impl Index {
         }
         // Store the report first: a reader that finds the pressure cell changing reads the report instead.
         replica.stats.store(new.map(Arc::new));
-        replica.pressure.set(new.map(|new| (new.stats.pressure, new.payload_us)));
+        replica.pressure.set(new.map(|new| TimedPressure { pressure: new.stats.pressure, at_us: new.payload_us }));
     }
 
     /// Removes the stats of a replica, and the replica if it has no entries.

@@ -1,13 +1,14 @@
-//! Registered engines, as lookups and operators see them.
+//! The registered engines, as lookups and operators see them. The writer replaces the whole catalog when a registration
+//! changes. A *scope* is a tenant, a model and a hash scheme.
 
-use crate::delta::{Heartbeat, Stats, Update};
+use crate::delta::{Heartbeat, TimedStats, Update};
 use crate::engine::{DisplacedEngine, EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
 use crate::fingerprint::HASH_BYTES;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Time for which an engine is shown as displacing another one, in microseconds.
+/// How long the summary of an engine warns that it has displaced another engine, in microseconds.
 const DISPLACEMENT_WARNING_US: u64 = 10 * 60 * 1_000_000;
 
 /// Registered engine with its state, which the writer replaces with each report.
@@ -38,7 +39,7 @@ pub struct EngineSummary {
     pub engine: RegisteredEngine,
     /// State after its last report.
     pub state: EngineState,
-    /// Contradiction between this registration and others, for people.
+    /// A warning for operators if this registration conflicts with another registration.
     pub conflict: Option<String>,
 }
 
@@ -61,7 +62,9 @@ impl EngineCatalog {
     /// Returns a copy without these engines.
     pub(crate) fn without<'i>(&self, ids: impl Iterator<Item = &'i ReplicaId>) -> Self {
         let mut all = self.all.clone();
-        ids.for_each(|id| drop(all.remove(id)));
+        for id in ids {
+            all.remove(id);
+        }
         Self::new(all)
     }
 
@@ -113,6 +116,7 @@ impl EngineCatalog {
         &self.by_scope[start..end]
     }
 
+    /// Iterates over all engines from this tenant and model on.
     fn starting_at(&self, tenant: &str, model: &str) -> impl Iterator<Item = &Arc<SharedEngine>> {
         let first = ReplicaId { tenant: tenant.to_owned(), model: model.to_owned(), replica: String::new() };
         self.all.range(first..).map(|(_, engine)| engine)
@@ -138,32 +142,38 @@ impl EngineCatalog {
         first_of_each_size.min_by_key(|engine| (engine.engine.registered_us, engine.id()))
     }
 
-    /// Contradiction between an update of another producer and the engines that are registered for its scope, for
-    /// people. Only looks at the first entry.
+    /// Returns a warning for the producer if the hash length or block size of an update differs from the engines that
+    /// are registered in its scope. Checks only the first entry.
     pub(crate) fn contradiction(&self, update: &Update) -> Option<String> {
         let first = update.entries.first()?;
-        let engine = self.reference(&update.tenant, &update.model, &update.scheme)?;
-        let (engine, block_tokens) = (&engine.id().replica, engine.engine.registration.info.block_tokens);
-        let (width, tokens) = match &first.chain {
-            Some(chain) => (chain.blocks().next()?.0.len(), Some(chain.blocks().next()?.1)),
-            None => (first.singles.iter().next()?.0.len(), None),
+        let reference = self.reference(&update.tenant, &update.model, &update.scheme)?;
+        let engine = &reference.id().replica;
+        let (hash, tokens) = match &first.chain {
+            Some(chain) => chain.blocks().next()?,
+            None => first.singles.iter().next()?,
         };
+        let width = hash.len();
         if width != HASH_BYTES {
             return Some(format!(
                 "hashes of {} have {width} bytes, but those of {engine} have {HASH_BYTES}; lookups can't match both",
                 update.replica
             ));
         }
-        let tokens = tokens.filter(|tokens| u32::try_from(*tokens) != Ok(block_tokens))?;
+        // Only the first block of a chain reveals the block size.
+        let block_tokens = reference.block_tokens();
+        if first.chain.is_none() || u32::try_from(tokens) == Ok(block_tokens) {
+            return None;
+        }
         Some(format!(
             "blocks of {} have {tokens} tokens, but those of {engine} have {block_tokens}; lookups by hashes can't match both",
             update.replica
         ))
     }
 
-    /// Engine with its state, and what contradicts it.
+    /// Returns an engine with its current state and any conflict.
     pub(crate) fn summary(&self, shared: &SharedEngine, now_us: u64) -> EngineSummary {
-        let ((tenant, model, scheme), engine) = (shared.scope(), shared.engine.clone());
+        let (tenant, model, scheme) = shared.scope();
+        let engine = shared.engine.clone();
         let reference = if shared.is_hidden() { None } else { self.reference(tenant, model, scheme) };
         let conflict = conflict(&engine, reference, now_us);
         EngineSummary { engine, state: shared.live_state(), conflict }
@@ -175,7 +185,7 @@ impl EngineCatalog {
     }
 }
 
-/// Contradiction between an engine and the others, for people.
+/// Returns a warning if an engine has recently displaced another, or has another block size than `reference`.
 fn conflict(engine: &RegisteredEngine, reference: Option<&Arc<SharedEngine>>, now_us: u64) -> Option<String> {
     if let Some(DisplacedEngine { address, at_us }) = &engine.displaced
         && now_us.saturating_sub(*at_us) < DISPLACEMENT_WARNING_US
@@ -216,8 +226,8 @@ impl SharedEngine {
         EngineState { last_report_us: state.last_report_us.max(heard_us), ..state }
     }
 
-    /// Stats of the latest heartbeat, and its time in microseconds.
-    pub(crate) fn live_stats(&self) -> Option<(Stats, u64)> {
+    /// Returns the stats of the latest heartbeat.
+    pub(crate) fn live_stats(&self) -> Option<TimedStats> {
         self.heartbeat.load().as_ref()?.timed_stats()
     }
 

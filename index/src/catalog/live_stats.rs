@@ -1,34 +1,47 @@
 //! The stats of a replica from its latest heartbeat, for lookups. Any thread may set them.
 
-use crate::delta::{Heartbeat, Stats};
+use crate::catalog::pressure_cell::TimedPressure;
+use crate::delta::{Heartbeat, TimedStats};
 use arc_swap::ArcSwapOption;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+const MICROS_PER_SECOND: u64 = 1_000_000;
+/// Value of the packed pressure if there are no stats.
+const NO_PRESSURE: u64 = 0;
 
 /// Stats outside the replicated state. Initially none.
 #[derive(Default)]
 pub(crate) struct LiveStats {
     heartbeat: ArcSwapOption<Heartbeat>,
-    /// Its time in whole seconds, rounded up, and below that its pressure; 0 without stats.
+    /// The heartbeat's time in seconds (upper half) and its pressure (lower half), so that ranking needs only one load.
     pressure: AtomicU64,
 }
 
 impl LiveStats {
     pub(crate) fn set(&self, heartbeat: Arc<Heartbeat>) {
-        let packed = |stats: Stats| heartbeat.at_us.div_ceil(1_000_000) << 32 | u64::from(stats.pressure.to_bits());
-        self.pressure.store(heartbeat.stats.map_or(0, packed), Ordering::Relaxed);
+        let seconds = heartbeat.at_us.div_ceil(MICROS_PER_SECOND);
+        let packed = match heartbeat.stats {
+            Some(stats) => (seconds << u32::BITS) | u64::from(stats.pressure.to_bits()),
+            None => NO_PRESSURE,
+        };
+        self.pressure.store(packed, Ordering::Relaxed);
         self.heartbeat.store(Some(heartbeat));
     }
 
-    /// Stats, and their time in microseconds.
-    pub(crate) fn get(&self) -> Option<(Stats, u64)> {
+    /// Returns the stats of the latest heartbeat.
+    pub(crate) fn get(&self) -> Option<TimedStats> {
         self.heartbeat.load().as_ref()?.timed_stats()
     }
 
-    /// Pressure, and its time in microseconds, to the second. It reads one word.
+    /// Returns the pressure of the latest heartbeat. Its time is rounded up to a whole second.
     #[inline]
-    pub(crate) fn pressure(&self) -> Option<(f32, u64)> {
+    pub(crate) fn pressure(&self) -> Option<TimedPressure> {
         let packed = self.pressure.load(Ordering::Relaxed);
-        (packed != 0).then(|| (f32::from_bits(packed as u32), (packed >> 32) * 1_000_000))
+        if packed == NO_PRESSURE {
+            return None;
+        }
+        let seconds = packed >> u32::BITS;
+        Some(TimedPressure { pressure: f32::from_bits(packed as u32), at_us: seconds * MICROS_PER_SECOND })
     }
 }

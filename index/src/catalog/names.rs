@@ -1,9 +1,11 @@
-//! Tenants, models, domains, scopes, partitions and replicas, with the counts that lookups and metrics need. The field
-//! `number` is the item's number in the writer's own state, `id` is never reused.
+//! Tenants, models, domains, scopes, partitions and replicas, with the counters that lookups and metrics need.
+//!
+//! An item's `number` is its index in the writer's state, and is reused. Its `id` is never reused. The entries of a
+//! cleared replica are *dead* until they are purged, and all other entries are *visible*.
 
 use crate::catalog::live_stats::LiveStats;
 use crate::catalog::pressure_cell::PressureCell;
-use crate::delta::Stats;
+use crate::delta::{Stats, TimedStats};
 use crate::engine::ReplicaId;
 use crate::limits::MAX_BLOCK_SIZES;
 use crate::store::DomainSlot;
@@ -11,6 +13,10 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// Memory that is charged for a partition and a replica, besides their names. All nodes must use the same values.
+const PARTITION_BYTES: usize = 512;
+const REPLICA_BYTES: usize = 2_048;
 
 /// Item that a name refers to.
 #[derive(Clone)]
@@ -52,17 +58,18 @@ impl Counter {
 #[inline]
 pub(crate) fn is_same_name(a: &str, b: &str) -> bool {
     let (a, b) = (a.as_bytes(), b.as_bytes());
-    // Compare the last 8 bytes and all full groups of 8 bytes. These may overlap.
-    match (a.split_last_chunk::<8>(), b.split_last_chunk::<8>()) {
-        (Some((a_head, a_tail)), Some((b_head, b_tail))) => {
-            let (a_parts, b_parts) = (a.as_chunks::<8>().0, b.as_chunks::<8>().0);
-            let odd = |a: &[u8; 8], b: &[u8; 8]| u64::from_ne_bytes(*a) ^ u64::from_ne_bytes(*b);
-            a_head.len() == b_head.len()
-                && a_parts.iter().zip(b_parts).fold(odd(a_tail, b_tail), |all, (a, b)| all | odd(a, b)) == 0
-        }
-        (None, None) => a.len() == b.len() && a.iter().zip(b).fold(0, |odd, (a, b)| odd | (a ^ b)) == 0,
-        _ => false,
+    if a.len() != b.len() {
+        return false;
     }
+    let (Some(a_tail), Some(b_tail)) = (a.last_chunk(), b.last_chunk()) else {
+        return a.iter().zip(b).fold(0, |differing_bits, (a, b)| differing_bits | (a ^ b)) == 0;
+    };
+    // Compare the last 8 bytes, and then all full groups of 8 bytes, which may overlap them.
+    let mut differing_bits = u64::from_ne_bytes(*a_tail) ^ u64::from_ne_bytes(*b_tail);
+    for (a_word, b_word) in a.as_chunks().0.iter().zip(b.as_chunks().0) {
+        differing_bits |= u64::from_ne_bytes(*a_word) ^ u64::from_ne_bytes(*b_word);
+    }
+    differing_bits == 0
 }
 
 /// Tenant with entries or stats.
@@ -70,6 +77,7 @@ pub(crate) struct Tenant {
     pub(crate) id: u64,
     pub(crate) number: u32,
     pub(crate) name: Arc<str>,
+    /// True for the tenant of the self-test.
     pub(crate) is_reserved: bool,
     /// Visible entries.
     pub(crate) entries: Counter,
@@ -107,14 +115,14 @@ pub(crate) struct ReplicaDirectory {
     pub(crate) slots: ArcSwap<ReplicaSlots>,
     /// Number of replicas with stats. If it is 0, lookups skip the pressure of replicas.
     pub(crate) reporting_count: Counter,
-    /// True once a replica has had stats from a heartbeat, so that lookups don't skip it.
+    /// True once any replica has had stats from a heartbeat. Lookups then always read the pressure.
     pub(crate) has_live_stats: AtomicBool,
 }
 
 /// Replicas of a domain that aren't cleared, by slot and by name.
 #[derive(Clone, Default)]
 pub(crate) struct ReplicaSlots {
-    /// Replicas sorted by name. Their index in this list is called order. Lookups compare it instead of names.
+    /// Replicas sorted by name. A replica's index in this list is its *order*, which lookups compare instead of names.
     sorted: Vec<SortedReplica>,
     /// Order of the replica in each slot, or `NO_REPLICA`.
     orders: Vec<u32>,
@@ -122,7 +130,7 @@ pub(crate) struct ReplicaSlots {
     hidden: BTreeMap<u32, Arc<Replica>>,
 }
 
-/// Replica with its name, so that reading the name takes one step less.
+/// A replica with a copy of its name, which saves lookups an indirection.
 #[derive(Clone)]
 pub(crate) struct SortedReplica {
     pub(crate) replica: Arc<Replica>,
@@ -217,7 +225,7 @@ impl ReplicaSlots {
         }
     }
 
-    /// Takes a replica out of its slot for lookups.
+    /// Hides a replica from lookups. It keeps its slot.
     pub(crate) fn hide(&mut self, replica: &Arc<Replica>) {
         self.remove(replica.slot);
         self.hidden.insert(replica.slot, Arc::clone(replica));
@@ -277,7 +285,7 @@ pub(crate) struct Partition {
 impl Partition {
     /// Memory in bytes, as if the partition had a scope of its own.
     pub(crate) fn counted_bytes(&self) -> u64 {
-        (512 + self.scheme.len() + self.adapter.len()) as u64
+        (PARTITION_BYTES + self.scheme.len() + self.adapter.len()) as u64
     }
 
     /// Compares tenant, model, hash scheme and adapter.
@@ -321,7 +329,7 @@ pub(crate) struct Replica {
 impl Replica {
     /// Memory of the replica and its stats in bytes, as if it had a tenant and a model of its own.
     pub(crate) fn counted_bytes(&self) -> u64 {
-        (2_048 + self.domain.tenant.name.len() + self.domain.model.len() + self.name.len()) as u64
+        (REPLICA_BYTES + self.domain.tenant.name.len() + self.domain.model.len() + self.name.len()) as u64
     }
 
     /// Returns a copy of the replica's names.
@@ -340,6 +348,11 @@ impl Replica {
     /// Returns the identity of the replica in the store.
     pub(crate) fn domain_slot(&self) -> DomainSlot {
         DomainSlot { domain: self.domain.id, slot: self.slot }
+    }
+
+    /// Returns the latest stats from the log, with the time of their report.
+    pub(crate) fn logged_stats(&self) -> Option<TimedStats> {
+        self.stats.load().as_ref().map(|report| TimedStats { stats: report.stats, at_us: report.payload_us })
     }
 
     pub(crate) fn is_cleared(&self) -> bool {

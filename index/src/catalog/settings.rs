@@ -1,7 +1,7 @@
 //! Policies and parameters for lookups. The writer publishes them with each change.
 
 use crate::limits::RESERVED_TENANT;
-use crate::policy::{EvictionPolicy, PolicySet};
+use crate::policy::{EvictionPolicy, PolicySet, TenantPolicy};
 
 /// Policies and parameters for lookups.
 #[derive(Clone, Debug, Default)]
@@ -10,7 +10,8 @@ pub(crate) struct LookupSettings {
     pub(crate) default_ttl_us: u64,
 }
 
-/// TTL in a tenant's policy, if there is one.
+/// Returns the TTL in a tenant's policy, in microseconds. A TTL of 0 counts as unset, and policies don't apply to the
+/// reserved tenant of the self-test.
 pub(crate) fn policy_ttl_us(policies: &PolicySet, tenant: &str) -> Option<u64> {
     if tenant == RESERVED_TENANT {
         return None;
@@ -25,6 +26,12 @@ pub(crate) fn is_lfu(policies: &PolicySet, tenant: &str) -> bool {
 }
 
 impl LookupSettings {
+    #[inline]
+    pub(crate) fn policy(&self, tenant: &str) -> Option<&TenantPolicy> {
+        self.policies.policies.get(tenant)
+    }
+
+    /// Returns the TTL of a tenant's entries in microseconds: from its policy, or else the default.
     pub(crate) fn ttl_us(&self, tenant: &str) -> u64 {
         policy_ttl_us(&self.policies, tenant).unwrap_or(self.default_ttl_us)
     }

@@ -19,6 +19,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+/// Arbitrary bits that make the store's seed differ from the seed of the names.
+const STORE_SEED_MASK: u64 = 0x9e37_79b9_7f4a_7c15;
+/// An arbitrary odd multiplier with evenly distributed bits.
+const HASH_MULTIPLIER: u64 = 0xd6e8_feb8_6659_fd93;
+
 /// All data that readers can access.
 pub(crate) struct Tables {
     /// Tenants, models, domains, scopes, partitions and replicas by name.
@@ -27,7 +32,7 @@ pub(crate) struct Tables {
     pub(crate) store: Arc<SharedStore>,
     /// Visible entries, without the reserved tenant.
     pub(crate) entries: Counter,
-    /// Block sizes of the replicas whose entries leave no doubt, by the numbers of the scope and the replica.
+    /// The inferred block sizes of replicas, if they are certain.
     pub(crate) block_sizes: HashMap<ScopedReplica, ReplicaBlockSize, SeededHash>,
     /// Registered engines.
     pub(crate) engines: ArcSwap<EngineCatalog>,
@@ -56,7 +61,7 @@ impl Tables {
     pub(crate) fn new(hash_seed: u64) -> Self {
         Self {
             names: HashMap::with_hasher(SeededHash(hash_seed)),
-            store: Arc::new(SharedStore::new(hash_seed.rotate_left(32) ^ 0x9e37_79b9_7f4a_7c15)),
+            store: Arc::new(SharedStore::new(hash_seed.rotate_left(32) ^ STORE_SEED_MASK)),
             entries: Counter::default(),
             block_sizes: HashMap::with_hasher(SeededHash(hash_seed)),
             engines: ArcSwap::default(),
@@ -117,7 +122,8 @@ impl Hash for NameKey {
 
 impl Hash for NameRef<'_> {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u64(self.parent.wrapping_mul(8).wrapping_add(self.kind as u64));
+        // The kind fits into three bits, so one word holds both.
+        state.write_u64((self.parent << 3) | self.kind as u64);
         state.write(self.name.as_bytes());
     }
 }
@@ -149,7 +155,7 @@ impl Hasher for SeededHasher {
     }
 
     fn write_u64(&mut self, value: u64) {
-        let mixed = (self.0 ^ value).wrapping_mul(0xd6e8_feb8_6659_fd93);
+        let mixed = (self.0 ^ value).wrapping_mul(HASH_MULTIPLIER);
         self.0 = mixed ^ (mixed >> 32);
     }
 
@@ -158,26 +164,42 @@ impl Hasher for SeededHasher {
     }
 }
 
-macro_rules! typed_lookup {
-    ($name:ident, $kind:ident, $type:ty) => {
-        pub(crate) fn $name<'g>(
-            &self,
-            parent: u64,
-            name: &str,
-            guard: &'g impl papaya::Guard,
-        ) -> Option<&'g Arc<$type>> {
-            match self.names.get(&NameRef { kind: NameKind::$kind, parent, name }, guard) {
-                Some(NamedItem::$kind(item)) => Some(item),
-                _ => None,
-            }
-        }
-    };
-}
-
 impl Tables {
-    typed_lookup!(scope, Scope, Scope);
-    typed_lookup!(partition, Partition, Partition);
-    typed_lookup!(replica, Replica, Replica);
+    pub(crate) fn scope<'g>(
+        &self,
+        domain_id: u64,
+        scheme: &str,
+        guard: &'g impl papaya::Guard,
+    ) -> Option<&'g Arc<Scope>> {
+        match self.names.get(&NameRef { kind: NameKind::Scope, parent: domain_id, name: scheme }, guard) {
+            Some(NamedItem::Scope(scope)) => Some(scope),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn partition<'g>(
+        &self,
+        scope_id: u64,
+        adapter: &str,
+        guard: &'g impl papaya::Guard,
+    ) -> Option<&'g Arc<Partition>> {
+        match self.names.get(&NameRef { kind: NameKind::Partition, parent: scope_id, name: adapter }, guard) {
+            Some(NamedItem::Partition(partition)) => Some(partition),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn replica<'g>(
+        &self,
+        domain_id: u64,
+        replica: &str,
+        guard: &'g impl papaya::Guard,
+    ) -> Option<&'g Arc<Replica>> {
+        match self.names.get(&NameRef { kind: NameKind::Replica, parent: domain_id, name: replica }, guard) {
+            Some(NamedItem::Replica(replica)) => Some(replica),
+            _ => None,
+        }
+    }
 
     pub(crate) fn tenant<'g>(&self, name: &str, guard: &'g impl papaya::Guard) -> Option<&'g Arc<Tenant>> {
         match self.names.get(&NameRef { kind: NameKind::Tenant, parent: NO_PARENT, name }, guard) {

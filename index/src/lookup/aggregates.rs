@@ -1,13 +1,13 @@
 //! Aggregate queries for operators: GetCacheState, the rows of GET /snapshot, and the models for metrics. They read
 //! the shared tables without locks and leave out the reserved tenant.
 
-use crate::catalog::engines::{EngineSummary, SharedEngine};
+use crate::catalog::engines::EngineSummary;
 use crate::catalog::names::{Domain, NamedItem, Replica, ReplicaSlots};
-use crate::catalog::tables::{NameKind, SeededHash, Tables};
-use crate::delta::Stats;
+use crate::catalog::tables::{SeededHash, Tables};
+use crate::delta::{Stats, TimedStats};
 use crate::engine::ReplicaId;
 use crate::limits::RESERVED_TENANT;
-use crate::period::REGISTERED;
+use crate::period;
 use crate::store::chain_lookup::for_each_span;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -33,9 +33,20 @@ pub struct ReplicaStatus {
     /// Number of entries.
     pub entries: u64,
     /// Latest stats, and the last time that the replica was heard of in microseconds.
-    pub stats: Option<(Stats, u64)>,
+    pub stats: Option<TimedStats>,
     /// Registration, if the engine is registered.
     pub engine: Option<EngineSummary>,
+}
+
+/// The latest stats of a replica.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ReportedStats {
+    /// Replica id.
+    pub replica: Arc<str>,
+    /// The reported values.
+    pub stats: Stats,
+    /// Cluster time of the report or heartbeat in microseconds.
+    pub reported_us: u64,
 }
 
 /// Row of GET /snapshot: a replica of a tenant.
@@ -82,40 +93,38 @@ pub(crate) fn cache_state(tables: &Tables, tenant: &str, model: &str) -> CacheSt
     }
     let (catalog, now_us) = (tables.engines.load(), tables.status.load().time_us);
     let engines = catalog.of_model(tenant, model).map(|engine| catalog.summary(engine, now_us)).collect();
-    let replicas = replica_stats(tables, tenant, model).into_iter().map(|(name, stats, _)| (name, stats)).collect();
+    let replicas = replica_stats(tables, tenant, model).into_iter().map(|row| (row.replica, row.stats)).collect();
     let total_prefixes = tables.domain(tenant, model, &tables.names.guard()).map_or(0, |domain| domain.prefixes.get());
     CacheState { replicas, total_prefixes, engines }
 }
 
-/// Latest stats of the replicas of a (tenant, model), and the times of their reports, by replica. Those of a heartbeat
-/// are preferred.
-pub(crate) fn replica_stats(tables: &Tables, tenant: &str, model: &str) -> Vec<(Arc<str>, Stats, u64)> {
-    let live = |engine: &Arc<SharedEngine>| {
-        engine.live_stats().map(|(stats, at_us)| (engine.id().replica.as_str().into(), stats, at_us))
-    };
-    let logged = |replica: &Arc<Replica>| {
-        let report = replica.stats.load_full()?;
-        Some((Arc::clone(&replica.name), report.stats, report.payload_us))
-    };
-    let mut rows: Vec<(Arc<str>, Stats, u64)> =
-        tables.engines.load().of_model(tenant, model).filter_map(live).collect();
-    if let Some((_, directory)) = tables.directory(tenant, model, &tables.names.guard()) {
-        rows.extend(directory.reporting.load().iter().filter_map(logged));
+/// Returns the latest stats of a model's replicas, sorted by replica. Heartbeats take precedence over the log.
+pub(crate) fn replica_stats(tables: &Tables, tenant: &str, model: &str) -> Vec<ReportedStats> {
+    let mut rows = Vec::new();
+    for engine in tables.engines.load().of_model(tenant, model) {
+        let Some(TimedStats { stats, at_us }) = engine.live_stats() else { continue };
+        rows.push(ReportedStats { replica: engine.id().replica.as_str().into(), stats, reported_us: at_us });
     }
-    rows.sort_by(|a, b| a.0.cmp(&b.0));
-    rows.dedup_by(|a, b| a.0 == b.0);
+    if let Some((_, directory)) = tables.directory(tenant, model, &tables.names.guard()) {
+        for replica in directory.reporting.load().iter() {
+            let Some(TimedStats { stats, at_us }) = replica.logged_stats() else { continue };
+            rows.push(ReportedStats { replica: Arc::clone(&replica.name), stats, reported_us: at_us });
+        }
+    }
+    // The sort is stable, so the row from a heartbeat comes first and is kept.
+    rows.sort_by(|a, b| a.replica.cmp(&b.replica));
+    rows.dedup_by(|a, b| a.replica == b.replica);
     rows
 }
 
 /// All replicas that have entries or stats, or are registered, by tenant, model and name.
 pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
-    let new = |id: ReplicaId| ReplicaStatus { id, scheme: "".into(), entries: 0, stats: None, engine: None };
-    let engines = tables.engines.load().summaries(tables.status.load().time_us);
-    let registered = |engine: EngineSummary| {
+    let empty_row = |id: ReplicaId| ReplicaStatus { id, scheme: "".into(), entries: 0, stats: None, engine: None };
+    let mut rows = BTreeMap::new();
+    for engine in tables.engines.load().summaries(tables.status.load().time_us) {
         let id = engine.engine.registration.id.clone();
-        (id.clone(), ReplicaStatus { engine: Some(engine), ..new(id) })
-    };
-    let mut rows: BTreeMap<ReplicaId, ReplicaStatus> = engines.into_iter().map(registered).collect();
+        rows.insert(id.clone(), ReplicaStatus { engine: Some(engine), ..empty_row(id) });
+    }
     let guard = tables.names.guard();
     let mut first_schemes = BTreeMap::new();
     for (_, item) in tables.names.iter(&guard) {
@@ -132,12 +141,16 @@ pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
         }
         for replica in directory.slots.load().iter() {
             let id = replica.id();
-            let row = rows.entry(id.clone()).or_insert_with(|| new(id));
+            let row = rows.entry(id.clone()).or_insert_with(|| empty_row(id));
             if let Some(scheme) = first_schemes.get(&(domain.id, replica.number)) {
                 row.scheme = Arc::clone(scheme);
             }
             row.entries = replica.entries.get();
-            row.stats = replica.stats.load().as_ref().map(|report| (report.stats, report.liveness_us));
+            row.stats = replica
+                .stats
+                .load()
+                .as_ref()
+                .map(|report| TimedStats { stats: report.stats, at_us: report.liveness_us });
         }
     }
     for engine in tables.engines.load().iter() {
@@ -173,23 +186,23 @@ pub(crate) fn models(tables: &Tables) -> Vec<(Arc<str>, u64)> {
 /// All rows of GET /snapshot. Scans every entry.
 pub(crate) fn summary(tables: &Tables, hash_seed: u64) -> IndexSummary {
     let mut rows: BTreeMap<(Arc<str>, Arc<str>), ReplicaSummary> = BTreeMap::new();
-    for (replica, entries, newest_us) in entries_per_replica(tables, hash_seed) {
-        let row = row(&mut rows, &replica.domain.tenant.name, &replica.name);
+    for ReplicaEntries { replica, entries, newest_us } in entries_per_replica(tables, hash_seed) {
+        let row = ensure_row(&mut rows, &replica.domain.tenant.name, &replica.name);
         row.entries += entries;
         row.last_event_us = row.last_event_us.max(newest_us);
     }
     let mut tenants: BTreeMap<Arc<str>, u64> = BTreeMap::new();
     let guard = tables.names.guard();
-    for (key, item) in tables.names.iter(&guard) {
-        match (key.kind, item) {
-            (NameKind::Tenant, NamedItem::Tenant(tenant)) if !tenant.is_reserved && tenant.entries.get() > 0 => {
+    for (_, item) in tables.names.iter(&guard) {
+        match item {
+            NamedItem::Tenant(tenant) if !tenant.is_reserved && tenant.entries.get() > 0 => {
                 tenants.insert(Arc::clone(&tenant.name), tenant.prefixes.get());
             }
-            (NameKind::Domain, NamedItem::Domain(domain, directory)) if !domain.tenant.is_reserved => {
+            NamedItem::Domain(domain, directory) if !domain.tenant.is_reserved => {
                 for replica in directory.reporting.load().iter() {
                     let Some(report) = replica.stats.load_full() else { continue };
                     tenants.entry(Arc::clone(&domain.tenant.name)).or_insert(domain.tenant.prefixes.get());
-                    let kept = &mut row(&mut rows, &domain.tenant.name, &replica.name).stats;
+                    let kept = &mut ensure_row(&mut rows, &domain.tenant.name, &replica.name).stats;
                     prefer_latest(kept, &domain.model, report.stats, report.liveness_us);
                 }
             }
@@ -197,10 +210,11 @@ pub(crate) fn summary(tables: &Tables, hash_seed: u64) -> IndexSummary {
         }
     }
     for engine in tables.engines.load().iter() {
-        let Some((stats, at_us)) = engine.live_stats() else { continue };
-        let [tenant, model, replica] =
-            [&engine.id().tenant, &engine.id().model, &engine.id().replica].map(|name| Arc::from(&**name));
-        prefer_latest(&mut row(&mut rows, &tenant, &replica).stats, &model, stats, at_us);
+        let Some(TimedStats { stats, at_us }) = engine.live_stats() else { continue };
+        let tenant = Arc::from(engine.id().tenant.as_str());
+        let model = Arc::from(engine.id().model.as_str());
+        let replica = Arc::from(engine.id().replica.as_str());
+        prefer_latest(&mut ensure_row(&mut rows, &tenant, &replica).stats, &model, stats, at_us);
         tenants.entry(tenant).or_insert(0);
     }
     let total_prefixes = tenants.values().sum();
@@ -208,42 +222,49 @@ pub(crate) fn summary(tables: &Tables, hash_seed: u64) -> IndexSummary {
     IndexSummary { replicas, tenants: tenants.into_iter().collect(), total_prefixes }
 }
 
-/// Number of visible entries and newest last-seen time of each replica, without the reserved tenant.
-fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<(Arc<Replica>, u64, u64)> {
+/// The totals of one replica's entries.
+struct ReplicaEntries {
+    replica: Arc<Replica>,
+    entries: u64,
+    /// Newest last-seen time in microseconds.
+    newest_us: u64,
+}
+
+/// Scans the store, and returns the totals of each replica that has visible entries.
+fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<ReplicaEntries> {
     // While this reader is pinned, no replica slot is reused.
     let _pin = tables.store.readers.pin(0);
     let guard = tables.names.guard();
-    let mut directories: HashMap<u64, Arc<ReplicaSlots>, SeededHash> = HashMap::with_hasher(SeededHash(hash_seed));
+    let mut slots_by_partition: HashMap<u64, Arc<ReplicaSlots>, SeededHash> =
+        HashMap::with_hasher(SeededHash(hash_seed));
     for (_, item) in tables.names.iter(&guard) {
         if let NamedItem::Partition(partition) = item
             && let Domain { tenant, model, .. } = &*partition.domain
             && !tenant.is_reserved
             && let Some((_, directory)) = tables.directory(&tenant.name, model, &guard)
         {
-            directories.insert(partition.id, directory.slots.load_full());
+            slots_by_partition.insert(partition.id, directory.slots.load_full());
         }
     }
-    let mut entries_per_replica: HashMap<*const Replica, (&Arc<Replica>, u64, u64), SeededHash> =
-        HashMap::with_hasher(SeededHash(hash_seed));
+    let mut by_replica = HashMap::with_hasher(SeededHash(hash_seed));
     for_each_span(&tables.store, |partition, span| {
-        if let Some(replica) = directories.get(&partition).and_then(|slots| slots.get_any(span.slot)) {
-            let sum = entries_per_replica.entry(Arc::as_ptr(replica)).or_insert((replica, 0, 0));
-            *sum = (replica, sum.1 + u64::from(span.len()), sum.2.max(span.seen_us));
-        }
+        let Some(replica) = slots_by_partition.get(&partition).and_then(|slots| slots.get_any(span.slot)) else {
+            return;
+        };
+        let empty = || ReplicaEntries { replica: Arc::clone(replica), entries: 0, newest_us: 0 };
+        let totals = by_replica.entry(Arc::as_ptr(replica)).or_insert_with(empty);
+        totals.entries += u64::from(span.len());
+        totals.newest_us = totals.newest_us.max(span.seen_us);
     });
-    // The entries of a registered engine have no time of their own.
+    // The entries of a registered engine have no time of their own, so its last report counts.
     let engines = tables.engines.load();
-    let time_us = |replica: &Replica, newest_us: u64| match newest_us & REGISTERED {
-        0 => newest_us,
-        _ => engines.get(&replica.id()).map_or(0, |engine| engine.state.load().last_report_us),
-    };
-    entries_per_replica
-        .into_values()
-        .map(|(replica, entries, newest_us)| (Arc::clone(replica), entries, time_us(replica, newest_us)))
-        .collect()
+    for totals in by_replica.values_mut().filter(|totals| period::is_registered(totals.newest_us)) {
+        totals.newest_us = engines.get(&totals.replica.id()).map_or(0, |engine| engine.state.load().last_report_us);
+    }
+    by_replica.into_values().collect()
 }
 
-fn row<'r>(
+fn ensure_row<'r>(
     rows: &'r mut BTreeMap<(Arc<str>, Arc<str>), ReplicaSummary>,
     tenant: &Arc<str>,
     replica: &Arc<str>,
@@ -260,10 +281,10 @@ fn row<'r>(
 
 /// Keeps the stats with the latest liveness. On a tie, those of the alphabetically first model.
 fn prefer_latest(kept: &mut Option<LatestStats>, model: &Arc<str>, stats: Stats, liveness_us: u64) {
-    let newer = kept
+    let is_newer = kept
         .as_ref()
         .is_none_or(|kept| liveness_us > kept.liveness_us || (liveness_us == kept.liveness_us && *model < kept.model));
-    if newer {
+    if is_newer {
         *kept = Some(LatestStats { model: Arc::clone(model), stats, liveness_us });
     }
 }

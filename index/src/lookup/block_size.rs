@@ -1,10 +1,13 @@
 //! Chooses the block sizes with which token ids are hashed, and finds the replicas that report an unusual size.
+//!
+//! A *scope* is a tenant, a model and a hash scheme.
 
 use crate::catalog::names::{ReplicaBlockSize, Scope, ScopedReplica};
 use crate::catalog::tables::Tables;
 use crate::engine::ReplicaId;
 use crate::limits::MAX_BLOCK_SIZES;
 use crate::lookup::config::RankConfig;
+use crate::lookup::request::LookupRequest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -57,22 +60,23 @@ pub struct BlockSizeConflicts {
 
 /// The block sizes with which a lookup hashes its token ids. Both lists are ascending, and never empty.
 pub(crate) struct LookupSizes {
-    /// The sizes of the active engines, or else the setting, or else the default. They decide every answer that isn't
-    /// a match.
+    /// The sizes of the active engines, or else the setting, or else the default. They are used unless `guessed`
+    /// matches.
     pub(crate) stated: Vec<u32>,
-    /// The sizes that the entries probably have. They are tried first, and can only give a match.
+    /// The sizes that the entries probably have. They are tried first, and their answer is used only if it is a
+    /// PREFIX_MATCH.
     pub(crate) guessed: Vec<u32>,
 }
 
-/// Block sizes for a lookup in a tenant, model and hash scheme. `scope` is `None` if they have no entries.
-pub(crate) fn of_lookup(
+/// Returns the block sizes for a request. `scope` is `None` if the request's scope has no entries.
+pub(crate) fn of_lookup<B>(
     tables: &Tables,
     config: &RankConfig,
-    (tenant, model, scheme): (&str, &str, &str),
+    request: &LookupRequest<'_, B>,
     scope: Option<&Scope>,
 ) -> LookupSizes {
     let engines = tables.engines.load();
-    let groups = engines.size_groups(tenant, model, scheme);
+    let groups = engines.size_groups(request.tenant, request.model, request.scheme);
     let active = groups.iter().filter(|group| group.iter().any(|engine| !engine.is_hidden()));
     let mut stated: Vec<u32> = active.map(|group| group[0].block_tokens()).take(MAX_BLOCK_SIZES).collect();
     let mut guessed = stated.clone();
@@ -83,7 +87,7 @@ pub(crate) fn of_lookup(
         stated.push(config.block_size.unwrap_or(DEFAULT_BLOCK_TOKENS));
     }
     if guessed.is_empty() {
-        // With the size of an inactive engine, the gate can say that its match is hidden.
+        // Try the size of an inactive engine, so that the answer can explain that only inactive engines match.
         guessed.push(groups.first().map_or(stated[0], |group| group[0].block_tokens()));
     }
     guessed.sort_unstable();
@@ -95,7 +99,9 @@ pub(crate) fn of_lookup(
 fn choose(
     tables: &Tables,
     config: &RankConfig,
-    (tenant, model, scheme): (&str, &str, &str),
+    tenant: &str,
+    model: &str,
+    scheme: &str,
     scope: Option<&Scope>,
 ) -> BlockSize {
     if let Some(tokens) = tables.engines.load().block_tokens(tenant, model, scheme) {
@@ -115,7 +121,7 @@ pub(crate) fn of_names(tables: &Tables, config: &RankConfig, tenant: &str, model
     let guard = tables.names.guard();
     let domain = tables.domain(tenant, model, &guard);
     let scope = domain.and_then(|domain| tables.scope(domain.id, scheme, &guard));
-    choose(tables, config, (tenant, model, scheme), scope.map(|scope| &**scope))
+    choose(tables, config, tenant, model, scheme, scope.map(|scope| &**scope))
 }
 
 /// Counts the conflicts of all replicas, and copies the names of the first `limit`.
@@ -164,8 +170,7 @@ fn conflict(tables: &Tables, config: &RankConfig, size: &ReplicaBlockSize) -> Op
 /// The block size of a replica's scope, if it differs from the replica's.
 fn other_expected_size(tables: &Tables, config: &RankConfig, size: &ReplicaBlockSize) -> Option<BlockSize> {
     let domain = &size.replica.domain;
-    let names = (&*domain.tenant.name, &*domain.model, &*size.scope.scheme);
-    let expected = choose(tables, config, names, Some(&*size.scope));
-    // The writer publishes the size of a new scope just after that of its first replica.
+    let expected = choose(tables, config, &domain.tenant.name, &domain.model, &size.scope.scheme, Some(&*size.scope));
+    // The default is no conflict: it applies only in the moment before the writer publishes a new scope's size.
     (expected.tokens != size.block_tokens && expected.source != BlockSizeSource::Default).then_some(expected)
 }

@@ -6,29 +6,32 @@ use crate::lookup::explanation::ReplicaDepth;
 use crate::lookup::match_rule::{is_registered, of_slot};
 use crate::lookup::resolve::{LookupKeys, resolve};
 use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
-use crate::lookup::search::Search;
+use crate::lookup::search::{PartitionProbe, Search};
 use crate::store::work_limit::WorkLimit;
 use std::sync::Arc;
 
 impl<B: AsRef<[u8]>> Search<'_, '_, B> {
-    /// See [`crate::View::depths`].
+    /// Returns the match and the deepest block of each active replica that holds any block of the prompt.
     pub(crate) fn depths(&self) -> Vec<ReplicaDepth> {
         let mut depths = Vec::new();
         let names = resolve_names(self.tables, self.request);
         let Some(names) = names.filter(|names| !names.domain.tenant.is_reserved) else { return depths };
-        let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
+        let rules = LookupRules::of(self.settings.policy(self.request.tenant), self.config);
         for block_size in self.block_sizes(Some(&names)).guessed {
-            match resolve(self.request, &rules, block_size, &mut Vec::new()).map(|resolved| resolved.keys) {
-                Ok(LookupKeys::Chain { hashes, .. }) => return self.depths_in(hashes, &names),
-                Ok(LookupKeys::Blocks { hashes, .. }) => depths.extend(self.depths_in(hashes, &names)),
-                Ok(LookupKeys::Exact(_)) | Err(_) => break,
+            let mut fingerprints = Vec::new();
+            let Ok(resolved) = resolve(self.request, &rules, block_size, &mut fingerprints) else { break };
+            match resolved.keys {
+                // The hashes of the request are the same for all block sizes.
+                LookupKeys::Chain { hashes, .. } => return self.depths_in(hashes, &names),
+                LookupKeys::Blocks { hashes, .. } => depths.extend(self.depths_in(hashes, &names)),
+                LookupKeys::Exact(_) => break,
             }
         }
         depths
     }
 
     fn depths_in(&self, hashes: &[impl AsRef<[u8]>], names: &ResolvedNames) -> Vec<ReplicaDepth> {
-        let Some((probe, _)) = self.chain_probe(names) else { return Vec::new() };
+        let Some(PartitionProbe { probe, .. }) = self.partition_probe(names) else { return Vec::new() };
         let store = &self.tables.store;
         let _pin = store.readers.pin(0);
         let slots = names.directory.slots.load();

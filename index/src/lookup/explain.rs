@@ -1,9 +1,8 @@
-//! Explains one lookup: what was looked up, which gate refused it, and for each replica where its run of blocks ends
-//! and what its score is made of. The lookup itself runs, with the same functions as always, and `explain` reads what
-//! it found.
+//! Explains one lookup: what was looked up, which gate (unmet condition) refused it, and for each replica where its
+//! match ends and how its score was computed. It runs the ordinary lookup, and then inspects the intermediate results.
 
-use crate::catalog::names::{NamedItem, Replica};
-use crate::catalog::tables::{NameKind, Tables};
+use crate::catalog::names::{NamedItem, Replica, ReplicaSlots};
+use crate::catalog::tables::{NO_PARENT, NameKind, Tables};
 use crate::fingerprint;
 use crate::lookup::config::LookupRules;
 use crate::lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDepth, ReplicaMatch, RunEnd};
@@ -14,16 +13,17 @@ use crate::lookup::resolve::{LookupKeys, salt_root};
 use crate::lookup::scope_cache::resolve_names;
 use crate::lookup::scoring::{self, Freshness};
 use crate::lookup::scratch::LookupScratch;
-use crate::lookup::search::{Search, Steps};
+use crate::lookup::search::{PartitionProbe, Query, Search, Steps};
 use crate::lookup::weight_rule::WeightRule;
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::reported_tier;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of replicas in an explanation.
 const MAX_REPLICAS: usize = 4_096;
-/// Maximum number of names in a list of known ones.
+/// Maximum length of each list of names in an explanation.
 const MAX_NAMES: usize = 20;
 /// Largest block size that is tried for token ids without a match.
 const MAX_BLOCK_TOKENS: usize = 2_048;
@@ -31,79 +31,91 @@ const MAX_BLOCK_TOKENS: usize = 2_048;
 impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Runs the lookup and explains it.
     pub(crate) fn explain(&self) -> Explanation {
-        let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
+        let rules = LookupRules::of(self.settings.policy(self.request.tenant), self.config);
         let mut gaps = self.depths();
         gaps.retain(ReplicaDepth::has_gap);
         gaps.sort_by_key(|gap| std::cmp::Reverse(gap.deepest_block));
         gaps.truncate(MAX_NAMES);
         self.answer_with_steps(&mut LookupScratch::default(), |answer, steps| {
             let answer = answer.to_owned();
-            let keys = steps.map(|steps| &steps.resolved.keys);
-            let is_unmatched =
-                matches!(answer.gate, Some(Gate::NoMatch | Gate::UnknownAdapter | Gate::UnknownHashScheme));
-            Explanation {
-                input: keys.map(|keys| input(keys, self.request)),
+            let gate = answer.gate;
+            let names = resolve_names(self.tables, self.request);
+            let mut explanation = Explanation {
+                answer,
+                input: None,
                 minimum_prefix_tokens: rules.minimum_prefix_tokens.unwrap_or(0),
                 minimum_matched_tokens: rules.minimum_matched_tokens.max(0),
                 routing_floor_score: rules.routing_floor_score,
                 ttl_us: self.settings.ttl_us(self.request.tenant),
-                serving_replicas: steps
-                    .and_then(|steps| steps.names)
-                    .map_or(0, |names| names.scope.serving_count.get()),
-                replicas: steps.map_or_else(Vec::new, |steps| self.replica_matches(steps, &rules, answer.gate)),
-                known_names: answer.gate.map_or_else(Vec::new, |gate| known_names(self.tables, self.request, gate)),
-                known_elsewhere: match keys.and_then(LookupKeys::first) {
-                    Some(first) if is_unmatched => known_elsewhere(self.tables, self.request, first),
-                    _ => Vec::new(),
-                },
+                serving_replicas: 0,
+                replicas: Vec::new(),
+                known_names: gate.map_or_else(Vec::new, |gate| known_names(self.tables, self.request, gate)),
+                known_elsewhere: Vec::new(),
                 registered_block_tokens: self.registered_block_size(),
-                reported_block_tokens: resolve_names(self.tables, self.request)
-                    .and_then(|names| names.scope.reported_block_tokens()),
-                matching_block_tokens: steps
-                    .filter(|_| is_unmatched)
-                    .and_then(|steps| self.matching_block_tokens(steps)),
+                reported_block_tokens: names.and_then(|names| names.scope.reported_block_tokens()),
+                matching_block_tokens: None,
                 gaps,
-                answer,
+            };
+            if let Some(steps) = steps {
+                self.explain_search(steps, &rules, &mut explanation);
             }
+            explanation
         })
+    }
+
+    /// Adds the parts of the explanation that exist only if the index was searched.
+    fn explain_search(&self, steps: &Steps<'_, '_, B>, rules: &LookupRules, explanation: &mut Explanation) {
+        let keys = &steps.query.resolved.keys;
+        let gate = explanation.answer.gate;
+        explanation.input = Some(input(keys, self.request));
+        explanation.serving_replicas = steps.query.names.map_or(0, |names| names.scope.serving_count.get());
+        explanation.replicas = self.replica_matches(steps, rules, gate);
+        if matches!(gate, Some(Gate::NoMatch | Gate::UnknownAdapter | Gate::UnknownHashScheme)) {
+            if let Some(first) = keys.first() {
+                explanation.known_elsewhere = known_elsewhere(self.tables, self.request, first);
+            }
+            explanation.matching_block_tokens = self.matching_block_tokens(steps.query);
+        }
     }
 
     /// Explains the match of each replica. `gate` is the one that refused the whole lookup.
     fn replica_matches(&self, steps: &Steps<'_, '_, B>, rules: &LookupRules, gate: Option<Gate>) -> Vec<ReplicaMatch> {
-        let (Some(names), Some((probe, freshness))) = (steps.names, steps.probe) else { return Vec::new() };
-        let (keys, slots) = (&steps.resolved.keys, steps.slots);
+        let Some(names) = steps.query.names else { return Vec::new() };
+        let Some(PartitionProbe { probe, freshness }) = steps.query.partition else { return Vec::new() };
+        let keys = &steps.query.resolved.keys;
+        let slots = steps.query.slots;
         let weights = WeightRule::new(rules, keys, names, steps.ranking);
         let mut holders = BlockHolders {
             tables: self.tables,
             probe: ChainProbe { oldest_us: 0, ..*probe },
             keys,
-            read: BTreeMap::new(),
+            by_block: BTreeMap::new(),
         };
-        let expired = holders.of_block(0).iter().filter(|found| freshness.expired_us(found.seen_us).is_some());
-        let expired = expired.filter(|found| of_slot(&steps.ranking.matches, found.slot).is_none());
-        let expired: Vec<Match> = expired.map(|found| Match { depth: 0, tokens: 0, ..*found }).collect();
-        let found = steps.ranking.matches.iter().chain(&expired).filter_map(|found| {
-            let replica = slots.get_any(found.slot)?;
-            let tokens = found.tokens;
-            let gate = match found.depth {
-                0 => Some(Gate::NoMatch),
-                _ if slots.is_hidden(found.slot) => Some(Gate::InactiveReplica),
-                _ if tokens <= 0 && weights.is_chain => Some(Gate::ZeroTokenCounts),
-                _ if !weights.admits(tokens) => Some(Gate::MinimumMatchedTokens),
-                _ => gate,
-            };
-            let power = weights.power(steps.ranking.count_at_least(tokens));
-            Some((found.slot, self.replica_match(found, replica, tokens, freshness, power, gate)))
-        });
-        let mut replicas: Vec<(u32, ReplicaMatch)> = found.collect();
-        replicas.sort_by(|(_, a), (_, b)| {
-            let rank = |found: &ReplicaMatch| (found.gate.is_some(), found.matched_blocks == 0);
-            rank(a).cmp(&rank(b)).then(b.score.total_cmp(&a.score)).then_with(|| a.replica.cmp(&b.replica))
-        });
+
+        // A replica whose first block has expired is listed with an empty match.
+        let mut matches = steps.ranking.matches.clone();
+        for holder in holders.of_block(0) {
+            let has_expired = freshness.expired_us(holder.seen_us).is_some();
+            if has_expired && of_slot(&steps.ranking.matches, holder.slot).is_none() {
+                matches.push(Match { depth: 0, tokens: 0, ..*holder });
+            }
+        }
+
+        let mut replicas = Vec::new();
+        for found in &matches {
+            let Some(replica) = slots.get_any(found.slot) else { continue };
+            let gate = replica_gate(found, slots, &weights).or(gate);
+            let power = weights.power(steps.ranking.count_at_least(found.tokens));
+            replicas.push((found.slot, self.replica_match(found, replica, freshness, power, gate)));
+        }
+        replicas.sort_by(|(_, a), (_, b)| listing_order(a, b));
         replicas.truncate(MAX_REPLICAS);
-        let mut by_end: Vec<&mut (u32, ReplicaMatch)> = replicas.iter_mut().collect();
-        by_end.sort_by_key(|(_, found)| found.matched_blocks);
-        by_end.into_iter().for_each(|(slot, found)| holders.explain_end(*slot, found, freshness));
+
+        let mut shortest_first: Vec<_> = replicas.iter_mut().collect();
+        shortest_first.sort_by_key(|(_, found)| found.matched_blocks);
+        for (slot, found) in shortest_first {
+            holders.explain_end(*slot, found, freshness);
+        }
         replicas.into_iter().map(|(_, found)| found).collect()
     }
 
@@ -112,18 +124,17 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         &self,
         found: &Match,
         replica: &Replica,
-        tokens: i32,
         freshness: &Freshness,
         power: f32,
         gate: Option<Gate>,
     ) -> ReplicaMatch {
         let slo_weight = scoring::slo_weight(self.config, self.request.ttft_ms);
         let fresh = freshness.of(found.seen_us);
-        let pressure = self.pressure(replica, freshness.ttl_us());
+        let pressure = self.pressure_factor(replica, freshness.ttl_us());
         ReplicaMatch {
             replica: Arc::clone(&replica.name),
             matched_blocks: found.depth,
-            matched_tokens: tokens,
+            matched_tokens: found.tokens,
             reported_tokens: 0,
             end: RunEnd::Complete,
             next_hash: Vec::new(),
@@ -132,14 +143,15 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             pressure_factor: pressure,
             slo_factor: scoring::slo_factor(slo_weight, fresh),
             distinguishing_power: power,
-            score: scoring::match_score(tokens, fresh, pressure, slo_weight, power),
+            score: scoring::match_score(found.tokens, fresh, pressure, slo_weight, power),
             gate,
         }
     }
 
     /// Tokens per block with which the first block of the request's token ids matches.
-    fn matching_block_tokens(&self, steps: &Steps<'_, '_, B>) -> Option<u32> {
-        let (LookupKeys::Blocks { .. }, Some((probe, _))) = (&steps.resolved.keys, steps.probe) else { return None };
+    fn matching_block_tokens(&self, query: &Query<'_, '_, B>) -> Option<u32> {
+        let LookupKeys::Blocks { .. } = query.resolved.keys else { return None };
+        let probe = query.partition?.probe;
         let tokens = match (self.request.token_ids, self.request.prompt) {
             ([], Prompt::Tokens(tokens)) => tokens,
             (tokens, _) => tokens,
@@ -154,42 +166,64 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     }
 }
 
+/// Returns the gate that refuses one replica, whatever the other replicas match.
+fn replica_gate(found: &Match, slots: &ReplicaSlots, weights: &WeightRule<'_>) -> Option<Gate> {
+    if found.depth == 0 {
+        Some(Gate::NoMatch)
+    } else if slots.is_hidden(found.slot) {
+        Some(Gate::InactiveReplica)
+    } else if found.tokens <= 0 && weights.is_chain {
+        Some(Gate::ZeroTokenCounts)
+    } else if !weights.admits(found.tokens) {
+        Some(Gate::MinimumMatchedTokens)
+    } else {
+        None
+    }
+}
+
+/// Orders recommended replicas first and empty matches last, and otherwise by descending score and by name.
+fn listing_order(a: &ReplicaMatch, b: &ReplicaMatch) -> Ordering {
+    let group = |found: &ReplicaMatch| (found.gate.is_some(), found.matched_blocks == 0);
+    group(a).cmp(&group(b)).then(b.score.total_cmp(&a.score)).then_with(|| a.replica.cmp(&b.replica))
+}
+
 /// Input that the keys were taken from.
 fn input<B>(keys: &LookupKeys<'_, B>, request: &LookupRequest<'_, B>) -> LookupInput {
-    let (kind, blocks, tokens) = match *keys {
+    match *keys {
         LookupKeys::Chain { hashes, counts } => {
             let tokens = counts.iter().fold(0i32, |sum, &count| sum.saturating_add(count));
-            (InputKind::BlockHashes, hashes.len(), tokens)
+            LookupInput { kind: InputKind::BlockHashes, blocks: hashes.len(), tokens }
         }
         LookupKeys::Blocks { hashes, block_tokens } => {
             let blocks = i32::try_from(hashes.len()).unwrap_or(i32::MAX);
-            (InputKind::TokenIds, hashes.len(), blocks.saturating_mul(block_tokens))
+            LookupInput { kind: InputKind::TokenIds, blocks: hashes.len(), tokens: blocks.saturating_mul(block_tokens) }
         }
-        LookupKeys::Exact(hash) => {
-            let is_given = hash.is_empty() || !request.prefix_hash.is_empty();
-            let (kind, tokens) = match is_given {
-                true => (InputKind::PrefixHash, request.prefix_token_count),
-                false => (InputKind::TokenIds, i32::try_from(request.token_ids.len()).unwrap_or(i32::MAX)),
-            };
-            (kind, usize::from(!hash.is_empty()), tokens)
+        LookupKeys::Exact([]) => {
+            LookupInput { kind: InputKind::PrefixHash, blocks: 0, tokens: request.prefix_token_count }
         }
-    };
-    LookupInput { kind, blocks, tokens }
+        // Without chain matching, token ids are reduced to the hash of their last block.
+        LookupKeys::Exact(_) if request.prefix_hash.is_empty() => {
+            let tokens = i32::try_from(request.token_ids.len()).unwrap_or(i32::MAX);
+            LookupInput { kind: InputKind::TokenIds, blocks: 1, tokens }
+        }
+        LookupKeys::Exact(_) => {
+            LookupInput { kind: InputKind::PrefixHash, blocks: 1, tokens: request.prefix_token_count }
+        }
+    }
 }
 
-/// Replicas that hold the blocks of a request, expired entries included. Remembers those of the blocks that were read
-/// last.
+/// Finds and caches the replicas that hold each block of a request, including expired entries.
 struct BlockHolders<'i, 'a, B> {
     tables: &'i Tables,
     probe: ChainProbe,
     keys: &'i LookupKeys<'a, B>,
-    read: BTreeMap<usize, Vec<Match>>,
+    by_block: BTreeMap<usize, Vec<Match>>,
 }
 
 impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
     /// Holders of a block, ascending by replica slot.
     fn of_block(&mut self, block: usize) -> &[Match] {
-        self.read.entry(block).or_insert_with(|| {
+        self.by_block.entry(block).or_insert_with(|| {
             let mut found = Vec::new();
             if let Some(hash) = self.keys.get(block) {
                 self.probe.exact(&self.tables.store, hash, &mut found);
@@ -206,7 +240,8 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
     /// Adds why the run of a replica ends. Call it for the shortest runs first.
     fn explain_end(&mut self, slot: u32, found: &mut ReplicaMatch, freshness: &Freshness) {
         let next = found.matched_blocks as usize;
-        self.read = self.read.split_off(&next.saturating_sub(1));
+        // Later calls need no earlier blocks.
+        self.by_block = self.by_block.split_off(&next.saturating_sub(1));
         let last = next.checked_sub(1).and_then(|last| self.entry(last, slot));
         found.reported_tokens = last.map_or(0, |last| last.tokens);
         let Some(hash) = self.keys.get(next) else { return };
@@ -218,12 +253,12 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
     }
 }
 
-/// Names with entries that a request could have instead of the missing or unknown one that `gate` refused.
+/// Suggests alternatives for the missing or unknown name that `gate` refused: the names that have entries.
 fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -> Vec<Arc<str>> {
     let guard = tables.names.guard();
     let domain = tables.domain(request.tenant, request.model, &guard);
-    let place = match gate {
-        Gate::EmptyTenant | Gate::UnknownTenant => Some((NameKind::Tenant, 0)),
+    let siblings = match gate {
+        Gate::EmptyTenant | Gate::UnknownTenant => Some((NameKind::Tenant, NO_PARENT)),
         Gate::EmptyModel | Gate::UnknownModel => {
             tables.tenant(request.tenant, &guard).map(|tenant| (NameKind::Domain, tenant.id))
         }
@@ -234,7 +269,7 @@ fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -
         }
         _ => None,
     };
-    let Some((kind, parent)) = place else { return Vec::new() };
+    let Some((kind, parent)) = siblings else { return Vec::new() };
     let of_parent = tables.names.iter(&guard).filter(|(key, _)| key.kind == kind && key.parent == parent);
     let in_use = of_parent.filter(|(_, item)| match item {
         NamedItem::Tenant(tenant) => !tenant.is_reserved && tenant.entries.get() > 0,
@@ -248,7 +283,7 @@ fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -
     names
 }
 
-/// Hash schemes and adapters of the request's model that have a hash.
+/// Returns the other hash schemes and adapters of the request's model that contain `hash`.
 fn known_elsewhere<B>(tables: &Tables, request: &LookupRequest<'_, B>, hash: &[u8]) -> Vec<(Arc<str>, Arc<str>)> {
     let guard = tables.names.guard();
     let Some(domain) = tables.domain(request.tenant, request.model, &guard) else { return Vec::new() };

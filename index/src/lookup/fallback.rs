@@ -3,45 +3,41 @@
 
 use crate::catalog::engines::SharedEngine;
 use crate::catalog::names::{Replica, Scope};
-use crate::delta::Stats;
+use crate::delta::TimedStats;
 use crate::lookup::affinity::Seed;
 use crate::lookup::config::LookupRules;
 use crate::lookup::request::ReplicaScore;
 use crate::lookup::resolve::{LookupKeys, ResolvedKeys};
 use crate::lookup::search::Search;
 use crate::lookup::{scoring, thresholds};
-use std::cmp::Ordering;
 use std::sync::Arc;
 
 impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Replicas of the scope with recent stats and a good hit rate, best first.
     pub(crate) fn tenant_hot(&self, serving: &[Arc<Replica>]) -> Vec<ReplicaScore> {
-        let (config, max_age_us) = (self.config, self.config.tenant_hot_max_age_us);
-        let mut scores: Vec<ReplicaScore> = serving
-            .iter()
-            .filter_map(|replica| {
-                let logged = || replica.stats.load().as_ref().map(|report| (report.stats, report.payload_us));
-                let (Stats { hit_rate, pressure, .. }, reported_us) = replica.live.get().or_else(logged)?;
-                let recency = scoring::recency(self.now_us, reported_us, max_age_us);
-                if recency <= 0.0 || hit_rate < config.tenant_hot_min_hit_rate || replica.is_cleared() {
-                    return None;
-                }
-                let score = hit_rate
-                    * recency
-                    * scoring::pressure_factor(config.pressure_weight, pressure)
-                    * scoring::slo_bias(config, self.request.ttft_ms, recency);
-                let replica = Arc::clone(&replica.name);
-                Some(ReplicaScore {
-                    replica,
-                    score: scoring::sortable(score),
-                    matched_tokens: 0,
-                    hit_prob: hit_rate,
-                    tier: 0,
-                })
-            })
-            .collect();
-        scores.sort_unstable_by(|a, b| best_first(a.score, b.score).then_with(|| a.replica.cmp(&b.replica)));
+        let mut scores: Vec<_> = serving.iter().filter_map(|replica| self.tenant_hot_score(replica)).collect();
+        scores.sort_unstable_by(|a, b| b.score.total_cmp(&a.score).then_with(|| a.replica.cmp(&b.replica)));
         scores
+    }
+
+    fn tenant_hot_score(&self, replica: &Replica) -> Option<ReplicaScore> {
+        let config = self.config;
+        let TimedStats { stats, at_us } = replica.live.get().or_else(|| replica.logged_stats())?;
+        let recency = scoring::recency(self.now_us, at_us, config.tenant_hot_max_age_us);
+        if recency <= 0.0 || stats.hit_rate < config.tenant_hot_min_hit_rate || replica.is_cleared() {
+            return None;
+        }
+        let score = stats.hit_rate
+            * recency
+            * scoring::pressure_factor(config.pressure_weight, stats.pressure)
+            * scoring::slo_bias(config, self.request.ttft_ms, recency);
+        Some(ReplicaScore {
+            replica: Arc::clone(&replica.name),
+            score: scoring::sortable(score),
+            matched_tokens: 0,
+            hit_prob: stats.hit_rate,
+            tier: 0,
+        })
     }
 
     /// Affinity pick for a request without a better answer. The candidates are the replicas that serve the scope, and
@@ -104,9 +100,4 @@ fn candidate_at(position: usize, serving: &[Arc<Replica>], empty: &[EmptyEngine<
         Ok(found) => Some(Arc::from(empty[found].replica)),
         Err(empty_before) => Some(Arc::clone(&serving.get(position - empty_before)?.name)),
     }
-}
-
-/// Descending order of scores. NaN must have been replaced, see [`scoring::sortable`].
-fn best_first(a: f32, b: f32) -> Ordering {
-    b.total_cmp(&a)
 }

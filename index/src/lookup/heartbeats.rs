@@ -7,7 +7,8 @@ use crate::engine::{EngineStatus, ReplicaId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Keeps a heartbeat unless a later one is known. Returns false if the engine isn't registered with its epoch.
+/// Stores a heartbeat, unless a later heartbeat is known. Returns false if the engine isn't registered with the
+/// heartbeat's epoch.
 pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> bool {
     let engines = tables.engines.load();
     let Some(engine) = engines.get(id).filter(|engine| engine.engine.epoch == heartbeat.epoch) else { return false };
@@ -17,7 +18,7 @@ pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> b
     let heartbeat = Arc::new(heartbeat);
     engine.heartbeat.store(Some(Arc::clone(&heartbeat)));
     tables.heartbeats.fetch_add(1, Ordering::Release);
-    // A replica that has no entries yet gets the next heartbeat.
+    // Copy the heartbeat to the replica, where ranking reads it. A replica that doesn't exist yet receives a later one.
     let guard = tables.names.guard();
     if let Some((domain, directory)) = tables.directory(&id.tenant, &id.model, &guard)
         && let Some(replica) = tables.replica(domain.id, &id.replica, &guard)
@@ -28,10 +29,12 @@ pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> b
     true
 }
 
-/// True if a report of this epoch must be logged even if it has no changes.
+/// True if a report must be logged even without changes. A heartbeat can replace it only if the engine is registered
+/// with `epoch`, is active, and has reported before.
 pub(crate) fn needs_report(tables: &Tables, id: &ReplicaId, epoch: u64) -> bool {
-    tables.engines.load().get(id).is_none_or(|engine| {
-        let state = engine.state.load();
-        (engine.engine.epoch, state.status) != (epoch, EngineStatus::Active) || state.sequence == 0
-    })
+    let engines = tables.engines.load();
+    let Some(engine) = engines.get(id) else { return true };
+    let state = engine.state.load();
+    let is_first_report = state.sequence == 0;
+    engine.engine.epoch != epoch || state.status != EngineStatus::Active || is_first_report
 }

@@ -1,6 +1,6 @@
 //! The rules for how much of a chain a replica matches.
 
-use crate::period::REGISTERED;
+use crate::period;
 use crate::store::SharedStore;
 use crate::store::chain_lookup::{ChainProbe, Match};
 use crate::store::work_limit::WorkLimit;
@@ -36,6 +36,7 @@ impl MatchRule {
             let mut runs = Vec::new();
             probe.chain(store, hashes, &mut runs, &mut WorkLimit::new(is_interrupted));
             for found in matches.iter_mut().filter(|found| is_registered(found)) {
+                // Without a leading run, the match has the depth 0 and is removed below.
                 *found = of_slot(&runs, found.slot).unwrap_or_default();
             }
             matches.retain(|found| found.depth > 0);
@@ -46,7 +47,7 @@ impl MatchRule {
 
 /// True if a registered engine has reported the matched blocks.
 pub(crate) fn is_registered(found: &Match) -> bool {
-    found.seen_us & REGISTERED != 0
+    period::is_registered(found.seen_us)
 }
 
 /// The match of a replica, among matches that are ascending by slot.

@@ -4,6 +4,7 @@ use crate::catalog::names::{NO_SLOTS, ReplicaSlots};
 use crate::catalog::tables::Tables;
 use crate::delta::Update;
 use crate::limits::RESERVED_TENANT;
+use crate::lookup::match_rule::of_slot;
 use crate::lookup::request::LookupRequest;
 use crate::lookup::resume_points;
 use crate::lookup::scoring::Freshness;
@@ -27,9 +28,9 @@ pub struct Holders<'a> {
 /// The first blocks of a chain that a replica holds.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeldBlocks {
-    /// Their number.
+    /// Number of blocks.
     pub blocks: u32,
-    /// The coldest tier among them.
+    /// Coldest tier among the blocks: 1 to 3, or 0 if unspecified.
     pub tier: i32,
 }
 
@@ -41,9 +42,13 @@ impl<'a> Holders<'a> {
 
     /// The blocks of one replica. Takes logarithmic time.
     pub fn get(self, replica: &str) -> Option<HeldBlocks> {
-        let sorted = Some(self.slots.sorted()).filter(|_| !self.matches.is_empty())?;
-        let slot = sorted.get(sorted.binary_search_by(|one| (*one.name).cmp(replica)).ok()?)?.replica.slot;
-        self.matches.get(self.matches.binary_search_by_key(&slot, |found| found.slot).ok()?).map(held)
+        if self.matches.is_empty() {
+            return None;
+        }
+        let sorted = self.slots.sorted();
+        let order = sorted.binary_search_by(|other| (*other.name).cmp(replica)).ok()?;
+        let found = of_slot(self.matches, sorted[order].replica.slot)?;
+        Some(held(&found))
     }
 }
 
@@ -51,7 +56,7 @@ fn held(found: &Match) -> HeldBlocks {
     HeldBlocks { blocks: found.depth, tier: span::reported_tier(found.coldness) }
 }
 
-/// See [`crate::View::is_demotion`].
+/// True if an update only moves entries that the replica already holds to a colder tier.
 pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch: &mut LookupScratch) -> bool {
     if update.stats.is_some() || update.entries.iter().any(|group| !COLD_TIERS.contains(&group.tier)) {
         return false;
@@ -68,7 +73,8 @@ pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch
                 ..LookupRequest::default()
             };
             let held = find(tables, &request, now_us, scratch, |holders| holders.get(&update.replica));
-            if !held.is_some_and(|held| (1..group.tier).contains(&held.tier)) {
+            let is_in_warmer_tier = held.is_some_and(|held| (1..group.tier).contains(&held.tier));
+            if !is_in_warmer_tier {
                 return false;
             }
         }
@@ -76,7 +82,7 @@ pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch
     true
 }
 
-/// See [`crate::View::matches`].
+/// Calls `on_result` with the replicas that hold the first blocks of the request's chain, or else its single hash.
 pub(crate) fn find<B: AsRef<[u8]>, R>(
     tables: &Tables,
     request: &LookupRequest<'_, B>,
@@ -89,10 +95,12 @@ pub(crate) fn find<B: AsRef<[u8]>, R>(
     let hashes = request.block_hashes;
     chain_lookup::prefetch_first_hashes(hashes);
     let first = hashes.first().map_or(request.prefix_hash, AsRef::as_ref);
-    let names = scope_cache.find(tables, request).filter(|_| !first.is_empty() && request.tenant != RESERVED_TENANT);
-    let Some((names, partition)) = names.and_then(|names| Some((names, names.partition.as_ref()?))) else {
-        return on_result(Holders { matches: &[], slots: &NO_SLOTS });
-    };
+    let no_holders = Holders { matches: &[], slots: &NO_SLOTS };
+    if first.is_empty() || request.tenant == RESERVED_TENANT {
+        return on_result(no_holders);
+    }
+    let Some(names) = scope_cache.find(tables, request) else { return on_result(no_holders) };
+    let Some(partition) = &names.partition else { return on_result(no_holders) };
     let freshness = Freshness::new(now_us, tables.settings.load().ttl_us(request.tenant));
     let probe = ChainProbe { domain: names.domain.id, partition: partition.id, oldest_us: freshness.oldest_us() };
     probe.prefetch(&tables.store, first);

@@ -3,13 +3,23 @@
 //! A score depends on how many replicas match at least as many tokens. Usually most replicas hold the same short
 //! prefix, such as a system prompt, and a few hold more. So the shortest matches are only counted, and only the longer
 //! ones are sorted by length.
+//!
+//! A replica's *order* is its position among the sorted replica ids. Its *slot* is its number in the store.
 
 use crate::lookup::replica_set::ReplicaSet;
 use crate::lookup::sort::SortKey;
 use crate::store::chain_lookup::Match;
 
-/// Ranking of one lookup's matches. Reuses its buffers. It names a replica by its order: its position among the sorted
-/// replica ids.
+/// The value of `min_tokens` that keeps all matches.
+pub(crate) const ANY_TOKENS: i32 = i32::MIN;
+
+/// A match with more tokens than the shortest matches.
+struct LongerMatch {
+    tokens: i32,
+    order: u32,
+}
+
+/// The ranking of one lookup's matches. Its buffers are reused.
 #[derive(Default)]
 pub(crate) struct Ranking {
     /// Matches, at most one for each replica slot. The store fills the list, and [`Ranking::group`] sets their tokens.
@@ -21,8 +31,8 @@ pub(crate) struct Ranking {
     /// Replicas whose matches have the fewest tokens. Empty if all such matches were left out.
     shortest: ReplicaSet,
     shortest_tokens: i32,
-    /// Tokens and replicas of the other matches, most tokens first.
-    longer: Vec<(i32, u32)>,
+    /// The other matches, most tokens first.
+    longer: Vec<LongerMatch>,
     /// Ranked matches, best first.
     sort_keys: Vec<SortKey>,
 }
@@ -47,16 +57,17 @@ impl Ranking {
             at = add_equal_matches(matches, at, shortest_tokens, orders, positions, shortest);
             let Some(&Match { slot, tokens, .. }) = matches.get(at) else { break };
             // A slot has no order if its replica is cleared, hidden, or newer than `orders`.
-            match orders.get(slot as usize).filter(|&&order| (order as usize) < orders.len() && tokens >= min_tokens) {
-                None => count -= 1,
-                Some(&order) => {
+            let order = orders.get(slot as usize).filter(|&&order| (order as usize) < orders.len());
+            match order {
+                Some(&order) if tokens >= min_tokens => {
                     positions[order as usize] = at as u32;
-                    longer.push((tokens, order));
+                    longer.push(LongerMatch { tokens, order });
                 }
+                _ => count -= 1,
             }
             at += 1;
         }
-        longer.sort_unstable_by_key(|&(tokens, _)| std::cmp::Reverse(tokens));
+        longer.sort_unstable_by_key(|found| std::cmp::Reverse(found.tokens));
         (self.shortest_tokens, self.match_count) = (shortest_tokens, count);
     }
 
@@ -69,13 +80,15 @@ impl Ranking {
     pub(crate) fn count_at_least(&self, tokens: i32) -> usize {
         match tokens <= self.shortest_tokens {
             true => self.match_count(),
-            false => self.longer.partition_point(|&(held, _)| held >= tokens),
+            false => self.longer.partition_point(|found| found.tokens >= tokens),
         }
     }
 
-    /// Scores and sorts the matches. `weight_of` gets a number of tokens and [`Ranking::count_at_least`] of it; it
-    /// returns a factor of the scores of such matches, or `None` to leave them out. `score_of` gets a match, its
-    /// replica order and that factor.
+    /// Scores and sorts the matches.
+    ///
+    /// - `weight_of(tokens, count_at_least)` returns the weight of the matches with that many tokens, or `None` to
+    ///   leave them out.
+    /// - `score_of(found, order, weight)` returns the score of one match.
     #[inline(never)]
     pub(crate) fn rank(
         &mut self,
@@ -86,14 +99,15 @@ impl Ranking {
         let Self { matches, positions, shortest, longer, sort_keys, .. } = self;
         let (matches, positions) = (&matches[..], &positions[..]);
         let key = move |order: u32, weight| {
-            SortKey::new(score_of(&matches[positions[order as usize] as usize], order, weight), order)
+            let found = &matches[positions[order as usize] as usize];
+            SortKey::new(score_of(found, order, weight), order)
         };
         sort_keys.clear();
         let mut at_least = 0;
-        for group in longer.chunk_by(|a, b| a.0 == b.0) {
+        for group in longer.chunk_by(|a, b| a.tokens == b.tokens) {
             at_least += group.len();
-            if let Some(weight) = weight_of(group[0].0, at_least) {
-                sort_keys.extend(group.iter().map(|&(_, order)| key(order, weight)));
+            if let Some(weight) = weight_of(group[0].tokens, at_least) {
+                sort_keys.extend(group.iter().map(|found| key(found.order, weight)));
             }
         }
         if let Some(weight) = shortest_weight.filter(|&weight| weight != 0.0) {
@@ -102,9 +116,9 @@ impl Ranking {
         sort_keys.sort_unstable();
         // A prefix that all replicas hold has the weight 0, so its scores needn't be computed or compared.
         if shortest_weight == Some(0.0) {
-            let are_last = sort_keys.last().is_none_or(|worst| worst.score() > 0.0);
+            let stays_sorted = sort_keys.last().is_none_or(|worst| worst.score() > 0.0);
             shortest.append_to(sort_keys, |order| SortKey::new(0.0, order));
-            if !are_last {
+            if !stays_sorted {
                 // This sort merges sorted parts in linear time.
                 sort_keys.sort();
             }

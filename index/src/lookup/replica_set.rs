@@ -1,4 +1,4 @@
-//! Set of replica orders, as a bitmap.
+//! A set of replicas, as a bitmap. A replica is identified by its *order*: its position among the sorted replica ids.
 
 const WORD_BITS: u32 = u64::BITS;
 
@@ -16,28 +16,32 @@ impl ReplicaSet {
         self.words.resize(replicas.div_ceil(WORD_BITS as usize).max(1), 0);
     }
 
-    /// Adds orders. Bits of the same word are collected first, so that each doesn't wait for the store of the one
-    /// before.
+    /// Adds orders. Consecutive bits of one word are collected in a register, which avoids a store for each bit.
     #[inline]
     pub(crate) fn extend(&mut self, orders: impl Iterator<Item = u32>) {
-        let (mut at, mut bits) = (0, 0);
+        let (mut word_index, mut bits) = (0, 0);
         for order in orders {
-            if order / WORD_BITS != at {
-                self.words[at as usize] |= bits;
-                (at, bits) = (order / WORD_BITS, 0);
+            if order / WORD_BITS != word_index {
+                self.words[word_index as usize] |= bits;
+                (word_index, bits) = (order / WORD_BITS, 0);
             }
             bits |= 1 << (order % WORD_BITS);
         }
-        self.words[at as usize] |= bits;
+        self.words[word_index as usize] |= bits;
     }
 
     /// Appends one item for each order to a list, in ascending order.
     #[inline]
     pub(crate) fn append_to<T>(&self, list: &mut Vec<T>, item_of: impl Fn(u32) -> T + Copy) {
-        for (at, mut left) in (0..).zip(self.words.iter().copied()).filter(|&(_, word)| word != 0) {
-            list.extend((0..left.count_ones()).map(move |_| {
-                let order = at * WORD_BITS + left.trailing_zeros();
-                left &= left - 1;
+        for (word_index, mut bits) in (0..).zip(self.words.iter().copied()) {
+            if bits == 0 {
+                continue;
+            }
+            // With an iterator of known length, `extend` checks the capacity only once.
+            list.extend((0..bits.count_ones()).map(move |_| {
+                let order = word_index * WORD_BITS + bits.trailing_zeros();
+                // Clear the lowest bit.
+                bits &= bits - 1;
                 item_of(order)
             }));
         }

@@ -1,5 +1,5 @@
-//! Decides which input of a request is looked up, and answers requests that need no look at the index. It only
-//! depends on the request and the tenant's settings.
+//! Decides which input of a request is looked up, and detects requests that can be refused without reading the index.
+//! It only depends on the request and the tenant's settings.
 
 use crate::lookup::config::LookupRules;
 use crate::lookup::reason::Gate;
@@ -131,8 +131,8 @@ pub(crate) fn salt_root<B>(request: &LookupRequest<'_, B>) -> Option<u64> {
     (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(request.cache_salt))
 }
 
-/// Hashes the full blocks of a token sequence; only the last hash is used if chain matching is disabled. Refuses tokens
-/// without a full block, and more than [`limits::MAX_LOOKUP_TOKENS`].
+/// Hashes the full blocks of `tokens`, and returns the keys and the number of tokens that they cover. Without chain
+/// matching, only the last hash is used. Fails if there is no full block, or more than [`limits::MAX_LOOKUP_TOKENS`].
 fn from_tokens<'a, B>(
     tokens: &[u32],
     root: Option<u64>,

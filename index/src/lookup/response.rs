@@ -1,6 +1,6 @@
 //! Answers that borrow from the index, so that they can be written to the wire without copying names.
 
-use crate::catalog::names::{ReplicaSlots, SortedReplica};
+use crate::catalog::names::ReplicaSlots;
 use crate::command::EntryAccesses;
 use crate::lookup::ranking::Ranking;
 use crate::lookup::reason::{Gate, Reason};
@@ -18,18 +18,28 @@ pub(crate) struct RankedMatches<'i> {
     pub(crate) freshness: Freshness,
 }
 
+pub(crate) struct RankedMatch<'i> {
+    pub(crate) found: &'i Match,
+    pub(crate) replica: &'i Arc<str>,
+    score: f32,
+}
+
 impl<'i> RankedMatches<'i> {
     /// Ranked matches with replica and score, best first.
     #[inline]
-    pub(crate) fn iter(self) -> impl Iterator<Item = (&'i Match, &'i SortedReplica, f32)> {
+    pub(crate) fn iter(self) -> impl Iterator<Item = RankedMatch<'i>> {
         let replicas = self.slots.sorted();
-        self.ranking.iter().map(move |(key, found)| (found, &replicas[key.order() as usize], key.score()))
+        self.ranking.iter().map(move |(key, found)| RankedMatch {
+            found,
+            replica: &replicas[key.order() as usize].name,
+            score: key.score(),
+        })
     }
 
     #[inline]
     fn scores(self) -> impl Iterator<Item = ScoreRef<'i>> {
-        self.iter().map(move |(found, slot, score)| ScoreRef {
-            replica: &slot.name,
+        self.iter().map(move |RankedMatch { found, replica, score }| ScoreRef {
+            replica,
             score,
             matched_tokens: found.tokens,
             hit_prob: self.freshness.of_unexpired(found.seen_us),
@@ -41,7 +51,9 @@ impl<'i> RankedMatches<'i> {
 /// Scores of an answer.
 #[derive(Copy, Clone)]
 pub(crate) enum Scores<'i> {
+    /// The scores of a PREFIX_MATCH.
     Ranked(RankedMatches<'i>),
+    /// The scores of any other answer.
     Listed(&'i [ReplicaScore]),
 }
 
@@ -128,8 +140,8 @@ impl AnswerRef<'_> {
 }
 
 impl<'i> From<&'i ReplicaScore> for ScoreRef<'i> {
-    fn from(of: &'i ReplicaScore) -> Self {
-        let ReplicaScore { replica, score, matched_tokens, hit_prob, tier } = of;
+    fn from(owned: &'i ReplicaScore) -> Self {
+        let ReplicaScore { replica, score, matched_tokens, hit_prob, tier } = owned;
         Self { replica, score: *score, matched_tokens: *matched_tokens, hit_prob: *hit_prob, tier: *tier }
     }
 }

@@ -1,8 +1,8 @@
 //! Shortens the matches of hybrid models to what their engines can use.
 //!
-//! Layers with a sliding window or a recurrent state keep their cache for only some positions of a prompt. The sidecar
-//! of such an engine reports the blocks of the other layers as usual, an entry for each of these positions
-//! ([`resume_point`]), and one that says so ([`HYBRID_MARKER`]).
+//! Layers with a sliding window or a recurrent state keep their cache for only some positions of a prompt, the *resume
+//! points*. The sidecar of such an engine reports the blocks of the other layers as usual. It also reports one entry
+//! for each [`resume_point`], and the entry [`HYBRID_MARKER`], which identifies the replica as hybrid.
 
 use crate::fingerprint::{HYBRID_MARKER, resume_point, to_bytes};
 use crate::store::SharedStore;
@@ -31,21 +31,26 @@ fn shorten_hybrid<B: AsRef<[u8]>>(
     matches: &mut Vec<Match>,
     hybrid: &[Match],
 ) {
-    let has = |replicas: &[Match], slot: u32| replicas.binary_search_by_key(&slot, |found| found.slot).is_ok();
-    let mut unresolved: Vec<&mut Match> = matches.iter_mut().filter(|found| has(hybrid, found.slot)).collect();
+    let contains = |replicas: &[Match], slot: u32| replicas.binary_search_by_key(&slot, |found| found.slot).is_ok();
+    let mut unresolved: Vec<&mut Match> = matches.iter_mut().filter(|found| contains(hybrid, found.slot)).collect();
     unresolved.sort_unstable_by_key(|found| Reverse(found.depth));
     let (mut depth, mut holders) = (u32::MAX, Vec::new());
     while let Some(longest) = unresolved.first() {
         depth = depth.min(longest.depth);
-        let hash = (depth as usize).checked_sub(1).and_then(|last| hashes.get(last)?.as_ref().try_into().ok());
-        let Some(hash) = hash else { break };
-        probe.exact(store, &to_bytes(resume_point(u64::from_be_bytes(hash))), &mut holders);
+        let Some(hash) = fingerprint_at(hashes, depth) else { break };
+        probe.exact(store, &to_bytes(resume_point(hash)), &mut holders);
         if !holders.is_empty() {
-            let resumed = unresolved.extract_if(.., |found| found.depth >= depth && has(&holders, found.slot));
+            let resumed = unresolved.extract_if(.., |found| found.depth >= depth && contains(&holders, found.slot));
             resumed.for_each(|found| found.depth = depth);
         }
         depth -= 1;
     }
     unresolved.into_iter().for_each(|found| found.depth = 0);
     matches.retain(|found| found.depth > 0);
+}
+
+/// Returns the hash of the block at `depth`, counted from 1, if it has the length of a fingerprint.
+fn fingerprint_at<B: AsRef<[u8]>>(hashes: &[B], depth: u32) -> Option<u64> {
+    let hash = hashes.get(depth.checked_sub(1)? as usize)?;
+    hash.as_ref().try_into().ok().map(u64::from_be_bytes)
 }

@@ -1,5 +1,5 @@
-//! Cache of the last scopes that a thread has looked up. Gateways mostly name the same few scopes, and a result stays
-//! valid until any name is added to or removed from the catalog.
+//! Cache of the last scopes (tenant, model and hash scheme) that a thread has looked up. Gateways mostly name the same
+//! few scopes, and a result stays valid until any name is added to or removed from the catalog.
 
 use crate::catalog::names::{Domain, Partition, ReplicaDirectory, Scope, is_same_name};
 use crate::catalog::tables::Tables;
@@ -23,10 +23,10 @@ pub(crate) struct ResolvedNames {
 /// Cached scopes, with the tables and the version of the names for which they are valid.
 #[derive(Default)]
 pub(crate) struct ScopeCache {
-    tables: u64,
+    tables_id: u64,
     version: u64,
     entries: Vec<ResolvedNames>,
-    next: usize,
+    last_replaced: usize,
 }
 
 impl ScopeCache {
@@ -34,8 +34,8 @@ impl ScopeCache {
     #[inline]
     pub(crate) fn find<B>(&mut self, tables: &Tables, request: &LookupRequest<'_, B>) -> Option<&ResolvedNames> {
         let version = tables.names_version();
-        if (self.tables, self.version) != (tables.id, version) {
-            (self.tables, self.version) = (tables.id, version);
+        if self.tables_id != tables.id || self.version != version {
+            (self.tables_id, self.version) = (tables.id, version);
             self.entries.clear();
         }
         let is_match = |names: &ResolvedNames| {
@@ -44,22 +44,22 @@ impl ScopeCache {
                 && is_same_name(&names.domain.model, request.model)
                 && is_same_name(&names.domain.tenant.name, request.tenant)
         };
-        let known = self.entries.iter().position(is_match);
-        let at = match known {
-            Some(at) => at,
-            None => {
-                let names = resolve_names(tables, request)?;
-                if self.entries.len() < MAX_ENTRIES {
-                    self.entries.push(names);
-                    self.entries.len() - 1
-                } else {
-                    self.next = (self.next + 1) % MAX_ENTRIES;
-                    self.entries[self.next] = names;
-                    self.next
-                }
-            }
+        let index = match self.entries.iter().position(is_match) {
+            Some(index) => index,
+            None => self.insert(resolve_names(tables, request)?),
         };
-        self.entries.get(at)
+        self.entries.get(index)
+    }
+
+    /// Adds an entry, and returns its index. A full cache replaces its entries in turn.
+    fn insert(&mut self, names: ResolvedNames) -> usize {
+        if self.entries.len() < MAX_ENTRIES {
+            self.entries.push(names);
+            return self.entries.len() - 1;
+        }
+        self.last_replaced = (self.last_replaced + 1) % MAX_ENTRIES;
+        self.entries[self.last_replaced] = names;
+        self.last_replaced
     }
 }
 

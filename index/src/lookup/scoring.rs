@@ -43,8 +43,10 @@ impl Freshness {
     /// Same as [`Freshness::of`], but faster and only for entries seen at [`Freshness::oldest_us`] or later.
     #[inline]
     pub(crate) fn of_unexpired(&self, seen_us: u64) -> f32 {
-        // Remaining life: all of it for entries seen now or later.
-        seen_us.min(self.now_us).wrapping_sub(self.now_us.wrapping_sub(self.life_us)) as f32 / self.life
+        // Both subtractions wrap if the TTL exceeds the current time, and then cancel out.
+        let expiry_cutoff_us = self.now_us.wrapping_sub(self.life_us);
+        let remaining_us = seen_us.min(self.now_us).wrapping_sub(expiry_cutoff_us);
+        remaining_us as f32 / self.life
     }
 
     /// Oldest last-seen time with a freshness above 0.
@@ -75,7 +77,8 @@ pub(crate) fn slo_factor(weight: f32, decay: f32) -> f32 {
     1.0 + decay * weight
 }
 
-/// Factor for how much a match tells: 0 if all `total` replicas match equally well, close to 1 if few do.
+/// Factor for how much a match distinguishes its replica: 0 if all `total` replicas match equally well, close to 1 if
+/// few do.
 pub(crate) fn distinguishing_power(matching: usize, total: usize) -> f32 {
     if total <= 1 {
         1.0

@@ -4,10 +4,12 @@ use crate::lookup::ranking::Ranking;
 use crate::lookup::scope_cache::ScopeCache;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Buffers that a thread reuses for its lookups.
+/// Reusable buffers and caches, with which most lookups allocate nothing. Keep one for each thread.
 pub struct LookupScratch {
+    /// Block hashes that were computed from the request's tokens.
     pub(crate) fingerprints: Vec<[u8; 8]>,
     pub(crate) ranking: Ranking,
+    /// Cumulative token counts of the request's blocks.
     pub(crate) tokens: Vec<i32>,
     pub(crate) scope_cache: ScopeCache,
     /// Reader slot that this thread tries first, so that threads don't contend for the same one.
@@ -16,7 +18,7 @@ pub struct LookupScratch {
     pub(crate) spare: Option<Box<LookupScratch>>,
 }
 
-/// Number of scratches created so far. It only determines `reader_slot_hint`.
+/// Gives each scratch a different `reader_slot_hint`.
 static NEXT_READER_SLOT_HINT: AtomicUsize = AtomicUsize::new(1);
 
 impl Default for LookupScratch {

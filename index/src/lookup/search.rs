@@ -1,7 +1,8 @@
-//! Runs one lookup: combines the steps that [`crate::lookup`] lists.
+//! Runs one lookup by combining the steps that [`crate::lookup`] lists. A *gate* is a condition for PREFIX_MATCH that
+//! the lookup didn't meet. The answer borrows from the index, so it is passed to a callback instead of being returned.
 
 use crate::catalog::names::{NO_SLOTS, Replica, ReplicaSlots};
-use crate::catalog::pressure_cell::PressureReading;
+use crate::catalog::pressure_cell::{PressureReading, TimedPressure};
 use crate::catalog::settings::LookupSettings;
 use crate::catalog::tables::Tables;
 use crate::command::EntryAccesses;
@@ -10,7 +11,7 @@ use crate::limits::{MAX_ACCESSES, RESERVED_TENANT};
 use crate::lookup::block_size::LookupSizes;
 use crate::lookup::config::LookupRules;
 use crate::lookup::config::RankConfig;
-use crate::lookup::ranking::Ranking;
+use crate::lookup::ranking::{ANY_TOKENS, Ranking};
 use crate::lookup::reason::{Gate, Reason};
 use crate::lookup::request::{LookupRequest, ReplicaScore};
 use crate::lookup::resolve::{LookupKeys, ResolvedKeys, hashes_tokens, resolve};
@@ -24,6 +25,9 @@ use crate::store::chain_lookup::{self, ChainProbe, Match};
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 
+/// A match of a chain counts only if it has at least this many tokens.
+const MIN_RUN_TOKENS: i32 = 1;
+
 /// Result of the search, before the fallback to an affinity pick.
 enum SearchResult {
     /// The recommended replicas are in the ranking, which used this freshness.
@@ -33,13 +37,28 @@ enum SearchResult {
     Refused(Gate),
 }
 
+/// Searches one partition for unexpired entries, and rates their freshness.
+pub(crate) struct PartitionProbe {
+    pub(crate) probe: ChainProbe,
+    pub(crate) freshness: Freshness,
+}
+
+/// A request whose keys and names are resolved.
+pub(crate) struct Query<'i, 'a, B> {
+    pub(crate) resolved: &'i ResolvedKeys<'a, B>,
+    /// `None` if the scope doesn't exist.
+    pub(crate) names: Option<&'i ResolvedNames>,
+    /// `None` if the partition doesn't exist.
+    pub(crate) partition: Option<&'i PartitionProbe>,
+    pub(crate) slots: &'i ReplicaSlots,
+    rules: &'i LookupRules,
+    /// Further block sizes with which the tokens are hashed.
+    larger_sizes: &'i [u32],
+}
+
 /// Intermediate results of a lookup, for explanations.
 pub(crate) struct Steps<'i, 'a, B> {
-    pub(crate) resolved: &'i ResolvedKeys<'a, B>,
-    /// Names of the request in the catalog; `None` if the scope doesn't exist.
-    pub(crate) names: Option<&'i ResolvedNames>,
-    pub(crate) probe: Option<&'i (ChainProbe, Freshness)>,
-    pub(crate) slots: &'i ReplicaSlots,
+    pub(crate) query: &'i Query<'i, 'a, B>,
     /// Matches of all replicas. Valid only if the index was searched.
     pub(crate) ranking: &'i Ranking,
 }
@@ -51,7 +70,7 @@ pub(crate) struct Search<'s, 'a, B> {
     pub(crate) config: &'s RankConfig,
     pub(crate) request: &'s LookupRequest<'a, B>,
     pub(crate) now_us: u64,
-    /// Asked now and then during a long lookup; if it returns true, the lookup ends early.
+    /// Polled periodically during a long lookup, which ends early if it returns true.
     pub(crate) is_interrupted: &'s dyn Fn() -> bool,
 }
 
@@ -72,7 +91,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         if self.request.tenant == RESERVED_TENANT {
             return on_result(&AnswerRef::early(Gate::ReservedTenant), None);
         }
-        let rules = LookupRules::of(self.settings.policies.policies.get(self.request.tenant), self.config);
+        let rules = LookupRules::of(self.settings.policy(self.request.tenant), self.config);
         if !hashes_tokens(self.request, &rules) {
             return self.answer_with_sizes(&rules, &[], scratch, on_result);
         }
@@ -109,7 +128,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         result
     }
 
-    /// Answers the lookup with some block sizes, in ascending order. A request with hashes needs none.
+    /// Answers the lookup by hashing its tokens with each of the ascending `block_sizes`. The list is empty for a
+    /// request with hashes, for which `resolve` ignores the size.
     #[inline]
     fn answer_with_sizes<R>(
         &self,
@@ -125,38 +145,32 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             Ok(resolved) => resolved,
             Err(gate) => return on_result(&AnswerRef::early(gate), None),
         };
-        let probe = names.and_then(|names| self.chain_probe(names));
-        if let (Some((probe, _)), Some(first)) = (&probe, resolved.keys.first()) {
-            probe.prefetch(&self.tables.store, first);
+        let partition = names.and_then(|names| self.partition_probe(names));
+        if let Some(partition) = &partition
+            && let Some(first) = resolved.keys.first()
+        {
+            partition.probe.prefetch(&self.tables.store, first);
         }
         // Pin before loading the replica slots: then none of them is reused for another replica during the lookup.
         let _pin = self.tables.store.readers.pin(*reader_slot_hint);
         chain_lookup::prefetch_later_hashes(self.request.block_hashes);
-        let held = names.map(|names| names.directory.slots.load());
-        let slots: &ReplicaSlots = held.as_ref().map_or(&NO_SLOTS, |held| held);
-        let mut buffers = Buffers { ranking, tokens };
-        let found = match thresholds::missing_name(self.request) {
-            None => self.find(
-                &resolved,
-                larger_sizes,
-                rules,
-                names.map(|names| (names, probe.as_ref())),
-                slots,
-                &mut buffers,
-            ),
-            Some(gate) => SearchResult::Refused(gate),
-        };
-        let Buffers { ranking, .. } = &buffers;
-        let steps = Steps { resolved: &resolved, names, probe: probe.as_ref(), slots, ranking };
-        let (reason, gate, scores) = match found {
+        let slots_guard = names.map(|names| names.directory.slots.load());
+        let slots: &ReplicaSlots = slots_guard.as_ref().map_or(&NO_SLOTS, |slots| slots);
+        let query = Query { resolved: &resolved, names, partition: partition.as_ref(), slots, rules, larger_sizes };
+        let result = self.find(&query, &mut Buffers { ranking, tokens });
+
+        let steps = Steps { query: &query, ranking };
+        let (reason, gate, scores) = match result {
             SearchResult::PrefixMatch(freshness) => {
                 let ranked = RankedMatches { ranking, slots, freshness };
-                let (accesses, scores) = (self.accesses(&resolved.keys, ranked), Scores::Ranked(ranked));
-                let reason = Reason::PrefixMatch;
-                return on_result(
-                    &AnswerRef { reason, gate: None, adapter_echo: true, accesses, scores },
-                    Some(&steps),
-                );
+                let answer = AnswerRef {
+                    reason: Reason::PrefixMatch,
+                    gate: None,
+                    adapter_echo: true,
+                    accesses: self.accesses(&resolved.keys, ranked),
+                    scores: Scores::Ranked(ranked),
+                };
+                return on_result(&answer, Some(&steps));
             }
             SearchResult::TenantHot(scores, gate) => (Reason::TenantHot, gate, scores),
             SearchResult::Refused(gate) => match gate.reason() {
@@ -167,15 +181,17 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                 reason => (reason, gate, Vec::new()),
             },
         };
-        let (accesses, scores) = (Vec::new(), Scores::Listed(&scores));
-        on_result(&AnswerRef { reason, gate: Some(gate), adapter_echo: true, accesses, scores }, Some(&steps))
+        let scores = Scores::Listed(&scores);
+        on_result(
+            &AnswerRef { reason, gate: Some(gate), adapter_echo: true, accesses: Vec::new(), scores },
+            Some(&steps),
+        )
     }
 
     /// Block sizes of the request's scope.
     pub(crate) fn block_sizes(&self, names: Option<&ResolvedNames>) -> LookupSizes {
-        let LookupRequest { tenant, model, scheme, .. } = *self.request;
         let scope = names.map(|names| &*names.scope);
-        block_size::of_lookup(self.tables, self.config, (tenant, model, scheme), scope)
+        block_size::of_lookup(self.tables, self.config, self.request, scope)
     }
 
     /// Tokens of a block that the engines of the scope registered.
@@ -187,79 +203,73 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// True if `replica` holds exactly `hash`. Ignores all thresholds.
     pub(crate) fn has_exact_match(&self, hash: &[u8], replica: &str) -> bool {
         let _pin = self.tables.store.readers.pin(0);
-        let names = resolve_names(self.tables, self.request);
-        let probe = names.as_ref().and_then(|names| Some((names, self.chain_probe(names)?)));
+        let Some(names) = resolve_names(self.tables, self.request) else { return false };
+        let Some(partition) = self.partition_probe(&names) else { return false };
+        let slots = names.directory.slots.load();
         let mut matches = Vec::new();
-        probe.is_some_and(|(names, (probe, _))| {
-            let slots = names.directory.slots.load();
-            probe.exact(&self.tables.store, hash, &mut matches);
-            matches.iter().any(|found| slots.get(found.slot).is_some_and(|held| *held.name == *replica))
-        })
+        partition.probe.exact(&self.tables.store, hash, &mut matches);
+        matches.iter().filter_map(|found| slots.get(found.slot)).any(|holder| *holder.name == *replica)
     }
 
-    /// Searches the index. Requires a tenant, a model and a hash scheme.
-    fn find(
-        &self,
-        resolved: &ResolvedKeys<'_, B>,
-        larger_sizes: &[u32],
-        rules: &LookupRules,
-        names: Option<(&ResolvedNames, Option<&(ChainProbe, Freshness)>)>,
-        slots: &ReplicaSlots,
-        buffers: &mut Buffers<'_>,
-    ) -> SearchResult {
-        let mut gate = Gate::UnknownAdapter;
-        if let Some((names, probe)) = names {
-            let scope = &names.scope;
-            if let Some((probe, freshness)) = probe {
-                buffers.find_matches(self, probe, &resolved.keys, slots);
-                for block_size in larger_sizes {
-                    self.add_matches(*block_size, &resolved.keys, rules, probe, slots, buffers.ranking);
-                }
-                if buffers.ranking.match_count() > 0 {
-                    let weights = WeightRule::new(rules, &resolved.keys, names, buffers.ranking);
-                    self.rank(freshness, names, &weights, slots, buffers.ranking);
-                    return match buffers.ranking.best() {
-                        _ if resolved.is_too_short => SearchResult::Refused(Gate::MinimumPrefixTokens),
-                        None => SearchResult::Refused(Gate::MinimumMatchedTokens),
-                        Some(best) if thresholds::meets_routing_floor(rules, best) => {
-                            SearchResult::PrefixMatch(*freshness)
-                        }
-                        Some(_) => SearchResult::Refused(Gate::RoutingFloor),
-                    };
-                }
-                gate = thresholds::no_match(&resolved.keys, &buffers.ranking.matches, slots);
-            }
-            if resolved.is_too_short {
-                gate = Gate::MinimumPrefixTokens;
-            }
-            if let LookupKeys::Exact(_) = resolved.keys
-                && let scores = self.tenant_hot(&scope.serving.load())
-                && !scores.is_empty()
-            {
-                let offered = rules.strategy.enable_tenant_hot && !resolved.is_too_short;
-                return if offered { SearchResult::TenantHot(scores, gate) } else { SearchResult::Refused(gate) };
+    /// Searches the index, and ranks the matches.
+    fn find(&self, query: &Query<'_, '_, B>, buffers: &mut Buffers<'_>) -> SearchResult {
+        let Query { resolved, rules, slots, .. } = *query;
+        if let Some(gate) = thresholds::missing_name(self.request) {
+            return SearchResult::Refused(gate);
+        }
+        let Some(names) = query.names else {
+            return SearchResult::Refused(self.unknown_name().unwrap_or(Gate::UnknownAdapter));
+        };
+        let Some(PartitionProbe { probe, freshness }) = query.partition else {
+            return self.without_match(query, names, Gate::UnknownAdapter);
+        };
+
+        buffers.find_matches(self, probe, &resolved.keys, slots);
+        for &block_size in query.larger_sizes {
+            self.add_matches(query, block_size, probe, buffers.ranking);
+        }
+        if buffers.ranking.match_count() == 0 {
+            let gate = thresholds::no_match(&resolved.keys, &buffers.ranking.matches, slots);
+            return self.without_match(query, names, gate);
+        }
+
+        let weights = WeightRule::new(rules, &resolved.keys, names, buffers.ranking);
+        self.rank(freshness, names, &weights, slots, buffers.ranking);
+        if resolved.is_too_short {
+            return SearchResult::Refused(Gate::MinimumPrefixTokens);
+        }
+        match buffers.ranking.best() {
+            None => SearchResult::Refused(Gate::MinimumMatchedTokens),
+            Some(best) if thresholds::meets_routing_floor(rules, best) => SearchResult::PrefixMatch(*freshness),
+            Some(_) => SearchResult::Refused(Gate::RoutingFloor),
+        }
+    }
+
+    /// Returns the result for a scope that exists, but in which nothing matched because of `gate`.
+    fn without_match(&self, query: &Query<'_, '_, B>, names: &ResolvedNames, gate: Gate) -> SearchResult {
+        let is_too_short = query.resolved.is_too_short;
+        let gate = if is_too_short { Gate::MinimumPrefixTokens } else { gate };
+        if let LookupKeys::Exact(_) = query.resolved.keys {
+            let scores = self.tenant_hot(&names.scope.serving.load());
+            if !scores.is_empty() {
+                let is_allowed = query.rules.strategy.enable_tenant_hot && !is_too_short;
+                return if is_allowed { SearchResult::TenantHot(scores, gate) } else { SearchResult::Refused(gate) };
             }
         }
         SearchResult::Refused(self.unknown_name().unwrap_or(gate))
     }
 
-    /// Adds the matches of the request's tokens in blocks of a larger size to the matches of `keys`. Each replica keeps
+    /// Adds the matches of the request's tokens in blocks of a larger size to the ranking. Each replica keeps
     /// its longest match.
     #[cold]
-    fn add_matches(
-        &self,
-        block_size: u32,
-        keys: &LookupKeys<'_, B>,
-        rules: &LookupRules,
-        probe: &ChainProbe,
-        slots: &ReplicaSlots,
-        ranking: &mut Ranking,
-    ) {
+    fn add_matches(&self, query: &Query<'_, '_, B>, block_size: u32, probe: &ChainProbe, ranking: &mut Ranking) {
+        let Query { resolved, rules, slots, .. } = *query;
         let mut fingerprints = Vec::new();
         let Ok(larger) = resolve(self.request, rules, block_size, &mut fingerprints) else { return };
         let earlier = std::mem::take(&mut ranking.matches);
         Buffers { ranking, tokens: &mut Vec::new() }.find_matches(self, probe, &larger.keys, slots);
-        if let LookupKeys::Blocks { block_tokens, .. } = keys {
+        if let LookupKeys::Blocks { block_tokens, .. } = resolved.keys {
+            // All depths are counted in blocks of the smallest size.
             for found in &mut ranking.matches {
                 found.depth = (found.tokens / block_tokens).cast_unsigned();
             }
@@ -267,18 +277,16 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         ranking.matches.extend(earlier);
         ranking.matches.sort_by_key(|found| (found.slot, Reverse(found.tokens)));
         ranking.matches.dedup_by_key(|found| found.slot);
-        ranking.group(slots.orders(), i32::MIN, |found| found.tokens);
+        ranking.group(slots.orders(), ANY_TOKENS, |found| found.tokens);
     }
 
-    /// Scope for the store, and the freshness of its entries.
-    pub(crate) fn chain_probe(&self, names: &ResolvedNames) -> Option<(ChainProbe, Freshness)> {
+    /// Returns the probe for the request's partition, or `None` if the adapter has no entries.
+    pub(crate) fn partition_probe(&self, names: &ResolvedNames) -> Option<PartitionProbe> {
         let partition = names.partition.as_ref()?;
         let ttl_us = self.settings.ttl_us(self.request.tenant);
         let freshness = Freshness::new(self.now_us, ttl_us);
-        Some((
-            ChainProbe { domain: names.domain.id, partition: partition.id, oldest_us: freshness.oldest_us() },
-            freshness,
-        ))
+        let probe = ChainProbe { domain: names.domain.id, partition: partition.id, oldest_us: freshness.oldest_us() };
+        Some(PartitionProbe { probe, freshness })
     }
 
     /// Ranks the matches with enough tokens. The others still count for the distinguishing power.
@@ -297,44 +305,42 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             scoring::match_score(found.tokens, freshness.of_unexpired(found.seen_us), pressure, bias, power)
         };
         let pressure =
-            |order| slots.by_order(order).map_or(1.0, |slot| self.pressure(&slot.replica, freshness.ttl_us()));
-        match names.directory.reporting_count.get() {
-            0 if !names.directory.has_live_stats.load(Ordering::Relaxed) => {
-                ranking.rank(weight, move |found, _, power| score(found, 1.0, power))
-            }
-            _ => ranking.rank(weight, move |found, order, power| score(found, pressure(order), power)),
+            |order| slots.by_order(order).map_or(1.0, |slot| self.pressure_factor(&slot.replica, freshness.ttl_us()));
+        let directory = &names.directory;
+        let has_stats = directory.reporting_count.get() > 0 || directory.has_live_stats.load(Ordering::Relaxed);
+        if has_stats {
+            ranking.rank(weight, move |found, order, power| score(found, pressure(order), power));
+        } else {
+            ranking.rank(weight, move |found, _, power| score(found, 1.0, power));
         }
     }
 
     /// Factor for a replica's pressure. Stats older than the TTL are ignored.
-    pub(crate) fn pressure(&self, replica: &Replica, ttl_us: u64) -> f32 {
-        let reported = |(pressure, at_us)| PressureReading::Reported(pressure, at_us);
-        let (pressure, payload_us) = match replica.live.pressure().map_or_else(|| replica.pressure.read(), reported) {
-            PressureReading::None => return 1.0,
-            PressureReading::Reported(pressure, payload_us) => (pressure, payload_us),
-            PressureReading::Changing => match &*replica.stats.load() {
-                Some(report) => (report.stats.pressure, report.payload_us),
-                None => return 1.0,
-            },
-        };
-        match self.now_us.saturating_sub(payload_us) < ttl_us {
-            true => scoring::pressure_factor(self.config.pressure_weight, pressure),
-            false => 1.0,
+    pub(crate) fn pressure_factor(&self, replica: &Replica, ttl_us: u64) -> f32 {
+        match latest_pressure(replica) {
+            Some(latest) if self.now_us.saturating_sub(latest.at_us) < ttl_us => {
+                scoring::pressure_factor(self.config.pressure_weight, latest.pressure)
+            }
+            _ => 1.0,
         }
     }
 
-    /// Accesses to record for the ranked matches, if the tenant's eviction policy is LFU. Beyond [`MAX_ACCESSES`]
-    /// blocks, worse replicas get none.
+    /// Returns the accesses to record if the tenant uses LFU: for the best matches, up to [`MAX_ACCESSES`] blocks.
     fn accesses(&self, keys: &LookupKeys<'_, B>, ranked: RankedMatches<'_>) -> Vec<EntryAccesses> {
         if !self.settings.is_lfu(self.request.tenant) {
             return Vec::new();
         }
         let mut blocks = 0;
-        let ranked = ranked.iter().take_while(|(found, _, _)| {
-            blocks += found.depth as usize;
-            blocks <= MAX_ACCESSES
-        });
-        ranked.filter_map(|(found, slot, _)| self.accesses_of(keys, &slot.name, found.depth as usize)).collect()
+        let mut accesses = Vec::new();
+        for ranked in ranked.iter() {
+            let depth = ranked.found.depth as usize;
+            blocks += depth;
+            if blocks > MAX_ACCESSES {
+                break;
+            }
+            accesses.extend(self.accesses_of(keys, ranked.replica, depth));
+        }
+        accesses
     }
 
     /// Counts an access for each of the first `depth` blocks.
@@ -355,9 +361,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         })
     }
 
-    /// Gate that refuses a scope without entries: the first of tenant, model and hash scheme that has none, or the
-    /// empty index if it may be seen to be empty, or no match if an engine is active in the scope. `None` if the scope
-    /// has entries.
+    /// Returns the gate for a scope without entries, or `None` if the scope has entries.
     fn unknown_name(&self) -> Option<Gate> {
         if self.tables.entries.get() == 0 && !self.config.hides_other_tenants {
             return Some(Gate::EmptyIndex);
@@ -381,6 +385,22 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let Some(domain) = domain else { return Some(Gate::UnknownModel) };
         let scope = self.tables.scope(domain.id, scheme, guard).filter(|scope| scope.entries.get() > 0);
         scope.is_none().then_some(Gate::UnknownHashScheme)
+    }
+}
+
+/// Returns the pressure from a replica's heartbeat, or else from its logged stats.
+#[inline]
+fn latest_pressure(replica: &Replica) -> Option<TimedPressure> {
+    if let Some(live) = replica.live.pressure() {
+        return Some(live);
+    }
+    match replica.pressure.read() {
+        PressureReading::None => None,
+        PressureReading::Reported(reported) => Some(reported),
+        PressureReading::Changing => {
+            let logged = replica.logged_stats()?;
+            Some(TimedPressure { pressure: logged.stats.pressure, at_us: logged.at_us })
+        }
     }
 }
 
@@ -415,7 +435,7 @@ impl Buffers<'_> {
             }
             LookupKeys::Exact(hash) => {
                 probe.exact(store, hash, matches);
-                self.ranking.group(slots.orders(), i32::MIN, |found| found.tokens);
+                self.ranking.group(slots.orders(), ANY_TOKENS, |found| found.tokens);
             }
         }
     }
@@ -423,7 +443,7 @@ impl Buffers<'_> {
     /// Groups the runs that have any tokens. The tokens of a run are the saturating sum of its blocks' token counts.
     fn group_runs(&mut self, counts: &[i32], slots: &ReplicaSlots) {
         let first = counts.first().copied().unwrap_or(0);
-        // Fast path: usually all blocks have the same number of tokens.
+        // Fast path: usually all counts are equal, and then the list equals itself shifted by one.
         if counts.is_empty() || counts[1..] == counts[..counts.len() - 1] {
             return self.group_runs_of_equal_blocks(first, counts.len(), slots);
         }
@@ -434,7 +454,7 @@ impl Buffers<'_> {
             sum = sum.saturating_add(count);
             sum
         }));
-        self.ranking.group(slots.orders(), 1, |found| {
+        self.ranking.group(slots.orders(), MIN_RUN_TOKENS, |found| {
             (found.depth as usize).checked_sub(1).and_then(|last| sums.get(last)).copied().unwrap_or(0)
         });
     }
@@ -442,9 +462,12 @@ impl Buffers<'_> {
     /// Same as `group_runs`, if the runs have up to `blocks` blocks of `block_tokens` tokens each.
     fn group_runs_of_equal_blocks(&mut self, block_tokens: i32, blocks: usize, slots: &ReplicaSlots) {
         // The casts are exact: a chain is far shorter than 2^31 blocks.
+        // A plain multiplication is faster, so saturate only if the longest run would overflow.
         match block_tokens.checked_mul(blocks as i32) {
-            Some(_) => self.ranking.group(slots.orders(), 1, |found| block_tokens * found.depth as i32),
-            None => self.ranking.group(slots.orders(), 1, |found| block_tokens.saturating_mul(found.depth as i32)),
+            Some(_) => self.ranking.group(slots.orders(), MIN_RUN_TOKENS, |found| block_tokens * found.depth as i32),
+            None => self
+                .ranking
+                .group(slots.orders(), MIN_RUN_TOKENS, |found| block_tokens.saturating_mul(found.depth as i32)),
         }
     }
 }

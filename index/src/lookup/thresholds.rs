@@ -1,4 +1,6 @@
 //! Thresholds that a PREFIX_MATCH must reach, and conditions for an AFFINITY_HINT.
+//!
+//! A [`Gate`] names the condition that a lookup didn't meet.
 
 use crate::catalog::names::ReplicaSlots;
 use crate::lookup::config::LookupRules;
@@ -19,24 +21,33 @@ pub(crate) fn meets_routing_floor(rules: &LookupRules, top_score: f32) -> bool {
 
 /// Gate that refuses a request without a tenant, a model or a hash scheme.
 pub(crate) fn missing_name<B>(request: &LookupRequest<'_, B>) -> Option<Gate> {
-    let names = [request.tenant, request.model, request.scheme];
-    let gates = [Gate::EmptyTenant, Gate::EmptyModel, Gate::EmptyHashScheme];
-    names.iter().zip(gates).find(|(name, _)| name.is_empty()).map(|(_, gate)| gate)
+    if request.tenant.is_empty() {
+        Some(Gate::EmptyTenant)
+    } else if request.model.is_empty() {
+        Some(Gate::EmptyModel)
+    } else if request.scheme.is_empty() {
+        Some(Gate::EmptyHashScheme)
+    } else {
+        None
+    }
 }
 
-/// Gate that refuses a request for which no match counts, although its adapter has entries. `matches` has the runs that
-/// were found.
+/// Returns the reason why no replica can be ranked, although the request's partition has entries. `matches` are the
+/// matches that were found but left out.
 pub(crate) fn no_match<B>(keys: &LookupKeys<'_, B>, matches: &[Match], slots: &ReplicaSlots) -> Gate {
-    match (keys, matches) {
-        (LookupKeys::Exact([]), _) => Gate::NoInput,
-        _ if matches.iter().any(|run| slots.is_hidden(run.slot)) => Gate::InactiveReplica,
-        (LookupKeys::Chain { counts, .. }, [run, ..])
-            if counts.iter().take(run.depth as usize).all(|&count| count <= 0) =>
-        {
-            Gate::ZeroTokenCounts
-        }
-        _ => Gate::NoMatch,
+    if let LookupKeys::Exact([]) = keys {
+        return Gate::NoInput;
     }
+    if matches.iter().any(|found| slots.is_hidden(found.slot)) {
+        return Gate::InactiveReplica;
+    }
+    if let LookupKeys::Chain { counts, .. } = keys
+        && let Some(first) = matches.first()
+        && counts.iter().take(first.depth as usize).all(|&count| count <= 0)
+    {
+        return Gate::ZeroTokenCounts;
+    }
+    Gate::NoMatch
 }
 
 /// True if the request may be answered with an AFFINITY_HINT.

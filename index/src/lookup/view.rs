@@ -4,11 +4,10 @@
 use crate::applied::IndexStatus;
 use crate::catalog::engines::EngineSummary;
 use crate::catalog::tables::Tables;
-use crate::delta::{Heartbeat, Stats, Update};
+use crate::delta::{Heartbeat, Update};
 use crate::engine::{EngineState, RegisteredEngine, ReplicaId};
 use crate::limits::RESERVED_TENANT;
-use crate::lookup::aggregates;
-use crate::lookup::aggregates::{CacheState, IndexSummary, ReplicaStatus};
+use crate::lookup::aggregates::{self, CacheState, IndexSummary, ReplicaStatus, ReportedStats};
 use crate::lookup::block_size::{self, BlockSize, BlockSizeConflict, BlockSizeConflicts};
 use crate::lookup::config::{LookupRules, RankConfig};
 use crate::lookup::explanation::{Explanation, ReplicaDepth};
@@ -51,7 +50,8 @@ impl View {
     }
 
     /// Answers a lookup without copying names: `on_result` gets an answer that borrows from the index. `is_interrupted`
-    /// is asked now and then during a long lookup; if it returns true, the lookup ends early with an incomplete answer.
+    /// is polled periodically during a long lookup; if it returns true, the lookup ends early with an incomplete
+    /// answer.
     pub fn with_answer_unless<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
@@ -67,10 +67,11 @@ impl View {
         search.answer(scratch, on_result)
     }
 
-    /// True if the answer depends on the tokens of the request's prompt text, which has [`crate::Prompt::Untokenized`].
+    /// True if the caller must tokenize the prompt text of a request with [`crate::Prompt::Untokenized`], because the
+    /// lookup would use its tokens.
     pub fn needs_prompt_tokens<B>(&self, request: &LookupRequest<'_, B>, config: &RankConfig) -> bool {
         let settings = self.tables.settings.load();
-        let policy = settings.policies.policies.get(request.tenant);
+        let policy = settings.policy(request.tenant);
         resolve::needs_prompt_tokens(request, &LookupRules::of(policy, config))
     }
 
@@ -99,9 +100,8 @@ impl View {
         Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted }.depths()
     }
 
-    /// Gives `on_result` the replicas that hold the first blocks of the request's chain (`block_hashes`), or without
-    /// one its single hash. For callers that choose a replica themselves: thresholds don't apply, and there are no
-    /// scores and no order.
+    /// Calls `on_result` with the replicas that hold the first blocks of the request's chain, or else its single hash.
+    /// It is meant for callers that choose a replica themselves, so there are no thresholds, scores or order.
     pub fn matches<B: AsRef<[u8]>, R>(
         &self,
         request: &LookupRequest<'_, B>,
@@ -148,7 +148,7 @@ impl View {
     /// Lookup timeout of a tenant in milliseconds.
     pub fn lookup_timeout_ms(&self, tenant: &str) -> Option<u32> {
         let settings = self.tables.settings.load();
-        let policy = settings.policies.policies.get(tenant);
+        let policy = settings.policy(tenant);
         policy.and_then(|policy| policy.lookup_timeout_ms)
     }
 
@@ -175,9 +175,9 @@ impl View {
 
     /// Number of entries of a replica, in all tiers.
     pub fn entries_of(&self, id: &ReplicaId) -> u64 {
-        let (tables, guard) = (&self.tables, self.tables.names.guard());
-        let domain = tables.domain(&id.tenant, &id.model, &guard);
-        domain.and_then(|domain| tables.replica(domain.id, &id.replica, &guard)).map_or(0, |one| one.entries.get())
+        let guard = self.tables.names.guard();
+        let Some(domain) = self.tables.domain(&id.tenant, &id.model, &guard) else { return 0 };
+        self.tables.replica(domain.id, &id.replica, &guard).map_or(0, |replica| replica.entries.get())
     }
 
     /// True if the index has entries or stats of a replica.
@@ -187,8 +187,8 @@ impl View {
         domain.is_some_and(|domain| self.tables.replica(domain.id, &id.replica, &guard).is_some())
     }
 
-    /// Latest stats of the replicas of a (tenant, model), and the times of their reports in microseconds, by replica.
-    pub fn replica_stats(&self, tenant: &str, model: &str) -> Vec<(Arc<str>, Stats, u64)> {
+    /// Latest stats of the replicas of a (tenant, model), sorted by replica.
+    pub fn replica_stats(&self, tenant: &str, model: &str) -> Vec<ReportedStats> {
         aggregates::replica_stats(&self.tables, tenant, model)
     }
 
@@ -197,7 +197,8 @@ impl View {
         heartbeats::record(&self.tables, id, heartbeat)
     }
 
-    /// Number of heartbeats that were recorded. Answers that show them are the same while it and the log index are.
+    /// Number of heartbeats recorded so far. A cached answer that includes heartbeats is valid until this number or the
+    /// applied log index changes.
     pub fn heartbeat_count(&self) -> u64 {
         self.tables.heartbeats.load(Ordering::Acquire)
     }
@@ -211,7 +212,13 @@ impl View {
     /// The latest heartbeat of each engine.
     pub fn heartbeats(&self) -> Vec<(ReplicaId, Heartbeat)> {
         let engines = self.tables.engines.load();
-        engines.iter().filter_map(|engine| Some((engine.id().clone(), **engine.heartbeat.load().as_ref()?))).collect()
+        let mut heartbeats = Vec::new();
+        for engine in engines.iter() {
+            if let Some(heartbeat) = engine.heartbeat.load().as_deref() {
+                heartbeats.push((engine.id().clone(), *heartbeat));
+            }
+        }
+        heartbeats
     }
 
     /// True if an engine's report of this epoch must be logged even if it has no changes.
@@ -230,8 +237,8 @@ impl View {
         engines.get(id).map(|engine| engines.summary(engine, now_us))
     }
 
-    /// Contradiction between an update and the engines that are registered for its tenant, model and hash scheme, for
-    /// people.
+    /// Returns a warning for the producer if the hash length or block size of an update differs from the engines that
+    /// are registered for its tenant, model and hash scheme.
     pub fn contradiction(&self, update: &Update) -> Option<String> {
         self.tables.engines.load().contradiction(update)
     }

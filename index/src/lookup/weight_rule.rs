@@ -7,9 +7,10 @@ use crate::lookup::resolve::LookupKeys;
 use crate::lookup::scope_cache::ResolvedNames;
 use crate::lookup::{scoring, thresholds};
 
-/// Data that determine the weight of a match.
+/// The inputs that determine the weights of one lookup's matches.
 pub(crate) struct WeightRule<'t> {
     rules: &'t LookupRules,
+    /// False for a lookup of a single hash, whose matches all count as equally good.
     pub(crate) is_chain: bool,
     /// Number of replicas with a match.
     matching: usize,
@@ -28,7 +29,7 @@ impl<'t> WeightRule<'t> {
         Self { rules, is_chain, matching: ranking.match_count(), serving: names.scope.serving_count.get() as usize }
     }
 
-    /// True if so many tokens are enough to recommend a replica.
+    /// True if a match with this many tokens may be recommended.
     #[inline]
     pub(crate) fn admits(&self, tokens: i32) -> bool {
         thresholds::meets_matched_minimum(self.rules, tokens)

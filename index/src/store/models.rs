@@ -3,7 +3,7 @@
 //!
 //! `RUSTFLAGS="--cfg loom" cargo test -p prefixd-index --lib --release models`
 
-use crate::catalog::pressure_cell::{PressureCell, PressureReading};
+use crate::catalog::pressure_cell::{PressureCell, PressureReading, TimedPressure};
 use crate::store::atomic_word::AtomicWord;
 use crate::store::epoch::Readers;
 use crate::store::span::{self, Span};
@@ -122,21 +122,21 @@ fn memory_is_not_reused_while_a_reader_is_pinned() {
 fn pressure_and_time_are_of_the_same_report() {
     loom::model(|| {
         let pressure = Arc::new(PressureCell::<AtomicU64>::default());
-        pressure.set(Some((0.25, 1)));
+        pressure.set(Some(TimedPressure { pressure: 0.25, at_us: 1 }));
         let writer = {
             let pressure = Arc::clone(&pressure);
             thread::spawn(move || {
-                pressure.set(Some((0.5, 2)));
+                pressure.set(Some(TimedPressure { pressure: 0.5, at_us: 2 }));
                 pressure.set(None);
-                pressure.set(Some((0.75, 3)));
+                pressure.set(Some(TimedPressure { pressure: 0.75, at_us: 3 }));
             })
         };
         let seen = pressure.read();
         let states = [
-            PressureReading::Reported(0.25, 1),
-            PressureReading::Reported(0.5, 2),
+            PressureReading::Reported(TimedPressure { pressure: 0.25, at_us: 1 }),
+            PressureReading::Reported(TimedPressure { pressure: 0.5, at_us: 2 }),
             PressureReading::None,
-            PressureReading::Reported(0.75, 3),
+            PressureReading::Reported(TimedPressure { pressure: 0.75, at_us: 3 }),
         ];
         assert!(states.contains(&seen) || seen == PressureReading::Changing, "{seen:?}");
         assert!(writer.join().is_ok());

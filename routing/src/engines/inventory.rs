@@ -17,7 +17,7 @@ use crate::{Freshness, IndexView};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prefixd_index::engine::EngineStatus;
-use prefixd_index::{View, fingerprint};
+use prefixd_index::{ReportedStats, View, fingerprint};
 use prefixd_net::BaseUrl;
 use prefixd_proto::finding::Finding;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -406,18 +406,19 @@ impl Inventory {
 
 /// Latest load reports of a model's replicas, by replica id.
 fn loads(view: &View, tenant: &str, model: &str) -> Loads {
-    let loads = view.replica_stats(tenant, model).into_iter().filter_map(|(replica, stats, reported_us)| {
-        let load = stats.load;
-        let rank = RankLoad {
-            running: load.running_requests,
-            waiting: load.waiting_requests,
-            kv_usage: load.kv_usage,
-            capacity_tokens: load.kv_capacity_tokens,
-            hit_rate: Some(stats.hit_rate),
-            slots: None,
-        };
-        let report = rank.report(reported_us)?;
-        Some((replica, (report, load.kv_capacity_tokens)))
-    });
+    let loads =
+        view.replica_stats(tenant, model).into_iter().filter_map(|ReportedStats { replica, stats, reported_us }| {
+            let load = stats.load;
+            let rank = RankLoad {
+                running: load.running_requests,
+                waiting: load.waiting_requests,
+                kv_usage: load.kv_usage,
+                capacity_tokens: load.kv_capacity_tokens,
+                hit_rate: Some(stats.hit_rate),
+                slots: None,
+            };
+            let report = rank.report(reported_us)?;
+            Some((replica, (report, load.kv_capacity_tokens)))
+        });
     loads.collect()
 }

@@ -5,7 +5,7 @@ use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
 use prefixd_index::engine::{EngineInfo, EngineStatus};
 use prefixd_index::overrides::Action;
-use prefixd_index::{LookupRequest, LookupScratch, View, fingerprint};
+use prefixd_index::{LookupRequest, LookupScratch, ReportedStats, View, fingerprint};
 use prefixd_net::BaseUrl;
 use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
@@ -126,7 +126,7 @@ fn prompt_tokens(request: &LookupPdRouteRequest) -> u32 {
 /// engine that reports no load is assumed to have the mean load of the others.
 fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
     let mut requests_by_replica = HashMap::new();
-    for (replica, stats, _) in view.replica_stats(&request.tenant_id, &request.model_id) {
+    for ReportedStats { replica, stats, .. } in view.replica_stats(&request.tenant_id, &request.model_id) {
         if let Some(running) = stats.load.running_requests {
             requests_by_replica
                 .insert(replica, f64::from(running) + f64::from(stats.load.waiting_requests.unwrap_or(0)));

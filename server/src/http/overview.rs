@@ -186,12 +186,12 @@ fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
         Some(EngineStatus::Leaving) => "leaving",
         None => "unregistered",
     };
-    let (stats, stats_at_us) = stats.unzip();
+    let stats_at_us = stats.map(|timed| timed.at_us);
     let last_report_us = engine.as_ref().map(|engine| engine.state.last_report_us).or(stats_at_us);
     // The load of an engine that doesn't report any more is unknown.
     let stats = match status {
         Some(EngineStatus::Silent | EngineStatus::Leaving) => None,
-        Some(EngineStatus::Active) | None => stats,
+        Some(EngineStatus::Active) | None => stats.map(|timed| timed.stats),
     };
     let (info, conflict) = engine.map(|engine| (engine.engine.registration.info, engine.conflict)).unwrap_or_default();
     EngineRow {

@@ -3,8 +3,8 @@
 use crate::advice::accuracy::unplaced_share;
 use crate::metrics::family::{Labels, gauges};
 use crate::metrics::{MAX_LABEL_BYTES, MAX_LABEL_VALUES};
-use prefixd_index::View;
 use prefixd_index::delta::Stats;
+use prefixd_index::{ReportedStats, View};
 use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -41,7 +41,7 @@ pub(super) fn read(view: &View) -> EngineLoads {
     }
     let mut loads = BTreeMap::new();
     for ((tenant, model), replicas) in registered {
-        for (replica, stats, _) in view.replica_stats(tenant, model) {
+        for ReportedStats { replica, stats, .. } in view.replica_stats(tenant, model) {
             if loads.len() < MAX_LABEL_VALUES
                 && replicas.contains(&*replica)
                 && let Some(labels) = ReplicaLabels::new(model, &replica)

@@ -14,7 +14,7 @@ pub enum BatchOutcome {
     Duplicate,
 }
 
-/// Number of entries that were evicted or expired.
+/// Number of entries that were evicted or expired. The *cap* is the limit on the entries of the whole index.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct EvictionCounts {
     /// Entries of LRU tenants, evicted at the cap.
@@ -41,8 +41,8 @@ impl EvictionCounts {
 pub struct Applied {
     /// Result of each batch, in order.
     pub batches: Vec<BatchOutcome>,
-    /// Updates of tenants with too many replicas; also updates, entries and events that exceed the limits of
-    /// [`crate::limits`], which servers reject before they are logged.
+    /// Number of updates, entries, events and registrations that were refused. Either their tenant has too many
+    /// replicas or names, or they exceed [`crate::limits`], which servers normally check before they log a delta.
     pub refused: u64,
     /// Updates and registrations in `refused` whose tenant has too many replicas or names, by replica.
     pub over_replica_limit: BTreeMap<ReplicaId, u64>,
@@ -64,7 +64,8 @@ impl Applied {
     }
 }
 
-/// Size of the index.
+/// Size of the index. An entry is *visible* unless its replica was cleared. The *reserved tenant* holds the block of
+/// the self-test.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Totals {
     /// Visible entries, those of the reserved tenant included.
@@ -97,7 +98,7 @@ pub struct IndexStatus {
     /// Memory of the entries, names and registrations in bytes. It depends on their layout, and so differs
     /// a little between nodes.
     pub bytes: u64,
-    /// Current period.
+    /// Current [eviction period](crate::period).
     pub period: Period,
     /// The last restore into the running cluster.
     pub restore: Option<RestoreProgress>,

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+/// Longest inline hash. With the length and the tag, a [`BlockHash`] takes 24 bytes.
 const INLINE_BYTES: usize = 22;
 
 /// Bytes of one hash. Compares like the byte slice.
@@ -18,22 +19,18 @@ enum Repr {
 impl BlockHash {
     /// Copies the bytes.
     pub(crate) fn new(hash: &[u8]) -> Self {
-        match (hash.len() <= INLINE_BYTES, u8::try_from(hash.len())) {
-            (true, Ok(len)) => {
-                let mut bytes = [0; INLINE_BYTES];
-                if let Some(head) = bytes.get_mut(..hash.len()) {
-                    head.copy_from_slice(hash);
-                }
-                Self(Repr::Inline { len, bytes })
-            }
-            _ => Self(Repr::Shared(hash.into())),
+        if hash.len() > INLINE_BYTES {
+            return Self(Repr::Shared(hash.into()));
         }
+        let mut bytes = [0; INLINE_BYTES];
+        bytes[..hash.len()].copy_from_slice(hash);
+        Self(Repr::Inline { len: hash.len() as u8, bytes })
     }
 
     /// Returns the bytes.
     pub(crate) fn as_bytes(&self) -> &[u8] {
         match &self.0 {
-            Repr::Inline { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or(bytes),
+            Repr::Inline { len, bytes } => &bytes[..usize::from(*len)],
             Repr::Shared(bytes) => bytes,
         }
     }

@@ -18,11 +18,11 @@ pub struct StampedCommand {
     /// Cluster time in microseconds since the Unix epoch. Time never runs backwards: a value below the time of the
     /// state counts as the time of the state.
     pub stamp_us: u64,
-    /// Command.
+    /// The change to apply.
     pub command: Command,
 }
 
-/// Content of a log entry. A node that can't decode one stops, it never skips one.
+/// Content of a log entry. A node that can't decode a command stops instead of skipping it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
     /// Deltas from the reports of producers. The leader joins the batches of all nodes.
@@ -84,7 +84,7 @@ pub struct EntryAccesses {
     pub counts: Vec<u32>,
 }
 
-/// Cluster-wide parameters. The leader proposes those of its own configuration, and all nodes apply them.
+/// Cluster-wide parameters. The leader proposes the values in its own configuration, and all nodes apply them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMeta {
     /// Highest version of commands and state that all members can read.
@@ -109,7 +109,7 @@ pub struct ClusterMeta {
 pub struct TenantLimits {
     /// Maximum number of entries for each prefix of a tenant's quota; 0 for no limit.
     pub entries_per_prefix: u32,
-    /// Maximum number of replicas of a tenant, counted once for each model, and so of its stats rows; 0 for no limit.
+    /// Maximum number of replicas of a tenant, counted once for each model; 0 for no limit.
     pub max_replicas: u32,
 }
 
@@ -138,7 +138,7 @@ impl Default for ClusterMeta {
 pub struct Audit {
     /// Index of the log entry after which the digest was taken.
     pub index: u64,
-    /// Digest.
+    /// The leader's digest after that log entry.
     pub digest: u128,
 }
 

@@ -7,6 +7,9 @@ use crate::engine::ReplicaId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// Value of `PackedHashes::width` if the hashes have no common, positive length.
+const MIXED_WIDTHS: u8 = 0;
+
 /// A change to the index, made from a producer's report.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Delta {
@@ -76,7 +79,7 @@ pub struct Chain {
 /// Hashes in one byte string.
 #[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
 pub struct PackedHashes {
-    /// Length of each hash in bytes, or 0 if they differ; then `widths` has the length of each.
+    /// Length of every hash in bytes. If it is [`MIXED_WIDTHS`], `widths` has the length of each hash.
     width: u8,
     #[serde(with = "serde_bytes")]
     widths: Vec<u8>,
@@ -96,40 +99,43 @@ pub struct CountRun {
 impl PackedHashes {
     /// Packs hashes. Returns `None` if one is longer than 255 bytes.
     pub fn pack<B: AsRef<[u8]>>(hashes: &[B]) -> Option<Self> {
-        let first = hashes.first().map_or(0, |h| h.as_ref().len());
-        let uniform = first != 0 && hashes.iter().all(|h| h.as_ref().len() == first);
-        let mut bytes = Vec::with_capacity(hashes.iter().map(|h| h.as_ref().len()).sum());
+        let first = hashes.first().map_or(0, |hash| hash.as_ref().len());
+        let is_uniform = first != 0 && hashes.iter().all(|hash| hash.as_ref().len() == first);
+        let mut bytes = Vec::with_capacity(hashes.iter().map(|hash| hash.as_ref().len()).sum());
         for hash in hashes {
             bytes.extend_from_slice(hash.as_ref());
         }
-        if uniform {
+        if is_uniform {
             return Some(Self { width: u8::try_from(first).ok()?, widths: Vec::new(), bytes });
         }
-        let widths = hashes.iter().map(|h| u8::try_from(h.as_ref().len()).ok()).collect::<Option<Vec<u8>>>()?;
-        Some(Self { width: 0, widths, bytes })
+        let widths = hashes.iter().map(|hash| u8::try_from(hash.as_ref().len()).ok()).collect::<Option<Vec<u8>>>()?;
+        Some(Self { width: MIXED_WIDTHS, widths, bytes })
     }
 
-    /// Adds a hash. One that is longer than 255 bytes is invalid in any case and becomes an empty one.
+    /// Adds a hash. A hash of more than 255 bytes is stored as an empty hash, which is equally invalid.
     fn push(&mut self, hash: &[u8]) {
-        let (width, hash) = u8::try_from(hash.len()).map_or((0, &[][..]), |width| (width, hash));
-        match self.width {
-            0 if self.widths.is_empty() && width > 0 => self.width = width,
-            0 => self.widths.push(width),
-            same if same == width => {}
-            old => {
-                self.widths = vec![old; self.len()];
+        let hash = if hash.len() <= usize::from(u8::MAX) { hash } else { &[] };
+        let width = hash.len() as u8;
+        if self.width == MIXED_WIDTHS {
+            let is_first = self.widths.is_empty();
+            if is_first && width > 0 {
+                self.width = width;
+            } else {
                 self.widths.push(width);
-                self.width = 0;
             }
+        } else if self.width != width {
+            self.widths = vec![self.width; self.len()];
+            self.widths.push(width);
+            self.width = MIXED_WIDTHS;
         }
         self.bytes.extend_from_slice(hash);
     }
 
     /// Number of hashes.
     pub fn len(&self) -> usize {
-        match usize::from(self.width) {
-            0 => self.widths.len(),
-            width => self.bytes.len() / width,
+        match self.width {
+            MIXED_WIDTHS => self.widths.len(),
+            width => self.bytes.len() / usize::from(width),
         }
     }
 
@@ -147,7 +153,7 @@ impl PackedHashes {
         let mut rest: &[u8] = &self.bytes;
         (0..self.len()).map_while(move |i| {
             let width = match self.width {
-                0 => usize::from(*self.widths.get(i)?),
+                MIXED_WIDTHS => usize::from(*self.widths.get(i)?),
                 width => usize::from(width),
             };
             let (hash, tail) = rest.split_at_checked(width)?;
@@ -161,15 +167,8 @@ impl SingleHashes {
     /// Adds a hash and the number of tokens that it covers.
     pub fn push(&mut self, hash: &[u8], tokens: i32) {
         self.hashes.push(hash);
-        let next = TokenRun { first: tokens, step: 0, hashes: 1 };
-        match self.tokens.last_mut() {
-            Some(run) if run.hashes == 1 && tokens.checked_sub(run.first).is_some() => {
-                (run.step, run.hashes) = (tokens - run.first, 2);
-            }
-            Some(run) if run.hashes > 1 && run.hashes < u32::MAX && run.at(run.hashes) == Some(tokens) => {
-                run.hashes += 1;
-            }
-            _ => self.tokens.push(next),
+        if !self.tokens.last_mut().is_some_and(|run| run.try_extend(tokens)) {
+            self.tokens.push(TokenRun { first: tokens, step: 0, hashes: 1 });
         }
     }
 
@@ -200,6 +199,20 @@ impl<'h> FromIterator<(&'h [u8], i32)> for SingleHashes {
 }
 
 impl TokenRun {
+    /// Appends a token count. Returns false if it doesn't continue the run.
+    fn try_extend(&mut self, tokens: i32) -> bool {
+        match self.hashes {
+            1 => {
+                let Some(step) = tokens.checked_sub(self.first) else { return false };
+                self.step = step;
+            }
+            2.. if self.hashes < u32::MAX && self.at(self.hashes) == Some(tokens) => {}
+            _ => return false,
+        }
+        self.hashes += 1;
+        true
+    }
+
     /// Token count at a position; `None` if it exceeds 32 bits.
     fn at(&self, position: u32) -> Option<i32> {
         i32::try_from(i64::from(self.first) + i64::from(self.step) * i64::from(position)).ok()
@@ -207,7 +220,8 @@ impl TokenRun {
 }
 
 impl EntryGroup {
-    /// Adds an entry behind others: to the last group if both have only single hashes, and the same adapter and tier.
+    /// Appends a reported entry to `groups`. A single hash, given with its token count, joins the last group if that
+    /// group has only single hashes of the same adapter and tier.
     pub fn add(
         groups: &mut Vec<Self>,
         adapter: &Arc<str>,
@@ -215,20 +229,24 @@ impl EntryGroup {
         chain: Option<Chain>,
         single: Option<(&[u8], i32)>,
     ) {
-        let joins = |last: &&mut Self| {
-            chain.is_none()
-                && last.chain.is_none()
-                && !last.singles.is_empty()
-                && last.tier == tier
-                && last.adapter == *adapter
-        };
-        match (groups.last_mut().filter(joins), single) {
-            (Some(last), Some((hash, tokens))) => last.singles.push(hash, tokens),
-            _ => groups.push(Self { adapter: Arc::clone(adapter), tier, chain, singles: single.into_iter().collect() }),
+        if chain.is_none()
+            && let Some((hash, tokens)) = single
+            && let Some(last) = groups.last_mut()
+            && last.has_only_singles()
+            && last.tier == tier
+            && last.adapter == *adapter
+        {
+            last.singles.push(hash, tokens);
+        } else {
+            groups.push(Self { adapter: Arc::clone(adapter), tier, chain, singles: single.into_iter().collect() });
         }
     }
 
-    /// Length of the adapter, unless the group before shares it.
+    fn has_only_singles(&self) -> bool {
+        self.chain.is_none() && !self.singles.is_empty()
+    }
+
+    /// Length of the adapter's name in bytes, or 0 if the group `before` shares its allocation.
     pub fn adapter_bytes(&self, before: Option<&Self>) -> usize {
         let is_shared = before.is_some_and(|before| Arc::ptr_eq(&before.adapter, &self.adapter));
         if is_shared { 0 } else { self.adapter.len() }
@@ -267,10 +285,13 @@ impl Update {
 
     /// Approximate size in memory and in the log, see [`EntryGroup::estimated_bytes`].
     pub fn estimated_bytes(&self) -> usize {
-        let names = self.replica.len() + self.tenant.len() + self.model.len() + self.scheme.len();
-        let before = std::iter::once(None).chain(self.entries.iter().map(Some));
-        let groups = self.entries.iter().zip(before);
-        names + groups.map(|(group, before)| group.estimated_bytes() + group.adapter_bytes(before)).sum::<usize>()
+        let mut bytes = self.replica.len() + self.tenant.len() + self.model.len() + self.scheme.len();
+        let mut previous = None;
+        for group in &self.entries {
+            bytes += group.estimated_bytes() + group.adapter_bytes(previous);
+            previous = Some(group);
+        }
+        bytes
     }
 }
 
@@ -311,9 +332,9 @@ impl Chain {
     pub fn is_valid(&self, max_hash_bytes: usize, max_blocks: usize) -> bool {
         let blocks = self.len();
         let counted: u64 = self.counts.iter().map(|run| u64::from(run.repeat)).sum();
-        let sound = self.hashes.iter().filter(|hash| (1..=max_hash_bytes).contains(&hash.len())).count();
+        let valid_hashes = self.hashes.iter().filter(|hash| (1..=max_hash_bytes).contains(&hash.len())).count();
         (1..=max_blocks).contains(&blocks)
-            && sound == blocks
+            && valid_hashes == blocks
             && counted == blocks as u64
             && self.counts.iter().all(|run| run.tokens >= 0)
     }
@@ -355,7 +376,7 @@ pub struct TimedStats {
     pub at_us: u64,
 }
 
-/// Load of an engine. `None` means unknown. Shown to operators; ranking ignores it so far.
+/// Load of an engine. `None` means unknown. Shown to operators; ranking ignores it.
 #[derive(Copy, Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
 pub struct EngineLoad {
     /// Requests that the engine is working on.
@@ -421,7 +442,7 @@ pub struct EngineDelta {
     pub is_leaving: bool,
 }
 
-/// Sign of life of a registered engine. It is no part of the replicated state.
+/// A periodic message that shows that a registered engine is alive. It isn't part of the replicated state.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub struct Heartbeat {
     /// Epoch of the registration.

@@ -1,7 +1,7 @@
-//! Digest of the state, by which nodes check that they hold the same. It is the sum, modulo 2^128, of an XXH3-128 hash
-//! of each visible entry, stats row, policy, quota, registered engine and template, so it doesn't depend on their order
-//! and can be updated with each change. docs/index/formats.md specifies the encodings; changing one requires a new
-//! version.
+//! Digest of the state, by which nodes check that their states are equal. It is the sum, modulo 2^128, of an XXH3-128
+//! hash of each visible entry, stats row, policy, quota, registered engine and template, so it doesn't depend on their
+//! order and can be updated with each change. docs/index/formats.md specifies the encodings; changing one requires a
+//! new version.
 
 use crate::delta::{EngineLoad, Stats};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration};
@@ -9,10 +9,13 @@ use crate::overrides::{Action, EngineOverrides};
 use crate::policy::{EvictionPolicy, PolicySet, TenantPolicy};
 use crate::shares::EntryWeights;
 use crate::template::{Template, TemplateId};
+use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Version byte of every encoding.
 const VERSION: u8 = 1;
+
+// The tag with which the encoding of each kind of item begins.
 const ENTRY: u8 = 1;
 const STATS: u8 = 2;
 const POLICY: u8 = 3;
@@ -60,41 +63,49 @@ pub(crate) struct EntryDigester {
     bytes: [u8; ENTRY_BYTES],
 }
 
-/// Length of an entry's encoding without the hash.
-const HASH_OFFSET: usize = 2 + 16 + 16 + 8 + 4 + 4 + 4;
+// The fields in the encoding of an entry.
+const HEADER_FIELD: Range<usize> = 0..2;
+const REPLICA_FIELD: Range<usize> = 2..18;
+const PARTITION_FIELD: Range<usize> = 18..34;
+const LAST_SEEN_FIELD: Range<usize> = 34..42;
+const TOKENS_FIELD: Range<usize> = 42..46;
+const TIER_FIELD: Range<usize> = 46..50;
+const ACCESSES_FIELD: Range<usize> = 50..54;
+/// The hash is the last field, and has a variable length.
+const HASH_OFFSET: usize = ACCESSES_FIELD.end;
 /// Longest encoding, rounded up because hashes are copied in words of 8 bytes.
 const ENTRY_BYTES: usize = HASH_OFFSET + crate::limits::MAX_HASH_BYTES.next_multiple_of(8);
 
 impl EntryDigester {
     pub(crate) fn new(replica: &NameHash, partition: &NameHash) -> Self {
         let mut bytes = [0; ENTRY_BYTES];
-        bytes[..2].copy_from_slice(&[ENTRY, VERSION]);
-        bytes[2..18].copy_from_slice(replica);
-        bytes[18..34].copy_from_slice(partition);
+        bytes[HEADER_FIELD].copy_from_slice(&[ENTRY, VERSION]);
+        bytes[REPLICA_FIELD].copy_from_slice(replica);
+        bytes[PARTITION_FIELD].copy_from_slice(partition);
         Self { bytes }
     }
 
     /// Sets the attributes of the entries that follow.
     pub(crate) fn set_attributes(&mut self, last_seen_us: u64, tier: i32, accesses: u32) {
-        self.bytes[34..42].copy_from_slice(&last_seen_us.to_le_bytes());
-        self.bytes[46..50].copy_from_slice(&tier.to_le_bytes());
-        self.bytes[50..54].copy_from_slice(&accesses.to_le_bytes());
+        self.bytes[LAST_SEEN_FIELD].copy_from_slice(&last_seen_us.to_le_bytes());
+        self.bytes[TIER_FIELD].copy_from_slice(&tier.to_le_bytes());
+        self.bytes[ACCESSES_FIELD].copy_from_slice(&accesses.to_le_bytes());
     }
 
     /// Digest of an entry. `hash` has the bytes of its hash as little-endian words, the last padded with zeros; `width`
     /// is its length.
     #[inline]
     pub(crate) fn entry(&mut self, tokens: i32, hash: impl Iterator<Item = u64>, width: usize) -> u128 {
-        self.bytes[42..46].copy_from_slice(&tokens.to_le_bytes());
+        self.bytes[TOKENS_FIELD].copy_from_slice(&tokens.to_le_bytes());
         for (place, word) in self.bytes[HASH_OFFSET..].chunks_exact_mut(8).zip(hash) {
             place.copy_from_slice(&word.to_le_bytes());
         }
-        // Entries with longer hashes are rejected before.
+        // Entries with longer hashes are never stored.
         xxh3_128(self.bytes.get(..HASH_OFFSET + width).unwrap_or(&self.bytes))
     }
 }
 
-/// Digest of a stats row. The engine's load is part of it if any of that is known.
+/// Digest of a stats row. The engine's load is part of it unless all of its fields are unknown.
 pub(crate) fn stats(replica: &NameHash, stats: &Stats, payload_us: u64, liveness_us: u64) -> u128 {
     let has_load = stats.load != EngineLoad::default();
     let mut bytes = vec![STATS, VERSION];

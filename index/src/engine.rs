@@ -1,13 +1,18 @@
-//! Engines that are registered by their sidecars. Their reports are in [`crate::delta`]. A report carries the epoch of
-//! its registration and a sequence number, and the index keeps the last of both, so a report that comes late or twice
-//! changes nothing.
+//! Engines that are registered by a sidecar or a node. [`crate::delta`] defines the changes that they report.
+//!
+//! Each registration starts a new *epoch*. A report carries its epoch and a sequence number, and the index remembers
+//! the latest of both, so a late or repeated report changes nothing.
 
 use serde::{Deserialize, Serialize};
+
+/// Memory that is charged for a registration and for each of its adapters, besides their strings.
+const REGISTRATION_BYTES: usize = 768;
+const ADAPTER_BYTES: usize = 32;
 
 /// Names of a replica.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaId {
-    /// Tenant whose prompts the replica gets.
+    /// Tenant that the replica serves.
     pub tenant: String,
     /// Model.
     pub model: String,
@@ -20,7 +25,8 @@ pub struct ReplicaId {
 pub struct Registration {
     /// Random number of this registration. Registering again with the same number changes nothing.
     pub number: u64,
-    /// Cluster in which it was made. A cluster that was restored or recovered from that one may lack reports.
+    /// Id of the cluster that accepted the registration. A cluster that was restored or recovered has another id, and
+    /// may lack some of the engine's reports.
     pub cluster_id: u128,
     /// Replica.
     pub id: ReplicaId,
@@ -64,14 +70,14 @@ impl Registration {
         size_of::<Self>() + names.iter().map(|name| name.len()).sum::<usize>() + adapters.sum::<usize>()
     }
 
-    /// Bytes that count towards the tenant's share of the index. Apply depends on this formula.
+    /// Bytes that count towards the tenant's share of the index. All nodes must use the same formula.
     pub(crate) fn counted_bytes(&self) -> u64 {
         let Self { id, info, .. } = self;
         // The catalog has a second copy of the id as its key.
         let id_bytes = 2 * (id.tenant.len() + id.model.len() + id.replica.len());
         let info_bytes = info.address.len() + info.engine.len() + info.version.len() + info.scheme.len();
-        let adapter_bytes: usize = info.adapters.iter().map(|adapter| adapter.len() + 32).sum();
-        (768 + id_bytes + info_bytes + adapter_bytes) as u64
+        let adapter_bytes: usize = info.adapters.iter().map(|adapter| adapter.len() + ADAPTER_BYTES).sum();
+        (REGISTRATION_BYTES + id_bytes + info_bytes + adapter_bytes) as u64
     }
 }
 
@@ -87,7 +93,7 @@ pub enum EngineStatus {
     Leaving,
 }
 
-/// What changes with each report of a registered engine.
+/// The part of a registered engine's state that each report changes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EngineState {
     /// Number of the last report that was applied; 0 before the first one.

@@ -42,9 +42,9 @@ pub enum Action {
         /// Cluster time from which the engine gets no requests, in microseconds.
         deadline_us: u64,
     },
-    /// The engine is in no pool, although the settings, a sidecar or a gateway name it.
+    /// The engine is excluded from all pools, even if the settings, a sidecar or a gateway name it.
     Remove,
-    /// The engine has a role, whatever the settings, its pod or its sidecar say.
+    /// The engine has this role, which overrides the settings, its pod and its sidecar.
     SetRole {
         /// `prefill`, `decode` or `both`.
         role: String,

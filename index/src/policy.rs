@@ -25,7 +25,7 @@ pub struct TenantPolicy {
     pub routing_floor_score: Option<f32>,
     /// Lookups that take longer than this many milliseconds return TIMEOUT.
     pub lookup_timeout_ms: Option<u32>,
-    /// Entries that are evicted first at the cap.
+    /// Order in which the tenant's entries are evicted when the index is full.
     pub eviction: EvictionPolicy,
     /// Allows AFFINITY_HINT. On by default.
     pub affinity_routing: Option<bool>,

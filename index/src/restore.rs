@@ -1,8 +1,8 @@
-//! The commands that restore a backup into a running cluster. A restore begins, has numbered parts, and ends, so that a
-//! command that is repeated or late changes nothing. The index is valid after each of them.
+//! The commands that restore a backup into a running cluster. A restore is a sequence of numbered steps, so that a
+//! repeated or late step changes nothing. The index is valid after each step.
 
 use crate::engine::{EngineState, RegisteredEngine};
-use crate::period::REGISTERED;
+use crate::period;
 use crate::rows::{EntryPage, StatsRow};
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ pub struct RestoreStep {
 pub enum RestoreAction {
     /// Clears every replica, except those whose engines have registered in this cluster.
     Begin {
-        /// Id of the last restore, finished or not. The step is ignored if there was another one since.
+        /// Id of the last restore, finished or not. The step is ignored if another restore has begun since.
         previous: Option<u64>,
         /// Id of this cluster.
         cluster_id: u128,
@@ -45,11 +45,11 @@ pub enum RestoreAction {
 pub struct RestoreProgress {
     /// Id of the restore.
     pub id: u64,
-    /// Number of its last step.
+    /// Number of the last step that was applied.
     pub last_step: u64,
     /// Cluster time of that step in microseconds.
     pub updated_us: u64,
-    /// Entries that it has added.
+    /// Number of entries that the restore has added.
     pub entries: u64,
     /// True after [`RestoreAction::End`].
     pub is_finished: bool,
@@ -58,5 +58,5 @@ pub struct RestoreProgress {
 /// Returns the cluster time at which a saved entry was last known to exist. For the entry of a registered engine, which
 /// reports its evictions, that is the time of the backup.
 pub fn last_known_us(last_seen_us: u64, backup_us: u64) -> u64 {
-    if last_seen_us & REGISTERED == 0 { last_seen_us } else { backup_us }
+    if period::is_registered(last_seen_us) { backup_us } else { last_seen_us }
 }

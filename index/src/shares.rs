@@ -12,7 +12,8 @@ use std::sync::Arc;
 pub const FEATURE_LEVEL: u32 = 2;
 /// Bytes of an entry whose memory wasn't measured.
 pub const USUAL_ENTRY_BYTES: u64 = 32;
-/// Units of weight in a byte. An entry takes less than a byte if many replicas share its prefix.
+/// Weight of one byte. Weights are finer than bytes, because an entry can take less than a byte if many replicas share
+/// its prefix.
 pub const WEIGHT_PER_BYTE: u64 = 1_024;
 /// Weight of an entry whose memory wasn't measured.
 pub const USUAL_WEIGHT: u64 = USUAL_ENTRY_BYTES * WEIGHT_PER_BYTE;
@@ -30,12 +31,12 @@ impl EntryWeights {
     }
 }
 
-/// The memory that a tenant causes on this node.
+/// The memory that a tenant uses on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TenantMemory {
     /// Name of the tenant.
     pub tenant: Arc<str>,
-    /// Entries, including the dead ones.
+    /// Number of entries, including those of cleared replicas that aren't purged yet.
     pub entries: u64,
     /// Bytes of these entries, of all names and of the registrations.
     pub bytes: u64,

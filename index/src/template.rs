@@ -15,7 +15,7 @@ pub struct TemplateId {
 /// Command that sets or removes a template.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemplateChange {
-    /// Template.
+    /// The template to change.
     pub id: TemplateId,
     /// New text; `None` removes the template.
     pub text: Option<String>,
@@ -24,7 +24,7 @@ pub struct TemplateChange {
 /// Stored template, in memory and in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Template {
-    /// Names.
+    /// Tenant and name.
     pub id: TemplateId,
     /// Text, in the syntax of Jinja.
     pub text: String,

@@ -1,4 +1,4 @@
-//! Applies changes of the engine overrides.
+//! Applies changes of the [engine overrides](crate::overrides).
 
 use crate::apply::Index;
 use crate::digest;

@@ -9,7 +9,7 @@ use crate::policy::{Strategy, TenantPolicy};
 pub struct RankConfig {
     /// Weight of a replica's pressure in its score; 0 ignores it.
     pub pressure_weight: f32,
-    /// A time-to-first-token objective above 0 and below this many milliseconds is tight.
+    /// A time-to-first-token objective is *tight* if it is positive and below this many milliseconds.
     pub slo_tight_ttft_ms: i32,
     /// Weight with which a tight objective favours fresh matches; 0 ignores freshness.
     pub slo_tight_bias: f32,

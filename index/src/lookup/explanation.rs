@@ -9,13 +9,13 @@ use std::sync::Arc;
 pub struct Explanation {
     /// Answer of the lookup.
     pub answer: LookupAnswer,
-    /// What was looked up; `None` if the request was refused before.
+    /// What was looked up; `None` if the request was refused before the index was read.
     pub input: Option<LookupInput>,
     /// Fewest tokens that a request of the tenant must cover; 0 if there is no minimum.
     pub minimum_prefix_tokens: i32,
     /// Fewest tokens that a replica must hold; 0 if there is no minimum.
     pub minimum_matched_tokens: i32,
-    /// Lowest best score.
+    /// Score that the best replica must reach for a PREFIX_MATCH.
     pub routing_floor_score: f32,
     /// Time to live of the tenant's entries in microseconds.
     pub ttl_us: u64,
@@ -23,10 +23,10 @@ pub struct Explanation {
     pub serving_replicas: u64,
     /// Replicas that hold or held the first block: first the recommended ones, then by score. At most 4,096.
     pub replicas: Vec<ReplicaMatch>,
-    /// Names that have entries, if the gate is a missing or an unknown name: tenants, models, hash schemes or adapters.
-    /// At most 20.
+    /// If the lookup was refused for a missing or unknown tenant, model, hash scheme or adapter: up to 20 alternatives
+    /// that have entries.
     pub known_names: Vec<Arc<str>>,
-    /// Hash schemes and adapters of the model in which the first hash is known, if it isn't in those of the request.
+    /// If nothing matched: the other (hash scheme, adapter) pairs of the model that contain the first hash.
     pub known_elsewhere: Vec<(Arc<str>, Arc<str>)>,
     /// Tokens per block that the engines of the scope registered.
     pub registered_block_tokens: Option<u32>,
@@ -91,7 +91,7 @@ pub struct ReplicaMatch {
     pub matched_tokens: i32,
     /// Tokens up to the end of these blocks according to the replica.
     pub reported_tokens: i32,
-    /// Why there are no more blocks.
+    /// Why the match ends.
     pub end: RunEnd,
     /// Hash of the next block; empty if there is none.
     pub next_hash: Vec<u8>,
@@ -120,6 +120,6 @@ pub enum RunEnd {
     Missing,
     /// The next block expired this many microseconds ago.
     Expired(u64),
-    /// The lookup stopped, because the next block is a repeated one or the work is limited.
+    /// The lookup stopped at a repeated hash, or at its limit of work.
     Stopped,
 }

@@ -1,4 +1,4 @@
-//! Answers lookups and aggregate queries. It reads shared tables without locks and never changes them.
+//! Answers lookups and aggregate queries. It reads shared tables without locks and never changes the replicated state.
 //!
 //! One lookup, [`view::View::lookup`]:
 //!
@@ -8,7 +8,7 @@
 //!    from its tokens (`block_size`). Some requests are answered here, for example with POLICY_REQUIRES_CHAIN.
 //! 4. `match_rule`: find how many blocks each replica matches. `resume_points` shortens the matches of
 //!    hybrid models.
-//! 5. `search`, `scoring`: score each match by its tokens, freshness, the replica's pressure, and how
+//! 5. `search`, `scoring`, `weight_rule`: score each match by its tokens, freshness, the replica's pressure, and how
 //!    few other replicas match as well.
 //! 6. `ranking`, `sort`: order the replicas, best first.
 //! 7. `thresholds`: the answer is PREFIX_MATCH if enough tokens match and the best score is high enough.

@@ -53,17 +53,16 @@ impl Reason {
     }
 }
 
-/// Condition that a lookup didn't meet, so that it wasn't answered with PREFIX_MATCH. If there are several, the one
-/// that was checked first.
+/// The first condition for PREFIX_MATCH that a lookup didn't meet.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Gate {
-    /// The tenant is the reserved one of the self-test.
+    /// The tenant is reserved for the self-test.
     ReservedTenant,
     /// The deadline had passed, or the node was overloaded.
     Timeout,
     /// The tenant's policy requires a valid chain of block hashes.
     ChainRequired,
-    /// The request has another number of block token counts than of block hashes.
+    /// The numbers of block hashes and of block token counts differ.
     ChainLengths,
     /// The request has only a chain of block hashes, and chain matching is turned off.
     ChainMatchingOff,

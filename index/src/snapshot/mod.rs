@@ -17,7 +17,7 @@ pub use record::{MAX_RECORD_BYTES, SNAPSHOT_VERSION, SessionRow, SnapshotHeader,
 
 use crate::applied::Totals;
 
-/// State that a snapshot was begun for.
+/// Summary of the state at the beginning of a snapshot.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotInfo {
     /// Digest of the state.

@@ -1,7 +1,8 @@
 //! Records of a snapshot. They describe the state, not how the index stores it. docs/index/formats.md documents them;
 //! the caller encodes them. No record exceeds [`MAX_RECORD_BYTES`].
 //!
-//! Released records never change. What a later version adds is in records of its own, at the end of [`SnapshotRecord`].
+//! The encoding of an existing record must never change. New state goes into a new variant at the end of
+//! [`SnapshotRecord`].
 
 use crate::applied::Totals;
 use crate::command::ClusterMeta;
@@ -24,7 +25,7 @@ pub const MAX_RECORD_BYTES: usize = 1 << 20;
 /// Part of a snapshot. The header comes first, the others in any order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SnapshotRecord {
-    /// Everything that exists once.
+    /// The version, the counters and the cluster-wide parameters.
     Header(SnapshotHeader),
     /// Some of the policies, by tenant.
     Policies(Vec<(String, TenantPolicy)>),
@@ -48,7 +49,7 @@ pub enum SnapshotRecord {
     Restore(RestoreProgress),
 }
 
-/// Parts of the state that exist once.
+/// The first record of a snapshot.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
     /// Version of the snapshot, up to [`SNAPSHOT_VERSION`].

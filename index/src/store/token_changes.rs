@@ -1,7 +1,7 @@
 //! Records the token counts of the entries that the writer adds and removes. `apply` infers block sizes from them.
 
 use crate::fingerprint;
-use crate::period::REGISTERED;
+use crate::period;
 use crate::store::positions::PositionRange;
 use crate::store::span::Span;
 
@@ -37,7 +37,7 @@ impl TokenChanges {
 }
 
 fn push_token_counts(list: &mut Vec<u32>, spans: &[Span], range: PositionRange) {
-    for span in spans.iter().filter(|span| span.seen_us & REGISTERED == 0) {
+    for span in spans.iter().filter(|span| !period::is_registered(span.seen_us)) {
         for position in span.start.max(range.start)..span.end.min(range.end) {
             let tokens = span.tokens(position).cast_unsigned();
             if (1..=MAX_RECORDED_TOKENS).contains(&tokens) {

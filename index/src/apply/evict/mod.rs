@@ -1,4 +1,4 @@
-//! Removes entries.
+//! Removes entries. The *cap* limits the entries of the whole index, and a *quota* the prefixes of one tenant.
 //!
 //! - `limits` enforces the cap and the quotas, `sweep` the times to live. They choose the entries.
 //! - `same_age` evicts entries with equal last-seen times together, `quota` whole prefixes.

@@ -1,6 +1,9 @@
-//! Order in which entries and stats rows are removed. Each replica has a heap of its slabs (`lazy_heap`). Ordered sets
-//! over all replicas contain the first entry of each (`eviction_order`). `replica` keeps both up to date.
-//! `tenant_sizes` finds the tenant that entries are evicted from first.
+//! The order in which entries and stats are evicted or expire.
+//!
+//! - `lazy_heap` orders the slabs of one replica.
+//! - `eviction_order` orders all replicas by their next entry to evict.
+//! - `replica` keeps both orders up to date.
+//! - `tenant_sizes` chooses the tenant that a full index evicts from.
 
 pub(crate) mod eviction_order;
 pub(crate) mod lazy_heap;

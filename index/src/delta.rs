@@ -193,7 +193,9 @@ impl SingleHashes {
 impl<'h> FromIterator<(&'h [u8], i32)> for SingleHashes {
     fn from_iter<I: IntoIterator<Item = (&'h [u8], i32)>>(hashes: I) -> Self {
         let mut singles = Self::default();
-        hashes.into_iter().for_each(|(hash, tokens)| singles.push(hash, tokens));
+        for (hash, tokens) in hashes {
+            singles.push(hash, tokens);
+        }
         singles
     }
 }

@@ -13,7 +13,8 @@ use std::sync::Arc;
 impl Index {
     /// Counts the result of one change to a replica's entries in a partition.
     pub(crate) fn count_edit(&mut self, replica_number: u32, partition_number: u32, edit: &SlabEdit) {
-        let (added, removed) = (u64::from(edit.added), u64::from(edit.removed));
+        let added = u64::from(edit.added);
+        let removed = u64::from(edit.removed);
         let partition = &mut self.partitions[partition_number];
         partition.entries = partition.entries + added - removed;
         let scope_number = partition.scope;

@@ -83,9 +83,10 @@ impl Index {
         let chain: Vec<Block<'_>> = group.chain.iter().flat_map(|chain| chain.blocks()).collect();
         let mut later: Vec<Block<'_>> = Vec::with_capacity(group.singles.len());
         for (hash, tokens) in group.singles.iter() {
-            match is_valid_hash(hash) && tokens >= 0 {
-                true => later.push((hash, tokens)),
-                false => applied.refused += 1,
+            if is_valid_hash(hash) && tokens >= 0 {
+                later.push((hash, tokens));
+            } else {
+                applied.refused += 1;
             }
         }
         if chain.is_empty() && later.is_empty() {
@@ -109,13 +110,15 @@ impl Index {
         for (hash, _) in runs().map(|run| run[0]) {
             self.store.prefetch(replica.domain.id, hash);
         }
-        let (mut added, mut unrelated) = (0, Vec::new());
+        let mut added = 0;
+        let mut unrelated = Vec::new();
         for run in runs() {
             let (hash, tokens) = run[0];
             let tail = self.replicas[replica.number].open_chains.take(partition.number, tokens - write.block_tokens);
-            match run.len() == 1 && tail.is_none() && self.find_key(&write.owner, hash).is_none() {
-                true => unrelated.push((hash, tokens)),
-                false => added += self.write_chain(write, run, tail),
+            if run.len() == 1 && tail.is_none() && self.find_key(&write.owner, hash).is_none() {
+                unrelated.push((hash, tokens));
+            } else {
+                added += self.write_chain(write, run, tail);
             }
         }
         added + self.write_unrelated_blocks(write, unrelated)

@@ -95,7 +95,9 @@ impl Index {
         if report.is_cleared || awaits_clear(&engine) {
             self.apply_all_cleared(guard, tenant, model, replica, applied);
         }
-        report.removed.iter().for_each(|removed| self.remove_blocks(guard, &report.update, removed));
+        for removed in &report.removed {
+            self.remove_blocks(guard, &report.update, removed);
+        }
         self.store_blocks(guard, report, engine.engine.registration.info.block_tokens, applied);
         let status = if report.is_leaving { EngineStatus::Leaving } else { EngineStatus::Active };
         let state = EngineState { sequence: report.sequence, last_report_us: self.time_us, status };

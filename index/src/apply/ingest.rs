@@ -218,7 +218,8 @@ impl Index {
                 let owner = self.prepare_owner(guard, source, adapter, hash, run, applied);
                 let Some(owner) = owner else { return added };
                 run.owner = Some(owner);
-                (run.tier, run.step) = (tier, 0);
+                run.tier = tier;
+                run.step = 0;
                 run.blocks.push((hash, token_count));
             }
         }

@@ -130,7 +130,8 @@ impl SnapshotLoader {
     fn ensure_owner(&mut self, guard: &CatalogGuard<'_>, entry: &PageEntry<'_>) -> Result<EntryOwner, RowError> {
         let ReplicaName { tenant, model, replica: name, cleared } = entry.replica;
         check_names(tenant, model, name)?;
-        let (scheme, adapter) = (&entry.partition.scheme, &entry.partition.adapter);
+        let scheme = &entry.partition.scheme;
+        let adapter = &entry.partition.adapter;
         if !is_valid_name(scheme) || adapter.len() > MAX_ID_BYTES {
             return Err(RowError::InvalidPartitionName);
         }

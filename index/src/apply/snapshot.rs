@@ -52,16 +52,18 @@ impl Index {
             return Err(SnapshotAborted::TooManyChanges { limit: preimages.limit });
         }
         let slice = walk.slice(&mut self.store, max_entries.max(1));
-        match slice.done {
-            true => self.store.preimages = None,
-            false => self.snapshot_walk = Some(walk),
+        if slice.done {
+            self.store.preimages = None;
+        } else {
+            self.snapshot_walk = Some(walk);
         }
         Ok(slice)
     }
 
     /// Aborts the snapshot in progress, if any.
     pub fn abort_snapshot(&mut self) {
-        (self.snapshot_walk, self.store.preimages) = (None, None);
+        self.snapshot_walk = None;
+        self.store.preimages = None;
     }
 
     /// All records other than entries.
@@ -132,7 +134,8 @@ fn push_records<T>(
     record: impl Fn(Vec<T>) -> SnapshotRecord,
     records: &mut VecDeque<SnapshotRecord>,
 ) {
-    let (mut group, mut size) = (Vec::new(), 0);
+    let mut group = Vec::new();
+    let mut size = 0;
     for item in items {
         size += bytes(&item);
         group.push(item);

@@ -91,7 +91,8 @@ impl Index {
         tail: Option<ChainTail>,
         on_older: OnOlderEntry,
     ) -> Written {
-        let (replica_number, partition_number) = (owner.replica.number, owner.partition.number);
+        let replica_number = owner.replica.number;
+        let partition_number = owner.partition.number;
         let owner_ids = OwnerIds {
             domain: owner.replica.domain.id,
             partition: owner.partition.id,

@@ -53,7 +53,8 @@ impl EngineCatalog {
         let mut all = self.all.clone();
         for (engine, state) in engines {
             let id = Arc::new(engine.registration.id.clone());
-            let (state, heartbeat) = (ArcSwap::from_pointee(state), ArcSwapOption::empty());
+            let state = ArcSwap::from_pointee(state);
+            let heartbeat = ArcSwapOption::empty();
             all.insert(id, Arc::new(SharedEngine { engine, state, heartbeat }));
         }
         Self::new(all)
@@ -194,7 +195,8 @@ fn conflict(engine: &RegisteredEngine, reference: Option<&Arc<SharedEngine>>, no
             "the engine at {address} reported under the same replica id; give each engine its own --replica-id"
         ));
     }
-    let (info, first) = (&engine.registration.info, &reference?.engine.registration);
+    let info = &engine.registration.info;
+    let first = &reference?.engine.registration;
     // The block size is 0 until the engine has sent an event.
     (info.block_tokens > 0 && first.info.block_tokens != info.block_tokens).then(|| {
         format!(
@@ -222,7 +224,8 @@ impl SharedEngine {
 
     /// State for readers, in which a heartbeat counts as a report.
     pub(crate) fn live_state(&self) -> EngineState {
-        let (state, heard_us) = (**self.state.load(), self.heartbeat.load().as_ref().map_or(0, |last| last.current_us));
+        let state = **self.state.load();
+        let heard_us = self.heartbeat.load().as_ref().map_or(0, |last| last.current_us);
         EngineState { last_report_us: state.last_report_us.max(heard_us), ..state }
     }
 

@@ -57,7 +57,8 @@ impl Counter {
 /// Compares two names. Inlined, because names are short and a call to memcmp costs more than the comparison.
 #[inline]
 pub(crate) fn is_same_name(a: &str, b: &str) -> bool {
-    let (a, b) = (a.as_bytes(), b.as_bytes());
+    let a = a.as_bytes();
+    let b = b.as_bytes();
     if a.len() != b.len() {
         return false;
     }

@@ -91,7 +91,8 @@ pub(crate) fn cache_state(tables: &Tables, tenant: &str, model: &str) -> CacheSt
     if tenant == RESERVED_TENANT {
         return CacheState::default();
     }
-    let (catalog, now_us) = (tables.engines.load(), tables.status.load().time_us);
+    let catalog = tables.engines.load();
+    let now_us = tables.status.load().time_us;
     let engines = catalog.of_model(tenant, model).map(|engine| catalog.summary(engine, now_us)).collect();
     let replicas = replica_stats(tables, tenant, model).into_iter().map(|row| (row.replica, row.stats)).collect();
     let total_prefixes = tables.domain(tenant, model, &tables.names.guard()).map_or(0, |domain| domain.prefixes.get());
@@ -269,7 +270,8 @@ fn ensure_row<'r>(
     tenant: &Arc<str>,
     replica: &Arc<str>,
 ) -> &'r mut ReplicaSummary {
-    let (tenant, replica) = (Arc::clone(tenant), Arc::clone(replica));
+    let tenant = Arc::clone(tenant);
+    let replica = Arc::clone(replica);
     rows.entry((Arc::clone(&tenant), Arc::clone(&replica))).or_insert(ReplicaSummary {
         tenant,
         replica,

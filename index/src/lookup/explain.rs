@@ -156,7 +156,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             ([], Prompt::Tokens(tokens)) => tokens,
             (tokens, _) => tokens,
         };
-        let (root, mut found) = (salt_root(self.request), Vec::new());
+        let root = salt_root(self.request);
+        let mut found = Vec::new();
         let size = (1..=tokens.len().min(MAX_BLOCK_TOKENS)).find(|&size| {
             let Some(hash) = fingerprint::chain_from(root, tokens, size).next() else { return false };
             probe.exact(&self.tables.store, &fingerprint::to_bytes(hash), &mut found);

@@ -52,7 +52,8 @@ impl Ranking {
         positions.resize(orders.len(), 0);
         shortest.reset(orders.len());
         longer.clear();
-        let (mut at, mut count) = (0, matches.len());
+        let mut at = 0;
+        let mut count = matches.len();
         loop {
             at = add_equal_matches(matches, at, shortest_tokens, orders, positions, shortest);
             let Some(&Match { slot, tokens, .. }) = matches.get(at) else { break };
@@ -68,7 +69,8 @@ impl Ranking {
             at += 1;
         }
         longer.sort_unstable_by_key(|found| std::cmp::Reverse(found.tokens));
-        (self.shortest_tokens, self.match_count) = (shortest_tokens, count);
+        self.shortest_tokens = shortest_tokens;
+        self.match_count = count;
     }
 
     /// Number of matches that weren't left out.
@@ -78,9 +80,10 @@ impl Ranking {
 
     /// Number of matches with at least this many tokens.
     pub(crate) fn count_at_least(&self, tokens: i32) -> usize {
-        match tokens <= self.shortest_tokens {
-            true => self.match_count(),
-            false => self.longer.partition_point(|found| found.tokens >= tokens),
+        if tokens <= self.shortest_tokens {
+            self.match_count()
+        } else {
+            self.longer.partition_point(|found| found.tokens >= tokens)
         }
     }
 
@@ -97,7 +100,8 @@ impl Ranking {
     ) {
         let shortest_weight = weight_of(self.shortest_tokens, self.match_count());
         let Self { matches, positions, shortest, longer, sort_keys, .. } = self;
-        let (matches, positions) = (&matches[..], &positions[..]);
+        let matches = &matches[..];
+        let positions = &positions[..];
         let key = move |order: u32, weight| {
             let found = &matches[positions[order as usize] as usize];
             SortKey::new(score_of(found, order, weight), order)
@@ -133,7 +137,8 @@ impl Ranking {
     /// Ranked matches with their sort keys, best first.
     #[inline]
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (SortKey, &Match)> {
-        let (matches, positions) = (&self.matches[..], &self.positions[..]);
+        let matches = &self.matches[..];
+        let positions = &self.positions[..];
         self.sort_keys.iter().map(move |&key| (key, &matches[positions[key.order() as usize] as usize]))
     }
 }

@@ -19,11 +19,13 @@ impl ReplicaSet {
     /// Adds orders. Consecutive bits of one word are collected in a register, which avoids a store for each bit.
     #[inline]
     pub(crate) fn extend(&mut self, orders: impl Iterator<Item = u32>) {
-        let (mut word_index, mut bits) = (0, 0);
+        let mut word_index = 0;
+        let mut bits = 0;
         for order in orders {
             if order / WORD_BITS != word_index {
                 self.words[word_index as usize] |= bits;
-                (word_index, bits) = (order / WORD_BITS, 0);
+                word_index = order / WORD_BITS;
+                bits = 0;
             }
             bits |= 1 << (order % WORD_BITS);
         }

@@ -151,9 +151,10 @@ fn from_tokens<'a, B>(
     let last = fingerprints.last().ok_or(Gate::NoFullBlock)?;
     let block_tokens = i32::try_from(block_size).unwrap_or(i32::MAX);
     let covered = i32::try_from(fingerprints.len()).unwrap_or(i32::MAX).saturating_mul(block_tokens);
-    let keys = match rules.strategy.enable_chain_matching {
-        true => LookupKeys::Blocks { hashes: fingerprints, block_tokens },
-        false => LookupKeys::Exact(last),
+    let keys = if rules.strategy.enable_chain_matching {
+        LookupKeys::Blocks { hashes: fingerprints, block_tokens }
+    } else {
+        LookupKeys::Exact(last)
     };
     Ok((keys, covered))
 }

@@ -34,18 +34,23 @@ fn shorten_hybrid<B: AsRef<[u8]>>(
     let contains = |replicas: &[Match], slot: u32| replicas.binary_search_by_key(&slot, |found| found.slot).is_ok();
     let mut unresolved: Vec<&mut Match> = matches.iter_mut().filter(|found| contains(hybrid, found.slot)).collect();
     unresolved.sort_unstable_by_key(|found| Reverse(found.depth));
-    let (mut depth, mut holders) = (u32::MAX, Vec::new());
+    let mut depth = u32::MAX;
+    let mut holders = Vec::new();
     while let Some(longest) = unresolved.first() {
         depth = depth.min(longest.depth);
         let Some(hash) = fingerprint_at(hashes, depth) else { break };
         probe.exact(store, &to_bytes(resume_point(hash)), &mut holders);
         if !holders.is_empty() {
             let resumed = unresolved.extract_if(.., |found| found.depth >= depth && contains(&holders, found.slot));
-            resumed.for_each(|found| found.depth = depth);
+            for found in resumed {
+                found.depth = depth;
+            }
         }
         depth -= 1;
     }
-    unresolved.into_iter().for_each(|found| found.depth = 0);
+    for found in unresolved {
+        found.depth = 0;
+    }
     matches.retain(|found| found.depth > 0);
 }
 

@@ -35,7 +35,8 @@ impl ScopeCache {
     pub(crate) fn find<B>(&mut self, tables: &Tables, request: &LookupRequest<'_, B>) -> Option<&ResolvedNames> {
         let version = tables.names_version();
         if self.tables_id != tables.id || self.version != version {
-            (self.tables_id, self.version) = (tables.id, version);
+            self.tables_id = tables.id;
+            self.version = version;
             self.entries.clear();
         }
         let is_match = |names: &ResolvedNames| {

@@ -170,7 +170,9 @@ impl View {
     /// Calls `each` with every registered engine of a tenant, by model and replica.
     pub fn for_each_engine(&self, tenant: &str, mut each: impl FnMut(&RegisteredEngine, EngineState)) {
         let engines = self.tables.engines.load();
-        engines.of_tenant(tenant).for_each(|engine| each(&engine.engine, engine.live_state()));
+        for engine in engines.of_tenant(tenant) {
+            each(&engine.engine, engine.live_state());
+        }
     }
 
     /// Number of entries of a replica, in all tiers.
@@ -233,7 +235,8 @@ impl View {
 
     /// Registered engine of a replica.
     pub fn engine(&self, id: &ReplicaId) -> Option<EngineSummary> {
-        let (engines, now_us) = (self.tables.engines.load(), self.status().time_us);
+        let engines = self.tables.engines.load();
+        let now_us = self.status().time_us;
         engines.get(id).map(|engine| engines.summary(engine, now_us))
     }
 

@@ -30,14 +30,20 @@ impl RecordDigest {
                 self.has_header = true;
             }
             SnapshotRecord::Policies(rows) => {
-                rows.iter().for_each(|(tenant, policy)| self.add(digest::policy(tenant, policy)));
+                for (tenant, policy) in rows {
+                    self.add(digest::policy(tenant, policy));
+                }
             }
             SnapshotRecord::Quotas(rows) => {
-                rows.iter().for_each(|(tenant, quota)| self.add(digest::quota(tenant, *quota)));
+                for (tenant, quota) in rows {
+                    self.add(digest::quota(tenant, *quota));
+                }
             }
             SnapshotRecord::Sessions(_) | SnapshotRecord::Restore(_) => {}
             SnapshotRecord::Engines(rows) => {
-                rows.iter().for_each(|(engine, state)| self.add(digest::engine(engine, state)));
+                for (engine, state) in rows {
+                    self.add(digest::engine(engine, state));
+                }
             }
             SnapshotRecord::EngineOverrides(overrides) => self.add(digest::overrides(overrides)),
             SnapshotRecord::EntryWeights(weights) => self.add(digest::weights(weights)),

@@ -276,7 +276,8 @@ fn start_runs_of(
     let (before, unused) = matches.split_at_mut(run_count);
     // No span has this slot. The placeholder saves the loop a test for the first run.
     let mut no_match = Match { slot: u32::MAX, ..Match::default() };
-    let (mut last, mut unused) = (before.last_mut().unwrap_or(&mut no_match), unused.iter_mut());
+    let mut last = before.last_mut().unwrap_or(&mut no_match);
+    let mut unused = unused.iter_mut();
     for words in spans {
         let range = span::read_range(words);
         if range.seen_us < oldest_us || range.end <= segment.position {
@@ -290,7 +291,8 @@ fn start_runs_of(
             }
         } else if range.start <= segment.position {
             let Some(found) = unused.next() else { break };
-            let (coldness, depth) = (span::coldness(range.tier), range.end.min(segment.end) - segment.position);
+            let coldness = span::coldness(range.tier);
+            let depth = range.end.min(segment.end) - segment.position;
             *found = Match { slot: range.slot, coldness, tokens: 0, depth, seen_us: range.seen_us };
             last = found;
         }

@@ -95,7 +95,8 @@ impl Store {
         self.record(number).filter(|record| record.partition == owner.partition_number)?;
         let slab = self.slab(number)?;
         let [only] = slab.spans() else { return None };
-        let (span, used) = (span::read(only), slab.shape().used);
+        let span = span::read(only);
+        let used = slab.shape().used;
         let covers_slab = span.slot == owner.slot && span.range() == PositionRange::new(0, used);
         covers_slab.then_some(SingleSpanSlab { number, used, span })
     }

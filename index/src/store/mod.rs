@@ -337,7 +337,8 @@ impl Store {
 
     /// Copy of a slab's current content.
     pub(crate) fn image(&self, slab_number: u32) -> Option<SlabImage> {
-        let (record, slab) = (self.record(slab_number)?, self.slab(slab_number)?);
+        let record = self.record(slab_number)?;
+        let slab = self.slab(slab_number)?;
         Some(SlabImage::of(record.partition, &slab, self.spans(slab_number)))
     }
 

@@ -49,7 +49,9 @@ impl SpansCopy {
         match self.words.get(indexes.clone()).filter(|places| places.len() >= new.len()) {
             Some(places) => {
                 let spans = new.iter().copied().chain(std::iter::repeat(Span::empty(slot)));
-                places.iter().zip(spans).for_each(|(words, span)| span::write(words, &span));
+                for (words, span) in places.iter().zip(spans) {
+                    span::write(words, &span);
+                }
             }
             None => {
                 let encoded = new.iter().map(|span| span.encode(0).map(AtomicU64::new));
@@ -174,7 +176,9 @@ impl Store {
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
         let write = |places: &[SpanWords]| {
             let used = copy.words.iter().filter(|words| !span::is_empty(words));
-            used.zip(places).for_each(|(from, to)| span::copy(from, to));
+            for (from, to) in used.zip(places) {
+                span::copy(from, to);
+            }
         };
         if self.publish_array(&slab, copy.used, write).is_none() {
             // Lookups must not find what was removed, so they find nothing here until there is memory.

@@ -28,7 +28,9 @@ impl SlabImage {
     pub(super) fn of(partition: u32, slab: &Slab<'_>, spans: impl Iterator<Item = Span>) -> Self {
         let shape = slab.shape();
         let mut bytes = Vec::with_capacity((shape.used * shape.width) as usize);
-        (0..shape.used).for_each(|position| bytes.extend_from_slice(&slab.hash(position)));
+        for position in 0..shape.used {
+            bytes.extend_from_slice(&slab.hash(position));
+        }
         Self { partition, width: shape.width as usize, bytes, spans: spans.filter(|span| span.len() > 0).collect() }
     }
 

@@ -206,7 +206,9 @@ pub(crate) fn write<W: AtomicWord>(words: &[W; SPAN_WORDS], span: &Span) {
 
 /// Copies a span into memory that isn't published yet. Only the writer may call it.
 pub(crate) fn copy<W: AtomicWord>(from: &[W; SPAN_WORDS], to: &[W; SPAN_WORDS]) {
-    to.iter().zip(from).for_each(|(to, from)| to.store(from.load(Ordering::Relaxed), Ordering::Relaxed));
+    for (to, from) in to.iter().zip(from) {
+        to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
 }
 
 /// Changes a published span into `new` if that takes a single word. Returns false, and changes nothing, otherwise.

@@ -164,7 +164,8 @@ impl Table {
     /// First slot with a matching tag in the home bucket: a guess, for prefetching.
     #[inline]
     pub(crate) fn first_candidate(&self, memory: &Memory, hash: u64) -> Option<KeyLocation> {
-        let (shard, tag) = (self.shard(hash), tag(hash));
+        let shard = self.shard(hash);
+        let tag = tag(hash);
         let line = shard.bucket(memory, shard.home_bucket(tag));
         candidates(line, tag).next()
     }
@@ -177,7 +178,8 @@ impl Table {
         hash: u64,
         mut is_match: impl FnMut(KeyLocation) -> bool,
     ) -> Option<KeyLocation> {
-        let (shard, tag) = (self.shard(hash), tag(hash));
+        let shard = self.shard(hash);
+        let tag = tag(hash);
         let mut bucket = shard.home_bucket(tag);
         for _ in 0..shard.buckets {
             let line = shard.bucket(memory, bucket);
@@ -207,7 +209,9 @@ impl Table {
         let shard = Shard::decode(word);
         for bucket in 0..shard.buckets {
             let slots = shard.bucket(memory, bucket)[..SLOTS].iter().map(|word| word.load(Ordering::Acquire));
-            slots.filter(|&word| word != 0).for_each(|word| each(decode_slot(word)));
+            for word in slots.filter(|&word| word != 0) {
+                each(decode_slot(word));
+            }
         }
     }
 
@@ -306,7 +310,8 @@ impl TableWriter {
     pub(crate) fn remove(&mut self, shared: &SharedStore, allocator: &mut Allocator, hash: u64, location: KeyLocation) {
         let SharedStore { table, memory, .. } = shared;
         let shard_number = shard_of(hash);
-        let (shard, word) = (table.shard(hash), encode_slot(location, tag(hash)));
+        let shard = table.shard(hash);
+        let word = encode_slot(location, tag(hash));
         let Some((bucket, index)) = find_slot(memory, shard, word) else {
             debug_assert!(false, "a key isn't at its address");
             return;
@@ -327,7 +332,8 @@ impl TableWriter {
     /// Changes the address of a key.
     pub(crate) fn repoint(&mut self, shared: &SharedStore, hash: u64, old: KeyLocation, new: KeyLocation) {
         let SharedStore { table, memory, .. } = shared;
-        let (shard, tag) = (table.shard(hash), tag(hash));
+        let shard = table.shard(hash);
+        let tag = tag(hash);
         match find_slot(memory, shard, encode_slot(old, tag)) {
             Some((bucket, index)) => {
                 shard.bucket(memory, bucket)[index].store(encode_slot(new, tag), Ordering::Release)
@@ -401,11 +407,15 @@ fn rebuild(
     let Some(granule) = allocator.allocate(memory, buckets) else { return false };
     let new = Shard { granule, buckets };
     for bucket in 0..buckets {
-        new.bucket(memory, bucket).iter().for_each(|word| word.store(0, Ordering::Relaxed));
+        for word in new.bucket(memory, bucket) {
+            word.store(0, Ordering::Relaxed);
+        }
     }
     for bucket in 0..old.buckets {
         let slots = old.bucket(memory, bucket)[..SLOTS].iter().map(|word| word.load(Ordering::Relaxed));
-        slots.filter(|&word| word != 0).for_each(|word| store_slot(memory, new, word));
+        for word in slots.filter(|&word| word != 0) {
+            store_slot(memory, new, word);
+        }
     }
     table.shards[shard_number].store(new.encode(), Ordering::Release);
     if old.buckets > 0 {

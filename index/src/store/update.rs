@@ -245,9 +245,15 @@ impl Store {
         let tail = spans.get(indexes.end..)?;
         self.publish_array(slab, head.len() + new.len() + tail.len(), |places| {
             let mut places = places.iter();
-            head.iter().zip(places.by_ref()).for_each(|(from, to)| span::copy(from, to));
-            new.iter().zip(places.by_ref()).for_each(|(span, to)| span::write(to, span));
-            tail.iter().zip(places).for_each(|(from, to)| span::copy(from, to));
+            for (from, to) in head.iter().zip(places.by_ref()) {
+                span::copy(from, to);
+            }
+            for (span, to) in new.iter().zip(places.by_ref()) {
+                span::write(to, span);
+            }
+            for (from, to) in tail.iter().zip(places) {
+                span::copy(from, to);
+            }
         })
     }
 

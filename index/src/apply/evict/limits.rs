@@ -50,7 +50,8 @@ impl Index {
 
     /// Evicts entries until the index is within the cap, at most `budget`. Returns how many.
     pub(crate) fn enforce_cap(&mut self, guard: &CatalogGuard<'_>, budget: u64, applied: &mut Applied) -> u64 {
-        let (mut removed, mut too_large) = (0, None);
+        let mut removed = 0;
+        let mut too_large = None;
         while removed < budget
             && let Some(excess) = self.next_excess()
         {
@@ -71,7 +72,8 @@ impl Index {
         entries: u64,
         applied: &mut Applied,
     ) -> u64 {
-        let (mut removed, mut too_large) = (0, None);
+        let mut removed = 0;
+        let mut too_large = None;
         while removed < entries {
             let excess = Excess { tenant, entries: entries - removed };
             match self.evict_excess(guard, &excess, entries - removed, &mut too_large, applied) {
@@ -168,7 +170,9 @@ impl Index {
         }
         let Some(&quota) = self.policies.quotas.get(tenant) else { return 0 };
         let Some(tenant) = guard.tables.tenant(tenant, &guard.names).map(Arc::clone) else { return 0 };
-        let (mut removed, mut prefixes, mut cache) = (0, 0, PrefixesBySlab::default());
+        let mut removed = 0;
+        let mut prefixes = 0;
+        let mut cache = PrefixesBySlab::default();
         while removed < budget && tenant.prefixes.get() > quota {
             if let Some(&clear_number) = self.tenants[tenant.number].cleared.first() {
                 if self.purge_replica(guard, clear_number, 1) == 0 {

@@ -48,8 +48,8 @@ impl Index {
         limit: u64,
     ) -> Option<Vec<ReplicaEviction>> {
         let mut ranges = Vec::new();
-        let (max_entries, max_slabs) =
-            (limit.saturating_mul(MAX_GROUP_FACTOR).max(SMALL_GROUP), limit.max(SMALL_GROUP));
+        let max_entries = limit.saturating_mul(MAX_GROUP_FACTOR).max(SMALL_GROUP);
+        let max_slabs = limit.max(SMALL_GROUP);
         let mut total = 0;
         for &replica in replicas {
             let state = self.replicas.get_mut(replica)?;

@@ -54,9 +54,10 @@ impl Index {
                 bound = bound.min(next.rank());
             }
             let evicted_count = self.evict_from(guard, candidate, RankBy::Age, limit - expired, Some(bound));
-            match is_lfu {
-                true => applied.evictions.lfu_ttl += evicted_count,
-                false => applied.evictions.lru_ttl += evicted_count,
+            if is_lfu {
+                applied.evictions.lfu_ttl += evicted_count;
+            } else {
+                applied.evictions.lru_ttl += evicted_count;
             }
             expired += evicted_count;
             if evicted_count == 0 {

@@ -96,7 +96,9 @@ impl ReplicaState {
     pub(crate) fn set_rank_by(&mut self, rank_by: RankBy) {
         self.by_accesses = (rank_by == RankBy::Accesses).then(|| {
             let mut by_accesses = LazyHeap::default();
-            self.by_age.slabs().for_each(|slab| by_accesses.push_unranked(slab));
+            for slab in self.by_age.slabs() {
+                by_accesses.push_unranked(slab);
+            }
             by_accesses
         });
     }

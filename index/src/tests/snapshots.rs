@@ -257,3 +257,30 @@ fn index_hashes(records: &[SnapshotRecord]) -> crate::delta::PackedHashes {
     });
     page.unwrap()
 }
+
+/// Extending a chain adds its slab to the eviction heap again. A loaded index has no such duplicates.
+#[test]
+fn a_loaded_index_evicts_the_same_entries_from_extended_chains() {
+    let chain = |number: u8, blocks: u8| {
+        let hashes: Vec<[u8; 2]> = (0..blocks).map(|block| [number, block]).collect();
+        let mut delta = chain_update("r", 1, 1);
+        if let Delta::Update(update) = &mut delta {
+            update.entries[0].chain = Chain::pack(&hashes, &vec![16; hashes.len()]);
+            update.timestamp_us = 1_000;
+        }
+        delta
+    };
+    let mut original = Index::new(1);
+    apply(&mut original, 1, (0..90).map(|number| chain(number, 2)).collect());
+    apply(&mut original, 2, (0..40).flat_map(|number| [chain(number, 3), chain(number, 4)]).collect());
+    let (digest, saved) = records(&mut original);
+    let mut loaded = load(saved, digest).unwrap();
+
+    for index in [&mut original, &mut loaded] {
+        let meta = ClusterMeta { max_entries: index.totals().entries - 40, ..ClusterMeta::default() };
+        index.apply(8, &StampedCommand { stamp_us: 2_000, command: Command::ClusterMeta(meta) });
+        let applied = index.apply(9, &StampedCommand { stamp_us: 2_000, command: Command::Sweep });
+        assert_eq!(applied.evictions.lru_cap, 40);
+    }
+    assert_eq!(original.digest(), loaded.digest());
+}

@@ -8,8 +8,8 @@ use crate::block_hash::BlockHash;
 use crate::catalog::names::Partition;
 use crate::store::{EvictionRank, FirstEntry, SlabPosition};
 use std::cmp::{Ordering, Reverse};
-use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
 /// Lower bound of a slab: access count, last-seen time and slab number in one integer, so that it is small and fast to
@@ -261,21 +261,20 @@ impl LazyHeap {
 
     /// Removes and returns the slabs that may have an entry from `seen_us` or earlier. Stops once it has exceeded
     /// `max_slabs`, which the caller can detect from the length.
-    pub(crate) fn remove_at(&mut self, seen_us: u64, max_slabs: u64) -> Vec<u32> {
-        let mut slabs = Vec::new();
+    pub(crate) fn remove_at(&mut self, seen_us: u64, max_slabs: u64) -> BTreeSet<u32> {
+        // Duplicate items must not count toward the limit, or an incomplete result would look complete.
+        let mut slabs = BTreeSet::new();
         while slabs.len() as u64 <= max_slabs
             && let Some(top) = self.exact.peek_mut().filter(|top| top.0.seen_us <= seen_us)
         {
-            slabs.push(PeekMut::pop(top).0.slab);
+            slabs.insert(PeekMut::pop(top).0.slab);
         }
         while slabs.len() as u64 <= max_slabs
             && let Some(top) = self.bounds.peek_mut().filter(|top| top.0.sort_prefix() <= sort_prefix(0, seen_us))
         {
-            slabs.push(PeekMut::pop(top).0.slab());
+            slabs.insert(PeekMut::pop(top).0.slab());
         }
         self.shrink();
-        slabs.sort_unstable();
-        slabs.dedup();
         slabs
     }
 

@@ -24,7 +24,7 @@ impl Index {
         let partition = scope.and_then(|scope| tables.partition(scope.id, adapter, &guard.names));
         let Some(partition) = partition else { return };
 
-        let mut digest =
+        let mut digester =
             EntryDigester::new(&self.replicas[replica.number].name_hash, &self.partitions[partition.number].name_hash);
         let mut accesses = hashes.iter().zip(counts.iter().copied()).peekable();
         while let Some((hash, count)) = accesses.next() {
@@ -44,7 +44,7 @@ impl Index {
                 continue;
             }
             let edit =
-                self.store.add_accesses(slab, replica.slot, PositionRange::new(position, end), count, &mut digest);
+                self.store.add_accesses(slab, replica.slot, PositionRange::new(position, end), count, &mut digester);
             if let Some(edit) = edit.filter(|edit| edit.changed) {
                 self.count_edit(replica.number, partition.number, &edit);
                 self.split_crowded_slabs();

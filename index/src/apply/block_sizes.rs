@@ -19,8 +19,7 @@ const MIN_CERTAIN_LINKS: u64 = 2;
 pub(crate) struct BlockSizes {
     /// No histogram is empty.
     replicas: BTreeMap<ScopedReplica, ReplicaSize>,
-    /// By scope and block size.
-    votes: BTreeMap<(u32, u32), Votes>,
+    votes: BTreeMap<Candidate, Votes>,
     /// Keys of `replicas` whose histograms the current log entry has changed.
     changed_replicas: Vec<ScopedReplica>,
     /// Scopes whose votes the current log entry has changed.
@@ -34,6 +33,13 @@ struct ReplicaSize {
     inferred: Option<InferredSize>,
     /// True if the replica is in `changed_replicas`.
     is_changed: bool,
+}
+
+/// A possible block size of the scope with this number.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    scope: u32,
+    block_tokens: u32,
 }
 
 /// Support for a block size in a scope. The fields are compared in their order, so a single replica can't outvote two
@@ -63,14 +69,14 @@ fn certain_block_tokens(size: Option<InferredSize>) -> Option<u32> {
 impl BlockSizes {
     fn add_vote(&mut self, scope: u32, size: InferredSize) {
         let added = Votes::of(size);
-        let votes = self.votes.entry((scope, size.block_tokens)).or_default();
+        let votes = self.votes.entry(Candidate { scope, block_tokens: size.block_tokens }).or_default();
         votes.replicas += added.replicas;
         votes.tokens += added.tokens;
     }
 
     fn remove_vote(&mut self, scope: u32, size: InferredSize) {
         let removed = Votes::of(size);
-        let key = (scope, size.block_tokens);
+        let key = Candidate { scope, block_tokens: size.block_tokens };
         let Some(votes) = self.votes.get_mut(&key) else { return };
         votes.replicas -= removed.replicas;
         votes.tokens -= removed.tokens;
@@ -81,8 +87,9 @@ impl BlockSizes {
 
     /// The block sizes of a scope by descending votes. Of two sizes with equal votes, the larger comes first.
     fn ranked(&self, scope: u32) -> impl Iterator<Item = u32> {
-        let of_scope = self.votes.range((scope, 0)..=(scope, u32::MAX));
-        let mut sizes: Vec<(Votes, u32)> = of_scope.map(|(&(_, block_tokens), &votes)| (votes, block_tokens)).collect();
+        let candidate = |block_tokens| Candidate { scope, block_tokens };
+        let of_scope = self.votes.range(candidate(0)..=candidate(u32::MAX));
+        let mut sizes: Vec<_> = of_scope.map(|(candidate, &votes)| (votes, candidate.block_tokens)).collect();
         sizes.sort_unstable();
         sizes.into_iter().rev().map(|(_, block_tokens)| block_tokens)
     }

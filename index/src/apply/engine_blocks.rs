@@ -1,5 +1,8 @@
 //! Removes and writes the blocks in a report of a registered engine. The result is the same as applying the blocks one
 //! by one, but they are grouped so that they occupy few slabs and change each slab only a few times.
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::applied::Applied;
 use crate::apply::Index;

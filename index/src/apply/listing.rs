@@ -3,6 +3,9 @@
 //! A page contains only entries that exist at its log index. An entry that exists from the first page to the last is in
 //! at least one page. A reader that also applies the changes between the pages therefore ends with exactly the entries
 //! of the index. The order of the entries differs between nodes.
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::apply::Index;
 use crate::catalog::names::{Partition, Replica};

@@ -1,5 +1,7 @@
 //! Writes and removes entries, and updates counts, orders and names accordingly. Which entries are removed is decided
 //! in `evict`.
+//!
+//! A *slab* stores adjacent hashes of one partition, see [`crate::store`].
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -99,12 +101,12 @@ impl Index {
             partition_number,
             slot: owner.replica.slot,
         };
-        let mut digest =
+        let mut digester =
             EntryDigester::new(&self.replicas[replica_number].name_hash, &self.partitions[partition_number].name_hash);
         let mut edits = std::mem::take(&mut self.edits);
         edits.clear();
         let mut insertion =
-            Insertion { owner: owner_ids, attributes, on_older, tail, digester: &mut digest, edits: &mut edits };
+            Insertion { owner: owner_ids, attributes, on_older, tail, digester: &mut digester, edits: &mut edits };
         let written_blocks = self.store.insert(&mut insertion, blocks);
         self.count_fresh_entries(written_blocks as u64, attributes.seen_us);
         self.replicas[replica_number].tail = insertion.tail;
@@ -131,13 +133,13 @@ impl Index {
         let Some(partition_number) = self.store.partition_of(slab) else { return 0 };
         let replica = &self.replicas[replica_number];
         let shared = Arc::clone(&replica.shared);
-        let mut digest = EntryDigester::new(&replica.name_hash, &self.partitions[partition_number].name_hash);
+        let mut digester = EntryDigester::new(&replica.name_hash, &self.partitions[partition_number].name_hash);
         // The entries of a cleared replica have already left the digest and the streams of changes.
         let is_visible = replica.clear_number.is_none();
         if is_visible && let Some(hashes) = self.store.hashes_in(slab, ranges) {
             self.changes.record_removed(&shared, &self.partitions[partition_number].shared, hashes);
         }
-        let Some(edit) = self.store.remove(slab, shared.slot, ranges, is_visible.then_some(&mut digest)) else {
+        let Some(edit) = self.store.remove(slab, shared.slot, ranges, is_visible.then_some(&mut digester)) else {
             return 0;
         };
         self.count_edit(replica_number, partition_number, &edit);

@@ -2,14 +2,17 @@
 //! matched slab by slab:
 //!
 //! 1. Find the first remaining hash in the table.
-//! 2. Compare the following hashes with those behind it in the slab.
+//! 2. Compare the following hashes with the slab's next hashes.
 //! 3. Read the slab's spans to extend the run of each replica.
 //!
-//! The search stops when a hash isn't found or repeated, no replica's run goes on, or the limit of work is reached.
+//! The search stops when a hash is missing or repeated, no replica's run continues, or the limit of work is reached.
 //! While one step runs, the memory for the next is prefetched.
 //!
 //! A replica's *run* is the leading blocks of the chain that the replica holds. A *segment* is the part of the chain
 //! that one slab contains. All callers must be pinned, see `epoch`.
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::store::memory;
 use crate::store::slab::Slab;
@@ -73,8 +76,7 @@ impl ChainProbe {
                 return false;
             }
             slab.prefetch_spans();
-            // Assume that the whole rest of the slab matches, and prefetch the table bucket of the hash that follows
-            // then.
+            // The rest of the slab probably matches, so prefetch the table bucket of the hash after it.
             if let Some(likely) = hashes.get(slab.shape().used.saturating_sub(at.position) as usize) {
                 self.prefetch(shared, likely.as_ref());
             }

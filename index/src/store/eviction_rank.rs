@@ -1,5 +1,8 @@
 //! Ranks the entries within one slab for eviction. The *first* entry is the next to be evicted. `apply::order` combines
 //! the first entries of all slabs into one order.
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::block_hash::BlockHash;
 use crate::store::Store;

@@ -1,5 +1,8 @@
 //! Writes entries. Known keys are refreshed in place. New keys are appended to the slab that ends with the preceding
 //! block, or else start a new slab. The blocks of a chain are therefore adjacent even if they are reported one by one.
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::digest::EntryDigester;
 use crate::store::positions::{PositionRange, SlabPosition};
@@ -13,10 +16,13 @@ use std::sync::atomic::Ordering;
 /// Owner of the entries to write: partition and replica.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct OwnerIds {
+    /// Id of the domain.
     pub(crate) domain: u64,
-    /// Id of the partition, and the writer's number for it.
+    /// Id of the partition, as readers know it.
     pub(crate) partition: u64,
+    /// The writer's number for the partition.
     pub(crate) partition_number: u32,
+    /// Slot of the replica in its domain.
     pub(crate) slot: u32,
 }
 

@@ -1,5 +1,8 @@
 //! Merges short slabs. If many chains grow at the same time, block by block, each block ends up in a slab of its own.
 //! When such a chain is reported as a whole, its slabs are merged. This moves keys and changes no entry.
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::store::insert::OwnerIds;
 use crate::store::positions::PositionRange;

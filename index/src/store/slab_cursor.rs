@@ -3,6 +3,8 @@
 //!
 //! Splits and merges move keys to slabs that a cursor may have passed. The store records the latest moves, and a cursor
 //! visits such slabs again. An entry that exists throughout is therefore visited at least once.
+//!
+//! A *slab* stores adjacent hashes of one partition, see [`crate::store`].
 
 use crate::store::Store;
 use crate::store::table::SharedStore;

@@ -1,5 +1,7 @@
 //! The writer's records of slabs, by slab number. A new slab gets the lowest free number, so that high numbers become
 //! free over time and the memory for their records can be released.
+//!
+//! A *slab* stores adjacent hashes of one partition, see [`crate::store`].
 
 use crate::store::free_ids::FreeIds;
 use std::collections::BTreeMap;

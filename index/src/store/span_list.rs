@@ -1,5 +1,8 @@
 //! Builds the list of spans of one replica in a slab: cuts new blocks into spans, and joins neighbours that one span
 //! can describe.
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::store::slab::Slab;
 use crate::store::span::Span;

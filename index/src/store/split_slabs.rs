@@ -1,5 +1,8 @@
 //! Moves the keys of a slab to smaller slabs. *Compacting* drops the keys that no replica holds any more. *Splitting*
 //! divides a slab that has too many spans. Both change positions, but no entry.
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::store::positions::{PositionRange, PositionSet};
 use crate::store::slab::{self, Slab};

@@ -6,6 +6,9 @@
 //!
 //! The result is a [`SlabEdit`]. Counting is up to the caller. The functions that publish spans return `None` if there
 //! is no memory, or if the slab would exceed [`MAX_SPANS`].
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::digest::EntryDigester;
 use crate::store::allocator::Allocation;
@@ -28,12 +31,15 @@ const MAX_SPANS: usize = if cfg!(test) { 4_096 } else { CHUNK_WORDS / SPAN_WORDS
 /// Changes to one replica's entries in one slab.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct SlabEdit {
+    /// Number of the slab.
     pub(crate) slab: u32,
-    /// Entries added and removed.
+    /// Number of entries that were added.
     pub(crate) added: u32,
+    /// Number of entries that were removed.
     pub(crate) removed: u32,
-    /// Keys that had no entry before, and keys that have none now.
+    /// Number of keys that received their first entry.
     pub(crate) prefixes_added: u32,
+    /// Number of keys that lost their last entry.
     pub(crate) prefixes_removed: u32,
     /// Change of the digest of the replica's entries.
     pub(crate) digest: u128,
@@ -73,7 +79,7 @@ impl SpanChange<'_> {
 }
 
 /// Encoded spans of a slab that may have an unpublished copy.
-fn current_spans<'s>(pending: &'s Option<SpansCopy>, slab: &Slab<'s>) -> &'s [SpanWords] {
+fn current_spans<'s>(pending: Option<&'s SpansCopy>, slab: &Slab<'s>) -> &'s [SpanWords] {
     match pending {
         Some(copy) => copy.words(),
         None => slab.spans(),
@@ -82,14 +88,14 @@ fn current_spans<'s>(pending: &'s Option<SpansCopy>, slab: &Slab<'s>) -> &'s [Sp
 
 impl Store {
     /// Replaces the spans of a replica in a slab by those that `change` computes. It may only change positions in
-    /// `range`. `digest`, if given, computes the change of the replica's digest. Returns `None` if the slab
+    /// `range`. `digester`, if given, computes the change of the replica's digest. Returns `None` if the slab
     /// doesn't exist or there is no memory.
     pub(super) fn edit(
         &mut self,
         slab_number: u32,
         slot: u32,
         range: PositionRange,
-        digest: Option<&mut EntryDigester>,
+        digester: Option<&mut EntryDigester>,
         change: impl FnOnce(&Slab<'_>, &[Span], &mut Vec<Span>),
     ) -> Option<SlabEdit> {
         if self.retired_granules > MAX_RETIRED_GRANULES {
@@ -98,7 +104,7 @@ impl Store {
         let shared = Arc::clone(&self.shared);
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
         let mut pending = self.pending.take(slab_number);
-        let spans = current_spans(&pending, &slab);
+        let spans = current_spans(pending.as_ref(), &slab);
         let first_index = spans.partition_point(|words| span::slot(words) < slot);
         let mut old = std::mem::take(&mut self.old_spans);
         let mut new = std::mem::take(&mut self.new_spans);
@@ -107,13 +113,14 @@ impl Store {
         old.extend(spans[first_index..].iter().map(span::read).take_while(|span| span.slot == slot));
         let indexes = first_index..first_index + old.len();
         if pending.is_some() {
+            // A pending copy keeps removed spans as empty spans.
             old.retain(|span| span.len() > 0);
         }
         change(&slab, &old, &mut new);
 
         let span_change = SpanChange { slot, range, indexes, old: &old, new: &new };
         let hash_bytes = slab.shape().width;
-        let edit = self.replace(slab_number, &slab, &mut pending, &span_change, digest);
+        let edit = self.replace(slab_number, &slab, &mut pending, &span_change, digester);
         if edit.is_some_and(|edit| edit.changed) {
             self.token_changes.record(hash_bytes, range, &old, &new);
         }
@@ -133,7 +140,7 @@ impl Store {
         slab: &Slab<'_>,
         pending: &mut Option<SpansCopy>,
         span_change: &SpanChange<'_>,
-        digest: Option<&mut EntryDigester>,
+        digester: Option<&mut EntryDigester>,
     ) -> Option<SlabEdit> {
         let &SpanChange { range, old, new, .. } = span_change;
         let oldest_us = old.iter().map(|span| span.seen_us).min();
@@ -142,7 +149,7 @@ impl Store {
         if old == new {
             return Some(edit);
         }
-        let spans = current_spans(pending, slab);
+        let spans = current_spans(pending.as_ref(), slab);
         if let Some(preimages) = &mut self.preimages {
             let partition = self.slabs.get(slab_number)?.partition;
             let copy = || Some(SlabImage::of(partition, slab, spans.iter().map(span::read)));
@@ -160,11 +167,11 @@ impl Store {
         edit.prefixes_removed = removed.difference(held_by_others).len();
         edit.changed = true;
         edit.merged = std::mem::take(&mut self.merged);
-        if let Some(digest) = digest {
-            edit.digest = sum_digests(slab, new, range, digest).wrapping_sub(sum_digests(slab, old, range, digest));
+        if let Some(digester) = digester {
+            edit.digest = sum_digests(slab, new, range, digester).wrapping_sub(sum_digests(slab, old, range, digester));
         }
 
-        let record = self.slabs.get_mut(slab_number)?;
+        let record = self.record(slab_number)?;
         let held = record.held + edit.prefixes_added - edit.prefixes_removed;
         if held == 0 {
             *pending = None;
@@ -202,7 +209,7 @@ impl Store {
         change: &SpanChange<'_>,
     ) -> Option<()> {
         let &SpanChange { slot, old, new, .. } = change;
-        let spans = current_spans(pending, slab);
+        let spans = current_spans(pending.as_ref(), slab);
         if change.try_in_place(spans) {
             return Some(());
         }
@@ -314,10 +321,10 @@ impl Store {
         slab_number: u32,
         slot: u32,
         ranges: &[PositionRange],
-        digest: Option<&mut EntryDigester>,
+        digester: Option<&mut EntryDigester>,
     ) -> Option<SlabEdit> {
         let bounds = PositionRange::new(ranges.first()?.start, ranges.last()?.end);
-        self.edit(slab_number, slot, bounds, digest, |_, old, new| {
+        self.edit(slab_number, slot, bounds, digester, |_, old, new| {
             for span in old {
                 let mut next = span.start;
                 for removed in ranges.iter().filter(|range| range.overlaps(span.range())) {
@@ -338,9 +345,9 @@ impl Store {
         slot: u32,
         range: PositionRange,
         count: u32,
-        digest: &mut EntryDigester,
+        digester: &mut EntryDigester,
     ) -> Option<SlabEdit> {
-        self.edit(slab_number, slot, range, Some(digest), |slab, old, new| {
+        self.edit(slab_number, slot, range, Some(digester), |slab, old, new| {
             for span in old {
                 let Some(overlap) = span.range().intersection(range) else {
                     new.push(*span);
@@ -389,17 +396,17 @@ fn covered_by_others(spans: &[SpanWords], own: &Range<usize>, wanted: PositionSe
 }
 
 /// Sum of the digests of the entries of `spans` in `range`.
-fn sum_digests(slab: &Slab<'_>, spans: &[Span], range: PositionRange, digest: &mut EntryDigester) -> u128 {
+fn sum_digests(slab: &Slab<'_>, spans: &[Span], range: PositionRange, digester: &mut EntryDigester) -> u128 {
     let mut sum = 0u128;
     let width = slab.shape().width;
     let words_per_hash = slab::words_per_hash(width).max(1);
     for span in spans {
         let Some(overlap) = span.range().intersection(range) else { continue };
-        digest.set_attributes(span.seen_us, span.tier, span.accesses);
+        digester.set_attributes(span.seen_us, span.tier, span.accesses);
         let words = slab.hash_words(overlap.start, overlap.len(), width);
         for (at, words) in overlap.iter().zip(words.chunks_exact(words_per_hash)) {
             let words = words.iter().map(|word| word.load(Ordering::Relaxed));
-            sum = sum.wrapping_add(digest.entry(span.tokens(at), words, width as usize));
+            sum = sum.wrapping_add(digester.entry(span.tokens(at), words, width as usize));
         }
     }
     sum

@@ -145,10 +145,8 @@ impl Index {
         let max_replicas = usize::try_from(excess.entries.max(SMALL_GROUP)).unwrap_or(usize::MAX);
         let replicas: Vec<u32> =
             as_old.take(max_replicas.saturating_add(1)).map(|key| key.age.replica.number).collect();
-        if excess.entries < 2
-            || !(1..=max_replicas).contains(&replicas.len())
-            || replicas.iter().any(|&replica| self.is_lfu(replica))
-        {
+        let is_searchable = (1..=max_replicas).contains(&replicas.len());
+        if excess.entries < 2 || !is_searchable || self.tenants[excess.tenant].is_lfu {
             return None;
         }
         let evictions = self.evict_same_age(guard, &replicas, seen_us, excess.entries.min(budget))?;
@@ -156,8 +154,8 @@ impl Index {
     }
 
     /// Evicts the oldest prefixes of a tenant until it is within its quota, or until `budget` entries are removed.
-    /// Returns the number of entries. Purges the tenant's dead entries first, so that no visible entry is evicted for
-    /// them.
+    /// Returns the number of entries. The entries of the tenant's cleared replicas are purged first, because their
+    /// prefixes count too.
     pub(crate) fn enforce_quota(
         &mut self,
         guard: &CatalogGuard<'_>,

@@ -1,5 +1,7 @@
 //! Evicts the oldest prefixes of a tenant that is over its quota. The order of prefixes is only kept for tenants that
 //! have been over quota; it is built by a scan of all slabs.
+//!
+//! A *slab* stores adjacent hashes of one partition, see [`crate::store`].
 
 use crate::apply::Index;
 use crate::apply::order::lazy_heap::{HeapTop, LazyHeap, SlabEntry};

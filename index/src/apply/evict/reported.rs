@@ -1,6 +1,9 @@
 //! Removes entries that producers report as evicted. Engines evict a chain block by block, with one event for each.
 //! Consecutive events for adjacent positions of a slab are collected in a *pending eviction*, and removed together. Any
 //! other change finishes the pending eviction first, so the result is the same.
+//!
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
+//! [`crate::store`].
 
 use crate::apply::Index;
 use crate::apply::registry::CatalogGuard;

@@ -139,6 +139,11 @@ generate-references:
 book:
     docs/build.sh
 
+# Take the README's picture of the overview
+[group('generate')]
+screenshot:
+    docs/screenshot.sh
+
 # Compare the index with Valkey and etcd
 [group('measure')]
 peers *ARGS:

@@ -66,7 +66,7 @@ const RESTRICTED: [(&[&str], &[&str]); 10] = [
     (&["k8s-openapi", "kube"], &["server", "routing-service"]),
     (&["prometheus-client"], &["routing", "routing-service", "sidecar", "server"]),
     (&["clap"], &["client", "server", "prefixd"]),
-    (&["anyhow"], &["prefixd"]),
+    (&["anyhow"], &["server", "routing-service", "prefixd"]),
 ];
 
 /// Crates of the workspace that do no network IO and draw no random numbers.

@@ -229,7 +229,7 @@ fn commands_report_an_invalid_certificate_file_with_its_flag() {
             target: prefixd_client::flags::Target,
         }
         let line = Line::try_parse_from([&["client"], &flags[..]].concat()).map_err(|error| error.to_string()).unwrap();
-        let error = line.target.client().err().unwrap();
+        let error = line.target.client().err().unwrap().to_string();
         assert!(error.starts_with(&start), "{flags:?}: {error}");
     }
 }
@@ -240,7 +240,7 @@ async fn get_from_internal_port(addr: SocketAddr, path: &str, ca: &str) -> Resul
     let mut stream = prefixd_net::tls::dial(
         &addr.to_string(),
         None,
-        prefixd_net::certificates::client_config_from_ca(ca.as_bytes())?,
+        prefixd_net::certificates::client_config_from_ca(ca.as_bytes()).unwrap(),
     )
     .await
     .map_err(|e| e.to_string())?;

@@ -90,7 +90,7 @@ impl PeerCalls {
     async fn call(&self, peer: u64, kind: Kind) -> Option<Frames> {
         let answer =
             timeout(TIMEOUT, self.node.call(peer, Call { kind: Some(kind) }.encode_to_vec().into())).await.ok()?;
-        answer.inspect_err(|why| tracing::debug!(peer, why, "a call to a peer for an engine's blocks failed")).ok()
+        answer.inspect_err(|why| tracing::debug!(peer, %why, "a call to a peer for an engine's blocks failed")).ok()
     }
 
     fn answer(&self, request: FetchBlocks) -> Frames {

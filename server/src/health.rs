@@ -56,7 +56,7 @@ pub struct Sample {
     pub ready_for: Option<Duration>,
     /// True if the node can't write: it [has a disk problem](Node::has_disk_problem), or has left its data directory to
     /// a successor.
-    pub has_disk_problem: bool,
+    pub is_read_only: bool,
     leader_silence: Duration,
     taken_at: Instant,
 }
@@ -67,7 +67,7 @@ impl Sample {
         Self {
             cluster: cluster.unwrap_or_else(|| HeaderValue::from_static("")),
             ready_for,
-            has_disk_problem: node.has_disk_problem(),
+            is_read_only: node.has_disk_problem(),
             leader_silence: node.leader_silence(),
             taken_at: Instant::now(),
         }
@@ -118,7 +118,7 @@ impl HealthSampler {
     pub fn freeze(&self, node: &Node) {
         self.is_frozen.store(true, Ordering::Relaxed);
         let sample = Sample::take(node, self.sample().ready_for);
-        self.sample.store(Arc::new(Sample { has_disk_problem: true, ..sample }));
+        self.sample.store(Arc::new(Sample { is_read_only: true, ..sample }));
     }
 
     /// Takes samples until the node stops, then reports it as unready.

@@ -31,7 +31,7 @@ const OUTBOX_BYTES: usize = 4 << 20;
 /// Maximum time by which the state of the previous process delays the subscriptions, and so the readiness.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A starting node updates the cluster time if that differs from the wall clock by more than this.
-const MAX_CLOCK_LAG: Duration = Duration::from_millis(500);
+const MAX_CLOCK_SKEW: Duration = Duration::from_millis(500);
 /// Time limit for updating the cluster time.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which the recent and the sampled lookups are reviewed.
@@ -113,12 +113,12 @@ impl IndexLiveState {
         Ok(false)
     }
 
-    /// Returns a stream of the latest heartbeat of each engine, followed by all later updates merged with `others`.
-    fn snapshot_and_updates(&self, others: Frames) -> Frames {
+    /// Returns a stream of the latest heartbeat of each engine, followed by all later updates merged with `extension_frames`.
+    fn snapshot_and_updates(&self, extension_frames: Frames) -> Frames {
         let updates = self.outbox.subscribe().boxed();
         let node = self.node.clone();
         let snapshot = async move { tokio::task::spawn_blocking(move || snapshot(&node)).await.unwrap_or_default() };
-        stream::once(snapshot).flat_map(stream::iter).chain(merge(updates, others)).boxed()
+        stream::once(snapshot).flat_map(stream::iter).chain(merge(updates, extension_frames)).boxed()
     }
 }
 
@@ -214,14 +214,14 @@ impl LiveState {
 
     /// Returns the state of this process and all its later updates, for the [`Restore`] of its successor.
     pub(crate) fn updates_for_successor(&self, of_extension: Option<Frames>) -> Frames {
-        let others = of_extension.unwrap_or_else(|| synced_until(stream::pending().boxed()));
-        self.index_live.snapshot_and_updates(others)
+        let extension_frames = of_extension.unwrap_or_else(|| index_only_frames(stream::pending().boxed()));
+        self.index_live.snapshot_and_updates(extension_frames)
     }
 }
 
 /// The frames that a node without an extension sends besides heartbeats: `Synced`, and nothing more until `requests`
 /// end.
-fn synced_until(requests: Frames) -> Frames {
+fn index_only_frames(requests: Frames) -> Frames {
     let synced = encode(Kind::Synced(Synced { origin: 0, is_index_only: true }));
     // Discards every request, and ends with them.
     let unanswered = requests.filter(|_| std::future::ready(false));
@@ -230,11 +230,11 @@ fn synced_until(requests: Frames) -> Frames {
 
 impl SharedState for LiveState {
     fn serve(&self, requests: Frames) -> Frames {
-        let others = match &self.extension {
+        let extension_frames = match &self.extension {
             Some(extension) => extension.serve(requests),
-            None => synced_until(requests),
+            None => index_only_frames(requests),
         };
-        self.index_live.snapshot_and_updates(others)
+        self.index_live.snapshot_and_updates(extension_frames)
     }
 
     fn subscribe(&self, own_id: u64, member: u64) -> (Box<dyn Subscription>, Frames) {
@@ -269,9 +269,9 @@ impl Subscription for PeerSubscription {
 /// Brings the cluster time of a starting node up to date. If it jumped later, all live state would look overdue.
 async fn set_clock(node: &Node) {
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let is_behind = wall.abs_diff(Duration::from_micros(node.now_us())) > MAX_CLOCK_LAG;
+    let is_skewed = wall.abs_diff(Duration::from_micros(node.now_us())) > MAX_CLOCK_SKEW;
     let has_leader = node.leader_silence() < CLOCK_TIMEOUT;
-    if is_behind
+    if is_skewed
         && has_leader
         && let Err(error) = node.set_clock(CLOCK_TIMEOUT).await
     {

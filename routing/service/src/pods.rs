@@ -11,7 +11,7 @@ use prefixd_routing::engines::config::DefinedPools;
 use prefixd_routing::engines::pods::{FoundPods, PodEngine, PodSelector, PodSource, ROLE_LABELS, Selection};
 use prefixd_routing::finding_codes::NO_READY_PODS;
 use prefixd_server::kubernetes::resources;
-use prefixd_server::kubernetes::watch::{Failures, connect, lists};
+use prefixd_server::kubernetes::watch::{Failures, connect, watch_objects};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -211,7 +211,7 @@ fn engines(client: &Client, source: &PodSource, failures: &Failures) -> BoxStrea
     let kind = inference_pool();
     let pools = Api::namespaced_with(client.clone(), &source.namespace, &kind);
     let by_name = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let selectors = lists(pools, kind, by_name, |_| {}, failures.clone(), what)
+    let selectors = watch_objects(pools, kind, by_name, |_| {}, failures.clone(), what)
         .map(|pools| resources::spec::<InferencePoolSpec>(pools.first()?).ok()?.selector())
         .boxed();
     let what = format!("watch the pods of {}", source.text);
@@ -253,7 +253,7 @@ fn selected(
         pod.metadata.annotations = None;
     };
     let by_labels = watcher::Config::default().labels(&selector.labels);
-    lists(api, pod_kind(), by_labels, trim, failures, operation).map(move |pods| {
+    watch_objects(api, pod_kind(), by_labels, trim, failures, operation).map(move |pods| {
         let mut engines = Vec::new();
         for pod in &pods {
             let Some((ip, name)) = candidate(pod) else { continue };

@@ -130,9 +130,9 @@ fn index_reader(host: &Host<'_>) -> ReadIndex {
         let freshness = match sample.leader_silence() {
             _ if has_event_backlog => Freshness::ReadOnly,
             _ if sample.ready_for.is_none() => Freshness::Starting,
-            _ if sample.has_disk_problem && is_standalone => Freshness::ReadOnly,
+            _ if sample.is_read_only && is_standalone => Freshness::ReadOnly,
             silence if silence > max_leader_silence => Freshness::Stale,
-            _ if sample.has_disk_problem => Freshness::ReadOnly,
+            _ if sample.is_read_only => Freshness::ReadOnly,
             _ => Freshness::Current,
         };
         IndexView { view: node.view(), now_us: node.now_us(), freshness }

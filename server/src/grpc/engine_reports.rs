@@ -235,7 +235,7 @@ impl EngineReporting {
     /// True if this node has caught up with the log, can write to its disk, and has recently heard from a leader.
     pub fn has_leader(&self) -> bool {
         let sample = self.health.sample();
-        sample.ready_for.is_some() && !sample.has_disk_problem && sample.leader_silence() <= MAX_LEADER_SILENCE
+        sample.ready_for.is_some() && !sample.is_read_only && sample.leader_silence() <= MAX_LEADER_SILENCE
     }
 
     fn check_not_stopping(&self) -> Result<(), Status> {

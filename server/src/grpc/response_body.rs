@@ -24,7 +24,7 @@ pub(super) struct ChargedBody {
 struct Call {
     unsent_bytes: AtomicUsize,
     /// Wakes a paused body when a frame has been sent.
-    sent: AtomicWaker,
+    frame_sent: AtomicWaker,
     _slot: Slot,
 }
 
@@ -37,7 +37,7 @@ struct UnsentFrame {
 impl ChargedBody {
     /// Returns a body with the same frames.
     pub(super) fn wrap(inner: Body, slot: Slot) -> Body {
-        let call = Call { unsent_bytes: AtomicUsize::new(0), sent: AtomicWaker::new(), _slot: slot };
+        let call = Call { unsent_bytes: AtomicUsize::new(0), frame_sent: AtomicWaker::new(), _slot: slot };
         Body::new(Self { inner, call: Arc::new(call) })
     }
 
@@ -58,7 +58,7 @@ impl HttpBody for ChargedBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if self.is_paused() {
-            self.call.sent.register(context.waker());
+            self.call.frame_sent.register(context.waker());
             // A frame may have been sent before the waker was registered.
             if self.is_paused() {
                 return Poll::Pending;
@@ -78,6 +78,6 @@ impl HttpBody for ChargedBody {
 impl Drop for UnsentFrame {
     fn drop(&mut self) {
         self.call.unsent_bytes.fetch_sub(self.bytes, Ordering::AcqRel);
-        self.call.sent.wake();
+        self.call.frame_sent.wake();
     }
 }

@@ -24,7 +24,7 @@ pub(super) const QUEUE_LENGTH: usize = 64;
 /// Time between two checks of a stream's token.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for queuing the final status.
-const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
+const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stream of responses.
 pub(super) type Responses<T> = ReceiverStream<Result<T, Status>>;
@@ -71,7 +71,7 @@ pub(super) async fn serve<T>(
     open: OpenStream,
     tenant: String,
     sender: mpsc::Sender<Result<T, Status>>,
-    stream: impl Future<Output = Result<Infallible, Status>>,
+    producer: impl Future<Output = Result<Infallible, Status>>,
 ) {
     let context = &open.context;
     let drained = context.drains.stream_end();
@@ -85,13 +85,13 @@ pub(super) async fn serve<T>(
     };
     let status = tokio::select! {
         () = sender.closed() => return,
-        Err(status) = stream => status,
+        Err(status) = producer => status,
         () = context.stopping.cancelled() => stopping_status(),
         () = drained.cancelled() => drained_status(),
         status = token_revoked => status,
     };
     // A client that has stopped reading doesn't receive the status.
-    _ = sender.send_timeout(Err(status), LAST_MESSAGE_TIMEOUT).await;
+    _ = sender.send_timeout(Err(status), FINAL_STATUS_TIMEOUT).await;
 }
 
 /// Queues a message for the client of a stream. Fails if the client has gone.

@@ -44,7 +44,7 @@ const FILES: [(&str, &str, &str); 9] = [
 pub(super) fn overview_routes<S: Clone + Send + Sync + 'static>(loaded: Arc<OnceLock<LoadedNode>>) -> Router<S> {
     let mut routes = Router::new();
     for (path, content_type, content) in FILES {
-        routes = routes.route(path, get(move || async move { file(content_type, content) }));
+        routes = routes.route(path, get(move || async move { page_response(content_type, content) }));
     }
     let of_extension = move |Path(name): Path<String>| std::future::ready(extension_file(&loaded, &name));
     routes.route("/extension/{name}", get(of_extension))
@@ -53,8 +53,8 @@ pub(super) fn overview_routes<S: Clone + Send + Sync + 'static>(loaded: Arc<Once
 fn extension_file(loaded: &OnceLock<LoadedNode>, name: &str) -> Response {
     let extension = loaded.get().and_then(|loaded| loaded.extension.as_ref());
     match extension.and_then(|extension| extension.page_file(name)) {
-        Some(content) if name.ends_with(".html") => file(HTML, content),
-        Some(content) => file(SCRIPT, content),
+        Some(content) if name.ends_with(".html") => page_response(HTML, content),
+        Some(content) => page_response(SCRIPT, content),
         None => StatusCode::NOT_FOUND.into_response(),
     }
 }
@@ -62,10 +62,10 @@ fn extension_file(loaded: &OnceLock<LoadedNode>, name: &str) -> Response {
 /// Routes of the page on the public port.
 pub(super) fn summary_routes<S: Clone + Send + Sync + 'static>(overviews: Arc<Overviews>) -> Router<S> {
     let page = move |headers: HeaderMap| summary_page(Arc::clone(&overviews), headers);
-    Router::new().route("/", get(page)).route("/page.css", get(async || file(CSS, STYLE)))
+    Router::new().route("/", get(page)).route("/page.css", get(async || page_response(CSS, STYLE)))
 }
 
-fn file(content_type: &'static str, content: impl IntoResponse) -> Response {
+fn page_response(content_type: &'static str, content: impl IntoResponse) -> Response {
     let headers: [(HeaderName, &str); 5] = [
         (CONTENT_TYPE, content_type),
         (CONTENT_SECURITY_POLICY, SECURITY_POLICY),
@@ -84,7 +84,7 @@ async fn summary_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response
     let title = summary.title();
     let explanation = summary.public_explanation();
     if !accepts(&headers, "text/html") {
-        return file(TEXT, format!("{title}\n{explanation}\n"));
+        return page_response(TEXT, format!("{title}\n{explanation}\n"));
     }
     let class = match summary.severity() {
         None => "ok",
@@ -95,7 +95,7 @@ async fn summary_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response
         .replace("{class}", class)
         .replace("{title}", &escape(title))
         .replace("{explanation}", &escape(&explanation));
-    file(HTML, page)
+    page_response(HTML, page)
 }
 
 /// Escapes text for HTML.

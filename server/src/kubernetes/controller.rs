@@ -3,7 +3,7 @@
 
 use crate::http::internal::snapshot::{self, Document};
 use crate::kubernetes::resources::{self, Outcome, Outcomes};
-use crate::kubernetes::watch::{Failures, lists};
+use crate::kubernetes::watch::{Failures, watch_objects};
 use crate::time_format::rfc3339;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -68,7 +68,7 @@ impl Controller {
         let api = Api::all_with(self.client.clone(), &kind);
         let operation = format!("watch the {}", kind.plural);
         let trim = |object: &mut DynamicObject| object.metadata.managed_fields = None;
-        lists(api, kind, watcher::Config::default(), trim, self.failures.clone(), operation).boxed()
+        watch_objects(api, kind, watcher::Config::default(), trim, self.failures.clone(), operation).boxed()
     }
 
     /// Keeps the replicated policies equal to the resources. Sends the outcomes after each successful proposal.

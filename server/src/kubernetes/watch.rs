@@ -98,7 +98,7 @@ fn summarize(error: &impl Display) -> String {
 ///
 /// The stream never ends. While the API server fails, the stream yields nothing, and records the errors in `failures`
 /// under the name `operation`.
-pub fn lists<K>(
+pub fn watch_objects<K>(
     api: Api<K>,
     kind: K::DynamicType,
     config: watcher::Config,

@@ -14,9 +14,9 @@ use tokio::sync::OwnedSemaphorePermit;
 const REPLICA_PREFIX: &str = "__probe-";
 const MAX_FIELD_BYTES: usize = MAX_ID_BYTES - REPLICA_PREFIX.len();
 /// Attempts to remove the block; after them it expires like any other entry.
-const CLEANUP_ATTEMPTS: u32 = 30;
+const REMOVAL_ATTEMPTS: u32 = 30;
 /// Time between two attempts.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
+const REMOVAL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Request body.
 #[derive(Debug, Deserialize)]
@@ -105,7 +105,7 @@ pub(super) async fn run(node: Node, request: ProbeRequest, permit: OwnedSemaphor
     let removal = Command::Probe(Probe { present: false, ..block });
     let is_removed = report.ingest == StageResult::Ok && node.propose(removal.clone()).await.is_ok();
     if !is_removed {
-        tokio::spawn(remove_later(node, removal, permit));
+        tokio::spawn(retry_removal(node, removal, permit));
     }
     report
 }
@@ -121,13 +121,13 @@ fn check_lookup(node: &Node, block: &Probe, errors: &mut Vec<StageError>) -> Sta
 }
 
 /// Retries the removal of a block in the background.
-async fn remove_later(node: Node, removal: Command, _permit: OwnedSemaphorePermit) {
-    for attempt in 1..=CLEANUP_ATTEMPTS {
+async fn retry_removal(node: Node, removal: Command, _permit: OwnedSemaphorePermit) {
+    for attempt in 1..=REMOVAL_ATTEMPTS {
         match node.propose(removal.clone()).await {
             Ok(_) => return,
             Err(error) => tracing::debug!(attempt, %error, "could not remove the block of a probe, retrying"),
         }
-        tokio::time::sleep(CLEANUP_INTERVAL).await;
+        tokio::time::sleep(REMOVAL_INTERVAL).await;
     }
     tracing::warn!("could not remove the block of a probe; it will expire");
 }

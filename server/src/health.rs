@@ -5,7 +5,6 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prefixd_raft::Node;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
@@ -35,8 +34,8 @@ pub struct HealthSampler {
     sample: ArcSwap<Sample>,
     readiness: watch::Sender<Readiness>,
     stopping: CancellationToken,
-    /// See [`HealthSampler::freeze`].
-    is_frozen: AtomicBool,
+    /// See [`HealthSampler::freeze`]. Locked while a sample is taken, so that none overwrites the frozen sample.
+    is_frozen: Mutex<bool>,
     steps: Mutex<Vec<StartupStep>>,
 }
 
@@ -87,7 +86,7 @@ impl HealthSampler {
             sample: ArcSwap::from_pointee(Sample::take(node, None)),
             readiness: watch::Sender::new(readiness(node, Some("starting"))),
             stopping,
-            is_frozen: AtomicBool::new(false),
+            is_frozen: Mutex::new(false),
             steps: Mutex::default(),
         })
     }
@@ -116,7 +115,7 @@ impl HealthSampler {
     /// Keeps the current readiness, and marks the index as read-only. The process serves without its data directory
     /// during an upgrade, which load balancers must not notice.
     pub fn freeze(&self, node: &Node) {
-        self.is_frozen.store(true, Ordering::Relaxed);
+        *self.is_frozen.lock() = true;
         let sample = Sample::take(node, self.sample().ready_for);
         self.sample.store(Arc::new(Sample { is_read_only: true, ..sample }));
     }
@@ -127,7 +126,8 @@ impl HealthSampler {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while self.stopping.run_until_cancelled(ticks.tick()).await.is_some() {
-            if self.is_frozen.load(Ordering::Relaxed) {
+            let is_frozen = self.is_frozen.lock();
+            if *is_frozen {
                 continue;
             }
             let current = readiness(&node, self.pending_step());
@@ -142,7 +142,7 @@ impl HealthSampler {
                 changed
             });
         }
-        if !self.is_frozen.load(Ordering::Relaxed) {
+        if !*self.is_frozen.lock() {
             self.readiness.send_replace(Readiness::Stopping);
         }
     }

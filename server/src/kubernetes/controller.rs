@@ -12,7 +12,7 @@ use kube::api::{ApiResource, DynamicObject, Patch, PatchParams, PostParams};
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use prefixd_index::command::Command;
-use prefixd_net::audit;
+use prefixd_net::{BoxError, audit};
 use prefixd_raft::Node;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -22,6 +22,8 @@ use tokio::sync::watch;
 
 /// How often leadership is checked, and a failed proposal is repeated.
 const TICK: Duration = Duration::from_millis(500);
+/// Time for the watches to deliver the statuses that were just written, so that they aren't written again.
+const WATCH_DELAY: Duration = Duration::from_millis(500);
 /// Minimum time between two scans of the index for the totals.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a scan is at least this multiple of its duration, which limits scans to 2% of a core.
@@ -38,6 +40,14 @@ struct Controller {
     node: Node,
     node_name: String,
     failures: Failures,
+}
+
+/// The schedule and the latest results of the scans of the index.
+struct Scans {
+    next_at: Instant,
+    entries_by_tenant: BTreeMap<String, u64>,
+    /// The status that this leader last wrote to the CacheIndex.
+    written_status: Option<Value>,
 }
 
 /// Runs the controller whenever this node leads. Never returns.
@@ -86,6 +96,7 @@ impl Controller {
             }
             let (Some(policies), Some(tenants)) = (&policies, &tenants) else { continue };
             let (set, outcomes) = resources::policy_set(policies, tenants);
+            // An equal set is proposed too, because the view lacks the proposals that are not applied yet.
             let is_change = self.node.view().policies() != set;
             let proposed = self.node.propose(Command::SetPolicy(set)).await;
             if is_change && let Ok(index) = proposed {
@@ -101,31 +112,37 @@ impl Controller {
 
     /// Writes the statuses that have changed, after each scan of the index and whenever new outcomes arrive.
     async fn write_statuses(&self, mut outcomes: watch::Receiver<Outcomes>) {
-        let mut entries_by_tenant = BTreeMap::new();
-        let mut written_index_status = None;
-        let mut next_scan = Instant::now();
+        let mut scans = Scans { next_at: Instant::now(), entries_by_tenant: BTreeMap::new(), written_status: None };
         loop {
-            if Instant::now() >= next_scan {
-                let view = self.node.view();
-                let started = Instant::now();
-                let scan = tokio::task::spawn_blocking(move || snapshot::document(&view.summary()));
-                let Ok(document) = scan.await else { return };
-                next_scan = Instant::now() + SCAN_INTERVAL.max(started.elapsed() * SCAN_INTERVAL_FACTOR);
-                entries_by_tenant =
-                    document.tenants.iter().map(|tenant| (tenant.tenant_id.clone(), tenant.index_entries)).collect();
-                let status = index_status(&document);
-                if written_index_status.as_ref() != Some(&status) {
-                    let is_written = self.try_call("write the CacheIndex", self.write_index(status.clone())).await;
-                    if is_written {
-                        written_index_status = Some(status);
-                    }
-                }
+            if Instant::now() >= scans.next_at {
+                self.scan_index(&mut scans).await;
             }
             let current = outcomes.borrow_and_update().clone();
-            self.write_outcomes(&current, &entries_by_tenant).await;
-            // Lets the watches deliver the new statuses, so that the next round doesn't write them again.
-            tokio::time::sleep(TICK).await;
-            _ = tokio::time::timeout_at(next_scan.into(), outcomes.changed()).await;
+            self.write_outcomes(&current, &scans.entries_by_tenant).await;
+            tokio::time::sleep(WATCH_DELAY).await;
+            _ = tokio::time::timeout_at(scans.next_at.into(), outcomes.changed()).await;
+        }
+    }
+
+    /// Scans the index, schedules the next scan, and writes the status of the CacheIndex if it has changed.
+    async fn scan_index(&self, scans: &mut Scans) {
+        let view = self.node.view();
+        let started = Instant::now();
+        let scanned = tokio::task::spawn_blocking(move || snapshot::document(&view.summary())).await;
+        scans.next_at = Instant::now() + SCAN_INTERVAL.max(started.elapsed() * SCAN_INTERVAL_FACTOR);
+        self.failures.record("scan the index", &scanned);
+        let Ok(document) = scanned else { return };
+
+        scans.entries_by_tenant =
+            document.tenants.iter().map(|tenant| (tenant.tenant_id.clone(), tenant.index_entries)).collect();
+        let status = index_status(&document);
+        if scans.written_status.as_ref() == Some(&status) {
+            return;
+        }
+        let written = with_timeout(self.write_index(status.clone())).await;
+        self.failures.record("write the CacheIndex", &written);
+        if written.is_ok() {
+            scans.written_status = Some(status);
         }
     }
 
@@ -152,8 +169,8 @@ impl Controller {
             return;
         }
         let api = Api::namespaced_with(self.client.clone(), &object.namespace().unwrap_or_default(), kind);
-        let operation = format!("write the status of the {}", kind.plural);
-        self.try_call(&operation, patch_status(&api, &object.name_any(), status)).await;
+        let written = with_timeout(patch_status(&api, &object.name_any(), status)).await;
+        self.failures.record(&format!("write the status of the {}", kind.plural), &written);
     }
 
     /// Writes the status of the CacheIndex, and creates the object if it doesn't exist.
@@ -171,16 +188,10 @@ impl Controller {
             result => result,
         }
     }
+}
 
-    /// Makes a call with a timeout, and records its result in `self.failures`. Returns true if the call succeeded.
-    async fn try_call(&self, operation: &str, call: impl Future<Output = kube::Result<()>>) -> bool {
-        let response = tokio::time::timeout(CALL_TIMEOUT, call).await;
-        match &response {
-            Ok(result) => self.failures.record(operation, result),
-            Err(_elapsed) => self.failures.record(operation, &response),
-        }
-        matches!(response, Ok(Ok(())))
-    }
+async fn with_timeout(call: impl Future<Output = kube::Result<()>>) -> Result<(), BoxError> {
+    Ok(tokio::time::timeout(CALL_TIMEOUT, call).await??)
 }
 
 async fn patch_status(api: &Api<DynamicObject>, name: &str, status: &Value) -> kube::Result<()> {
@@ -214,7 +225,7 @@ fn ready_status(object: &DynamicObject, outcome: &Outcome, now_us: u64) -> Value
 
 /// Builds the status of the CacheIndex, without `lastUpdated` and `observedServer`.
 fn index_status(document: &Document) -> Value {
-    // The schema requires unique ids, but replicas of different tenants may share an id.
+    // The schema requires unique ids, but replicas of different tenants may share an id. The last one is listed.
     let by_id: BTreeMap<_, _> = document.replicas.iter().map(|replica| (&replica.replica_id, replica)).collect();
     let replicas = by_id.into_values().take(MAX_ROWS).map(|replica| {
         json!({
@@ -231,6 +242,7 @@ fn index_status(document: &Document) -> Value {
             "id": tenant.tenant_id,
             "indexEntries": tenant.index_entries,
             "memoryUsed": tenant.memory_used,
+            // Rounded, because this is a computed mean. The rate of a replica is shown as reported.
             "hitRate": format!("{:.4}", tenant.hit_rate),
         })
     });

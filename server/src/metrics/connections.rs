@@ -6,9 +6,11 @@ use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use strum::{EnumCount, IntoStaticStr, VariantArray};
 
 /// Kind of a gRPC call, as a label.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, EnumCount, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "lowercase")]
 pub enum CallKind {
     /// LookupRoute.
     Lookup,
@@ -18,20 +20,13 @@ pub enum CallKind {
     Other,
 }
 
-impl CallKind {
-    const ALL: [CallKind; 3] = [CallKind::Lookup, CallKind::Stream, CallKind::Other];
-
-    fn as_str(self) -> &'static str {
-        match self {
-            CallKind::Lookup => "lookup",
-            CallKind::Stream => "stream",
-            CallKind::Other => "other",
-        }
-    }
-}
-
 /// One counter for each [`CallKind`].
-type ByKind = [AtomicU64; CallKind::ALL.len()];
+type ByKind = [AtomicU64; CallKind::COUNT];
+
+/// Pairs each counter with the value of its `kind` label.
+fn by_kind(counters: &ByKind) -> impl Iterator<Item = (&'static str, &AtomicU64)> {
+    CallKind::VARIANTS.iter().map(|&kind| (kind.into(), &counters[kind as usize]))
+}
 
 /// Counters of connections and calls.
 #[derive(Debug, Default)]
@@ -100,15 +95,12 @@ impl ConnectionCounters {
     }
 
     fn encode_calls(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let by_kind = |counters: &ByKind| {
-            CallKind::ALL.map(|kind| ([("kind", kind.as_str())], counters[kind as usize].load(Relaxed)))
-        };
-        let running = by_kind(&self.running).map(|(labels, n)| (labels, n as f64));
+        let running = by_kind(&self.running).map(|(kind, calls)| ([("kind", kind)], calls.load(Relaxed) as f64));
         gauges(encoder, "prefixd_grpc_calls", "Running calls on the gRPC port", running)?;
         let help = "Calls rejected because too many were running";
-        counters(encoder, "prefixd_grpc_calls_shed", help, by_kind(&self.shed))?;
+        counters_by(encoder, "prefixd_grpc_calls_shed", help, "kind", by_kind(&self.shed))?;
         let help = "Calls that exceeded the server's timeout";
-        counters(encoder, "prefixd_grpc_calls_late", help, by_kind(&self.timed_out))?;
+        counters_by(encoder, "prefixd_grpc_calls_late", help, "kind", by_kind(&self.timed_out))?;
         let help = "Bytes of large messages that are being received or sent";
         gauge(encoder, "prefixd_grpc_call_bytes", help, self.call_bytes.load(Relaxed) as f64)?;
         let help = "Messages rejected at the memory limit of the gRPC port";

@@ -16,12 +16,8 @@ pub(super) fn encode(
     gauge(encoder, "inferencecache_server_grpc_tls_enabled", "1 when the gRPC port uses TLS", tls)?;
 
     let expiry = credentials.ports().map(|(name, port)| ([("port", name)], port.not_after() as f64));
-    gauges(
-        encoder,
-        "prefixd_tls_certificate_expiry_timestamp_seconds",
-        "Expiry of the certificate in seconds since the Unix epoch",
-        expiry,
-    )?;
+    let help = "Expiry of the certificate in seconds since the Unix epoch";
+    gauges(encoder, "prefixd_tls_certificate_expiry_timestamp_seconds", help, expiry)?;
     let failures = credentials.ports().map(|(name, port)| ([("port", name)], port.failed_handshakes()));
     counters(encoder, "prefixd_tls_handshake_failures", "Failed TLS handshakes", failures)?;
 

@@ -9,7 +9,8 @@ use prometheus_client::encoding::DescriptorEncoder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The labels of a replica's series. They omit the tenant, so a replica that serves several tenants is listed once.
+/// The labels of a replica's series. They omit the tenant, so a replica that serves several tenants is listed once,
+/// with the value that was read last.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReplicaLabels {
     model: String,
@@ -34,6 +35,7 @@ pub(super) type EngineLoads = BTreeMap<ReplicaLabels, Stats>;
 /// Reads the stats of at most [`MAX_LABEL_VALUES`] registered replicas.
 pub(super) fn read(view: &View) -> EngineLoads {
     let engines = view.engines();
+    // The view returns stats by tenant and model, including those of unregistered replicas.
     let mut registered: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
     for summary in &engines {
         let id = &summary.engine.registration.id;
@@ -54,9 +56,9 @@ pub(super) fn read(view: &View) -> EngineLoads {
 }
 
 /// Encodes the loads of the engines.
-pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, engines: &EngineLoads) -> fmt::Result {
+pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, loads: &EngineLoads) -> fmt::Result {
     let mut family = |name, help, value: fn(&Stats) -> Option<f64>| {
-        let samples = engines.iter().filter_map(|(labels, stats)| Some((labels.pairs(), value(stats)?)));
+        let samples = loads.iter().filter_map(|(labels, stats)| Some((labels.pairs(), value(stats)?)));
         gauges(encoder, name, help, samples)
     };
     family("prefixd_replica_running_requests", "Requests that a registered engine works on", |stats| {

@@ -66,7 +66,6 @@ pub fn gauges<'a, const N: usize>(
 }
 
 /// Histogram in the form that the encoder expects: counts are not cumulative, and the last bucket has no upper bound.
-#[derive(Default)]
 pub(super) struct Buckets {
     /// (upper bound in seconds, number of observations) of each bucket.
     pub buckets: Vec<(f64, u64)>,
@@ -75,11 +74,8 @@ pub(super) struct Buckets {
 }
 
 impl Buckets {
-    /// Adds the observations of buckets with the same bounds.
+    /// Adds the observations of `other`, which must have the same bounds.
     pub fn add(&mut self, other: &Self) {
-        if self.buckets.is_empty() {
-            self.buckets = other.buckets.iter().map(|(bound, _)| (*bound, 0)).collect();
-        }
         for ((_, count), (_, other_count)) in self.buckets.iter_mut().zip(&other.buckets) {
             *count += other_count;
         }

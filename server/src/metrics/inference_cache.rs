@@ -16,31 +16,25 @@ pub(super) fn encode(
     is_known_tenant: &dyn Fn(&str) -> bool,
 ) -> fmt::Result {
     gauge(encoder, "inferencecache_server_up", "1 while the server is running", 1.0)?;
-    gauges(
-        encoder,
-        "inferencecache_index_entries",
-        "Distinct prefixes by model",
-        prefixes_by_model.iter().map(|(model, prefixes)| ([("model", model.as_ref())], *prefixes as f64)),
-    )?;
-    let tenants = by_tenant(&figures.evictions.over_quota, is_known_tenant);
-    counters(
-        encoder,
-        "inferencecache_tenant_evictions",
-        "Prefixes evicted because their tenant was over its quota",
-        tenants.iter().map(|(tenant, n)| ([("tenant_id", *tenant), ("reason", "over_entries")], *n)),
-    )?;
-    counters(
-        encoder,
-        "inferencecache_index_evictions",
-        "Entries evicted because the index was full or they were too old",
-        [
-            ("lru", "cap", figures.evictions.lru_cap),
-            ("lru", "ttl", figures.evictions.lru_ttl),
-            ("lfu", "cap", figures.evictions.lfu_cap),
-            ("lfu", "ttl", figures.evictions.lfu_ttl),
-        ]
-        .map(|(algorithm, reason, n)| ([("algorithm", algorithm), ("reason", reason)], n)),
-    )
+
+    let prefixes = prefixes_by_model.iter().map(|(model, count)| ([("model", model.as_ref())], *count as f64));
+    // The API fixes this name, although the value counts prefixes.
+    gauges(encoder, "inferencecache_index_entries", "Distinct prefixes by model", prefixes)?;
+
+    let evictions = &figures.evictions;
+    let tenants = by_tenant(&evictions.over_quota, is_known_tenant);
+    let samples = tenants.iter().map(|&(tenant, count)| ([("tenant_id", tenant), ("reason", "over_entries")], count));
+    let help = "Prefixes evicted because their tenant was over its quota";
+    counters(encoder, "inferencecache_tenant_evictions", help, samples)?;
+
+    let samples = [
+        ([("algorithm", "lru"), ("reason", "cap")], evictions.lru_cap),
+        ([("algorithm", "lru"), ("reason", "ttl")], evictions.lru_ttl),
+        ([("algorithm", "lfu"), ("reason", "cap")], evictions.lfu_cap),
+        ([("algorithm", "lfu"), ("reason", "ttl")], evictions.lfu_ttl),
+    ];
+    let help = "Entries evicted because the index was full or they were too old";
+    counters(encoder, "inferencecache_index_evictions", help, samples)
 }
 
 /// Counts by tenant. Tenants that the index does not know, and those above the limit, are summed under [`OTHER`].

@@ -38,12 +38,12 @@ impl IngestCounters {
         self.open_streams.load(Relaxed)
     }
 
-    /// Number of received updates, heartbeats and events.
+    /// Number of received updates and events.
     pub(super) fn received(&self) -> u64 {
         self.updates.load(Relaxed) + self.events.load(Relaxed)
     }
 
-    /// Counts a received update.
+    /// Counts a received update. The reports and heartbeats of registered engines count as updates.
     pub fn count_update(&self) {
         self.updates.fetch_add(1, Relaxed);
     }
@@ -75,7 +75,7 @@ impl IngestCounters {
         counters_by(encoder, "prefixd_ingest_drops", help, "reason", drops)?;
         let help = "Updates whose block size or hash length contradicts the registered engines of the model";
         counter(encoder, "prefixd_ingest_contradictions", help, self.contradictions.load(Relaxed))?;
-        let open = self.open_streams.load(Relaxed) as f64;
+        let open = self.open_streams() as f64;
         gauge(encoder, "prefixd_ingest_streams", "Open ReportCacheState streams", open)
     }
 }

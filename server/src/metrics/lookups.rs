@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// First bucket of the metric that the API contract defines.
+/// Upper bound, in seconds, of the first bucket that the API defines for the latency by model.
 const MIN_CONTRACT_BOUND: f64 = 0.0001;
 
 /// How a lookup was answered.
@@ -41,13 +41,14 @@ pub struct LookupCounters {
     samples_with_gap: AtomicU64,
     /// [Recent lookups](crate::recent_lookups) that were forgotten early.
     pub(crate) dropped_recent: Arc<AtomicU64>,
+    /// At most about [`MAX_LABEL_VALUES`] models: concurrent insertions may exceed the limit slightly.
     models: papaya::HashMap<Box<str>, Arc<ModelCounters>>,
     other: ModelCounters,
     prompt_tokens: AtomicU64,
     matched_tokens: AtomicU64,
 }
 
-/// Counters of one model.
+/// Counters of one model. [`Reason::ALL`] and [`Gate::ALL`] are in the order of their discriminants.
 #[derive(Debug, Default)]
 struct ModelCounters {
     /// Indexed by reason, then by whether scores were returned.
@@ -100,7 +101,7 @@ impl LookupCounters {
         counters.record(outcome, latency);
     }
 
-    /// Records the tokens of a prompt, and the tokens of its longest match.
+    /// Records the tokens of a prompt, and the tokens of its longest match. A negative count is taken as 0.
     pub fn record_tokens(&self, prompt: i32, matched: i32) {
         self.prompt_tokens.fetch_add(u64::try_from(prompt).unwrap_or(0), Relaxed);
         self.matched_tokens.fetch_add(u64::try_from(matched).unwrap_or(0), Relaxed);
@@ -130,7 +131,8 @@ impl LookupCounters {
         totals
     }
 
-    /// Makes room for new models once [`MAX_LABEL_VALUES`] is reached, by removing the models that aren't listed.
+    /// Makes room for new models once [`MAX_LABEL_VALUES`] is reached, by removing the models that have lost
+    /// their [label](super::model_labels).
     pub(super) fn retain_listed(&self, is_listed: impl Fn(&str) -> bool) {
         let models = self.models.pin();
         if models.len() >= MAX_LABEL_VALUES {
@@ -197,7 +199,7 @@ fn nonzero<L>(labels: L, counter: &AtomicU64) -> Option<(L, u64)> {
 }
 
 fn encode_latencies(encoder: &mut DescriptorEncoder<'_>, models: &[(&str, &ModelCounters)]) -> fmt::Result {
-    let mut total = Buckets::default();
+    let mut total = ModelCounters::default().buckets();
     let mut by_model = Vec::new();
     for &(model, counters) in models {
         let buckets = counters.buckets();

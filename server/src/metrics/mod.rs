@@ -76,6 +76,19 @@ pub struct Metrics {
     traffic: TrafficHistory,
 }
 
+impl Metrics {
+    /// Decides which models keep a `model` label, given those in the index. Returns each with its number of prefixes.
+    fn update_model_labels(&self, models: &[(Arc<str>, u64)]) -> Vec<(Arc<str>, u64)> {
+        let listed = {
+            let mut labels = self.model_labels.lock();
+            labels.update(models);
+            labels.listed()
+        };
+        self.lookups.retain_listed(|model| listed.iter().any(|(name, _)| name.as_ref() == model));
+        listed
+    }
+}
+
 /// Values read from the node for one scrape.
 struct Scrape {
     status: NodeStatus,
@@ -88,6 +101,7 @@ struct Scrape {
     credentials: Arc<Credentials>,
     engine_loads: EngineLoads,
     unplaced_shares: UnplacedShares,
+    /// `None` if the resources can't be read. The scrape succeeds without them.
     process: Option<process::ProcessResources>,
 }
 
@@ -107,12 +121,7 @@ impl fmt::Debug for NodeCollector {
 impl Collector for NodeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let scrape = (self.scrape)();
-        let listed = {
-            let mut labels = self.metrics.model_labels.lock();
-            labels.update(&scrape.models);
-            labels.listed()
-        };
-        self.metrics.lookups.retain_listed(|model| listed.iter().any(|(name, _)| name.as_ref() == model));
+        let listed = self.metrics.update_model_labels(&scrape.models);
         inference_cache::encode(&mut encoder, &listed, &scrape.figures, &*scrape.is_known_tenant)?;
         self.metrics.auth.encode(&mut encoder)?;
         credentials::encode(&mut encoder, &scrape.credentials, &self.metrics.settings.lock())?;
@@ -121,12 +130,8 @@ impl Collector for NodeCollector {
         self.metrics.connections.encode(&mut encoder)?;
         self.metrics.results.encode(&mut encoder)?;
         let live_peers = self.metrics.links.connected().len() as f64;
-        family::gauge(
-            &mut encoder,
-            "prefixd_live_peers",
-            "Other nodes whose live state this node receives",
-            live_peers,
-        )?;
+        let help = "Other nodes whose live state this node receives";
+        family::gauge(&mut encoder, "prefixd_live_peers", help, live_peers)?;
         self.metrics.texts.encode(&mut encoder)?;
         engine_loads::encode(&mut encoder, &scrape.engine_loads)?;
         engine_loads::encode_unplaced(&mut encoder, &scrape.unplaced_shares)?;

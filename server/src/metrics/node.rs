@@ -1,4 +1,5 @@
-//! Metrics of the node itself: Raft, storage, clock and index size.
+//! Metrics of the node itself: Raft, storage, clock and index size. An unknown value is encoded as a family without
+//! samples.
 
 use crate::metrics::family::{Buckets, counter, gauge, gauges, histograms};
 use prefixd_index::IndexStatus;
@@ -18,26 +19,25 @@ pub(super) fn encode(
     gauges(encoder, "prefixd_build_info", "Always 1; the label is the version", [(build, 1.0)])?;
     let ready = f64::from(status.ready);
     gauge(encoder, "prefixd_ready", "1 when this node is ready", ready)?;
-    encode_raft(encoder, status, figures)?;
+    encode_raft(encoder, status)?;
+    encode_writes(encoder, status, figures)?;
     encode_log(encoder, status)?;
     encode_storage(encoder, status, figures)?;
+    encode_disk(encoder, status)?;
     encode_clock(encoder, status)?;
     encode_index(encoder, status, index)
 }
 
-fn encode_raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &NodeFigures) -> fmt::Result {
+fn encode_raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
     gauge(encoder, "prefixd_raft_term", "Current term", status.term as f64)?;
     let roles = ROLES.map(|role| ([("role", role.as_str())], f64::from(role == status.role)));
     gauges(encoder, "prefixd_raft_role", "1 for the role of this node, 0 for the others", roles)?;
     let known = f64::from(status.leader.is_some());
-    gauge(
-        encoder,
-        "prefixd_raft_leader_known",
-        "1 when this node heard from a leader within twice --election-max",
-        known,
-    )?;
+    let help = "1 when this node heard from a leader within twice --election-max";
+    gauge(encoder, "prefixd_raft_leader_known", help, known)?;
     let changes = status.leader_changes;
     counter(encoder, "prefixd_raft_leader_changes", "Leader changes that this node has seen", changes)?;
+
     let voters = status.members.iter().filter(|member| member.voter).count();
     let learners = status.members.len() - voters;
     let members = [("voter", voters), ("learner", learners)].map(|(kind, n)| ([("kind", kind)], n as f64));
@@ -48,19 +48,15 @@ fn encode_raft(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures
     });
     gauges(encoder, "prefixd_raft_member_lag_entries", "Log entries a member is behind; only on the leader", lags)?;
     let margin = status.quorum_margin.map(|voters| ([], voters as f64));
-    gauges(
-        encoder,
-        "prefixd_raft_quorum_margin",
-        "Voters that can fail before writes stop; only on the leader",
-        margin,
-    )?;
+    let help = "Voters that can fail before writes stop; only on the leader";
+    gauges(encoder, "prefixd_raft_quorum_margin", help, margin)
+}
+
+/// Encodes the metrics of the write path, and of the conditions that delay or restrict it.
+fn encode_writes(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figures: &NodeFigures) -> fmt::Result {
     gauge(encoder, "prefixd_raft_queue_bytes", "Bytes of updates queued on this node", status.queue_bytes as f64)?;
-    counter(
-        encoder,
-        "prefixd_process_stalls",
-        "Pauses of this process longer than an election timeout",
-        status.process_stalls,
-    )?;
+    let help = "Pauses of this process longer than an election timeout";
+    counter(encoder, "prefixd_process_stalls", help, status.process_stalls)?;
     gauge(encoder, "prefixd_feature_level", "Feature level of the cluster", f64::from(status.feature_level))?;
     counter(encoder, "prefixd_ingest_early_acks", "Writes acknowledged before their commit", figures.early_acks)?;
     let help = "Blocks whose removal or queued report was acknowledged, but not committed in time";
@@ -99,13 +95,12 @@ fn encode_storage(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, figu
     let help = "Log after the newest snapshot, as a share of the size at which the next one is taken";
     gauge(encoder, "prefixd_storage_log_growth_ratio", help, status.log_growth)?;
     let age = status.snapshot_age_seconds.map(|seconds| ([], seconds as f64));
-    gauges(encoder, "prefixd_storage_snapshot_age_seconds", "Age of the newest snapshot", age)?;
-    let free = status.disk_free_bytes as f64;
-    gauge(encoder, "prefixd_storage_disk_free_bytes", "Free bytes on the filesystem of the data directory", free)?;
-    encode_disk(encoder, status)
+    gauges(encoder, "prefixd_storage_snapshot_age_seconds", "Age of the newest snapshot", age)
 }
 
 fn encode_disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
+    let free = status.disk_free_bytes as f64;
+    gauge(encoder, "prefixd_storage_disk_free_bytes", "Free bytes on the filesystem of the data directory", free)?;
     let reserve = status.disk_reserve_bytes as f64;
     let help = "Free bytes below which this node rejects writes";
     gauge(encoder, "prefixd_storage_disk_reserve_bytes", help, reserve)?;
@@ -113,21 +108,13 @@ fn encode_disk(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt:
         .map(|condition| ([("condition", condition.as_str())], f64::from(condition == status.disk_condition)));
     gauges(encoder, "prefixd_storage_disk_condition", "1 for the condition of the disk, 0 for the others", condition)?;
     let reopenings = status.log_reopenings;
-    counter(
-        encoder,
-        "prefixd_storage_log_reopenings",
-        "Times the log was reopened after the disk was full",
-        reopenings,
-    )?;
+    let help = "Times the log was reopened after the disk was full";
+    counter(encoder, "prefixd_storage_log_reopenings", help, reopenings)?;
     let set_aside = status.snapshots_set_aside;
     counter(encoder, "prefixd_storage_snapshots_set_aside", "Corrupt snapshots that were renamed", set_aside)?;
     let fetched = status.snapshots_fetched;
-    counter(
-        encoder,
-        "prefixd_storage_snapshots_fetched",
-        "Snapshots fetched from a peer because no local one was usable",
-        fetched,
-    )
+    let help = "Snapshots fetched from a peer because no local one was usable";
+    counter(encoder, "prefixd_storage_snapshots_fetched", help, fetched)
 }
 
 fn encode_clock(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus) -> fmt::Result {
@@ -150,12 +137,8 @@ fn encode_index(encoder: &mut DescriptorEncoder<'_>, status: &NodeStatus, index:
     let dead = totals.dead_entries as f64;
     gauge(encoder, "prefixd_index_dead_entries", "Entries of cleared replicas that are not removed yet", dead)?;
     gauge(encoder, "prefixd_index_stats_rows", "Replicas with stats", totals.stats_rows as f64)?;
-    gauge(
-        encoder,
-        "prefixd_index_sessions",
-        "Ingest sessions kept to detect repeated batches",
-        totals.sessions as f64,
-    )?;
+    let help = "Ingest sessions kept to detect repeated batches";
+    gauge(encoder, "prefixd_index_sessions", help, totals.sessions as f64)?;
     counter(encoder, "prefixd_sweeps", "Expiry sweeps applied", status.sweeps)
 }
 
@@ -164,10 +147,11 @@ fn buckets(histogram: &Histogram) -> Buckets {
     let mut below = 0;
     let bounds = histogram.bounds_seconds.iter().copied().chain([f64::INFINITY]);
     let counts = histogram.counts.iter().copied().chain([histogram.count]);
-    let buckets = bounds.zip(counts).map(|(bound, cumulative)| {
+    let mut buckets = Vec::new();
+    for (bound, cumulative) in bounds.zip(counts) {
         let count = cumulative.saturating_sub(below);
-        below = below.max(cumulative);
-        (bound, count)
-    });
-    Buckets { buckets: buckets.collect(), sum_seconds: histogram.sum_seconds }
+        buckets.push((bound, count));
+        below += count;
+    }
+    Buckets { buckets, sum_seconds: histogram.sum_seconds }
 }

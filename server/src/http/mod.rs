@@ -69,19 +69,23 @@ struct PublicState {
     loaded: Arc<OnceLock<LoadedNode>>,
     prometheus: MetricsPages,
     openmetrics: MetricsPages,
+    /// Bytes of unread pages by client. Clients whose address is unknown share the key `None`.
     unsent_pages: Budget<Option<IpAddr>>,
 }
 
-/// Metrics pages in one format; `None` if encoding failed.
-type MetricsPages = SingleFlight<Option<Bytes>>;
+/// Encodes the metrics in one format, once for all waiting requests.
+type MetricsPages = SingleFlight<Result<Bytes, fmt::Error>>;
 
 /// Routes of the public port, which listens on `listen_ip`. `loaded` is set when the node has loaded its state.
 pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, listen_ip: IpAddr) -> Router {
     let refuse_other_sites = map_request(move |request: Request| async move {
-        match same_site::check(request.headers(), listen_ip) {
-            Err(error) if request.uri().path() == "/metrics" => Err((StatusCode::FORBIDDEN, error.to_string())),
-            _ => Ok(request),
+        // The health checks reveal no data, and probes may call them under any host name.
+        if request.uri().path() == "/metrics"
+            && let Err(error) = same_site::check(request.headers(), listen_ip)
+        {
+            return Err((StatusCode::FORBIDDEN, error.to_string()));
         }
+        Ok(request)
     });
     with_spans(health_and_metrics(loaded).layer(refuse_other_sites).merge(page::summary_routes(overviews)))
 }
@@ -89,6 +93,7 @@ pub fn public(loaded: Arc<OnceLock<LoadedNode>>, overviews: Arc<Overviews>, list
 /// The routes that an extension's ports may have too. `/health` is for load balancers that were set up for an engine.
 pub fn health_and_metrics(loaded: Arc<OnceLock<LoadedNode>>) -> Router {
     let prometheus = MetricsPages::default();
+    // Only one page is encoded at a time, in either format.
     let openmetrics = prometheus.with_same_permit();
     Router::new()
         .route("/healthz", get(async || "ok\n"))
@@ -130,8 +135,8 @@ async fn metrics(
         MetricsFormat::Prometheus => prometheus,
         MetricsFormat::OpenMetrics => openmetrics,
     };
-    let encode = move || format.encode(&loaded.get()?.registry).ok();
-    let Ok(Some(page)) = pages.run(encode).await else {
+    let encode = move || format.encode(&loaded.get().expect("checked above").registry);
+    let Ok(Ok(page)) = pages.run(encode).await else {
         return (StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics\n").into_response();
     };
     let client = connection.map(|connection| connection.remote_addr().ip());

@@ -1,11 +1,11 @@
-//! Makes the [overview](crate::overview) of the cluster: the status summary, the index, the engines, recent events
+//! Builds the [overview](crate::overview) of the cluster: the status summary, the index, the engines, recent events
 //! and the nodes.
 
 use crate::advice::summary::StatusSummary;
 use crate::http::loaded::LoadedNode;
 use crate::metrics::Metrics;
 use crate::overview::activity::{ClusterActivity, NodeActivity};
-use crate::overview::events::{EVENT_INTERVAL, Event, Events, Observation};
+use crate::overview::events::{EVENT_INTERVAL, Events, Observation};
 use crate::overview::{EngineRow, MAX_ENGINES, NodeRow, Overview, SummaryText, Window};
 use bytes::Bytes;
 use prefixd_index::ReplicaStatus;
@@ -28,6 +28,20 @@ pub struct EncodedOverview {
     pub summary: StatusSummary,
     /// [`Overview`] as JSON.
     pub json: Bytes,
+}
+
+/// Why no overview is available.
+#[derive(Debug, thiserror::Error)]
+pub enum OverviewError {
+    /// The node hasn't loaded its state yet.
+    #[error("the node is still loading its state")]
+    Loading,
+    /// The task that builds the overview panicked.
+    #[error("could not build the overview: {0}")]
+    Task(#[from] tokio::task::JoinError),
+    /// The overview can't be encoded.
+    #[error("could not build the overview: {0}")]
+    Json(#[from] serde_json::Error),
 }
 
 struct Cached {
@@ -62,6 +76,7 @@ impl Overviews {
         loop {
             tokio::time::sleep(EVENT_INTERVAL).await;
             let overviews = Arc::clone(&self);
+            // The panic hook logs a panic, and the next round tries again.
             _ = tokio::task::spawn_blocking(move || overviews.observe()).await;
         }
     }
@@ -73,9 +88,12 @@ impl Overviews {
         }
     }
 
-    /// Returns an overview that is at most a second old; `None` while the node loads its state.
-    pub async fn latest(&self, window: Window) -> Option<EncodedOverview> {
-        let node = &self.loaded.get()?.node;
+    /// Returns an overview that is at most a second old. Concurrent callers wait for the same build.
+    ///
+    /// # Errors
+    /// The node is still loading its state, or the build failed.
+    pub async fn latest(self: &Arc<Self>, window: Window) -> Result<EncodedOverview, OverviewError> {
+        let node = &self.loaded()?.node;
         let mut latest = match window {
             Window::Recent => self.recent.lock().await,
             Window::Hour => self.hour.lock().await,
@@ -83,57 +101,59 @@ impl Overviews {
         if let Some(Cached { built_at, overview }) = &*latest
             && built_at.elapsed() < MAX_AGE
         {
-            return Some(overview.clone());
+            return Ok(overview.clone());
         }
         let (members, activity) = tokio::join!(node.list_members(), ClusterActivity::ask_peers(node));
-        let loaded = Arc::clone(&self.loaded);
-        let metrics = Arc::clone(&self.metrics);
-        let events = self.events.lock().latest();
+        let overviews = Arc::clone(self);
         // Thousands of engines take some milliseconds, and one thread serves both HTTP ports.
-        let make = move || encode(loaded.get()?, &members, activity, &metrics, events, window);
-        let overview = tokio::task::spawn_blocking(make).await.ok()??;
+        let overview = tokio::task::spawn_blocking(move || overviews.build(&members, activity, window)).await??;
         *latest = Some(Cached { built_at: Instant::now(), overview: overview.clone() });
-        Some(overview)
+        Ok(overview)
     }
-}
 
-fn encode(
-    loaded: &LoadedNode,
-    members: &ListMembersResponse,
-    mut activity: ClusterActivity,
-    metrics: &Metrics,
-    events: Vec<Event>,
-    window: Window,
-) -> Option<EncodedOverview> {
-    let node = &loaded.node;
-    let status = node.admin_status();
-    let summary = StatusSummary::of(&status, members);
-    let extension_traffic = loaded.extension.as_ref().map(|extension| extension.last_hour());
-    activity.insert(status.node_id, NodeActivity::read(node, metrics, extension_traffic));
-    let overview = Overview {
-        node: status.node_name,
-        release: status.release,
-        verdict: SummaryText {
-            level: summary.level().to_owned(),
-            title: summary.title().to_owned(),
-            summary: summary.explanation(),
-            next_step: summary.next_step(),
-        },
-        findings: summary.findings().to_vec(),
-        nodes: members.members.iter().map(|member| node_row(member, members.leader, &activity)).collect(),
-        engines: engine_rows(node.view().replicas(), node.now_us()),
-        engine_count: status.engines.as_ref().map_or(0, |counts| counts.total + counts.without_events),
-        has_lookups: activity.has_lookups(),
-        has_extension: loaded.extension.is_some(),
-        events,
-        index_summary: activity.index_summary()?,
-        traffic: activity.last_hour(),
-    };
-    let json = match &loaded.extension {
-        Some(extension) => extension.encode_overview(overview, window),
-        None => serde_json::to_vec(&overview),
-    };
-    Some(EncodedOverview { summary, json: json.ok()?.into() })
+    fn loaded(&self) -> Result<&LoadedNode, OverviewError> {
+        self.loaded.get().ok_or(OverviewError::Loading)
+    }
+
+    /// Adds the state of this node to the `activity` of its peers, and encodes the overview. Blocking.
+    fn build(
+        &self,
+        members: &ListMembersResponse,
+        mut activity: ClusterActivity,
+        window: Window,
+    ) -> Result<EncodedOverview, OverviewError> {
+        let loaded = self.loaded()?;
+        let events = self.events.lock().latest();
+        let node = &loaded.node;
+        let status = node.admin_status();
+        let summary = StatusSummary::of(&status, members);
+        let extension_traffic = loaded.extension.as_ref().map(|extension| extension.last_hour());
+        activity.insert(status.node_id, NodeActivity::read(node, &self.metrics, extension_traffic));
+        let overview = Overview {
+            node: status.node_name,
+            release: status.release,
+            verdict: SummaryText {
+                level: summary.level().to_owned(),
+                title: summary.title().to_owned(),
+                summary: summary.explanation(),
+                next_step: summary.next_step(),
+            },
+            findings: summary.findings().to_vec(),
+            nodes: members.members.iter().map(|member| node_row(member, members.leader, &activity)).collect(),
+            engines: engine_rows(node.view().replicas(), node.now_us()),
+            engine_count: status.engines.as_ref().map_or(0, |counts| counts.total + counts.without_events),
+            has_lookups: activity.has_lookups(),
+            has_extension: loaded.extension.is_some(),
+            events,
+            index_summary: activity.index_summary().expect("the activity includes this node"),
+            traffic: activity.last_hour(),
+        };
+        let json = match &loaded.extension {
+            Some(extension) => extension.encode_overview(overview, window),
+            None => serde_json::to_vec(&overview),
+        };
+        Ok(EncodedOverview { summary, json: json?.into() })
+    }
 }
 
 fn node_row(member: &MemberStatus, leader: Option<u64>, activity: &ClusterActivity) -> NodeRow {
@@ -193,7 +213,8 @@ fn engine_row(replica: ReplicaStatus, now_us: u64) -> EngineRow {
         Some(EngineStatus::Silent | EngineStatus::Leaving) => None,
         Some(EngineStatus::Active) | None => stats.map(|timed| timed.stats),
     };
-    let (info, conflict) = engine.map(|engine| (engine.engine.registration.info, engine.conflict)).unwrap_or_default();
+    let (info, conflict) =
+        engine.map(|summary| (summary.engine.registration.info, summary.conflict)).unwrap_or_default();
     EngineRow {
         tenant: id.tenant,
         model: id.model,

@@ -11,7 +11,7 @@ use axum::extract::Path;
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderMap, HeaderName, StatusCode};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use prefixd_proto::finding::Severity;
@@ -50,6 +50,7 @@ pub(super) fn overview_routes<S: Clone + Send + Sync + 'static>(loaded: Arc<Once
     routes.route("/extension/{name}", get(of_extension))
 }
 
+/// Serves a file of the extension, which has only HTML files and scripts.
 fn extension_file(loaded: &OnceLock<LoadedNode>, name: &str) -> Response {
     let extension = loaded.get().and_then(|loaded| loaded.extension.as_ref());
     match extension.and_then(|extension| extension.page_file(name)) {
@@ -66,7 +67,7 @@ pub(super) fn summary_routes<S: Clone + Send + Sync + 'static>(overviews: Arc<Ov
 }
 
 fn page_response(content_type: &'static str, content: impl IntoResponse) -> Response {
-    let headers: [(HeaderName, &str); 5] = [
+    let headers = [
         (CONTENT_TYPE, content_type),
         (CONTENT_SECURITY_POLICY, SECURITY_POLICY),
         (CACHE_CONTROL, "no-cache"),
@@ -79,8 +80,11 @@ fn page_response(content_type: &'static str, content: impl IntoResponse) -> Resp
 /// Returns the status summary, as HTML for browsers and as text otherwise. The next step is omitted, because it may
 /// contain addresses.
 async fn summary_page(overviews: Arc<Overviews>, headers: HeaderMap) -> Response {
-    let summary =
-        overviews.latest(Window::Recent).await.map_or_else(StatusSummary::loading, |overview| overview.summary);
+    let summary = match overviews.latest(Window::Recent).await {
+        Ok(overview) => overview.summary,
+        // This port is public, so only /overview on the internal port shows the cause.
+        Err(_) => StatusSummary::loading(),
+    };
     let title = summary.title();
     let explanation = summary.public_explanation();
     if !accepts(&headers, "text/html") {

@@ -17,11 +17,14 @@ pub(super) enum CrossSiteError {
 /// Checks that no page of another site has sent a request. Such a page can also point its own host name at a loopback
 /// address (DNS rebinding), so a loopback port accepts only names that can't belong to another site.
 pub(super) fn check(headers: &HeaderMap, listen_ip: IpAddr) -> Result<(), CrossSiteError> {
+    // A header that isn't text counts as present and empty, so it passes none of the checks.
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = text(HOST.as_str());
     let is_foreign = match (text("sec-fetch-site"), text(ORIGIN.as_str())) {
+        // "none" means that the user has entered the URL.
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => origin.split_once("://").is_none_or(|(_, authority)| Some(authority) != host),
+        // Programs other than browsers send neither header.
         (None, None) => false,
     };
     if is_foreign {
@@ -38,6 +41,7 @@ fn is_local_name(host: &str) -> bool {
     let Ok(authority) = host.parse::<Authority>() else { return false };
     let name = authority.host();
     let is_private = [".internal", ".localhost"].iter().any(|domain| name.ends_with(domain));
+    // The names without a dot include IPv6 addresses.
     is_private || !name.contains('.') || name.parse::<IpAddr>().is_ok()
 }
 

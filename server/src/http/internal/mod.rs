@@ -12,7 +12,7 @@ use crate::advice;
 use crate::auth::{Audience, AuthError, HttpTokens};
 use crate::extension::PromptKind;
 use crate::http::loaded::LoadedNode;
-use crate::http::overview::Overviews;
+use crate::http::overview::{OverviewError, Overviews};
 use crate::http::{page, same_site};
 use crate::metrics::Metrics;
 use crate::metrics::auth::InternalPath;
@@ -157,7 +157,7 @@ impl InternalState {
         self.loaded.get().map(|loaded| &loaded.node).ok_or_else(loading)
     }
 
-    /// Returns the token ids of a lookup's text.
+    /// Returns the token ids of a lookup's text; `None` if the text can't be tokenized.
     async fn token_ids(&self, lookup: &LookupRouteRequest, kind: PromptKind) -> Option<Vec<u32>> {
         let LoadedNode { extension, tokenizers, .. } = self.loaded.get()?;
         if let Some(extension) = extension {
@@ -189,12 +189,13 @@ async fn audited<F: Future<Output: IntoResponse>>(
 ) -> Response {
     let action = format!("{} {}", request.method(), request.uri().path());
     let mut line = AuditLine::new("internal", &action, request.extensions().get());
-    let authorized = state.authorize(request.headers(), path).await;
-    if let Ok(Some(caller)) = &authorized {
-        line.set_caller(caller);
-    }
-    let response = match authorized {
-        Ok(_) => handler(state, request).await.into_response(),
+    let response = match state.authorize(request.headers(), path).await {
+        Ok(caller) => {
+            if let Some(caller) = &caller {
+                line.set_caller(caller);
+            }
+            handler(state, request).await.into_response()
+        }
         Err(refusal) => refusal.into_response(),
     };
     line.finish(response.status());
@@ -205,7 +206,7 @@ async fn get_snapshot(state: InternalState, request: Request) -> Result<Response
     check_method(&request, &[Method::GET])?;
     let node = state.node()?.clone();
     // Scanning and encoding a large index is slow, and one thread serves both HTTP ports.
-    let scan = move || json(&snapshot::document(&node.view().summary()));
+    let scan = move || encode_json(&snapshot::document(&node.view().summary()));
     let document = state.scans.run(scan).await.map_err(internal_error)?;
     document.map(json_response)
 }
@@ -213,14 +214,15 @@ async fn get_snapshot(state: InternalState, request: Request) -> Result<Response
 async fn get_overview(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
     state.authorize(request.headers(), InternalPath::Overview).await?;
     check_method(&request, &[Method::GET])?;
-    // Answers 503 while the node loads its state.
-    state.node()?;
     let window = if request.uri().query() == Some("window=hour") { Window::Hour } else { Window::Recent };
-    let overview =
-        state.overviews.latest(window).await.ok_or_else(|| internal_error("could not build the overview"))?;
+    let overview = state.overviews.latest(window).await.map_err(|error| match error {
+        OverviewError::Loading => unavailable(error),
+        OverviewError::Task(_) | OverviewError::Json(_) => internal_error(error),
+    })?;
     Ok(json_response(overview.json))
 }
 
+/// Returns the record of a routed request from the extension's journal.
 async fn get_request(
     State(state): State<InternalState>,
     Path(id): Path<String>,
@@ -239,10 +241,10 @@ async fn get_request(
 async fn set_policy(state: InternalState, request: Request) -> Result<StatusCode, ErrorResponse> {
     check_method(&request, &[Method::POST, Method::PUT])?;
     let body = state.read_body(request, policy::MAX_BYTES).await?;
-    state.node()?.policy_source().check_push().map_err(|reason| ErrorResponse::new(StatusCode::CONFLICT, reason))?;
+    let node = state.node()?;
+    node.policy_source().check_push().map_err(|error| ErrorResponse::new(StatusCode::CONFLICT, error))?;
     let policies = policy::decode(&body).map_err(bad_request)?;
-    let proposed = state.node()?.propose(Command::SetPolicy(policies)).await;
-    proposed.map_err(unavailable)?;
+    node.propose(Command::SetPolicy(policies)).await.map_err(unavailable)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -253,8 +255,8 @@ async fn run_probe(state: InternalState, request: Request) -> Result<Response, E
     let busy = |_| unavailable("too many concurrent probes");
     let permit = state.probes.clone().try_acquire_owned().map_err(busy)?;
     // Runs in its own task, so that it removes its block even if the client disconnects.
-    let report = tokio::spawn(probe::run(state.node()?.clone(), probe, permit)).await;
-    json(&report.map_err(internal_error)?).map(json_response)
+    let report = tokio::spawn(probe::run(state.node()?.clone(), probe, permit)).await.map_err(internal_error)?;
+    encode_json(&report).map(json_response)
 }
 
 async fn explain_lookup(State(state): State<InternalState>, request: Request) -> Result<Response, ErrorResponse> {
@@ -271,11 +273,12 @@ async fn explain_lookup(State(state): State<InternalState>, request: Request) ->
     let permit = state.explanations.clone().try_acquire_owned().map_err(busy)?;
     let node = state.node()?.clone();
     if !lookup.prompt_text.is_empty() && lookup.token_ids.is_empty() && lookup.block_hashes.is_empty() {
+        // If the tokenization fails, the lookup is explained without tokens.
         lookup.token_ids = state.token_ids(&lookup, kind).await.unwrap_or_default();
     }
     let explain = move || {
         let _permit = permit;
-        json(&advice::lookup::to_json(&lookup, &node.explain(&lookup)))
+        encode_json(&advice::lookup::to_json(&lookup, &node.explain(&lookup)))
     };
     let document = tokio::task::spawn_blocking(explain).await.map_err(internal_error)?;
     document.map(json_response)
@@ -294,19 +297,19 @@ fn check_method(request: &Request, methods: &[Method]) -> Result<(), ErrorRespon
 /// Reads the whole body. Above the limit more is read and discarded, so that the client receives the response instead
 /// of a broken pipe.
 async fn read_limited(request: Request<Body>, limit: usize) -> Result<Vec<u8>, ErrorResponse> {
-    let mut read = 0;
+    let mut read_bytes = 0;
     let mut body = Vec::new();
     let mut chunks = request.into_body().into_data_stream();
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(bad_request)?;
-        read += chunk.len();
-        if read <= limit {
+        read_bytes += chunk.len();
+        if read_bytes <= limit {
             body.extend_from_slice(&chunk);
-        } else if read > limit + MAX_DISCARDED_BYTES {
+        } else if read_bytes > limit + MAX_DISCARDED_BYTES {
             break;
         }
     }
-    if read > limit {
+    if read_bytes > limit {
         let reason = format!("the request body is larger than {limit} bytes");
         return Err(ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
@@ -325,7 +328,7 @@ fn internal_error(error: impl ToString) -> ErrorResponse {
     ErrorResponse::new(StatusCode::INTERNAL_SERVER_ERROR, error)
 }
 
-fn json(value: &impl serde::Serialize) -> Result<Bytes, ErrorResponse> {
+fn encode_json(value: &impl serde::Serialize) -> Result<Bytes, ErrorResponse> {
     serde_json::to_vec(value).map(Bytes::from).map_err(internal_error)
 }
 

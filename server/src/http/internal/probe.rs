@@ -12,6 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// The replica id of a probe is this prefix and the name of its backend.
 const REPLICA_PREFIX: &str = "__probe-";
+/// Maximum length of each field of a request. It leaves room for the prefix in a replica id.
 const MAX_FIELD_BYTES: usize = MAX_ID_BYTES - REPLICA_PREFIX.len();
 /// Attempts to remove the block; after them it expires like any other entry.
 const REMOVAL_ATTEMPTS: u32 = 30;
@@ -34,12 +35,20 @@ pub(super) struct ProbeRequest {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct ProbeReport {
     backend: String,
+    /// The proposal of the block.
     ingest: StageResult,
+    /// The lookup of the block.
     routing: StageResult,
     /// The probe of a second cache tier, which is always skipped.
     t2: StageResult,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     errors: Vec<StageError>,
+}
+
+impl ProbeReport {
+    fn passed(backend: String) -> Self {
+        Self { backend, ingest: StageResult::Ok, routing: StageResult::Ok, t2: StageResult::Skipped, errors: vec![] }
+    }
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize)]
@@ -87,37 +96,30 @@ pub(super) async fn run(node: Node, request: ProbeRequest, permit: OwnedSemaphor
         hash: hash.to_vec(),
         present: true,
     };
-    let mut report = ProbeReport {
-        backend: request.backend,
-        ingest: StageResult::Ok,
-        routing: StageResult::Skipped,
-        t2: StageResult::Skipped,
-        errors: vec![],
-    };
-    match node.propose(Command::Probe(block.clone())).await {
-        Ok(_) => report.routing = check_lookup(&node, &block, &mut report.errors),
-        Err(error) => {
-            report.ingest = StageResult::Failed;
-            report.errors.push(StageError { stage: "ingest", message: error.to_string() });
-        }
+    let removal = Command::Probe(Probe { present: false, ..block.clone() });
+    if let Err(error) = node.propose(Command::Probe(block.clone())).await {
+        // A failed proposal may still be applied.
+        tokio::spawn(retry_removal(node, removal, permit));
+        return ProbeReport {
+            ingest: StageResult::Failed,
+            routing: StageResult::Skipped,
+            errors: vec![StageError { stage: "ingest", message: error.to_string() }],
+            ..ProbeReport::passed(request.backend)
+        };
     }
-    // A failed proposal may still be applied, so its block is removed too, in the background.
-    let removal = Command::Probe(Probe { present: false, ..block });
-    let is_removed = report.ingest == StageResult::Ok && node.propose(removal.clone()).await.is_ok();
-    if !is_removed {
+    let is_found = node.view().probe(&block.model, &block.scheme, &block.replica, &block.hash, node.now_us());
+    if node.propose(removal.clone()).await.is_err() {
         tokio::spawn(retry_removal(node, removal, permit));
     }
-    report
-}
-
-/// Checks that a lookup finds the block.
-fn check_lookup(node: &Node, block: &Probe, errors: &mut Vec<StageError>) -> StageResult {
-    if node.view().probe(&block.model, &block.scheme, &block.replica, &block.hash, node.now_us()) {
-        return StageResult::Ok;
+    if !is_found {
+        let message = "the block was committed and applied, but a lookup does not find it".into();
+        return ProbeReport {
+            routing: StageResult::Failed,
+            errors: vec![StageError { stage: "routing", message }],
+            ..ProbeReport::passed(request.backend)
+        };
     }
-    let message = "the block was committed and applied, but a lookup does not find it".into();
-    errors.push(StageError { stage: "routing", message });
-    StageResult::Failed
+    ProbeReport::passed(request.backend)
 }
 
 /// Retries the removal of a block in the background.

@@ -1,5 +1,7 @@
 //! The document of GET /snapshot: the contents of the index by replica and by tenant, for the controller. It is
 //! unrelated to Raft snapshots.
+//!
+//! The API fixes the field names, and has no nulls: an unknown number is 0, and an unknown time is in the year 1.
 
 use crate::time_format;
 use prefixd_index::{IndexSummary, ReplicaSummary};
@@ -17,7 +19,7 @@ pub(crate) struct Document {
     pub(crate) hot_prefixes: u64,
 }
 
-/// Values of one replica of one tenant.
+/// Values of one replica of one tenant. `t2` is its second cache tier.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Replica {
@@ -28,6 +30,7 @@ pub(crate) struct Replica {
     pub(crate) hit_rate: f32,
     pub(crate) pressure: f32,
     pub(crate) last_update: String,
+    /// Number of the replica's entries.
     prefix_count: u64,
     last_event_at: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -43,6 +46,7 @@ pub(crate) struct Replica {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Tenant {
     pub(crate) tenant_id: String,
+    /// Number of distinct prefixes.
     pub(crate) index_entries: u64,
     pub(crate) hit_rate: f64,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -51,18 +55,19 @@ pub(crate) struct Tenant {
     pub(crate) memory_used: u64,
 }
 
-/// Creates the document from the rows of the index.
-pub(crate) fn document(rows: &IndexSummary) -> Document {
+/// Creates the document from a summary of the index.
+pub(crate) fn document(summary: &IndexSummary) -> Document {
     Document {
-        replicas: rows.replicas.iter().map(replica).collect(),
-        tenants: tenants(rows),
-        total_prefixes: rows.total_prefixes,
+        replicas: summary.replicas.iter().map(replica).collect(),
+        tenants: tenants(summary),
+        total_prefixes: summary.total_prefixes,
         hot_prefixes: 0,
     }
 }
 
 fn replica(row: &ReplicaSummary) -> Replica {
-    let (stats, last_update_us) = row.stats.as_ref().map(|row| (row.stats, row.liveness_us)).unwrap_or_default();
+    let stats = row.stats.as_ref().map(|latest| latest.stats).unwrap_or_default();
+    let last_update_us = row.stats.as_ref().map_or(0, |latest| latest.liveness_us);
     Replica {
         replica_id: row.replica.as_ref().into(),
         tenant: row.tenant.as_ref().into(),
@@ -85,12 +90,12 @@ struct TenantTotals {
 }
 
 /// All tenants with prefixes or replicas. The hit rate is the mean of the replicas that reported stats.
-fn tenants(rows: &IndexSummary) -> Vec<Tenant> {
+fn tenants(summary: &IndexSummary) -> Vec<Tenant> {
     let mut by_name: BTreeMap<&str, TenantTotals> = BTreeMap::new();
-    for (tenant, prefixes) in &rows.tenants {
+    for (tenant, prefixes) in &summary.tenants {
         by_name.entry(tenant.as_ref()).or_default().prefixes = *prefixes;
     }
-    for row in &rows.replicas {
+    for row in &summary.replicas {
         let totals = by_name.entry(row.tenant.as_ref()).or_default();
         if let Some(latest) = &row.stats {
             totals.hit_rates.push(latest.stats.hit_rate.into());
@@ -136,12 +141,12 @@ mod tests {
             let stats = Stats { hit_rate, cache_memory_bytes: 9, t2_query_tokens: 4, ..Stats::default() };
             Some(LatestStats { model: "m".into(), stats, liveness_us })
         };
-        let rows = IndexSummary {
+        let summary = IndexSummary {
             replicas: vec![row("r1", stats(0.5, 2_000_000)), row("r2", stats(0.25, 3_000_000)), row("r3", None)],
             tenants: vec![("t".into(), 5)],
             total_prefixes: 5,
         };
-        let document = serde_json::to_value(document(&rows)).unwrap();
+        let document = serde_json::to_value(document(&summary)).unwrap();
         let with_stats = json!({
             "replicaId": "r1", "tenant": "t", "cacheMemoryBytes": 9, "hitRate": 0.5, "pressure": 0.0,
             "lastUpdate": "1970-01-01T00:00:02Z", "prefixCount": 2, "lastEventAt": "1970-01-01T00:00:01Z",

@@ -49,7 +49,7 @@ struct StartupStep {
 /// State of the node at one moment.
 #[derive(Debug)]
 pub struct Sample {
-    /// The cluster id in hexadecimal; empty if the node belongs to no cluster yet.
+    /// Value of the cluster header in responses: the id in hexadecimal. A node without a cluster sends it empty.
     pub cluster: HeaderValue,
     /// Time since the node first became ready; `None` until then.
     pub ready_for: Option<Duration>,
@@ -120,7 +120,7 @@ impl HealthSampler {
         self.sample.store(Arc::new(Sample { is_read_only: true, ..sample }));
     }
 
-    /// Takes samples until the node stops, then reports it as unready.
+    /// Takes samples until the node stops, then reports [`Readiness::Stopping`] unless the sampler is frozen.
     pub async fn run(self: Arc<Self>, node: Node) {
         let mut first_ready_at: Option<Instant> = None;
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
@@ -148,7 +148,8 @@ impl HealthSampler {
     }
 }
 
-/// Waits until the node is ready or stops, but at most for [`MAX_START_DELAY`]: it must serve without a quorum too.
+/// Waits until the node is ready or stops. Gives up after [`MAX_START_DELAY`], because a node without a quorum must
+/// still serve.
 pub async fn wait_for_start(mut readiness: watch::Receiver<Readiness>) {
     let has_started = |now: &Readiness| matches!(now, Readiness::Ready | Readiness::Stopping);
     _ = tokio::time::timeout(MAX_START_DELAY, readiness.wait_for(has_started)).await;

@@ -113,10 +113,12 @@ impl IndexLiveState {
         Ok(false)
     }
 
-    /// Returns a stream of the latest heartbeat of each engine, followed by all later updates merged with `extension_frames`.
+    /// Streams the latest heartbeat of each engine, and then all later updates merged with `extension_frames`.
     fn snapshot_and_updates(&self, extension_frames: Frames) -> Frames {
+        // Subscribes before the snapshot is taken, so that no update is lost in between.
         let updates = self.outbox.subscribe().boxed();
         let node = self.node.clone();
+        // If the task panics, the peer learns of each engine from its next heartbeat.
         let snapshot = async move { tokio::task::spawn_blocking(move || snapshot(&node)).await.unwrap_or_default() };
         stream::once(snapshot).flat_map(stream::iter).chain(merge(updates, extension_frames)).boxed()
     }
@@ -138,7 +140,8 @@ fn encode(kind: Kind) -> Bytes {
     IndexUpdate { kind: Some(kind) }.encode_to_vec().into()
 }
 
-/// The step of a node's start in which it takes over the live state of its previous process.
+/// The step of a node's start in which it takes over the live state of its previous process. The tokens are
+/// one-shot signals between the node and the task that restores the state.
 pub struct Restore {
     /// Cancelled when the index has caught up and the cluster time is current. Live state refers to registered engines
     /// and has ages, so it must not be applied earlier.
@@ -153,6 +156,7 @@ pub struct Restore {
 impl Restore {
     pub(crate) fn new(index_live: &Arc<IndexLiveState>, predecessor: Option<Frames>) -> Self {
         let index_live = Arc::clone(index_live);
+        // Live state is best effort, so an invalid frame is skipped.
         let record = move |frame: &Bytes| _ = index_live.receive(frame.clone());
         let predecessor = predecessor.map(|frames| frames.inspect(record).boxed());
         Self { caught_up: CancellationToken::new(), predecessor, restored: CancellationToken::new() }
@@ -162,6 +166,7 @@ impl Restore {
     pub(crate) async fn heartbeats_only(self) {
         self.caught_up.cancelled().await;
         let mut frames = self.predecessor.unwrap_or_else(|| stream::empty().boxed());
+        // Reading a frame records it. Updates follow `Synced` until the previous process ends.
         while let Some(frame) = frames.next().await {
             if let Ok(IndexUpdate { kind: Some(Kind::Synced(_)) }) = IndexUpdate::decode(frame) {
                 self.restored.cancel();
@@ -195,7 +200,8 @@ impl LiveState {
         state
     }
 
-    /// Takes the node through the steps of a [`Restore`], and then keeps it subscribed to its peers. Never returns.
+    /// Signals [`Restore::caught_up`], waits for [`Restore::restored`], and keeps the node subscribed to its peers.
+    /// Never returns.
     pub(crate) async fn run(
         self: Arc<Self>,
         links: Arc<Links>,
@@ -222,8 +228,9 @@ impl LiveState {
 /// The frames that a node without an extension sends besides heartbeats: `Synced`, and nothing more until `requests`
 /// end.
 fn index_only_frames(requests: Frames) -> Frames {
+    // Peers ignore the origin of an index-only node.
     let synced = encode(Kind::Synced(Synced { origin: 0, is_index_only: true }));
-    // Discards every request, and ends with them.
+    // Yields nothing, but keeps the stream open until the requests end.
     let unanswered = requests.filter(|_| std::future::ready(false));
     stream::iter([synced]).chain(unanswered).boxed()
 }
@@ -238,9 +245,13 @@ impl SharedState for LiveState {
     }
 
     fn subscribe(&self, own_id: u64, member: u64) -> (Box<dyn Subscription>, Frames) {
-        let (extension, requests) = self.extension.as_ref().map(|state| state.subscribe(own_id, member)).unzip();
-        let subscription = PeerSubscription { index_live: Arc::clone(&self.index_live), extension };
-        (Box::new(subscription), requests.unwrap_or_else(|| stream::pending().boxed()))
+        let index_live = Arc::clone(&self.index_live);
+        let Some(extension) = &self.extension else {
+            // Only extensions send requests.
+            return (Box::new(PeerSubscription { index_live, extension: None }), stream::pending().boxed());
+        };
+        let (subscription, requests) = extension.subscribe(own_id, member);
+        (Box::new(PeerSubscription { index_live, extension: Some(subscription) }), requests)
     }
 
     fn mark_synced(&self) {

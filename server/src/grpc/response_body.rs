@@ -1,4 +1,4 @@
-//! Applies backpressure to a response, and holds the slot of its call until all bytes are sent.
+//! Applies backpressure to a response, and holds the [`Slot`] of its call until all bytes are sent.
 
 use crate::grpc::call_slots::Slot;
 use futures::task::AtomicWaker;
@@ -66,7 +66,7 @@ impl HttpBody for ChargedBody {
         }
         match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
             Some(Ok(frame)) => Poll::Ready(Some(Ok(frame.map_data(|data| self.count_as_unsent(data))))),
-            end => Poll::Ready(end),
+            end @ (Some(Err(_)) | None) => Poll::Ready(end),
         }
     }
 

@@ -1,11 +1,15 @@
 //! The InferenceCache gRPC service: checks that the token of each call allows its tenant, and passes the call on to the
 //! module that handles it.
+//!
+//! A write may be [acknowledged before its commit](super::early_acks). Reads wait for such an unsettled ack, so that
+//! a connection reads its own writes.
 
 use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
 use crate::grpc::ack_warning::AckWarning;
+use crate::grpc::answers::EncodedAnswer;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::LookupTimer;
 use crate::grpc::early_acks::AckMode;
@@ -22,6 +26,7 @@ use prefixd_proto::server::inference_cache_server::InferenceCache;
 use prefixd_proto::{DRY_RUN_HEADER, lookups};
 use std::sync::Arc;
 use std::time::Instant;
+use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
@@ -37,6 +42,28 @@ pub(super) struct InferenceCacheService(pub(super) Arc<GrpcContext>);
 impl InferenceCacheService {
     fn authorize_lookup<T>(&self, request: &Request<T>, tenant: &str) -> Result<(), Status> {
         authorize(&self.0, request, tenant, Right::Lookup)
+    }
+
+    /// Wraps the answer to a lookup. A TIMEOUT is marked for the metrics, and a large answer is charged to its caller.
+    fn lookup_response(
+        &self,
+        answer: wire::LookupRouteResponse,
+        headers: HeaderMap,
+        request_extensions: &Extensions,
+    ) -> Result<Response<wire::LookupRouteResponse>, Status> {
+        let is_timeout = answer.reason_code == Reason::Timeout.as_str();
+        let is_large =
+            answer.replica_scores.len() > SMALL_ANSWER_REPLICAS || answer.token_ids.len() > SMALL_ANSWER_TOKENS;
+        let mut response = if is_large {
+            encoded_response(self.0.encode_answer(&answer, Caller::of(request_extensions))?)
+        } else {
+            Response::new(answer)
+        };
+        *response.metadata_mut() = MetadataMap::from_headers(headers);
+        if is_timeout {
+            response.extensions_mut().insert(CallResult::Timeout);
+        }
+        Ok(response)
     }
 }
 
@@ -61,6 +88,13 @@ fn with_staleness<T>(mut response: Response<T>, stale_ms: u64) -> Response<T> {
     response
 }
 
+/// Returns a response with an empty message, which [`super::load_shedding`] replaces by `answer`.
+fn encoded_response<T: Default>(answer: EncodedAnswer) -> Response<T> {
+    let mut response = Response::new(T::default());
+    response.extensions_mut().insert(answer);
+    response
+}
+
 impl InferenceCache for InferenceCacheService {
     async fn render_template(
         &self,
@@ -69,9 +103,7 @@ impl InferenceCache for InferenceCacheService {
         self.authorize_lookup(&request, &request.get_ref().tenant_id)?;
         let caller = Caller::of(request.extensions());
         let rendered = self.0.render_template(request.into_inner()).await;
-        let mut response = Response::new(wire::RenderTemplateResponse::default());
-        response.extensions_mut().insert(self.0.encode_answer(&rendered, caller)?);
-        Ok(response)
+        self.0.encode_answer(&rendered, caller).map(encoded_response)
     }
 
     async fn lookup_route(
@@ -107,15 +139,7 @@ impl InferenceCache for InferenceCacheService {
         let (mut response, headers) = self.0.lookup(&lookup, options);
         response.token_ids = tokens.unwrap_or_default();
         spans::describe_lookup(message, &response);
-        let mut extensions = Extensions::default();
-        if response.reason_code == Reason::Timeout.as_str() {
-            extensions.insert(CallResult::Timeout);
-        }
-        if response.replica_scores.len() > SMALL_ANSWER_REPLICAS || response.token_ids.len() > SMALL_ANSWER_TOKENS {
-            extensions.insert(self.0.encode_answer(&response, Caller::of(request.extensions()))?);
-            response = wire::LookupRouteResponse::default();
-        }
-        Ok(Response::from_parts(MetadataMap::from_headers(headers), response, extensions))
+        self.lookup_response(response, headers, request.extensions())
     }
 
     async fn lookup_pd_route(
@@ -136,6 +160,7 @@ impl InferenceCache for InferenceCacheService {
         request: Request<wire::GetCacheStateRequest>,
     ) -> Result<Response<wire::GetCacheStateResponse>, Status> {
         if let Err(mut status) = self.authorize_lookup(&request, &request.get_ref().tenant_id) {
+            // Operators have no tenant token, but find the other ports through this call.
             self.0.add_discovery_headers(status.metadata_mut());
             return Err(status);
         }
@@ -144,8 +169,7 @@ impl InferenceCache for InferenceCacheService {
         }
         let caller = Caller::of(request.extensions());
         let stale_ms = self.0.node.stale_ms();
-        let mut response = Response::new(wire::GetCacheStateResponse::default());
-        response.extensions_mut().insert(self.0.cache_state(request.into_inner(), caller)?);
+        let mut response = encoded_response(self.0.cache_state(request.into_inner(), caller)?);
         self.0.add_discovery_headers(response.metadata_mut());
         Ok(with_staleness(response, stale_ms))
     }

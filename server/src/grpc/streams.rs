@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Maximum number of streams of a node, of both kinds.
+/// Maximum number of event streams and metric streams of a node, together.
 const MAX_STREAMS: usize = 1_024;
 /// Maximum number of streams of one caller, which leaves streams for other callers.
 const MAX_STREAMS_PER_CALLER: usize = 256;
@@ -40,6 +40,7 @@ pub(super) struct OpenStream {
 }
 
 impl OpenStream {
+    /// Fails with RESOURCE_EXHAUSTED if the node or the caller has too many streams.
     pub(super) fn new(context: &Arc<GrpcContext>, caller: Caller) -> Result<Self, Status> {
         let mut open = context.open_streams.0.lock();
         if open.total() >= MAX_STREAMS {
@@ -65,8 +66,8 @@ impl Drop for OpenStream {
     }
 }
 
-/// Runs a stream until it fails, its client has gone, the node stops or drains its connection, or the token no longer
-/// allows the tenant.
+/// Runs the `producer` of a stream's messages until it fails, the client has gone, the node stops or drains the
+/// connection, or the token no longer allows the tenant. Then sends the final status.
 pub(super) async fn serve<T>(
     open: OpenStream,
     tenant: String,

@@ -49,6 +49,7 @@ impl GrpcContext {
                 response.error = error.to_string();
                 RenderResult::Error
             }
+            // The rendering panicked, which the panic hook has logged.
             None => RenderResult::Error,
         }
     }

@@ -95,16 +95,12 @@ enum SpecError {
 /// Whether a CachePolicy or a CacheTenant is in effect. It becomes the object's `Ready` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    Applied {
-        tenant: String,
-    },
-    Invalid {
-        message: String,
-    },
+    /// The object is in effect for `tenant`.
+    Applied { tenant: String },
+    /// The specification is invalid. `message` is the text of the condition.
+    Invalid { message: String },
     /// Another object applies to the same tenant. `older` is its namespace and name.
-    Duplicate {
-        older: String,
-    },
+    Duplicate { older: String },
 }
 
 /// Objects of one kind, each with its outcome.
@@ -176,6 +172,7 @@ fn tenant_policy(object: &DynamicObject) -> Result<(String, TenantPolicy), SpecE
     });
     let document = json!({"version": DOCUMENT_VERSION, "policies": [policy]});
     let mut set = policy::decode(document.to_string().as_bytes())?;
+    // The decoder skips a policy without a namespace.
     set.policies.pop_first().ok_or(SpecError::NoNamespace)
 }
 
@@ -191,7 +188,7 @@ fn parse_floor_score(text: &str) -> Result<f64, SpecError> {
     }
 }
 
-/// Converts a CacheTenant to its tenant and its maximum number of entries.
+/// Converts a CacheTenant to its tenant and its maximum number of entries, if it has a limit.
 fn tenant_quota(object: &DynamicObject) -> Result<(String, Option<u64>), SpecError> {
     let TenantSpec { tenant_id, quota } = spec(object)?;
     if tenant_id == RESERVED_TENANT {
@@ -234,8 +231,16 @@ mod tests {
         assert_eq!((set.policies.len(), set.quotas), (1, [("t".to_owned(), 0)].into()));
         let outcomes = outcomes.policies.iter().chain(&outcomes.tenants);
         let outcomes: Vec<_> = outcomes.map(|(_, outcome)| format!("{outcome:?}")).collect();
-        let expected =
-            ["evictionTTL soon", "Applied", r#"Duplicate { older: "a/n2" }"#, "requireChain", "t", "u", "reserved"];
+        let expected = [
+            "evictionTTL soon",
+            "Applied",
+            r#"Duplicate { older: "a/n2" }"#,
+            "requireChain",
+            r#"tenant: "t""#,
+            r#"tenant: "u""#,
+            "reserved",
+        ];
+        assert_eq!(outcomes.len(), expected.len());
         assert!(outcomes.iter().zip(expected).all(|(outcome, part)| outcome.contains(part)), "{outcomes:?}");
     }
 }

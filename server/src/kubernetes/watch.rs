@@ -76,7 +76,8 @@ impl Failures {
         let mut findings = Vec::new();
         for (operation, failure) in failures.iter() {
             let problem = format!("can't {operation}, so the last known state stays in use: {}", failure.summary);
-            findings.push(Finding::new(Severity::Degraded, codes::KUBERNETES_FAILING, problem, ""));
+            let no_fix = "";
+            findings.push(Finding::new(Severity::Degraded, codes::KUBERNETES_FAILING, problem, no_fix));
         }
         findings
     }
@@ -87,6 +88,7 @@ fn summarize(error: &impl Display) -> String {
     let text = error.to_string();
     let first_line = text.lines().next().unwrap_or_default();
     let message = first_line.split_once(" (Status {").map_or(first_line, |(message, _dump)| message);
+    // The API server answers an unknown kind with this plain text instead of a status object.
     if message.contains("404 page not found") {
         return "its CustomResourceDefinition isn't installed".to_owned();
     }
@@ -128,16 +130,17 @@ where
         }
     });
     let mut writer = Writer::new(kind);
-    let mut is_complete = false;
+    // Never reset: during a relist, the writer keeps the previous objects until `InitDone`.
+    let mut has_first_list = false;
     events.ready_chunks(MAX_BATCH).filter_map(move |events| {
         for mut event in events {
             match &mut event {
                 Event::Apply(object) | Event::InitApply(object) => trim(object),
-                Event::InitDone => is_complete = true,
+                Event::InitDone => has_first_list = true,
                 Event::Init | Event::Delete(_) => {}
             }
             writer.apply_watcher_event(&event);
         }
-        std::future::ready(is_complete.then(|| writer.as_reader().state()))
+        std::future::ready(has_first_list.then(|| writer.as_reader().state()))
     })
 }

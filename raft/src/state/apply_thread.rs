@@ -340,7 +340,7 @@ impl ApplyThread {
         match job {
             Job::Apply { entries, reply } => _ = reply.send(self.apply(entries)),
             Job::BeginSnapshot { request, reply } => {
-                if reply.send(self.begin_snapshot(&request)).is_err() {
+                if let Err(Some(_abandoned)) = reply.send(self.begin_snapshot(&request)) {
                     self.end_snapshot();
                 }
             }
@@ -613,6 +613,18 @@ mod tests {
             assert_eq!(handle.published.view.load().status().totals.entries, expected_entries);
             assert_eq!(handle.begin_snapshot(1).await.is_ok(), expected_entries > 0, "a lost state has no snapshot");
         }
+    }
+
+    #[tokio::test]
+    async fn an_abandoned_request_does_not_end_another_snapshot() {
+        let handle =
+            ApplyHandle::start(AppliedState::empty(7), &Limits::default(), |_| {}).expect("a thread can be started");
+        let point = handle.begin_snapshot(1).await.expect("the thread runs");
+        let (reply, receive) = oneshot::channel();
+        drop(receive);
+        let request = SnapshotRequest { preimage_limit: 1, displaces: false };
+        assert!(handle.jobs.send(Job::BeginSnapshot { request, reply }).await.is_ok());
+        assert!(handle.next_slice_async(&point, 1).await.is_ok());
     }
 
     /// Raft asks for the applied index right after the start; a wrong answer would apply entries twice.

@@ -4,6 +4,7 @@
 
 use crate::config::Limits;
 use crate::entry_codec;
+use crate::runtime::micros;
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
 use crate::state::dropped_reports::{DropCause, Producer};
@@ -14,10 +15,10 @@ use parking_lot::Mutex;
 use prefixd_index::command::Command;
 use prefixd_index::shares::{EntryWeights, TenantMemory};
 use prefixd_index::{
-    Applied, BatchOutcome, Index, IndexStatus, Listing, ListingPage, SnapshotAborted, SnapshotInfo, SnapshotRecord,
-    Totals,
+    Applied, BatchOutcome, EvictionCounts, Index, IndexStatus, Listing, ListingPage, SnapshotAborted, SnapshotInfo,
+    SnapshotRecord, Totals,
 };
-use prefixd_storage::LogPos;
+use prefixd_storage::{CodecError, LogPos};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -39,7 +40,7 @@ const MAX_DIGESTS: usize = 16_384;
 /// Point of the log at which a snapshot was begun, with the state's digest and sizes.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotPoint {
-    /// Id of the snapshot. Only one is in progress at a time.
+    /// Id of the snapshot. The thread counts from 1, so it rejects the id 0 of [`SnapshotPoint::of_index`].
     id: u64,
     /// The last log entry that the snapshot includes.
     pub(crate) at: Option<LogPos>,
@@ -82,6 +83,17 @@ pub(crate) enum SliceError {
     ThreadEnded,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "log entry {index} can't be decoded by this release ({}): {source}. Start a newer release; a node never skips an \
+     entry",
+    env!("CARGO_PKG_VERSION")
+)]
+struct UndecodableCommand {
+    index: u64,
+    source: CodecError,
+}
+
 /// State that the thread starts with or gets from a snapshot.
 pub(crate) struct AppliedState {
     pub(crate) index: Index,
@@ -107,21 +119,14 @@ impl AppliedState {
     }
 }
 
-/// Request to begin a snapshot.
-struct SnapshotRequest {
-    /// The snapshot fails once it has to keep the old values (pre-images) of more changed entries than this.
-    preimage_limit: usize,
-    /// If a snapshot is in progress: true to abort it, false to refuse this request.
-    displaces: bool,
-}
-
 /// Loads the state of a snapshot.
 type LoadState = Box<dyn FnOnce() -> io::Result<AppliedState> + Send>;
 
 /// Work for the thread. The method of [`ApplyHandle`] with the same name describes each job.
 enum Job {
     Apply { entries: Vec<Entry>, reply: oneshot::Sender<io::Result<Vec<Reply>>> },
-    BeginSnapshot { request: SnapshotRequest, reply: oneshot::Sender<Option<SnapshotPoint>> },
+    BeginSnapshot { preimage_limit: usize, reply: oneshot::Sender<SnapshotPoint> },
+    BeginSnapshotIfIdle { preimage_limit: usize, reply: oneshot::Sender<Option<SnapshotPoint>> },
     NextSlice { id: u64, max_entries: usize, reply: oneshot::Sender<Result<TimedSlice, SliceError>> },
     EndSnapshot { id: u64 },
     Install { load: LoadState, reply: oneshot::Sender<io::Result<()>> },
@@ -173,7 +178,7 @@ impl ApplyHandle {
         on_panic: impl FnOnce(String) + Send + 'static,
     ) -> io::Result<Self> {
         let started = Instant::now();
-        let mono = move || u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let mono = move || micros(started.elapsed());
         let (handle, thread) = Self::prepare(start, limits, Box::new(mono));
         std::thread::Builder::new().name("prefixd-index".into()).spawn(move || {
             let run = std::panic::AssertUnwindSafe(|| thread.run());
@@ -229,19 +234,16 @@ impl ApplyHandle {
         self.call(|reply| Job::Apply { entries, reply }).await?
     }
 
-    /// Begins a snapshot of the state after all jobs sent so far. Aborts one that is in progress.
+    /// Begins a snapshot of the state after all jobs sent so far, and aborts one that is in progress. The snapshot
+    /// keeps the old values (pre-images) of entries that change meanwhile. It fails if their number exceeds both
+    /// `preimage_limit` and half of the index.
     pub(crate) async fn begin_snapshot(&self, preimage_limit: usize) -> io::Result<SnapshotPoint> {
-        let request = SnapshotRequest { preimage_limit, displaces: true };
-        self.begin(request).await?.ok_or_else(|| io::Error::other("could not begin a snapshot"))
+        self.call(|reply| Job::BeginSnapshot { preimage_limit, reply }).await
     }
 
     /// Begins a snapshot unless one is in progress.
     pub(crate) async fn begin_snapshot_if_idle(&self, preimage_limit: usize) -> io::Result<Option<SnapshotPoint>> {
-        self.begin(SnapshotRequest { preimage_limit, displaces: false }).await
-    }
-
-    async fn begin(&self, request: SnapshotRequest) -> io::Result<Option<SnapshotPoint>> {
-        self.call(|reply| Job::BeginSnapshot { request, reply }).await
+        self.call(|reply| Job::BeginSnapshotIfIdle { preimage_limit, reply }).await
     }
 
     /// Returns the next records of a snapshot. Blocking.
@@ -299,7 +301,7 @@ pub(crate) struct ApplyThread {
     /// Holds the counters of the summary. [`ApplyThread::publish`] fills in its other fields.
     counters: StateSummary,
     /// Id of the snapshot in progress.
-    snapshot: Option<u64>,
+    snapshot_id: Option<u64>,
     last_snapshot_id: u64,
     /// Longest time for which the current snapshot has blocked this thread.
     longest_stop_us: u64,
@@ -315,7 +317,7 @@ impl ApplyThread {
             state,
             published,
             counters,
-            snapshot: None,
+            snapshot_id: None,
             last_snapshot_id: 0,
             longest_stop_us: 0,
             second_index_bytes: limits.second_index_bytes(),
@@ -336,17 +338,23 @@ impl ApplyThread {
     }
 
     fn handle_job(&mut self, job: Job) {
-        // Callers may have given up, so failed replies are ignored.
+        // A reply fails if the caller has given up. That matters only for a snapshot, which nobody else would end.
         match job {
             Job::Apply { entries, reply } => _ = reply.send(self.apply(entries)),
-            Job::BeginSnapshot { request, reply } => {
-                if let Err(Some(_abandoned)) = reply.send(self.begin_snapshot(&request)) {
+            Job::BeginSnapshot { preimage_limit, reply } => {
+                if let Err(_abandoned) = reply.send(self.begin_snapshot(preimage_limit)) {
+                    self.end_snapshot();
+                }
+            }
+            Job::BeginSnapshotIfIdle { preimage_limit, reply } => {
+                let point = self.snapshot_id.is_none().then(|| self.begin_snapshot(preimage_limit));
+                if let Err(Some(_abandoned)) = reply.send(point) {
                     self.end_snapshot();
                 }
             }
             Job::NextSlice { id, max_entries, reply } => _ = reply.send(self.next_slice(id, max_entries)),
             Job::EndSnapshot { id } => {
-                if self.snapshot == Some(id) {
+                if self.snapshot_id == Some(id) {
                     self.end_snapshot();
                 }
             }
@@ -393,14 +401,8 @@ impl ApplyThread {
     }
 
     fn apply_command(&mut self, pos: LogPos, proposal: &Proposal) -> io::Result<Reply> {
-        let stamped = entry_codec::decode_command(&proposal.0).map_err(|error| {
-            io::Error::other(format!(
-                "log entry {} can't be decoded by this release ({}): {error}. Start a newer release; \
-                 a node never skips an entry",
-                pos.index,
-                env!("CARGO_PKG_VERSION")
-            ))
-        })?;
+        let stamped = entry_codec::decode_command(&proposal.0)
+            .map_err(|source| io::Error::other(UndecodableCommand { index: pos.index, source }))?;
         let began_us = self.published.mono_us();
         let applied = self.state.index.apply(pos.index, &stamped);
         self.counters.applied_bytes += proposal.0.len() as u64 + ENTRY_OVERHEAD_BYTES;
@@ -443,11 +445,13 @@ impl ApplyThread {
             self.published.dropped_reports.lock().record(producer, DropCause::ReplicaLimit, count, time_us);
         }
         self.counters.stale_reports += applied.stale_reports;
-        if !self.published.counts_evictions.load(Ordering::Relaxed) {
-            return;
+        if self.published.counts_evictions.load(Ordering::Relaxed) {
+            self.count_evictions(&applied.evictions);
         }
+    }
+
+    fn count_evictions(&mut self, new: &EvictionCounts) {
         let evictions = &mut self.counters.evictions;
-        let new = &applied.evictions;
         evictions.lru_cap += new.lru_cap;
         evictions.lfu_cap += new.lfu_cap;
         evictions.lru_ttl += new.lru_ttl;
@@ -468,18 +472,15 @@ impl ApplyThread {
         digests.push_back((index, self.state.index.digest()));
     }
 
-    fn begin_snapshot(&mut self, request: &SnapshotRequest) -> Option<SnapshotPoint> {
-        if self.snapshot.is_some() && !request.displaces {
-            return None;
-        }
+    fn begin_snapshot(&mut self, preimage_limit: usize) -> SnapshotPoint {
         let began_us = self.published.mono_us();
         // A larger index takes longer, and more of it changes meanwhile.
         let half_of_entries = usize::try_from(self.state.index.totals().entries / 2).unwrap_or(usize::MAX);
-        let info = self.state.index.begin_snapshot(request.preimage_limit.max(half_of_entries));
+        let info = self.state.index.begin_snapshot(preimage_limit.max(half_of_entries));
         self.last_snapshot_id += 1;
-        self.snapshot = Some(self.last_snapshot_id);
+        self.snapshot_id = Some(self.last_snapshot_id);
         self.longest_stop_us = self.published.mono_us().saturating_sub(began_us);
-        Some(SnapshotPoint {
+        SnapshotPoint {
             id: self.last_snapshot_id,
             at: self.state.applied,
             membership_at: self.state.membership_at,
@@ -488,11 +489,11 @@ impl ApplyThread {
             time_us: info.time_us,
             totals: info.totals,
             feature_level: self.state.index.meta().feature_level,
-        })
+        }
     }
 
     fn next_slice(&mut self, id: u64, max_entries: usize) -> Result<TimedSlice, SliceError> {
-        if self.snapshot != Some(id) {
+        if self.snapshot_id != Some(id) {
             return Err(SliceError::Aborted);
         }
         let began_us = self.published.mono_us();
@@ -513,7 +514,7 @@ impl ApplyThread {
 
     fn end_snapshot(&mut self) {
         self.state.index.abort_snapshot();
-        self.snapshot = None;
+        self.snapshot_id = None;
     }
 
     fn has_room_for_second_index(&self) -> bool {
@@ -524,6 +525,7 @@ impl ApplyThread {
     fn drop_entries(&mut self) {
         tracing::info!("dropping the outdated entries to make room for a snapshot");
         self.published.view.store(Arc::new(self.state.index.view_without_entries()));
+        // Nothing is applied to this placeholder, so any hash seed will do.
         self.state = AppliedState::empty(0);
     }
 
@@ -532,7 +534,7 @@ impl ApplyThread {
         self.drop_entries();
         let loaded = load();
         if loaded.is_err() {
-            // The state is lost, so no further job may run.
+            // The state is lost, so no further job may run. Dropping the queued jobs fails their callers.
             self.queue.close();
             while self.queue.blocking_recv().is_some() {}
         }
@@ -541,7 +543,7 @@ impl ApplyThread {
 
     fn install(&mut self, load: LoadState) -> io::Result<()> {
         self.state = if self.has_room_for_second_index() { load()? } else { self.load_in_place(load)? };
-        self.snapshot = None;
+        self.snapshot_id = None;
         self.counters.meta_was_set = true;
         self.published.digests.lock().clear();
         if let Some(pos) = self.state.applied {
@@ -622,8 +624,7 @@ mod tests {
         let point = handle.begin_snapshot(1).await.expect("the thread runs");
         let (reply, receive) = oneshot::channel();
         drop(receive);
-        let request = SnapshotRequest { preimage_limit: 1, displaces: false };
-        assert!(handle.jobs.send(Job::BeginSnapshot { request, reply }).await.is_ok());
+        assert!(handle.jobs.send(Job::BeginSnapshotIfIdle { preimage_limit: 1, reply }).await.is_ok());
         assert!(handle.next_slice_async(&point, 1).await.is_ok());
     }
 

@@ -105,14 +105,15 @@ pub fn assess(
     let needed = quorum(names.len());
     let running = others.iter().filter(|voter| voter.state.may_be_running()).count();
     if running + usize::from(is_voter) >= needed {
-        let is_any_silent = others.iter().any(|voter| voter.state == PeerLiveness::NotResponding);
-        let advice = if is_any_silent { CERTIFICATE_ADVICE } else { "" };
+        let is_any_not_responding = others.iter().any(|voter| voter.state == PeerLiveness::NotResponding);
+        let advice = if is_any_not_responding { CERTIFICATE_ADVICE } else { "" };
         return RecoveryAssessment::Unsafe(format!(
             "cluster {cluster_id:032x} has a quorum together with this node ({described}; {needed} of {} voters \
              needed): run this node with `prefixd serve` instead. Recovering it would create a second cluster{advice}",
             voters.len(),
         ));
     }
+    // Learners count here too: their disks may be newer, or may have been recovered.
     for member in members {
         if let Some(&state) = liveness.get(&member.node_id)
             && let Some(why) = objection(&member.name, state)
@@ -171,13 +172,17 @@ fn describe_role(own: Option<&Member>) -> &'static str {
 
 /// Returns why the state of a member forbids the recovery of another disk.
 fn objection(name: &str, state: PeerLiveness) -> Option<String> {
-    let advice = match state {
-        PeerLiveness::Ahead => return Some(format!("{name} has newer data: recover that node instead")),
-        PeerLiveness::InOtherCluster(_) => "if that node was recovered, start this one with an empty data directory",
-        PeerLiveness::NotResponding => "it may be recovering itself, so wait for it or stop it",
-        _ => return None,
-    };
-    Some(format!("{name} {}: {advice}", describe(state)))
+    let described = describe(state);
+    match state {
+        PeerLiveness::Ahead => Some(format!("{name} has newer data: recover that node instead")),
+        PeerLiveness::InOtherCluster(_) => {
+            Some(format!("{name} {described}: if that node was recovered, start this one with an empty data directory"))
+        }
+        PeerLiveness::NotResponding => {
+            Some(format!("{name} {described}: it may be recovering itself, so wait for it or stop it"))
+        }
+        PeerLiveness::Alive | PeerLiveness::DiskLost | PeerLiveness::Unknown | PeerLiveness::DeclaredLost => None,
+    }
 }
 
 fn describe(state: PeerLiveness) -> String {

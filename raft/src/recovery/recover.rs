@@ -130,8 +130,8 @@ pub struct DiskSummary {
     pub digest: u128,
 }
 
-/// A disk locked by this process, with its whole log applied in memory. Opening it changes only the count of its
-/// starts.
+/// A disk locked by this process, with its whole log applied in memory. Opening it does not count as a start, but
+/// sets damaged snapshots aside.
 pub struct SurvivingDisk {
     identity: Identity,
     dir: DataDir,
@@ -168,8 +168,8 @@ impl SurvivingDisk {
             _ => RecoverError::DataDir(error),
         })?;
         let (identity, log) = dir.inspect(LogOptions::new)?;
-        let (snapshots, bad) = SnapshotStore::open(&dir.snapshots_path())?;
-        log_set_aside(&bad);
+        let (snapshots, damaged) = SnapshotStore::open(&dir.snapshots_path())?;
+        log_set_aside(&damaged);
         let loaded = load_snapshot(&identity, Some(&log), &snapshots, rand::random())?;
         loaded.check_complete(data_dir)?;
         let mut state = loaded.state;
@@ -227,6 +227,7 @@ impl SurvivingDisk {
         Ok(Recovered { cluster_id, entries, digest, index: at.index })
     }
 
+    /// Position of the last entry in the log or the snapshot.
     fn last(&self) -> Option<LogPos> {
         self.log.state().last.max(self.state.applied)
     }
@@ -250,6 +251,7 @@ impl SurvivingDisk {
                 break;
             }
         }
+        // The snapshot is complete, so this only releases its state in the index.
         self.state.index.abort_snapshot();
         let manifest = snapshot_codec::manifest(cluster_id, &point, writer.records())?;
         snapshot_codec::publish(writer, manifest)?;
@@ -272,6 +274,7 @@ impl SurvivingDisk {
         self.log.purge(at)?;
         self.log.save_committed(Some(at));
         self.log.close()?;
+        // The latest generation comes first, and is the snapshot of the new cluster.
         for old in self.snapshots.generations().into_iter().skip(1) {
             set_aside(&self.snapshots, &old, "it belongs to the cluster before the recovery")?;
         }

@@ -30,7 +30,7 @@ pub struct Contents {
     pub policies: u64,
     /// Number of tenants with a quota.
     pub quotas: u64,
-    /// Content of each tenant.
+    /// Content of each tenant. Tenants after the first 10,000 are summed up under the empty name.
     pub tenants: BTreeMap<String, TenantContents>,
 }
 
@@ -71,7 +71,7 @@ pub(super) fn verify_records(
         let record = tally.push(bytes).map_err(|error| error.in_file(path))?;
         visit(record);
     }
-    tally.compare(&header).map_err(|error| error.in_file(path))?;
+    compare_with_header(tally.digest.finish(), tally.rows, &header).map_err(|error| error.in_file(path))?;
     let (_, membership) = entry_codec::decode_members(&header.membership)
         .map_err(|error| ContentError::InvalidMembers(error).in_file(path))?;
     let members = members_to_wire(&membership);
@@ -134,13 +134,13 @@ impl Tally {
             SnapshotRecord::Entries(page) => {
                 for run in &page.runs {
                     // The digest has rejected runs without a replica.
-                    let Some(holder) = page.replicas.get(run.replica as usize) else { continue };
+                    let Some(replica) = page.replicas.get(run.replica as usize) else { continue };
                     let blocks = u64::from(run.blocks);
-                    if holder.cleared.is_some() {
+                    if replica.cleared.is_some() {
                         self.rows.dead_entries += blocks;
                     } else {
                         self.rows.entries += blocks;
-                        self.tenant(&holder.tenant).entries += blocks;
+                        self.tenant(&replica.tenant).entries += blocks;
                     }
                 }
             }
@@ -157,18 +157,17 @@ impl Tally {
         let name = if is_known || self.tenants.len() < MAX_TENANTS { name } else { OTHER_TENANTS };
         self.tenants.entry(name.to_owned()).or_default()
     }
+}
 
-    /// Compares the digest and the counts with the header, after the last record.
-    fn compare(&mut self, header: &BackupHeader) -> Result<(), ContentError> {
-        let digest = std::mem::take(&mut self.digest).finish();
-        if digest != header.digest {
-            return Err(ContentError::WrongDigest { found: digest, expected: header.digest });
-        }
-        let BackupHeader { entries, dead_entries, stats_rows, sessions, .. } = *header;
-        let expected = RowCounts { entries, dead_entries, stats_rows, sessions };
-        if self.rows != expected {
-            return Err(ContentError::WrongCounts { found: self.rows, expected });
-        }
-        Ok(())
+/// Fails unless the digest and the counts of all records are those that the header states.
+fn compare_with_header(digest: u128, rows: RowCounts, header: &BackupHeader) -> Result<(), ContentError> {
+    if digest != header.digest {
+        return Err(ContentError::WrongDigest { found: digest, expected: header.digest });
     }
+    let BackupHeader { entries, dead_entries, stats_rows, sessions, .. } = *header;
+    let expected = RowCounts { entries, dead_entries, stats_rows, sessions };
+    if rows != expected {
+        return Err(ContentError::WrongCounts { found: rows, expected });
+    }
+    Ok(())
 }

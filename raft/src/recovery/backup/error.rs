@@ -27,8 +27,10 @@ pub enum VerifyError {
 pub enum ContentError {
     #[error("record {number}: {source}")]
     UndecodableRecord { number: u64, source: io::Error },
+    /// The record was decoded, but the index rejects it.
     #[error("record {number}: {source}")]
     InvalidRecord { number: u64, source: LoadError },
+    /// Each record is valid, but the state that they form is not.
     #[error(transparent)]
     InvalidState(LoadError),
     #[error("its records have digest {found:032x}, its header says {expected:032x}")]
@@ -37,6 +39,7 @@ pub enum ContentError {
     WrongCounts { found: RowCounts, expected: RowCounts },
     #[error("members: {0}")]
     InvalidMembers(#[source] io::Error),
+    /// The trailer of the file is missing.
     #[error("no end")]
     NoEnd,
 }
@@ -99,7 +102,7 @@ pub enum RestoreError {
     /// The new membership can't be encoded.
     #[error(transparent)]
     EncodeMembers(#[from] CodecError),
-    /// A file that the restore has written can't be read back.
+    /// The new membership is invalid, or a file of the restore can't be stored and read back.
     #[error(transparent)]
     Io(#[from] io::Error),
 }

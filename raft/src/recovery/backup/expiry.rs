@@ -13,7 +13,8 @@ pub struct BackupAge {
     pub expired_entries: u64,
 }
 
-/// Counts the expired entries in the records of a backup. Nodes write the policies before the entries.
+/// Counts the expired entries in the records of a backup. Relies on the order in which nodes write them: the header
+/// and the policies come before the entries.
 #[derive(Default)]
 pub(super) struct Expiry {
     now_us: u64,
@@ -24,6 +25,7 @@ pub(super) struct Expiry {
     default_ttl_us: Option<u64>,
     /// The policies of the running cluster, if the restore doesn't replace them.
     pub(super) kept_policies: Option<PolicySet>,
+    /// The policies and quotas in the backup, which a restore into a running cluster also proposes.
     pub(super) backup_policies: PolicySet,
 }
 
@@ -49,6 +51,7 @@ impl Expiry {
             SnapshotRecord::Quotas(rows) => self.backup_policies.quotas.extend(rows.iter().cloned()),
             SnapshotRecord::Entries(page) => {
                 for run in &page.runs {
+                    // A run without a replica fails the verification of the backup.
                     let Some(replica) = page.replicas.get(run.replica as usize) else { continue };
                     let known_us = last_known_us(run.last_seen_us, self.backup_us);
                     if replica.cleared.is_none() && self.has_expired(&replica.tenant, known_us) {
@@ -56,7 +59,13 @@ impl Expiry {
                     }
                 }
             }
-            _ => {}
+            SnapshotRecord::Sessions(_)
+            | SnapshotRecord::Stats(_)
+            | SnapshotRecord::Engines(_)
+            | SnapshotRecord::Templates(_)
+            | SnapshotRecord::EngineOverrides(_)
+            | SnapshotRecord::EntryWeights(_)
+            | SnapshotRecord::Restore(_) => {}
         }
     }
 
@@ -68,6 +77,7 @@ impl Expiry {
     /// True if an entry that was last known to be cached at `known_us` has expired.
     fn has_expired(&self, tenant: &str, known_us: u64) -> bool {
         let policies = &self.kept_policies.as_ref().unwrap_or(&self.backup_policies).policies;
+        // As in the index, a time to live of 0 selects the default.
         let tenant_ttl_us = policies.get(tenant).and_then(|policy| policy.ttl_us).filter(|ttl_us| *ttl_us > 0);
         let Some(ttl_us) = tenant_ttl_us.or(self.default_ttl_us) else { return false };
         self.now_us.saturating_sub(known_us) >= ttl_us

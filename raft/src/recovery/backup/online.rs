@@ -80,16 +80,20 @@ fn progress_stream(
     task: JoinHandle<Result<String, Status>>,
     latest: watch::Receiver<RestoreProgress>,
 ) -> BoxStream<'static, Result<RestoreProgress, Status>> {
-    let messages = futures::stream::unfold(Some((task, latest)), |running| async {
-        let (mut task, latest) = running?;
-        let ended = tokio::time::timeout(PROGRESS_INTERVAL, &mut task).await;
-        let progress = *latest.borrow();
-        let Ok(joined) = ended else { return Some((Ok(progress), Some((task, latest)))) };
-        let last_message = match joined {
-            Ok(result) => result.map(|_| progress),
-            Err(error) => Err(internal(error)),
-        };
-        Some((last_message, None))
+    let messages = futures::stream::unfold(Some(task), move |unfinished| {
+        let latest = latest.clone();
+        async move {
+            let mut task = unfinished?;
+            let Ok(joined) = tokio::time::timeout(PROGRESS_INTERVAL, &mut task).await else {
+                return Some((Ok(*latest.borrow()), Some(task)));
+            };
+            let last_message = match joined {
+                Ok(Ok(_audit_detail)) => Ok(*latest.borrow()),
+                Ok(Err(status)) => Err(status),
+                Err(join_error) => Err(internal(join_error)),
+            };
+            Some((last_message, None))
+        }
     });
     messages.boxed()
 }
@@ -132,7 +136,7 @@ enum PreconditionError {
 /// A backup that has arrived.
 struct Received {
     file: File,
-    /// False for a dry run.
+    /// False for a dry run. The last part of the upload decides.
     is_confirmed: bool,
 }
 
@@ -158,7 +162,13 @@ impl Summary {
             SnapshotRecord::Entries(page) => {
                 self.hash_bytes += page.hashes.iter().map(|hash| hash.len() as u64).sum::<u64>()
             }
-            _ => {}
+            SnapshotRecord::Policies(_)
+            | SnapshotRecord::Quotas(_)
+            | SnapshotRecord::Sessions(_)
+            | SnapshotRecord::Stats(_)
+            | SnapshotRecord::Engines(_)
+            | SnapshotRecord::EntryWeights(_)
+            | SnapshotRecord::Restore(_) => {}
         }
     }
 
@@ -177,7 +187,8 @@ impl Restore {
         let Received { file, is_confirmed } = self.receive(upload)?;
         // The sweep proves that the cluster accepts writes, and brings this node's state and clock up to date.
         self.propose(Command::Sweep).map_err(unchanged)?;
-        let cluster_id = self.context.identity.get().map_or(0, |me| me.cluster_id);
+        let me = self.context.identity.get().ok_or_else(|| Status::unavailable(self.context.no_raft_reason()))?;
+        let cluster_id = me.cluster_id;
         let (header, summary) = self.verify(&file).map_err(invalid_file)?;
         self.check_cluster(&header, &summary)
             .map_err(|error| unchanged(Status::failed_precondition(error.to_string())))?;
@@ -186,7 +197,7 @@ impl Restore {
         if !is_confirmed {
             return Ok("dry run".into());
         }
-        self.write_all(cluster_id, &file, &header, &summary).map_err(|status| {
+        self.propose_all(cluster_id, &file, &header, &summary).map_err(|status| {
             Status::aborted(format!(
                 "the restore was interrupted: {}; run it again, unless another restore replaces it",
                 status.message()
@@ -216,17 +227,17 @@ impl Restore {
         let dir = &self.context.config.data_dir;
         let mut file = unlinked_file(&dir.join(SPOOL_NAME))?;
         let mut is_confirmed = false;
-        let mut has_header = false;
+        let mut is_header_checked = false;
         while let Some(part) = self.next_part(&mut upload)? {
             if disk_free_bytes(dir)? < self.context.disk_space.reserve_bytes().saturating_add(SPARE_BYTES) {
                 let why = format!("the backup is too large for the free space in {}", dir.display());
                 return Err(unchanged(Status::failed_precondition(why)));
             }
             file.write_all(&part.data)?;
-            if !has_header && file.stream_position()? > HEADER_CHECK_BYTES {
+            if !is_header_checked && file.stream_position()? > HEADER_CHECK_BYTES {
                 read_from_start(&file).map_err(invalid_file)?;
                 file.seek(SeekFrom::End(0))?;
-                has_header = true;
+                is_header_checked = true;
             }
             is_confirmed = part.confirmed;
             self.progress.send_modify(|progress| progress.received_bytes += part.data.len() as u64);
@@ -260,6 +271,7 @@ impl Restore {
         }
         let entries = header.entries.saturating_sub(summary.expiry.age().expired_entries);
         let max_entries = self.context.config.meta.max_entries;
+        // In the flags and the log, a limit of 0 means no limit.
         if max_entries > 0 && entries > max_entries {
             return Err(PreconditionError::TooManyEntries { entries, max_entries });
         }
@@ -276,7 +288,7 @@ impl Restore {
     /// Describes what the restore would replace. Engines that have registered with this cluster keep their entries.
     fn plan(&self, cluster_id: u128, header: &BackupHeader, summary: &Summary) -> RestorePlan {
         let view = self.view();
-        let mut kept = Vec::from_iter(view.engines().into_iter().map(|summary| summary.engine.registration));
+        let mut kept = Vec::from_iter(view.engines().into_iter().map(|listed| listed.engine.registration));
         kept.retain(|registration| registration.cluster_id == cluster_id);
         let kept_entries = kept.iter().map(|registration| view.entries_of(&registration.id)).sum();
         let counts = |entries, set: &PolicySet, templates: usize| Counts {
@@ -298,11 +310,17 @@ impl Restore {
     }
 
     /// Proposes the content of the backup, one record at a time.
-    fn write_all(&self, cluster_id: u128, file: &File, header: &BackupHeader, summary: &Summary) -> Result<(), Status> {
+    fn propose_all(
+        &self,
+        cluster_id: u128,
+        file: &File,
+        header: &BackupHeader,
+        summary: &Summary,
+    ) -> Result<(), Status> {
         let id = rand::random();
         let previous = self.view().status().restore.map(|last| last.id);
-        self.write_step(RestoreStep { id, number: 0, action: RestoreAction::Begin { previous, cluster_id } })?;
-        self.write_settings(summary)?;
+        self.propose_step(RestoreStep { id, number: 0, action: RestoreAction::Begin { previous, cluster_id } })?;
+        self.propose_settings(summary)?;
         let has_current_entries = summary.expiry.age().expired_entries < header.entries;
         let mut number = 1;
         let mut reader = read_from_start(file).map_err(internal)?;
@@ -317,16 +335,27 @@ impl Restore {
                     self.progress.send_modify(|progress| progress.processed_entries += page.hashes.len() as u64);
                     RestoreAction::Entries(page)
                 }
-                _ => continue,
+                // All entries have expired.
+                SnapshotRecord::Entries(_) => continue,
+                // Already proposed as settings.
+                SnapshotRecord::Policies(_)
+                | SnapshotRecord::Quotas(_)
+                | SnapshotRecord::Templates(_)
+                | SnapshotRecord::EngineOverrides(_) => continue,
+                // The running cluster keeps its own.
+                SnapshotRecord::Header(_)
+                | SnapshotRecord::Sessions(_)
+                | SnapshotRecord::EntryWeights(_)
+                | SnapshotRecord::Restore(_) => continue,
             };
-            self.write_step(RestoreStep { id, number, action })?;
+            self.propose_step(RestoreStep { id, number, action })?;
             number += 1;
         }
-        self.write_step(RestoreStep { id, number, action: RestoreAction::End })
+        self.propose_step(RestoreStep { id, number, action: RestoreAction::End })
     }
 
     /// Commits a step. Fails if another restore has replaced this one.
-    fn write_step(&self, step: RestoreStep) -> Result<(), Status> {
+    fn propose_step(&self, step: RestoreStep) -> Result<(), Status> {
         let id = step.id;
         self.propose(Command::Restore(Box::new(step)))?;
         let Some(state) = self.view().status().restore.filter(|state| state.id == id) else {
@@ -337,7 +366,7 @@ impl Restore {
     }
 
     /// Replaces the policies, the templates and the engine overrides.
-    fn write_settings(&self, summary: &Summary) -> Result<(), Status> {
+    fn propose_settings(&self, summary: &Summary) -> Result<(), Status> {
         if summary.expiry.kept_policies.is_none() {
             self.propose(Command::SetPolicy(summary.expiry.backup_policies.clone()))?;
         }

@@ -65,8 +65,8 @@ pub struct Restored {
 /// the memory of the whole state.
 ///
 /// # Errors
-/// The backup is damaged, or the directory is not empty or can't be written. After an error the directory is empty. If
-/// the process dies, `serve` refuses the directory and the next restore overwrites it.
+/// The backup is damaged, or the directory is not empty or can't be written. A restore that fails while it writes
+/// removes its files. If an unfinished restore remains, `serve` refuses it and the next restore overwrites it.
 pub fn restore(backup: &Path, data_dir: &Path, node_name: &str, ids: Ids) -> Result<Restored, RestoreError> {
     // Rejects a file that isn't a backup before anything is created.
     let reader = BackupReader::open(backup)?;
@@ -135,6 +135,7 @@ fn fill_directory(
         .finish(header.last.index, header.digest)
         .map_err(|error| ContentError::InvalidState(error).in_file(backup))?;
     let digest = state.digest();
+    // Frees the memory before the snapshot is synced and read back.
     drop(state);
 
     // The address isn't known before the node starts.

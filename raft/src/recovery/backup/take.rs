@@ -122,7 +122,7 @@ async fn spool_and_send(context: &Context, parts: &PartSender) -> Result<(), Sta
     let mut preimage_limit = context.config.limits.snapshot_preimage_entries;
     let max_preimage_limit = preimage_limit.saturating_mul(1 << MAX_DOUBLINGS);
     for _ in 0..MAX_ATTEMPTS {
-        let point = begin(&context.state, preimage_limit, parts).await?;
+        let point = begin_when_idle(&context.state, preimage_limit, parts).await?;
         match spool(&source, &point, parts).await? {
             SpoolResult::Complete(file) => {
                 tracing::info!(
@@ -132,7 +132,7 @@ async fn spool_and_send(context: &Context, parts: &PartSender) -> Result<(), Sta
                 );
                 let parts = parts.clone();
                 let sent = tokio::task::spawn_blocking(move || send_file(file, &parts)).await;
-                return sent.map_err(internal)?.map_err(|e| spool_status(&path, &e));
+                return sent.map_err(internal)?.map_err(|error| error.to_status(&path));
             }
             SpoolResult::TooManyChanges => preimage_limit = preimage_limit.saturating_mul(2).min(max_preimage_limit),
             SpoolResult::Preempted => {}
@@ -164,13 +164,20 @@ pub(super) async fn spool(
     let parts = parts.clone();
     let written = tokio::task::spawn_blocking(move || write_spool(&state, &task_point, &header, &path, &parts)).await;
     source.state.end_snapshot(point).await;
-    written.map_err(internal)?.map_err(|error| spool_status(source.spool_path, &error))
+    written.map_err(internal)?.map_err(|error| error.to_status(source.spool_path))
 }
 
 /// Waits until no other snapshot is being written, and begins the snapshot for a backup.
-async fn begin(state: &ApplyHandle, preimage_limit: usize, parts: &PartSender) -> Result<SnapshotPoint, Status> {
+async fn begin_when_idle(
+    state: &ApplyHandle,
+    preimage_limit: usize,
+    parts: &PartSender,
+) -> Result<SnapshotPoint, Status> {
     let began = tokio::time::Instant::now();
-    while began.elapsed() < MAX_IDLE_WAIT && !parts.is_closed() {
+    while began.elapsed() < MAX_IDLE_WAIT {
+        if parts.is_closed() {
+            return Err(Status::cancelled(SpoolError::ReceiverGone.to_string()));
+        }
         let point =
             state.begin_snapshot_if_idle(preimage_limit).await.map_err(|e| Status::unavailable(e.to_string()))?;
         if let Some(point) = point {
@@ -196,16 +203,37 @@ fn check_disk_space(context: &Context) -> Result<(), Status> {
     }
 }
 
-/// Converts an error of [`write_spool`] or [`send_file`] to the status for the receiver.
-fn spool_status(path: &Path, error: &io::Error) -> Status {
-    let message = format!("{}: {error}", path.display());
-    match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            Status::resource_exhausted(format!("{message}; take the backup from another node"))
+/// The reason why a spool wasn't written or sent.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SpoolError {
+    #[error("the receiver read no data for {MAX_STALL:?}")]
+    ReceiverStalled,
+    #[error("the receiver has gone")]
+    ReceiverGone,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl SpoolError {
+    fn to_status(&self, spool_path: &Path) -> Status {
+        let path = spool_path.display();
+        match self {
+            Self::ReceiverStalled => Status::deadline_exceeded(self.to_string()),
+            Self::ReceiverGone => Status::cancelled(self.to_string()),
+            Self::Io(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+                Status::resource_exhausted(format!("{path}: {error}; take the backup from another node"))
+            }
+            Self::Io(error) => Status::internal(format!("{path}: {error}")),
         }
-        io::ErrorKind::TimedOut => Status::deadline_exceeded(format!("the receiver read no data for {MAX_STALL:?}")),
-        io::ErrorKind::BrokenPipe => Status::cancelled("the receiver has gone"),
-        _ => Status::internal(message),
+    }
+}
+
+impl From<BackupError> for SpoolError {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Io { source, .. } => Self::Io(source),
+            other => Self::Io(io::Error::other(other)),
+        }
     }
 }
 
@@ -225,32 +253,32 @@ pub(super) fn write_spool(
     header: &BackupHeader,
     path: &Path,
     parts: &PartSender,
-) -> io::Result<SpoolResult> {
+) -> Result<SpoolResult, SpoolError> {
     let spool = BufWriter::with_capacity(PART_BYTES, unlinked_file(path)?);
-    let mut writer = BackupWriter::begin(spool, path, header).map_err(into_io_error)?;
+    let mut writer = BackupWriter::begin(spool, path, header)?;
     let mut walked = 0u64;
     loop {
         if parts.is_closed() {
-            return Err(io::ErrorKind::BrokenPipe.into());
+            return Err(SpoolError::ReceiverGone);
         }
         let slice = match state.next_slice(point, SLICE_ENTRIES) {
             Ok(slice) => slice,
             Err(SliceError::TooManyChanges) => return Ok(SpoolResult::TooManyChanges),
             Err(SliceError::Aborted) => return Ok(SpoolResult::Preempted),
-            Err(error @ SliceError::ThreadEnded) => return Err(io::Error::other(error)),
+            Err(error @ SliceError::ThreadEnded) => return Err(io::Error::other(error).into()),
         };
         for record in &slice.records {
-            writer.put(&encode_record(record)?).map_err(into_io_error)?;
+            writer.put(&encode_record(record)?)?;
         }
         walked += SLICE_ENTRIES as u64;
-        // A part without data reports the progress. It is dropped if the channel is full.
+        // A part without data reports the progress, rounded up to whole slices. It is dropped if the channel is full.
         _ = parts.try_send(Ok(wire::BackupPart { data: Vec::new(), walked_entries: walked }));
         if slice.done {
             break;
         }
     }
-    let (spool, _) = writer.finish().map_err(into_io_error)?;
-    spool.into_inner().map(SpoolResult::Complete).map_err(io::IntoInnerError::into_error)
+    let (spool, _) = writer.finish()?;
+    Ok(SpoolResult::Complete(spool.into_inner().map_err(io::IntoInnerError::into_error)?))
 }
 
 /// Creates a file that is removed when it is closed or the process dies. Overwrites a file that a crash has left
@@ -261,15 +289,8 @@ pub(super) fn unlinked_file(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-fn into_io_error(error: BackupError) -> io::Error {
-    match error {
-        BackupError::Io { source, .. } => source,
-        other => io::Error::other(other),
-    }
-}
-
 /// Sends a spool in parts. Blocking.
-fn send_file(mut file: File, parts: &PartSender) -> io::Result<()> {
+fn send_file(mut file: File, parts: &PartSender) -> Result<(), SpoolError> {
     file.rewind()?;
     let runtime = tokio::runtime::Handle::current();
     loop {
@@ -280,8 +301,8 @@ fn send_file(mut file: File, parts: &PartSender) -> io::Result<()> {
         let part = wire::BackupPart { data, walked_entries: 0 };
         match runtime.block_on(parts.send_timeout(Ok(part), MAX_STALL)) {
             Ok(()) => {}
-            Err(SendTimeoutError::Timeout(_)) => return Err(io::ErrorKind::TimedOut.into()),
-            Err(SendTimeoutError::Closed(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
+            Err(SendTimeoutError::Timeout(_)) => return Err(SpoolError::ReceiverStalled),
+            Err(SendTimeoutError::Closed(_)) => return Err(SpoolError::ReceiverGone),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Status and metrics of a node, as plain values.
+//! Status and metrics of a node, as plain values. They are exported as gauges and protobuf fields, which is why some
+//! absent values are 0.
 
 use prefixd_index::EvictionCounts;
 use prefixd_proto::admin::MemberStatus;
@@ -173,14 +174,16 @@ impl Histogram {
     /// Adds one observation.
     pub fn observe(&mut self, seconds: f64) {
         for (bound, count) in self.bounds_seconds.iter().zip(&mut self.counts) {
-            *count += u64::from(seconds <= *bound);
+            if seconds <= *bound {
+                *count += 1;
+            }
         }
         self.count += 1;
         self.sum_seconds += seconds;
     }
 }
 
-/// Metrics that are not in [`NodeStatus`].
+/// Metrics of writes and evictions, which are not part of the [`NodeStatus`].
 #[derive(Clone, Debug, Default)]
 pub struct NodeFigures {
     /// Duration of the log's fdatasync calls.

@@ -21,7 +21,7 @@ struct Received {
 }
 
 impl ApplyBacklog {
-    /// Adds a request.
+    /// Records the commit index of a request, and its entries if it has any.
     pub(super) fn push(&mut self, request: &AppendEntriesRequest) {
         self.commit_index = request.commit.map_or(0, |commit| commit.index);
         if let Some(last) = request.entries.last() {
@@ -31,14 +31,15 @@ impl ApplyBacklog {
         }
     }
 
-    /// Returns the log index that must be applied before the next request is read, so that the backlog is within
-    /// `max_bytes`. The index is always committed: waiting for an uncommitted entry would deadlock, because only a
-    /// later request can commit it.
-    pub(super) fn required_index(&mut self, applied_index: u64, max_bytes: usize) -> u64 {
+    /// Removes the applied requests, and as many further ones as bring the backlog within `max_bytes`. Returns the log
+    /// index that must be applied before the next request is read. Uncommitted requests stay: waiting for them would
+    /// deadlock, because only a later request can commit them.
+    pub(super) fn trim(&mut self, applied_index: u64, max_bytes: usize) -> u64 {
         let mut required_index = applied_index;
         while let Some(oldest) = self.requests.front() {
-            let is_required = self.bytes > max_bytes && oldest.last_index <= self.commit_index;
-            if oldest.last_index > applied_index && !is_required {
+            let is_applied = oldest.last_index <= applied_index;
+            let must_wait = self.bytes > max_bytes && oldest.last_index <= self.commit_index;
+            if !is_applied && !must_wait {
                 break;
             }
             required_index = required_index.max(oldest.last_index);
@@ -58,7 +59,7 @@ mod tests {
         for (commit_index, applied_index, expected) in [(10, 0, 7), (4, 0, 4), (10, 9, 9)] {
             let requests = (1..=10).map(|last_index| Received { last_index, bytes: 100 }).collect();
             let mut backlog = ApplyBacklog { requests, bytes: 1_000, commit_index };
-            assert_eq!(backlog.required_index(applied_index, 300), expected);
+            assert_eq!(backlog.trim(applied_index, 300), expected);
         }
     }
 }

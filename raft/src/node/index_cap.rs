@@ -3,8 +3,6 @@
 //! The size of an entry depends on how it was reported, but applying the log must not depend on the memory layout. The
 //! leader therefore measures its own index, and proposes the cap as a parameter of the cluster. It also proposes each
 //! tenant's [weight](prefixd_index::shares), the average size of its entries, which decides whose entries are evicted.
-//!
-//! As in the flags, a limit of 0 means no limit.
 
 use crate::context::Context;
 use crate::finding_codes as codes;
@@ -22,6 +20,8 @@ use prefixd_proto::finding::{Finding, Severity};
 use std::cmp::Reverse;
 use std::time::Duration;
 
+/// How the flags and the log encode the absence of a limit. A computed cap is therefore at least 1.
+const NO_LIMIT: u64 = 0;
 /// New weights are proposed once a tenant's estimated size is off by 1/32 of an equal share of the memory.
 const WEIGHT_TOLERANCE_DIVISOR: u64 = 32;
 /// The target of the cap is 1/100 below what fits. A new cap is proposed once the cap is off its target by 1/100.
@@ -29,13 +29,15 @@ const CAP_TOLERANCE_DIVISOR: u64 = 100;
 /// Time after an eviction by the cap for which the index counts as full.
 const FULL_FOR: Duration = Duration::from_secs(300);
 
-/// Proposes the weights and the parameters of the cluster, if they are outdated. Only the leader may call it.
-pub(super) async fn update(context: &Context, write: &WritePath, summary: &StateSummary) {
+/// Proposes the weights and the cluster's parameters, if they are outdated. The parameters are the cap, the memory
+/// limit, and this node's flags. Only the leader may call it.
+pub(super) async fn propose_parameters(context: &Context, write: &WritePath, summary: &StateSummary) {
     let current = &summary.meta;
     let max_bytes = lowest_max_bytes(context, current);
     let status = context.state.published.view.load().status();
-    let mut fitting = fitting_entries(max_bytes, current.max_entries, &status, &[]);
-    if current.feature_level >= shares::FEATURE_LEVEL && (is_half_full(&status, max_bytes) || summary.has_weights) {
+    let weights_matter = is_half_full(&status, max_bytes) || summary.has_weights;
+    let fitting = if weights_matter && current.feature_level >= shares::FEATURE_LEVEL {
+        // Fails only if the apply thread has ended, which fails the whole node.
         let Ok(mut measured) = context.state.measure().await else { return };
         // The cap can't take anything from a tenant that has only stats or registrations.
         measured.tenants.retain(|tenant| tenant.entries > 0);
@@ -43,8 +45,10 @@ pub(super) async fn update(context: &Context, write: &WritePath, summary: &State
         if let Some(weights) = new_weights(max_bytes, &measured) {
             write.propose_in_background(Command::SetEntryWeights(weights)).await;
         }
-        fitting = fitting_entries(max_bytes, current.max_entries, &measured.status, &measured.tenants);
-    }
+        fitting_entries(max_bytes, current.max_entries, &measured.status, &measured.tenants)
+    } else {
+        fitting_entries(max_bytes, current.max_entries, &status, &[])
+    };
     let own = &context.config.meta;
     let max_entries = lower_limit(own.max_entries, fitting);
     let wanted = ClusterMeta { feature_level: current.feature_level, max_entries, max_bytes, ..own.clone() };
@@ -56,7 +60,7 @@ pub(super) async fn update(context: &Context, write: &WritePath, summary: &State
 
 /// The lowest memory limit of the index among all members.
 fn lowest_max_bytes(context: &Context, current: &ClusterMeta) -> u64 {
-    // A member that doesn't answer may be the smallest.
+    // A member that doesn't answer may be the smallest, so it keeps the current limit in force.
     let of_peer = |addr: String| {
         context.peer_statuses.recent(&addr).map_or(current.max_bytes, |peer| peer.status.max_index_bytes)
     };
@@ -84,7 +88,8 @@ pub(super) fn finding(context: &Context) -> Option<Finding> {
     Some(Finding::new(Severity::Degraded, codes::INDEX_FULL, problem, fix))
 }
 
-/// Returns the weights that should replace the current ones, if any. The tenants must be sorted by descending size.
+/// Returns the weights that should replace the current ones, if any. The tenants must have entries, and be sorted by
+/// descending size.
 fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
     let mut weights = EntryWeights::default();
     if !is_half_full(&measured.status, max_bytes) || measured.tenants.len() < 2 {
@@ -99,8 +104,9 @@ fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
             // A small tenant's memory is mostly fixed overhead, such as names, which further entries don't add to.
             weight = weight.min(USUAL_WEIGHT);
         }
-        let error = weight.abs_diff(measured.weights.of(&memory.tenant)).saturating_mul(memory.entries);
-        is_outdated |= error / WEIGHT_PER_BYTE > equal_share / WEIGHT_TOLERANCE_DIVISOR;
+        let weight_change = weight.abs_diff(measured.weights.of(&memory.tenant));
+        let misjudged_bytes = weight_change.saturating_mul(memory.entries) / WEIGHT_PER_BYTE;
+        is_outdated |= misjudged_bytes > equal_share / WEIGHT_TOLERANCE_DIVISOR;
         weights.0.insert(memory.tenant.to_string(), weight);
     }
     is_outdated.then_some(weights)
@@ -110,11 +116,12 @@ fn new_weights(max_bytes: u64, measured: &Measurement) -> Option<EntryWeights> {
 /// sorted by descending size. If it is empty, all entries count as equally large.
 fn fitting_entries(max_bytes: u64, current: u64, index: &IndexStatus, tenants: &[TenantMemory]) -> u64 {
     let entries = index.totals.entries + index.totals.dead_entries;
-    if max_bytes == 0 {
-        return 0;
+    if max_bytes == NO_LIMIT {
+        return NO_LIMIT;
     }
     if !is_half_full(index, max_bytes) {
         // The index is too small for a good measurement. Assume the usual size, but leave room to double.
+        // Rounding up keeps the cap from changing with every entry.
         return (max_bytes / USUAL_ENTRY_BYTES).max((2 * entries).next_power_of_two());
     }
     if index.bytes > max_bytes && tenants.len() > 1 {

@@ -78,7 +78,7 @@ async fn run_as_member(
 }
 
 /// Asks for a promotion whenever this node is a learner. A voter becomes a learner again if the log entry that promoted
-/// it is truncated. Returns only if the cluster refuses this node for good.
+/// it is truncated. Returns `Ok` only if the cluster refuses this node for good.
 async fn stay_voter(
     inner: &Inner,
     bootstrapper: &Bootstrapper<PeerCalls, IdentityFiles>,
@@ -86,20 +86,21 @@ async fn stay_voter(
     rng: &mut StdRng,
 ) -> Result<(), BootstrapError> {
     let is_founder = bootstrapped.initial_members.is_some();
-    let mut must_ask = bootstrapped.is_learner;
+    // The cluster's answer counts besides the local membership, which may be outdated.
+    let mut needs_promotion = bootstrapped.is_learner;
     loop {
-        if may_return(inner) {
-            must_ask = bootstrapper.ask_to_return(bootstrapped.cluster_id).await;
+        if may_rejoin(inner) {
+            needs_promotion = bootstrapper.ask_to_return(bootstrapped.cluster_id).await;
         }
         let members = inner.context.metrics().map(|metrics| current_members(&metrics));
-        must_ask |= members.is_some_and(|members| must_join(&members, bootstrapped.node_id, is_founder));
-        if must_ask {
+        needs_promotion |= members.is_some_and(|members| must_join(&members, bootstrapped.node_id, is_founder));
+        if needs_promotion {
             match bootstrapper.become_voter(bootstrapped.cluster_id, rng).await {
-                Ok(()) => must_ask = false,
+                Ok(()) => needs_promotion = false,
                 // A refused node isn't ready, but keeps answering lookups.
                 Err(BootstrapError::Refused(why)) => {
                     inner.membership.set_removed(Some(why));
-                    if !may_return(inner) {
+                    if !may_rejoin(inner) {
                         return Ok(());
                     }
                 }
@@ -112,7 +113,7 @@ async fn stay_voter(
 
 /// True if this node was removed while it was stopped, and `--members` lists it again. A node that was removed while
 /// it ran never undoes its removal.
-fn may_return(inner: &Inner) -> bool {
+fn may_rejoin(inner: &Inner) -> bool {
     let was_never_current = inner.context.stale_ms() >= UNKNOWN_STALE_MS;
     inner.membership.removal_reason().is_some() && was_never_current && inner.membership.is_wanted()
 }

@@ -1,11 +1,14 @@
-//! The periodic work of a leader: it proposes the cluster's parameters, sweeps and audits, hides silent engines, and
-//! maintains the membership. The task runs on every node, and acts only while the node leads.
+//! The periodic work of a leader: it proposes the cluster's parameters ([`ClusterMeta`]), sweeps and audits, marks
+//! engines as silent, and maintains the membership. The task runs on every node. On a follower, it only compares the
+//! node's flags with the parameters.
 
+use crate::membership::feature_level::UpgradeBlocked;
 use crate::membership::raft_metrics::is_newly_elected;
 use crate::node::silent_engines::SilenceDetector;
 use crate::node::{Inner, index_cap};
 use crate::runtime::Ticker;
 use crate::state::published::StateSummary;
+use crate::types::LogId;
 use crate::write::path::WritePath;
 use prefixd_index::command::{Audit, ClusterMeta, Command};
 use prefixd_index::engine::SilentEngine;
@@ -22,77 +25,126 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the node stops.
 pub(super) async fn run(inner: Arc<Inner>) {
-    let Inner { context, membership, write, .. } = &*inner;
+    let context = &inner.context;
     let mut ticker = Ticker::new(TICK, &context.stopping);
-    let timing = &context.config.timing;
-    let mut next_sweep = Instant::now() + timing.sweep_interval;
-    let mut next_audit = Instant::now() + timing.audit_interval;
-    let mut next_membership_check = Instant::now();
-    let mut swept_membership = None;
-    let mut logged_meta = None;
-    let mut logged_blocker = None;
+    let mut tasks = LeaderTasks::new(&inner);
     let mut silence = SilenceDetector::new();
     while ticker.tick().await {
+        // The detector must also see the ticks in which this node doesn't lead.
         let silent_engines = silence.check(context);
         let summary = context.state.published.summary();
         if !context.is_leader() {
-            warn_of_other_flags(&context.config.meta, &summary, &mut logged_meta);
+            tasks.warn_if_flags_differ(&summary);
             // A new leader sweeps at once: this also sets cluster time, which stood still while nothing was written.
-            next_sweep = Instant::now();
+            tasks.next_sweep = Instant::now();
             continue;
         }
         // The parameters that a new leader has applied may be outdated.
         let Some(metrics) = context.metrics().filter(|metrics| !is_newly_elected(metrics)) else { continue };
-        index_cap::update(context, write, &summary).await;
+        index_cap::propose_parameters(context, &inner.write, &summary).await;
         for engine in silent_engines {
-            hide_engine(write, engine).await;
+            mark_silent(&inner.write, engine).await;
         }
         let now = Instant::now();
-        // New members learn the cluster time from a sweep, too.
-        let membership_id = *metrics.membership_config.log_id();
-        if now >= next_sweep || summary.wants_sweep || swept_membership != membership_id {
-            next_sweep = now + timing.sweep_interval;
-            swept_membership = membership_id;
-            sweep(write).await;
+        tasks.sweep_if_due(now, &summary, *metrics.membership_config.log_id()).await;
+        tasks.check_membership_if_due(now, &summary).await;
+        tasks.audit_if_due(now).await;
+    }
+}
+
+/// What the jobs remember from one tick to the next.
+struct LeaderTasks<'a> {
+    node: &'a Inner,
+    next_sweep: Instant,
+    /// The log id of the membership at the last sweep.
+    swept_membership: Option<LogId>,
+    next_membership_check: Instant,
+    /// The members that last kept the feature level from rising.
+    upgrade_blocker: Option<UpgradeBlocked>,
+    next_audit: Instant,
+    /// The cluster's parameters at the last warning about this node's flags.
+    warned_parameters: Option<ClusterMeta>,
+}
+
+impl<'a> LeaderTasks<'a> {
+    fn new(node: &'a Inner) -> Self {
+        let timing = &node.context.config.timing;
+        let now = Instant::now();
+        Self {
+            node,
+            next_sweep: now + timing.sweep_interval,
+            swept_membership: None,
+            next_membership_check: now,
+            upgrade_blocker: None,
+            next_audit: now + timing.audit_interval,
+            warned_parameters: None,
         }
-        if now >= next_membership_check {
-            // A new cluster gets its feature level at once.
-            let is_upgrade_due = summary.meta.feature_level < context.config.feature_max && logged_blocker.is_none();
-            next_membership_check = now + if is_upgrade_due { TICK } else { MEMBERSHIP_INTERVAL };
-            membership.finish_change().await;
-            membership.remove_stale_learners().await;
-            let propose = async |command| write.propose_in_background(command).await;
-            membership.raise_feature_level(&mut logged_blocker, propose).await;
-            membership.record_missing_addresses().await;
+    }
+
+    /// Proposes sweeps, each of which removes a limited number of entries, until one fails or no more are needed.
+    async fn sweep_if_due(&mut self, now: Instant, summary: &StateSummary, membership: Option<LogId>) {
+        // New members learn the cluster time from a sweep.
+        let is_due = now >= self.next_sweep || summary.wants_sweep || membership != self.swept_membership;
+        if !is_due {
+            return;
         }
-        if now >= next_audit {
-            next_audit = now + timing.audit_interval;
-            if let Some((index, digest)) = context.state.published.latest_digest() {
-                write.propose_in_background(Command::Audit(Audit { index, digest })).await;
+        self.next_sweep = now + self.node.context.config.timing.sweep_interval;
+        self.swept_membership = membership;
+        for _ in 0..MAX_SWEEPS_IN_A_ROW {
+            let wants_another = self.node.write.propose_in_background(Command::Sweep).await;
+            if !wants_another {
+                break;
             }
         }
     }
-}
 
-/// Warns if the parameters from this node's flags differ from those of the cluster. `logged` keeps the cluster's
-/// parameters of the last warning, so that the warning isn't repeated.
-fn warn_of_other_flags(own: &ClusterMeta, summary: &StateSummary, logged: &mut Option<ClusterMeta>) {
-    let cluster = &summary.meta;
-    // These parameters depend on all nodes, so they may differ from the flags.
-    let ClusterMeta { feature_level, max_entries, max_bytes, .. } = *cluster;
-    let expected = ClusterMeta { feature_level, max_entries, max_bytes, ..own.clone() };
-    if summary.meta_was_set && *cluster != expected && logged.as_ref() != Some(cluster) {
-        tracing::warn!(
-            ?cluster,
-            ?own,
-            "the flags of this node differ from the cluster's parameters; they would only apply if this node became \
-             the leader"
-        );
-        *logged = Some(cluster.clone());
+    async fn check_membership_if_due(&mut self, now: Instant, summary: &StateSummary) {
+        if now < self.next_membership_check {
+            return;
+        }
+        let Inner { context, membership, write, .. } = self.node;
+        // Until a member blocks an upgrade, it is tried at every tick, so that a new cluster gets its level at once.
+        let may_upgrade = summary.meta.feature_level < context.config.feature_max && self.upgrade_blocker.is_none();
+        self.next_membership_check = now + if may_upgrade { TICK } else { MEMBERSHIP_INTERVAL };
+        membership.finish_change().await;
+        membership.remove_stale_learners().await;
+        let propose = async |command| write.propose_in_background(command).await;
+        membership.raise_feature_level(&mut self.upgrade_blocker, propose).await;
+        membership.record_missing_addresses().await;
+    }
+
+    /// Proposes this node's latest digest, which every node compares with its own.
+    async fn audit_if_due(&mut self, now: Instant) {
+        if now < self.next_audit {
+            return;
+        }
+        let Inner { context, write, .. } = self.node;
+        self.next_audit = now + context.config.timing.audit_interval;
+        if let Some((index, digest)) = context.state.published.latest_digest() {
+            write.propose_in_background(Command::Audit(Audit { index, digest })).await;
+        }
+    }
+
+    /// Warns if this node's flags differ from the cluster's parameters, and again whenever the parameters change.
+    fn warn_if_flags_differ(&mut self, summary: &StateSummary) {
+        let own = &self.node.context.config.meta;
+        let cluster = &summary.meta;
+        // These parameters depend on all nodes, so they may differ from the flags.
+        let ClusterMeta { feature_level, max_entries, max_bytes, .. } = *cluster;
+        let expected = ClusterMeta { feature_level, max_entries, max_bytes, ..own.clone() };
+        if summary.meta_was_set && *cluster != expected && self.warned_parameters.as_ref() != Some(cluster) {
+            tracing::warn!(
+                ?cluster,
+                ?own,
+                "the flags of this node differ from the cluster's parameters; they would only apply if this node \
+                 became the leader"
+            );
+            self.warned_parameters = Some(cluster.clone());
+        }
     }
 }
 
-async fn hide_engine(write: &WritePath, engine: SilentEngine) {
+async fn mark_silent(write: &WritePath, engine: SilentEngine) {
     tracing::warn!(
         replica = engine.id.replica,
         tenant = engine.id.tenant,
@@ -101,14 +153,4 @@ async fn hide_engine(write: &WritePath, engine: SilentEngine) {
          next report"
     );
     write.propose_in_background(Command::SilenceEngine(engine)).await;
-}
-
-/// Proposes sweeps, each of which removes a limited number of entries, until no more are needed.
-async fn sweep(write: &WritePath) {
-    for _ in 0..MAX_SWEEPS_IN_A_ROW {
-        let wants_another = write.propose_in_background(Command::Sweep).await;
-        if !wants_another {
-            break;
-        }
-    }
 }

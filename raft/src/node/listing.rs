@@ -55,6 +55,7 @@ async fn send_entries(node: Node, listing: Listing, sender: mpsc::Sender<Result<
                 return;
             }
         }
+        // The filter may leave a page empty, and then no send notices that the reader has gone.
         if sender.is_closed() {
             return;
         }

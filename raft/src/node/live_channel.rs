@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 /// Messages in one direction. The stream ends when the connection fails.
-type Frames = BoxStream<'static, Bytes>;
+type Messages = BoxStream<'static, Bytes>;
 
 /// A failed call to another member.
 #[derive(Debug, thiserror::Error)]
@@ -39,17 +39,17 @@ pub enum MemberCallError {
 impl Node {
     /// Sets the function that serves a subscriber: it gets the subscriber's messages, and returns those of this node,
     /// or `None` to refuse. Only the first call has an effect.
-    pub fn set_publisher(&self, publisher: impl Fn(Frames) -> Option<Frames> + Send + Sync + 'static) {
+    pub fn set_publisher(&self, publisher: impl Fn(Messages) -> Option<Messages> + Send + Sync + 'static) {
         _ = self.inner.publisher.set(Box::new(publisher));
     }
 
     /// Adds a function that answers calls of other members. It returns `None` for a call that it doesn't know.
-    pub fn add_responder(&self, responder: impl Fn(Bytes) -> Option<Frames> + Send + Sync + 'static) {
+    pub fn add_responder(&self, responder: impl Fn(Bytes) -> Option<Messages> + Send + Sync + 'static) {
         self.inner.responders.lock().push(Box::new(responder));
     }
 
     /// Sets the function that answers [`Node::activity_of`] on this node, or refuses with `None`. The function gets the
-    /// node as an argument, because it must not hold the node. Only the first call has an effect.
+    /// node as an argument, because holding it would be a reference cycle. Only the first call has an effect.
     pub fn set_activity_source(
         &self,
         source: impl Fn(Node) -> BoxFuture<'static, Option<Bytes>> + Send + Sync + 'static,
@@ -70,9 +70,9 @@ impl Node {
     ///
     /// # Errors
     /// Raft isn't running on this node, or the member is unreachable or refuses the call.
-    pub async fn subscribe(&self, member: u64, requests: Frames) -> Result<Frames, MemberCallError> {
+    pub async fn subscribe(&self, member: u64, requests: Messages) -> Result<Messages, MemberCallError> {
         let (mut client, header) = self.live_client(member, Purpose::Live)?;
-        let subscribed = client.subscribe(with_header(Frame { header, message: Bytes::new() }, requests)).await;
+        let subscribed = client.subscribe(with_header(header, requests)).await;
         Ok(messages(subscribed.map_err(PeerError::from)?.into_inner()))
     }
 
@@ -80,9 +80,9 @@ impl Node {
     ///
     /// # Errors
     /// Raft isn't running on this node, or the member is unreachable or refuses the call.
-    pub async fn call(&self, member: u64, message: Bytes) -> Result<Frames, MemberCallError> {
+    pub async fn call(&self, member: u64, message: Bytes) -> Result<Messages, MemberCallError> {
         let (mut client, header) = self.live_client(member, Purpose::Bulk)?;
-        let answer = client.call(Frame { header, message }).await;
+        let answer = client.call(Frame { header: Some(header), message }).await;
         Ok(messages(answer.map_err(PeerError::from)?.into_inner()))
     }
 
@@ -92,52 +92,53 @@ impl Node {
     /// Raft isn't running on this node, or the member is unreachable or refuses the call.
     pub async fn activity_of(&self, member: u64) -> Result<Bytes, MemberCallError> {
         let (mut client, header) = self.live_client(member, Purpose::Requests)?;
-        let answer = client.activity(Frame { header, message: Bytes::new() }).await;
+        let answer = client.activity(Frame { header: Some(header), message: Bytes::new() }).await;
         Ok(answer.map_err(PeerError::from)?.into_inner().message)
     }
 
-    fn live_client(
-        &self,
-        member: u64,
-        purpose: Purpose,
-    ) -> Result<(NodeClient<Channel>, Option<PeerHeader>), MemberCallError> {
+    fn live_client(&self, member: u64, purpose: Purpose) -> Result<(NodeClient<Channel>, PeerHeader), MemberCallError> {
         let context = &self.inner.context;
         let (me, _) = context.raft().ok_or_else(|| MemberCallError::NoRaft { reason: context.no_raft_reason() })?;
         let addr = context.metrics().and_then(|metrics| context.addr_of(&metrics, member)).unwrap_or_default();
-        Ok((context.dialer.node_client(&addr, purpose)?, Some(me.header(member))))
+        Ok((context.dialer.node_client(&addr, purpose)?, me.header(member)))
     }
 }
 
 /// Frames of a response.
-type Response = BoxStream<'static, Result<Frame, Status>>;
+type ResponseFrames = BoxStream<'static, Result<Frame, Status>>;
 
 /// Serves a subscriber until this node stops. The caller must have checked the header in the first frame.
-pub(super) fn serve(node: &Inner, requests: Streaming<Frame>) -> Result<Response, Status> {
-    response(node, node.publisher.get().and_then(|publish| publish(messages(requests))))
+pub(super) fn serve_subscriber(node: &Inner, requests: Streaming<Frame>) -> Result<ResponseFrames, Status> {
+    let publish = node.publisher.get().ok_or_else(no_handler)?;
+    let published = publish(messages(requests)).ok_or_else(no_handler)?;
+    Ok(send_until_stopping(node, published))
 }
 
 /// Passes a call to the responders. The caller must have checked its header.
-pub(super) fn answer(node: &Inner, message: Bytes) -> Result<Response, Status> {
-    response(node, node.responders.lock().iter().find_map(|respond| respond(message.clone())))
+pub(super) fn serve_call(node: &Inner, message: Bytes) -> Result<ResponseFrames, Status> {
+    let answer = node.responders.lock().iter().find_map(|respond| respond(message.clone()));
+    Ok(send_until_stopping(node, answer.ok_or_else(no_handler)?))
 }
 
 /// Passes a call to the activity source. The caller must have checked its header.
-pub(super) async fn activity(node: Node) -> Result<Frame, Status> {
-    let source = node.inner.activity.get().ok_or_else(not_running)?;
-    source(node.clone()).await.map(frame).ok_or_else(not_running)
+pub(super) async fn serve_activity(node: Node) -> Result<Frame, Status> {
+    let source = node.inner.activity.get().ok_or_else(no_handler)?;
+    source(node.clone()).await.map(frame).ok_or_else(no_handler)
 }
 
-fn not_running() -> Status {
+/// The error for a call that no handler accepts. Handlers are set during the start, and refuse calls during the stop.
+fn no_handler() -> Status {
     Status::unavailable("this node is starting or stopping")
 }
 
-fn response(node: &Inner, frames: Option<Frames>) -> Result<Response, Status> {
-    let frames = frames.ok_or_else(not_running)?;
+fn send_until_stopping(node: &Inner, messages: Messages) -> ResponseFrames {
     let stopping = node.context.stopping.clone().cancelled_owned();
-    Ok(frames.map(frame).map(Ok).take_until(stopping).boxed())
+    messages.map(frame).map(Ok).take_until(stopping).boxed()
 }
 
-fn with_header(first: Frame, requests: Frames) -> impl Stream<Item = Frame> + Send + 'static {
+/// Frames the messages of a subscriber. The first frame carries only the header.
+fn with_header(header: PeerHeader, requests: Messages) -> impl Stream<Item = Frame> + Send + 'static {
+    let first = Frame { header: Some(header), message: Bytes::new() };
     stream::iter([first]).chain(requests.map(frame))
 }
 
@@ -146,6 +147,6 @@ fn frame(message: Bytes) -> Frame {
 }
 
 /// Unwraps the messages of a stream, and ends at its first error.
-fn messages(frames: Streaming<Frame>) -> Frames {
+fn messages(frames: Streaming<Frame>) -> Messages {
     tokio_stream::StreamExt::map_while(frames, Result::ok).map(|frame| frame.message).boxed()
 }

@@ -7,6 +7,7 @@ mod admin_status;
 mod apply_backlog;
 pub(crate) mod background;
 mod block_sizes;
+mod compaction;
 pub(crate) mod index_cap;
 mod join_cluster;
 mod leader_tasks;
@@ -69,11 +70,11 @@ pub(crate) struct Inner {
     pub(crate) restores: Restores,
     pub(crate) storage: Arc<Storage>,
     pub(crate) health: Arc<Health>,
-    /// See [`Node::recovery_requested`].
+    /// The names of the lost voters, while a recovery is requested. See [`Node::recovery_requested`].
     pub(crate) recovery_request: watch::Sender<Option<Vec<String>>>,
     /// See [`Node::set_findings`].
     pub(crate) findings: OnceLock<FindingSource>,
-    /// See [`Node::set_admin_extension`].
+    /// Unset during the start, and `None` if the process has no extension. See [`Node::set_admin_extension`].
     pub(crate) admin_extension: OnceLock<Option<Weak<dyn AdminExtension>>>,
     /// See [`Node::set_publisher`].
     pub(crate) publisher: OnceLock<Publisher>,
@@ -202,6 +203,7 @@ impl Node {
     pub async fn propose(&self, command: Command) -> Result<u64, SubmitError> {
         self.check_membership()?;
         let dispatcher = &self.inner.write.dispatcher;
+        // Subscribe before the check, so that a refusal that begins in between is not missed.
         let refused = dispatcher.next_refusal();
         dispatcher.check_local()?;
         tokio::select! {
@@ -318,9 +320,12 @@ impl Node {
     /// [`Node::give_up_disk_if_failed`].
     pub async fn failed(&self) -> String {
         let mut fatal_error = self.inner.context.fatal_error.subscribe();
-        match fatal_error.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
-            Err(_) => std::future::pending().await,
+        loop {
+            if let Some(why) = fatal_error.borrow_and_update().clone() {
+                return why;
+            }
+            // Can't fail: this node holds the sender.
+            _ = fatal_error.changed().await;
         }
     }
 

@@ -53,8 +53,8 @@ impl NodeService {
         let context = &self.node.context;
         let header = header.ok_or_else(|| missing("header"))?;
         // A node that waits to start Raft names its cluster too: the caller may have reached it by mistake.
-        let identity = context.identity.get().map(|me| me.cluster_id);
-        let own_cluster = identity.or_else(|| self.node.membership.bootstrap_state.state().cluster_id);
+        let running_cluster = context.identity.get().map(|me| me.cluster_id);
+        let own_cluster = running_cluster.or_else(|| self.node.membership.bootstrap_state.state().cluster_id);
         if let Some(own) = own_cluster
             && header.cluster_id.as_ref() != own.to_be_bytes()
         {
@@ -88,13 +88,13 @@ impl NodeService {
         Ok(raft)
     }
 
-    /// Checks and converts an append request.
+    /// Checks and converts an append request. Fails this node if the request shows that its log has diverged.
     fn admit_append(
         &self,
         request: wire::AppendEntriesRequest,
     ) -> Result<(Raft, AppendEntriesRequest<TypeConfig>), Status> {
         let raft = self.admit(request.header.as_ref())?;
-        let vote_term = request.vote.as_ref().map_or(0, |vote| vote.term);
+        let vote_term = request.vote.as_ref().ok_or_else(|| missing("vote"))?.term;
         let vote = vote_from_wire(request.vote).ok_or_else(|| missing("vote"))?;
         if !request.entries.is_empty() {
             self.check_disk_space()?;
@@ -121,7 +121,7 @@ impl NodeService {
         let context = &self.node.context;
         let applied_index = context.state.published.applied_index();
         let max_bytes = context.config.limits.log_backlog_bytes();
-        let required_index = stream.lock().backlog.required_index(applied_index, max_bytes);
+        let required_index = stream.lock().backlog.trim(applied_index, max_bytes);
         if required_index > applied_index {
             // The wait needs a limit, because entries that Raft has rejected are never applied.
             let until = Instant::now() + call_timeout(&context.config.timing);
@@ -238,14 +238,16 @@ impl Node for NodeService {
         self.check_disk_space()?;
         let _one_at_a_time = self.node.storage.receive_lock.lock().await;
         let store = self.node.storage.snapshots.clone();
-        let cluster_id = self.node.context.identity.get().map_or(0, |me| me.cluster_id);
+        let context = &self.node.context;
+        let cluster_id =
+            context.identity.get().ok_or_else(|| Status::unavailable(context.no_raft_reason()))?.cluster_id;
         let file = snapshot_codec::receive(store, cluster_id, &head.manifest, chunks)
             .await
             .map_err(|error| Status::aborted(format!("the snapshot was rejected: {error}")))?;
         let meta = file.meta().map_err(|error| Status::aborted(error.to_string()))?;
         let snapshot = openraft::Snapshot { meta, snapshot: file };
         let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_ended)?;
-        self.node.context.record_leader_contact(None);
+        context.record_leader_contact(None);
         Ok(Response::new(wire::InstallSnapshotResponse { vote: Some(vote_to_wire(&answer.vote)) }))
     }
 
@@ -257,7 +259,7 @@ impl Node for NodeService {
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let mut frames = request.into_inner();
         self.admit(frames.message().await?.and_then(|first| first.header).as_ref())?;
-        live_channel::serve(&self.node, frames).map(Response::new)
+        live_channel::serve_subscriber(&self.node, frames).map(Response::new)
     }
 
     type CallStream = BoxStream<'static, Result<wire::Frame, Status>>;
@@ -265,13 +267,13 @@ impl Node for NodeService {
     async fn call(&self, request: Request<wire::Frame>) -> Result<Response<Self::CallStream>, Status> {
         let wire::Frame { header, message } = request.into_inner();
         self.admit(header.as_ref())?;
-        live_channel::answer(&self.node, message).map(Response::new)
+        live_channel::serve_call(&self.node, message).map(Response::new)
     }
 
     async fn activity(&self, request: Request<wire::Frame>) -> Result<Response<wire::Frame>, Status> {
         self.admit(request.get_ref().header.as_ref())?;
         let node = crate::node::Node { inner: Arc::clone(&self.node) };
-        live_channel::activity(node).await.map(Response::new)
+        live_channel::serve_activity(node).await.map(Response::new)
     }
 
     type FetchSnapshotStream = SnapshotStream;
@@ -282,7 +284,7 @@ impl Node for NodeService {
     ) -> Result<Response<SnapshotStream>, Status> {
         let request = request.into_inner();
         let raft = self.admit(request.header.as_ref())?;
-        let caller = request.header.map_or(0, |header| header.from);
+        let caller = request.header.ok_or_else(|| missing("header"))?.from;
         self.node.storage.serve_snapshot(&raft, caller, request.at_least).await.map(Response::new)
     }
 
@@ -346,8 +348,9 @@ fn serve_append_stream(
         }
         Ok(append_response(result))
     });
-    let rejection = async move { final_state.lock().rejection.take() }.into_stream();
-    let responses = responses.chain(rejection.filter_map(|rejection| async { rejection.map(Err) }));
+    // Evaluated only after the last response, when the input has ended.
+    let rejection = async move { stream::iter(final_state.lock().rejection.take().map(Err)) };
+    let responses = responses.chain(rejection.flatten_stream());
     // openraft notices that it was stopped only with the next request, which may take a minute. The open connection
     // would keep the node port from closing.
     responses.take_until(stopped).boxed()
@@ -363,7 +366,8 @@ fn admitted_requests(
     stream::unfold((service, requests, state), |(service, mut requests, state)| async move {
         service.wait_for_apply(&state).await;
         let request = match requests.message().await {
-            Ok(request) => request?,
+            Ok(Some(request)) => request,
+            Ok(None) => return None,
             Err(_) => {
                 // The leader reads no more responses, and may be dead.
                 service.node.context.election.report_broken_connection();

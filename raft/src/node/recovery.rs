@@ -52,20 +52,22 @@ impl Node {
         let own = DiskPosition { cluster_id: self.cluster_id(), node_id: metrics.id, last };
         let liveness =
             ask_members(Arc::clone(&context.dialer), &context.config.node_name, own, &members, &request.lost).await?;
-        let assessment = match require_lost_quorum(assess(own.cluster_id, own.node_id, &members, &liveness)) {
-            Err(_) if context.reachable_leader().is_some() => {
-                return Err(NodeRecoveryError::HasLeader);
-            }
-            assessment => assessment?,
-        };
+        let verdict = require_lost_quorum(assess(own.cluster_id, own.node_id, &members, &liveness));
+        // A working leader is the clearest reason for a refusal.
+        if verdict.is_err() && context.reachable_leader().is_some() {
+            return Err(NodeRecoveryError::HasLeader);
+        }
+        let assessment = verdict?;
         if request.confirmed {
             self.inner.recovery_request.send_replace(Some(request.lost));
         }
+        // Nodes that run with a new disk are waiting to join the recovered cluster.
         let waiting_nodes = liveness.values().filter(|state| **state == PeerLiveness::DiskLost).count() as u32;
         Ok(RecoverResponse { assessment, waiting_nodes })
     }
 
     /// Waits until an operator has requested a recovery. Returns the names of the voters that were declared lost.
+    /// Only one task may wait, because the request is consumed.
     pub async fn recovery_requested(&self) -> Vec<String> {
         let request = &self.inner.recovery_request;
         // Can't fail: this node holds the sender.

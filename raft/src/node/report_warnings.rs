@@ -32,6 +32,7 @@ impl Node {
             let conflict = view.block_size_conflict(id, scheme, &self.inner.context.config.rank)?;
             return Some(format!("{}; lookups with that block size can't match it", block_sizes::describe(&conflict)));
         }
+        // A replica that isn't in the index counts as refused only if its tenant is at the limit.
         let now_us = self.now_us();
         if !self.published().dropped_reports.lock().is_at_replica_limit(&id.tenant, now_us) {
             return None;

@@ -55,7 +55,7 @@ pub enum StartError {
     Disk(#[from] OpenDiskError),
     /// The thread that owns the index can't be started.
     #[error("could not start the index thread: {0}")]
-    IndexThread(#[source] io::Error),
+    ApplyThread(#[source] io::Error),
     /// The node port can't be served.
     #[error("node port: {0}")]
     Port(#[source] io::Error),
@@ -130,15 +130,15 @@ fn assemble(
     if !disk_space.is_reopening() && !disk_space.has_failed() {
         log_open.cancel();
     }
-    let on_end = fatal_error.clone();
+    let panic_error = fatal_error.clone();
     let state = ApplyHandle::start(loaded.state, &config.limits, move |why| {
-        on_end.send_if_modified(|error| {
+        panic_error.send_if_modified(|error| {
             let is_first = error.is_none();
             error.get_or_insert(why);
             is_first
         });
     });
-    let state = state.map_err(StartError::IndexThread)?;
+    let state = state.map_err(StartError::ApplyThread)?;
     let advertise_addr = config.advertise_addr.clone().unwrap_or(bound_addr);
     let context = Arc::new(Context::new(ContextParts { config, advertise_addr, state, disk_space, fatal_error }));
     load_disk_history(&context, bootstrap_state.state().cluster_id);
@@ -189,7 +189,8 @@ fn load_disk_history(context: &Context, cluster_id: Option<u128>) {
     }
     match PeerDisks::read(&peer_disks_path(&context.config.data_dir)) {
         Ok(Some(known)) if Some(known.cluster_id) == cluster_id => context.disk_history.load(known.disks),
-        Ok(_) => {}
+        // The history of another cluster is left over from before a recovery.
+        Ok(Some(_) | None) => {}
         Err(error) => tracing::warn!(%error, "the record of the peers' disks can't be read and is replaced"),
     }
 }

@@ -1,6 +1,6 @@
 //! Checks a member's data directory with its peers before it takes part in Raft.
 
-use crate::context::DiskRejected;
+use crate::context::{Context, DiskRejected};
 use crate::entry_codec;
 use crate::membership::other_cluster::detect_other_cluster;
 use crate::node::Inner;
@@ -13,7 +13,6 @@ use prefixd_storage::{LogStore, RejoinHelp};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval of the checks while the peers form another cluster.
@@ -37,33 +36,21 @@ pub(crate) enum StartCheckError {
 pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_id: u64) -> Result<(), StartCheckError> {
     let context = &inner.context;
     let addrs = member_addrs(inner).await.map_err(StartCheckError::ReadLog)?;
-    let check_copy = |name: &str, status: &PeerStatusResponse| {
-        if status.node_id != node_id || status.start_id == context.start_id {
-            return Ok(());
-        }
-        Err(StartCheckError::CopyInUse { name: name.to_owned(), data_dir: context.config.data_dir.clone() })
-    };
     // Once the peers have seen this start, they reject every other copy of the disk. First check this member's own
     // address, so that a copy can't displace a running node.
     if let Some(own) = addrs.get(&context.config.node_name)
         && let Ok(status) = context.peer_statuses.ask(own).await
     {
-        check_copy(&context.config.node_name, &status)?;
+        check_not_a_copy(context, node_id, &context.config.node_name, &status)?;
     }
     let disk = DiskState { is_starting: true, ..inner.storage.disk_state(node_id) };
     context.peer_statuses.present_disk(cluster_id, disk);
     let mut logged_reason = None;
     loop {
-        let mut answers = context.peer_statuses.ask_all(addrs.clone());
-        while let Some((name, answer)) = answers.next().await {
-            let Ok(status) = answer else { continue };
-            if !status.disk_rejection.is_empty() {
-                return Err(context.reject_disk(&name, &status.disk_rejection).into());
-            }
-            check_copy(&name, &status)?;
-        }
+        check_with_peers(context, node_id, addrs.clone()).await?;
         let Some(reason) = detect_other_cluster(cluster_id, &inner.membership.listed_peer_views()) else {
             context.waiting.send_replace(None);
+            // From now on, the disk is presented without `is_starting`.
             context.peer_statuses.present_disk(cluster_id, inner.storage.disk_state(node_id));
             return Ok(());
         };
@@ -76,13 +63,44 @@ pub(crate) async fn check_data_directory(inner: &Inner, cluster_id: u128, node_i
     }
 }
 
-/// Addresses of the listed peers and of the members on disk, by name. This node is one of them.
+/// Fails if a peer rejects the disk `node_id`, or runs with a copy of it.
+async fn check_with_peers(
+    context: &Context,
+    node_id: u64,
+    addrs: BTreeMap<String, String>,
+) -> Result<(), StartCheckError> {
+    let mut answers = context.peer_statuses.ask_all(addrs);
+    while let Some((name, answer)) = answers.next().await {
+        let Ok(status) = answer else { continue };
+        if !status.disk_rejection.is_empty() {
+            return Err(context.reject_disk(&name, &status.disk_rejection).into());
+        }
+        check_not_a_copy(context, node_id, &name, &status)?;
+    }
+    Ok(())
+}
+
+/// Fails if `status` comes from another process that also has the disk `node_id`.
+fn check_not_a_copy(
+    context: &Context,
+    node_id: u64,
+    name: &str,
+    status: &PeerStatusResponse,
+) -> Result<(), StartCheckError> {
+    if status.node_id == node_id && status.start_id != context.start_id {
+        return Err(StartCheckError::CopyInUse { name: name.to_owned(), data_dir: context.config.data_dir.clone() });
+    }
+    Ok(())
+}
+
+/// Addresses of the listed peers and of the members on disk, by name. This node is one of them. A listed address
+/// takes precedence.
 async fn member_addrs(inner: &Inner) -> io::Result<BTreeMap<String, String>> {
     let context = &inner.context;
     let log = inner.storage.log.store();
     let summary = context.state.published.summary();
     let first = summary.applied.map_or(0, |pos| pos.index + 1);
-    let members = blocking(move || last_membership(&log, first, summary.membership)).await?;
+    let members = blocking(move || last_membership(&*log, first, summary.membership)).await?;
     let members = members_to_wire(&members).into_iter().map(|member| {
         let addr = context.dialer.addr(&member.name, &member.node_addr);
         (member.name, addr)
@@ -92,7 +110,7 @@ async fn member_addrs(inner: &Inner) -> io::Result<BTreeMap<String, String>> {
 }
 
 /// Returns the last membership in the log from `first` on, or else `members`. Blocks.
-fn last_membership(log: &Arc<dyn LogStore>, first: u64, mut members: Membership) -> io::Result<Membership> {
+fn last_membership(log: &dyn LogStore, first: u64, mut members: Membership) -> io::Result<Membership> {
     let end = log.state().last.map_or(0, |pos| pos.index + 1);
     let mut next = first;
     while next < end {

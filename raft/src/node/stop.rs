@@ -73,6 +73,7 @@ impl Node {
         let log = storage.log.store();
         let bootstrap_state = membership.bootstrap_state.clone();
         let release = move || -> Result<(), ReleaseError> {
+            // A stop leaves the log open if Raft wasn't running.
             log.close()?;
             bootstrap_state.close().unlock()?;
             Ok(())
@@ -81,18 +82,21 @@ impl Node {
     }
 }
 
+/// There is no leader that could commit the pending writes.
+struct NoLeader;
+
 impl Inner {
-    /// Waits for the pending writes, however slow the disks are. Returns false if there is no leader after an election
+    /// Waits for the pending writes, however slow the disks are. Gives up if there is no leader after an election
     /// timeout: the writes would then wait for their whole time limit.
-    async fn drain_writes(&self) -> bool {
+    async fn drain_writes(&self) -> Result<(), NoLeader> {
         let context = &self.context;
         let mut drained = std::pin::pin!(self.write.drained());
         while tokio::time::timeout(context.config.timing.election_max, &mut drained).await.is_err() {
             if context.election.is_leaderless() || context.reachable_leader().is_none() {
-                return false;
+                return Err(NoLeader);
             }
         }
-        true
+        Ok(())
     }
 
     /// Stops the node within about `timeout`.
@@ -115,7 +119,7 @@ impl Inner {
         if timeout_at(started + phases.leadership_transferred, resigned).await.is_err() {
             tracing::warn!("could not transfer leadership in time: an election will find a leader");
         }
-        if timeout_at(started + phases.writes_drained, self.drain_writes()).await != Ok(true) {
+        if let Ok(Err(NoLeader)) | Err(_) = timeout_at(started + phases.writes_drained, self.drain_writes()).await {
             tracing::warn!("some pending writes are not known to be committed");
         }
         // No caller will repeat an acknowledged write, so these writes wait even while there is no leader.

@@ -46,9 +46,9 @@ impl Voter for Inner {
 
     async fn probe(&self, id: u64) -> ProbeResult {
         let Some(Probe { addr, mut client, request }) = self.prepare_probe(id) else { return ProbeResult::Failed };
-        let limit = call_timeout(&self.context.config.timing);
+        let timeout = call_timeout(&self.context.config.timing);
         let asked_at = Instant::now();
-        let result = match tokio::time::timeout(limit, client.probe(request)).await {
+        let result = match tokio::time::timeout(timeout, client.probe(request)).await {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
                 if let Some(progress) = &response.progress {

@@ -1,0 +1,92 @@
+//! Takes a snapshot whenever the log has grown by the size of the last snapshot, and purges the log. Snapshots
+//! therefore at most double the bytes that a node writes, and the bytes that it reads at a restart.
+
+use crate::consensus::instance::Raft;
+use crate::disk::storage::Storage;
+use crate::runtime::Ticker;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Interval at which the size of the log is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum growth of the log between two snapshots, in bytes.
+const SNAPSHOT_LOG_BYTES: u64 = 128 << 20;
+/// Time after which a snapshot is triggered again, because openraft ignores a trigger while it builds a snapshot.
+const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
+
+/// Runs until the node stops.
+pub(super) async fn run(storage: Arc<Storage>) {
+    let context = &storage.context;
+    let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
+    let mut schedule = Schedule { snapshot_index: storage.snapshot_index(), bytes_at_snapshot: 0, pending: None };
+    while ticker.tick().await {
+        let Some((_, raft)) = context.raft() else { continue };
+        let snapshot_index = storage.snapshot_index();
+        let applied_bytes = context.state.published.summary().applied_bytes;
+        schedule.observe_snapshot(snapshot_index, applied_bytes);
+
+        let due_bytes = storage.snapshots.latest().map_or(0, |latest| latest.bytes()).max(SNAPSHOT_LOG_BYTES);
+        let growth = (applied_bytes - schedule.bytes_at_snapshot) as f64 / due_bytes as f64;
+        storage.log_growth.store(growth.to_bits(), Ordering::Relaxed);
+        let new_entries = context.state.published.applied_index().saturating_sub(snapshot_index);
+        let has_many_entries = context.config.limits.snapshot_log_entries.is_some_and(|max| new_entries >= max);
+        if growth >= 1.0 || has_many_entries {
+            schedule.trigger_snapshot(&raft, applied_bytes).await;
+        }
+        purge_log(&storage).await;
+    }
+}
+
+/// The latest snapshot and the next one. Sizes are readings of `applied_bytes`, a counter that starts at 0 with the
+/// process and never decreases.
+struct Schedule {
+    snapshot_index: u64,
+    bytes_at_snapshot: u64,
+    pending: Option<PendingSnapshot>,
+}
+
+/// A snapshot that was triggered, but isn't complete yet.
+struct PendingSnapshot {
+    bytes_at_first_trigger: u64,
+    last_triggered_at: Instant,
+}
+
+impl Schedule {
+    /// Measures the growth anew if the snapshot at `index` is new. A snapshot from the leader has no trigger.
+    fn observe_snapshot(&mut self, index: u64, applied_bytes: u64) {
+        if index != self.snapshot_index {
+            self.snapshot_index = index;
+            self.bytes_at_snapshot =
+                self.pending.take().map_or(applied_bytes, |pending| pending.bytes_at_first_trigger);
+        }
+    }
+
+    /// Triggers a snapshot, unless one was triggered within [`SNAPSHOT_RETRY`] and is still pending.
+    async fn trigger_snapshot(&mut self, raft: &Raft, applied_bytes: u64) {
+        let bytes_at_first_trigger = match &self.pending {
+            Some(pending) if pending.last_triggered_at.elapsed() <= SNAPSHOT_RETRY => return,
+            Some(pending) => pending.bytes_at_first_trigger,
+            None => applied_bytes,
+        };
+        self.pending = Some(PendingSnapshot { bytes_at_first_trigger, last_triggered_at: Instant::now() });
+        if let Err(error) = raft.trigger().snapshot().await {
+            tracing::warn!(%error, "could not trigger a snapshot");
+        }
+    }
+}
+
+/// Purges log entries that two snapshots cover, except those kept for peers that were away for a short time. A follower
+/// that needs a purged entry gets a snapshot. See `--keep-log-entries`.
+async fn purge_log(storage: &Storage) {
+    let Some((_, raft)) = storage.context.raft() else { return };
+    let Some(previous) = storage.previous_snapshot_index() else { return };
+    let kept = storage.context.config.limits.keep_log_entries;
+    let up_to = previous.min(storage.snapshot_index().saturating_sub(kept));
+    if up_to > storage.purged_index()
+        && let Err(error) = raft.trigger().purge_log(up_to).await
+    {
+        tracing::warn!(%error, up_to, "could not trigger a purge of the log");
+    }
+}

@@ -37,7 +37,7 @@ pub(crate) struct Tables {
     /// Registered engines.
     pub(crate) engines: ArcSwap<EngineCatalog>,
     /// Number of heartbeats that were recorded.
-    pub(crate) heartbeats: AtomicU64,
+    pub(crate) heartbeat_count: AtomicU64,
     /// Engines that operators have added, drained or removed.
     pub(crate) overrides: ArcSwap<EngineOverrides>,
     /// Prompt templates.
@@ -65,7 +65,7 @@ impl Tables {
             entries: Counter::default(),
             block_sizes: HashMap::with_hasher(SeededHash(hash_seed)),
             engines: ArcSwap::default(),
-            heartbeats: AtomicU64::default(),
+            heartbeat_count: AtomicU64::default(),
             overrides: ArcSwap::default(),
             templates: ArcSwap::default(),
             settings: ArcSwap::default(),

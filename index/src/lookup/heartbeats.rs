@@ -11,13 +11,13 @@ use std::sync::atomic::Ordering;
 /// heartbeat's epoch.
 pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> bool {
     let engines = tables.engines.load();
-    let Some(engine) = engines.get(id).filter(|engine| engine.engine.epoch == heartbeat.epoch) else { return false };
-    if engine.heartbeat.load().as_ref().is_some_and(|known| known.at_us > heartbeat.at_us) {
+    let Some(entry) = engines.get(id).filter(|entry| entry.engine.epoch == heartbeat.epoch) else { return false };
+    if entry.heartbeat.load().as_ref().is_some_and(|known| known.at_us > heartbeat.at_us) {
         return true;
     }
     let heartbeat = Arc::new(heartbeat);
-    engine.heartbeat.store(Some(Arc::clone(&heartbeat)));
-    tables.heartbeats.fetch_add(1, Ordering::Release);
+    entry.heartbeat.store(Some(Arc::clone(&heartbeat)));
+    tables.heartbeat_count.fetch_add(1, Ordering::Release);
     // Copy the heartbeat to the replica, where ranking reads it. A replica that doesn't exist yet receives a later one.
     let guard = tables.names.guard();
     if let Some((domain, directory)) = tables.directory(&id.tenant, &id.model, &guard)
@@ -33,8 +33,8 @@ pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> b
 /// with `epoch`, is active, and has reported before.
 pub(crate) fn needs_report(tables: &Tables, id: &ReplicaId, epoch: u64) -> bool {
     let engines = tables.engines.load();
-    let Some(engine) = engines.get(id) else { return true };
-    let state = engine.state.load();
+    let Some(entry) = engines.get(id) else { return true };
+    let state = entry.state.load();
     let is_first_report = state.sequence == 0;
-    engine.engine.epoch != epoch || state.status != EngineStatus::Active || is_first_report
+    entry.engine.epoch != epoch || state.status != EngineStatus::Active || is_first_report
 }

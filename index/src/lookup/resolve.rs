@@ -85,7 +85,7 @@ pub(crate) fn needs_prompt_tokens<B>(request: &LookupRequest<'_, B>, rules: &Loo
 
 /// True if the keys are hashes of the request's tokens, and so depend on a block size.
 #[inline]
-pub(crate) fn hashes_tokens<B>(request: &LookupRequest<'_, B>, rules: &LookupRules) -> bool {
+pub(crate) fn needs_block_size<B>(request: &LookupRequest<'_, B>, rules: &LookupRules) -> bool {
     matches!(source(request, rules), KeySource::Tokens(_))
 }
 
@@ -176,12 +176,12 @@ mod tests {
         (block_hashes, block_token_counts): (&[&[u8]], &[i32]),
         prefix_hash: &[u8],
         (tokens, prompt): (usize, Prompt<'_>),
-        gates: &str,
+        strategy: &str,
     ) -> String {
         let mut rules = LookupRules::of(None, &RankConfig::default());
         rules.strategy = Strategy {
-            enable_chain_matching: !gates.contains("no chains"),
-            require_chain: gates.contains("require"),
+            enable_chain_matching: !strategy.contains("no chains"),
+            require_chain: strategy.contains("require"),
             enable_tenant_hot: true,
         };
         let request = LookupRequest {
@@ -237,9 +237,9 @@ mod tests {
             (UNEQUAL, "", (0, Absent), "require", "chain_required"),
             (NONE, "", (0, Untokenized), "require", "chain_required"),
         ];
-        for (chain, hash, tokens, gates, expected) in rows {
-            let found = outcome(chain, hash.as_bytes(), tokens, gates);
-            assert_eq!(found, expected, "{chain:?} {hash:?} {} tokens, {:?}, {gates:?}", tokens.0, tokens.1);
+        for (chain, hash, tokens, strategy, expected) in rows {
+            let found = outcome(chain, hash.as_bytes(), tokens, strategy);
+            assert_eq!(found, expected, "{chain:?} {hash:?} {} tokens, {:?}, {strategy:?}", tokens.0, tokens.1);
         }
     }
 }

@@ -88,7 +88,7 @@ pub struct ScoreRef<'i> {
 
 impl AnswerRef<'_> {
     /// Answer to a request that was refused before the index was read.
-    pub(crate) fn early(gate: Gate) -> Self {
+    pub(crate) fn refused_early(gate: Gate) -> Self {
         Self {
             reason: gate.reason(),
             gate: Some(gate),

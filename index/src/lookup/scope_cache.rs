@@ -24,7 +24,7 @@ pub(crate) struct ResolvedNames {
 #[derive(Default)]
 pub(crate) struct ScopeCache {
     tables_id: u64,
-    version: u64,
+    names_version: u64,
     entries: Vec<ResolvedNames>,
     last_replaced: usize,
 }
@@ -34,9 +34,9 @@ impl ScopeCache {
     #[inline]
     pub(crate) fn find<B>(&mut self, tables: &Tables, request: &LookupRequest<'_, B>) -> Option<&ResolvedNames> {
         let version = tables.names_version();
-        if self.tables_id != tables.id || self.version != version {
+        if self.tables_id != tables.id || self.names_version != version {
             self.tables_id = tables.id;
-            self.version = version;
+            self.names_version = version;
             self.entries.clear();
         }
         let is_match = |names: &ResolvedNames| {

@@ -8,15 +8,15 @@ pub(crate) struct Freshness {
     now_us: u64,
     ttl_us: u64,
     /// TTL, but at least 1: with a TTL of 0, only entries with an age of 0 are fresh.
-    life_us: u64,
-    /// `life_us` as a float.
-    life: f32,
+    nonzero_ttl_us: u64,
+    /// `nonzero_ttl_us` as a float.
+    divisor: f32,
 }
 
 impl Freshness {
     pub(crate) fn new(now_us: u64, ttl_us: u64) -> Self {
-        let life_us = ttl_us.max(1);
-        Self { now_us, ttl_us, life_us, life: life_us as f32 }
+        let nonzero_ttl_us = ttl_us.max(1);
+        Self { now_us, ttl_us, nonzero_ttl_us, divisor: nonzero_ttl_us as f32 }
     }
 
     /// TTL in microseconds.
@@ -32,7 +32,7 @@ impl Freshness {
             return 1.0;
         }
         let age_us = self.now_us - seen_us;
-        if age_us >= self.ttl_us { 0.0 } else { (self.ttl_us - age_us) as f32 / self.life }
+        if age_us >= self.ttl_us { 0.0 } else { (self.ttl_us - age_us) as f32 / self.divisor }
     }
 
     /// Microseconds since an entry expired; `None` if it hasn't.
@@ -44,9 +44,9 @@ impl Freshness {
     #[inline]
     pub(crate) fn of_unexpired(&self, seen_us: u64) -> f32 {
         // Both subtractions wrap if the TTL exceeds the current time, and then cancel out.
-        let expiry_cutoff_us = self.now_us.wrapping_sub(self.life_us);
+        let expiry_cutoff_us = self.now_us.wrapping_sub(self.nonzero_ttl_us);
         let remaining_us = seen_us.min(self.now_us).wrapping_sub(expiry_cutoff_us);
-        remaining_us as f32 / self.life
+        remaining_us as f32 / self.divisor
     }
 
     /// Oldest last-seen time with a freshness above 0.

@@ -10,7 +10,7 @@ pub struct LookupScratch {
     pub(crate) fingerprints: Vec<[u8; 8]>,
     pub(crate) ranking: Ranking,
     /// Cumulative token counts of the request's blocks.
-    pub(crate) tokens: Vec<i32>,
+    pub(crate) token_sums: Vec<i32>,
     pub(crate) scope_cache: ScopeCache,
     /// Reader slot that this thread tries first, so that threads don't contend for the same one.
     pub(crate) reader_slot_hint: usize,
@@ -26,7 +26,7 @@ impl Default for LookupScratch {
         Self {
             fingerprints: Vec::new(),
             ranking: Ranking::default(),
-            tokens: Vec::new(),
+            token_sums: Vec::new(),
             scope_cache: ScopeCache::default(),
             reader_slot_hint: NEXT_READER_SLOT_HINT.fetch_add(1, Ordering::Relaxed),
             spare: None,

@@ -14,7 +14,7 @@ use crate::lookup::config::RankConfig;
 use crate::lookup::ranking::{ANY_TOKENS, Ranking};
 use crate::lookup::reason::{Gate, Reason};
 use crate::lookup::request::{LookupRequest, ReplicaScore};
-use crate::lookup::resolve::{LookupKeys, ResolvedKeys, hashes_tokens, resolve};
+use crate::lookup::resolve::{LookupKeys, ResolvedKeys, needs_block_size, resolve};
 use crate::lookup::response::{AnswerRef, RankedMatches, Scores};
 use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
 use crate::lookup::scoring::Freshness;
@@ -89,10 +89,10 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         on_result: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
     ) -> R {
         if self.request.tenant == RESERVED_TENANT {
-            return on_result(&AnswerRef::early(Gate::ReservedTenant), None);
+            return on_result(&AnswerRef::refused_early(Gate::ReservedTenant), None);
         }
         let rules = LookupRules::of(self.settings.policy(self.request.tenant), self.config);
-        if !hashes_tokens(self.request, &rules) {
+        if !needs_block_size(self.request, &rules) {
             return self.answer_with_sizes(&rules, &[], scratch, on_result);
         }
         let sizes = self.block_sizes(scratch.scope_cache.find(self.tables, self.request));
@@ -138,12 +138,12 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         scratch: &mut LookupScratch,
         on_result: impl FnOnce(&AnswerRef<'_>, Option<&Steps<'_, '_, B>>) -> R,
     ) -> R {
-        let LookupScratch { fingerprints, ranking, tokens, scope_cache, reader_slot_hint, .. } = scratch;
+        let LookupScratch { fingerprints, ranking, token_sums, scope_cache, reader_slot_hint, .. } = scratch;
         let names = scope_cache.find(self.tables, self.request);
         let (block_size, larger_sizes) = block_sizes.split_first().unwrap_or((&0, &[]));
         let resolved = match resolve(self.request, rules, *block_size, fingerprints) {
             Ok(resolved) => resolved,
-            Err(gate) => return on_result(&AnswerRef::early(gate), None),
+            Err(gate) => return on_result(&AnswerRef::refused_early(gate), None),
         };
         let partition = names.and_then(|names| self.partition_probe(names));
         if let Some(partition) = &partition
@@ -157,7 +157,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let slots_guard = names.map(|names| names.directory.slots.load());
         let slots: &ReplicaSlots = slots_guard.as_ref().map_or(&NO_SLOTS, |slots| slots);
         let query = Query { resolved: &resolved, names, partition: partition.as_ref(), slots, rules, larger_sizes };
-        let result = self.find(&query, &mut Buffers { ranking, tokens });
+        let result = self.find(&query, &mut Buffers { ranking, token_sums });
 
         let steps = Steps { query: &query, ranking };
         let (reason, gate, scores) = match result {
@@ -214,11 +214,11 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Searches the index, and ranks the matches.
     fn find(&self, query: &Query<'_, '_, B>, buffers: &mut Buffers<'_>) -> SearchResult {
         let Query { resolved, rules, slots, .. } = *query;
-        if let Some(gate) = thresholds::missing_name(self.request) {
+        if let Some(gate) = thresholds::missing_name_gate(self.request) {
             return SearchResult::Refused(gate);
         }
         let Some(names) = query.names else {
-            return SearchResult::Refused(self.unknown_name().unwrap_or(Gate::UnknownAdapter));
+            return SearchResult::Refused(self.empty_scope_gate().unwrap_or(Gate::UnknownAdapter));
         };
         let Some(PartitionProbe { probe, freshness }) = query.partition else {
             return self.without_match(query, names, Gate::UnknownAdapter);
@@ -229,7 +229,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             self.add_matches(query, block_size, probe, buffers.ranking);
         }
         if buffers.ranking.match_count() == 0 {
-            let gate = thresholds::no_match(&resolved.keys, &buffers.ranking.matches, slots);
+            let gate = thresholds::no_match_gate(&resolved.keys, &buffers.ranking.matches, slots);
             return self.without_match(query, names, gate);
         }
 
@@ -256,7 +256,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                 return if is_allowed { SearchResult::TenantHot(scores, gate) } else { SearchResult::Refused(gate) };
             }
         }
-        SearchResult::Refused(self.unknown_name().unwrap_or(gate))
+        SearchResult::Refused(self.empty_scope_gate().unwrap_or(gate))
     }
 
     /// Adds the matches of the request's tokens in blocks of a larger size to the ranking. Each replica keeps
@@ -267,7 +267,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let mut fingerprints = Vec::new();
         let Ok(larger) = resolve(self.request, rules, block_size, &mut fingerprints) else { return };
         let earlier = std::mem::take(&mut ranking.matches);
-        Buffers { ranking, tokens: &mut Vec::new() }.find_matches(self, probe, &larger.keys, slots);
+        Buffers { ranking, token_sums: &mut Vec::new() }.find_matches(self, probe, &larger.keys, slots);
         if let LookupKeys::Blocks { block_tokens, .. } = resolved.keys {
             // All depths are counted in blocks of the smallest size.
             for found in &mut ranking.matches {
@@ -298,11 +298,11 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         slots: &ReplicaSlots,
         ranking: &mut Ranking,
     ) {
-        let bias = scoring::slo_weight(self.config, self.request.ttft_ms);
+        let slo_weight = scoring::slo_weight(self.config, self.request.ttft_ms);
         let weight = |tokens, at_least| weights.admits(tokens).then(|| weights.power(at_least));
         let freshness = *freshness;
         let score = move |found: &Match, pressure, power| {
-            scoring::match_score(found.tokens, freshness.of_unexpired(found.seen_us), pressure, bias, power)
+            scoring::match_score(found.tokens, freshness.of_unexpired(found.seen_us), pressure, slo_weight, power)
         };
         let pressure =
             |order| slots.by_order(order).map_or(1.0, |slot| self.pressure_factor(&slot.replica, freshness.ttl_us()));
@@ -362,7 +362,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     }
 
     /// Returns the gate for a scope without entries, or `None` if the scope has entries.
-    fn unknown_name(&self) -> Option<Gate> {
+    fn empty_scope_gate(&self) -> Option<Gate> {
         if self.tables.entries.get() == 0 && !self.config.hides_other_tenants {
             return Some(Gate::EmptyIndex);
         }
@@ -407,7 +407,7 @@ fn latest_pressure(replica: &Replica) -> Option<TimedPressure> {
 /// Reusable buffers of one lookup.
 struct Buffers<'b> {
     ranking: &'b mut Ranking,
-    tokens: &'b mut Vec<i32>,
+    token_sums: &'b mut Vec<i32>,
 }
 
 impl Buffers<'_> {
@@ -447,7 +447,7 @@ impl Buffers<'_> {
         if counts.is_empty() || counts[1..] == counts[..counts.len() - 1] {
             return self.group_runs_of_equal_blocks(first, counts.len(), slots);
         }
-        let sums = &mut *self.tokens;
+        let sums = &mut *self.token_sums;
         sums.clear();
         let mut sum = 0i32;
         sums.extend(counts.iter().map(|&count| {

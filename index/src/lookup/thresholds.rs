@@ -15,12 +15,12 @@ pub(crate) fn meets_matched_minimum(rules: &LookupRules, matched_tokens: i32) ->
 }
 
 /// True if the best score is high enough to recommend anything.
-pub(crate) fn meets_routing_floor(rules: &LookupRules, top_score: f32) -> bool {
-    top_score >= rules.routing_floor_score
+pub(crate) fn meets_routing_floor(rules: &LookupRules, best_score: f32) -> bool {
+    best_score >= rules.routing_floor_score
 }
 
 /// Gate that refuses a request without a tenant, a model or a hash scheme.
-pub(crate) fn missing_name<B>(request: &LookupRequest<'_, B>) -> Option<Gate> {
+pub(crate) fn missing_name_gate<B>(request: &LookupRequest<'_, B>) -> Option<Gate> {
     if request.tenant.is_empty() {
         Some(Gate::EmptyTenant)
     } else if request.model.is_empty() {
@@ -34,7 +34,7 @@ pub(crate) fn missing_name<B>(request: &LookupRequest<'_, B>) -> Option<Gate> {
 
 /// Returns the reason why no replica can be ranked, although the request's partition has entries. `matches` are the
 /// matches that were found but left out.
-pub(crate) fn no_match<B>(keys: &LookupKeys<'_, B>, matches: &[Match], slots: &ReplicaSlots) -> Gate {
+pub(crate) fn no_match_gate<B>(keys: &LookupKeys<'_, B>, matches: &[Match], slots: &ReplicaSlots) -> Gate {
     if let LookupKeys::Exact([]) = keys {
         return Gate::NoInput;
     }
@@ -53,7 +53,7 @@ pub(crate) fn no_match<B>(keys: &LookupKeys<'_, B>, matches: &[Match], slots: &R
 /// True if the request may be answered with an AFFINITY_HINT.
 pub(crate) fn allows_affinity<B>(rules: &LookupRules, request: &LookupRequest<'_, B>) -> bool {
     rules.affinity_routing
-        && missing_name(request).is_none()
+        && missing_name_gate(request).is_none()
         && request.block_hashes.len() == request.block_token_counts.len()
 }
 

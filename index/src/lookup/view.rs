@@ -170,8 +170,8 @@ impl View {
     /// Calls `each` with every registered engine of a tenant, by model and replica.
     pub fn for_each_engine(&self, tenant: &str, mut each: impl FnMut(&RegisteredEngine, EngineState)) {
         let engines = self.tables.engines.load();
-        for engine in engines.of_tenant(tenant) {
-            each(&engine.engine, engine.live_state());
+        for entry in engines.of_tenant(tenant) {
+            each(&entry.engine, entry.live_state());
         }
     }
 
@@ -202,7 +202,7 @@ impl View {
     /// Number of heartbeats recorded so far. A cached answer that includes heartbeats is valid until this number or the
     /// applied log index changes.
     pub fn heartbeat_count(&self) -> u64 {
-        self.tables.heartbeats.load(Ordering::Acquire)
+        self.tables.heartbeat_count.load(Ordering::Acquire)
     }
 
     /// The latest heartbeat of a registered engine.

@@ -48,8 +48,8 @@ pub(crate) struct PageBuilder<'n> {
     replicas: Vec<ReplicaName>,
     partitions: Vec<PartitionName>,
     /// Indexes into `replicas` and `partitions`, by the writer's numbers.
-    known_replicas: BTreeMap<u32, u32>,
-    known_partitions: BTreeMap<u32, u32>,
+    replica_indexes: BTreeMap<u32, u32>,
+    partition_indexes: BTreeMap<u32, u32>,
     runs: Vec<EntryRun>,
     hashes: Vec<BlockHash>,
     /// Estimated size of the current page.
@@ -63,8 +63,8 @@ impl<'n> PageBuilder<'n> {
             records,
             replicas: Vec::new(),
             partitions: Vec::new(),
-            known_replicas: BTreeMap::new(),
-            known_partitions: BTreeMap::new(),
+            replica_indexes: BTreeMap::new(),
+            partition_indexes: BTreeMap::new(),
             runs: Vec::new(),
             hashes: Vec::new(),
             bytes: 0,
@@ -117,14 +117,14 @@ impl<'n> PageBuilder<'n> {
                 hashes,
             }));
         }
-        self.known_replicas.clear();
-        self.known_partitions.clear();
+        self.replica_indexes.clear();
+        self.partition_indexes.clear();
         self.bytes = 0;
     }
 
     /// Returns the index of a replica in the current page, and adds its name if necessary.
     fn replica_index(&mut self, number: u32) -> Option<u32> {
-        if let Some(&known) = self.known_replicas.get(&number) {
+        if let Some(&known) = self.replica_indexes.get(&number) {
             return Some(known);
         }
         let SnapshotReplica { replica, clear_number } = self.names.replicas.get(number as usize)?.as_ref()?;
@@ -137,13 +137,13 @@ impl<'n> PageBuilder<'n> {
         self.bytes += name.tenant.len() + name.model.len() + name.replica.len() + REPLICA_OVERHEAD_BYTES;
         let index = u32::try_from(self.replicas.len()).ok()?;
         self.replicas.push(name);
-        self.known_replicas.insert(number, index);
+        self.replica_indexes.insert(number, index);
         Some(index)
     }
 
     /// Returns the index of a partition in the current page, and adds its name if necessary.
     fn partition_index(&mut self, number: u32) -> Option<u32> {
-        if let Some(&known) = self.known_partitions.get(&number) {
+        if let Some(&known) = self.partition_indexes.get(&number) {
             return Some(known);
         }
         let partition = self.names.partitions.get(number as usize)?.as_ref()?;
@@ -151,7 +151,7 @@ impl<'n> PageBuilder<'n> {
         self.bytes += name.scheme.len() + name.adapter.len() + PARTITION_OVERHEAD_BYTES;
         let index = u32::try_from(self.partitions.len()).ok()?;
         self.partitions.push(name);
-        self.known_partitions.insert(number, index);
+        self.partition_indexes.insert(number, index);
         Some(index)
     }
 }

@@ -24,9 +24,9 @@ const MIN_RELEASED_PAGES: u32 = 32;
 /// The lowest free pages are reused next, so this many (4 MiB) are never returned.
 const KEPT_PAGES: u32 = 1_024;
 /// A chunk with this many free pages stops using a huge page, so that its free pages can be returned.
-const MOSTLY_FREE: u32 = CHUNK_PAGES / 4 * 3;
+const MOSTLY_FREE_PAGES: u32 = CHUNK_PAGES / 4 * 3;
 /// A chunk with fewer free pages uses a huge page again. No memory is returned while the average chunk has fewer.
-const MOSTLY_USED: u32 = CHUNK_PAGES / 8;
+const MOSTLY_USED_PAGES: u32 = CHUNK_PAGES / 8;
 /// Chunks that one call of `release` looks at.
 const CHUNKS_PER_RELEASE: usize = 16;
 /// Size classes in granules. Each is the largest size that divides an extent into a given number of pieces.
@@ -54,10 +54,9 @@ struct Extent {
 
 /// State of a chunk.
 struct Chunk {
-    /// Free pages.
-    free: u32,
+    free_pages: u32,
     /// Pages that became free since the last release.
-    freed_pages: u32,
+    freed_since_release: u32,
     /// True if half of the chunk was in use at some time.
     was_half_full: bool,
     /// True if the chunk is backed by small pages.
@@ -68,7 +67,7 @@ struct Chunk {
 pub(crate) struct Allocator {
     chunks: Vec<Chunk>,
     /// Runs of free pages, from first page to length. No run crosses the end of a chunk.
-    free: BTreeMap<u32, u32>,
+    free_runs: BTreeMap<u32, u32>,
     /// Extents by number, which is the first page divided by [`EXTENT_PAGES`].
     extents: Vec<Option<Box<Extent>>>,
     /// Extents with free pieces, by size class. The lowest one is used first.
@@ -79,9 +78,9 @@ pub(crate) struct Allocator {
     /// Free pages of all chunks.
     free_pages: u32,
     /// Pages that became free since the last release.
-    freed_pages: u32,
+    freed_since_release: u32,
     /// Next chunk that `release` looks at.
-    next: usize,
+    next_release_chunk: usize,
 }
 
 impl Allocator {
@@ -89,15 +88,15 @@ impl Allocator {
         let class = |granules: usize| SIZE_CLASSES.partition_point(|&size| (size as usize) < granules);
         Self {
             chunks: Vec::new(),
-            free: BTreeMap::new(),
+            free_runs: BTreeMap::new(),
             extents: Vec::new(),
             partly_free: Default::default(),
             // The cast is lossless: there are 28 size classes.
             classes: std::array::from_fn(|granules| class(granules) as u8),
             used_granules: 0,
             free_pages: 0,
-            freed_pages: 0,
-            next: 0,
+            freed_since_release: 0,
+            next_release_chunk: 0,
         }
     }
 
@@ -135,11 +134,11 @@ impl Allocator {
         let granules = granules.max(1);
         self.used_granules -= u64::from(self.rounded(granules));
         match self.class(granules) {
-            Some(class) => self.free_small(first, class),
-            None => self.free_run(first / PAGE_GRANULES, granules.div_ceil(PAGE_GRANULES)),
+            Some(class) => self.deallocate_small(first, class),
+            None => self.deallocate_pages(first / PAGE_GRANULES, granules.div_ceil(PAGE_GRANULES)),
         }
-        if self.freed_pages >= RELEASE_INTERVAL_PAGES {
-            self.freed_pages = 0;
+        if self.freed_since_release >= RELEASE_INTERVAL_PAGES {
+            self.freed_since_release = 0;
             self.release(memory);
         }
     }
@@ -148,23 +147,23 @@ impl Allocator {
     fn release(&mut self, memory: &Memory) {
         let kept_end = self.end_of_kept();
         for _ in 0..CHUNKS_PER_RELEASE.min(self.chunks.len()) {
-            if (self.free_pages as usize) < self.chunks.len() * MOSTLY_USED as usize {
+            if (self.free_pages as usize) < self.chunks.len() * MOSTLY_USED_PAGES as usize {
                 return;
             }
-            let number = self.next % self.chunks.len();
-            self.next = number + 1;
+            let number = self.next_release_chunk % self.chunks.len();
+            self.next_release_chunk = number + 1;
             let chunk = &mut self.chunks[number];
-            if chunk.freed_pages < MIN_RELEASED_PAGES {
+            if chunk.freed_since_release < MIN_RELEASED_PAGES {
                 continue;
             }
-            chunk.freed_pages = 0;
-            if chunk.was_half_full && !chunk.uses_small_pages && chunk.free >= MOSTLY_FREE {
+            chunk.freed_since_release = 0;
+            if chunk.was_half_full && !chunk.uses_small_pages && chunk.free_pages >= MOSTLY_FREE_PAGES {
                 chunk.uses_small_pages = true;
                 memory.disable_huge_pages(number as u32);
             }
             let Some(kept_end) = kept_end else { continue };
             let chunk_start = number as u32 * CHUNK_PAGES;
-            for (&first, &len) in self.free.range(chunk_start..chunk_start + CHUNK_PAGES) {
+            for (&first, &len) in self.free_runs.range(chunk_start..chunk_start + CHUNK_PAGES) {
                 let begin = first.max(kept_end);
                 if begin + MIN_RELEASED_PAGES <= first + len {
                     memory.release(begin * PAGE_GRANULES, (first + len - begin) * PAGE_GRANULES);
@@ -176,7 +175,7 @@ impl Allocator {
     /// Returns the page after the lowest [`KEPT_PAGES`] free pages, or `None` if fewer pages are free.
     fn end_of_kept(&self) -> Option<u32> {
         let mut kept = 0;
-        for (&first, &len) in &self.free {
+        for (&first, &len) in &self.free_runs {
             kept += len;
             if kept >= KEPT_PAGES {
                 return Some(first + len - (kept - KEPT_PAGES));
@@ -218,7 +217,7 @@ impl Allocator {
         Some(number)
     }
 
-    fn free_small(&mut self, first: u32, class: usize) {
+    fn deallocate_small(&mut self, first: u32, class: usize) {
         let number = first / EXTENT_GRANULES;
         let Some(Some(extent)) = self.extents.get_mut(number as usize) else { return };
         debug_assert_eq!(extent.class, class);
@@ -228,7 +227,7 @@ impl Allocator {
         if extent.used == 0 {
             self.extents[number as usize] = None;
             self.partly_free[class].remove(&number);
-            self.free_run(number * EXTENT_PAGES, EXTENT_PAGES);
+            self.deallocate_pages(number * EXTENT_PAGES, EXTENT_PAGES);
         } else {
             self.partly_free[class].insert(number);
         }
@@ -246,20 +245,20 @@ impl Allocator {
                 self.find_run(count, align)?
             }
         };
-        let len = self.free.remove(&first)?;
+        let len = self.free_runs.remove(&first)?;
         let begin = first.next_multiple_of(align);
         if begin > first {
-            self.free.insert(first, begin - first);
+            self.free_runs.insert(first, begin - first);
         }
         if begin + count < first + len {
-            self.free.insert(begin + count, first + len - begin - count);
+            self.free_runs.insert(begin + count, first + len - begin - count);
         }
         self.free_pages -= count;
         let number = begin / CHUNK_PAGES;
         let chunk = self.chunks.get_mut(number as usize)?;
-        chunk.free -= count;
-        chunk.was_half_full |= chunk.free < CHUNK_PAGES / 2;
-        if chunk.uses_small_pages && chunk.free < MOSTLY_USED {
+        chunk.free_pages -= count;
+        chunk.was_half_full |= chunk.free_pages < CHUNK_PAGES / 2;
+        if chunk.uses_small_pages && chunk.free_pages < MOSTLY_USED_PAGES {
             chunk.uses_small_pages = false;
             memory.enable_huge_pages(number);
         }
@@ -268,7 +267,7 @@ impl Allocator {
 
     /// Returns the first page of the lowest free run that contains `count` aligned pages.
     fn find_run(&self, count: u32, align: u32) -> Option<u32> {
-        for (&first, &len) in &self.free {
+        for (&first, &len) in &self.free_runs {
             if first.next_multiple_of(align) + count <= first + len {
                 return Some(first);
             }
@@ -283,36 +282,41 @@ impl Allocator {
         // Granule 0 means "none" wherever an address is stored, so its page is never allocated.
         let skipped = u32::from(first == 0);
         let free = CHUNK_PAGES - skipped;
-        self.chunks.push(Chunk { free, freed_pages: free, was_half_full: false, uses_small_pages: false });
+        self.chunks.push(Chunk {
+            free_pages: free,
+            freed_since_release: free,
+            was_half_full: false,
+            uses_small_pages: false,
+        });
         self.free_pages += free;
-        self.free.insert(first + skipped, free);
+        self.free_runs.insert(first + skipped, free);
         Some(())
     }
 
     /// Frees `count` pages, and merges them with the adjacent free runs of the same chunk.
-    fn free_run(&mut self, mut first: u32, mut count: u32) {
-        self.freed_pages += count;
+    fn deallocate_pages(&mut self, mut first: u32, mut count: u32) {
+        self.freed_since_release += count;
         self.free_pages += count;
         if let Some(chunk) = self.chunks.get_mut((first / CHUNK_PAGES) as usize) {
-            chunk.free += count;
-            chunk.freed_pages += count;
+            chunk.free_pages += count;
+            chunk.freed_since_release += count;
         }
         let in_one_chunk = |a: u32, b: u32| a / CHUNK_PAGES == b / CHUNK_PAGES;
-        if let Some((&before, &len)) = self.free.range(..first).next_back()
+        if let Some((&before, &len)) = self.free_runs.range(..first).next_back()
             && before + len == first
             && in_one_chunk(before, first)
         {
-            self.free.remove(&before);
+            self.free_runs.remove(&before);
             first = before;
             count += len;
         }
         let end = first + count;
         if in_one_chunk(first, end)
-            && let Some(len) = self.free.remove(&end)
+            && let Some(len) = self.free_runs.remove(&end)
         {
             count += len;
         }
-        self.free.insert(first, count);
+        self.free_runs.insert(first, count);
     }
 }
 
@@ -346,9 +350,9 @@ mod tests {
         }
         held.into_iter().for_each(|(first, granules)| allocator.free(&memory, first, granules));
         assert_eq!(allocator.used_granules(), 0, "all granules are freed");
-        assert_eq!(allocator.free.values().sum::<u32>() + 1, allocator.chunks.len() as u32 * CHUNK_PAGES);
-        assert_eq!(allocator.free_pages, allocator.free.values().sum::<u32>());
-        assert_eq!(allocator.free_pages, allocator.chunks.iter().map(|chunk| chunk.free).sum::<u32>());
+        assert_eq!(allocator.free_runs.values().sum::<u32>() + 1, allocator.chunks.len() as u32 * CHUNK_PAGES);
+        assert_eq!(allocator.free_pages, allocator.free_runs.values().sum::<u32>());
+        assert_eq!(allocator.free_pages, allocator.chunks.iter().map(|chunk| chunk.free_pages).sum::<u32>());
     }
 
     #[test]

@@ -138,7 +138,7 @@ impl ChainProbe {
             if let Some(next) = next {
                 table.prefetch_search(memory, next);
             }
-            let segment = Segment { position, end: position + count, depth };
+            let segment = Segment { start: position, end: position + count, depth };
             // Prefetches the slab that comes next, while the spans of this one are read.
             let prefetch_next = || {
                 if let (Some(table_hash), Some(hash)) = (next, after.first())
@@ -189,7 +189,7 @@ impl ChainProbe {
             if count == 0 || !limit.charge_spans(spans.len()) {
                 break;
             }
-            self.deepen(spans, Segment { position, end: position + count, depth }, matches);
+            self.deepen(spans, Segment { start: position, end: position + count, depth }, matches);
             depth += count;
         }
         matches.retain(|found| found.depth > 0);
@@ -199,14 +199,14 @@ impl ChainProbe {
     fn deepen(&self, spans: &[SpanWords], segment: Segment, by_slot: &mut Vec<Match>) {
         for range in spans.iter().map(span::read_range) {
             let end = range.end.min(segment.end);
-            if range.seen_us < self.oldest_us || end <= range.start.max(segment.position) {
+            if range.seen_us < self.oldest_us || end <= range.start.max(segment.start) {
                 continue;
             }
             let slot = range.slot as usize;
             if by_slot.len() <= slot {
                 by_slot.resize(slot + 1, Match::default());
             }
-            let depth = segment.depth + end - segment.position;
+            let depth = segment.depth + end - segment.start;
             if depth > by_slot[slot].depth {
                 let coldness = span::coldness(range.tier);
                 by_slot[slot] = Match { slot: range.slot, coldness, tokens: 0, depth, seen_us: range.seen_us };
@@ -235,7 +235,7 @@ impl ChainProbe {
             run_count = start_runs_of(tail, self.oldest_us, segment, matches, run_count);
         }
         matches.truncate(run_count);
-        matches.iter().any(|found| found.depth == segment.end - segment.position)
+        matches.iter().any(|found| found.depth == segment.end - segment.start)
     }
 
     /// Extends the runs that reach the segment. Returns true if one reaches its end.
@@ -282,7 +282,7 @@ fn start_runs_of(
     let mut unused = unused.iter_mut();
     for words in spans {
         let range = span::read_range(words);
-        if range.seen_us < oldest_us || range.end <= segment.position {
+        if range.seen_us < oldest_us || range.end <= segment.start {
             continue;
         }
         // A replica gets one run, even if two of its spans seem to overlap while the writer changes them.
@@ -291,10 +291,10 @@ fn start_runs_of(
             if range.start < segment.end {
                 segment.extend(last, &range);
             }
-        } else if range.start <= segment.position {
+        } else if range.start <= segment.start {
             let Some(found) = unused.next() else { break };
             let coldness = span::coldness(range.tier);
-            let depth = range.end.min(segment.end) - segment.position;
+            let depth = range.end.min(segment.end) - segment.start;
             *found = Match { slot: range.slot, coldness, tokens: 0, depth, seen_us: range.seen_us };
             last = found;
         }
@@ -314,7 +314,7 @@ fn extend_runs_of<'f>(
     let mut rest = matches;
     for words in spans {
         let range = span::read_range(words);
-        if range.seen_us < oldest_us || range.end <= segment.position || range.start >= segment.end {
+        if range.seen_us < oldest_us || range.end <= segment.start || range.start >= segment.end {
             continue;
         }
         let skip = match rest {
@@ -336,7 +336,7 @@ fn extend_runs_of<'f>(
 /// Range of a slab's positions that match a part of the chain.
 #[derive(Copy, Clone)]
 struct Segment {
-    position: u32,
+    start: u32,
     end: u32,
     /// Blocks of the chain before this range.
     depth: u32,
@@ -346,12 +346,12 @@ impl Segment {
     /// Extends a run by a span that continues it. Returns true if the run then reaches the end of the segment.
     #[inline(always)]
     fn extend(&self, found: &mut Match, span: &HeldRange) -> bool {
-        let start = span.start.max(self.position);
-        if found.depth != self.depth + start - self.position {
+        let start = span.start.max(self.start);
+        if found.depth != self.depth + start - self.start {
             return false;
         }
         let end = span.end.min(self.end);
-        found.depth = self.depth + end - self.position;
+        found.depth = self.depth + end - self.start;
         found.seen_us = found.seen_us.min(span.seen_us);
         found.coldness = found.coldness.max(span::coldness(span.tier));
         end == self.end
@@ -422,7 +422,7 @@ mod tests {
         let words = |slot, end| Span::empty(slot).cut(0, end).encode(0).map(AtomicU64::new);
         let spans = [words(1, 2), words(1, 4), words(2, 4)];
         let mut matches = [Match::default(); 3];
-        let run_count = start_runs_of(&spans, 0, Segment { position: 0, end: 4, depth: 0 }, &mut matches, 0);
+        let run_count = start_runs_of(&spans, 0, Segment { start: 0, end: 4, depth: 0 }, &mut matches, 0);
         let runs: Vec<_> = matches[..run_count].iter().map(|found| (found.slot, found.depth)).collect();
         assert_eq!(runs, [(1, 2), (2, 4)]);
     }

@@ -1,7 +1,10 @@
 //! Reason codes of answers, and the gates: the conditions that a lookup must meet to be answered with PREFIX_MATCH.
 
+use strum::{IntoStaticStr, VariantArray};
+
 /// Reason code of an answer.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum Reason {
     /// The replicas hold the beginning of the prompt.
     PrefixMatch,
@@ -25,36 +28,17 @@ pub enum Reason {
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Reason; 9] = [
-        Reason::PrefixMatch,
-        Reason::TenantHot,
-        Reason::AffinityHint,
-        Reason::NoHint,
-        Reason::PolicyRequiresChain,
-        Reason::Timeout,
-        Reason::UnknownTenant,
-        Reason::UnknownModel,
-        Reason::UnknownHashScheme,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().expect("the lengths are equal");
 
     /// Name on the wire (reason_code).
     pub fn as_str(self) -> &'static str {
-        match self {
-            Reason::PrefixMatch => "PREFIX_MATCH",
-            Reason::TenantHot => "TENANT_HOT",
-            Reason::AffinityHint => "AFFINITY_HINT",
-            Reason::NoHint => "NO_HINT",
-            Reason::PolicyRequiresChain => "POLICY_REQUIRES_CHAIN",
-            Reason::Timeout => "TIMEOUT",
-            Reason::UnknownTenant => "UNKNOWN_TENANT",
-            Reason::UnknownModel => "UNKNOWN_MODEL",
-            Reason::UnknownHashScheme => "UNKNOWN_HASH_SCHEME",
-        }
+        self.into()
     }
 }
 
 /// The first condition for PREFIX_MATCH that a lookup didn't meet.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Gate {
     /// The tenant is reserved for the self-test.
     ReservedTenant,
@@ -104,60 +88,14 @@ pub enum Gate {
 
 impl Gate {
     /// All gates.
-    pub const ALL: [Gate; 22] = [
-        Gate::ReservedTenant,
-        Gate::Timeout,
-        Gate::ChainRequired,
-        Gate::ChainLengths,
-        Gate::ChainMatchingOff,
-        Gate::Untokenized,
-        Gate::NoFullBlock,
-        Gate::EmptyTenant,
-        Gate::EmptyModel,
-        Gate::EmptyHashScheme,
-        Gate::EmptyIndex,
-        Gate::UnknownTenant,
-        Gate::UnknownModel,
-        Gate::UnknownHashScheme,
-        Gate::MinimumPrefixTokens,
-        Gate::NoInput,
-        Gate::UnknownAdapter,
-        Gate::NoMatch,
-        Gate::ZeroTokenCounts,
-        Gate::InactiveReplica,
-        Gate::MinimumMatchedTokens,
-        Gate::RoutingFloor,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().expect("the lengths are equal");
 
     /// Name in metrics and explanations.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Gate::ReservedTenant => "reserved_tenant",
-            Gate::Timeout => "timeout",
-            Gate::ChainRequired => "chain_required",
-            Gate::ChainLengths => "chain_lengths",
-            Gate::ChainMatchingOff => "chain_matching_off",
-            Gate::Untokenized => "untokenized",
-            Gate::NoFullBlock => "no_full_block",
-            Gate::EmptyTenant => "empty_tenant",
-            Gate::EmptyModel => "empty_model",
-            Gate::EmptyHashScheme => "empty_hash_scheme",
-            Gate::EmptyIndex => "empty_index",
-            Gate::UnknownTenant => "unknown_tenant",
-            Gate::UnknownModel => "unknown_model",
-            Gate::UnknownHashScheme => "unknown_hash_scheme",
-            Gate::MinimumPrefixTokens => "minimum_prefix_tokens",
-            Gate::NoInput => "no_input",
-            Gate::UnknownAdapter => "unknown_adapter",
-            Gate::NoMatch => "no_match",
-            Gate::ZeroTokenCounts => "zero_token_counts",
-            Gate::InactiveReplica => "inactive_replica",
-            Gate::MinimumMatchedTokens => "minimum_matched_tokens",
-            Gate::RoutingFloor => "routing_floor",
-        }
+        self.into()
     }
 
-    /// Reason code of the answer, unless there is a fallback.
+    /// Reason code of the answer, unless there is a fallback. The API has codes for only a few gates.
     pub fn reason(self) -> Reason {
         match self {
             Gate::Timeout => Reason::Timeout,

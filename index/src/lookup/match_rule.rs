@@ -18,7 +18,7 @@ pub enum MatchRule {
 }
 
 impl MatchRule {
-    /// Finds the match of each replica, ascending by slot. Returns an upper bound of their depths.
+    /// Replaces `matches` with the match of each replica, ascending by slot. Returns an upper bound of their depths.
     #[inline]
     pub(crate) fn find<B: AsRef<[u8]>>(
         self,
@@ -28,21 +28,31 @@ impl MatchRule {
         matches: &mut Vec<Match>,
         is_interrupted: &dyn Fn() -> bool,
     ) -> u32 {
-        if self == Self::LeadingRun {
-            return probe.chain(store, hashes, matches, &mut WorkLimit::new(is_interrupted));
-        }
-        probe.deepest(store, hashes, matches, &mut WorkLimit::new(is_interrupted));
-        if matches.iter().any(is_registered) {
-            let mut runs = Vec::new();
-            probe.chain(store, hashes, &mut runs, &mut WorkLimit::new(is_interrupted));
-            for found in matches.iter_mut().filter(|found| is_registered(found)) {
-                // Without a leading run, the match has the depth 0 and is removed below.
-                *found = of_slot(&runs, found.slot).unwrap_or_default();
+        let limit = || WorkLimit::new(is_interrupted);
+        match self {
+            Self::LeadingRun => probe.chain(store, hashes, matches, &mut limit()),
+            Self::DeepestBlock => {
+                probe.deepest(store, hashes, matches, &mut limit());
+                if matches.iter().any(is_registered) {
+                    let mut runs = Vec::new();
+                    probe.chain(store, hashes, &mut runs, &mut limit());
+                    replace_registered(matches, &runs);
+                }
+                matches.iter().map(|found| found.depth).max().unwrap_or(0)
             }
-            matches.retain(|found| found.depth > 0);
         }
-        matches.iter().map(|found| found.depth).max().unwrap_or(0)
     }
+}
+
+/// Replaces the match of each registered engine by its leading run, or removes the match if there is no run.
+fn replace_registered(matches: &mut Vec<Match>, runs: &[Match]) {
+    matches.retain_mut(|found| {
+        if is_registered(found) {
+            let Some(run) = of_slot(runs, found.slot) else { return false };
+            *found = run;
+        }
+        true
+    });
 }
 
 /// True if a registered engine has reported the matched blocks.

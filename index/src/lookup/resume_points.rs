@@ -5,11 +5,13 @@
 //! for each [`resume_point`], and the entry [`HYBRID_MARKER`], which identifies the replica as hybrid.
 
 use crate::fingerprint::{HYBRID_MARKER, resume_point, to_bytes};
+use crate::lookup::match_rule::of_slot;
 use crate::store::SharedStore;
 use crate::store::chain_lookup::{ChainProbe, Match};
 use std::cmp::Reverse;
 
-/// Ends the match of each hybrid replica at its last resume point, and removes those without any.
+/// Ends the match of each hybrid replica at its last resume point, or removes the match if it contains none. `matches`
+/// stays sorted by slot.
 #[inline]
 pub(crate) fn shorten<B: AsRef<[u8]>>(probe: &ChainProbe, store: &SharedStore, hashes: &[B], matches: &mut Vec<Match>) {
     if matches.is_empty() {
@@ -31,31 +33,24 @@ fn shorten_hybrid<B: AsRef<[u8]>>(
     matches: &mut Vec<Match>,
     hybrid: &[Match],
 ) {
-    let contains = |replicas: &[Match], slot: u32| replicas.binary_search_by_key(&slot, |found| found.slot).is_ok();
-    let mut unresolved: Vec<&mut Match> = matches.iter_mut().filter(|found| contains(hybrid, found.slot)).collect();
+    // `ChainProbe::exact` returns its matches sorted by slot, as `of_slot` requires.
+    let contains = |replicas: &[Match], slot| of_slot(replicas, slot).is_some();
+    let mut unresolved: Vec<Match> = matches.extract_if(.., |found| contains(hybrid, found.slot)).collect();
     unresolved.sort_unstable_by_key(|found| Reverse(found.depth));
-    let mut depth = u32::MAX;
+    let max_depth = unresolved.first().map_or(0, |longest| longest.depth);
     let mut holders = Vec::new();
-    while let Some(longest) = unresolved.first() {
-        depth = depth.min(longest.depth);
-        let Some(hash) = fingerprint_at(hashes, depth) else { break };
-        probe.exact(store, &to_bytes(resume_point(hash)), &mut holders);
+    for (depth, hash) in (1..max_depth + 1).zip(hashes).rev() {
+        let Some(longest) = unresolved.first() else { break };
+        if longest.depth < depth {
+            continue;
+        }
+        // Resume points are derived from 8-byte fingerprints, so a chain of other hashes has none.
+        let Ok(fingerprint) = hash.as_ref().try_into().map(u64::from_be_bytes) else { break };
+        probe.exact(store, &to_bytes(resume_point(fingerprint)), &mut holders);
         if !holders.is_empty() {
             let resumed = unresolved.extract_if(.., |found| found.depth >= depth && contains(&holders, found.slot));
-            for found in resumed {
-                found.depth = depth;
-            }
+            matches.extend(resumed.map(|found| Match { depth, ..found }));
         }
-        depth -= 1;
     }
-    for found in unresolved {
-        found.depth = 0;
-    }
-    matches.retain(|found| found.depth > 0);
-}
-
-/// Returns the hash of the block at `depth`, counted from 1, if it has the length of a fingerprint.
-fn fingerprint_at<B: AsRef<[u8]>>(hashes: &[B], depth: u32) -> Option<u64> {
-    let hash = hashes.get(depth.checked_sub(1)? as usize)?;
-    hash.as_ref().try_into().ok().map(u64::from_be_bytes)
+    matches.sort_unstable_by_key(|found| found.slot);
 }

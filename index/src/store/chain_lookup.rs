@@ -1,5 +1,13 @@
-//! Reader queries: which replicas hold a hash, and how many leading blocks of a chain each replica holds. A chain is
-//! matched slab by slab:
+//! Reader queries: which replicas hold a hash, and how many leading blocks of a chain each replica holds. All callers
+//! must be pinned, see `epoch`.
+//!
+//! - A *slab* stores adjacent hashes of one partition, see [`crate::store`].
+//! - A *span* is a range of a slab that one replica holds. The spans of a slab are sorted by replica *slot* (the
+//!   replica's number), then by start. The queries rely on this order, and return their matches sorted by slot.
+//! - A *segment* is a part of the chain that one slab contains.
+//! - A *run* is the leading blocks of the chain that one replica holds.
+//!
+//! A chain is matched segment by segment:
 //!
 //! 1. Find the first remaining hash in the table.
 //! 2. Compare the following hashes with the slab's next hashes.
@@ -7,12 +15,6 @@
 //!
 //! The search stops when a hash is missing or repeated, no replica's run continues, or the limit of work is reached.
 //! While one step runs, the memory for the next is prefetched.
-//!
-//! A replica's *run* is the leading blocks of the chain that the replica holds. A *segment* is the part of the chain
-//! that one slab contains. All callers must be pinned, see `epoch`.
-//!
-//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
-//! [`crate::store`].
 
 use crate::store::memory;
 use crate::store::slab::Slab;
@@ -40,37 +42,76 @@ pub(crate) struct ChainProbe {
 }
 
 /// Match of one replica.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Match {
     /// Replica slot.
     pub(crate) slot: u32,
     /// Coldest tier among the matched blocks, see [`span::coldness`].
     pub(crate) coldness: u32,
-    /// Tokens of the matched blocks. [`ChainProbe::chain`] leaves them at 0, since they depend on the request.
+    /// Tokens of the matched blocks. For a chain they depend on the request, so the ranking fills them in. Doing that
+    /// in place saves each lookup a second list.
     pub(crate) tokens: i32,
-    /// Number of matched blocks.
+    /// Number of the chain's blocks up to and including the last matched one.
     pub(crate) depth: u32,
     /// Oldest last-seen time among the matched blocks.
     pub(crate) seen_us: u64,
+}
+
+impl Match {
+    /// Placeholder in buffers of matches, which saves the inner loops a branch. No span has its slot, and no query
+    /// returns it.
+    const VACANT: Self = Self { slot: u32::MAX, coldness: 0, tokens: 0, depth: 0, seen_us: 0 };
+
+    #[inline(always)]
+    fn without_tokens(range: &HeldRange, depth: u32) -> Self {
+        Self { slot: range.slot, coldness: span::coldness(range.tier), tokens: 0, depth, seen_us: range.seen_us }
+    }
+}
+
+/// The hashes of a chain that remain to be found. Never empty.
+struct Suffix<'h, B> {
+    hashes: &'h [B],
+    /// Key of the first hash in the table.
+    table_hash: u64,
+    /// Length of the first hash.
+    hash_bytes: usize,
 }
 
 /// Consecutive hashes of a chain that were found in one slab.
 struct SlabHit<'m> {
     slab: Slab<'m>,
     /// Position of the first hash.
-    position: u32,
-    /// Number of hashes.
-    matching: u32,
+    start: u32,
+    len: u32,
+}
+
+impl SlabHit<'_> {
+    /// Returns the hashes before the first one that the chain has already matched, or `None` if there are none. `depth`
+    /// blocks of the chain precede the hit.
+    #[inline]
+    fn until_repeat(&self, depth: u32, limit: &mut WorkLimit<'_>) -> Option<Segment> {
+        let len = limit.count_until_repeat(self.slab.granule, self.start, self.len);
+        (len > 0).then_some(Segment { start: self.start, end: self.start + len, depth })
+    }
 }
 
 impl ChainProbe {
-    /// Finds the slab that contains the first of `hashes`, whose table hash is `table_hash`.
+    /// Returns the hashes after the first `depth`, if there are any.
     #[inline]
-    fn find<'m, B: AsRef<[u8]>>(&self, shared: &'m SharedStore, table_hash: u64, hashes: &[B]) -> Option<SlabHit<'m>> {
+    fn suffix<'h, B: AsRef<[u8]>>(&self, shared: &SharedStore, hashes: &'h [B], depth: u32) -> Option<Suffix<'h, B>> {
+        let hashes = hashes.get(depth as usize..)?;
+        let first = hashes.first()?.as_ref();
+        Some(Suffix { hashes, table_hash: shared.table.hash(self.domain, first), hash_bytes: first.len() })
+    }
+
+    /// Finds the slab that contains the first hash of `suffix`.
+    #[inline]
+    fn find<'m, B: AsRef<[u8]>>(&self, shared: &'m SharedStore, suffix: Suffix<'_, B>) -> Option<SlabHit<'m>> {
         let SharedStore { memory, table, .. } = shared;
+        let Suffix { hashes, table_hash, hash_bytes } = suffix;
         let mut found = None;
         table.find(memory, table_hash, |at| {
-            Slab::prefetch(memory, at, hashes.first().map_or(0, |hash| hash.as_ref().len()));
+            Slab::prefetch(memory, at, hash_bytes);
             let slab = Slab::at(memory, at.granule);
             if slab.partition() != self.partition {
                 return false;
@@ -80,20 +121,18 @@ impl ChainProbe {
             if let Some(likely) = hashes.get(slab.shape().used.saturating_sub(at.position) as usize) {
                 self.prefetch(shared, likely.as_ref());
             }
-            let matching = slab.matching(at.position, hashes, |hash| hash.as_ref());
-            found = Some(SlabHit { slab, position: at.position, matching });
-            matching > 0
+            let len = slab.matching(at.position, hashes, |hash| hash.as_ref());
+            found = Some(SlabHit { slab, start: at.position, len });
+            len > 0
         })?;
         found
     }
 
-    /// Finds all replicas that hold `hash`, with their stored token counts.
+    /// Replaces `matches` with the replicas that hold `hash`, sorted by slot and with their stored token counts.
     pub(crate) fn exact(&self, shared: &SharedStore, hash: &[u8], matches: &mut Vec<Match>) {
         matches.clear();
-        let Some(SlabHit { slab, position, .. }) = self.find(shared, shared.table.hash(self.domain, hash), &[hash])
-        else {
-            return;
-        };
+        let hit = self.suffix(shared, &[hash], 0).and_then(|suffix| self.find(shared, suffix));
+        let Some(SlabHit { slab, start: position, .. }) = hit else { return };
         let spans = slab.spans().iter().map(span::read);
         let holding = spans.filter(|span| span.covers(position) && span.seen_us >= self.oldest_us);
         matches.extend(holding.map(|span| Match {
@@ -113,7 +152,7 @@ impl ChainProbe {
         shared.table.prefetch_search(&shared.memory, shared.table.hash(self.domain, hash));
     }
 
-    /// Replaces `matches` with the run of each replica, sorted by slot and with token counts of 0. Returns an upper
+    /// Replaces `matches` with the run of each replica, sorted by slot and without tokens. Returns an upper
     /// bound of the runs' lengths. All runs end at a repeated hash, or when `limit` is exhausted.
     pub(crate) fn chain<B: AsRef<[u8]>>(
         &self,
@@ -123,40 +162,39 @@ impl ChainProbe {
         limit: &mut WorkLimit<'_>,
     ) -> u32 {
         let SharedStore { memory, table, .. } = shared;
-        let table_hash = |hash: &B| table.hash(self.domain, hash.as_ref());
+        let hashes = limit.chain(hashes);
         let mut depth = 0;
-        let mut rest = limit.chain(hashes);
-        let mut next = rest.first().map(table_hash);
-        while let Some(SlabHit { slab, position, matching }) = next.and_then(|next| self.find(shared, next, rest)) {
-            let count = limit.count_until_repeat(slab.granule, position, matching);
-            let spans = slab.spans();
-            if !limit.charge_spans(spans.len()) || count == 0 {
+        let mut remaining = self.suffix(shared, hashes, depth);
+        while let Some(hit) = remaining.and_then(|suffix| self.find(shared, suffix)) {
+            let Some(segment) = hit.until_repeat(depth, limit) else { break };
+            let spans = hit.slab.spans();
+            if !limit.charge_spans(spans.len()) {
                 break;
             }
-            let Some(after) = rest.get(count as usize..) else { break };
-            next = after.first().map(table_hash);
-            if let Some(next) = next {
-                table.prefetch_search(memory, next);
+            depth += segment.len();
+            remaining = self.suffix(shared, hashes, depth);
+
+            if let Some(next) = &remaining {
+                table.prefetch_search(memory, next.table_hash);
             }
-            let segment = Segment { start: position, end: position + count, depth };
-            // Prefetches the slab that comes next, while the spans of this one are read.
             let prefetch_next = || {
-                if let (Some(table_hash), Some(hash)) = (next, after.first())
-                    && let Some(at) = table.first_candidate(memory, table_hash)
+                if let Some(next) = &remaining
+                    && let Some(at) = table.first_candidate(memory, next.table_hash)
                 {
-                    Slab::prefetch(memory, at, hash.as_ref().len());
+                    Slab::prefetch(memory, at, next.hash_bytes);
                 }
             };
-            let reaches_end = match depth {
+
+            let reaches_end = match segment.depth {
                 0 => self.start_runs(spans, segment, matches, prefetch_next),
                 _ => self.extend_runs(spans, segment, matches, prefetch_next),
             };
-            depth += count;
-            if !reaches_end || count < matching {
+            let ends_at_repeat = segment.len() < hit.len;
+            if !reaches_end || ends_at_repeat {
                 break;
             }
-            rest = after;
         }
+        // `matches` isn't cleared in advance, because `start_runs` is faster if it can overwrite the old elements.
         if depth == 0 {
             matches.clear();
         }
@@ -175,24 +213,23 @@ impl ChainProbe {
         let hashes = limit.chain(hashes);
         matches.clear();
         let mut depth = 0;
-        while let Some(rest @ [hash, ..]) = hashes.get(depth as usize..) {
-            if let Some(later) = rest.get(PREFETCH_DISTANCE) {
+        while let Some(suffix) = self.suffix(shared, hashes, depth) {
+            if let Some(later) = suffix.hashes.get(PREFETCH_DISTANCE) {
                 self.prefetch(shared, later.as_ref());
             }
-            let table_hash = shared.table.hash(self.domain, hash.as_ref());
-            let Some(SlabHit { slab, position, matching }) = self.find(shared, table_hash, rest) else {
+            let Some(hit) = self.find(shared, suffix) else {
                 depth += 1;
                 continue;
             };
-            let count = limit.count_until_repeat(slab.granule, position, matching);
-            let spans = slab.spans();
-            if count == 0 || !limit.charge_spans(spans.len()) {
+            let Some(segment) = hit.until_repeat(depth, limit) else { break };
+            let spans = hit.slab.spans();
+            if !limit.charge_spans(spans.len()) {
                 break;
             }
-            self.deepen(spans, Segment { start: position, end: position + count, depth }, matches);
-            depth += count;
+            self.deepen(spans, segment, matches);
+            depth += segment.len();
         }
-        matches.retain(|found| found.depth > 0);
+        matches.retain(|found| *found != Match::VACANT);
     }
 
     /// Moves the match of each replica to its last block in the segment. `by_slot` has one element for each slot.
@@ -204,12 +241,11 @@ impl ChainProbe {
             }
             let slot = range.slot as usize;
             if by_slot.len() <= slot {
-                by_slot.resize(slot + 1, Match::default());
+                by_slot.resize(slot + 1, Match::VACANT);
             }
-            let depth = segment.depth + end - segment.start;
+            let depth = segment.depth_at(end);
             if depth > by_slot[slot].depth {
-                let coldness = span::coldness(range.tier);
-                by_slot[slot] = Match { slot: range.slot, coldness, tokens: 0, depth, seen_us: range.seen_us };
+                by_slot[slot] = Match::without_tokens(&range, depth);
             }
         }
     }
@@ -225,9 +261,8 @@ impl ChainProbe {
         prefetch_next: impl Fn(),
     ) -> bool {
         let (head, tail) = split_spans(spans);
-        // Keep old elements: they are overwritten, so usually nothing needs to be initialised.
         if matches.len() < spans.len() {
-            matches.resize(spans.len(), Match::default());
+            matches.resize(spans.len(), Match::VACANT);
         }
         let mut run_count = start_runs_of(head, self.oldest_us, segment, matches, 0);
         if !tail.is_empty() {
@@ -235,7 +270,7 @@ impl ChainProbe {
             run_count = start_runs_of(tail, self.oldest_us, segment, matches, run_count);
         }
         matches.truncate(run_count);
-        matches.iter().any(|found| found.depth == segment.end - segment.start)
+        matches.iter().any(|found| found.depth == segment.len())
     }
 
     /// Extends the runs that reach the segment. Returns true if one reaches its end.
@@ -248,13 +283,12 @@ impl ChainProbe {
         prefetch_next: impl Fn(),
     ) -> bool {
         let (head, tail) = split_spans(spans);
-        let (reaches_end, rest) = extend_runs_of(head, self.oldest_us, segment, matches);
+        let ExtendedRuns { reaches_end, rest } = extend_runs_of(head, self.oldest_us, segment, matches);
         if tail.is_empty() || rest.is_empty() {
             return reaches_end;
         }
         prefetch_next();
-        let (tail_reaches_end, _) = extend_runs_of(tail, self.oldest_us, segment, rest);
-        reaches_end || tail_reaches_end
+        extend_runs_of(tail, self.oldest_us, segment, rest).reaches_end || reaches_end
     }
 }
 
@@ -276,8 +310,7 @@ fn start_runs_of(
 ) -> usize {
     let capacity = matches.len();
     let (before, unused) = matches.split_at_mut(run_count);
-    // No span has this slot. The placeholder saves the loop a test for the first run.
-    let mut no_match = Match { slot: u32::MAX, ..Match::default() };
+    let mut no_match = Match::VACANT;
     let mut last = before.last_mut().unwrap_or(&mut no_match);
     let mut unused = unused.iter_mut();
     for words in spans {
@@ -293,23 +326,29 @@ fn start_runs_of(
             }
         } else if range.start <= segment.start {
             let Some(found) = unused.next() else { break };
-            let coldness = span::coldness(range.tier);
             let depth = range.end.min(segment.end) - segment.start;
-            *found = Match { slot: range.slot, coldness, tokens: 0, depth, seen_us: range.seen_us };
+            *found = Match::without_tokens(&range, depth);
             last = found;
         }
     }
     capacity - unused.len()
 }
 
-/// [`ChainProbe::extend_runs`] for a part of the spans. Also returns the runs that later spans may extend.
+struct ExtendedRuns<'f> {
+    /// True if a run reaches the end of the segment.
+    reaches_end: bool,
+    /// The runs that later spans may extend.
+    rest: &'f mut [Match],
+}
+
+/// Implements [`ChainProbe::extend_runs`] for a part of the spans, by walking both lists in the order of slots.
 #[inline(never)]
 fn extend_runs_of<'f>(
     spans: &[SpanWords],
     oldest_us: u64,
     segment: Segment,
     matches: &'f mut [Match],
-) -> (bool, &'f mut [Match]) {
+) -> ExtendedRuns<'f> {
     let mut reaches_end = false;
     let mut rest = matches;
     for words in spans {
@@ -330,7 +369,7 @@ fn extend_runs_of<'f>(
             None => break,
         }
     }
-    (reaches_end, rest)
+    ExtendedRuns { reaches_end, rest }
 }
 
 /// Range of a slab's positions that match a part of the chain.
@@ -343,15 +382,26 @@ struct Segment {
 }
 
 impl Segment {
+    #[inline(always)]
+    fn len(&self) -> u32 {
+        self.end - self.start
+    }
+
+    /// Number of the chain's blocks before a position of the slab.
+    #[inline(always)]
+    fn depth_at(&self, position: u32) -> u32 {
+        self.depth + position - self.start
+    }
+
     /// Extends a run by a span that continues it. Returns true if the run then reaches the end of the segment.
     #[inline(always)]
     fn extend(&self, found: &mut Match, span: &HeldRange) -> bool {
         let start = span.start.max(self.start);
-        if found.depth != self.depth + start - self.start {
+        if found.depth != self.depth_at(start) {
             return false;
         }
         let end = span.end.min(self.end);
-        found.depth = self.depth + end - self.start;
+        found.depth = self.depth_at(end);
         found.seen_us = found.seen_us.min(span.seen_us);
         found.coldness = found.coldness.max(span::coldness(span.tier));
         end == self.end
@@ -421,7 +471,7 @@ mod tests {
     fn overlapping_spans_of_a_replica_start_one_run() {
         let words = |slot, end| Span::empty(slot).cut(0, end).encode(0).map(AtomicU64::new);
         let spans = [words(1, 2), words(1, 4), words(2, 4)];
-        let mut matches = [Match::default(); 3];
+        let mut matches = [Match::VACANT; 3];
         let run_count = start_runs_of(&spans, 0, Segment { start: 0, end: 4, depth: 0 }, &mut matches, 0);
         let runs: Vec<_> = matches[..run_count].iter().map(|found| (found.slot, found.depth)).collect();
         assert_eq!(runs, [(1, 2), (2, 4)]);

@@ -45,6 +45,7 @@ pub use lookup::aggregates::{CacheState, IndexSummary, LatestStats, ReplicaStatu
 pub use lookup::block_size::{BlockSize, BlockSizeConflict, BlockSizeConflicts, BlockSizeSource};
 pub use lookup::config::RankConfig;
 pub use lookup::explanation::{Explanation, InputKind, LookupInput, ReplicaDepth, ReplicaMatch, RunEnd};
+pub use lookup::heartbeats::NotRegistered;
 pub use lookup::match_rule::MatchRule;
 pub use lookup::matches::{HeldBlocks, Holders};
 pub use lookup::reason::{Gate, Reason};

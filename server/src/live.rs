@@ -97,7 +97,7 @@ impl IndexLiveState {
         if needs_lookups && let Some(summary) = view.engine(&id) {
             self.lookups.subscribe(&summary.engine.registration, Instant::now());
         }
-        view.record_heartbeat(&id, heartbeat)
+        view.record_heartbeat(&id, heartbeat).is_ok()
     }
 
     /// Records the heartbeat or the gaps in a frame of another process. Returns true if the frame completes the

@@ -7,18 +7,28 @@ use crate::engine::{EngineStatus, ReplicaId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Stores a heartbeat, unless a later heartbeat is known. Returns false if the engine isn't registered with the
-/// heartbeat's epoch.
-pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> bool {
+/// The engine isn't registered with the epoch of its heartbeat.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the engine isn't registered with the heartbeat's epoch")]
+pub struct NotRegistered;
+
+/// Stores a heartbeat, unless a later heartbeat is known.
+///
+/// Of two concurrent calls for one engine, the older heartbeat may win. That has the effect of a lost heartbeat, which
+/// the next one repairs.
+pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> Result<(), NotRegistered> {
     let engines = tables.engines.load();
-    let Some(entry) = engines.get(id).filter(|entry| entry.engine.epoch == heartbeat.epoch) else { return false };
+    let entry = engines.get(id).filter(|entry| entry.engine.epoch == heartbeat.epoch).ok_or(NotRegistered)?;
     if entry.heartbeat.load().as_ref().is_some_and(|known| known.at_us > heartbeat.at_us) {
-        return true;
+        return Ok(());
     }
     let heartbeat = Arc::new(heartbeat);
     entry.heartbeat.store(Some(Arc::clone(&heartbeat)));
+    // Pairs with the load in `View::heartbeat_count`: a reader that sees the new count also sees the store above.
     tables.heartbeat_count.fetch_add(1, Ordering::Release);
-    // Copy the heartbeat to the replica, where ranking reads it. A replica that doesn't exist yet receives a later one.
+
+    // Only lookups read the replica's copy, and they don't use the count. A replica that doesn't exist yet receives a
+    // later heartbeat.
     let guard = tables.names.guard();
     if let Some((domain, directory)) = tables.directory(&id.tenant, &id.model, &guard)
         && let Some(replica) = tables.replica(domain.id, &id.replica, &guard)
@@ -26,7 +36,7 @@ pub(crate) fn record(tables: &Tables, id: &ReplicaId, heartbeat: Heartbeat) -> b
         replica.live.set(heartbeat);
         directory.has_live_stats.store(true, Ordering::Relaxed);
     }
-    true
+    Ok(())
 }
 
 /// True if a report must be logged even without changes. A heartbeat can replace it only if the engine is registered

@@ -11,7 +11,7 @@ use crate::lookup::aggregates::{self, CacheState, IndexSummary, ReplicaStatus, R
 use crate::lookup::block_size::{self, BlockSize, BlockSizeConflict, BlockSizeConflicts};
 use crate::lookup::config::{LookupRules, RankConfig};
 use crate::lookup::explanation::{Explanation, ReplicaDepth};
-use crate::lookup::heartbeats;
+use crate::lookup::heartbeats::{self, NotRegistered};
 use crate::lookup::matches::{self, Holders};
 use crate::lookup::request::{LookupAnswer, LookupRequest};
 use crate::lookup::resolve;
@@ -82,9 +82,7 @@ impl View {
         now_us: u64,
         config: &RankConfig,
     ) -> Explanation {
-        let settings = self.tables.settings.load();
-        let is_interrupted = &|| false;
-        Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted }.explain()
+        self.with_search(request, now_us, config, |search| search.explain())
     }
 
     /// Returns each active replica that holds any block of the request's chain, with its match and its deepest block.
@@ -95,9 +93,7 @@ impl View {
         now_us: u64,
         config: &RankConfig,
     ) -> Vec<ReplicaDepth> {
-        let settings = self.tables.settings.load();
-        let is_interrupted = &|| false;
-        Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted }.depths()
+        self.with_search(request, now_us, config, |search| search.depths())
     }
 
     /// Calls `on_result` with the replicas that hold the first blocks of the request's chain, or else its single hash.
@@ -148,8 +144,7 @@ impl View {
     /// Lookup timeout of a tenant in milliseconds.
     pub fn lookup_timeout_ms(&self, tenant: &str) -> Option<u32> {
         let settings = self.tables.settings.load();
-        let policy = settings.policy(tenant);
-        policy.and_then(|policy| policy.lookup_timeout_ms)
+        settings.policy(tenant)?.lookup_timeout_ms
     }
 
     /// Aggregate of a (tenant, model) for GetCacheState; empty for the reserved tenant.
@@ -194,8 +189,11 @@ impl View {
         aggregates::replica_stats(&self.tables, tenant, model)
     }
 
-    /// Keeps the heartbeat of a registered engine, for readers. Returns false if it isn't registered with that epoch.
-    pub fn record_heartbeat(&self, id: &ReplicaId, heartbeat: Heartbeat) -> bool {
+    /// Keeps the heartbeat of a registered engine, for readers.
+    ///
+    /// # Errors
+    /// The engine isn't registered with the heartbeat's epoch.
+    pub fn record_heartbeat(&self, id: &ReplicaId, heartbeat: Heartbeat) -> Result<(), NotRegistered> {
         heartbeats::record(&self.tables, id, heartbeat)
     }
 
@@ -284,7 +282,6 @@ impl View {
     /// True if a lookup finds the self-test's block and its replica. Ignores all thresholds and may read the reserved
     /// tenant.
     pub fn probe(&self, model: &str, scheme: &str, replica: &str, hash: &[u8], now_us: u64) -> bool {
-        let settings = self.tables.settings.load();
         let request = LookupRequest::<&[u8]> {
             tenant: RESERVED_TENANT,
             model,
@@ -292,17 +289,19 @@ impl View {
             prefix_hash: hash,
             ..LookupRequest::default()
         };
-        let config = RankConfig::default();
-        let is_interrupted = &|| false;
-        let search = Search {
-            tables: &self.tables,
-            settings: &settings,
-            config: &config,
-            request: &request,
-            now_us,
-            is_interrupted,
-        };
-        search.has_exact_match(hash, replica)
+        self.with_search(&request, now_us, &RankConfig::default(), |search| search.has_exact_match(hash, replica))
+    }
+
+    /// Calls `run` with a search that is never interrupted.
+    fn with_search<B, R>(
+        &self,
+        request: &LookupRequest<'_, B>,
+        now_us: u64,
+        config: &RankConfig,
+        run: impl FnOnce(Search<'_, '_, B>) -> R,
+    ) -> R {
+        let settings = self.tables.settings.load();
+        run(Search { tables: &self.tables, settings: &settings, config, request, now_us, is_interrupted: &|| false })
     }
 
     /// Current policies.

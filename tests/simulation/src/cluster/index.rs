@@ -137,7 +137,7 @@ impl SharedIndex {
             if cache_incomplete != was_incomplete {
                 let message = HeartbeatRequest { epoch, cache_incomplete, ..HeartbeatRequest::default() };
                 let (_, heartbeat) = engines::heartbeat(&message, now_us());
-                self.view.record_heartbeat(&id, heartbeat);
+                _ = self.view.record_heartbeat(&id, heartbeat);
             }
             self.commit(Command::Deltas(batches)).await;
         }

@@ -33,7 +33,7 @@ const CHUNKS_PER_RELEASE: usize = 16;
 const SIZE_CLASSES: [u32; 28] =
     [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 23, 25, 28, 32, 36, 42, 51, 64];
 /// Largest size class.
-const MAX_CLASS_GRANULES: u32 = 64;
+const MAX_CLASS_GRANULES: u32 = SIZE_CLASSES[SIZE_CLASSES.len() - 1];
 
 /// Consecutive granules that were allocated together.
 #[derive(Copy, Clone)]
@@ -49,7 +49,33 @@ struct Extent {
     /// Number of allocated pieces.
     used: u32,
     /// Bitmap of the free pieces.
-    free: [u64; 4],
+    free: [u64; (EXTENT_GRANULES / u64::BITS) as usize],
+}
+
+impl Extent {
+    fn new(class: usize) -> Self {
+        let pieces = EXTENT_GRANULES / SIZE_CLASSES[class];
+        // Set the lowest `pieces` bits.
+        let free = std::array::from_fn(|at| match pieces.saturating_sub(at as u32 * u64::BITS) {
+            u64::BITS.. => u64::MAX,
+            left => (1 << left) - 1,
+        });
+        Self { class, used: 0, free }
+    }
+
+    /// Allocates the lowest free piece.
+    fn take_piece(&mut self) -> Option<u32> {
+        let at = self.free.iter().position(|&word| word != 0)?;
+        let bit = self.free[at].trailing_zeros();
+        self.free[at] &= !(1 << bit);
+        self.used += 1;
+        Some(at as u32 * u64::BITS + bit)
+    }
+
+    fn return_piece(&mut self, piece: u32) {
+        self.free[(piece / u64::BITS) as usize] |= 1 << (piece % u64::BITS);
+        self.used -= 1;
+    }
 }
 
 /// State of a chunk.
@@ -57,7 +83,7 @@ struct Chunk {
     free_pages: u32,
     /// Pages that became free since the last release.
     freed_since_release: u32,
-    /// True if half of the chunk was in use at some time.
+    /// True if half of the chunk was in use at some time. A new chunk is mostly free, but keeps its huge page.
     was_half_full: bool,
     /// True if the chunk is backed by small pages.
     uses_small_pages: bool,
@@ -103,11 +129,12 @@ impl Allocator {
     /// Granules that an allocation of `granules` really takes.
     pub(crate) fn rounded(&self, granules: u32) -> u32 {
         match self.class(granules) {
-            Some(class) => SIZE_CLASSES.get(class).copied().unwrap_or(MAX_CLASS_GRANULES),
+            Some(class) => SIZE_CLASSES[class],
             None => granules.next_multiple_of(PAGE_GRANULES),
         }
     }
 
+    /// Returns the size class, or `None` for an allocation of whole pages.
     fn class(&self, granules: u32) -> Option<usize> {
         self.classes.get(granules as usize).map(|&class| usize::from(class))
     }
@@ -117,8 +144,8 @@ impl Allocator {
         self.used_granules
     }
 
-    /// Allocates at least `granules` and returns the first; `None` if the region is full. The words keep their old
-    /// content.
+    /// Allocates at least `granules` and returns the first; `None` if the memory is exhausted or the size exceeds a
+    /// chunk. The granules keep their old content.
     pub(crate) fn allocate(&mut self, memory: &Memory, granules: u32) -> Option<u32> {
         let granules = granules.max(1);
         let first = match self.class(granules) {
@@ -152,22 +179,27 @@ impl Allocator {
             }
             let number = self.next_release_chunk % self.chunks.len();
             self.next_release_chunk = number + 1;
-            let chunk = &mut self.chunks[number];
-            if chunk.freed_since_release < MIN_RELEASED_PAGES {
-                continue;
-            }
-            chunk.freed_since_release = 0;
-            if chunk.was_half_full && !chunk.uses_small_pages && chunk.free_pages >= MOSTLY_FREE_PAGES {
-                chunk.uses_small_pages = true;
-                memory.disable_huge_pages(number as u32);
-            }
-            let Some(kept_end) = kept_end else { continue };
-            let chunk_start = number as u32 * CHUNK_PAGES;
-            for (&first, &len) in self.free_runs.range(chunk_start..chunk_start + CHUNK_PAGES) {
-                let begin = first.max(kept_end);
-                if begin + MIN_RELEASED_PAGES <= first + len {
-                    memory.release(begin * PAGE_GRANULES, (first + len - begin) * PAGE_GRANULES);
-                }
+            self.release_chunk(memory, number as u32, kept_end);
+        }
+    }
+
+    /// Releases a chunk's long runs of free pages. Keeps the pages before `kept_end`, or all if it is `None`.
+    fn release_chunk(&mut self, memory: &Memory, number: u32, kept_end: Option<u32>) {
+        let chunk = &mut self.chunks[number as usize];
+        if chunk.freed_since_release < MIN_RELEASED_PAGES {
+            return;
+        }
+        chunk.freed_since_release = 0;
+        if chunk.was_half_full && !chunk.uses_small_pages && chunk.free_pages >= MOSTLY_FREE_PAGES {
+            chunk.uses_small_pages = true;
+            memory.disable_huge_pages(number);
+        }
+        let Some(kept_end) = kept_end else { return };
+        let chunk_start = number * CHUNK_PAGES;
+        for (&first, &len) in self.free_runs.range(chunk_start..chunk_start + CHUNK_PAGES) {
+            let begin = first.max(kept_end);
+            if begin + MIN_RELEASED_PAGES <= first + len {
+                memory.release(begin * PAGE_GRANULES, (first + len - begin) * PAGE_GRANULES);
             }
         }
     }
@@ -190,11 +222,7 @@ impl Allocator {
             None => self.new_extent(memory, class)?,
         };
         let extent = self.extents.get_mut(number as usize)?.as_deref_mut()?;
-        let (at, word) = extent.free.iter_mut().enumerate().find(|(_, word)| **word != 0)?;
-        let bit = word.trailing_zeros();
-        *word &= *word - 1;
-        extent.used += 1;
-        let piece = at as u32 * u64::BITS + bit;
+        let piece = extent.take_piece()?;
         let size = SIZE_CLASSES[class];
         if extent.used == EXTENT_GRANULES / size {
             self.partly_free[class].remove(&number);
@@ -204,15 +232,10 @@ impl Allocator {
 
     fn new_extent(&mut self, memory: &Memory, class: usize) -> Option<u32> {
         let number = self.allocate_pages(memory, EXTENT_PAGES, EXTENT_PAGES)? / EXTENT_PAGES;
-        let pieces = EXTENT_GRANULES / SIZE_CLASSES[class];
-        let free = std::array::from_fn(|at| match pieces.saturating_sub(at as u32 * u64::BITS) {
-            u64::BITS.. => u64::MAX,
-            left => (1 << left) - 1,
-        });
         if self.extents.len() <= number as usize {
             self.extents.resize_with(number as usize + 1, || None);
         }
-        self.extents[number as usize] = Some(Box::new(Extent { class, used: 0, free }));
+        self.extents[number as usize] = Some(Box::new(Extent::new(class)));
         self.partly_free[class].insert(number);
         Some(number)
     }
@@ -221,9 +244,7 @@ impl Allocator {
         let number = first / EXTENT_GRANULES;
         let Some(Some(extent)) = self.extents.get_mut(number as usize) else { return };
         debug_assert_eq!(extent.class, class);
-        let piece = first % EXTENT_GRANULES / SIZE_CLASSES[class];
-        extent.free[(piece / u64::BITS) as usize] |= 1 << (piece % u64::BITS);
-        extent.used -= 1;
+        extent.return_piece(first % EXTENT_GRANULES / SIZE_CLASSES[class]);
         if extent.used == 0 {
             self.extents[number as usize] = None;
             self.partly_free[class].remove(&number);

@@ -8,7 +8,7 @@ pub(crate) trait AtomicWord {
     fn new(value: u64) -> Self;
     fn load(&self, order: Ordering) -> u64;
     fn store(&self, value: u64, order: Ordering);
-    /// Compare-and-swap, sequentially consistent. Returns false if the value wasn't `old`.
+    /// Compare-and-swap. Returns false if the value wasn't `old`. The ordering is `SeqCst`, or `Relaxed` on failure.
     fn compare_swap(&self, old: u64, new: u64) -> bool;
 }
 

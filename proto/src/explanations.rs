@@ -25,11 +25,8 @@ pub fn response(explanation: Explanation) -> wire::ExplainRouteResponse {
         known_names: explanation.known_names.iter().map(|name| name.as_ref().to_owned()).collect(),
         known_elsewhere: explanation
             .known_elsewhere
-            .iter()
-            .map(|(scheme, adapter)| wire::HashPlace {
-                hash_scheme: scheme.as_ref().to_owned(),
-                adapter_id: adapter.as_ref().to_owned(),
-            })
+            .into_iter()
+            .map(|partition| wire::HashPlace { hash_scheme: partition.scheme, adapter_id: partition.adapter })
             .collect(),
         matching_block_tokens: explanation.matching_block_tokens.unwrap_or(0),
         registered_block_tokens: explanation.registered_block_tokens.unwrap_or(0),

@@ -15,6 +15,7 @@ use crate::lookup::scoring::{self, Freshness};
 use crate::lookup::scratch::LookupScratch;
 use crate::lookup::search::{PartitionProbe, Query, Search, Steps};
 use crate::lookup::weight_rule::WeightRule;
+use crate::rows::PartitionName;
 use crate::store::chain_lookup::{self, ChainProbe, Match};
 use crate::store::reported_tier;
 use std::cmp::Ordering;
@@ -23,8 +24,8 @@ use std::sync::Arc;
 
 /// Maximum number of replicas in an explanation.
 const MAX_REPLICAS: usize = 4_096;
-/// Maximum length of each list of names in an explanation.
-const MAX_NAMES: usize = 20;
+/// Maximum length of the other lists in an explanation.
+const MAX_LISTED: usize = 20;
 /// Largest block size that is tried for token ids without a match.
 const MAX_BLOCK_TOKENS: usize = 2_048;
 
@@ -35,7 +36,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let mut gaps = self.depths();
         gaps.retain(ReplicaDepth::has_gap);
         gaps.sort_by_key(|gap| std::cmp::Reverse(gap.deepest_block));
-        gaps.truncate(MAX_NAMES);
+        gaps.truncate(MAX_LISTED);
         self.answer_with_steps(&mut LookupScratch::default(), |answer, steps| {
             let answer = answer.to_owned();
             let gate = answer.gate;
@@ -85,12 +86,9 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let keys = &steps.query.resolved.keys;
         let slots = steps.query.slots;
         let weights = WeightRule::new(rules, keys, names, steps.ranking);
-        let mut holders = BlockHolders {
-            tables: self.tables,
-            probe: ChainProbe { oldest_us: 0, ..*probe },
-            keys,
-            by_block: BTreeMap::new(),
-        };
+        let including_expired = ChainProbe { oldest_us: 0, ..*probe };
+        let mut holders =
+            BlockHolders { tables: self.tables, probe: including_expired, keys, by_block: BTreeMap::new() };
 
         // A replica whose first block has expired is listed with an empty match.
         let mut matches = steps.ranking.matches.clone();
@@ -119,7 +117,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         replicas.into_iter().map(|(_, found)| found).collect()
     }
 
-    /// Explains the match of one replica, apart from its end.
+    /// Explains the match of one replica, apart from the fields that [`BlockHolders::explain_end`] sets.
     fn replica_match(
         &self,
         found: &Match,
@@ -192,7 +190,7 @@ fn listing_order(a: &ReplicaMatch, b: &ReplicaMatch) -> Ordering {
 fn input<B>(keys: &LookupKeys<'_, B>, request: &LookupRequest<'_, B>) -> LookupInput {
     match *keys {
         LookupKeys::Chain { hashes, counts } => {
-            let tokens = counts.iter().fold(0i32, |sum, &count| sum.saturating_add(count));
+            let tokens = counts.iter().copied().fold(0, i32::saturating_add);
             LookupInput { kind: InputKind::BlockHashes, blocks: hashes.len(), tokens }
         }
         LookupKeys::Blocks { hashes, block_tokens } => {
@@ -238,10 +236,10 @@ impl<B: AsRef<[u8]>> BlockHolders<'_, '_, B> {
         of_slot(self.of_block(block), slot)
     }
 
-    /// Adds why the run of a replica ends. Call it for the shortest runs first.
+    /// Sets the `reported_tokens`, `next_hash` and `end` of a replica's match. Call it for the shortest matches first.
     fn explain_end(&mut self, slot: u32, found: &mut ReplicaMatch, freshness: &Freshness) {
         let next = found.matched_blocks as usize;
-        // Later calls need no earlier blocks.
+        // Bound the cache: later calls need no earlier blocks.
         self.by_block = self.by_block.split_off(&next.saturating_sub(1));
         let last = next.checked_sub(1).and_then(|last| self.entry(last, slot));
         found.reported_tokens = last.map_or(0, |last| last.tokens);
@@ -276,29 +274,32 @@ fn known_names<B>(tables: &Tables, request: &LookupRequest<'_, B>, gate: Gate) -
         NamedItem::Tenant(tenant) => !tenant.is_reserved && tenant.entries.get() > 0,
         NamedItem::Domain(domain, _) => domain.entries.get() > 0,
         NamedItem::Scope(scope) => scope.entries.get() > 0,
+        // Only partitions remain, which are listed whenever they exist.
         _ => true,
     });
     let mut names: Vec<Arc<str>> = in_use.map(|(key, _)| Arc::clone(&key.name)).collect();
     names.sort_unstable();
-    names.truncate(MAX_NAMES);
+    names.truncate(MAX_LISTED);
     names
 }
 
 /// Returns the other hash schemes and adapters of the request's model that contain `hash`.
-fn known_elsewhere<B>(tables: &Tables, request: &LookupRequest<'_, B>, hash: &[u8]) -> Vec<(Arc<str>, Arc<str>)> {
+fn known_elsewhere<B>(tables: &Tables, request: &LookupRequest<'_, B>, hash: &[u8]) -> Vec<PartitionName> {
     let guard = tables.names.guard();
     let Some(domain) = tables.domain(request.tenant, request.model, &guard) else { return Vec::new() };
     let partitions = chain_lookup::partitions_with_hash(&tables.store, domain.id, hash);
     if partitions.is_empty() {
         return Vec::new();
     }
-    let items = tables.names.iter(&guard).filter_map(|(_, item)| match item {
-        NamedItem::Partition(partition) if partitions.contains(&partition.id) => Some(partition),
-        _ => None,
-    });
-    let other = items.filter(|found| (&*found.scheme, &*found.adapter) != (request.scheme, request.adapter));
-    let mut names: Vec<_> = other.map(|found| (Arc::clone(&found.scheme), Arc::clone(&found.adapter))).collect();
+    let mut names = Vec::new();
+    for (_, item) in tables.names.iter(&guard) {
+        let NamedItem::Partition(partition) = item else { continue };
+        let is_requested = *partition.scheme == *request.scheme && *partition.adapter == *request.adapter;
+        if partitions.contains(&partition.id) && !is_requested {
+            names.push(PartitionName { scheme: partition.scheme.to_string(), adapter: partition.adapter.to_string() });
+        }
+    }
     names.sort_unstable();
-    names.truncate(MAX_NAMES);
+    names.truncate(MAX_LISTED);
     names
 }

@@ -1,7 +1,10 @@
 //! Explanation of a lookup as plain values. [`crate::lookup::explain`] creates it.
+//!
+//! The fields are copied to the admin API, so some use protobuf's 0 or empty value for "none".
 
 use crate::lookup::reason::Gate;
 use crate::lookup::request::LookupAnswer;
+use crate::rows::PartitionName;
 use std::sync::Arc;
 
 /// Explanation of a lookup.
@@ -26,8 +29,8 @@ pub struct Explanation {
     /// If the lookup was refused for a missing or unknown tenant, model, hash scheme or adapter: up to 20 alternatives
     /// that have entries.
     pub known_names: Vec<Arc<str>>,
-    /// If nothing matched: the other (hash scheme, adapter) pairs of the model that contain the first hash.
-    pub known_elsewhere: Vec<(Arc<str>, Arc<str>)>,
+    /// If nothing matched: the other partitions of the model that contain the first hash.
+    pub known_elsewhere: Vec<PartitionName>,
     /// Tokens per block that the engines of the scope registered.
     pub registered_block_tokens: Option<u32>,
     /// Tokens per block that were inferred from the entries of the scope, without those of registered engines.

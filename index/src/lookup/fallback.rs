@@ -30,14 +30,9 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let score = stats.hit_rate
             * recency
             * scoring::pressure_factor(config.pressure_weight, stats.pressure)
-            * scoring::slo_bias(config, self.request.ttft_ms, recency);
-        Some(ReplicaScore {
-            replica: Arc::clone(&replica.name),
-            score: scoring::sortable(score),
-            matched_tokens: 0,
-            hit_prob: stats.hit_rate,
-            tier: 0,
-        })
+            * scoring::slo_factor(scoring::slo_weight(config, self.request.ttft_ms), recency);
+        let unmatched = ReplicaScore::unmatched(Arc::clone(&replica.name));
+        Some(ReplicaScore { score: scoring::sortable(score), hit_prob: stats.hit_rate, ..unmatched })
     }
 
     /// Affinity pick for a request without a better answer. The candidates are the replicas that serve the scope, and
@@ -65,8 +60,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             LookupKeys::Blocks { hashes, .. } => Seed::of_chain(hashes.iter().map(AsRef::as_ref)),
             LookupKeys::Exact(hash) => Seed::of_hash(hash),
         }?;
-        let replica = candidate_at(seed.pick(candidate_count)?, serving, &empty)?;
-        Some(ReplicaScore { replica, score: 0.0, matched_tokens: 0, hit_prob: 0.0, tier: 0 })
+        candidate_at(seed.pick(candidate_count)?, serving, &empty).map(ReplicaScore::unmatched)
     }
 }
 
@@ -94,7 +88,7 @@ fn empty_engines<'a>(registered: &'a [Arc<SharedEngine>], serving: &[Arc<Replica
     empty
 }
 
-/// Returns the replica at a position among all candidates.
+/// Returns the replica at a position among all candidates, without building the merged list.
 fn candidate_at(position: usize, serving: &[Arc<Replica>], empty: &[EmptyEngine<'_>]) -> Option<Arc<str>> {
     match empty.binary_search_by_key(&position, |engine| engine.position) {
         Ok(found) => Some(Arc::from(empty[found].replica)),

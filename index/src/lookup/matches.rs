@@ -14,6 +14,8 @@ use crate::store::span;
 use crate::store::work_limit::WorkLimit;
 use std::sync::Arc;
 
+/// T1, the engine's own cache. Colder tiers have higher numbers.
+const WARMEST_TIER: i32 = 1;
 /// The tiers below the engine's own cache: T2 and T3.
 const COLD_TIERS: [i32; 2] = [2, 3];
 
@@ -30,7 +32,7 @@ pub struct Holders<'a> {
 pub struct HeldBlocks {
     /// Number of blocks.
     pub blocks: u32,
-    /// Coldest tier among the blocks: 1 to 3, or 0 if unspecified.
+    /// Coldest tier among the blocks: 1 to 3, or 0 if unspecified, as on the wire.
     pub tier: i32,
 }
 
@@ -62,8 +64,8 @@ pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch
         return false;
     }
     for group in &update.entries {
-        let chain = group.chain.iter().flat_map(|chain| chain.blocks());
-        for (prefix_hash, _) in chain.chain(group.singles.iter()) {
+        let blocks = group.chain.iter().flat_map(|chain| chain.blocks());
+        for (prefix_hash, _) in blocks.chain(group.singles.iter()) {
             let request = LookupRequest::<&[u8]> {
                 tenant: &update.tenant,
                 model: &update.model,
@@ -73,7 +75,7 @@ pub(crate) fn is_demotion(tables: &Tables, update: &Update, now_us: u64, scratch
                 ..LookupRequest::default()
             };
             let held = find(tables, &request, now_us, scratch, |holders| holders.get(&update.replica));
-            let is_in_warmer_tier = held.is_some_and(|held| (1..group.tier).contains(&held.tier));
+            let is_in_warmer_tier = held.is_some_and(|held| (WARMEST_TIER..group.tier).contains(&held.tier));
             if !is_in_warmer_tier {
                 return false;
             }
@@ -111,7 +113,8 @@ pub(crate) fn find<B: AsRef<[u8]>, R>(
     if hashes.is_empty() {
         probe.exact(&tables.store, first, matches);
     } else {
-        probe.chain(&tables.store, hashes, matches, &mut WorkLimit::new(&|| false));
+        let never_interrupted = || false;
+        probe.chain(&tables.store, hashes, matches, &mut WorkLimit::new(&never_interrupted));
         resume_points::shorten(&probe, &tables.store, hashes, matches);
     }
     on_result(Holders { matches, slots: &slots })

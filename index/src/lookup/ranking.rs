@@ -42,35 +42,40 @@ impl Ranking {
     /// order by slot. Matches with fewer than `min_tokens` are left out.
     #[inline]
     pub(crate) fn group(&mut self, orders: &[u32], min_tokens: i32, tokens_of: impl Fn(&Match) -> i32) {
-        let Self { matches, positions, shortest, longer, .. } = self;
-        let mut shortest_tokens = i32::MAX;
-        for found in matches.iter_mut() {
+        let mut fewest_tokens = i32::MAX;
+        for found in &mut self.matches {
             found.tokens = tokens_of(found);
-            shortest_tokens = shortest_tokens.min(found.tokens);
+            fewest_tokens = fewest_tokens.min(found.tokens);
         }
-        shortest_tokens = shortest_tokens.max(min_tokens);
+        self.shortest_tokens = fewest_tokens.max(min_tokens);
+        self.separate(orders);
+    }
+
+    /// Fills `shortest` and `longer`, without the matches that have no order or fewer than `shortest_tokens`.
+    #[inline]
+    fn separate(&mut self, orders: &[u32]) {
+        let Self { matches, positions, shortest, longer, .. } = self;
         positions.resize(orders.len(), 0);
         shortest.reset(orders.len());
         longer.clear();
         let mut at = 0;
-        let mut count = matches.len();
+        let mut left_out = 0;
+        // Each round adds a stretch of shortest matches, and then handles the match that ended the stretch.
         loop {
-            at = add_equal_matches(matches, at, shortest_tokens, orders, positions, shortest);
+            at = add_equal_matches(matches, at, self.shortest_tokens, orders, positions, shortest);
             let Some(&Match { slot, tokens, .. }) = matches.get(at) else { break };
-            // A slot has no order if its replica is cleared, hidden, or newer than `orders`.
-            let order = orders.get(slot as usize).filter(|&&order| (order as usize) < orders.len());
-            match order {
-                Some(&order) if tokens >= min_tokens => {
-                    positions[order as usize] = at as u32;
-                    longer.push(LongerMatch { tokens, order });
-                }
-                _ => count -= 1,
+            if let Some(order) = order_of(orders, slot)
+                && tokens > self.shortest_tokens
+            {
+                positions[order as usize] = at as u32;
+                longer.push(LongerMatch { tokens, order });
+            } else {
+                left_out += 1;
             }
             at += 1;
         }
         longer.sort_unstable_by_key(|found| std::cmp::Reverse(found.tokens));
-        self.shortest_tokens = shortest_tokens;
-        self.match_count = count;
+        self.match_count = matches.len() - left_out;
     }
 
     /// Number of matches that weren't left out.
@@ -143,6 +148,13 @@ impl Ranking {
     }
 }
 
+/// Returns `None` if the slot's replica is newer than `orders`, or is cleared or hidden, which `orders` marks with a
+/// value out of range.
+#[inline]
+fn order_of(orders: &[u32], slot: u32) -> Option<u32> {
+    orders.get(slot as usize).copied().filter(|&order| (order as usize) < orders.len())
+}
+
 /// Adds the matches from position `first` on to a set, as long as they have `tokens` tokens and a replica order.
 /// Returns the position after them. Not inlined, so that the loop's variables stay in registers.
 #[inline(never)]
@@ -157,6 +169,7 @@ fn add_equal_matches(
     let mut at = first;
     set.extend(matches[first..].iter().map_while(|found| {
         let order = *orders.get(found.slot as usize).filter(|_| found.tokens == tokens)?;
+        // `positions` is as long as `orders`, so this bounds check replaces the test in `order_of`.
         *positions.get_mut(order as usize)? = at as u32;
         at += 1;
         Some(order)

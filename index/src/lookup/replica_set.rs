@@ -13,10 +13,13 @@ impl ReplicaSet {
     #[inline]
     pub(crate) fn reset(&mut self, replicas: usize) {
         self.words.clear();
+        // `extend` writes to the first word even if it adds nothing.
         self.words.resize(replicas.div_ceil(WORD_BITS as usize).max(1), 0);
     }
 
-    /// Adds orders. Consecutive bits of one word are collected in a register, which avoids a store for each bit.
+    /// Adds orders, which must be below the limit given to [`ReplicaSet::reset`].
+    ///
+    /// Consecutive bits of one word are collected in a register, which avoids a store for each bit.
     #[inline]
     pub(crate) fn extend(&mut self, orders: impl Iterator<Item = u32>) {
         let mut word_index = 0;
@@ -42,7 +45,7 @@ impl ReplicaSet {
             // With an iterator of known length, `extend` checks the capacity only once.
             list.extend((0..bits.count_ones()).map(move |_| {
                 let order = word_index * WORD_BITS + bits.trailing_zeros();
-                // Clear the lowest bit.
+                // Clear the lowest set bit.
                 bits &= bits - 1;
                 item_of(order)
             }));

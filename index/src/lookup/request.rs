@@ -4,7 +4,10 @@ use crate::command::EntryAccesses;
 use crate::lookup::reason::{Gate, Reason};
 use std::sync::Arc;
 
-/// Lookup request. It borrows all strings, hashes and tokens.
+/// Lookup request. It borrows all strings, hashes and tokens. `B` is the type of a block hash.
+///
+/// The fields mirror the protobuf request, in which an absent field is empty or 0. The first input that is present is
+/// looked up: `block_hashes` (if the policy enables chain matching), `prefix_hash`, `token_ids` or `prompt`.
 #[derive(Copy, Clone, Debug)]
 pub struct LookupRequest<'a, B> {
     /// Tenant.
@@ -23,7 +26,7 @@ pub struct LookupRequest<'a, B> {
     pub block_hashes: &'a [B],
     /// Number of tokens of each block, parallel to `block_hashes`.
     pub block_token_counts: &'a [i32],
-    /// Token ids, or empty. Their block hashes are computed here.
+    /// Token ids, or empty. The lookup computes their block hashes.
     pub token_ids: &'a [u32],
     /// Cache salt of the prompt that `token_ids` belong to; empty if it has none.
     pub cache_salt: &'a str,
@@ -58,7 +61,7 @@ pub enum Prompt<'a> {
     /// The request has no prompt text.
     #[default]
     Absent,
-    /// The prompt text couldn't be tokenized: there is no tokenizer, it is too long, or too many were in progress.
+    /// The prompt text couldn't be tokenized: there is no tokenizer, the text is too long, or the node is busy.
     Untokenized,
     /// Token ids of the prompt text.
     Tokens(&'a [u32]),
@@ -77,6 +80,13 @@ pub struct ReplicaScore {
     pub hit_prob: f32,
     /// Coldest cache tier among the matched blocks: 1 to 3, or 0 if unspecified.
     pub tier: i32,
+}
+
+impl ReplicaScore {
+    /// Recommends a replica that has no matched blocks.
+    pub(crate) fn unmatched(replica: Arc<str>) -> Self {
+        Self { replica, score: 0.0, matched_tokens: 0, hit_prob: 0.0, tier: 0 }
+    }
 }
 
 /// Answer to a lookup.

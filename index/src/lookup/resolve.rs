@@ -15,6 +15,14 @@ pub(crate) struct ResolvedKeys<'a, B> {
     pub(crate) is_too_short: bool,
 }
 
+impl<'a, B> ResolvedKeys<'a, B> {
+    /// `covered_tokens` is called only if the tenant has a minimum.
+    #[inline(always)]
+    fn new(keys: LookupKeys<'a, B>, rules: &LookupRules, covered_tokens: impl FnOnce() -> i32) -> Self {
+        Self { keys, is_too_short: rules.minimum_prefix_tokens.is_some_and(|minimum| covered_tokens() < minimum) }
+    }
+}
+
 /// Keys to look up.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub(crate) enum LookupKeys<'a, B> {
@@ -22,7 +30,7 @@ pub(crate) enum LookupKeys<'a, B> {
     Chain { hashes: &'a [B], counts: &'a [i32] },
     /// Chain of block hashes computed from tokens. All blocks have the same number of tokens.
     Blocks { hashes: &'a [[u8; 8]], block_tokens: i32 },
-    /// Single hash; may be empty.
+    /// Single hash. It is empty for a request without input, which matches nothing but can still get TENANT_HOT.
     Exact(&'a [u8]),
 }
 
@@ -38,7 +46,7 @@ impl<B: AsRef<[u8]>> LookupKeys<'_, B> {
         match self {
             LookupKeys::Chain { hashes, .. } => hashes.get(block).map(AsRef::as_ref),
             LookupKeys::Blocks { hashes, .. } => hashes.get(block).map(<[u8; 8]>::as_slice),
-            LookupKeys::Exact(hash) => Some(*hash).filter(|_| block == 0),
+            LookupKeys::Exact(hash) => (block == 0).then_some(*hash),
         }
     }
 }
@@ -101,29 +109,25 @@ pub(crate) fn resolve<'a, B>(
     if rules.strategy.require_chain && !has_valid_chain(request) {
         return Err(Gate::ChainRequired);
     }
-    let (keys, tokens) = match source(request, rules) {
+    let resolved = match source(request, rules) {
         KeySource::Chain if !has_valid_chain(request) => return Err(Gate::ChainLengths),
         KeySource::Chain => {
             let counts = request.block_token_counts;
-            // The sum is only needed if there is a minimum.
-            let sum = match rules.minimum_prefix_tokens {
-                Some(_) => counts.iter().fold(0i32, |sum, &count| sum.saturating_add(count)),
-                None => 0,
-            };
-            (LookupKeys::Chain { hashes: request.block_hashes, counts }, sum)
+            let keys = LookupKeys::Chain { hashes: request.block_hashes, counts };
+            ResolvedKeys::new(keys, rules, || counts.iter().copied().fold(0, i32::saturating_add))
         }
-        KeySource::Hash => (LookupKeys::Exact(request.prefix_hash), request.prefix_token_count),
         KeySource::Tokens(tokens) => from_tokens(tokens, salt_root(request), rules, block_size, fingerprints)?,
         KeySource::Untokenized => return Err(Gate::Untokenized),
         // Chain matching is disabled, and the request has nothing but a chain.
         KeySource::Nothing if has_chain_fields(request) => return Err(Gate::ChainMatchingOff),
-        KeySource::Nothing => (LookupKeys::Exact(&[]), request.prefix_token_count),
+        KeySource::Hash | KeySource::Nothing => {
+            ResolvedKeys::new(LookupKeys::Exact(request.prefix_hash), rules, || request.prefix_token_count)
+        }
     };
-    let is_too_short = rules.minimum_prefix_tokens.is_some_and(|minimum| tokens < minimum);
-    if is_too_short && !rules.affinity_routing {
+    if resolved.is_too_short && !rules.affinity_routing {
         return Err(Gate::MinimumPrefixTokens);
     }
-    Ok(ResolvedKeys { keys, is_too_short })
+    Ok(resolved)
 }
 
 /// Start of the hash chain of the request's tokens, if they have a cache salt.
@@ -131,15 +135,15 @@ pub(crate) fn salt_root<B>(request: &LookupRequest<'_, B>) -> Option<u64> {
     (!request.cache_salt.is_empty()).then(|| fingerprint::salt_root(request.cache_salt))
 }
 
-/// Hashes the full blocks of `tokens`, and returns the keys and the number of tokens that they cover. Without chain
-/// matching, only the last hash is used. Fails if there is no full block, or more than [`limits::MAX_LOOKUP_TOKENS`].
+/// Hashes the full blocks of `tokens`. Without chain matching, only the last hash is used.
+/// Fails if there is no full block, or more than [`limits::MAX_LOOKUP_TOKENS`].
 fn from_tokens<'a, B>(
     tokens: &[u32],
     root: Option<u64>,
     rules: &LookupRules,
     block_size: u32,
     fingerprints: &'a mut Vec<[u8; 8]>,
-) -> Result<(LookupKeys<'a, B>, i32), Gate> {
+) -> Result<ResolvedKeys<'a, B>, Gate> {
     if tokens.len() > limits::MAX_LOOKUP_TOKENS {
         return Err(Gate::Untokenized);
     }
@@ -156,7 +160,7 @@ fn from_tokens<'a, B>(
     } else {
         LookupKeys::Exact(last)
     };
-    Ok((keys, covered))
+    Ok(ResolvedKeys::new(keys, rules, || covered))
 }
 
 #[cfg(test)]

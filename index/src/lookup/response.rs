@@ -14,10 +14,12 @@ use std::sync::Arc;
 #[derive(Copy, Clone)]
 pub(crate) struct RankedMatches<'i> {
     pub(crate) ranking: &'i Ranking,
+    /// The slots with which the ranking was made, so its replica orders are valid indexes.
     pub(crate) slots: &'i ReplicaSlots,
     pub(crate) freshness: Freshness,
 }
 
+/// Element of [`RankedMatches`].
 pub(crate) struct RankedMatch<'i> {
     pub(crate) found: &'i Match,
     pub(crate) replica: &'i Arc<str>,
@@ -86,16 +88,21 @@ pub struct ScoreRef<'i> {
     pub tier: i32,
 }
 
-impl AnswerRef<'_> {
+impl<'i> AnswerRef<'i> {
+    #[inline]
+    pub(crate) fn prefix_match(ranked: RankedMatches<'i>, accesses: Vec<EntryAccesses>) -> Self {
+        Self { reason: Reason::PrefixMatch, gate: None, adapter_echo: true, accesses, scores: Scores::Ranked(ranked) }
+    }
+
+    /// Answer to a request for which `gate` refused a PREFIX_MATCH.
+    #[inline]
+    pub(crate) fn fallback(reason: Reason, gate: Gate, scores: &'i [ReplicaScore]) -> Self {
+        Self { reason, gate: Some(gate), adapter_echo: true, accesses: Vec::new(), scores: Scores::Listed(scores) }
+    }
+
     /// Answer to a request that was refused before the index was read.
     pub(crate) fn refused_early(gate: Gate) -> Self {
-        Self {
-            reason: gate.reason(),
-            gate: Some(gate),
-            adapter_echo: false,
-            accesses: Vec::new(),
-            scores: Scores::Listed(&[]),
-        }
+        Self { adapter_echo: false, ..Self::fallback(gate.reason(), gate, &[]) }
     }
 
     /// Number of recommended replicas.

@@ -17,6 +17,7 @@ pub(crate) struct ResolvedNames {
     pub(crate) scope: Arc<Scope>,
     /// `None` if there are no entries for the adapter.
     pub(crate) partition: Option<Arc<Partition>>,
+    /// Adapter of the request. It is part of the cache key even if it has no partition.
     adapter: Box<str>,
 }
 
@@ -33,6 +34,7 @@ impl ScopeCache {
     /// Finds the scope of a request; `None` if it doesn't exist.
     #[inline]
     pub(crate) fn find<B>(&mut self, tables: &Tables, request: &LookupRequest<'_, B>) -> Option<&ResolvedNames> {
+        // Read before the names, so that a concurrent change invalidates the new entry at the next call.
         let version = tables.names_version();
         if self.tables_id != tables.id || self.names_version != version {
             self.tables_id = tables.id;

@@ -9,7 +9,7 @@ pub(crate) struct Freshness {
     ttl_us: u64,
     /// TTL, but at least 1: with a TTL of 0, only entries with an age of 0 are fresh.
     nonzero_ttl_us: u64,
-    /// `nonzero_ttl_us` as a float.
+    /// `nonzero_ttl_us` as a float, converted once for all matches.
     divisor: f32,
 }
 
@@ -61,20 +61,15 @@ pub(crate) fn pressure_factor(weight: f32, pressure: f32) -> f32 {
     if factor.is_nan() { 1.0 } else { factor.clamp(0.0, 1.0) }
 }
 
-/// Factor that favours fresh matches if the time-to-first-token objective is tight. `decay` is a freshness or
-/// recency.
-pub(crate) fn slo_bias(config: &RankConfig, ttft_ms: i32, decay: f32) -> f32 {
-    slo_factor(slo_weight(config, ttft_ms), decay)
-}
-
 /// Weight of freshness for a time-to-first-token objective; 0 unless it is tight.
 pub(crate) fn slo_weight(config: &RankConfig, ttft_ms: i32) -> f32 {
-    if 0 < ttft_ms && ttft_ms < config.slo_tight_ttft_ms { config.slo_tight_bias } else { 0.0 }
+    let has_objective = ttft_ms > 0;
+    if has_objective && ttft_ms < config.slo_tight_ttft_ms { config.slo_tight_bias } else { 0.0 }
 }
 
-/// Factor for a weight from [`slo_weight`].
-pub(crate) fn slo_factor(weight: f32, decay: f32) -> f32 {
-    1.0 + decay * weight
+/// Factor that favours fresh matches or recent stats. `weight` comes from [`slo_weight`].
+pub(crate) fn slo_factor(weight: f32, freshness: f32) -> f32 {
+    1.0 + freshness * weight
 }
 
 /// Factor for how much a match distinguishes its replica: 0 if all `total` replicas match equally well, close to 1 if
@@ -89,7 +84,8 @@ pub(crate) fn distinguishing_power(matching: usize, total: usize) -> f32 {
     }
 }
 
-/// Recency of a stats payload: 1 if it was just received, falling to 0 at `max_age_us`. 0 if `max_age_us` is 0.
+/// Recency of a stats payload: 1 if it was just received, falling to 0 at `max_age_us`. With a maximum age of 0, no
+/// payload is recent.
 pub(crate) fn recency(now_us: u64, payload_us: u64, max_age_us: u64) -> f32 {
     if max_age_us == 0 { 0.0 } else { Freshness::new(now_us, max_age_us).of(payload_us) }
 }
@@ -147,12 +143,12 @@ mod tests {
     }
 
     #[test]
-    fn slo_bias_needs_a_tight_objective() {
+    fn slo_factor_needs_a_tight_objective() {
         let config = RankConfig::default();
         for (ttft, decay, expected) in
             [(0, 1.0, 1.0), (-1, 1.0, 1.0), (1, 1.0, 2.0), (199, 0.5, 1.5), (200, 1.0, 1.0), (500, 1.0, 1.0)]
         {
-            assert_eq!(slo_bias(&config, ttft, decay), expected, "{ttft}");
+            assert_eq!(slo_factor(slo_weight(&config, ttft), decay), expected, "{ttft}");
         }
     }
 

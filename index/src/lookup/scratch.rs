@@ -14,12 +14,14 @@ pub struct LookupScratch {
     pub(crate) scope_cache: ScopeCache,
     /// Reader slot that this thread tries first, so that threads don't contend for the same one.
     pub(crate) reader_slot_hint: usize,
-    /// Buffers for a second search within the same lookup.
+    /// Buffers for a second search within the same lookup, with other block sizes. Allocated on first use.
     pub(crate) spare: Option<Box<LookupScratch>>,
 }
 
+/// Reader slot that the infrequent queries without a scratch try first.
+pub(crate) const SHARED_READER_SLOT_HINT: usize = 0;
 /// Gives each scratch a different `reader_slot_hint`.
-static NEXT_READER_SLOT_HINT: AtomicUsize = AtomicUsize::new(1);
+static NEXT_READER_SLOT_HINT: AtomicUsize = AtomicUsize::new(SHARED_READER_SLOT_HINT + 1);
 
 impl Default for LookupScratch {
     fn default() -> Self {

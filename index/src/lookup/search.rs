@@ -1,5 +1,8 @@
 //! Runs one lookup by combining the steps that [`crate::lookup`] lists. A *gate* is a condition for PREFIX_MATCH that
 //! the lookup didn't meet. The answer borrows from the index, so it is passed to a callback instead of being returned.
+//!
+//! A *scope* is a tenant, model and hash scheme, and a *partition* is one adapter in a scope. A *run* is the leading
+//! blocks of a chain that one replica holds.
 
 use crate::catalog::names::{NO_SLOTS, Replica, ReplicaSlots};
 use crate::catalog::pressure_cell::{PressureReading, TimedPressure};
@@ -9,16 +12,15 @@ use crate::command::EntryAccesses;
 use crate::delta::PackedHashes;
 use crate::limits::{MAX_ACCESSES, RESERVED_TENANT};
 use crate::lookup::block_size::LookupSizes;
-use crate::lookup::config::LookupRules;
-use crate::lookup::config::RankConfig;
+use crate::lookup::config::{LookupRules, RankConfig};
 use crate::lookup::ranking::{ANY_TOKENS, Ranking};
 use crate::lookup::reason::{Gate, Reason};
 use crate::lookup::request::{LookupRequest, ReplicaScore};
 use crate::lookup::resolve::{LookupKeys, ResolvedKeys, needs_block_size, resolve};
-use crate::lookup::response::{AnswerRef, RankedMatches, Scores};
+use crate::lookup::response::{AnswerRef, RankedMatch, RankedMatches};
 use crate::lookup::scope_cache::{ResolvedNames, resolve_names};
 use crate::lookup::scoring::Freshness;
-use crate::lookup::scratch::LookupScratch;
+use crate::lookup::scratch::{LookupScratch, SHARED_READER_SLOT_HINT};
 use crate::lookup::weight_rule::WeightRule;
 use crate::lookup::{block_size, resume_points, scoring, thresholds};
 use crate::store::chain_lookup::{self, ChainProbe, Match};
@@ -27,13 +29,16 @@ use std::sync::atomic::Ordering;
 
 /// A match of a chain counts only if it has at least this many tokens.
 const MIN_RUN_TOKENS: i32 = 1;
+/// Block size for a request that already has hashes.
+const IGNORED_BLOCK_SIZE: u32 = 0;
 
-/// Result of the search, before the fallback to an affinity pick.
+/// Result of the search.
 enum SearchResult {
     /// The recommended replicas are in the ranking, which used this freshness.
     PrefixMatch(Freshness),
     /// Replicas with a good hit rate, and the gate that refused a prefix match.
     TenantHot(Vec<ReplicaScore>, Gate),
+    /// No replica is recommended, unless one is picked by affinity.
     Refused(Gate),
 }
 
@@ -140,7 +145,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     ) -> R {
         let LookupScratch { fingerprints, ranking, token_sums, scope_cache, reader_slot_hint, .. } = scratch;
         let names = scope_cache.find(self.tables, self.request);
-        let (block_size, larger_sizes) = block_sizes.split_first().unwrap_or((&0, &[]));
+        let (block_size, larger_sizes) = block_sizes.split_first().unwrap_or((&IGNORED_BLOCK_SIZE, &[]));
         let resolved = match resolve(self.request, rules, *block_size, fingerprints) {
             Ok(resolved) => resolved,
             Err(gate) => return on_result(&AnswerRef::refused_early(gate), None),
@@ -160,32 +165,21 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let result = self.find(&query, &mut Buffers { ranking, token_sums });
 
         let steps = Steps { query: &query, ranking };
-        let (reason, gate, scores) = match result {
+        match result {
             SearchResult::PrefixMatch(freshness) => {
                 let ranked = RankedMatches { ranking, slots, freshness };
-                let answer = AnswerRef {
-                    reason: Reason::PrefixMatch,
-                    gate: None,
-                    adapter_echo: true,
-                    accesses: self.accesses(&resolved.keys, ranked),
-                    scores: Scores::Ranked(ranked),
-                };
-                return on_result(&answer, Some(&steps));
+                on_result(&AnswerRef::prefix_match(ranked, self.accesses(&resolved.keys, ranked)), Some(&steps))
             }
-            SearchResult::TenantHot(scores, gate) => (Reason::TenantHot, gate, scores),
-            SearchResult::Refused(gate) => match gate.reason() {
-                Reason::NoHint => match self.affinity(&resolved, rules, names.map(|names| &*names.scope)) {
-                    Some(pick) => (Reason::AffinityHint, gate, vec![pick]),
-                    None => (Reason::NoHint, gate, Vec::new()),
-                },
-                reason => (reason, gate, Vec::new()),
-            },
-        };
-        let scores = Scores::Listed(&scores);
-        on_result(
-            &AnswerRef { reason, gate: Some(gate), adapter_echo: true, accesses: Vec::new(), scores },
-            Some(&steps),
-        )
+            SearchResult::TenantHot(scores, gate) => {
+                on_result(&AnswerRef::fallback(Reason::TenantHot, gate, &scores), Some(&steps))
+            }
+            SearchResult::Refused(gate) => {
+                let scope = names.map(|names| &*names.scope);
+                let pick = if gate.reason() == Reason::NoHint { self.affinity(&resolved, rules, scope) } else { None };
+                let reason = if pick.is_some() { Reason::AffinityHint } else { gate.reason() };
+                on_result(&AnswerRef::fallback(reason, gate, pick.as_slice()), Some(&steps))
+            }
+        }
     }
 
     /// Block sizes of the request's scope.
@@ -202,7 +196,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
 
     /// True if `replica` holds exactly `hash`. Ignores all thresholds.
     pub(crate) fn has_exact_match(&self, hash: &[u8], replica: &str) -> bool {
-        let _pin = self.tables.store.readers.pin(0);
+        let _pin = self.tables.store.readers.pin(SHARED_READER_SLOT_HINT);
         let Some(names) = resolve_names(self.tables, self.request) else { return false };
         let Some(partition) = self.partition_probe(&names) else { return false };
         let slots = names.directory.slots.load();
@@ -308,6 +302,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             |order| slots.by_order(order).map_or(1.0, |slot| self.pressure_factor(&slot.replica, freshness.ttl_us()));
         let directory = &names.directory;
         let has_stats = directory.reporting_count.get() > 0 || directory.has_live_stats.load(Ordering::Relaxed);
+        // Branch outside the loop, so that a ranking without stats never reads the replicas.
         if has_stats {
             ranking.rank(weight, move |found, order, power| score(found, pressure(order), power));
         } else {
@@ -332,13 +327,13 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
         let mut blocks = 0;
         let mut accesses = Vec::new();
-        for ranked in ranked.iter() {
-            let depth = ranked.found.depth as usize;
+        for RankedMatch { found, replica, .. } in ranked.iter() {
+            let depth = found.depth as usize;
             blocks += depth;
             if blocks > MAX_ACCESSES {
                 break;
             }
-            accesses.extend(self.accesses_of(keys, ranked.replica, depth));
+            accesses.extend(self.accesses_of(keys, replica, depth));
         }
         accesses
     }
@@ -397,6 +392,7 @@ fn latest_pressure(replica: &Replica) -> Option<TimedPressure> {
     match replica.pressure.read() {
         PressureReading::None => None,
         PressureReading::Reported(reported) => Some(reported),
+        // The writer is updating the cell, so read the same value from the full stats.
         PressureReading::Changing => {
             let logged = replica.logged_stats()?;
             Some(TimedPressure { pressure: logged.stats.pressure, at_us: logged.at_us })
@@ -463,11 +459,10 @@ impl Buffers<'_> {
     fn group_runs_of_equal_blocks(&mut self, block_tokens: i32, blocks: usize, slots: &ReplicaSlots) {
         // The casts are exact: a chain is far shorter than 2^31 blocks.
         // A plain multiplication is faster, so saturate only if the longest run would overflow.
-        match block_tokens.checked_mul(blocks as i32) {
-            Some(_) => self.ranking.group(slots.orders(), MIN_RUN_TOKENS, |found| block_tokens * found.depth as i32),
-            None => self
-                .ranking
-                .group(slots.orders(), MIN_RUN_TOKENS, |found| block_tokens.saturating_mul(found.depth as i32)),
+        if block_tokens.checked_mul(blocks as i32).is_some() {
+            self.ranking.group(slots.orders(), MIN_RUN_TOKENS, |found| block_tokens * found.depth as i32);
+        } else {
+            self.ranking.group(slots.orders(), MIN_RUN_TOKENS, |found| block_tokens.saturating_mul(found.depth as i32));
         }
     }
 }

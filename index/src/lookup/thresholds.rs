@@ -1,4 +1,4 @@
-//! Thresholds that a PREFIX_MATCH must reach, and conditions for an AFFINITY_HINT.
+//! The conditions for a PREFIX_MATCH and for an AFFINITY_HINT.
 //!
 //! A [`Gate`] names the condition that a lookup didn't meet.
 
@@ -11,7 +11,8 @@ use crate::store::chain_lookup::Match;
 
 /// True if enough tokens matched to recommend the replica.
 pub(crate) fn meets_matched_minimum(rules: &LookupRules, matched_tokens: i32) -> bool {
-    rules.minimum_matched_tokens <= 0 || matched_tokens >= rules.minimum_matched_tokens
+    let has_minimum = rules.minimum_matched_tokens > 0;
+    !has_minimum || matched_tokens >= rules.minimum_matched_tokens
 }
 
 /// True if the best score is high enough to recommend anything.
@@ -41,6 +42,7 @@ pub(crate) fn no_match_gate<B>(keys: &LookupKeys<'_, B>, matches: &[Match], slot
     if matches.iter().any(|found| slots.is_hidden(found.slot)) {
         return Gate::InactiveReplica;
     }
+    // All matches were left out, so the first serves as a sample.
     if let LookupKeys::Chain { counts, .. } = keys
         && let Some(first) = matches.first()
         && counts.iter().take(first.depth as usize).all(|&count| count <= 0)
@@ -52,9 +54,8 @@ pub(crate) fn no_match_gate<B>(keys: &LookupKeys<'_, B>, matches: &[Match], slot
 
 /// True if the request may be answered with an AFFINITY_HINT.
 pub(crate) fn allows_affinity<B>(rules: &LookupRules, request: &LookupRequest<'_, B>) -> bool {
-    rules.affinity_routing
-        && missing_name_gate(request).is_none()
-        && request.block_hashes.len() == request.block_token_counts.len()
+    let is_chain_malformed = request.block_hashes.len() != request.block_token_counts.len();
+    rules.affinity_routing && missing_name_gate(request).is_none() && !is_chain_malformed
 }
 
 #[cfg(test)]

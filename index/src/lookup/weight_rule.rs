@@ -38,6 +38,7 @@ impl<'t> WeightRule<'t> {
     /// Distinguishing power of a match. `at_least` is the number of matches with at least as many tokens.
     #[inline]
     pub(crate) fn power(&self, at_least: usize) -> f32 {
-        scoring::distinguishing_power(if self.is_chain { at_least } else { self.matching }, self.serving)
+        let equally_good = if self.is_chain { at_least } else { self.matching };
+        scoring::distinguishing_power(equally_good, self.serving)
     }
 }

@@ -53,7 +53,7 @@ pub(super) fn describe(explanation: &Explanation) -> String {
     if !known_names.is_empty() {
         text += &format!(" known={}", known_names.join(","));
     }
-    known_elsewhere.iter().for_each(|(scheme, adapter)| text += &format!(" elsewhere={scheme}/{adapter}"));
+    known_elsewhere.iter().for_each(|name| text += &format!(" elsewhere={}/{}", name.scheme, name.adapter));
     matching_block_tokens.iter().for_each(|tokens| text += &format!(" block={tokens}"));
     for found in &explanation.replicas {
         let ReplicaMatch { replica, matched_blocks, matched_tokens, reported_tokens, end, gate, .. } = found;

@@ -46,7 +46,7 @@ pub enum Action {
     Remove,
     /// The engine has this role, which overrides the settings, its pod and its sidecar.
     SetRole {
-        /// `prefill`, `decode` or `both`.
+        /// `prefill`, `decode` or `both`. Stored as text, because the router defines the roles.
         role: String,
     },
 }
@@ -57,9 +57,11 @@ impl EngineOverrides {
         let mut bytes = 0;
         for row in &self.rows {
             bytes += ROW_BYTES + row.tenant.len() + row.engine.len();
-            if let Action::Add { pool: name } | Action::SetRole { role: name } = &row.action {
-                bytes += name.len();
-            }
+            bytes += match &row.action {
+                Action::Add { pool } => pool.len(),
+                Action::SetRole { role } => role.len(),
+                Action::Drain { .. } | Action::Remove => 0,
+            };
         }
         bytes
     }

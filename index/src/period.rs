@@ -8,7 +8,7 @@
 //! Reporting them again also restores any blocks that the index has evicted.
 //!
 //! An entry stores its period as its last-seen time, with the bit `REGISTERED` set. Such a value is later than any real
-//! time, so the entry never expires. Its engine reports its eviction, or it is removed with the registration.
+//! time, so the entry never expires. It stays until it is evicted or its registration ends.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,8 +19,10 @@ pub(crate) const REGISTERED: u64 = 1 << 63;
 const PERIODS_PER_CAP: u64 = 4;
 /// A period with evictions ends after this many microseconds.
 const MAX_EVICTING_US: u64 = 60_000_000;
+/// The `period_us` of a logged report that names no period. It is earlier than the start of any period.
+const NO_PERIOD: u64 = 0;
 
-/// The current period.
+/// The current period. Snapshots store this layout.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Period {
     /// Cluster time at which the period started, in microseconds. It identifies the period, and is never 0.
@@ -35,7 +37,7 @@ pub struct Period {
 
 impl Default for Period {
     fn default() -> Self {
-        Self { start_us: 1, added: 0, has_evictions: false, full_us: 0 }
+        Self { start_us: NO_PERIOD + 1, added: 0, has_evictions: false, full_us: 0 }
     }
 }
 
@@ -43,24 +45,26 @@ impl Period {
     /// Starts the next period if it is due. `max_entries` is the cap, or 0 for none.
     pub(crate) fn advance(&mut self, time_us: u64, max_entries: u64) {
         let age_us = time_us.saturating_sub(self.start_us);
-        let is_full = max_entries > 0 && self.added >= max_entries.div_ceil(PERIODS_PER_CAP);
+        let has_cap = max_entries > 0;
+        let has_added_enough = has_cap && self.added >= max_entries.div_ceil(PERIODS_PER_CAP);
         let is_overdue = self.has_evictions && age_us >= MAX_EVICTING_US;
         // The start identifies a period, so the next period must start later.
-        if (is_full && age_us > 0) || is_overdue {
+        if (has_added_enough && age_us > 0) || is_overdue {
             *self = Self { start_us: time_us, full_us: self.full_us, ..Self::default() };
         }
     }
 }
 
 /// Returns the last-seen time for a registered engine's chain, which begins with the first block of a prompt.
-/// `period_us` is the period that the report names, or 0 for none.
+/// `period_us` is the period that the report names, or [`NO_PERIOD`].
 pub(crate) fn chain_seen_us(period_us: u64, time_us: u64) -> u64 {
-    if period_us == 0 { REGISTERED | time_us } else { later_blocks_seen_us(period_us, time_us) }
+    if period_us == NO_PERIOD { REGISTERED | time_us } else { later_blocks_seen_us(period_us, time_us) }
 }
 
 /// Returns the last-seen time for a registered engine's blocks that continue a prompt. If the report names no period,
 /// the preceding blocks may be of any age, so these blocks are evicted first.
 pub(crate) fn later_blocks_seen_us(period_us: u64, time_us: u64) -> u64 {
+    // A producer can't postpone an eviction by naming a future period.
     REGISTERED | period_us.min(time_us)
 }
 

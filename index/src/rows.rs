@@ -169,8 +169,9 @@ impl EntryPage {
         }
     }
 
-    /// Calls `visit` for each group of consecutive entries that can be written together. It receives the first entry,
-    /// and the hash and token count of every entry in the group. Returns an error if the page is invalid.
+    /// Calls `visit` for each chain: consecutive entries that can be written together. It receives the first entry,
+    /// and the hash and token count of every entry in the chain, in a buffer that it may change. Returns an error if
+    /// the page is invalid.
     pub(crate) fn each_chain<'p>(
         &'p self,
         mut visit: impl FnMut(&PageEntry<'p>, &mut Vec<(&'p [u8], i32)>) -> Result<(), RowError>,
@@ -195,9 +196,10 @@ impl EntryPage {
 }
 
 impl PageEntry<'_> {
-    /// True if this entry can join a group that began in `run`. It may belong to a later run if the token counts keep
-    /// rising, so that single blocks that shared a slab share one again.
+    /// True if this entry can join a chain that began in `run`. It may belong to a later run if the token counts don't
+    /// fall, so that blocks that the store kept side by side are written together again.
     fn continues(&self, run: &EntryRun, last_tokens: i32) -> bool {
-        std::ptr::eq(run, self.run) || (run.has_same_attributes(self.run) && last_tokens <= self.tokens)
+        let is_same_run = std::ptr::eq(run, self.run);
+        is_same_run || (run.has_same_attributes(self.run) && last_tokens <= self.tokens)
     }
 }

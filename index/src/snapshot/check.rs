@@ -19,16 +19,13 @@ impl RecordDigest {
     /// # Errors
     /// The record is invalid, or out of order.
     pub fn push(&mut self, record: &SnapshotRecord) -> Result<(), LoadError> {
-        let is_header = matches!(record, SnapshotRecord::Header(_));
-        let expects_header = !self.has_header;
-        if is_header != expects_header {
-            return Err(LoadError::Header);
-        }
         match record {
+            SnapshotRecord::Header(_) if self.has_header => return Err(LoadError::Header),
             SnapshotRecord::Header(header) => {
                 header.check_version()?;
                 self.has_header = true;
             }
+            _ if !self.has_header => return Err(LoadError::Header),
             SnapshotRecord::Policies(rows) => {
                 for (tenant, policy) in rows {
                     self.add(digest::policy(tenant, policy));
@@ -39,6 +36,7 @@ impl RecordDigest {
                     self.add(digest::quota(tenant, *quota));
                 }
             }
+            // The state's digest doesn't cover these records.
             SnapshotRecord::Sessions(_) | SnapshotRecord::Restore(_) => {}
             SnapshotRecord::Engines(rows) => {
                 for (engine, state) in rows {
@@ -65,6 +63,7 @@ impl RecordDigest {
         let partitions: Vec<NameHash> =
             page.partitions.iter().map(|name| digest::partition(&name.scheme, &name.adapter)).collect();
         page.each(|entry| {
+            // Cleared entries only wait to be purged, and are no longer part of the digest.
             if entry.replica.cleared.is_some() {
                 return Ok(());
             }

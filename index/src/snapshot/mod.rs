@@ -57,7 +57,7 @@ pub enum LoadError {
     /// The first record isn't a header, or there is a second header.
     #[error("a snapshot must start with a header and have no second one")]
     Header,
-    /// The snapshot was written by a later version.
+    /// The snapshot has a version that this build can't read.
     #[error("snapshot has version {found}, but this build reads versions up to {known}")]
     Version {
         /// Version of the snapshot.

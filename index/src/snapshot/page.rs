@@ -1,5 +1,8 @@
 //! Groups entries into pages. Consecutive entries that only differ in their hash and a constant step of the token
 //! count are stored as one run. The blocks of a chain lie side by side in the store, so most runs are long.
+//!
+//! The store refers to replicas and partitions by *number*, and to the replica of a span by its *slot* in the domain.
+//! A page lists the names that it uses, and refers to them by *index*.
 
 use crate::block_hash::BlockHash;
 use crate::catalog::names::{Partition, Replica};
@@ -23,7 +26,7 @@ pub(crate) struct SnapshotReplica {
     pub(crate) clear_number: Option<u64>,
 }
 
-/// The names that slabs and spans referred to when the snapshot began.
+/// The names that slabs and spans referred to when the snapshot began. `None` is an unused number.
 pub(crate) struct SnapshotNames {
     /// By replica number.
     pub(crate) replicas: Vec<Option<SnapshotReplica>>,
@@ -72,6 +75,9 @@ impl<'n> PageBuilder<'n> {
     }
 
     /// Adds the entries of a span at the positions in `range`. Finishes each page that becomes full.
+    ///
+    /// The slab and the names show the same state, so every name exists. An entry without a name would be skipped, and
+    /// the snapshot would fail its digest check.
     pub(crate) fn push_entries(&mut self, slab: &SlabImage, span: &Span, range: PositionRange) {
         let Some(replica_number) = self.names.replica_number(slab.partition, span.slot) else { return };
         for position in range.iter() {
@@ -108,7 +114,7 @@ impl<'n> PageBuilder<'n> {
     /// Finishes the current page and adds it to `records`.
     pub(crate) fn finish_page(&mut self) {
         let hashes = std::mem::take(&mut self.hashes);
-        // Can't fail: stored hashes are shorter than 255 bytes.
+        // Packing can't fail: stored hashes are shorter than 255 bytes.
         if let Some(hashes) = PackedHashes::pack(&hashes).filter(|hashes| !hashes.is_empty()) {
             self.records.push(SnapshotRecord::Entries(EntryPage {
                 replicas: std::mem::take(&mut self.replicas),

@@ -64,7 +64,7 @@ pub struct SnapshotHeader {
     pub sweep_was_full: bool,
     /// Current period.
     pub period: Period,
-    /// Digest of the state.
+    /// Digest of the state, against which the loaded records are verified.
     pub digest: u128,
     /// Sizes of the state.
     pub totals: Totals,

@@ -16,6 +16,7 @@ const RECORDS_PER_SLICE: usize = 4;
 
 /// Snapshot in progress.
 pub(crate) struct SnapshotWalk {
+    /// The slab that is partly read.
     current: Option<SlabReader>,
     /// Records without entries that no slice has returned yet.
     pending: VecDeque<SnapshotRecord>,
@@ -50,6 +51,7 @@ impl SnapshotWalk {
             if !store.has_unread_slabs() {
                 break true;
             }
+            // The store visits all slab numbers in turn, and returns `None` for a number that is free.
             self.current = store.read_next_slab().map(SlabReader::new);
             if budget == 0 {
                 break false;

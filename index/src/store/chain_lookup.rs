@@ -162,7 +162,7 @@ impl ChainProbe {
         limit: &mut WorkLimit<'_>,
     ) -> u32 {
         let SharedStore { memory, table, .. } = shared;
-        let hashes = limit.chain(hashes);
+        let hashes = limit.truncate(hashes);
         let mut depth = 0;
         let mut remaining = self.suffix(shared, hashes, depth);
         while let Some(hit) = remaining.and_then(|suffix| self.find(shared, suffix)) {
@@ -210,7 +210,7 @@ impl ChainProbe {
         matches: &mut Vec<Match>,
         limit: &mut WorkLimit<'_>,
     ) {
-        let hashes = limit.chain(hashes);
+        let hashes = limit.truncate(hashes);
         matches.clear();
         let mut depth = 0;
         while let Some(suffix) = self.suffix(shared, hashes, depth) {

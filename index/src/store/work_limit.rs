@@ -31,7 +31,7 @@ impl<'i> WorkLimit<'i> {
     }
 
     /// Returns the part of a chain that may be looked up.
-    pub(crate) fn chain<'h, B>(&self, hashes: &'h [B]) -> &'h [B] {
+    pub(crate) fn truncate<'h, B>(&self, hashes: &'h [B]) -> &'h [B] {
         hashes.get(..MAX_CHAIN_BLOCKS).unwrap_or(hashes)
     }
 

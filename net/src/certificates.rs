@@ -116,15 +116,15 @@ impl PortCertificates {
 
     /// Returns the configuration for accepting HTTP/1.1 connections with the same certificates.
     pub fn http_tls(&self) -> PortTls {
-        self.with_protocols(&[ALPN_HTTP])
+        self.http_tls_with_alpn(&[ALPN_HTTP])
     }
 
     /// Like [`Self::http_tls`], but prefers HTTP/2.
     pub fn http2_tls(&self) -> PortTls {
-        self.with_protocols(&[ALPN_GRPC, ALPN_HTTP])
+        self.http_tls_with_alpn(&[ALPN_GRPC, ALPN_HTTP])
     }
 
-    fn with_protocols(&self, protocols: &'static [&'static [u8]]) -> PortTls {
+    fn http_tls_with_alpn(&self, protocols: &'static [&'static [u8]]) -> PortTls {
         self.port_tls(move |configs| {
             let mut config = ServerConfig::clone(configs.http.as_ref().unwrap_or(&configs.server));
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
@@ -153,10 +153,10 @@ impl PortCertificates {
 
     /// If the renewal of the certificate is overdue, returns the seconds until it expires. They are negative after the
     /// expiry.
-    pub fn seconds_until_expiry(&self) -> Option<i64> {
+    pub fn seconds_left_if_overdue(&self) -> Option<i64> {
         let Identity { not_before, not_after, .. } = self.configs.current().identity;
         let notice_seconds = ((not_after - not_before) / NOTICE_DIVISOR).min(MAX_NOTICE_SECONDS);
-        let remaining_seconds = not_after - now_s();
+        let remaining_seconds = not_after - unix_seconds();
         (remaining_seconds <= notice_seconds).then_some(remaining_seconds)
     }
 
@@ -175,16 +175,16 @@ impl PortCertificates {
 fn parse(contents: &[FileContent]) -> Result<(Identity, Option<&FileContent>), BoxError> {
     let [cert, key, rest @ ..] = contents else { return Err("no certificate and key".into()) };
     let identity = Identity::parse(cert, key)?;
-    if identity.not_after <= now_s() {
+    if identity.not_after <= unix_seconds() {
         return Err(cert.error(CertificateError::Expired).into());
     }
-    if identity.not_before > now_s() {
+    if identity.not_before > unix_seconds() {
         return Err(cert.error(CertificateError::NotYetValid).into());
     }
     Ok((identity, rest.first()))
 }
 
-fn now_s() -> i64 {
+fn unix_seconds() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs().cast_signed())
 }
 
@@ -211,8 +211,9 @@ mod tests {
 
     /// Writes a self-signed certificate that is valid for a range of hours from now.
     fn write(dir: &Path, hours: Range<i64>) {
-        let time =
-            |hours: i64| date_time_ymd(1970, 1, 1) + Duration::from_secs((now_s() + 3_600 * hours).unsigned_abs());
+        let time = |hours: i64| {
+            date_time_ymd(1970, 1, 1) + Duration::from_secs((unix_seconds() + 3_600 * hours).unsigned_abs())
+        };
         let mut parameters = CertificateParams::new(["node".to_owned()]).unwrap();
         parameters.not_before = time(hours.start);
         parameters.not_after = time(hours.end);
@@ -233,11 +234,11 @@ mod tests {
             write(dir.path(), hours);
             port.configs.reload();
             assert!(port.configs.error().unwrap().to_string().contains(expected), "{expected}");
-            assert!(port.seconds_until_expiry().is_some());
+            assert!(port.seconds_left_if_overdue().is_some());
         }
         trust();
         port.configs.reload();
         assert!(port.configs.error().is_none());
-        assert_eq!(port.seconds_until_expiry(), None);
+        assert_eq!(port.seconds_left_if_overdue(), None);
     }
 }

@@ -46,16 +46,16 @@ pub fn connections_for_memory(node_bytes: u64) -> usize {
 pub struct ConnectionLimiter {
     free: Arc<Semaphore>,
     limit: usize,
-    rule: Rule,
+    at_limit: AtLimit,
     memory: Option<Arc<MemoryGuard>>,
     /// Number of connections closed because of the limit.
-    closed: Arc<AtomicU64>,
+    closed_at_limit: Arc<AtomicU64>,
     connections: Arc<Mutex<Connections>>,
 }
 
 /// What happens at the limit.
 #[derive(Copy, Clone, Debug)]
-enum Rule {
+enum AtLimit {
     Reject,
     EvictOldest,
     EvictUnauthorized,
@@ -87,7 +87,7 @@ struct ConnectionState {
     remote_addr: SocketAddr,
     certificate_name: OnceLock<String>,
     /// End of the last request.
-    used_at: Mutex<Instant>,
+    idle_since: Mutex<Instant>,
     refusals: Mutex<Refusals>,
 }
 
@@ -118,23 +118,23 @@ impl Connections {
     }
 
     /// Returns the id of the connection to evict for a new connection.
-    fn victim(&self, rule: Rule) -> Option<u64> {
+    fn victim(&self, at_limit: AtLimit) -> Option<u64> {
         let oldest_unauthorized = self.unauthorized.values().next();
         let has_many_unauthorized = self.unauthorized.len() > self.len() / UNAUTHORIZED_DIVISOR;
-        let victim = match rule {
-            Rule::Reject => None,
-            Rule::EvictOldest => {
+        let victim = match at_limit {
+            AtLimit::Reject => None,
+            AtLimit::EvictOldest => {
                 let mut older_half = self.unauthorized.values().take(self.len().div_ceil(2));
                 older_half.find(|state| state.is_idle()).or(oldest_unauthorized)
             }
-            Rule::EvictLargestCaller | Rule::EvictUnauthorized if has_many_unauthorized => oldest_unauthorized,
-            Rule::EvictLargestCaller => {
+            AtLimit::EvictLargestCaller | AtLimit::EvictUnauthorized if has_many_unauthorized => oldest_unauthorized,
+            AtLimit::EvictLargestCaller => {
                 let (largest, _) = self.by_caller.largest()?;
                 self.authorized.values().rfind(|state| state.caller.get() == Some(largest))
             }
-            Rule::EvictUnauthorized => {
+            AtLimit::EvictUnauthorized => {
                 let idle = self.authorized.values().filter(|state| state.is_idle());
-                idle.min_by_key(|state| *state.used_at.lock()).or(oldest_unauthorized)
+                idle.min_by_key(|state| *state.idle_since.lock()).or(oldest_unauthorized)
             }
         };
         victim.map(|state| state.id)
@@ -146,27 +146,34 @@ impl ConnectionLimiter {
     pub fn new(limit: usize) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS);
         let free = Arc::new(Semaphore::new(limit));
-        Self { free, limit, rule: Rule::Reject, memory: None, closed: Arc::default(), connections: Arc::default() }
+        Self {
+            free,
+            limit,
+            at_limit: AtLimit::Reject,
+            memory: None,
+            closed_at_limit: Arc::default(),
+            connections: Arc::default(),
+        }
     }
 
     /// Accepts up to `limit` connections and evicts an old one for each further one: the oldest idle connection of the
     /// older half, else the oldest. The younger half is spared because new connections had no time to send a request.
     pub fn evicting_oldest(limit: usize) -> Self {
-        Self { rule: Rule::EvictOldest, ..Self::new(limit) }
+        Self { at_limit: AtLimit::EvictOldest, ..Self::new(limit) }
     }
 
     /// Accepts up to `limit` connections. At the limit, it evicts the oldest connection without an
     /// [authorized](ConnectionSlot::authorize) request. If there are few of those, it evicts the authorized connection
     /// that has been idle longest. It never evicts an authorized connection during a request.
     pub fn evicting_unauthorized(limit: usize) -> Self {
-        Self { rule: Rule::EvictUnauthorized, ..Self::new(limit) }
+        Self { at_limit: AtLimit::EvictUnauthorized, ..Self::new(limit) }
     }
 
     /// Accepts up to `limit` connections. At the limit, it evicts the oldest connection without a
     /// [caller](ConnectionSlot::charge_to). If there are few of those, it evicts the newest connection of the caller
     /// with the most connections.
     pub fn evicting_largest_caller(limit: usize) -> Self {
-        Self { rule: Rule::EvictLargestCaller, ..Self::new(limit) }
+        Self { at_limit: AtLimit::EvictLargestCaller, ..Self::new(limit) }
     }
 
     /// Closes connections that keep sending while `is_exhausted` reports a lack of memory.
@@ -182,7 +189,7 @@ impl ConnectionLimiter {
 
     /// Number of connections that were closed because of the limit.
     pub fn closed(&self) -> u64 {
-        self.closed.load(Ordering::Relaxed)
+        self.closed_at_limit.load(Ordering::Relaxed)
     }
 
     /// Admits a new connection, or returns `None` if it must be closed. Waits until an evicted connection has closed.
@@ -208,7 +215,7 @@ impl ConnectionLimiter {
             caller: OnceLock::new(),
             remote_addr,
             certificate_name: OnceLock::new(),
-            used_at: Mutex::new(Instant::now()),
+            idle_since: Mutex::new(Instant::now()),
             refusals: Mutex::new(Refusals { since: Instant::now(), count: 0 }),
         });
         connections.unauthorized.insert(state.id, Arc::clone(&state));
@@ -224,8 +231,8 @@ impl ConnectionLimiter {
             // A connection is still closing.
             return true;
         }
-        self.closed.fetch_add(1, Ordering::Relaxed);
-        let Some(id) = connections.victim(self.rule) else { return false };
+        self.closed_at_limit.fetch_add(1, Ordering::Relaxed);
+        let Some(id) = connections.victim(self.at_limit) else { return false };
         let Some(victim) = connections.remove(id) else { return false };
         victim.eviction.cancel();
         true
@@ -287,7 +294,7 @@ impl ConnectionSlot {
 
     /// Time since the end of the last request; zero during a request.
     pub(crate) fn idle_time(&self) -> Duration {
-        if self.state.is_idle() { self.state.used_at.lock().elapsed() } else { Duration::ZERO }
+        if self.state.is_idle() { self.state.idle_since.lock().elapsed() } else { Duration::ZERO }
     }
 
     /// Marks the connection as busy until the guard is dropped.
@@ -353,7 +360,7 @@ pub struct RequestGuard(Arc<ConnectionState>);
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        *self.0.used_at.lock() = Instant::now();
+        *self.0.idle_since.lock() = Instant::now();
         self.0.requests.fetch_sub(1, Ordering::Relaxed);
     }
 }

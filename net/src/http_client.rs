@@ -105,7 +105,8 @@ impl<'a> HttpRequest<'a> {
     /// # Errors
     /// There is no response within `timeout`.
     pub async fn status(self, timeout: Duration) -> Result<StatusCode, HttpError> {
-        let response = tokio::time::timeout(timeout, self.start()).await.unwrap_or(Err(HttpError::Timeout(timeout)))?;
+        let response =
+            tokio::time::timeout(timeout, self.response_head()).await.unwrap_or(Err(HttpError::Timeout(timeout)))?;
         Ok(response.status())
     }
 
@@ -114,11 +115,11 @@ impl<'a> HttpRequest<'a> {
     /// # Errors
     /// There is no complete response within `timeout`. An error status is returned as a response.
     pub async fn send(self, timeout: Duration) -> Result<HttpResponse, HttpError> {
-        tokio::time::timeout(timeout, self.exchange()).await.unwrap_or(Err(HttpError::Timeout(timeout)))
+        tokio::time::timeout(timeout, self.whole_response()).await.unwrap_or(Err(HttpError::Timeout(timeout)))
     }
 
     /// Sends the request, and waits for the headers of the response.
-    async fn start(self) -> Result<Response<Body>, HttpError> {
+    async fn response_head(self) -> Result<Response<Body>, HttpError> {
         let target = self.server.request_target(self.path, self.query);
         let mut request = Request::builder().uri(target).header(ACCEPT, "*/*");
         if self.json.is_some() {
@@ -142,9 +143,9 @@ impl<'a> HttpRequest<'a> {
     }
 
     /// Sends the request, and reads the response within the size limit.
-    async fn exchange(self) -> Result<HttpResponse, HttpError> {
+    async fn whole_response(self) -> Result<HttpResponse, HttpError> {
         let max_bytes = self.max_bytes;
-        let response = self.start().await?;
+        let response = self.response_head().await?;
         let too_large = || HttpError::invalid(format!("it is larger than {max_bytes} bytes"));
         if response.body().size_hint().lower() > max_bytes as u64 {
             return Err(too_large());

@@ -121,7 +121,7 @@ pub async fn serve(
 /// Like [`serve`], for the connections of one of several runtimes.
 pub async fn serve_incoming(
     mut incoming: tls::Incoming,
-    routes: impl Handler,
+    handler: impl Handler,
     timeouts: Timeouts,
     closing: CancellationToken,
 ) {
@@ -130,7 +130,7 @@ pub async fn serve_incoming(
     while let Some(accepted) = closing.run_until_cancelled(incoming.next()).await {
         match accepted {
             Some(Ok(connection)) => {
-                let served = serve_connection(connection, routes.clone(), timeouts, closing.child_token());
+                let served = serve_connection(connection, handler.clone(), timeouts, closing.child_token());
                 let running = running.clone();
                 tokio::spawn(served.map(|()| drop(running)));
             }
@@ -147,7 +147,7 @@ pub async fn serve_incoming(
 /// Serves one connection until it ends or is evicted.
 async fn serve_connection<H: Handler>(
     connection: Connection,
-    routes: H,
+    handler: H,
     timeouts: Timeouts,
     closing: CancellationToken,
 ) {
@@ -165,7 +165,7 @@ async fn serve_connection<H: Handler>(
             closing.cancel();
         }
         let must_close = is_handed_over && request.version() != Version::HTTP_2;
-        answer(request.map(Body::new), &routes, &slot).map(move |mut response| {
+        answer(request.map(Body::new), &handler, &slot).map(move |mut response| {
             if must_close && !response.status().is_informational() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
@@ -255,13 +255,13 @@ where
 }
 
 /// Passes a request to the handler, unless it is meant for an engine or exceeds the limits of HTTP/2.
-fn answer(request: Request, routes: &impl Handler, slot: &ConnectionSlot) -> BoxFuture<'static, Response> {
+fn answer(request: Request, handler: &impl Handler, slot: &ConnectionSlot) -> BoxFuture<'static, Response> {
     let handle = |request: Request| {
         if request.headers().contains_key(FOR_ENGINES_ONLY) {
             let refusal = (StatusCode::LOOP_DETECTED, "this is a port of prefixd, not an engine\n");
             return future::ready(refusal.into_response()).boxed();
         }
-        routes.handle(request, slot)
+        handler.handle(request, slot)
     };
     if request.version() == Version::HTTP_2 { http2::answer(request, slot, handle) } else { handle(request) }
 }

@@ -68,7 +68,7 @@ pub struct Links {
     /// Ids of the peers whose snapshots have arrived.
     connected: Mutex<BTreeSet<u64>>,
     /// Notified when a peer subscribes to this node, so that the reverse subscription can skip its backoff.
-    retry: Notify,
+    peer_subscribed: Notify,
 }
 
 impl Links {
@@ -79,7 +79,7 @@ impl Links {
 
     /// Serves a peer that subscribes to `state`.
     pub fn serve(&self, state: &dyn SharedState, requests: Frames) -> Frames {
-        self.retry.notify_waiters();
+        self.peer_subscribed.notify_waiters();
         state.serve(requests)
     }
 
@@ -98,8 +98,8 @@ impl Links {
                     }
                     let link = Link {
                         own_id,
-                        id,
-                        name,
+                        peer_id: id,
+                        peer_name: name,
                         transport: Arc::clone(&transport),
                         state: Arc::clone(&state),
                         links: Arc::clone(&self),
@@ -129,8 +129,8 @@ pub fn merge(first: Frames, second: Frames) -> Frames {
 /// The subscription to one member.
 struct Link<T> {
     own_id: u64,
-    id: u64,
-    name: String,
+    peer_id: u64,
+    peer_name: String,
     transport: Arc<T>,
     state: Arc<dyn SharedState>,
     links: Arc<Links>,
@@ -156,34 +156,34 @@ impl<T: Transport> Link<T> {
     async fn run(self, removed: CancellationToken) {
         let mut backoff = MIN_BACKOFF;
         while !removed.is_cancelled() {
-            let retry = self.links.retry.notified();
+            let peer_subscribed = self.links.peer_subscribed.notified();
             if let Some(Err(error)) = removed.run_until_cancelled(self.receive_updates()).await {
                 let why = error_chain(&*error);
-                tracing::debug!(peer = self.name, why, "can't subscribe to the live state of a peer");
+                tracing::debug!(peer = self.peer_name, why, "can't subscribe to the live state of a peer");
             }
             self.first_attempt_ended.cancel();
-            let was_connected = self.links.connected.lock().remove(&self.id);
+            let was_connected = self.links.connected.lock().remove(&self.peer_id);
             if was_connected {
-                tracing::info!(peer = self.name, "lost the subscription to a peer's live state");
+                tracing::info!(peer = self.peer_name, "lost the subscription to a peer's live state");
                 backoff = MIN_BACKOFF;
             }
             // A new subscriber shortens the backoff, but not below the minimum.
             tokio::time::sleep(MIN_BACKOFF).await;
-            _ = tokio::time::timeout(backoff - MIN_BACKOFF, retry).await;
+            _ = tokio::time::timeout(backoff - MIN_BACKOFF, peer_subscribed).await;
             backoff = (2 * backoff).min(MAX_BACKOFF);
         }
     }
 
     /// Applies the member's frames until the subscription ends.
     async fn receive_updates(&self) -> Result<(), BoxError> {
-        let (mut subscription, requests) = self.state.subscribe(self.own_id, self.id);
-        let mut frames = self.transport.subscribe(self.id, requests).await?;
+        let (mut subscription, requests) = self.state.subscribe(self.own_id, self.peer_id);
+        let mut frames = self.transport.subscribe(self.peer_id, requests).await?;
         while let Some(frame) = frames.next().await {
             let is_snapshot_complete = subscription.receive(frame)?;
             if is_snapshot_complete {
-                self.links.connected.lock().insert(self.id);
+                self.links.connected.lock().insert(self.peer_id);
                 self.first_attempt_ended.cancel();
-                tracing::info!(peer = self.name, "synchronized the live state of a peer");
+                tracing::info!(peer = self.peer_name, "synchronized the live state of a peer");
             }
             tokio::task::coop::consume_budget().await;
         }

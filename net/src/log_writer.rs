@@ -31,19 +31,19 @@ pub fn flush_standard_streams() {
 #[derive(Debug)]
 pub struct LogWriter {
     lines: Sender<Vec<u8>>,
-    counts: Arc<Counts>,
+    progress: Arc<Progress>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct Progress {
     /// Bytes that are queued or being written.
     pending_bytes: Mutex<usize>,
-    /// Notified after each line.
+    /// Notified after each write.
     written: Condvar,
     dropped_lines: AtomicU64,
 }
 
-impl Counts {
+impl Progress {
     fn count_dropped(&self, lines: &[u8]) {
         let count = lines.split_inclusive(|byte| *byte == b'\n').count();
         self.dropped_lines.fetch_add(count as u64, Ordering::Relaxed);
@@ -55,9 +55,11 @@ impl LogWriter {
     /// lines are dropped.
     pub fn start(thread_name: &str, destination: impl Write + Send + 'static) -> Self {
         let (lines, queue) = mpsc::channel();
-        let counts = Arc::new(Counts::default());
-        let writer = Self { lines, counts: Arc::clone(&counts) };
-        _ = std::thread::Builder::new().name(thread_name.into()).spawn(move || write_all(queue, destination, &counts));
+        let progress = Arc::new(Progress::default());
+        let writer = Self { lines, progress: Arc::clone(&progress) };
+        _ = std::thread::Builder::new()
+            .name(thread_name.into())
+            .spawn(move || drain_queue(queue, destination, &progress));
         writer
     }
 
@@ -65,11 +67,11 @@ impl LogWriter {
     pub fn send(&self, lines: impl Into<Vec<u8>>) {
         let lines = lines.into();
         let bytes = lines.len();
-        let mut pending_bytes = self.counts.pending_bytes.lock();
+        let mut pending_bytes = self.progress.pending_bytes.lock();
         if *pending_bytes + bytes > MAX_PENDING_BYTES {
-            self.counts.count_dropped(&lines);
+            self.progress.count_dropped(&lines);
         } else if let Err(SendError(lines)) = self.lines.send(lines) {
-            self.counts.count_dropped(&lines);
+            self.progress.count_dropped(&lines);
         } else {
             *pending_bytes += bytes;
         }
@@ -77,20 +79,20 @@ impl LogWriter {
 
     /// Number of lines that didn't fit into the queue, or whose write failed.
     pub fn dropped_lines(&self) -> u64 {
-        self.counts.dropped_lines.load(Ordering::Relaxed)
+        self.progress.dropped_lines.load(Ordering::Relaxed)
     }
 
     /// Blocks until the queue is empty or the deadline has passed.
     pub fn flush_until(&self, deadline: Instant) {
-        let mut pending_bytes = self.counts.pending_bytes.lock();
-        self.counts.written.wait_while_until(&mut pending_bytes, |bytes| *bytes > 0, deadline);
+        let mut pending_bytes = self.progress.pending_bytes.lock();
+        self.progress.written.wait_while_until(&mut pending_bytes, |bytes| *bytes > 0, deadline);
     }
 }
 
 impl Write for &LogWriter {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.send(line);
-        Ok(line.len())
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        self.send(lines);
+        Ok(lines.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -98,13 +100,13 @@ impl Write for &LogWriter {
     }
 }
 
-fn write_all(queue: Receiver<Vec<u8>>, mut destination: impl Write, counts: &Counts) {
-    for line in queue {
-        if destination.write_all(&line).is_err() {
-            counts.count_dropped(&line);
+fn drain_queue(queue: Receiver<Vec<u8>>, mut destination: impl Write, progress: &Progress) {
+    for lines in queue {
+        if destination.write_all(&lines).is_err() {
+            progress.count_dropped(&lines);
         }
-        *counts.pending_bytes.lock() -= line.len();
-        counts.written.notify_all();
+        *progress.pending_bytes.lock() -= lines.len();
+        progress.written.notify_all();
     }
 }
 

@@ -104,7 +104,7 @@ pub struct Report {
     /// All fields but the entries.
     fields: wire::CacheStateUpdate,
     /// Adapter of the entries that name no adapter.
-    adapter: Arc<str>,
+    default_adapter: Arc<str>,
     /// Encoded message from the next entry to the last one.
     unread_entries: Bytes,
     is_done: bool,
@@ -146,7 +146,12 @@ impl Report {
             }
         }
         let unread_entries = message.slice(entries_range.unwrap_or_default());
-        Ok(Self { adapter: std::mem::take(&mut fields.adapter_id).into(), fields, unread_entries, is_done: false })
+        Ok(Self {
+            default_adapter: std::mem::take(&mut fields.adapter_id).into(),
+            fields,
+            unread_entries,
+            is_done: false,
+        })
     }
 
     /// Tenant of the report.
@@ -211,7 +216,7 @@ impl Report {
             let groups_before = groups.len();
             let last_bytes_before = groups.last().map_or(0, EntryGroup::estimated_bytes);
             match scheme_check {
-                Ok(()) => add_entry(&mut groups, encoded, &self.adapter, drops)?,
+                Ok(()) => add_encoded_entry(&mut groups, encoded, &self.default_adapter, drops)?,
                 Err(reason) => drops.count(reason),
             }
             // A valid entry either starts a group or extends the last group.
@@ -294,14 +299,14 @@ pub fn event(message: wire::CacheEvent, drops: &mut DropCounts) -> Option<Event>
 }
 
 /// Decodes an entry and adds it to `groups`, or drops it and counts why.
-fn add_entry(
+fn add_encoded_entry(
     groups: &mut Vec<EntryGroup>,
     encoded: Bytes,
     default_adapter: &Arc<str>,
     drops: &mut DropCounts,
 ) -> Result<(), DecodeError> {
     let added = match decode_entry(encoded)? {
-        Some(message) => convert_entry(groups, &message, default_adapter, drops),
+        Some(message) => add_decoded_entry(groups, &message, default_adapter, drops),
         None => Err(DropReason::ChainTooLong),
     };
     if let Err(reason) = added {
@@ -332,7 +337,7 @@ fn decode_entry(mut encoded: Bytes) -> Result<Option<wire::PrefixEntry>, DecodeE
 
 /// Adds an entry to `groups`, or returns why it is dropped. If the entry has a valid chain and an invalid prefix_hash,
 /// only that hash is dropped and counted.
-fn convert_entry(
+fn add_decoded_entry(
     groups: &mut Vec<EntryGroup>,
     message: &wire::PrefixEntry,
     default_adapter: &Arc<str>,
@@ -349,7 +354,7 @@ fn convert_entry(
         message.adapter_id.as_str().into()
     };
     check_id_length(&adapter)?;
-    let chain = chain(&message.block_hashes, &message.block_token_counts)?;
+    let chain = pack_chain(&message.block_hashes, &message.block_token_counts)?;
     let single = match check_single(&message.prefix_hash, message.token_count) {
         Ok(()) => Some((&message.prefix_hash[..], message.token_count)),
         Err(reason) if chain.is_none() => return Err(reason),
@@ -366,7 +371,7 @@ fn convert_entry(
 }
 
 /// Validates and packs the blocks of an entry. Returns `None` if it has no blocks.
-fn chain<B: AsRef<[u8]>>(hashes: &[B], counts: &[i32]) -> Result<Option<Chain>, DropReason> {
+fn pack_chain<B: AsRef<[u8]>>(hashes: &[B], counts: &[i32]) -> Result<Option<Chain>, DropReason> {
     if hashes.is_empty() && counts.is_empty() {
         return Ok(None);
     }

@@ -149,9 +149,9 @@ impl PolicyDocument {
         let mut set = PolicySet::default();
         for StrictObject(policy) in policies.unwrap_or_default() {
             let namespace = policy.namespace.clone().unwrap_or_default();
-            let tenant = tenant_policy(&namespace, policy, version)?;
+            let policy = tenant_policy(&namespace, policy, version)?;
             if !namespace.is_empty() {
-                set.policies.insert(namespace, tenant);
+                set.policies.insert(namespace, policy);
             }
         }
         for StrictObject(TenantFields { tenant_id, max_index_entries, .. }) in tenants.unwrap_or_default() {
@@ -190,11 +190,11 @@ fn to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
         lookup_timeout_ms: policy.lookup_timeout_ms.map(|ms| i32::try_from(ms).unwrap_or(i32::MAX)),
         eviction: Some(if policy.eviction == EvictionPolicy::Lfu { "lfu" } else { "lru" }.to_owned()),
         affinity_routing: policy.affinity_routing,
-        strategy: policy.strategy.map(|gates| {
+        strategy: policy.strategy.map(|fields| {
             StrictObject(StrategyFields {
-                enable_chain_matching: Some(gates.enable_chain_matching),
-                require_chain: Some(gates.require_chain),
-                enable_tenant_hot: Some(gates.enable_tenant_hot),
+                enable_chain_matching: Some(fields.enable_chain_matching),
+                require_chain: Some(fields.require_chain),
+                enable_tenant_hot: Some(fields.enable_tenant_hot),
             })
         }),
     }
@@ -209,7 +209,7 @@ fn tenant_policy(namespace: &str, policy: PolicyFields, version: u64) -> Result<
     if routing_floor_score.is_some_and(|score| !score.is_finite()) {
         return Err(PolicyError::FloorOutOfRange { namespace: namespace.to_owned() });
     }
-    let strategy = policy.strategy.map(|StrictObject(gates)| strategy(gates));
+    let strategy = policy.strategy.map(|StrictObject(fields)| strategy(fields));
     if strategy.is_some_and(|strategy| strategy.require_chain && !strategy.enable_chain_matching) {
         return Err(PolicyError::ContradictoryStrategy { namespace: namespace.to_owned() });
     }
@@ -230,12 +230,12 @@ fn ttl_us(ns: i64) -> Option<u64> {
     u64::try_from(ns).ok().filter(|ns| *ns > 0).map(|ns| (ns / 1_000).max(1))
 }
 
-fn strategy(gates: StrategyFields) -> Strategy {
+fn strategy(fields: StrategyFields) -> Strategy {
     let default = Strategy::default();
     Strategy {
-        enable_chain_matching: gates.enable_chain_matching.unwrap_or(default.enable_chain_matching),
-        require_chain: gates.require_chain.unwrap_or(default.require_chain),
-        enable_tenant_hot: gates.enable_tenant_hot.unwrap_or(default.enable_tenant_hot),
+        enable_chain_matching: fields.enable_chain_matching.unwrap_or(default.enable_chain_matching),
+        require_chain: fields.require_chain.unwrap_or(default.require_chain),
+        enable_tenant_hot: fields.enable_tenant_hot.unwrap_or(default.enable_tenant_hot),
     }
 }
 

@@ -22,7 +22,7 @@ struct Shared {
     threads: Arc<Semaphore>,
     thread_count: usize,
     /// Maximum number of slots of all tenants.
-    max_texts: usize,
+    max_slots: usize,
     admitted: Mutex<Admitted>,
     /// Notified when a slot is dropped.
     released: Notify,
@@ -31,10 +31,10 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Admitted {
     /// Number of slots by tenant.
-    texts: CallerUsage<Arc<str>>,
+    slots: CallerUsage<Arc<str>>,
     /// A semaphore for each tenant, with one permit per thread. A text needs such a permit before it may queue for a
     /// thread, so that no tenant starves the others.
-    permits: HashMap<Arc<str>, Arc<Semaphore>>,
+    queue_permits: HashMap<Arc<str>, Arc<Semaphore>>,
 }
 
 /// A permit to process one text. It is released when it is dropped or its work ends.
@@ -42,22 +42,22 @@ struct Admitted {
 pub struct Slot {
     shared: Arc<Shared>,
     tenant: Arc<str>,
-    /// The tenant's entry in [`Admitted::permits`].
-    permits: Arc<Semaphore>,
+    /// The tenant's entry in [`Admitted::queue_permits`].
+    queue_permits: Arc<Semaphore>,
 }
 
 impl TextWorkers {
-    /// Creates workers for at most `max_texts` at a time. They leave one core to Raft and the ports.
-    pub(crate) fn new(max_texts: usize) -> Self {
+    /// Creates workers for at most `max_slots` at a time. They leave one core to Raft and the ports.
+    pub(crate) fn new(max_slots: usize) -> Self {
         let cores = available_parallelism().map_or(1, usize::from);
-        Self::with_threads(max_texts, cores.saturating_sub(1).clamp(1, MAX_THREADS))
+        Self::with_threads(max_slots, cores.saturating_sub(1).clamp(1, MAX_THREADS))
     }
 
-    pub(crate) fn with_threads(max_texts: usize, thread_count: usize) -> Self {
+    pub(crate) fn with_threads(max_slots: usize, thread_count: usize) -> Self {
         Self(Arc::new(Shared {
             threads: Arc::new(Semaphore::new(thread_count)),
             thread_count,
-            max_texts,
+            max_slots,
             admitted: Mutex::default(),
             released: Notify::new(),
         }))
@@ -67,14 +67,14 @@ impl TextWorkers {
     pub fn admit(&self, tenant: &str) -> Option<Slot> {
         let tenant = Arc::from(tenant);
         let mut admitted = self.0.admitted.lock();
-        if !admitted.texts.add_within_share(&tenant, 1, self.0.max_texts) {
+        if !admitted.slots.add_within_share(&tenant, 1, self.0.max_slots) {
             return None;
         }
-        let permits = admitted
-            .permits
+        let queue_permits = admitted
+            .queue_permits
             .entry(Arc::clone(&tenant))
             .or_insert_with(|| Arc::new(Semaphore::new(self.0.thread_count)));
-        Some(Slot { shared: Arc::clone(&self.0), tenant, permits: Arc::clone(permits) })
+        Some(Slot { shared: Arc::clone(&self.0), tenant, queue_permits: Arc::clone(queue_permits) })
     }
 
     /// Waits until a text is admitted. The caller must limit the wait.
@@ -93,7 +93,7 @@ impl Slot {
     /// Waits for a thread and runs `work` there. Once started, the work finishes even if the future is dropped. Returns
     /// `None` if it panics.
     pub async fn run<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> Option<R> {
-        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+        let permit = Arc::clone(&self.queue_permits).acquire_owned().await.ok()?;
         let thread = Arc::clone(&self.shared.threads).acquire_owned().await.ok()?;
         let work = move || {
             let _guards = (thread, permit, self);
@@ -106,9 +106,9 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut admitted = self.shared.admitted.lock();
-        admitted.texts.remove(&self.tenant, 1);
-        if admitted.texts.held_by(&self.tenant) == 0 {
-            admitted.permits.remove(&self.tenant);
+        admitted.slots.remove(&self.tenant, 1);
+        if admitted.slots.held_by(&self.tenant) == 0 {
+            admitted.queue_permits.remove(&self.tenant);
         }
         drop(admitted);
         self.shared.released.notify_waiters();

@@ -163,7 +163,7 @@ impl Credentials {
         let mut findings = Vec::new();
         for (name, port) in self.ports() {
             let flag = port.configs.counts().flag;
-            let Some(seconds) = port.seconds_until_expiry() else { continue };
+            let Some(seconds) = port.seconds_left_if_overdue() else { continue };
             let fix = "replace the file";
             if seconds > 0 {
                 let time = duration(seconds.unsigned_abs() * 1_000_000);

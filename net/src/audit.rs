@@ -20,7 +20,8 @@ pub struct AuditLine {
     detail: Option<String>,
     caller: String,
     address: Option<SocketAddr>,
-    outcome: String,
+    /// `None` until the call has finished. A line that is dropped before says `cancelled`.
+    outcome: Option<String>,
 }
 
 impl AuditLine {
@@ -32,7 +33,7 @@ impl AuditLine {
             detail: None,
             caller: connection.and_then(ConnectionSlot::certificate_name).unwrap_or("anonymous").to_owned(),
             address: connection.map(ConnectionSlot::remote_addr),
-            outcome: "cancelled".to_owned(),
+            outcome: None,
         }
     }
 
@@ -49,7 +50,8 @@ impl AuditLine {
 
     /// Writes the line.
     pub fn finish(mut self, outcome: impl Display) {
-        self.outcome = shorten(&outcome.to_string());
+        self.outcome = Some(shorten(&outcome.to_string()));
+        drop(self);
     }
 
     /// Writes the line with the result of a gRPC call, and returns that result.
@@ -69,11 +71,12 @@ impl AuditLine {
         self,
         responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<T, Status>> {
+        // The state is `None` after an error, which ends the stream.
         let audited = futures::stream::unfold(Some((self, responses.boxed())), |state| async {
             let (line, mut responses) = state?;
             match responses.next().await {
                 Some(Ok(response)) => Some((Ok(response), Some((line, responses)))),
-                Some(error) => Some((line.finish_call(error), None)),
+                Some(Err(status)) => Some((line.finish_call(Err(status)), None)),
                 None => {
                     line.finish("ok");
                     None
@@ -87,6 +90,7 @@ impl AuditLine {
 impl Drop for AuditLine {
     fn drop(&mut self) {
         let Self { port, action, detail, caller, address, outcome } = &*self;
+        let outcome = outcome.as_deref().unwrap_or("cancelled");
         let address = address.map(tracing::field::display);
         tracing::info!(target: TARGET, port, action, detail, caller, address, outcome, "administrative call");
     }

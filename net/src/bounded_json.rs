@@ -1,4 +1,5 @@
-//! Types for deserializing untrusted JSON with a bounded number of elements.
+//! Types for deserializing untrusted JSON with a bounded number of elements. Each collection is its own visitor, which
+//! begins empty.
 
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;

@@ -19,6 +19,18 @@ const NOTICE_DIVISOR: i64 = 10;
 /// A renewal is never overdue while more than this time remains.
 const MAX_NOTICE_SECONDS: i64 = 14 * 24 * 3_600;
 
+/// Position of the CA among a port's files, after the certificate and the key.
+const CA_FILE: usize = 2;
+
+/// A reload has replaced the files of a port with too few.
+#[derive(Debug, thiserror::Error)]
+enum MissingFile {
+    #[error("no certificate and key")]
+    Identity,
+    #[error("no CA")]
+    Ca,
+}
+
 /// TLS configurations made from the current files of a port.
 pub struct PortConfigs {
     /// The certificate and key of the port.
@@ -60,8 +72,8 @@ impl PortCertificates {
             vec![FlagFile { flag: "tls-cert-file", path: cert }, FlagFile { flag: "tls-key-file", path: key }];
         files.extend(client_ca.map(|path| FlagFile { flag: "tls-client-ca-file", path }));
         Self::open(files, |contents| {
-            let (identity, ca) = parse(contents)?;
-            let client_roots = ca.map(parse_ca).transpose()?;
+            let identity = parse_identity(contents)?;
+            let client_roots = contents.get(CA_FILE).map(parse_ca).transpose()?;
             let http = Some(server_config(identity.clone(), None, ALPN_HTTP)?);
             Ok(PortConfigs { http, ..PortConfigs::new(identity, client_roots, ALPN_GRPC)? })
         })
@@ -77,7 +89,7 @@ impl PortCertificates {
             FlagFile { flag: "internal-tls-key-file", path: key },
         ];
         Self::open(files, |contents| {
-            let (identity, _) = parse(contents)?;
+            let identity = parse_identity(contents)?;
             Ok(PortConfigs::new(identity, None, ALPN_HTTP)?)
         })
     }
@@ -93,8 +105,8 @@ impl PortCertificates {
             FlagFile { flag: "node-tls-ca-file", path: ca },
         ];
         Self::open(files, |contents| {
-            let (identity, ca) = parse(contents)?;
-            let ca = ca.ok_or("no CA")?;
+            let identity = parse_identity(contents)?;
+            let ca = contents.get(CA_FILE).ok_or(MissingFile::Ca)?;
             let roots = parse_ca(ca)?;
             identity.verify(roots.clone()).map_err(|error| ca.error(error))?;
             let client = Some(client_config(roots.clone(), Some(identity.clone()), Some(ALPN_GRPC))?);
@@ -119,7 +131,7 @@ impl PortCertificates {
         self.http_tls_with_alpn(&[ALPN_HTTP])
     }
 
-    /// Like [`Self::http_tls`], but prefers HTTP/2.
+    /// Like [`Self::http_tls`], but prefers HTTP/2, which has the same ALPN name as gRPC.
     pub fn http2_tls(&self) -> PortTls {
         self.http_tls_with_alpn(&[ALPN_GRPC, ALPN_HTTP])
     }
@@ -140,9 +152,9 @@ impl PortCertificates {
 
     /// Returns the configuration of the node port and of connections to other nodes; `None` for other ports.
     pub fn node_tls(&self) -> Option<NodeTls> {
-        let first = self.configs.current().client.clone()?;
+        self.configs.current().client.as_ref()?;
         let configs = self.configs.clone();
-        let client = move || configs.current().client.clone().unwrap_or_else(|| first.clone());
+        let client = move || configs.current().client.clone().expect("a reload builds the same configurations");
         Some(NodeTls { port: self.server_tls(), client: Arc::new(client) })
     }
 
@@ -171,9 +183,9 @@ impl PortCertificates {
     }
 }
 
-/// Parses a certificate and its key, and returns them with the CA file, if there is one.
-fn parse(contents: &[FileContent]) -> Result<(Identity, Option<&FileContent>), BoxError> {
-    let [cert, key, rest @ ..] = contents else { return Err("no certificate and key".into()) };
+/// Parses the certificate and the key of a port, and checks that the certificate is valid now.
+fn parse_identity(contents: &[FileContent]) -> Result<Identity, BoxError> {
+    let [cert, key, ..] = contents else { return Err(MissingFile::Identity.into()) };
     let identity = Identity::parse(cert, key)?;
     if identity.not_after <= unix_seconds() {
         return Err(cert.error(CertificateError::Expired).into());
@@ -181,7 +193,7 @@ fn parse(contents: &[FileContent]) -> Result<(Identity, Option<&FileContent>), B
     if identity.not_before > unix_seconds() {
         return Err(cert.error(CertificateError::NotYetValid).into());
     }
-    Ok((identity, rest.first()))
+    Ok(identity)
 }
 
 fn unix_seconds() -> i64 {

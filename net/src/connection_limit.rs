@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// Unauthorized connections are evicted first only if they exceed all connections divided by this number. That gives
-/// new clients time for their first request.
+/// Unauthorized connections are evicted first only if more than one in this many connections is unauthorized. That
+/// gives new clients time for their first request.
 const UNAUTHORIZED_DIVISOR: usize = 8;
 /// An unauthorized connection is evicted after this many refused requests in one second.
 const MAX_REFUSALS_PER_SECOND: usize = 256;
@@ -53,7 +53,7 @@ pub struct ConnectionLimiter {
     connections: Arc<Mutex<Connections>>,
 }
 
-/// What happens at the limit.
+/// What happens at the limit. The constructors of [`ConnectionLimiter`] describe each variant.
 #[derive(Copy, Clone, Debug)]
 enum AtLimit {
     Reject,
@@ -77,8 +77,11 @@ struct Connections {
 #[derive(Debug)]
 struct ConnectionState {
     id: u64,
+    /// Cancelled when the connection must close.
     eviction: CancellationToken,
+    /// Cancelled when it has closed.
     closed: CancellationToken,
+    /// Requests in progress.
     requests: AtomicUsize,
     /// Open HTTP/2 streams. It changes only under the lock of [`Connections`].
     streams: AtomicUsize,
@@ -139,6 +142,20 @@ impl Connections {
         };
         victim.map(|state| state.id)
     }
+
+    /// Returns the id of the oldest unauthorized connection with several streams, other than `requester_id`.
+    fn stream_victim(&self, requester_id: u64) -> Option<u64> {
+        let mut others = self.unauthorized.values().filter(|state| state.id != requester_id);
+        others.find(|state| state.streams.load(Ordering::Relaxed) > 1).map(|state| state.id)
+    }
+
+    /// Evicts a connection that has streams. They stop counting now, although they end a little later.
+    fn evict_with_streams(&mut self, id: u64) {
+        if let Some(victim) = self.remove(id) {
+            victim.eviction.cancel();
+            self.extra_streams -= victim.streams.swap(0, Ordering::Relaxed) - 1;
+        }
+    }
 }
 
 impl ConnectionLimiter {
@@ -158,6 +175,7 @@ impl ConnectionLimiter {
 
     /// Accepts up to `limit` connections and evicts an old one for each further one: the oldest idle connection of the
     /// older half, else the oldest. The younger half is spared because new connections had no time to send a request.
+    /// Authorized connections are never evicted.
     pub fn evicting_oldest(limit: usize) -> Self {
         Self { at_limit: AtLimit::EvictOldest, ..Self::new(limit) }
     }
@@ -231,6 +249,7 @@ impl ConnectionLimiter {
             // A connection is still closing.
             return true;
         }
+        // Either the victim or the new connection closes.
         self.closed_at_limit.fetch_add(1, Ordering::Relaxed);
         let Some(id) = connections.victim(self.at_limit) else { return false };
         let Some(victim) = connections.remove(id) else { return false };
@@ -279,12 +298,8 @@ impl ConnectionSlot {
         let mut connections = self.connections.lock();
         if self.state.streams.load(Ordering::Relaxed) > 0 {
             if connections.extra_streams >= self.limit {
-                let mut others = connections.unauthorized.values().filter(|state| state.id != self.state.id);
-                let victim = others.find(|state| state.streams.load(Ordering::Relaxed) > 1)?.id;
-                let victim = connections.remove(victim)?;
-                victim.eviction.cancel();
-                // The victim's streams stop counting now, although they end a little later.
-                connections.extra_streams -= victim.streams.swap(0, Ordering::Relaxed) - 1;
+                let victim = connections.stream_victim(self.state.id)?;
+                connections.evict_with_streams(victim);
             }
             connections.extra_streams += 1;
         }
@@ -303,7 +318,7 @@ impl ConnectionSlot {
         RequestGuard(Arc::clone(&self.state))
     }
 
-    /// Counts a refused request, and evicts a connection without a caller after a burst of them. An HTTP/2 connection
+    /// Counts a refused request, and evicts an unauthorized connection after a burst of them. An HTTP/2 connection
     /// keeps the memory of its largest burst.
     pub fn count_refusal(&self) {
         if self.state.caller.get().is_some() {
@@ -347,6 +362,7 @@ impl Drop for StreamPermit {
     fn drop(&mut self) {
         let mut connections = self.0.connections.lock();
         let streams = self.0.state.streams.load(Ordering::Relaxed);
+        // The count is already 0 after `evict_with_streams`.
         self.0.state.streams.store(streams.saturating_sub(1), Ordering::Relaxed);
         if streams > 1 {
             connections.extra_streams -= 1;

@@ -11,6 +11,7 @@ use rand::distr::{Distribution, StandardUniform};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt};
 use std::cell::RefCell;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -63,7 +64,8 @@ pub fn unix_time() -> Duration {
     }
 }
 
-/// Runs work on a thread that may block, or at once in a simulation. Returns `None` if that thread panics.
+/// Runs work on a thread that may block, or at once in a simulation. Returns `None` if the runtime shuts down, or
+/// if the work panics, which the panic hook reports.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     if simulation().is_some() {
         return Some(work());
@@ -71,7 +73,7 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     tokio::task::spawn_blocking(work).await.ok()
 }
 
-/// Repeats blocking work, with a pause in between, until the work returns false. It gets a thread of its own, or a task
+/// Repeats blocking work, with a pause in between, until the work breaks. It gets a thread of its own, or a task
 /// in a simulation.
 ///
 /// # Errors
@@ -79,18 +81,18 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 pub fn repeat_blocking(
     name: &str,
     pause: Duration,
-    mut work: impl FnMut() -> bool + Send + 'static,
+    mut work: impl FnMut() -> ControlFlow<()> + Send + 'static,
 ) -> std::io::Result<()> {
     if simulation().is_some() {
         tokio::spawn(async move {
-            while work() {
+            while work().is_continue() {
                 tokio::time::sleep(pause).await;
             }
         });
         return Ok(());
     }
     std::thread::Builder::new().name(name.into()).spawn(move || {
-        while work() {
+        while work().is_continue() {
             std::thread::sleep(pause);
         }
     })?;

@@ -33,7 +33,7 @@ pub struct FileError {
 /// A file and the flag that names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FlagFile {
-    /// The flag without its dashes, or an environment variable.
+    /// The flag without its dashes, or the name of an environment variable, which is in upper case.
     pub flag: &'static str,
     /// The value of the flag.
     pub path: PathBuf,

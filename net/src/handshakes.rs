@@ -32,16 +32,16 @@ pub struct Handshakes(Mutex<State>);
 struct State {
     failures: u64,
     succeeded_at: Option<Instant>,
-    /// The end and the outcome of each handshake, the newest first.
+    /// The end and the outcome of each handshake except [`Outcome::NotTls`], the newest first.
     recent: VecDeque<(Instant, Outcome)>,
 }
 
 /// Recent handshakes, of which too many have failed.
 #[derive(Debug)]
 pub struct FailingHandshakes {
-    /// Number of the failures.
+    /// Number of recent failures.
     pub failed: usize,
-    /// Number of all handshakes.
+    /// Number of recent handshakes.
     pub total: usize,
     /// True if any handshake has succeeded with the current certificate.
     pub has_certificate_worked: bool,
@@ -52,10 +52,9 @@ impl Handshakes {
     pub(crate) fn record(&self, outcome: Outcome) {
         let now = Instant::now();
         let mut state = self.0.lock();
-        if outcome == Outcome::Succeeded {
-            state.succeeded_at = Some(now);
-        } else {
-            state.failures += 1;
+        match outcome {
+            Outcome::Succeeded => state.succeeded_at = Some(now),
+            Outcome::Failed | Outcome::NotTls => state.failures += 1,
         }
         if outcome != Outcome::NotTls {
             state.recent.push_front((now, outcome));
@@ -68,8 +67,7 @@ impl Handshakes {
         self.0.lock().failures
     }
 
-    /// Returns the recent handshakes if too many have failed. Only handshakes since `loaded_at` count, when the current
-    /// certificate was loaded.
+    /// Returns the recent handshakes with the certificate that was loaded at `loaded_at`, if too many have failed.
     pub(crate) fn failing(&self, loaded_at: Instant) -> Option<FailingHandshakes> {
         let state = self.0.lock();
         let recent = state.recent.iter().filter(|(at, _)| *at >= loaded_at && at.elapsed() < WINDOW);

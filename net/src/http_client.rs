@@ -19,6 +19,15 @@ pub use hyper::StatusCode;
 /// Default size limit of a response. It is enough for the tokens of a long prompt.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
+/// Causes of [`HttpError::Invalid`] that this client detects itself.
+#[derive(Debug, thiserror::Error)]
+enum Invalid {
+    #[error("the token has characters that HTTP doesn't allow")]
+    Token,
+    #[error("it is larger than {max_bytes} bytes")]
+    TooLarge { max_bytes: usize },
+}
+
 /// HTTP/1.1 client that keeps connections alive. Clones share them. By default it trusts the CAs of the system, or
 /// those in the file that the variable `SSL_CERT_FILE` names. That file may also hold a server's own certificate.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +41,7 @@ pub struct HttpRequest<'a> {
     server: &'a BaseUrl,
     path: &'a str,
     query: Option<&'a str>,
+    /// The body of a POST request. A request without it is a GET.
     json: Option<Bytes>,
     authorization: Option<&'a str>,
     headers: Vec<(&'static str, &'a str)>,
@@ -132,13 +142,13 @@ impl<'a> HttpRequest<'a> {
             request = request.header(name, value);
         }
         if let Some(authorization) = self.authorization {
-            let mut value = HeaderValue::from_str(authorization)
-                .map_err(|_| HttpError::invalid("the token has characters that HTTP doesn't allow"))?;
+            let mut value = HeaderValue::from_str(authorization).map_err(|_| HttpError::invalid(Invalid::Token))?;
             value.set_sensitive(true);
             request = request.header(AUTHORIZATION, value);
         }
         let body = Body::from(self.json.unwrap_or_default());
         let request = request.body(body).map_err(HttpError::invalid)?;
+        // The target already begins with the server's path.
         self.client.0.send(&self.server.without_path(), request).await
     }
 
@@ -146,7 +156,7 @@ impl<'a> HttpRequest<'a> {
     async fn whole_response(self) -> Result<HttpResponse, HttpError> {
         let max_bytes = self.max_bytes;
         let response = self.response_head().await?;
-        let too_large = || HttpError::invalid(format!("it is larger than {max_bytes} bytes"));
+        let too_large = || HttpError::invalid(Invalid::TooLarge { max_bytes });
         if response.body().size_hint().lower() > max_bytes as u64 {
             return Err(too_large());
         }

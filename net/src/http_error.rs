@@ -41,7 +41,7 @@ impl From<hyper_util::client::legacy::Error> for HttpError {
     }
 }
 
-/// Returns the innermost source of an error.
+/// Returns the innermost source of an error. An [`Untrusted`] counts as a source, although rustls hides it.
 fn root_cause(error: &BoxError) -> &(dyn Error + 'static) {
     let mut cause: &(dyn Error + 'static) = &**error;
     while let Some(source) = cause.source() {

@@ -1,7 +1,8 @@
 //! Serves the HTTP connections of one port within limits: the number of connections, and a timeout for reading headers,
 //! for idle connections and for clients that don't read their response.
 //!
-//! The [`ConnectionLimiter`] of the port decides what happens at the connection limit.
+//! The [`ConnectionLimiter`] of the port decides what happens at the connection limit. A port is *handed over* when a
+//! new process takes its socket during an upgrade.
 
 mod http2;
 
@@ -144,7 +145,8 @@ pub async fn serve_incoming(
     all_ended.recv().await;
 }
 
-/// Serves one connection until it ends or is evicted.
+/// Serves one connection until it ends or is evicted. `closing` is a child of the port's token, so cancelling it shuts
+/// down only this connection.
 async fn serve_connection<H: Handler>(
     connection: Connection,
     handler: H,
@@ -159,18 +161,17 @@ async fn serve_connection<H: Handler>(
     let has_request = AtomicBool::new(false);
     let service = service_fn(|request: Request<Incoming>| {
         has_request.store(true, Ordering::Relaxed);
-        // After a handover, the client is told to reconnect: with GOAWAY in HTTP/2, and with a header otherwise.
-        let is_handed_over = handed_over.is_cancelled();
-        if is_handed_over && request.version() == Version::HTTP_2 {
-            closing.cancel();
-        }
-        let must_close = is_handed_over && request.version() != Version::HTTP_2;
-        answer(request.map(Body::new), &handler, &slot).map(move |mut response| {
-            if must_close && !response.status().is_informational() {
-                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        let mut must_close = false;
+        if handed_over.is_cancelled() {
+            // The client is told to reconnect: with GOAWAY in HTTP/2, and with a header otherwise.
+            if request.version() == Version::HTTP_2 {
+                closing.cancel();
+            } else {
+                must_close = true;
             }
-            Ok::<_, Infallible>(response)
-        })
+        }
+        answer(request.map(Body::new), &handler, &slot)
+            .map(move |response| Ok::<_, Infallible>(if must_close { with_close_header(response) } else { response }))
     });
     let streams = Streams::new(timeouts.write);
     let served = match H::PROTOCOLS {
@@ -180,15 +181,7 @@ async fn serve_connection<H: Handler>(
             drive(http.serve_connection(io, service), &streams, timeouts.idle, &closing).boxed()
         }
         Protocols::All => {
-            let mut http = auto::Builder::new(streams.clone());
-            http.http1().timer(TokioTimer::new()).header_read_timeout(timeouts.idle).max_buf_size(MAX_BUFFER_BYTES);
-            // The connection's window has room for all streams, so a body that isn't read delays no other.
-            http.http2()
-                .max_concurrent_streams(MAX_STREAMS)
-                .max_pending_accept_reset_streams(MAX_STREAMS as usize)
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
-                .max_header_list_size(MAX_BUFFER_BYTES as u32);
+            let http = builder_for_all_protocols(&streams, timeouts);
             let connection = http.serve_connection_with_upgrades(io, service).into_owned();
             drive(connection, &streams, timeouts.idle, &closing).boxed()
         }
@@ -205,6 +198,27 @@ async fn serve_connection<H: Handler>(
     slot.closed().await;
 }
 
+fn builder_for_all_protocols(streams: &Streams, timeouts: Timeouts) -> auto::Builder<Streams> {
+    let mut http = auto::Builder::new(streams.clone());
+    http.http1().timer(TokioTimer::new()).header_read_timeout(timeouts.idle).max_buf_size(MAX_BUFFER_BYTES);
+    // The connection's window has room for all streams, so a body that isn't read delays no other.
+    http.http2()
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
+        .max_header_list_size(MAX_BUFFER_BYTES as u32);
+    http
+}
+
+/// Adds `Connection: close`, unless the response upgrades the connection.
+fn with_close_header(mut response: Response) -> Response {
+    if !response.status().is_informational() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
+}
+
 /// Cancels `closing` once the port is handed over and the connection has been idle for [`HANDOVER_GRACE`]. It never
 /// resolves, so that the graceful shutdown can finish.
 async fn close_after_handover(slot: &ConnectionSlot, handed_over: &CancellationToken, closing: &CancellationToken) {
@@ -218,7 +232,7 @@ async fn close_after_handover(slot: &ConnectionSlot, handed_over: &CancellationT
     future::pending::<()>().await;
 }
 
-/// Resolves if the connection has had no request within `timeout`, or shortly after `closing` is cancelled.
+/// Waits for `timeout`, or until shortly after `closing` is cancelled. Then resolves only if there has been no request.
 async fn first_request_timeout(has_request: &AtomicBool, timeout: Duration, closing: &CancellationToken) {
     tokio::select! {
         () = tokio::time::sleep(timeout) => {}

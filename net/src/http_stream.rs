@@ -9,6 +9,7 @@ use crate::tls_trust::trusting_client_config;
 use crate::{BaseUrl, FlagFile, TlsError, environment};
 use axum::body::Body;
 use hyper::header::{HOST, HeaderValue};
+use hyper::http::uri::InvalidUri;
 use hyper::{Request, Response, Uri};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector};
 use hyper_util::client::legacy::Client;
@@ -45,7 +46,8 @@ pub struct StreamingClient {
     http: OnceLock<Pool>,
     /// Created at its first use, because the CAs of the system take milliseconds to load.
     https: OnceLock<Pool>,
-    /// Pools for `https` URLs with a [fixed address](BaseUrl::at), by TLS server name.
+    /// Pools for `https` URLs with a [fixed address](BaseUrl::at), by TLS server name. Their URIs contain only the
+    /// address, so each name needs its own connector.
     by_name: Mutex<HashMap<String, Pool>>,
 }
 
@@ -59,20 +61,13 @@ impl StreamingClient {
     /// the query count, and they are appended to the server's path. The header `Host` is set to the server's name.
     ///
     /// # Errors
-    /// The server can't be reached, or closes the connection without a response. The request's body fails.
+    /// The server can't be reached, it closes the connection without a response, or the request's body fails.
     pub async fn send(&self, server: &BaseUrl, mut request: Request<Body>) -> Result<Response<Body>, HttpError> {
         if let Some(simulation) = environment::simulation() {
             return simulation.send(server, request).await;
         }
         let pool = self.pool(server).map_err(|error| HttpError::Connect(error.into()))?;
-        let path = request.uri().path_and_query().map(|path| path.as_str()).filter(|path| path.starts_with('/'));
-        let path = path.unwrap_or("/");
-        let scheme = if server.is_https() { "https" } else { "http" };
-        let uri = match server.address() {
-            Some(address) => format!("{scheme}://{address}{}{path}", server.path()),
-            None => [scheme, "://", server.authority(), server.path(), path].concat(),
-        };
-        *request.uri_mut() = Uri::try_from(uri).map_err(HttpError::invalid)?;
+        *request.uri_mut() = absolute_uri(server, request.uri()).map_err(HttpError::invalid)?;
         let host = HeaderValue::from_str(server.authority()).map_err(HttpError::invalid)?;
         request.headers_mut().insert(HOST, host);
         let response = pool.request(request).await?;
@@ -109,6 +104,18 @@ impl StreamingClient {
         }
         trusting_client_config(rustls_native_certs::load_native_certs().certs)
     }
+}
+
+/// Returns the URI to connect to. A target that is not a path, such as `*`, becomes `/`.
+fn absolute_uri(server: &BaseUrl, target: &Uri) -> Result<Uri, InvalidUri> {
+    let path = target.path_and_query().map(|path| path.as_str()).filter(|path| path.starts_with('/'));
+    let path = path.unwrap_or("/");
+    let scheme = if server.is_https() { "https" } else { "http" };
+    let uri = match server.address() {
+        Some(address) => format!("{scheme}://{address}{}{path}", server.path()),
+        None => [scheme, "://", server.authority(), server.path(), path].concat(),
+    };
+    Uri::try_from(uri)
 }
 
 /// Creates a connector for the HTTP or gRPC client of a library. For `https` it trusts the certificates in `ca`, or

@@ -1,4 +1,7 @@
 //! The keys of clients, and their rights. The server reads them from its token file.
+//!
+//! A *token* is the secret that a request carries, and a *key* is what the file grants to that token. A *client* owns
+//! one or more tokens.
 
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +29,7 @@ pub enum Right {
 }
 
 /// Identifies a client on all nodes, for its fair share, its retries and its stored responses. The default stands for
-/// all clients without a key.
+/// all clients without a token.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ClientId(pub u64);
 
@@ -42,7 +45,7 @@ impl ClientId {
     }
 
     /// The id that all unauthenticated clients of a tenant share, so that a client can't evade a limit by inventing
-    /// keys.
+    /// tokens.
     pub fn of_tenant(tenant: &str) -> Self {
         Self(xxh3_64(tenant.as_bytes()))
     }
@@ -68,7 +71,7 @@ pub struct Key {
     pub salt: Option<Arc<str>>,
     /// True if the key may use the operator's engines while its tenant has none of its own.
     pub shares_engines: bool,
-    /// The key's share of a saturated pool, relative to other keys; 0 counts as 1.
+    /// The key's share of a saturated pool, relative to other keys. It is 0 if the file sets none, and counts as 1.
     pub weight: u16,
     /// The priority of its requests, which a header can only lower. With `None`, the header alone decides.
     pub priority: Option<u8>,
@@ -102,7 +105,7 @@ pub fn hash(parts: &[&[u8]]) -> u128 {
         hasher.update((part.len() as u64).to_be_bytes());
         hasher.update(part);
     }
-    hasher.finalize().first_chunk().map_or(0, |half| u128::from_be_bytes(*half))
+    u128::from_be_bytes(*hasher.finalize().first_chunk().expect("SHA-256 has 32 bytes"))
 }
 
 /// Extracts the bearer token from an Authorization header.

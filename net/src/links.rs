@@ -1,7 +1,8 @@
 //! Links between the nodes of a cluster, for state that isn't in the Raft log.
 //!
-//! Every node subscribes to every peer, and receives a snapshot of the peer's state followed by updates. This module
-//! keeps the subscriptions open. It doesn't read their frames: a [`SharedState`] produces and applies them.
+//! A node's *peers* are the other members of its cluster. It subscribes to each, and receives a snapshot of the peer's
+//! state followed by updates. This module keeps the subscriptions open. It doesn't read their frames: a [`SharedState`]
+//! produces and applies them.
 
 use crate::{BoxError, error_chain};
 use bytes::Bytes;
@@ -83,7 +84,8 @@ impl Links {
         state.serve(requests)
     }
 
-    /// Keeps a subscription to each member, until the future is dropped.
+    /// Keeps a subscription to each member, until the future is dropped. Marks `state` as synced when the first attempt
+    /// of each subscription has ended, or after [`SYNC_TIMEOUT`].
     pub async fn run(self: Arc<Self>, transport: impl Transport, state: Arc<dyn SharedState>) {
         let transport = Arc::new(transport);
         let mut running: HashMap<u64, LinkTask> = HashMap::new();
@@ -156,6 +158,7 @@ impl<T: Transport> Link<T> {
     async fn run(self, removed: CancellationToken) {
         let mut backoff = MIN_BACKOFF;
         while !removed.is_cancelled() {
+            // Created before the attempt, so that no notification during it is lost.
             let peer_subscribed = self.links.peer_subscribed.notified();
             if let Some(Err(error)) = removed.run_until_cancelled(self.receive_updates()).await {
                 let why = error_chain(&*error);

@@ -5,7 +5,8 @@ use std::borrow::Cow;
 /// Value of one series.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample<'p> {
-    /// Name of the metric in the preceding `# TYPE` line, which has no suffix such as `_bucket` or `_sum`.
+    /// Name of the metric in the preceding `# TYPE` line, which has no suffix such as `_bucket` or `_sum`. Empty
+    /// before the first such line, like `kind`.
     pub family: &'p str,
     /// Type of the metric in that line, such as `counter`.
     pub kind: &'p str,
@@ -23,9 +24,17 @@ pub fn samples(page: &str) -> impl Iterator<Item = Sample<'_>> {
     let mut kind = "";
     page.lines().filter_map(move |line| {
         if let Some(comment) = line.strip_prefix('#') {
-            (family, kind) = comment.strip_prefix(" TYPE ")?.split_once(' ')?;
+            if let Some(declared) = comment.strip_prefix(" TYPE ").and_then(|rest| rest.split_once(' ')) {
+                (family, kind) = declared;
+            }
             return None;
         }
+        Sample::parse(line, family, kind)
+    })
+}
+
+impl<'p> Sample<'p> {
+    fn parse(line: &'p str, family: &'p str, kind: &'p str) -> Option<Self> {
         let (name, labels, after_labels) = if let Some((name, rest)) = line.split_once('{') {
             let (labels, rest) = rest.rsplit_once('}')?;
             (name, labels, rest)
@@ -35,11 +44,9 @@ pub fn samples(page: &str) -> impl Iterator<Item = Sample<'_>> {
         };
         // A timestamp may follow the value.
         let value = after_labels.split_whitespace().next()?.parse().ok()?;
-        Some(Sample { family, kind, name, value, labels })
-    })
-}
+        Some(Self { family, kind, name, value, labels })
+    }
 
-impl<'p> Sample<'p> {
     /// Iterates over the names and values of the labels.
     pub fn labels(&self) -> impl Iterator<Item = (&'p str, Cow<'p, str>)> + use<'p> {
         let mut rest = self.labels;

@@ -14,7 +14,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 /// Maximum number of certificates in one file.
 const MAX_CERTIFICATES: usize = 1_000;
 
-/// Why a certificate or a private key can't be used. The messages follow the name of the file.
+/// Why a certificate or a private key can't be used. Each message is printed after the name of the file.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum CertificateError {

@@ -21,9 +21,11 @@ impl PendingPreface {
         Self { received_bytes: 0, deadline: Box::pin(tokio::time::sleep(timeout)) }
     }
 
-    /// Counts received bytes. Returns true if the preface is complete.
-    pub(crate) fn receive(&mut self, bytes: usize) -> bool {
+    pub(crate) fn record_read(&mut self, bytes: usize) {
         self.received_bytes += bytes;
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
         self.received_bytes >= PREFACE_BYTES
     }
 

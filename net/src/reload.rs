@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+type ReadResult = Result<Vec<FileContent>, LoadError>;
 type Build<T> = Box<dyn Fn(&[FileContent]) -> Result<T, LoadError> + Send + Sync>;
 
 /// Why no value can be built from the files.
@@ -32,7 +33,8 @@ pub struct Reloadable<T> {
     build: Build<T>,
     current: ArcSwap<T>,
     /// Result of the last read, valid or not. Locked while the files are read or replaced.
-    last_read: Mutex<Result<Vec<FileContent>, LoadError>>,
+    last_read: Mutex<ReadResult>,
+    /// Why `current` wasn't built from the last read.
     error: Mutex<Option<LoadError>>,
     reloads: AtomicU64,
     failures: AtomicU64,
@@ -108,11 +110,7 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
     fn reload(&self) {
         let mut last_read = self.last_read.lock();
         let contents = read(&self.files());
-        let is_new = match (&*last_read, &contents) {
-            (Ok(before), Ok(now)) => before != now,
-            (Err(before), Err(now)) => before.to_string() != now.to_string(),
-            _ => true,
-        };
+        let is_new = !is_same_read(&last_read, &contents);
         // Rejected content is tried again, since a certificate becomes valid with time.
         if !is_new && self.error.lock().is_none() {
             return;
@@ -124,6 +122,7 @@ impl<T: Send + Sync + 'static> Reload for Reloadable<T> {
         *last_read = contents;
         match built {
             Ok(value) => self.replace(value),
+            // Already logged and counted.
             Err(_) if !is_new => {}
             Err(error) => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
@@ -172,13 +171,22 @@ pub async fn reload_periodically(values: Vec<Arc<dyn Reload>>, interval: Duratio
         }
         let values = values.clone();
         let reloaded = tokio::task::spawn_blocking(move || values.iter().for_each(|value| value.reload()));
-        if reloaded.await.is_err() {
-            tracing::error!("reloading files panicked, keeping the previous content");
+        if let Err(error) = reloaded.await {
+            tracing::error!(%error, "reloading files panicked, keeping the previous content");
         }
     }
 }
 
-fn read(files: &[FlagFile]) -> Result<Vec<FileContent>, LoadError> {
+/// I/O errors have no equality, so they are compared by their messages.
+fn is_same_read(before: &ReadResult, now: &ReadResult) -> bool {
+    match (before, now) {
+        (Ok(before), Ok(now)) => before == now,
+        (Err(before), Err(now)) => before.to_string() == now.to_string(),
+        (Ok(_), Err(_)) | (Err(_), Ok(_)) => false,
+    }
+}
+
+fn read(files: &[FlagFile]) -> ReadResult {
     files.iter().map(|file| file.read().map_err(|error| LoadError::Read(Arc::new(error)))).collect()
 }
 

@@ -26,14 +26,14 @@ use tokio::net::TcpStream;
 /// Time limit of a TLS handshake. Without TLS, time limit for the first bytes of the client.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the current server configuration. Called for each connection, so that renewed certificates take effect.
+/// Returns the current server configuration.
 pub type ServerTls = Arc<dyn Fn() -> AcceptConfig + Send + Sync>;
-/// Returns the current client configuration. Called for each connection, so that renewed certificates take effect.
+/// Returns the current client configuration.
 pub type ClientTls = Arc<dyn Fn() -> Arc<rustls::ClientConfig> + Send + Sync>;
 
 /// Configuration for the handshake of an accepted connection.
 pub enum AcceptConfig {
-    /// Rejects a server name that is neither a host name nor an IP address.
+    /// The handshake of rustls, which rejects a server name that is neither a host name nor an IP address.
     Standard(Arc<rustls::ServerConfig>),
     /// Leaves the handshake to another TLS implementation.
     Custom(CustomHandshake),

@@ -81,6 +81,7 @@ pub fn client_config(
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = alpn.map(<[u8]>::to_vec).into_iter().collect();
+    // A resumed session would skip the verification of the server's certificate.
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
@@ -101,7 +102,7 @@ pub fn client_config_from_files(
 /// Creates the configuration of a client that accepts any certificate, for diagnostics. Never send a secret with it.
 ///
 /// # Errors
-/// None in practice: the protocol versions are supported.
+/// [`TlsError::Versions`].
 pub fn unverified_client_config(alpn: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = crypto_provider();
     let mut config = ClientConfig::builder_with_provider(Arc::clone(&provider))

@@ -28,6 +28,7 @@ pub(crate) fn trusting_client_config(trusted: Vec<CertificateDer<'static>>) -> A
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(store))
         .with_no_client_auth();
+    // A resumed session would skip the verification of the server's certificate.
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }
@@ -52,7 +53,9 @@ impl Untrusted {
 
 #[derive(Debug)]
 struct TrustStore {
+    /// Certificates that a server may present as its own.
     trusted: Vec<CertificateDer<'static>>,
+    /// The subset that may issue certificates.
     roots: RootCertStore,
     algorithms: WebPkiSupportedAlgorithms,
 }

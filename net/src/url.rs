@@ -1,4 +1,4 @@
-//! URLs of HTTP servers.
+//! URLs of HTTP servers, and checks of their IP addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -12,6 +12,7 @@ pub struct BaseUrl {
     url: Url,
     /// The address that clients connect to, instead of resolving the host.
     address: Option<SocketAddr>,
+    /// See [`BaseUrl::unverified`].
     is_unverified: bool,
 }
 
@@ -54,7 +55,8 @@ pub fn is_link_local(ip: IpAddr) -> bool {
 
 /// True for an address of this machine.
 pub fn is_local(ip: IpAddr) -> bool {
-    // The kernel routes to a local address from that same address. Connecting a UDP socket sends nothing.
+    // The kernel routes to a local address from that same address. Connecting a UDP socket sends nothing, so the port
+    // is arbitrary.
     let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let source = || {
         let socket = UdpSocket::bind((any, 0))?;
@@ -86,6 +88,7 @@ impl BaseUrl {
     }
 
     /// The same URL, served at one address of its host. The host remains the `Host` header and the TLS server name.
+    /// A URL whose host is an IP address stays unchanged.
     #[must_use]
     pub fn at(&self, address: SocketAddr) -> Self {
         let address = self.ip().is_none().then_some(address);
@@ -121,7 +124,7 @@ impl BaseUrl {
 
     /// Host name or IP address, an IPv6 address in brackets.
     pub fn host(&self) -> &str {
-        self.url.host_str().unwrap_or_default()
+        self.url.host_str().expect("an HTTP URL has a host")
     }
 
     /// The host as an IP address; `None` if it is a name.
@@ -131,7 +134,7 @@ impl BaseUrl {
 
     /// Port, or the default of the scheme.
     pub fn port(&self) -> u16 {
-        self.url.port_or_known_default().unwrap_or_default()
+        self.url.port_or_known_default().expect("HTTP has a default port")
     }
 
     /// Path without a slash at its end; empty if there is none.

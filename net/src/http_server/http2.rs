@@ -25,7 +25,8 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 const MAX_HEADERS: usize = 100;
 
 tokio::task_local! {
-    /// Since when a chunk of this stream's response has been waiting for the client.
+    /// Since when a chunk of this stream's response has been waiting for the client. [`PacedBody`] sets it and
+    /// [`stalled`] reads it. Both run in the task of the stream, but hyper passes nothing from one to the other.
     static UNSENT_SINCE: Cell<Option<Instant>>;
 }
 
@@ -46,6 +47,7 @@ impl Streams {
     pub(super) async fn idle_for(&self, time: Duration) {
         let mut open = self.open.subscribe();
         loop {
+            // This can't fail, because `self` holds a sender.
             _ = open.wait_for(|open| *open == Some(0)).await;
             if tokio::time::timeout(time, open.changed()).await.is_err() {
                 return;

@@ -3,7 +3,7 @@
 
 use super::connection::{Connection, ConnectionGuard, WriteMode};
 use super::{AcceptConfig, HANDSHAKE_TIMEOUT, PortTls, Socket};
-use crate::connection_limit::{ConnectionLimiter, ConnectionSlot};
+use crate::connection_limit::{ConnectionLimiter, ConnectionPermit, ConnectionSlot};
 use crate::failure_log::FailureLog;
 use crate::handshakes::Outcome;
 use crate::listener::{AcceptPeriod, Listener};
@@ -25,7 +25,7 @@ const ACCEPTED_QUEUE: usize = 16;
 /// Pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Accepted connections, for one server.
+/// Accepted connections, for one server. The items are always `Ok`; tonic requires a stream of results.
 pub type Incoming = ReceiverStream<io::Result<Connection>>;
 
 /// Why an accepted connection didn't reach its server.
@@ -66,6 +66,36 @@ impl ServingRuntime {
         let (accepted, incoming) = mpsc::channel(ACCEPTED_QUEUE);
         let runtime = Self { handle: handle.clone(), write_mode, open: Arc::default(), accepted };
         (runtime, ReceiverStream::new(incoming))
+    }
+
+    /// Opens a connection on this runtime, and passes it to the server or its error to `failed`.
+    fn spawn_open(
+        &self,
+        tcp: std::net::TcpStream,
+        permit: ConnectionPermit,
+        tls: Option<PortTls>,
+        period: &AcceptPeriod,
+        failed: mpsc::Sender<OpenError>,
+    ) {
+        let guard = ConnectionGuard::new(permit, &self.open);
+        let accepted = self.accepted.clone();
+        let write_mode = self.write_mode;
+        let handed_over = period.handed_over.clone();
+        self.handle.spawn(async move {
+            let socket = tokio::select! {
+                socket = open_socket(tcp, tls.as_ref(), guard.permit.slot()) => socket,
+                () = guard.permit.slot().evicted() => return,
+            };
+            match socket {
+                Ok(socket) => {
+                    let connection = Connection::new(socket, write_mode, guard, handed_over);
+                    // Sending fails only if the server has ended.
+                    _ = accepted.send(Ok(connection)).await;
+                }
+                // The log is rate-limited, so a full channel may drop the error.
+                Err(error) => _ = failed.try_send(error),
+            }
+        });
     }
 }
 
@@ -135,6 +165,7 @@ async fn accept(
     };
     loop {
         let accepted = tokio::select! {
+            // The ends come first, so that nothing is accepted after a handover.
             biased;
             () = &mut period_ended => return,
             _ = &mut server_ended => return,
@@ -153,28 +184,9 @@ async fn accept(
             }
         };
         let Some(permit) = limiter.admit(client).await else { continue };
-        let Some(runtime) = runtimes.iter().min_by_key(|runtime| runtime.open.load(Ordering::Relaxed)) else { return };
-        let guard = ConnectionGuard::new(permit, &runtime.open);
-        let tls = tls.clone();
-        let accepted = runtime.accepted.clone();
-        let failed = failed.clone();
-        let write_mode = runtime.write_mode;
-        let handed_over = period.handed_over.clone();
-        runtime.handle.spawn(async move {
-            let socket = tokio::select! {
-                socket = open_socket(tcp, tls.as_ref(), guard.permit.slot()) => socket,
-                () = guard.permit.slot().evicted() => return,
-            };
-            match socket {
-                Ok(socket) => {
-                    let connection = Connection::new(socket, write_mode, guard, handed_over);
-                    // Sending fails only if the server has ended.
-                    _ = accepted.send(Ok(connection)).await;
-                }
-                // The log is rate-limited, so a full channel may drop the error.
-                Err(error) => _ = failed.try_send(error),
-            }
-        });
+        let least_busy = runtimes.iter().min_by_key(|runtime| runtime.open.load(Ordering::Relaxed));
+        let runtime = least_busy.expect("`listen` requires a runtime");
+        runtime.spawn_open(tcp, permit, tls.clone(), &period, failed.clone());
     }
 }
 
@@ -190,6 +202,7 @@ async fn open_socket(
     let _ = tcp.set_nodelay(true);
     let Some(tls) = tls else {
         return match tokio::time::timeout(HANDSHAKE_TIMEOUT, tcp.readable()).await {
+            // The server's first read reports a broken socket.
             Ok(_) => Ok(Box::new(tcp)),
             Err(_) => Err(OpenError::SilentClient),
         };
@@ -197,36 +210,44 @@ async fn open_socket(
     tls_handshake(tcp, tls, slot).await
 }
 
+/// Does the handshake within its time limit, and records the outcome.
 async fn tls_handshake(tcp: TcpStream, tls: &PortTls, slot: &ConnectionSlot) -> Result<Box<dyn Socket>, OpenError> {
     let peer = slot.remote_addr();
-    let mut first_byte = [0];
+    let mut speaks_tls = false;
     let handshake = async {
-        tcp.peek(&mut first_byte).await?;
-        let socket: Box<dyn Socket> = match (tls.server)() {
-            AcceptConfig::Standard(config) => {
-                let stream = TlsAcceptor::from(config).accept(tcp).await?;
-                let (_, session) = stream.get_ref();
-                let certificate = session.peer_certificates().and_then(<[_]>::first);
-                if let Some(name) = certificate.and_then(holder_name) {
-                    slot.set_certificate_name(name);
-                }
-                Box::new(stream)
-            }
-            AcceptConfig::Custom(handshake) => handshake(tcp).await?,
-        };
-        io::Result::Ok(socket)
+        speaks_tls = begins_with_tls(&tcp).await?;
+        accept_tls(tcp, (tls.server)(), slot).await
     };
-    let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
-    let speaks_tls = rustls::ContentType::from(first_byte[0]) == rustls::ContentType::Handshake;
-    tls.handshakes.record(match &result {
-        Ok(Ok(_)) => Outcome::Succeeded,
-        _ if speaks_tls => Outcome::Failed,
-        _ => Outcome::NotTls,
-    });
-    match result {
-        Ok(Ok(socket)) => Ok(socket),
-        Ok(Err(source)) => Err(OpenError::Handshake { peer, source }),
+    let result = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+        Ok(result) => result.map_err(|source| OpenError::Handshake { peer, source }),
         Err(_) => Err(OpenError::HandshakeTimeout { peer }),
+    };
+    tls.handshakes.record(match &result {
+        Ok(_) => Outcome::Succeeded,
+        Err(_) if speaks_tls => Outcome::Failed,
+        Err(_) => Outcome::NotTls,
+    });
+    result
+}
+
+async fn begins_with_tls(tcp: &TcpStream) -> io::Result<bool> {
+    let mut first_byte = [0];
+    tcp.peek(&mut first_byte).await?;
+    Ok(rustls::ContentType::from(first_byte[0]) == rustls::ContentType::Handshake)
+}
+
+async fn accept_tls(tcp: TcpStream, config: AcceptConfig, slot: &ConnectionSlot) -> io::Result<Box<dyn Socket>> {
+    match config {
+        AcceptConfig::Standard(config) => {
+            let stream = TlsAcceptor::from(config).accept(tcp).await?;
+            let (_, session) = stream.get_ref();
+            let certificate = session.peer_certificates().and_then(<[_]>::first);
+            if let Some(name) = certificate.and_then(holder_name) {
+                slot.set_certificate_name(name);
+            }
+            Ok(Box::new(stream))
+        }
+        AcceptConfig::Custom(handshake) => handshake(tcp).await,
     }
 }
 

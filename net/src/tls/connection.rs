@@ -54,12 +54,13 @@ impl Connection {
         Self { preface: Some(PendingPreface::new(HANDSHAKE_TIMEOUT)), ..self }
     }
 
-    /// Makes reads and writes fail once the connection is evicted, for servers that don't watch for that.
+    /// Makes reads and blocked writes fail once the connection is evicted, for servers that don't watch for that.
     #[must_use]
     pub fn closing_when_evicted(self) -> Self {
         Self { evicted: Some(Box::pin(self.slot().evicted()).fuse()), ..self }
     }
 
+    /// Fails if the connection is evicted. Otherwise the task will be woken by its eviction.
     fn check_eviction(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let Some(evicted) = &mut self.evicted else { return Ok(()) };
         if evicted.is_terminated() || evicted.poll_unpin(context).is_ready() {
@@ -127,7 +128,8 @@ impl AsyncRead for Connection {
         if read.is_pending() {
             return preface.poll_timeout(context).map(Err);
         }
-        if preface.receive(bytes) {
+        preface.record_read(bytes);
+        if preface.is_complete() {
             this.preface = None;
         }
         read

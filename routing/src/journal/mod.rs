@@ -57,6 +57,7 @@ use serde::{Deserialize, Serialize};
 use statistics::Statistics;
 use std::collections::VecDeque;
 use std::fmt;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -184,9 +185,9 @@ impl Journal {
         });
         let weak = Arc::downgrade(&journal);
         let started = environment::repeat_blocking("journal", INTERVAL, move || {
-            let Some(journal) = weak.upgrade() else { return false };
+            let Some(journal) = weak.upgrade() else { return ControlFlow::Break(()) };
             journal.read_queue();
-            true
+            ControlFlow::Continue(())
         });
         if let Err(error) = started {
             tracing::error!(%error, "can't start the thread that records requests");

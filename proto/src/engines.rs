@@ -2,8 +2,8 @@
 //! index.
 
 use crate::engine as wire;
-use crate::inferencecache::{CacheStateUpdate, RegisteredReplica, ReplicaStats, registered_replica as replica};
-use crate::ingest::{self, DropCounts, Report};
+use crate::inferencecache::{CacheStateUpdate, RegisteredReplica, ReplicaStats, registered_replica::State};
+use crate::ingest::{self, DropCounts, Report, TIMESTAMP_NOW};
 use bytes::Bytes;
 use prefixd_index::EngineSummary;
 use prefixd_index::delta::{EngineDelta, Heartbeat, PackedHashes, RemovedHashes, Stats, Update};
@@ -136,7 +136,7 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
         model_id: id.model,
         replica_id: id.replica,
         epoch: heartbeat.epoch,
-        stats: heartbeat.stats.map(|stats| replica_stats("", &stats)),
+        stats: heartbeat.stats.map(|stats| stats_message(&stats)),
         report_delay_ms: heartbeat.at_us.saturating_sub(heartbeat.current_us) / 1_000,
         cache_incomplete: heartbeat.is_cache_incomplete,
         // Nodes act on this field when a heartbeat arrives, and don't keep it.
@@ -146,9 +146,10 @@ pub fn heartbeat_message(id: ReplicaId, heartbeat: &Heartbeat) -> wire::Heartbea
     }
 }
 
-pub(crate) fn replica_stats(replica: &str, stats: &Stats) -> ReplicaStats {
+/// Converts statistics to their message. They include neither the replica's id nor its client's version.
+pub(crate) fn stats_message(stats: &Stats) -> ReplicaStats {
     ReplicaStats {
-        replica_id: replica.to_owned(),
+        replica_id: String::new(),
         cache_memory_bytes: stats.cache_memory_bytes,
         hit_rate: stats.hit_rate,
         pressure: stats.pressure,
@@ -181,14 +182,15 @@ fn convert_update(fields: &CacheStateUpdate, drops: &mut DropCounts) -> Result<U
         tenant: fields.tenant_id.clone(),
         model: fields.model_id.clone(),
         scheme: String::new(),
-        timestamp_us: 0,
+        timestamp_us: TIMESTAMP_NOW,
         entries: Vec::new(),
         stats: None,
     };
     while !parts.is_done() {
         if let Some(part) = parts.next_update(usize::MAX, drops)? {
-            update.entries.extend(part.entries);
-            if !part.scheme.is_empty() {
+            // Only a part with entries has a validated scheme, and only the last part has statistics.
+            if !part.entries.is_empty() {
+                update.entries.extend(part.entries);
                 update.scheme = part.scheme;
             }
             update.stats = part.stats;
@@ -217,9 +219,9 @@ pub fn registered_replica(summary: EngineSummary) -> RegisteredReplica {
     let EngineSummary { engine, state, conflict } = summary;
     let Registration { id, info, .. } = engine.registration;
     let status = match state.status {
-        EngineStatus::Active => replica::State::Active,
-        EngineStatus::Silent => replica::State::Silent,
-        EngineStatus::Leaving => replica::State::Leaving,
+        EngineStatus::Active => State::Active,
+        EngineStatus::Silent => State::Silent,
+        EngineStatus::Leaving => State::Leaving,
     };
     let signed = |us| i64::try_from(us).unwrap_or(i64::MAX);
     RegisteredReplica {

@@ -21,7 +21,7 @@ pub fn response(explanation: Explanation) -> wire::ExplainRouteResponse {
         routing_floor_score: explanation.routing_floor_score,
         ttl_us: explanation.ttl_us,
         serving_replicas: explanation.serving_replicas,
-        replicas: explanation.replicas.into_iter().map(replica).collect(),
+        replicas: explanation.replicas.into_iter().map(replica_to_wire).collect(),
         known_names: explanation.known_names.iter().map(|name| name.as_ref().to_owned()).collect(),
         known_elsewhere: explanation
             .known_elsewhere
@@ -31,11 +31,11 @@ pub fn response(explanation: Explanation) -> wire::ExplainRouteResponse {
         matching_block_tokens: explanation.matching_block_tokens.unwrap_or(0),
         registered_block_tokens: explanation.registered_block_tokens.unwrap_or(0),
         reported_block_tokens: explanation.reported_block_tokens.unwrap_or(0),
-        gaps: explanation.gaps.into_iter().map(gap).collect(),
+        gaps: explanation.gaps.into_iter().map(gap_to_wire).collect(),
     }
 }
 
-fn gap(depth: ReplicaDepth) -> wire::Gap {
+fn gap_to_wire(depth: ReplicaDepth) -> wire::Gap {
     wire::Gap {
         replica_id: depth.replica.as_ref().to_owned(),
         registered: depth.is_registered,
@@ -44,28 +44,28 @@ fn gap(depth: ReplicaDepth) -> wire::Gap {
     }
 }
 
-fn replica(replica: ReplicaMatch) -> wire::ExplainedReplica {
-    let (end, expired_us) = match replica.end {
+fn replica_to_wire(matched: ReplicaMatch) -> wire::ExplainedReplica {
+    let (end, expired_us) = match matched.end {
         RunEnd::Complete => ("complete", 0),
         RunEnd::Missing => ("missing", 0),
         RunEnd::Expired(us) => ("expired", us),
         RunEnd::Stopped => ("stopped", 0),
     };
     wire::ExplainedReplica {
-        replica_id: replica.replica.as_ref().to_owned(),
-        matched_blocks: replica.matched_blocks,
-        matched_tokens: replica.matched_tokens,
-        reported_tokens: replica.reported_tokens,
+        replica_id: matched.replica.as_ref().to_owned(),
+        matched_blocks: matched.matched_blocks,
+        matched_tokens: matched.matched_tokens,
+        reported_tokens: matched.reported_tokens,
         end: end.to_owned(),
         expired_us,
-        next_hash: replica.next_hash,
-        tier: replica.tier,
-        freshness: replica.freshness,
-        pressure_factor: replica.pressure_factor,
-        slo_factor: replica.slo_factor,
-        distinguishing_power: replica.distinguishing_power,
-        score: replica.score,
-        gate: gate_name(replica.gate),
+        next_hash: matched.next_hash,
+        tier: matched.tier,
+        freshness: matched.freshness,
+        pressure_factor: matched.pressure_factor,
+        slo_factor: matched.slo_factor,
+        distinguishing_power: matched.distinguishing_power,
+        score: matched.score,
+        gate: gate_name(matched.gate),
     }
 }
 

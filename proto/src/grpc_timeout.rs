@@ -3,6 +3,7 @@
 use std::time::Duration;
 use tonic::metadata::MetadataMap;
 
+/// Limit of the specification. It also rules out an overflow of the seconds.
 const MAX_DIGITS: usize = 8;
 
 /// Returns the caller's timeout, which begins when its headers arrive. An invalid header is ignored.
@@ -13,7 +14,7 @@ pub fn from_metadata(metadata: &MetadataMap) -> Option<Duration> {
 /// Parses a number and a unit, as specified by gRPC over HTTP/2.
 fn parse(header: &str) -> Option<Duration> {
     let (digits, unit) = header.split_at_checked(header.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > MAX_DIGITS || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+    if digits.len() > MAX_DIGITS || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
     let amount: u64 = digits.parse().ok()?;

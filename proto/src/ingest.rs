@@ -1,5 +1,8 @@
-//! Conversion of updates and events to deltas of the log. Invalid parts of a message are dropped and counted by
+//! Conversion of updates and events to deltas of the log. Invalid items of a message are dropped and counted by
 //! [`DropReason`]; the rest is applied. The index relies on these checks.
+//!
+//! An *entry* of an update has a *chain* of block hashes, a *single* prefix hash, or both. Messages for
+//! [`RESERVED_TENANT`], the tenant of the self-test, are ignored without being counted.
 
 use crate::codec::Received;
 use crate::inferencecache as wire;
@@ -11,9 +14,11 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use prost::{DecodeError, Message};
 use std::ops::Range;
 use std::sync::Arc;
+use strum::{EnumCount, IntoStaticStr, VariantArray};
 
 /// Reason for which an update, event or entry was dropped.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, EnumCount, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum DropReason {
     /// An update or event has no replica_id.
     EmptyReplica,
@@ -39,39 +44,17 @@ pub enum DropReason {
 
 impl DropReason {
     /// All reasons, in the order of their counters.
-    pub const ALL: [Self; 10] = [
-        Self::EmptyReplica,
-        Self::EmptyTenant,
-        Self::EmptyModel,
-        Self::EmptyScheme,
-        Self::IdTooLong,
-        Self::EmptyHash,
-        Self::HashTooLong,
-        Self::NegativeTokens,
-        Self::ChainLengths,
-        Self::ChainTooLong,
-    ];
+    pub const ALL: [Self; Self::COUNT] = *Self::VARIANTS.first_chunk().expect("there are `COUNT` variants");
 
     /// Returns the value of the metric's label.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::EmptyReplica => "empty_replica",
-            Self::EmptyTenant => "empty_tenant",
-            Self::EmptyModel => "empty_model",
-            Self::EmptyScheme => "empty_scheme",
-            Self::IdTooLong => "id_too_long",
-            Self::EmptyHash => "empty_hash",
-            Self::HashTooLong => "hash_too_long",
-            Self::NegativeTokens => "negative_tokens",
-            Self::ChainLengths => "chain_lengths",
-            Self::ChainTooLong => "chain_too_long",
-        }
+        self.into()
     }
 }
 
 /// Numbers of drops by reason.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub struct DropCounts([u64; DropReason::ALL.len()]);
+pub struct DropCounts([u64; DropReason::COUNT]);
 
 impl DropCounts {
     /// Counts one drop.
@@ -81,14 +64,12 @@ impl DropCounts {
 
     /// Counts `n` drops.
     pub fn add(&mut self, reason: DropReason, n: u64) {
-        if let Some(slot) = self.0.get_mut(reason as usize) {
-            *slot = slot.saturating_add(n);
-        }
+        self.0[reason as usize] = self.of(reason).saturating_add(n);
     }
 
     /// Returns the number of drops for one reason.
     pub fn of(&self, reason: DropReason) -> u64 {
-        self.0.get(reason as usize).copied().unwrap_or(0)
+        self.0[reason as usize]
     }
 
     /// Returns the reasons with drops, and their numbers.
@@ -110,12 +91,14 @@ pub struct Report {
     is_done: bool,
 }
 
+/// The timestamp that means "now" in the format of the log.
+pub(crate) const TIMESTAMP_NOW: u64 = 0;
 /// Number of the field `prefixes` in CacheStateUpdate.
 const PREFIXES_FIELD: u32 = 6;
 /// Number of the field `block_token_counts` in PrefixEntry.
 const TOKEN_COUNTS_FIELD: u32 = 4;
-/// Maximum size of an encoded int32.
-const MAX_VARINT_BYTES: u64 = 10;
+/// Maximum size of the token counts of the longest chain. An encoded int32 takes up to 10 bytes.
+const MAX_PACKED_COUNTS_BYTES: u64 = MAX_CHAIN_BLOCKS as u64 * 10;
 /// Encoded bytes of a message that one part covers at most.
 const PART_BYTES: usize = 256 << 10;
 
@@ -140,7 +123,8 @@ impl Report {
             if tag == PREFIXES_FIELD && wire_type == WireType::LengthDelimited {
                 skip_field(wire_type, tag, &mut unread, DecodeContext::default())?;
                 let end = message.len() - unread.len();
-                entries_range.get_or_insert(start..end).end = end;
+                let first_start = entries_range.map_or(start, |range| range.start);
+                entries_range = Some(first_start..end);
             } else {
                 fields.merge_field(tag, wire_type, &mut unread, DecodeContext::default())?;
             }
@@ -250,7 +234,7 @@ impl Report {
     }
 }
 
-/// Counts the parts of a report that nodes would drop.
+/// Counts the items of a report that nodes would drop.
 ///
 /// # Errors
 /// The bytes are not a valid message.
@@ -298,41 +282,32 @@ pub fn event(message: wire::CacheEvent, drops: &mut DropCounts) -> Option<Event>
     Some(Event { kind, replica: message.replica_id, tenant: message.tenant_id, model: message.model_id })
 }
 
-/// Decodes an entry and adds it to `groups`, or drops it and counts why.
+/// Decodes an entry and adds it to `groups`, or drops it and counts why. Decoding stops as soon as the entry has too
+/// many blocks, because a decoded hash can take 16 times its encoded size.
 fn add_encoded_entry(
     groups: &mut Vec<EntryGroup>,
-    encoded: Bytes,
+    mut encoded: Bytes,
     default_adapter: &Arc<str>,
     drops: &mut DropCounts,
 ) -> Result<(), DecodeError> {
-    let added = match decode_entry(encoded)? {
-        Some(message) => add_decoded_entry(groups, &message, default_adapter, drops),
-        None => Err(DropReason::ChainTooLong),
-    };
-    if let Err(reason) = added {
-        drops.count(reason);
-    }
-    Ok(())
-}
-
-/// Decodes an entry. Returns `None` as soon as the entry has too many blocks, because a decoded hash can take 16 times
-/// its encoded size.
-fn decode_entry(mut encoded: Bytes) -> Result<Option<wire::PrefixEntry>, DecodeError> {
     let mut entry = wire::PrefixEntry::default();
     while encoded.has_remaining() {
         let (tag, wire_type) = decode_key(&mut encoded)?;
-        if tag == TOKEN_COUNTS_FIELD
-            && wire_type == WireType::LengthDelimited
-            && decode_varint(&mut encoded.clone())? > MAX_CHAIN_BLOCKS as u64 * MAX_VARINT_BYTES
-        {
-            return Ok(None);
+        let is_packed_counts = tag == TOKEN_COUNTS_FIELD && wire_type == WireType::LengthDelimited;
+        if is_packed_counts && decode_varint(&mut encoded.clone())? > MAX_PACKED_COUNTS_BYTES {
+            drops.count(DropReason::ChainTooLong);
+            return Ok(());
         }
         entry.merge_field(tag, wire_type, &mut encoded, DecodeContext::default())?;
         if entry.block_hashes.len() > MAX_CHAIN_BLOCKS {
-            return Ok(None);
+            drops.count(DropReason::ChainTooLong);
+            return Ok(());
         }
     }
-    Ok(Some(entry))
+    if let Err(reason) = add_decoded_entry(groups, &entry, default_adapter, drops) {
+        drops.count(reason);
+    }
+    Ok(())
 }
 
 /// Adds an entry to `groups`, or returns why it is dropped. If the entry has a valid chain and an invalid prefix_hash,
@@ -358,6 +333,7 @@ fn add_decoded_entry(
     let single = match check_single(&message.prefix_hash, message.token_count) {
         Ok(()) => Some((&message.prefix_hash[..], message.token_count)),
         Err(reason) if chain.is_none() => return Err(reason),
+        // A chain needs no single hash.
         Err(DropReason::EmptyHash) => None,
         Err(reason) => {
             drops.count(reason);
@@ -443,9 +419,9 @@ pub(crate) fn stats(message: &wire::ReplicaStats) -> Stats {
     }
 }
 
-/// Converts a timestamp. 0 or less means "now", which is 0 in the log.
+/// Converts a timestamp. In a message, 0 or less means "now".
 fn timestamp_us(sent: i64) -> u64 {
-    u64::try_from(sent).unwrap_or(0)
+    u64::try_from(sent).unwrap_or(TIMESTAMP_NOW)
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ pub struct LookupDecoder {
     message: LookupRouteRequest,
     /// The fields that aren't decoded yet.
     rest: Bytes,
-    /// The latest packed field.
+    /// The packed field that is being decoded. It has no values between such fields.
     packed: PackedField,
     fields_left: usize,
 }
@@ -67,7 +67,7 @@ impl LookupDecoder {
         self.rest.len() + self.packed.values.len()
     }
 
-    /// Decodes the next part. Returns the message after the last one.
+    /// Decodes the next part. Returns the message after the last part, and must not be called again then.
     ///
     /// # Errors
     /// The bytes are not a valid message of this type.

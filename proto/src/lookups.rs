@@ -41,24 +41,20 @@ pub struct LookupReply<'a> {
 impl LookupReply<'_> {
     /// Converts the result to a response.
     pub fn message(&self) -> wire::LookupRouteResponse {
-        let mut replica_scores = Vec::new();
-        if let Ok(answer) = self.answer {
-            let limit = if self.max_replicas == 0 { usize::MAX } else { self.max_replicas as usize };
-            replica_scores.reserve(answer.len().min(limit));
-            replica_scores.extend(answer.scores().take(limit).map(score_to_wire));
+        let mut response = wire::LookupRouteResponse { lookup_latency_us: self.latency_us, ..Default::default() };
+        match self.answer {
+            Ok(answer) => {
+                response.reason_code = answer.reason.as_str().to_owned();
+                let limit = if self.max_replicas == 0 { usize::MAX } else { self.max_replicas as usize };
+                response.replica_scores.reserve(answer.len().min(limit));
+                response.replica_scores.extend(answer.scores().take(limit).map(score_to_wire));
+                if answer.adapter_echo {
+                    response.adapter_id = self.adapter.to_owned();
+                }
+            }
+            Err(reason) => response.reason_code = reason.as_str().to_owned(),
         }
-        let reason = match self.answer {
-            Ok(answer) => answer.reason,
-            Err(reason) => reason,
-        };
-        let is_echoed = self.answer.is_ok_and(|answer| answer.adapter_echo);
-        wire::LookupRouteResponse {
-            replica_scores,
-            reason_code: reason.as_str().to_owned(),
-            lookup_latency_us: self.latency_us,
-            token_ids: Vec::new(),
-            adapter_id: if is_echoed { self.adapter.to_owned() } else { String::new() },
-        }
+        response
     }
 }
 
@@ -75,7 +71,10 @@ pub(crate) fn score_to_wire(score: ScoreRef<'_>) -> wire::ReplicaScore {
 /// Converts the state of a (tenant, model). `hot_prefixes` is always 0, and `client_version` is empty because it is not
 /// stored.
 pub fn cache_state(state: CacheState) -> wire::GetCacheStateResponse {
-    let replicas = state.replicas.iter().map(|(replica, stats)| engines::replica_stats(replica, stats));
+    let replicas = state.replicas.iter().map(|(replica, stats)| wire::ReplicaStats {
+        replica_id: replica.to_string(),
+        ..engines::stats_message(stats)
+    });
     let total_prefixes = i64::try_from(state.total_prefixes).unwrap_or(i64::MAX);
     wire::GetCacheStateResponse {
         replicas: replicas.collect(),

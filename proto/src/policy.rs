@@ -1,7 +1,8 @@
 //! Policy documents of the API contract (versions 3 to 7), and their conversion to the policy set of the index.
 //!
-//! Unknown fields, wrong types, values out of range and trailing text are errors. Missing and null fields have the
-//! default of the document's version. docs/index/set-policies.md describes the fields.
+//! Unknown fields, wrong types, numbers that overflow and trailing text are errors. Missing and null fields have the
+//! default of the document's version. docs/index/set-policies.md describes the fields. A policy's *namespace* is
+//! the tenant to which it applies.
 
 use crate::json::number;
 use crate::strict_object::StrictObject;
@@ -37,7 +38,8 @@ pub enum PolicyError {
 pub struct PushDisabled(PolicySource);
 
 /// Who sets the policies of a cluster.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum PolicySource {
     /// A controller or an operator, through the API.
     #[default]
@@ -59,18 +61,8 @@ impl PolicySource {
     pub fn check_push(self) -> Result<(), PushDisabled> {
         match self {
             Self::Push => Ok(()),
-            _ => Err(PushDisabled(self)),
+            Self::File | Self::Kubernetes => Err(PushDisabled(self)),
         }
-    }
-}
-
-impl std::fmt::Display for PolicySource {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Push => "push",
-            Self::File => "file",
-            Self::Kubernetes => "kubernetes",
-        })
     }
 }
 
@@ -99,8 +91,10 @@ struct PolicyFields {
     minimum_matched_tokens: Option<i32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     routing_floor_score: Option<f64>,
+    /// 0 or less counts as unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     lookup_timeout_ms: Option<i32>,
+    /// Any text other than `lfu` selects LRU.
     eviction: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     affinity_routing: Option<bool>,
@@ -137,7 +131,8 @@ pub fn decode(text: &[u8]) -> Result<PolicySet, PolicyError> {
 }
 
 impl PolicyDocument {
-    /// Validates the document and converts it to a policy set.
+    /// Validates the document and converts it to a policy set. Items that name no tenant are validated and then
+    /// ignored. A later item for the same tenant replaces the earlier item. A negative quota counts as 0.
     ///
     /// # Errors
     /// The document is invalid. The error describes the first problem.
@@ -181,6 +176,10 @@ pub fn encode(set: &PolicySet) -> String {
 
 fn to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
     let to_ns = |us: u64| i64::try_from(us.saturating_mul(1_000)).unwrap_or(MAX_TTL_NS);
+    let eviction = match policy.eviction {
+        EvictionPolicy::Lfu => "lfu",
+        EvictionPolicy::Lru => "lru",
+    };
     PolicyFields {
         namespace: Some(tenant.to_owned()),
         eviction_ttl_ns: policy.ttl_us.map(to_ns),
@@ -188,7 +187,7 @@ fn to_fields(tenant: &str, policy: &TenantPolicy) -> PolicyFields {
         minimum_matched_tokens: policy.minimum_matched_tokens,
         routing_floor_score: policy.routing_floor_score.map(number),
         lookup_timeout_ms: policy.lookup_timeout_ms.map(|ms| i32::try_from(ms).unwrap_or(i32::MAX)),
-        eviction: Some(if policy.eviction == EvictionPolicy::Lfu { "lfu" } else { "lru" }.to_owned()),
+        eviction: Some(eviction.to_owned()),
         affinity_routing: policy.affinity_routing,
         strategy: policy.strategy.map(|fields| {
             StrictObject(StrategyFields {

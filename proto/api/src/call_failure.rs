@@ -10,6 +10,11 @@ use tonic::{Code, ConnectError, Status, TimeoutExpired};
 /// Message of tonic's server when the caller's deadline has passed. The code is CANCELLED.
 const SERVER_TIMEOUT: &str = "Timeout expired";
 
+// Parts of error messages. This crate doesn't depend on rustls or hyper, so it can't match their error types.
+const NOT_TLS: &str = "corrupt message";
+const UNKNOWN_SERVER_CA: &str = "UnknownIssuer";
+const TIMED_OUT: &str = "timed out";
+const MESSAGE_TOO_LARGE: &str = "message length too large";
 /// TLS alerts of a server that doesn't accept the client's certificate.
 const REJECTED_CERTIFICATE: [&str; 4] = ["UnknownCA", "DecryptError", "BadCertificate", "CertificateUnknown"];
 
@@ -31,7 +36,7 @@ impl fmt::Display for ServerPort {
     }
 }
 
-/// Kind of a failed call.
+/// Kind of a failed call. A [`Status`] only lends its source, so the variants hold the message of the innermost cause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallFailure {
     /// The deadline of the caller has passed.
@@ -79,20 +84,19 @@ impl CallFailure {
 
     /// Classifies an error of connecting.
     pub fn from_connect_error(error: &(dyn Error + 'static)) -> Self {
-        Self::Unreachable(causes(Some(error)).last().map_or_else(String::new, ToString::to_string))
+        Self::Unreachable(causes(Some(error)).last().unwrap_or(error).to_string())
     }
 
     /// Describes the failure of a call to `port`. The text continues a sentence that begins with the name of the peer.
     pub fn describe(&self, port: ServerPort) -> String {
-        // This crate doesn't depend on rustls or hyper, so it recognizes their errors by their messages.
         match self {
             Self::Deadline => "did not answer before the deadline of the call".into(),
-            Self::Unreachable(why) if why.contains("corrupt message") => {
+            Self::Unreachable(why) if why.contains(NOT_TLS) => {
                 format!(
                     "can't be reached: it does not speak TLS ({why}); is this {port}, and does it have a certificate?"
                 )
             }
-            Self::Unreachable(why) | Self::Broken(why) if why.contains("UnknownIssuer") => {
+            Self::Unreachable(why) | Self::Broken(why) if why.contains(UNKNOWN_SERVER_CA) => {
                 format!("has a certificate of another CA than the one given to this command ({why})")
             }
             Self::Unreachable(why) | Self::Broken(why)
@@ -103,7 +107,7 @@ impl CallFailure {
                 )
             }
             Self::Unreachable(why) => format!("can't be reached: {why}"),
-            Self::Broken(why) if why.contains("timed out") => {
+            Self::Broken(why) if why.contains(TIMED_OUT) => {
                 format!("has stopped answering on its connection ({why})")
             }
             Self::Broken(why) => {
@@ -115,7 +119,7 @@ impl CallFailure {
                 format!("answered {code:?} without a message; is this {port}?")
             }
             Self::Answered { code: Code::OutOfRange, message }
-                if port == ServerPort::Grpc && message.contains("message length too large") =>
+                if port == ServerPort::Grpc && message.contains(MESSAGE_TOO_LARGE) =>
             {
                 format!("answered OutOfRange: {message} (--max-message-bytes of the node)")
             }

@@ -8,6 +8,9 @@ use bytes::Bytes;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
+/// What the protobuf name of a tier has before its short name.
+const TIER_PREFIX: &str = "CACHE_TIER_";
+
 /// Why a message or one of its values can't be parsed. Reports are numbered from 1.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -76,7 +79,7 @@ impl std::str::FromStr for Hash {
     }
 }
 
-/// Bytes in hexadecimal, possibly none.
+/// A hash field of a message. Unlike a [`struct@Hash`], it may be empty, as an unset field of protobuf is.
 struct HexBytes(Bytes);
 
 impl<'de> Deserialize<'de> for HexBytes {
@@ -123,14 +126,14 @@ pub(crate) fn read_event_type<'de, D: Deserializer<'de>>(deserializer: D) -> Res
 /// There is no such tier.
 pub fn parse_tier(name: &str) -> Result<pb::CacheTier, ParseError> {
     let name = name.to_uppercase();
-    let full = if name.starts_with("CACHE_TIER_") { name.clone() } else { format!("CACHE_TIER_{name}") };
-    pb::CacheTier::from_str_name(&full).ok_or(ParseError::UnknownTier { name })
+    let short = name.strip_prefix(TIER_PREFIX).unwrap_or(&name);
+    pb::CacheTier::from_str_name(&format!("{TIER_PREFIX}{short}")).ok_or(ParseError::UnknownTier { name })
 }
 
-/// Returns the short name of a tier.
+/// Returns the short name of a tier, or the number of an unknown tier.
 pub fn tier_name(tier: i32) -> String {
     match pb::CacheTier::try_from(tier) {
-        Ok(known) => known.as_str_name().trim_start_matches("CACHE_TIER_").to_owned(),
+        Ok(known) => known.as_str_name().trim_start_matches(TIER_PREFIX).to_owned(),
         Err(_) => tier.to_string(),
     }
 }
@@ -140,7 +143,7 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Returns the shortest decimal number that rounds to `value`, without the digits that `f64` would add.
+/// Converts an `f32` to the shortest JSON number that rounds to it: 0.1 rather than 0.10000000149011612.
 pub fn number(value: f32) -> f64 {
     match value.to_string().parse::<f64>() {
         Ok(short) if short as f32 == value => short,
@@ -167,19 +170,18 @@ pub fn lookup_request(text: &str) -> Result<pb::LookupRouteRequest, ParseError> 
 pub fn reports(text: &str) -> Result<Vec<Report>, ParseError> {
     let mut reports = Vec::new();
     for value in serde_json::Deserializer::from_str(text).into_iter::<serde_json::Value>() {
-        match value.map_err(ParseError::Syntax)? {
-            serde_json::Value::Array(values) => {
-                for value in values {
-                    reports.push(report(value, reports.len() + 1)?);
-                }
-            }
-            value => reports.push(report(value, reports.len() + 1)?),
+        let values = match value.map_err(ParseError::Syntax)? {
+            serde_json::Value::Array(values) => values,
+            value => vec![value],
+        };
+        for value in values {
+            reports.push(parse_report(value, reports.len() + 1)?);
         }
     }
     if reports.is_empty() { Err(ParseError::NoReports) } else { Ok(reports) }
 }
 
-fn report(value: serde_json::Value, number: usize) -> Result<Report, ParseError> {
+fn parse_report(value: serde_json::Value, number: usize) -> Result<Report, ParseError> {
     if !value.is_object() {
         return Err(ParseError::ReportNotObject { number });
     }

@@ -64,10 +64,16 @@ impl ChatTemplate {
 
     /// Renders a chat.
     pub(super) fn render(&self, chat: &Chat<'_>) -> Result<String, RenderError> {
-        let mut messages = messages::prepare(chat.messages, self.supports)?;
-        if !chat.continue_final_message {
-            return self.render_messages(chat, &messages);
+        let messages = messages::prepare(chat.messages, self.supports)?;
+        if chat.continue_final_message {
+            self.render_unfinished(chat, messages)
+        } else {
+            self.render_messages(chat, &messages)
         }
+    }
+
+    /// Renders a chat up to the end of its last text, by appending [`END_MARK`] and cutting the output there.
+    fn render_unfinished(&self, chat: &Chat<'_>, mut messages: Vec<Message<'_>>) -> Result<String, RenderError> {
         let last_text = messages.last_mut().and_then(Message::last_text_mut).ok_or(RenderError::NothingToContinue)?;
         last_text.push_str(END_MARK);
         let text = self.render_messages(chat, &messages)?;
@@ -79,6 +85,7 @@ impl ChatTemplate {
     }
 
     fn render_messages(&self, chat: &Chat<'_>, messages: &[Message<'_>]) -> Result<String, RenderError> {
+        // `transformers` always defines `documents`, by default as none.
         let defaults = [("documents", Value::from(()))];
         let arguments = chat.template_arguments.into_iter().flatten();
         let arguments = arguments.map(|(name, value)| (name.as_str(), Value::from(Serde(value))));

@@ -1,4 +1,5 @@
-//! Tokenizer and chat template of a model.
+//! Tokenizer and chat template of a model. An *added token*, such as `<|im_start|>`, is matched literally before the
+//! rest of a text is tokenized.
 
 use crate::chat_template::ChatTemplate;
 use crate::error::FileError;
@@ -7,6 +8,7 @@ use crate::model_files::{DEFAULT, ModelFiles, TOOL_USE};
 use crate::{Chat, LoadError, RenderError};
 use std::error::Error;
 use std::fmt;
+use std::ops::Range;
 use std::path::Path;
 use tokenizers::pipeline::{EncodeOptions, Override, PatternMatcher, Token, Tokenizer};
 
@@ -78,6 +80,7 @@ impl LocalModel {
     /// # Errors
     /// The text has a word that is too long, or the tokenizer fails.
     pub fn encode(&self, text: &str, add_special_tokens: bool) -> Result<Vec<u32>, RenderError> {
+        // Only aligned chunks are tested, so a word of less than twice the limit may pass.
         if text.as_bytes().chunks_exact(MAX_WORD_BYTES).any(may_be_one_word) {
             return Err(RenderError::TooLong(MAX_WORD_BYTES));
         }
@@ -99,21 +102,27 @@ impl LocalModel {
         if !self.has_independent_pieces {
             return vec![text];
         }
-        let added = self.tokenizer.get_added_vocabulary();
         let mut pieces = Vec::new();
-        let mut start = 0;
-        let mut searched = 0;
-        while searched < text.len()
-            && let Some(((token_start, token_end), _)) = added.extract_next(text, searched, false, false)
-        {
-            if token_start >= searched && token_start >= start + min_bytes {
-                pieces.push(&text[start..token_start]);
-                start = token_start;
+        let mut piece_start = 0;
+        let mut search_start = 0;
+        while let Some(token) = self.next_added_token(text, search_start) {
+            if token.start >= piece_start + min_bytes {
+                pieces.push(&text[piece_start..token.start]);
+                piece_start = token.start;
             }
-            searched = text.ceil_char_boundary(token_end.max(searched + 1));
+            search_start = text.ceil_char_boundary(token.end);
         }
-        pieces.push(&text[start..]);
+        pieces.push(&text[piece_start..]);
         pieces
+    }
+
+    /// Returns the bytes of the first added token that begins at `offset` or later. The range is never empty.
+    fn next_added_token(&self, text: &str, offset: usize) -> Option<Range<usize>> {
+        let is_normalized = false;
+        let skip_special_tokens = false;
+        let added = self.tokenizer.get_added_vocabulary();
+        let ((start, end), _id) = added.extract_next(text, offset, is_normalized, skip_special_tokens)?;
+        Some(start..end)
     }
 }
 

@@ -69,9 +69,10 @@ impl<'a> Message<'a> {
         let text = |key: &str| message.get(key).and_then(Value::as_str);
         let role = text("role").ok_or(MessageError::InvalidRole)?;
         let content = message.get("content").unwrap_or(&Value::Null);
-        let has_parts = supports.list_content && (content.is_array() || !supports.string_content);
+        // Content keeps its form if the template supports it, but the result of a tool is always a string.
+        let prefers_list = content.is_array() || !supports.string_content;
         let texts = content_texts(content)?;
-        let content = if has_parts && role != "tool" {
+        let content = if prefers_list && supports.list_content && role != "tool" {
             Content::Parts(texts.into_iter().map(Part::new).collect())
         } else {
             Content::Text(join_lines(texts))
@@ -187,7 +188,8 @@ pub(super) fn prepare_tools(tools: &Value) -> Value {
     }
 }
 
-/// Copies the given fields of an object in the given order. A missing field of `always` becomes null.
+/// Copies the given fields of an object in the given order. A missing field of `always` becomes null, and a
+/// missing or null field of `optional` is left out.
 fn select_fields(object: &Value, always: &[&str], optional: &[&str]) -> Value {
     let Some(fields) = object.as_object() else { return object.clone() };
     let present = optional.iter().filter(|key| !object[key].is_null());
@@ -204,8 +206,7 @@ fn join_system_messages(mut messages: Vec<Message<'_>>) -> Vec<Message<'_>> {
         return messages;
     }
     let (system, others): (Vec<_>, Vec<_>) = messages.into_iter().partition(|message| message.role == "system");
-    let texts: Vec<String> = system.iter().map(|message| message.content.text()).collect();
-    let texts: Vec<&str> = texts.iter().map(String::as_str).filter(|text| !text.is_empty()).collect();
+    let texts: Vec<_> = system.iter().map(|message| message.content.text()).filter(|text| !text.is_empty()).collect();
     let joined = Message { role: "system", content: Content::Text(texts.join("\n\n").into()), ..Message::default() };
     std::iter::once(joined).chain(others).collect()
 }

@@ -86,8 +86,7 @@ fn render(template: &str, variables: HashMap<String, String>, max_bytes: usize) 
         return Err(RenderError::TooLong(max_bytes));
     }
     rendered?;
-    // Templates write only text.
-    let text = String::from_utf8_lossy(&writer.text).into_owned();
+    let text = String::from_utf8(writer.text).map_err(|error| RenderError::NotUtf8(error.utf8_error()))?;
     Ok(RenderedPrompt { text, stable_bytes: writer.stable_bytes })
 }
 
@@ -103,7 +102,8 @@ impl Object for Variables {
         let name = name.as_str()?;
         let value = self.values.get(name);
         // minijinja also looks up global functions here, which doesn't count as reading a variable.
-        if value.is_some() || ENVIRONMENT.globals().all(|(function, _)| function != name) {
+        let is_function = value.is_none() && ENVIRONMENT.globals().any(|(function, _)| function == name);
+        if !is_function {
             self.was_variable_read.store(true, Relaxed);
         }
         value.map(|value| Value::from(value.as_str()))

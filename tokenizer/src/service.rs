@@ -1,6 +1,6 @@
 //! The tokenizers of a node, with the threads and the limits that all their users share.
 
-use crate::{Chat, LocalModel, LocalModels, TextWorkers};
+use crate::{Chat, LocalModel, LocalModels, RenderError, TextWorkers};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 /// Limits for tokenizing.
 #[derive(Copy, Clone, Debug)]
 pub struct TokenLimits {
-    /// Longest text of a lookup.
+    /// Longest text of a lookup, in bytes.
     pub max_bytes: usize,
     /// Maximum number of prompts that are being tokenized or wait for it. The router may exceed the limit
     /// for prompts that it sends to lightly used engines for tokenization.
@@ -35,7 +35,7 @@ pub enum TokenizeError {
     /// The deadline passed.
     #[error("the deadline has passed")]
     Late,
-    /// The chat template or the tokenizer refused the text.
+    /// The chat template or the tokenizer refused the text, or panicked.
     #[error("the text can't be tokenized")]
     Failed,
 }
@@ -54,7 +54,7 @@ impl Tokenizers {
         Self { models, limits, workers: TextWorkers::new(limits.max_concurrent) }
     }
 
-    /// Returns the model with this name. Use it only on the [`Self::workers`].
+    /// Returns the model with this name. Its methods block, so call them only on the [`Self::workers`].
     pub fn model(&self, name: &str) -> Option<&Arc<LocalModel>> {
         self.models.get(name)
     }
@@ -82,7 +82,7 @@ impl Tokenizers {
     ) -> Result<Vec<u32>, TokenizeError> {
         let tokenize = |model: &LocalModel, text: &str| {
             let messages = json!([{ "role": "user", "content": text }]);
-            model.chat_tokens(&Chat::of_messages(&messages)).ok()
+            model.chat_tokens(&Chat::of_messages(&messages))
         };
         self.run(tenant, model, text, deadline, tokenize).await
     }
@@ -98,7 +98,11 @@ impl Tokenizers {
         text: &str,
         deadline: Instant,
     ) -> Result<Vec<u32>, TokenizeError> {
-        self.run(tenant, model, text, deadline, |model, text| model.encode(text, true).ok()).await
+        let tokenize = |model: &LocalModel, text: &str| {
+            let add_special_tokens = true;
+            model.encode(text, add_special_tokens)
+        };
+        self.run(tenant, model, text, deadline, tokenize).await
     }
 
     /// Runs `tokenize` on a worker, within the limits.
@@ -108,7 +112,7 @@ impl Tokenizers {
         model: &str,
         text: &str,
         deadline: Instant,
-        tokenize: fn(&LocalModel, &str) -> Option<Vec<u32>>,
+        tokenize: fn(&LocalModel, &str) -> Result<Vec<u32>, RenderError>,
     ) -> Result<Vec<u32>, TokenizeError> {
         let model = Arc::clone(self.model(model).ok_or(TokenizeError::UnknownModel)?);
         if text.len() > self.limits.max_bytes {
@@ -116,10 +120,10 @@ impl Tokenizers {
         }
         let slot = self.workers.admit(tenant).ok_or(TokenizeError::TooMany)?;
         let text = text.to_owned();
-        let work = slot.run(move || tokenize(&model, &text));
-        let tokens = tokio::time::timeout_at(deadline, work).await.map_err(|_| TokenizeError::Late)?;
-        // The outer `None` is a panic of the work, and the inner one a refused text.
-        tokens.flatten().ok_or(TokenizeError::Failed)
+        // The cause is discarded, because it may quote the text.
+        let work = slot.run(move || tokenize(&model, &text).map_err(|_| TokenizeError::Failed));
+        let finished = tokio::time::timeout_at(deadline, work).await.map_err(|_| TokenizeError::Late)?;
+        finished.unwrap_or(Err(TokenizeError::Failed))
     }
 }
 

@@ -1,5 +1,8 @@
 //! Worker threads for tokenizing and rendering. This work takes milliseconds, so it never runs on the threads that
 //! serve connections.
+//!
+//! A text passes three limits in turn: it takes a [`Slot`], waits for a queue permit of its tenant, and then queues for
+//! a thread.
 
 use parking_lot::Mutex;
 use prefixd_net::caller_usage::CallerUsage;
@@ -37,7 +40,7 @@ struct Admitted {
     queue_permits: HashMap<Arc<str>, Arc<Semaphore>>,
 }
 
-/// A permit to process one text. It is released when it is dropped or its work ends.
+/// The admission of one text. It is released when it is dropped or its work ends.
 #[derive(Debug)]
 pub struct Slot {
     shared: Arc<Shared>,
@@ -80,6 +83,7 @@ impl TextWorkers {
     /// Waits until a text is admitted. The caller must limit the wait.
     pub async fn wait_for_slot(&self, tenant: &str) -> Slot {
         loop {
+            // Created before the attempt, so that no release is missed.
             let released = self.0.released.notified();
             if let Some(slot) = self.admit(tenant) {
                 return slot;
@@ -93,8 +97,8 @@ impl Slot {
     /// Waits for a thread and runs `work` there. Once started, the work finishes even if the future is dropped. Returns
     /// `None` if it panics.
     pub async fn run<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> Option<R> {
-        let permit = Arc::clone(&self.queue_permits).acquire_owned().await.ok()?;
-        let thread = Arc::clone(&self.shared.threads).acquire_owned().await.ok()?;
+        let permit = Arc::clone(&self.queue_permits).acquire_owned().await.expect("the semaphore is never closed");
+        let thread = Arc::clone(&self.shared.threads).acquire_owned().await.expect("the semaphore is never closed");
         let work = move || {
             let _guards = (thread, permit, self);
             work()

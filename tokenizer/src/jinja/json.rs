@@ -1,6 +1,6 @@
 //! The `tojson` filter, compatible with Python's `json.dumps`.
 
-use crate::jinja::python_text::{charge_text, charge_value, format_number};
+use crate::jinja::python_text::{TextMeter, charge_value, format_number};
 use minijinja::value::{Kwargs, Value, ValueKind};
 use minijinja::{Error, ErrorKind, State};
 use std::fmt::Write;
@@ -12,8 +12,8 @@ const MAX_INDENT: usize = 64;
 struct Writer<'s, 't, 'e> {
     state: &'s State<'t, 'e>,
     text: String,
-    /// Bytes of `text` that were already charged to the template's fuel.
-    charged_bytes: usize,
+    /// Charges `text` to the template's budget of steps.
+    meter: TextMeter,
     indent: Option<usize>,
     separators: Separators,
     sort_keys: bool,
@@ -27,7 +27,7 @@ struct Separators {
     key: String,
 }
 
-/// The filter `tojson`.
+/// The filter `tojson`. As in `transformers`, `ensure_ascii` is off by default, and may be passed by position.
 pub(super) fn tojson(
     state: &State<'_, '_>,
     value: &Value,
@@ -49,7 +49,7 @@ pub(super) fn tojson(
     let mut writer = Writer {
         state,
         text: String::new(),
-        charged_bytes: 0,
+        meter: TextMeter::default(),
         indent,
         separators,
         sort_keys: arguments.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
@@ -57,14 +57,14 @@ pub(super) fn tojson(
     };
     arguments.assert_all_used()?;
     writer.write(value, 0)?;
-    charge_text(state, writer.text.len(), &mut writer.charged_bytes)?;
+    writer.meter.charge(state, &writer.text)?;
     Ok(writer.text)
 }
 
 impl Writer<'_, '_, '_> {
     fn write(&mut self, value: &Value, depth: usize) -> Result<(), Error> {
         charge_value(self.state, depth)?;
-        charge_text(self.state, self.text.len(), &mut self.charged_bytes)?;
+        self.meter.charge(self.state, &self.text)?;
         match value.kind() {
             ValueKind::None => self.text.push_str("null"),
             ValueKind::Bool => self.text.push_str(if value.is_true() { "true" } else { "false" }),
@@ -114,6 +114,7 @@ impl Writer<'_, '_, '_> {
         }
     }
 
+    /// Writes a key and its separator. Like Python, it puts other keys than strings in quotes.
     fn write_key(&mut self, key: &Value) -> Result<(), Error> {
         match key.as_str() {
             Some(text) => self.write_string(text)?,
@@ -128,8 +129,7 @@ impl Writer<'_, '_, '_> {
     }
 
     fn write_string(&mut self, text: &str) -> Result<(), Error> {
-        let json =
-            serde_json::to_string(text).map_err(|error| Error::new(ErrorKind::BadSerialization, error.to_string()))?;
+        let json = serde_json::to_string(text).expect("a string is serializable");
         if !self.ensure_ascii {
             self.text.push_str(&json);
             return Ok(());

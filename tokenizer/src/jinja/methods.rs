@@ -26,6 +26,9 @@ pub(super) fn trim(text: StringInput<'_>, characters: Option<&str>) -> String {
 
 /// Calls a method of a value. Methods that this module doesn't implement go to `minijinja-contrib`.
 pub(crate) fn call(state: &mut State, value: &Value, method: &str, arguments: &[Value]) -> Result<Value, Error> {
+    if method == "index" {
+        return index(value, arguments).ok_or_else(|| Error::new(ErrorKind::InvalidOperation, "substring not found"));
+    }
     let overridden = value.as_str().and_then(|text| match arguments {
         [] => call_without_argument(text, method),
         [argument] => call_with_string(text, method, argument.as_str()?),
@@ -34,9 +37,15 @@ pub(crate) fn call(state: &mut State, value: &Value, method: &str, arguments: &[
     });
     match overridden {
         Some(result) => Ok(result),
-        None if method == "index" => Err(Error::new(ErrorKind::InvalidOperation, "substring not found")),
         None => pycompat::unknown_method_callback(state, value, method, arguments),
     }
+}
+
+/// Returns the position of a substring in characters. Only `string.index(substring)` is supported.
+fn index(value: &Value, arguments: &[Value]) -> Option<Value> {
+    let [substring] = arguments else { return None };
+    let (before, _) = value.as_str()?.split_once(substring.as_str()?)?;
+    Some(before.chars().count().into())
 }
 
 fn call_without_argument(text: &str, method: &str) -> Option<Value> {
@@ -51,11 +60,6 @@ fn call_without_argument(text: &str, method: &str) -> Option<Value> {
 
 fn call_with_string(text: &str, method: &str, argument: &str) -> Option<Value> {
     Some(match method {
-        "index" => {
-            // Python counts characters, not bytes.
-            let (before, _) = text.split_once(argument)?;
-            before.chars().count().into()
-        }
         "removeprefix" => text.strip_prefix(argument).unwrap_or(text).into(),
         "removesuffix" => text.strip_suffix(argument).unwrap_or(text).into(),
         _ => return None,

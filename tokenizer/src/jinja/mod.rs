@@ -20,10 +20,8 @@ use minijinja::{AutoEscape, Environment, Error, ErrorKind};
 /// Creates an environment for templates. It has no clock until [`add_clock`] is called.
 pub(super) fn environment() -> Environment<'static> {
     let mut environment = Environment::new();
-    // Building fails only for invalid custom delimiters, and none are set.
-    if let Ok(syntax) = SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build() {
-        environment.set_syntax(syntax);
-    }
+    let syntax = SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build();
+    environment.set_syntax(syntax.expect("the default delimiters are valid"));
     // In debug mode, errors would hold copies of the variables.
     environment.set_debug(false);
     environment.set_auto_escape_callback(|_| AutoEscape::None);

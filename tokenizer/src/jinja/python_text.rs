@@ -32,8 +32,7 @@ fn format_value(state: &State<'_, '_>, value: &Value) -> Result<String, Error> {
     }
     let mut text = String::new();
     write_nested(&mut text, state, value, 0)?;
-    let mut charged_bytes = 0;
-    charge_text(state, text.len(), &mut charged_bytes)?;
+    TextMeter::default().charge(state, &text)?;
     Ok(text)
 }
 
@@ -68,6 +67,7 @@ fn write_nested(text: &mut String, state: &State<'_, '_>, value: &Value, depth: 
             }
             text.push('}');
         }
+        // Python prints the items of a container with `repr`, for which minijinja's `Debug` stands in.
         _ => write!(text, "{value:?}")?,
     }
     Ok(())
@@ -81,13 +81,20 @@ pub(super) fn charge_value(state: &State<'_, '_>, depth: usize) -> Result<(), Er
     state.consume_fuel(1)
 }
 
-/// Charges the growth of a text from `charged_bytes` to `bytes`, and advances `charged_bytes`. Fails if the text is too
-/// long.
-pub(super) fn charge_text(state: &State<'_, '_>, bytes: usize, charged_bytes: &mut usize) -> Result<(), Error> {
-    check_length(bytes)?;
-    let steps = (bytes - *charged_bytes) / BYTES_PER_STEP;
-    *charged_bytes += steps * BYTES_PER_STEP;
-    state.consume_fuel(steps as u64)
+/// Charges the growth of one text.
+#[derive(Default)]
+pub(super) struct TextMeter {
+    charged_bytes: usize,
+}
+
+impl TextMeter {
+    /// Charges what was appended to `text` since the last call. Fails if the text is too long.
+    pub(super) fn charge(&mut self, state: &State<'_, '_>, text: &str) -> Result<(), Error> {
+        check_length(text.len())?;
+        let steps = (text.len() - self.charged_bytes) / BYTES_PER_STEP;
+        self.charged_bytes += steps * BYTES_PER_STEP;
+        state.consume_fuel(steps as u64)
+    }
 }
 
 fn check_length(bytes: usize) -> Result<(), Error> {

@@ -9,7 +9,7 @@ pub(crate) fn to_minijinja(source: &str) -> String {
     let source = source.replace("\r\n", "\n").replace('\r', "\n");
     let mut converted = String::with_capacity(source.len());
     let mut rest = source.as_str();
-    while let Some((before, tag, after)) = next_tag(rest) {
+    while let Some(Split { before, tag, after }) = split_at_tag(rest) {
         converted.push_str(before);
         match tag.trim_matches(['{', '%', '-', '+', '}']).trim() {
             "generation" => converted.push_str(&tag.replace("generation", "if true")),
@@ -22,9 +22,15 @@ pub(crate) fn to_minijinja(source: &str) -> String {
     converted + rest
 }
 
-/// Splits a source into the text before its first tag, the tag, and the rest.
-fn next_tag(source: &str) -> Option<(&str, &str, &str)> {
+/// A source around its first `{% ... %}` tag.
+struct Split<'a> {
+    before: &'a str,
+    tag: &'a str,
+    after: &'a str,
+}
+
+fn split_at_tag(source: &str) -> Option<Split<'_>> {
     let (before, tag) = source.split_at(source.find("{%")?);
     let (tag, after) = tag.split_at(tag.find("%}")? + "%}".len());
-    Some((before, tag, after))
+    Some(Split { before, tag, after })
 }

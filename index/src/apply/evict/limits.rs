@@ -1,21 +1,17 @@
-//! Enforces the *cap* on the entries of the whole index, and the *quotas* on the prefixes of each tenant. Entries are
-//! evicted in the order that the API contract defines. Every step has a budget of entries.
+//! Enforces the *cap* on the entries of the whole index. Entries are evicted in the order that the API contract
+//! defines. Every step has a budget of entries.
 //!
 //! The cap evicts from the largest tenant, which always has more than an equal share. So a tenant that keeps to its
-//! share loses nothing. A quota also limits entries, because one prefix may have an entry on each of many replicas.
+//! share loses nothing.
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::evict::quota::PrefixesBySlab;
 use crate::apply::evict::same_age::SMALL_GROUP;
 use crate::apply::order::eviction_order::VictimKey;
 use crate::apply::order::replica::EvictionCandidate;
 use crate::apply::registry::CatalogGuard;
-use crate::catalog::names::Tenant;
-use crate::limits::RESERVED_TENANT;
 use crate::period;
 use crate::store::RankBy;
-use std::sync::Arc;
 
 /// The entries that a tenant has to lose.
 struct Excess {
@@ -151,66 +147,6 @@ impl Index {
         }
         let evictions = self.evict_same_age(guard, &replicas, seen_us, excess.entries.min(budget))?;
         Some(evictions.iter().map(|eviction| eviction.entries).sum())
-    }
-
-    /// Evicts the oldest prefixes of a tenant until it is within its quota, or until `budget` entries are removed.
-    /// Returns the number of entries. The entries of the tenant's cleared replicas are purged first, because their
-    /// prefixes count too.
-    pub(crate) fn enforce_quota(
-        &mut self,
-        guard: &CatalogGuard<'_>,
-        tenant: &str,
-        budget: u64,
-        applied: &mut Applied,
-    ) -> u64 {
-        if tenant == RESERVED_TENANT {
-            return 0;
-        }
-        let Some(&quota) = self.policies.quotas.get(tenant) else { return 0 };
-        let Some(tenant) = guard.tables.tenant(tenant, &guard.names).map(Arc::clone) else { return 0 };
-        let mut removed = 0;
-        let mut prefixes = 0;
-        let mut cache = PrefixesBySlab::default();
-        while removed < budget && tenant.prefixes.get() > quota {
-            if let Some(&clear_number) = self.tenants[tenant.number].cleared.first() {
-                if self.purge_replica(guard, clear_number, 1) == 0 {
-                    break;
-                }
-                cache = PrefixesBySlab::default();
-                applied.purged += 1;
-                removed += 1;
-                continue;
-            }
-            let too_many = tenant.prefixes.get() - quota;
-            let evicted = self.evict_prefixes(guard, &tenant, &mut cache, too_many, budget - removed);
-            prefixes += evicted.prefixes;
-            removed += evicted.entries;
-            if evicted.prefixes == 0 {
-                break;
-            }
-        }
-        if prefixes > 0 {
-            *applied.evictions.over_quota.entry(tenant.name.to_string()).or_insert(0) += prefixes;
-        }
-        removed + self.enforce_entry_limit(guard, &tenant, quota, budget.saturating_sub(removed), applied)
-    }
-
-    /// Evicts entries of a tenant until it has no more than its quota of prefixes allows, at most `budget`. Returns how
-    /// many.
-    fn enforce_entry_limit(
-        &mut self,
-        guard: &CatalogGuard<'_>,
-        tenant: &Tenant,
-        quota: u64,
-        budget: u64,
-        applied: &mut Applied,
-    ) -> u64 {
-        let entries_per_prefix = u64::from(self.meta.tenant_limits.entries_per_prefix);
-        if entries_per_prefix == 0 {
-            return 0;
-        }
-        let excess = tenant.entries.get().saturating_sub(quota.saturating_mul(entries_per_prefix));
-        self.evict_from_tenant(guard, tenant.number, excess.min(budget), applied)
     }
 
     /// True if the replica's tenant has an LFU policy.

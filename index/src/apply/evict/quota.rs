@@ -1,12 +1,15 @@
-//! Evicts the oldest prefixes of a tenant that is over its quota. The order of prefixes is only kept for tenants that
-//! have been over quota; it is built by a scan of all slabs.
+//! Enforces the *quota* on the prefixes of a tenant, by evicting its oldest prefixes. A prefix is as old as its newest
+//! entry. A quota also limits entries, because one prefix may have an entry on each of many replicas.
 //!
+//! The order of a tenant's prefixes is built when the tenant first exceeds its quota, and maintained from then on.
 //! A *slab* stores adjacent hashes of one partition, see [`crate::store`].
 
+use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::order::lazy_heap::{HeapTop, LazyHeap, SlabEntry};
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Replica, Tenant};
+use crate::limits::RESERVED_TENANT;
 use crate::store::{EvictionRank, FirstEntry, PositionRange, RankBy, SlabEdit, Store};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use std::sync::Arc;
 /// Caches [`Store::prefixes_from_last`] by slab number, so that a slab whose prefixes are evicted one by one is sorted
 /// only once. Any other change of the index invalidates the cache.
 #[derive(Default)]
-pub(crate) struct PrefixesBySlab(BTreeMap<u32, Vec<FirstEntry>>);
+struct PrefixesBySlab(BTreeMap<u32, Vec<FirstEntry>>);
 
 impl PrefixesBySlab {
     /// First prefix of a slab in eviction order.
@@ -40,12 +43,72 @@ impl PrefixesBySlab {
 
 /// The result of [`Index::evict_prefixes`].
 #[derive(Default)]
-pub(crate) struct EvictedPrefixes {
-    pub(crate) prefixes: u64,
-    pub(crate) entries: u64,
+struct EvictedPrefixes {
+    prefixes: u64,
+    entries: u64,
 }
 
 impl Index {
+    /// Evicts the oldest prefixes of a tenant until it is within its quota, or until `budget` entries are removed.
+    /// Returns the number of entries. The entries of the tenant's cleared replicas are purged first, because their
+    /// prefixes count too.
+    pub(crate) fn enforce_quota(
+        &mut self,
+        guard: &CatalogGuard<'_>,
+        tenant: &str,
+        budget: u64,
+        applied: &mut Applied,
+    ) -> u64 {
+        if tenant == RESERVED_TENANT {
+            return 0;
+        }
+        let Some(&quota) = self.policies.quotas.get(tenant) else { return 0 };
+        let Some(tenant) = guard.tables.tenant(tenant, &guard.names).map(Arc::clone) else { return 0 };
+        let mut removed = 0;
+        let mut prefixes = 0;
+        let mut cache = PrefixesBySlab::default();
+        while removed < budget && tenant.prefixes.get() > quota {
+            if let Some(&clear_number) = self.tenants[tenant.number].cleared.first() {
+                if self.purge_replica(guard, clear_number, 1) == 0 {
+                    break;
+                }
+                cache = PrefixesBySlab::default();
+                applied.purged += 1;
+                removed += 1;
+                continue;
+            }
+            let too_many = tenant.prefixes.get() - quota;
+            let evicted = self.evict_prefixes(guard, &tenant, &mut cache, too_many, budget - removed);
+            prefixes += evicted.prefixes;
+            removed += evicted.entries;
+            if evicted.prefixes == 0 {
+                break;
+            }
+        }
+        if prefixes > 0 {
+            *applied.evictions.over_quota.entry(tenant.name.to_string()).or_insert(0) += prefixes;
+        }
+        removed + self.enforce_entry_limit(guard, &tenant, quota, budget.saturating_sub(removed), applied)
+    }
+
+    /// Evicts entries of a tenant until it has no more than its quota of prefixes allows, at most `budget`. Returns how
+    /// many.
+    fn enforce_entry_limit(
+        &mut self,
+        guard: &CatalogGuard<'_>,
+        tenant: &Tenant,
+        quota: u64,
+        budget: u64,
+        applied: &mut Applied,
+    ) -> u64 {
+        let entries_per_prefix = u64::from(self.meta.tenant_limits.entries_per_prefix);
+        if entries_per_prefix == 0 {
+            return 0;
+        }
+        let excess = tenant.entries.get().saturating_sub(quota.saturating_mul(entries_per_prefix));
+        self.evict_from_tenant(guard, tenant.number, excess.min(budget), applied)
+    }
+
     /// Updates the order of prefixes after entries were added or refreshed.
     pub(crate) fn update_prefix_order(&mut self, replica: &Replica, edit: &SlabEdit, seen_us: u64) {
         let tenant = &replica.domain.tenant;
@@ -101,7 +164,7 @@ impl Index {
 
     /// Evicts the oldest prefix of a tenant from all replicas. If a single replica holds it, also evicts the next
     /// prefixes of the slab, up to `limit` prefixes and `budget` entries.
-    pub(crate) fn evict_prefixes(
+    fn evict_prefixes(
         &mut self,
         guard: &CatalogGuard<'_>,
         tenant: &Tenant,

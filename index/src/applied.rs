@@ -31,7 +31,7 @@ pub struct EvictionCounts {
 
 impl EvictionCounts {
     /// True if the cap or a quota has evicted anything.
-    pub(crate) fn has_any_for_space(&self) -> bool {
+    pub(crate) fn has_cap_or_quota_evictions(&self) -> bool {
         self.lru_cap > 0 || self.lfu_cap > 0 || !self.over_quota.is_empty()
     }
 }

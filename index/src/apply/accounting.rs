@@ -40,7 +40,7 @@ impl Index {
         if edit.prefixes_added != edit.prefixes_removed {
             self.count_prefixes(&shared.domain, u64::from(edit.prefixes_added), u64::from(edit.prefixes_removed));
         }
-        self.note_crowded(shared.domain.number, edit);
+        self.mark_if_crowded(shared.domain.number, edit);
     }
 
     /// Counts a replica's entries in a scope. The replica serves the scope from its first entry to its last.

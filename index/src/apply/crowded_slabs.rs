@@ -12,7 +12,7 @@ const SPANS_PER_REPLICA: u32 = if cfg!(test) { 1 } else { 3 };
 
 impl Index {
     /// Marks the edited slab for splitting if it has become crowded.
-    pub(crate) fn note_crowded(&mut self, domain: u32, edit: &SlabEdit) {
+    pub(crate) fn mark_if_crowded(&mut self, domain: u32, edit: &SlabEdit) {
         let Some(spans) = edit.grown_span_count.filter(|spans| *spans > MANY_SPANS) else { return };
         let replicas = self.domains[domain].slots.len() as u32;
         if spans > replicas.saturating_mul(SPANS_PER_REPLICA) {

@@ -24,7 +24,7 @@ struct GroupWrite {
     owner: EntryOwner,
     attributes: EntryAttributes,
     /// Low bits of the report's sequence number.
-    report: u32,
+    report_id: u32,
     /// Tokens of a block of the engine.
     block_tokens: i32,
 }
@@ -63,7 +63,7 @@ impl Index {
         let block_tokens = i32::try_from(block_tokens).unwrap_or(0);
         let mut added = 0;
         for group in &update.entries {
-            added += self.store_group(guard, report, group, block_tokens, applied);
+            added += self.write_group(guard, report, group, block_tokens, applied);
         }
         self.period.added = self.period.added.saturating_add(added);
         self.apply_stats(guard, update, effective_time_us(update.timestamp_us, self.time_us));
@@ -71,7 +71,7 @@ impl Index {
     }
 
     /// Writes a group of entries. Returns the number of new ones.
-    fn store_group(
+    fn write_group(
         &mut self,
         guard: &CatalogGuard<'_>,
         report: &EngineDelta,
@@ -98,7 +98,7 @@ impl Index {
         let Some(owner) = self.ensure_owner(guard, &report.update, &group.adapter, None) else { return 0 };
         let seen_us = period::chain_seen_us(report.period_us, self.time_us);
         let attributes = EntryAttributes { seen_us, tier, accesses: 0 };
-        let mut write = GroupWrite { owner, attributes, report: report.sequence as u32, block_tokens };
+        let mut write = GroupWrite { owner, attributes, report_id: report.sequence as u32, block_tokens };
         let mut added = self.write_chain(&write, &chain, None);
         write.attributes.seen_us = period::later_blocks_seen_us(report.period_us, self.time_us);
         added += self.write_later_blocks(&write, &later);
@@ -151,7 +151,7 @@ impl Index {
         }
         self.changes.record_added(&write.owner, blocks);
         let added = self.write(&write.owner, blocks, write.attributes, tail);
-        self.replicas[write.owner.replica.number].keep_chain_open(write.report);
+        self.replicas[write.owner.replica.number].keep_chain_open(write.report_id);
         added
     }
 }

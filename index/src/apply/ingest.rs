@@ -20,7 +20,7 @@ const DEFAULT_TIER: i32 = 1;
 #[derive(Copy, Clone)]
 struct TimedUpdate<'u> {
     update: &'u Update,
-    at_us: u64,
+    seen_us: u64,
 }
 
 /// Consecutive single entries that look like blocks of one chain. They are written together, like a reported chain,
@@ -39,10 +39,10 @@ pub(crate) struct PendingRun<'u> {
 
 impl<'u> PendingRun<'u> {
     /// True if the run isn't empty and the update has the same replica, tenant, model, hash scheme and time.
-    fn is_from(&self, update: &Update, at_us: u64) -> bool {
+    fn can_continue_with(&self, update: &Update, seen_us: u64) -> bool {
         let Some(source) = self.source else { return false };
         !self.blocks.is_empty()
-            && source.at_us == at_us
+            && source.seen_us == seen_us
             && is_same_name(&source.update.replica, &update.replica)
             && is_same_name(&source.update.model, &update.model)
             && is_same_name(&source.update.tenant, &update.tenant)
@@ -50,15 +50,14 @@ impl<'u> PendingRun<'u> {
     }
 
     /// Adds the entry if it continues the run. Returns false if it doesn't.
-    fn try_extend(&mut self, adapter: &str, tier: i32, hash: &'u [u8], token_count: i32) -> bool {
+    fn try_extend(&mut self, adapter: &str, tier: i32, hash: &'u [u8], tokens: i32) -> bool {
         let Some(owner) = &self.owner else { return false };
         let Some(&(_, last_tokens)) = self.blocks.last() else { return false };
-        let is_next = *owner.partition.adapter == *adapter
-            && self.tier == tier
-            && is_next_block(last_tokens, self.step, token_count);
+        let is_next =
+            *owner.partition.adapter == *adapter && self.tier == tier && is_next_block(last_tokens, self.step, tokens);
         if is_next {
-            self.step = token_count - last_tokens;
-            self.blocks.push((hash, token_count));
+            self.step = tokens - last_tokens;
+            self.blocks.push((hash, tokens));
         }
         is_next
     }
@@ -130,19 +129,19 @@ impl Index {
         applied: &mut Applied,
     ) {
         self.finish_pending_eviction(guard);
-        let at_us = effective_time_us(update.timestamp_us, self.time_us);
-        if !self.can_defer(&update.tenant, at_us) {
+        let seen_us = effective_time_us(update.timestamp_us, self.time_us);
+        if !self.can_defer(&update.tenant, seen_us) {
             self.evict_deferred(guard, applied);
         }
         if !self.admits_replica(guard, update, applied) || !self.admits_names(guard, update, applied) {
             applied.refuse_replica(update.replica_id());
             return;
         }
-        if !run.is_from(update, at_us) {
+        if !run.can_continue_with(update, seen_us) {
             self.write_run(guard, run, applied);
             run.owner = None;
         }
-        let source = TimedUpdate { update, at_us };
+        let source = TimedUpdate { update, seen_us };
         run.source = Some(source);
         let mut added = 0;
         if is_valid_name(&update.scheme) {
@@ -158,18 +157,18 @@ impl Index {
         } else {
             applied.refused += update.entries.len() as u64;
         }
-        self.apply_stats(guard, update, at_us);
-        if !self.try_defer(added, &update.tenant, at_us) {
+        self.apply_stats(guard, update, seen_us);
+        if !self.try_defer(added, &update.tenant, seen_us) {
             self.enforce_limits(guard, &update.tenant, added, applied);
         }
     }
 
     /// Replaces the stats of a replica, if the update has any.
-    pub(super) fn apply_stats(&mut self, guard: &CatalogGuard<'_>, update: &Update, at_us: u64) {
+    pub(super) fn apply_stats(&mut self, guard: &CatalogGuard<'_>, update: &Update, seen_us: u64) {
         if let Some(stats) = &update.stats
             && let Some(replica) = self.ensure_replica(guard, &update.tenant, &update.model, &update.replica)
         {
-            self.replace_stats(&replica, stats, at_us);
+            self.replace_stats(&replica, stats, seen_us);
         }
     }
 
@@ -206,21 +205,21 @@ impl Index {
             let Some(owner) = self.prepare_owner(guard, source, adapter, first, run, applied) else {
                 return added;
             };
-            let attributes = EntryAttributes { seen_us: source.at_us, tier, accesses: 0 };
+            let attributes = EntryAttributes { seen_us: source.seen_us, tier, accesses: 0 };
             added += self.write_open_chain(guard, &owner, &blocks, attributes, None, applied);
             run.owner = self.remove_owner_if_empty(guard, owner, &blocks, applied);
         }
-        for (hash, token_count) in singles.iter() {
-            if !is_valid_hash(hash) || token_count < 0 {
+        for (hash, tokens) in singles.iter() {
+            if !is_valid_hash(hash) || tokens < 0 {
                 applied.refused += 1;
-            } else if !run.try_extend(adapter, tier, hash, token_count) {
+            } else if !run.try_extend(adapter, tier, hash, tokens) {
                 added += self.write_run(guard, run, applied);
                 let owner = self.prepare_owner(guard, source, adapter, hash, run, applied);
                 let Some(owner) = owner else { return added };
                 run.owner = Some(owner);
                 run.tier = tier;
                 run.step = 0;
-                run.blocks.push((hash, token_count));
+                run.blocks.push((hash, tokens));
             }
         }
         added
@@ -238,7 +237,7 @@ impl Index {
         applied: &mut Applied,
     ) -> Option<EntryOwner> {
         let owner = self.ensure_owner(guard, source.update, adapter, run.owner.take())?;
-        if !self.has_deferred() || !self.has_older(&owner, first, source.at_us) {
+        if !self.has_deferred() || !self.has_older(&owner, first, source.seen_us) {
             return Some(owner);
         }
         self.evict_deferred(guard, applied);
@@ -282,7 +281,7 @@ impl Index {
         }
         let Some(source) = run.source else { return 0 };
         let Some(owner) = run.owner.take() else { return 0 };
-        let attributes = EntryAttributes { seen_us: source.at_us, tier: run.tier, accesses: 0 };
+        let attributes = EntryAttributes { seen_us: source.seen_us, tier: run.tier, accesses: 0 };
         let mut added = 0;
         let mut rest = run.blocks.as_slice();
         while let Some(&(hash, tokens)) = rest.first() {

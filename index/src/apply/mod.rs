@@ -204,7 +204,7 @@ impl Index {
             Command::SetEntryWeights(weights) => self.set_entry_weights(weights),
             Command::Restore(step) => self.apply_restore(log_index, step, &mut applied),
         }
-        self.period.has_evictions |= applied.evictions.has_any_for_space();
+        self.period.has_evictions |= applied.evictions.has_cap_or_quota_evictions();
         self.period.advance(self.time_us, self.meta.max_entries);
         self.sync_orders();
         self.publish_status(log_index);

@@ -43,9 +43,9 @@ impl Index {
 
     /// True if evictions may stay deferred while an update of this tenant is applied. Entries that the update refreshes
     /// are checked separately.
-    pub(crate) fn can_defer(&self, tenant: &str, at_us: u64) -> bool {
+    pub(crate) fn can_defer(&self, tenant: &str, seen_us: u64) -> bool {
         // The oldest entries are evicted first, and those of the current log entry are the newest.
-        at_us == self.time_us
+        seen_us == self.time_us
             && !self.has_lfu
             && !self.has_cleared_replicas()
             && !self.policies.quotas.contains_key(tenant)
@@ -53,11 +53,11 @@ impl Index {
 
     /// Defers the evictions that an update with `added` new entries requires. Returns false if they must be made at
     /// once.
-    pub(crate) fn try_defer(&mut self, added: u64, tenant: &str, at_us: u64) -> bool {
+    pub(crate) fn try_defer(&mut self, added: u64, tenant: &str, seen_us: u64) -> bool {
         let excess = self.excess_entries();
         // An older excess, for example after the cap was lowered, is removed in bounded steps instead.
         let has_older_excess = excess > self.deferred.entries + added;
-        if has_older_excess || !self.can_defer(tenant, at_us) {
+        if has_older_excess || !self.can_defer(tenant, seen_us) {
             return false;
         }
         if excess == 0 {

@@ -115,7 +115,7 @@ impl Index {
         let Some(prefixes) = &self.tenants[tenant.number].prefix_order else { return };
         // With equal last-seen times, a larger token count moves the prefix forward.
         let is_older = edit.newest_us.is_some_and(|newest_us| seen_us <= newest_us);
-        if edit.prefixes_added > 0 || is_older || prefixes.is_exact_at(seen_us) {
+        if edit.prefixes_added > 0 || is_older || prefixes.may_precede_exact_key(seen_us) {
             self.push_prefix(tenant, edit.slab, seen_us);
         }
     }
@@ -131,7 +131,7 @@ impl Index {
         let Self { tenants, store, .. } = self;
         if let Some(prefixes) = &mut tenants[tenant.number].prefix_order {
             prefixes.push_by_age(slab, seen_us);
-            prefixes.compact(|slab| store.oldest_us(slab).map(|oldest_us| EvictionRank::lowest(0, oldest_us)));
+            prefixes.compact_if_due(|slab| store.oldest_us(slab).map(|oldest_us| EvictionRank::lowest(0, oldest_us)));
         }
     }
 

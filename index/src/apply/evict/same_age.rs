@@ -57,7 +57,7 @@ impl Index {
         for &replica in replicas {
             let state = self.replicas.get_mut(replica)?;
             let slot = state.shared.domain_slot();
-            let slabs = state.by_age.remove_at(seen_us, max_slabs);
+            let slabs = state.by_age.pop_until(seen_us, max_slabs);
             let has_too_many_slabs = slabs.len() as u64 > max_slabs;
             for slab in slabs {
                 for span in self.store.spans_at(slab, slot, seen_us) {

@@ -25,7 +25,7 @@ impl Index {
             }
         }
         budget -= self.enforce_cap(&guard, budget, applied);
-        let stats = self.expire_all_stats(&guard, slice);
+        let stats = self.expire_oldest_stats(&guard, slice);
         applied.expired_stats += stats;
         let sessions = self.sessions.expire(self.time_us, self.meta.session_ttl_us, slice);
         let engines = self.expire_engines(&guard, slice);
@@ -49,7 +49,7 @@ impl Index {
             too_large_us = Some(seen_us);
             let is_lfu = self.is_lfu(candidate.replica);
             // Stop at the replica's unexpired entries, or when the first entry of another replica is due.
-            let mut bound = self.first_unexpired(candidate.replica);
+            let mut bound = self.lowest_unexpired_rank(candidate.replica);
             if let Some(next) = self.orders.ages.second_expired(self.time_us, self.meta.default_ttl_us) {
                 bound = bound.min(next.rank());
             }
@@ -92,13 +92,13 @@ impl Index {
     }
 
     /// Returns the lowest rank that an unexpired entry of a replica can have.
-    fn first_unexpired(&self, replica: u32) -> EvictionRank {
+    fn lowest_unexpired_rank(&self, replica: u32) -> EvictionRank {
         let ttl = self.tenants[self.replicas[replica].shared.domain.tenant.number].ttl;
         let ttl_us = ttl.ttl_us(self.meta.default_ttl_us);
         EvictionRank::lowest(0, self.time_us.saturating_sub(ttl_us).saturating_add(1))
     }
 
-    fn expire_all_stats(&mut self, guard: &CatalogGuard<'_>, limit: u64) -> u64 {
+    fn expire_oldest_stats(&mut self, guard: &CatalogGuard<'_>, limit: u64) -> u64 {
         let mut expired = 0;
         while expired < limit {
             let first = self.orders.stats.first_expired(self.time_us, self.meta.default_ttl_us);

@@ -19,10 +19,10 @@ struct LowerBound(u128);
 
 impl LowerBound {
     fn new(accesses: u32, seen_us: u64, slab: u32) -> Self {
-        Self((sort_prefix(accesses, seen_us) << u32::BITS) | u128::from(slab))
+        Self((coarse_rank(accesses, seen_us) << u32::BITS) | u128::from(slab))
     }
 
-    fn sort_prefix(self) -> u128 {
+    fn coarse_rank(self) -> u128 {
         self.0 >> u32::BITS
     }
 
@@ -31,14 +31,14 @@ impl LowerBound {
     }
 
     fn rank(self) -> EvictionRank {
-        let accesses = (self.sort_prefix() >> u64::BITS) as u32;
-        let seen_us = self.sort_prefix() as u64;
+        let accesses = (self.coarse_rank() >> u64::BITS) as u32;
+        let seen_us = self.coarse_rank() as u64;
         EvictionRank::lowest(accesses, seen_us)
     }
 }
 
 /// Access count and last-seen time in one integer.
-fn sort_prefix(accesses: u32, seen_us: u64) -> u128 {
+fn coarse_rank(accesses: u32, seen_us: u64) -> u128 {
     (u128::from(accesses) << u64::BITS) | u128::from(seen_us)
 }
 
@@ -60,8 +60,8 @@ impl ExactKey {
         Self { seen_us, accesses, tokens, slab: entry.slab, partition, hash: entry.first.hash.clone() }
     }
 
-    fn sort_prefix(&self) -> u128 {
-        sort_prefix(self.accesses, self.seen_us)
+    fn coarse_rank(&self) -> u128 {
+        coarse_rank(self.accesses, self.seen_us)
     }
 
     fn rank(&self) -> EvictionRank {
@@ -174,12 +174,12 @@ impl LazyHeap {
     pub(crate) fn needs_bound(&self, oldest_us: Option<u64>, seen_us: u64) -> bool {
         match oldest_us {
             None => true,
-            Some(oldest_us) => seen_us < oldest_us || (seen_us == oldest_us && self.is_exact_at(seen_us)),
+            Some(oldest_us) => seen_us < oldest_us || (seen_us == oldest_us && self.may_precede_exact_key(seen_us)),
         }
     }
 
     /// True if there may be an exact key with this last-seen time or a later one, which the new entry could precede.
-    pub(crate) fn is_exact_at(&self, seen_us: u64) -> bool {
+    pub(crate) fn may_precede_exact_key(&self, seen_us: u64) -> bool {
         self.newest_exact_us.is_some_and(|us| seen_us <= us)
     }
 
@@ -210,7 +210,7 @@ impl LazyHeap {
                 });
             }
             let first = &entry.first;
-            if sort_prefix(first.accesses, first.seen_us) > top.0.sort_prefix() {
+            if coarse_rank(first.accesses, first.seen_us) > top.0.coarse_rank() {
                 PeekMut::pop(top);
                 self.push(first.accesses, first.seen_us, slab);
             } else {
@@ -233,7 +233,7 @@ impl LazyHeap {
     /// True if the first item is a lower bound. A bound goes before an exact key with the same time.
     fn is_bound_first(&self) -> bool {
         match (self.bounds.peek(), self.exact.peek()) {
-            (Some(bound), Some(exact)) => bound.0.sort_prefix() <= exact.0.sort_prefix(),
+            (Some(bound), Some(exact)) => bound.0.coarse_rank() <= exact.0.coarse_rank(),
             (bound, _) => bound.is_some(),
         }
     }
@@ -249,7 +249,7 @@ impl LazyHeap {
             return None;
         };
         let first = &entry.first;
-        if sort_prefix(first.accesses, first.seen_us) > top.0.sort_prefix() {
+        if coarse_rank(first.accesses, first.seen_us) > top.0.coarse_rank() {
             top.0 = LowerBound::new(first.accesses, first.seen_us, slab);
             return None;
         }
@@ -261,7 +261,7 @@ impl LazyHeap {
 
     /// Removes and returns the slabs that may have an entry from `seen_us` or earlier. Stops once it has exceeded
     /// `max_slabs`, which the caller can detect from the length.
-    pub(crate) fn remove_at(&mut self, seen_us: u64, max_slabs: u64) -> BTreeSet<u32> {
+    pub(crate) fn pop_until(&mut self, seen_us: u64, max_slabs: u64) -> BTreeSet<u32> {
         // Duplicate items must not count toward the limit, or an incomplete result would look complete.
         let mut slabs = BTreeSet::new();
         while slabs.len() as u64 <= max_slabs
@@ -270,7 +270,7 @@ impl LazyHeap {
             slabs.insert(PeekMut::pop(top).0.slab);
         }
         while slabs.len() as u64 <= max_slabs
-            && let Some(top) = self.bounds.peek_mut().filter(|top| top.0.sort_prefix() <= sort_prefix(0, seen_us))
+            && let Some(top) = self.bounds.peek_mut().filter(|top| top.0.coarse_rank() <= coarse_rank(0, seen_us))
         {
             slabs.insert(PeekMut::pop(top).0.slab());
         }
@@ -295,7 +295,7 @@ impl LazyHeap {
     }
 
     /// Removes duplicate and outdated items if there are many. `read_first` returns the rank of a slab's first entry.
-    pub(crate) fn compact(&mut self, read_first: impl Fn(u32) -> Option<EvictionRank>) {
+    pub(crate) fn compact_if_due(&mut self, read_first: impl Fn(u32) -> Option<EvictionRank>) {
         if self.bounds.len() + self.exact.len() <= self.compaction_len {
             return;
         }

@@ -126,18 +126,18 @@ impl Index {
         let mut has_stale_keys = false;
         if edit.merged > 0 {
             replica.by_age.slabs_merged(edit.merged);
-            replica.by_age.compact(|slab| first_rank(slab, RankBy::Age));
+            replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
         }
         if replica.by_age.needs_bound(edit.oldest_us, seen_us) {
             replica.by_age.push_by_age(edit.slab, seen_us);
-            replica.by_age.compact(|slab| first_rank(slab, RankBy::Age));
+            replica.by_age.compact_if_due(|slab| first_rank(slab, RankBy::Age));
             has_stale_keys = replica.may_precede(seen_us);
         }
         // A refresh with a later time can only raise the rank of the slab.
         let may_lower_rank = edit.added > 0 || edit.newest_us.is_none_or(|newest_us| seen_us <= newest_us);
         if may_lower_rank && let Some(by_accesses) = &mut replica.by_accesses {
             by_accesses.push_unranked(edit.slab);
-            by_accesses.compact(|slab| first_rank(slab, RankBy::Accesses));
+            by_accesses.compact_if_due(|slab| first_rank(slab, RankBy::Accesses));
             has_stale_keys = true;
         }
         if has_stale_keys {

@@ -37,7 +37,7 @@ mod tests;
 
 pub use applied::{Applied, BatchOutcome, EvictionCounts, IndexStatus, Totals};
 pub use apply::Index;
-pub use apply::changes::{CacheChange, ChangeKind, RecordedChanges};
+pub use apply::changes::{CacheChange, ChangeKind, ChangedPrefix, RecordedChanges};
 pub use apply::listing::{EntryFilter, ListedEntry, Listing, ListingPage};
 pub use apply::load::SnapshotLoader;
 pub use catalog::engines::EngineSummary;

@@ -30,9 +30,18 @@ pub struct CacheChange {
     pub model: Arc<str>,
     /// Replica.
     pub replica: Arc<str>,
-    /// Hash scheme and adapter of the prefix.
-    pub partition: Option<(Arc<str>, Arc<str>)>,
-    /// Hash of the prefix; empty if the change concerns the whole replica.
+    /// The prefix that was added or removed; `None` if the change concerns the whole replica.
+    pub prefix: Option<ChangedPrefix>,
+}
+
+/// The prefix of a [`CacheChange`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChangedPrefix {
+    /// Hash scheme.
+    pub scheme: Arc<str>,
+    /// Adapter; empty for the base model.
+    pub adapter: Arc<str>,
+    /// Hash of the prefix.
     pub hash: Box<[u8]>,
 }
 
@@ -56,19 +65,14 @@ struct ReplicaChanges<'c> {
     is_cleared: bool,
     is_updated: bool,
     /// The last change of each prefix.
-    prefixes: BTreeMap<PrefixKey<'c>, PrefixChange<'c>>,
+    prefixes: BTreeMap<PrefixKey<'c>, ChangeKind>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PrefixKey<'c> {
-    scheme: &'c str,
-    adapter: &'c str,
+    scheme: &'c Arc<str>,
+    adapter: &'c Arc<str>,
     hash: &'c [u8],
-}
-
-struct PrefixChange<'c> {
-    kind: ChangeKind,
-    partition: &'c Partition,
 }
 
 impl RecordedChanges {
@@ -87,6 +91,7 @@ impl RecordedChanges {
 
     /// Records prefixes that a replica reported.
     pub(crate) fn record_added(&mut self, owner: &EntryOwner, blocks: &[Block<'_>]) {
+        // The hashes of a `HashList` have one length.
         for blocks in blocks.chunk_by(|(a, _), (b, _)| a.len() == b.len()) {
             self.push_prefixes(&owner.replica, &owner.partition, HashList::of_blocks(blocks), ChangeKind::Added);
         }
@@ -108,6 +113,7 @@ impl RecordedChanges {
         self.push(replica, Recorded::Prefixes { partition: Arc::clone(partition), hashes, kind }, len);
     }
 
+    /// Records a change that counts as `len` changes. The self-test, which uses the reserved tenant, isn't recorded.
     fn push(&mut self, replica: &Arc<Replica>, change: Recorded, len: usize) {
         if !replica.domain.tenant.is_reserved && len > 0 {
             self.changes.push((Arc::clone(replica), change));
@@ -159,29 +165,30 @@ impl RecordedChanges {
                 Recorded::Prefixes { partition, hashes, kind } => {
                     for hash in hashes.iter() {
                         let key = PrefixKey { scheme: &partition.scheme, adapter: &partition.adapter, hash };
-                        result.prefixes.insert(key, PrefixChange { kind: *kind, partition });
+                        result.prefixes.insert(key, *kind);
                     }
                 }
             }
         }
         let mut sorted = Vec::with_capacity(self.len);
         for ([tenant, model, replica], changes) in replicas {
-            let change = |kind, partition: Option<&Partition>, hash: &[u8]| CacheChange {
+            let change = |kind, prefix| CacheChange {
                 kind,
                 tenant: Arc::clone(tenant),
                 model: Arc::clone(model),
                 replica: Arc::clone(replica),
-                partition: partition.map(|names| (Arc::clone(&names.scheme), Arc::clone(&names.adapter))),
-                hash: hash.into(),
+                prefix,
             };
             if changes.is_cleared {
-                sorted.push(change(ChangeKind::Cleared, None, &[]));
+                sorted.push(change(ChangeKind::Cleared, None));
             }
             if changes.is_updated {
-                sorted.push(change(ChangeKind::Updated, None, &[]));
+                sorted.push(change(ChangeKind::Updated, None));
             }
-            for (key, prefix) in changes.prefixes {
-                sorted.push(change(prefix.kind, Some(prefix.partition), key.hash));
+            for (PrefixKey { scheme, adapter, hash }, kind) in changes.prefixes {
+                let prefix =
+                    ChangedPrefix { scheme: Arc::clone(scheme), adapter: Arc::clone(adapter), hash: hash.into() };
+                sorted.push(change(kind, Some(prefix)));
             }
         }
         sorted

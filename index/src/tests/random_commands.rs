@@ -17,8 +17,8 @@ use crate::tests::explain;
 use crate::tests::model::{Key, Model, PROBE};
 use crate::tests::setting;
 use crate::{
-    CacheChange, ChangeKind, EntryFilter, Gate, Index, InputKind, Listing, LookupRequest, LookupScratch, MatchRule,
-    Prompt, Reason, RecordDigest, ReplicaMatch, SnapshotAborted, SnapshotLoader, Totals,
+    CacheChange, ChangeKind, ChangedPrefix, EntryFilter, Gate, Index, InputKind, Listing, LookupRequest, LookupScratch,
+    MatchRule, Prompt, Reason, RecordDigest, ReplicaMatch, SnapshotAborted, SnapshotLoader, Totals,
 };
 use prefixd_test_seeds::{scaled, seeds};
 use std::collections::{BTreeMap, BTreeSet};
@@ -444,8 +444,8 @@ impl RandomRun {
 
 /// Applies changes as a reader does.
 fn follow(held: &mut BTreeSet<(Key, String)>, changes: &[CacheChange]) {
-    for CacheChange { kind, tenant, model, replica, partition, hash } in changes {
-        let (scheme, adapter) = partition.clone().unwrap_or_default();
+    for CacheChange { kind, tenant, model, replica, prefix } in changes {
+        let ChangedPrefix { scheme, adapter, hash } = prefix.clone().unwrap_or_default();
         let names = [tenant, model, &scheme, &adapter].map(|name| name.to_string());
         let [tenant, model, scheme, adapter] = names;
         match kind {

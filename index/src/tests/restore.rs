@@ -6,7 +6,7 @@ use crate::policy::PolicySet;
 use crate::restore::{RestoreAction, RestoreStep};
 use crate::tests::commands::CommandGenerator;
 use crate::tests::model::PROBE;
-use crate::{CacheChange, ChangeKind, Index, SnapshotLoader, SnapshotRecord};
+use crate::{CacheChange, ChangeKind, ChangedPrefix, Index, SnapshotLoader, SnapshotRecord};
 use prefixd_test_seeds::{scaled, seeds};
 use std::collections::BTreeSet;
 
@@ -69,9 +69,9 @@ fn entries(index: &mut Index) -> Entries {
 
 /// Updates the copy that a watcher keeps.
 fn watch(copy: &mut Entries, changes: Vec<CacheChange>) {
-    for CacheChange { kind, tenant, model, replica, partition, hash } in changes {
+    for CacheChange { kind, tenant, model, replica, prefix } in changes {
         let id = ReplicaId { tenant: tenant.to_string(), model: model.to_string(), replica: replica.to_string() };
-        let (scheme, adapter) = partition.unwrap_or_default();
+        let ChangedPrefix { scheme, adapter, hash } = prefix.unwrap_or_default();
         let entry = (id, scheme.to_string(), adapter.to_string(), hash.to_vec());
         match kind {
             ChangeKind::Cleared => copy.retain(|held| held.0 != entry.0),

@@ -294,15 +294,15 @@ fn event_type(kind: ChangeKind) -> Type {
 }
 
 fn change_event(change: &CacheChange) -> CacheEvent {
-    let (scheme, adapter) = change.partition.clone().unwrap_or_default();
+    let prefix = change.prefix.clone().unwrap_or_default();
     CacheEvent {
         r#type: event_type(change.kind) as i32,
         replica_id: change.replica.to_string(),
         model_id: change.model.to_string(),
         tenant_id: change.tenant.to_string(),
-        prefix_hash: change.hash.to_vec().into(),
-        adapter_id: adapter.to_string(),
-        hash_scheme: scheme.to_string(),
+        prefix_hash: prefix.hash.into_vec().into(),
+        adapter_id: prefix.adapter.to_string(),
+        hash_scheme: prefix.scheme.to_string(),
         ..CacheEvent::default()
     }
 }

@@ -1,5 +1,5 @@
-//! Clears replicas (ALL_CLEARED) in constant time. The replica receives the next *clear number*, and its entries become
-//! *dead*: lookups, entry counts, the digest and the cap ignore them.
+//! Clears replicas (ALL_CLEARED) without visiting their entries. The replica receives the next *clear number*, and its
+//! entries become *dead*: lookups, entry counts, the digest and the cap ignore them.
 //!
 //! Dead entries are *purged* from the store later, in bounded steps: by ascending clear number, and the oldest entries
 //! of a replica first. Until then, their prefixes still count.
@@ -18,18 +18,24 @@ impl Index {
     pub(crate) fn clear_replica(&mut self, guard: &CatalogGuard<'_>, replica: &Arc<Replica>) {
         self.changes.record_cleared(replica);
         self.set_stats_report(replica, None);
-        let state = &self.replicas[replica.number];
-        if state.entries == 0 {
+        let entries = self.replicas[replica.number].entries;
+        if entries == 0 {
             self.remove_if_empty(guard, replica.number);
             return;
         }
         replica.is_cleared.store(true, Ordering::Relaxed);
         self.remove_from_orders(replica.number);
         self.unregister_replica(guard, replica);
+        self.count_as_dead(replica, entries);
+        self.register_cleared(replica, self.next_clear_number);
+        self.next_clear_number = self.next_clear_number.wrapping_add(1);
+    }
+
+    /// Subtracts all entries of a replica from the digest and the counters, and adds them to the dead entries.
+    fn count_as_dead(&mut self, replica: &Arc<Replica>, entries: u64) {
         let state = &mut self.replicas[replica.number];
         let scopes = std::mem::take(&mut state.scopes);
         let digest = std::mem::take(&mut state.digest);
-        let entries = state.entries;
         self.digest = self.digest.wrapping_sub(digest);
         self.remove_visible_entries(&replica.domain, entries);
         for (scope, in_scope) in scopes {
@@ -39,11 +45,9 @@ impl Index {
             self.remove_name_bytes(replica.domain.tenant.number, REPLICA_IN_SCOPE_BYTES);
         }
         self.totals.dead_entries += entries;
-        self.register_cleared(replica, self.next_clear_number);
-        self.next_clear_number = self.next_clear_number.wrapping_add(1);
     }
 
-    /// Sets the clear number of a replica.
+    /// Sets the clear number of a replica, and queues the replica for purging.
     pub(crate) fn register_cleared(&mut self, replica: &Replica, clear_number: u64) {
         self.replicas[replica.number].clear_number = Some(clear_number);
         self.cleared.insert(clear_number, replica.number);
@@ -69,8 +73,8 @@ impl Index {
         purged
     }
 
-    /// Purges the oldest dead entries of one replica. Removes all that are equally old in one step if the limit allows
-    /// it.
+    /// Like [`Index::purge_replica`], but first tries the faster way of purging only the entries with the oldest
+    /// last-seen time, as a group.
     fn purge_same_age(&mut self, guard: &CatalogGuard<'_>, clear_number: u64, limit: u64) -> u64 {
         let Some(&replica) = self.cleared.get(&clear_number) else { return 0 };
         let Some(top) = self.first_of_replica(replica, RankBy::Age) else { return 0 };

@@ -12,15 +12,13 @@
 
 use crate::applied::Applied;
 use crate::apply::Index;
+use crate::apply::evict::limits::Excess;
 use crate::apply::registry::CatalogGuard;
 
-/// Evictions that are still to be made.
+/// The evictions that are still to be made, and a count of the *fresh* entries, which they must not reach.
 #[derive(Default)]
 pub(crate) struct DeferredEvictions {
-    /// Number of entries to evict.
-    entries: u64,
-    /// Number of the tenant that loses them.
-    tenant: u32,
+    excess: Option<Excess>,
     /// Upper bound of the number of entries that were last seen at `fresh_us`.
     fresh_entries: u64,
     /// Cluster time of the latest write.
@@ -30,19 +28,19 @@ pub(crate) struct DeferredEvictions {
 impl Index {
     /// True if evictions are deferred.
     pub(crate) fn has_deferred(&self) -> bool {
-        self.deferred.entries > 0
+        self.deferred.excess.is_some()
     }
 
     /// Runs the deferred evictions.
     pub(crate) fn evict_deferred(&mut self, guard: &CatalogGuard<'_>, applied: &mut Applied) {
-        let entries = std::mem::take(&mut self.deferred.entries);
-        if self.evict_from_tenant(guard, self.deferred.tenant, entries, applied) > 0 {
+        let Some(Excess { tenant, entries }) = self.deferred.excess.take() else { return };
+        if self.evict_from_tenant(guard, tenant, entries, applied) > 0 {
             self.period.full_us = self.time_us;
         }
     }
 
     /// True if evictions may stay deferred while an update of this tenant is applied. Entries that the update refreshes
-    /// are checked separately.
+    /// are checked when they are written.
     pub(crate) fn can_defer(&self, tenant: &str, seen_us: u64) -> bool {
         // The oldest entries are evicted first, and those of the current log entry are the newest.
         seen_us == self.time_us
@@ -55,26 +53,28 @@ impl Index {
     /// once.
     pub(crate) fn try_defer(&mut self, added: u64, tenant: &str, seen_us: u64) -> bool {
         let excess = self.excess_entries();
+        let deferred_entries = self.deferred.excess.map_or(0, |deferred| deferred.entries);
         // An older excess, for example after the cap was lowered, is removed in bounded steps instead.
-        let has_older_excess = excess > self.deferred.entries + added;
+        let has_older_excess = excess > deferred_entries + added;
         if has_older_excess || !self.can_defer(tenant, seen_us) {
             return false;
         }
         if excess == 0 {
+            // This update requires nothing, but evictions that earlier updates deferred must not be dropped.
             return !self.has_deferred();
         }
         // All entries must come from one tenant, because later updates can change which tenant is the largest.
         let Some(largest) = self.largest_tenant() else { return false };
-        let changes_tenant = self.has_deferred() && self.deferred.tenant != largest.number;
+        let changes_tenant = self.deferred.excess.is_some_and(|deferred| deferred.tenant != largest.number);
         if changes_tenant || largest.lead_entries < excess || self.has_engines(largest.number) {
             return false;
         }
+        // Later updates add entries with the current time, which could change the choice among such entries.
         let older_entries = self.tenants[largest.number].shared.entries.get().saturating_sub(self.fresh_entries());
         if older_entries < excess {
             return false;
         }
-        self.deferred.entries = excess;
-        self.deferred.tenant = largest.number;
+        self.deferred.excess = Some(Excess { tenant: largest.number, entries: excess });
         true
     }
 

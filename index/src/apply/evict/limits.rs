@@ -8,16 +8,17 @@ use crate::applied::Applied;
 use crate::apply::Index;
 use crate::apply::evict::same_age::SMALL_GROUP;
 use crate::apply::order::eviction_order::VictimKey;
-use crate::apply::order::replica::EvictionCandidate;
 use crate::apply::registry::CatalogGuard;
 use crate::period;
 use crate::store::RankBy;
 
 /// The entries that a tenant has to lose.
-struct Excess {
-    tenant: u32,
+#[derive(Copy, Clone)]
+pub(super) struct Excess {
+    /// Number of the tenant.
+    pub(super) tenant: u32,
     /// At least 1.
-    entries: u64,
+    pub(super) entries: u64,
 }
 
 /// The entries of a tenant that have the same last-seen time.
@@ -47,11 +48,11 @@ impl Index {
     /// Evicts entries until the index is within the cap, at most `budget`. Returns how many.
     pub(crate) fn enforce_cap(&mut self, guard: &CatalogGuard<'_>, budget: u64, applied: &mut Applied) -> u64 {
         let mut removed = 0;
-        let mut too_large = None;
+        let mut skipped_group = None;
         while removed < budget
             && let Some(excess) = self.next_excess()
         {
-            match self.evict_excess(guard, &excess, budget - removed, &mut too_large, applied) {
+            match self.evict_excess(guard, &excess, budget - removed, &mut skipped_group, applied) {
                 0 => break,
                 evicted_count => removed += evicted_count,
             }
@@ -69,10 +70,10 @@ impl Index {
         applied: &mut Applied,
     ) -> u64 {
         let mut removed = 0;
-        let mut too_large = None;
+        let mut skipped_group = None;
         while removed < entries {
             let excess = Excess { tenant, entries: entries - removed };
-            match self.evict_excess(guard, &excess, entries - removed, &mut too_large, applied) {
+            match self.evict_excess(guard, &excess, excess.entries, &mut skipped_group, applied) {
                 0 => break,
                 evicted_count => removed += evicted_count,
             }
@@ -90,30 +91,32 @@ impl Index {
         Some(Excess { tenant: largest.number, entries: entries.min(largest.lead_entries) })
     }
 
-    /// Evicts a part of the excess, at most `budget` entries. Returns how many. `too_large` remembers the last group
-    /// that couldn't be evicted together, so that it isn't searched again.
+    /// Evicts a part of the excess, at most `budget` entries. Returns how many.
+    ///
+    /// The oldest [`AgeGroup`] of an LRU tenant is evicted in one step if possible, which is faster and has the same
+    /// result. Otherwise it becomes the `skipped_group`, so that the next call doesn't search it again.
     fn evict_excess(
         &mut self,
         guard: &CatalogGuard<'_>,
         excess: &Excess,
         budget: u64,
-        too_large: &mut Option<AgeGroup>,
+        skipped_group: &mut Option<AgeGroup>,
         applied: &mut Applied,
     ) -> u64 {
         let Some(candidate) = self.first_victim(excess.tenant) else { return 0 };
         let rank_by = self.tenants[excess.tenant].rank_by();
-        // Evict from this replica until the first entry of the next replica is due.
+        // Outside a group, the candidate's replica loses entries until the first entry of the next replica is due.
         let bound = self.orders.victims.iter(excess.tenant).nth(1).map(VictimKey::rank);
         let seen_us = candidate.top.first.seen_us;
         let group = Some(AgeGroup { tenant: excess.tenant, seen_us });
-        if *too_large != group {
-            if let Some(evicted_count) = self.evict_same_age_victims(guard, &candidate, excess, budget) {
+        if rank_by == RankBy::Age && *skipped_group != group {
+            if let Some(evicted_count) = self.evict_same_age_victims(guard, excess, seen_us, budget) {
                 applied.evictions.lru_cap += evicted_count;
                 return evicted_count;
             }
-            *too_large = group;
+            *skipped_group = group;
         }
-        let limit = excess.entries.clamp(1, budget);
+        let limit = excess.entries.min(budget);
         // Registered engines lose the ends of many chains at once, which frees no memory until the slabs are compacted.
         self.store.compacts_early = period::is_registered(seen_us);
         let evicted_count = self.evict_from(guard, candidate, rank_by, limit, bound);
@@ -125,32 +128,27 @@ impl Index {
         evicted_count
     }
 
-    /// Evicts the entries that are as old as the candidate together, up to the excess. Returns `None` without a change
-    /// if the excess is a single entry, the tenant uses LFU, or the group is too large.
+    /// Evicts the oldest entries of an LRU tenant, which were last seen at `seen_us`, up to the excess. Returns how
+    /// many, or `None` without a change if searching the group isn't worth its cost.
     fn evict_same_age_victims(
         &mut self,
         guard: &CatalogGuard<'_>,
-        candidate: &EvictionCandidate,
         excess: &Excess,
+        seen_us: u64,
         budget: u64,
     ) -> Option<u64> {
-        let seen_us = candidate.top.first.seen_us;
-        let victims = self.orders.victims.iter(excess.tenant);
-        let as_old = victims.take_while(|key| key.age.last_seen_us <= seen_us && key.accesses == 0);
+        if excess.entries == 1 {
+            return None;
+        }
+        let as_old = self.orders.victims.iter(excess.tenant).take_while(|key| key.age.last_seen_us <= seen_us);
         // Each replica has at least one slab, so more of them would be too large a group.
         let max_replicas = usize::try_from(excess.entries.max(SMALL_GROUP)).unwrap_or(usize::MAX);
         let replicas: Vec<u32> =
             as_old.take(max_replicas.saturating_add(1)).map(|key| key.age.replica.number).collect();
-        let is_searchable = (1..=max_replicas).contains(&replicas.len());
-        if excess.entries < 2 || !is_searchable || self.tenants[excess.tenant].is_lfu {
+        if replicas.is_empty() || replicas.len() > max_replicas {
             return None;
         }
         let evictions = self.evict_same_age(guard, &replicas, seen_us, excess.entries.min(budget))?;
         Some(evictions.iter().map(|eviction| eviction.entries).sum())
-    }
-
-    /// True if the replica's tenant has an LFU policy.
-    pub(crate) fn is_lfu(&self, replica: u32) -> bool {
-        self.tenants[self.replicas[replica].shared.domain.tenant.number].is_lfu
     }
 }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Caches [`Store::prefixes_from_last`] by slab number, so that a slab whose prefixes are evicted one by one is sorted
-/// only once. Any other change of the index invalidates the cache.
+/// only once. The cache must not outlive any other change of the index.
 #[derive(Default)]
 struct PrefixesBySlab(BTreeMap<u32, Vec<FirstEntry>>);
 
@@ -41,17 +41,18 @@ impl PrefixesBySlab {
     }
 }
 
-/// The result of [`Index::evict_prefixes`].
+/// The number of evicted prefixes, and of their entries.
 #[derive(Default)]
-struct EvictedPrefixes {
+struct Evicted {
     prefixes: u64,
     entries: u64,
 }
 
 impl Index {
     /// Evicts the oldest prefixes of a tenant until it is within its quota, or until `budget` entries are removed.
-    /// Returns the number of entries. The entries of the tenant's cleared replicas are purged first, because their
-    /// prefixes count too.
+    /// Returns the number of entries, which can exceed the budget because a prefix leaves all replicas at once.
+    ///
+    /// The entries of the tenant's cleared replicas are purged first, because their prefixes count too.
     pub(crate) fn enforce_quota(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -64,49 +65,54 @@ impl Index {
         }
         let Some(&quota) = self.policies.quotas.get(tenant) else { return 0 };
         let Some(tenant) = guard.tables.tenant(tenant, &guard.names).map(Arc::clone) else { return 0 };
-        let mut removed = 0;
-        let mut prefixes = 0;
-        let mut cache = PrefixesBySlab::default();
-        while removed < budget && tenant.prefixes.get() > quota {
-            if let Some(&clear_number) = self.tenants[tenant.number].cleared.first() {
-                if self.purge_replica(guard, clear_number, 1) == 0 {
-                    break;
-                }
-                cache = PrefixesBySlab::default();
-                applied.purged += 1;
-                removed += 1;
-                continue;
+        let mut removed = self.purge_over_quota(guard, &tenant, quota, budget);
+        applied.purged += removed;
+
+        let evicted = self.evict_over_quota(guard, &tenant, quota, budget - removed);
+        if evicted.prefixes > 0 {
+            *applied.evictions.over_quota.entry(tenant.name.to_string()).or_default() += evicted.prefixes;
+        }
+        removed += evicted.entries;
+
+        let excess = self.entries_over_quota(&tenant, quota);
+        removed + self.evict_from_tenant(guard, tenant.number, excess.min(budget.saturating_sub(removed)), applied)
+    }
+
+    /// Purges entries of a tenant's cleared replicas while it is over quota, at most `budget`. Returns how many.
+    fn purge_over_quota(&mut self, guard: &CatalogGuard<'_>, tenant: &Tenant, quota: u64, budget: u64) -> u64 {
+        let mut purged = 0;
+        while purged < budget && tenant.prefixes.get() > quota {
+            let Some(&clear_number) = self.tenants[tenant.number].cleared.first() else { break };
+            if self.purge_replica(guard, clear_number, 1) == 0 {
+                break;
             }
-            let too_many = tenant.prefixes.get() - quota;
-            let evicted = self.evict_prefixes(guard, &tenant, &mut cache, too_many, budget - removed);
-            prefixes += evicted.prefixes;
-            removed += evicted.entries;
+            purged += 1;
+        }
+        purged
+    }
+
+    /// Evicts prefixes while a tenant is over quota, unless it still has entries to purge.
+    fn evict_over_quota(&mut self, guard: &CatalogGuard<'_>, tenant: &Tenant, quota: u64, budget: u64) -> Evicted {
+        let mut total = Evicted::default();
+        let mut cache = PrefixesBySlab::default();
+        while total.entries < budget && tenant.prefixes.get() > quota && self.tenants[tenant.number].cleared.is_empty()
+        {
+            let limit = (tenant.prefixes.get() - quota).min(budget - total.entries);
+            let evicted = self.evict_prefixes(guard, tenant, &mut cache, limit);
             if evicted.prefixes == 0 {
                 break;
             }
+            total.prefixes += evicted.prefixes;
+            total.entries += evicted.entries;
         }
-        if prefixes > 0 {
-            *applied.evictions.over_quota.entry(tenant.name.to_string()).or_insert(0) += prefixes;
-        }
-        removed + self.enforce_entry_limit(guard, &tenant, quota, budget.saturating_sub(removed), applied)
+        total
     }
 
-    /// Evicts entries of a tenant until it has no more than its quota of prefixes allows, at most `budget`. Returns how
-    /// many.
-    fn enforce_entry_limit(
-        &mut self,
-        guard: &CatalogGuard<'_>,
-        tenant: &Tenant,
-        quota: u64,
-        budget: u64,
-        applied: &mut Applied,
-    ) -> u64 {
+    /// Number of entries that a tenant has beyond what its quota of prefixes allows.
+    fn entries_over_quota(&self, tenant: &Tenant, quota: u64) -> u64 {
         let entries_per_prefix = u64::from(self.meta.tenant_limits.entries_per_prefix);
-        if entries_per_prefix == 0 {
-            return 0;
-        }
-        let excess = tenant.entries.get().saturating_sub(quota.saturating_mul(entries_per_prefix));
-        self.evict_from_tenant(guard, tenant.number, excess.min(budget), applied)
+        let has_limit = entries_per_prefix > 0;
+        if has_limit { tenant.entries.get().saturating_sub(quota.saturating_mul(entries_per_prefix)) } else { 0 }
     }
 
     /// Updates the order of prefixes after entries were added or refreshed.
@@ -114,8 +120,8 @@ impl Index {
         let tenant = &replica.domain.tenant;
         let Some(prefixes) = &self.tenants[tenant.number].prefix_order else { return };
         // With equal last-seen times, a larger token count moves the prefix forward.
-        let is_older = edit.newest_us.is_some_and(|newest_us| seen_us <= newest_us);
-        if edit.prefixes_added > 0 || is_older || prefixes.may_precede_exact_key(seen_us) {
+        let may_move_forward = edit.newest_us.is_some_and(|newest_us| seen_us <= newest_us);
+        if edit.prefixes_added > 0 || may_move_forward || prefixes.may_precede_exact_key(seen_us) {
             self.push_prefix(tenant, edit.slab, seen_us);
         }
     }
@@ -162,24 +168,22 @@ impl Index {
         order
     }
 
-    /// Evicts the oldest prefix of a tenant from all replicas. If a single replica holds it, also evicts the next
-    /// prefixes of the slab, up to `limit` prefixes and `budget` entries.
+    /// Evicts the oldest prefix of a tenant from all replicas. If a single replica holds it, may also evict the next
+    /// prefixes of the slab, up to `limit` in total.
     fn evict_prefixes(
         &mut self,
         guard: &CatalogGuard<'_>,
         tenant: &Tenant,
         cache: &mut PrefixesBySlab,
         limit: u64,
-        budget: u64,
-    ) -> EvictedPrefixes {
-        let Some(top) = self.first_prefix(tenant, cache) else { return EvictedPrefixes::default() };
+    ) -> Evicted {
+        let Some(top) = self.first_prefix(tenant, cache) else { return Evicted::default() };
         let slots = self.store.slots_at(top.slab, top.first.position);
-        if let [slot] = slots[..]
-            && top.first.start < top.first.position
-        {
-            let first = self.store.first_entries(top.position(), slot, RankBy::Age, top.next, limit.min(budget));
-            let removed = self.remove_from_slot(guard, &top, slot, &first);
-            return EvictedPrefixes { prefixes: removed, entries: removed };
+        let span_has_more = top.first.start < top.first.position;
+        if span_has_more && let [slot] = slots[..] {
+            let ranges = self.store.first_entries(top.position(), slot, RankBy::Age, top.next, limit);
+            let removed = self.remove_from_slot(guard, &top, slot, &ranges);
+            return Evicted { prefixes: removed, entries: removed };
         }
         let mut removed = 0;
         for slot in slots {
@@ -187,7 +191,7 @@ impl Index {
         }
         cache.pop_first(top.slab);
         self.split_crowded_slabs();
-        EvictedPrefixes { prefixes: u64::from(removed > 0), entries: removed }
+        Evicted { prefixes: u64::from(removed > 0), entries: removed }
     }
 
     fn remove_from_slot(

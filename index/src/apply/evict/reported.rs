@@ -49,19 +49,14 @@ impl Index {
         hash: &[u8],
         adapter: Option<&str>,
     ) {
-        if self.extend_pending_eviction(event, hash, adapter) {
+        if self.try_collect_hash(event, hash, adapter) {
             return;
         }
         let Some(replica) = self.find_replica(guard, &event.tenant, &event.model, &event.replica) else { return };
+        // The buffer is reused to avoid an allocation for each event.
         let mut positions = std::mem::take(&mut self.positions);
         self.find_evicted(&replica, hash, adapter, &mut positions);
-        let is_collected = match (&positions[..], &mut self.pending_eviction) {
-            (&[SlabPosition { slab, position }], Some(pending)) => {
-                pending.replica == replica.number && pending.slab == slab && pending.try_extend(position)
-            }
-            _ => false,
-        };
-        if !is_collected {
+        if !self.try_collect_position(&replica, &positions) {
             // Finishing the pending eviction may compact or split its slab.
             let may_move =
                 self.pending_eviction.is_some_and(|pending| positions.iter().any(|found| found.slab == pending.slab));
@@ -69,21 +64,23 @@ impl Index {
             if may_move {
                 self.find_evicted(&replica, hash, adapter, &mut positions);
             }
-            match positions[..] {
-                [SlabPosition { slab, position }] => {
-                    self.pending_eviction = self.start_pending_eviction(&replica, slab, position)
-                }
-                _ => {
-                    for &SlabPosition { slab, position } in &positions {
-                        self.remove_entries(guard, replica.number, slab, &[PositionRange::single(position)]);
-                    }
-                    self.split_crowded_slabs();
-                }
-            }
-            self.last_replica = self.replicas.get(replica.number).map(|state| Arc::clone(&state.shared));
+            self.start_eviction(guard, &replica, &positions);
         }
-        positions.clear();
         self.positions = positions;
+    }
+
+    /// Makes a single position the pending eviction. A hash that is in several partitions is removed at once.
+    fn start_eviction(&mut self, guard: &CatalogGuard<'_>, replica: &Replica, positions: &[SlabPosition]) {
+        if let &[SlabPosition { slab, position }] = positions {
+            self.pending_eviction = self.new_pending_eviction(replica, slab, position);
+        } else {
+            for &SlabPosition { slab, position } in positions {
+                self.remove_entries(guard, replica.number, slab, &[PositionRange::single(position)]);
+            }
+            self.split_crowded_slabs();
+        }
+        // Enables `try_collect_hash` for the next event. The replica may have been removed with its last entry.
+        self.last_replica = self.replicas.get(replica.number).map(|state| Arc::clone(&state.shared));
     }
 
     /// Removes the collected entries.
@@ -96,7 +93,7 @@ impl Index {
 
     /// Fast path without a table lookup. Collects the hash if it is adjacent to the pending eviction, and returns true
     /// in that case.
-    fn extend_pending_eviction(&mut self, event: &Event, hash: &[u8], adapter: Option<&str>) -> bool {
+    fn try_collect_hash(&mut self, event: &Event, hash: &[u8], adapter: Option<&str>) -> bool {
         let Some(pending) = &mut self.pending_eviction else { return false };
         if !pending.is_only_partition || adapter.is_some() {
             return false;
@@ -112,6 +109,13 @@ impl Index {
         self.store.is_at(slab, range.end, hash) && pending.try_extend(range.end)
     }
 
+    /// Collects the position if there is exactly one, adjacent to the pending eviction. Returns true in that case.
+    fn try_collect_position(&mut self, replica: &Replica, positions: &[SlabPosition]) -> bool {
+        let &[SlabPosition { slab, position }] = positions else { return false };
+        let Some(pending) = &mut self.pending_eviction else { return false };
+        pending.replica == replica.number && pending.slab == slab && pending.try_extend(position)
+    }
+
     /// Replaces `positions` with the places at which a replica holds a hash, for one adapter or for all.
     fn find_evicted(&self, replica: &Replica, hash: &[u8], adapter: Option<&str>, positions: &mut Vec<SlabPosition>) {
         positions.clear();
@@ -123,7 +127,7 @@ impl Index {
         });
     }
 
-    fn start_pending_eviction(&self, replica: &Replica, slab: u32, position: u32) -> Option<PendingEviction> {
+    fn new_pending_eviction(&self, replica: &Replica, slab: u32, position: u32) -> Option<PendingEviction> {
         let span = self.store.span(slab, replica.slot, position)?;
         let is_only_partition = self.domains.get(replica.domain.number).is_some_and(|domain| domain.partitions == 1);
         Some(PendingEviction {

@@ -4,7 +4,8 @@
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::registry::CatalogGuard;
+use crate::apply::order::replica::EvictionCandidate;
+use crate::apply::registry::{CatalogGuard, TenantState};
 use crate::store::{EvictionRank, RankBy};
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ impl Index {
             }
         }
         budget -= self.enforce_cap(&guard, budget, applied);
+
         let stats = self.expire_oldest_stats(&guard, slice);
         applied.expired_stats += stats;
         let sessions = self.sessions.expire(self.time_us, self.meta.session_ttl_us, slice);
@@ -35,35 +37,44 @@ impl Index {
     /// Removes at most `limit` expired entries, oldest first. Returns how many.
     fn expire_entries(&mut self, guard: &CatalogGuard<'_>, limit: u64, applied: &mut Applied) -> u64 {
         let mut expired = 0;
-        // Last-seen time of a group that is too large to remove together. It isn't searched again.
+        // Entries of the same age are removed as a group. A group that proves too large isn't searched again.
         let mut too_large_us = None;
         while expired < limit {
             let Some(candidate) = self.first_expired() else { break };
             let seen_us = candidate.top.first.seen_us;
-            if too_large_us != Some(seen_us)
-                && let Some(count) = self.expire_same_age(guard, seen_us, limit - expired, applied)
-            {
-                expired += count;
-                continue;
+            if too_large_us != Some(seen_us) {
+                if let Some(count) = self.expire_same_age(guard, seen_us, limit - expired, applied) {
+                    expired += count;
+                    continue;
+                }
+                too_large_us = Some(seen_us);
             }
-            too_large_us = Some(seen_us);
-            let is_lfu = self.is_lfu(candidate.replica);
-            // Stop at the replica's unexpired entries, or when the first entry of another replica is due.
-            let mut bound = self.lowest_unexpired_rank(candidate.replica);
-            if let Some(next) = self.orders.ages.second_expired(self.time_us, self.meta.default_ttl_us) {
-                bound = bound.min(next.rank());
-            }
-            let evicted_count = self.evict_from(guard, candidate, RankBy::Age, limit - expired, Some(bound));
-            if is_lfu {
-                applied.evictions.lfu_ttl += evicted_count;
-            } else {
-                applied.evictions.lru_ttl += evicted_count;
-            }
-            expired += evicted_count;
-            if evicted_count == 0 {
-                break;
+            match self.expire_from_replica(guard, candidate, limit - expired, applied) {
+                0 => break,
+                count => expired += count,
             }
         }
+        expired
+    }
+
+    /// Removes expired entries of the candidate's replica, until an entry of another replica is due. Returns how many.
+    fn expire_from_replica(
+        &mut self,
+        guard: &CatalogGuard<'_>,
+        candidate: EvictionCandidate,
+        limit: u64,
+        applied: &mut Applied,
+    ) -> u64 {
+        let tenant = self.tenant_of_replica(candidate.replica);
+        let counter = if tenant.is_lfu { &mut applied.evictions.lfu_ttl } else { &mut applied.evictions.lru_ttl };
+        let ttl_us = tenant.ttl.ttl_us(self.meta.default_ttl_us);
+        let oldest_unexpired_us = self.time_us.saturating_sub(ttl_us).saturating_add(1);
+        let mut bound = EvictionRank::lowest(0, oldest_unexpired_us);
+        if let Some(next) = self.orders.ages.second_expired(self.time_us, self.meta.default_ttl_us) {
+            bound = bound.min(next.rank());
+        }
+        let expired = self.evict_from(guard, candidate, RankBy::Age, limit, Some(bound));
+        *counter += expired;
         expired
     }
 
@@ -78,7 +89,8 @@ impl Index {
     ) -> Option<u64> {
         let replicas = self.orders.ages.expired_at(seen_us, self.time_us, self.meta.default_ttl_us);
         // Read the policies first, because a replica is removed with its last entry.
-        let lfu_replicas: Vec<u32> = replicas.iter().copied().filter(|&replica| self.is_lfu(replica)).collect();
+        let lfu_replicas: Vec<u32> =
+            replicas.iter().copied().filter(|&replica| self.tenant_of_replica(replica).is_lfu).collect();
         let mut expired = 0;
         for eviction in self.evict_same_age(guard, &replicas, seen_us, limit)? {
             if lfu_replicas.contains(&eviction.replica) {
@@ -91,13 +103,11 @@ impl Index {
         Some(expired)
     }
 
-    /// Returns the lowest rank that an unexpired entry of a replica can have.
-    fn lowest_unexpired_rank(&self, replica: u32) -> EvictionRank {
-        let ttl = self.tenants[self.replicas[replica].shared.domain.tenant.number].ttl;
-        let ttl_us = ttl.ttl_us(self.meta.default_ttl_us);
-        EvictionRank::lowest(0, self.time_us.saturating_sub(ttl_us).saturating_add(1))
+    fn tenant_of_replica(&self, replica: u32) -> &TenantState {
+        &self.tenants[self.replicas[replica].shared.domain.tenant.number]
     }
 
+    /// Removes at most `limit` expired stats rows. Returns how many.
     fn expire_oldest_stats(&mut self, guard: &CatalogGuard<'_>, limit: u64) -> u64 {
         let mut expired = 0;
         while expired < limit {

@@ -10,7 +10,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Position of an entry in age order: oldest first, then larger token counts, then key and replica name ascending.
+/// Position of an entry in age order: oldest first, then larger token counts, then by partition, hash and replica.
 #[derive(Clone)]
 pub(crate) struct AgeKey {
     pub(crate) last_seen_us: u64,
@@ -79,6 +79,7 @@ pub(crate) struct StatsKey {
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TtlClass {
     Default,
+    /// The TTL of the tenant's policy, in microseconds.
     Own(u64),
 }
 
@@ -169,7 +170,8 @@ impl<K: Aged> TtlOrder<K> {
 }
 
 impl TtlOrder<AgeKey> {
-    /// Replicas whose first entry was last seen at `seen_us` and has expired.
+    /// Returns the numbers of the replicas whose key is from `seen_us` or earlier, if an entry from `seen_us` has
+    /// expired under their TTL.
     pub(crate) fn expired_at(&self, seen_us: u64, now_us: u64, default_ttl_us: u64) -> Vec<u32> {
         let expired = self.0.iter().filter(|(class, _)| class.has_expired(seen_us, now_us, default_ttl_us));
         let keys = expired.flat_map(|(_, keys)| keys.iter().take_while(|key| key.last_seen_us <= seen_us));
@@ -177,7 +179,7 @@ impl TtlOrder<AgeKey> {
     }
 }
 
-/// All orders.
+/// The orders across all replicas.
 #[derive(Default)]
 pub(crate) struct EvictionOrders {
     /// Lower bound of each replica's first entry in the eviction order at the cap, by tenant number.
@@ -186,6 +188,6 @@ pub(crate) struct EvictionOrders {
     pub(crate) ages: TtlOrder<AgeKey>,
     /// All stats rows.
     pub(crate) stats: TtlOrder<StatsKey>,
-    /// Replicas whose first entry may have changed.
+    /// Numbers of the replicas whose first entry may have changed.
     pub(crate) dirty: Vec<u32>,
 }

@@ -37,17 +37,14 @@ impl LowerBound {
     }
 }
 
-/// Access count and last-seen time in one integer.
+/// The part of a rank that a lower bound stores: access count and last-seen time, in one integer.
 fn coarse_rank(accesses: u32, seen_us: u64) -> u128 {
     (u128::from(accesses) << u64::BITS) | u128::from(seen_us)
 }
 
 /// Exact position of a slab: its first entry when it was last read.
 struct ExactKey {
-    // The fields of an `EvictionRank`.
-    seen_us: u64,
-    accesses: u32,
-    tokens: i32,
+    rank: EvictionRank,
     slab: u32,
     partition: Arc<Partition>,
     hash: BlockHash,
@@ -55,21 +52,16 @@ struct ExactKey {
 
 impl ExactKey {
     fn new(entry: &SlabEntry) -> Self {
-        let FirstEntry { accesses, seen_us, tokens, .. } = entry.first;
-        let partition = Arc::clone(&entry.partition);
-        Self { seen_us, accesses, tokens, slab: entry.slab, partition, hash: entry.first.hash.clone() }
+        let SlabEntry { slab, partition, first } = entry;
+        Self { rank: first.rank(), slab: *slab, partition: Arc::clone(partition), hash: first.hash.clone() }
     }
 
     fn coarse_rank(&self) -> u128 {
-        coarse_rank(self.accesses, self.seen_us)
-    }
-
-    fn rank(&self) -> EvictionRank {
-        EvictionRank { accesses: self.accesses, seen_us: self.seen_us, tokens: Reverse(self.tokens) }
+        coarse_rank(self.rank.accesses, self.rank.seen_us)
     }
 
     fn describes(&self, entry: &SlabEntry) -> bool {
-        self.rank() == entry.first.rank()
+        self.rank == entry.first.rank()
             && Arc::ptr_eq(&self.partition, &entry.partition)
             && self.hash == entry.first.hash
     }
@@ -77,7 +69,7 @@ impl ExactKey {
 
 impl Ord for ExactKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        let by_rank = self.rank().cmp(&other.rank());
+        let by_rank = self.rank.cmp(&other.rank);
         by_rank.then_with(|| self.partition.key_order(&other.partition)).then_with(|| self.hash.cmp(&other.hash))
     }
 }
@@ -98,6 +90,8 @@ impl Eq for ExactKey {}
 
 /// Below this number of items the heap is never compacted.
 const MIN_COMPACTION_LEN: usize = 64;
+/// The heap is compacted when it has this many items for each slab, plus [`MIN_COMPACTION_LEN`].
+const MAX_ITEMS_PER_SLAB: usize = 2;
 /// Items for which an empty heap may keep memory.
 const SPARE_ITEMS: usize = 4;
 
@@ -178,12 +172,14 @@ impl LazyHeap {
         }
     }
 
-    /// True if there may be an exact key with this last-seen time or a later one, which the new entry could precede.
+    /// True if a new entry that was last seen at `seen_us` could rank before an exact key.
     pub(crate) fn may_precede_exact_key(&self, seen_us: u64) -> bool {
         self.newest_exact_us.is_some_and(|us| seen_us <= us)
     }
 
     /// Returns the first entry. `read_first` reads the first entry of a slab; `None` if it has none left.
+    ///
+    /// Corrects the top item repeatedly, until it is an exact key that still describes its slab.
     pub(crate) fn first(&mut self, mut read_first: impl FnMut(u32) -> Option<SlabEntry>) -> Option<HeapTop> {
         // Entry that was read last. The next iteration usually needs it again.
         let mut last_read: Option<SlabEntry> = None;
@@ -211,6 +207,7 @@ impl LazyHeap {
             }
             let first = &entry.first;
             if coarse_rank(first.accesses, first.seen_us) > top.0.coarse_rank() {
+                // The slab may not be due for a long time, and a bound takes less memory than an exact key.
                 PeekMut::pop(top);
                 self.push(first.accesses, first.seen_us, slab);
             } else {
@@ -227,10 +224,10 @@ impl LazyHeap {
         // In a binary heap, the second item is one of the two children of the root.
         let children = self.exact.as_slice().iter().skip(1).take(2);
         let first_bound = self.bounds.peek().map(|Reverse(bound)| bound.rank());
-        children.map(|Reverse(key)| key.rank()).chain(first_bound).min()
+        children.map(|Reverse(key)| key.rank).chain(first_bound).min()
     }
 
-    /// True if the first item is a lower bound. A bound goes before an exact key with the same time.
+    /// True if the first item is a lower bound. A bound goes before an exact key with the same coarse rank.
     fn is_bound_first(&self) -> bool {
         match (self.bounds.peek(), self.exact.peek()) {
             (Some(bound), Some(exact)) => bound.0.coarse_rank() <= exact.0.coarse_rank(),
@@ -260,12 +257,12 @@ impl LazyHeap {
     }
 
     /// Removes and returns the slabs that may have an entry from `seen_us` or earlier. Stops once it has exceeded
-    /// `max_slabs`, which the caller can detect from the length.
+    /// `max_slabs`, which the caller can detect from the length. The heap must be ordered by age.
     pub(crate) fn pop_until(&mut self, seen_us: u64, max_slabs: u64) -> BTreeSet<u32> {
         // Duplicate items must not count toward the limit, or an incomplete result would look complete.
         let mut slabs = BTreeSet::new();
         while slabs.len() as u64 <= max_slabs
-            && let Some(top) = self.exact.peek_mut().filter(|top| top.0.seen_us <= seen_us)
+            && let Some(top) = self.exact.peek_mut().filter(|top| top.0.rank.seen_us <= seen_us)
         {
             slabs.insert(PeekMut::pop(top).0.slab);
         }
@@ -278,7 +275,7 @@ impl LazyHeap {
         slabs
     }
 
-    /// Releases unused memory after the number of slabs has fallen.
+    /// Releases memory if less than half is used, and leaves room to grow by a quarter.
     fn shrink(&mut self) {
         let is_oversized = |len: usize, capacity: usize| capacity > SPARE_ITEMS + len * 2;
         if is_oversized(self.bounds.len(), self.bounds.capacity()) {
@@ -291,7 +288,8 @@ impl LazyHeap {
 
     /// Lowers the compaction threshold after slabs were merged.
     pub(crate) fn slabs_merged(&mut self, slabs: u32) {
-        self.compaction_len = self.compaction_len.saturating_sub(slabs as usize * 2).max(MIN_COMPACTION_LEN);
+        self.compaction_len =
+            self.compaction_len.saturating_sub(slabs as usize * MAX_ITEMS_PER_SLAB).max(MIN_COMPACTION_LEN);
     }
 
     /// Removes duplicate and outdated items if there are many. `read_first` returns the rank of a slab's first entry.
@@ -310,7 +308,7 @@ impl LazyHeap {
         }
         *self = Self { bounds: bounds.into(), ..Self::default() };
         self.shrink();
-        self.compaction_len = self.bounds.len() * 2 + MIN_COMPACTION_LEN;
+        self.compaction_len = self.bounds.len() * MAX_ITEMS_PER_SLAB + MIN_COMPACTION_LEN;
     }
 
     /// All slabs in the heap. May contain duplicates.

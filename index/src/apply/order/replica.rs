@@ -28,7 +28,7 @@ pub(crate) struct ReplicaState {
     pub(crate) entries: u64,
     /// Sum of the digests of its entries.
     pub(crate) digest: u128,
-    /// Number of entries by scope.
+    /// Number of entries by scope number.
     pub(crate) scopes: BTreeMap<u32, u64>,
     /// End of the chain that was written last. A single entry that continues it is appended to the same slab.
     pub(crate) tail: Option<ChainTail>,
@@ -80,10 +80,10 @@ impl ReplicaState {
         }
     }
 
-    /// Remembers the end of the chain that was written last, for its later blocks.
-    pub(crate) fn keep_chain_open(&mut self, report: u32) {
+    /// Remembers the end of the chain that was written last, for its later blocks. See [`OpenChains::push`].
+    pub(crate) fn keep_chain_open(&mut self, report_id: u32) {
         if let Some(tail) = self.tail {
-            self.open_chains.push(tail, report);
+            self.open_chains.push(tail, report_id);
         }
     }
 
@@ -114,6 +114,14 @@ impl ReplicaState {
 pub(crate) struct EvictionCandidate {
     pub(crate) replica: u32,
     pub(crate) top: HeapTop,
+}
+
+/// The result of comparing a replica's key with its first entry.
+enum KeyCheck {
+    /// The key already described this entry.
+    Current(HeapTop),
+    /// The key has changed or doesn't exist, so another replica may be first in the order.
+    Outdated,
 }
 
 impl Index {
@@ -159,9 +167,9 @@ impl Index {
         let Self { replicas, store, partitions, .. } = self;
         let replica = replicas.get_mut(replica_number)?;
         let slot = replica.shared.domain_slot();
-        let heap = match &mut replica.by_accesses {
-            Some(by_accesses) if rank_by == RankBy::Accesses => by_accesses,
-            _ => &mut replica.by_age,
+        let heap = match (rank_by, &mut replica.by_accesses) {
+            (RankBy::Accesses, Some(by_accesses)) => by_accesses,
+            (RankBy::Accesses, None) | (RankBy::Age, _) => &mut replica.by_age,
         };
         heap.first(|slab| {
             let first = store.first_of(slab, slot, rank_by)?;
@@ -182,12 +190,12 @@ impl Index {
         }
     }
 
-    /// Oldest expired entry.
+    /// Returns the oldest expired entry. As keys are only lower bounds, updates the first key until it is current.
     pub(crate) fn first_expired(&mut self) -> Option<EvictionCandidate> {
         loop {
             self.sync_orders();
             let replica = self.orders.ages.first_expired(self.time_us, self.meta.default_ttl_us)?.replica.number;
-            if let Some(top) = self.update_age_key(replica) {
+            if let KeyCheck::Current(top) = self.update_age_key(replica) {
                 return Some(EvictionCandidate { replica, top });
             }
         }
@@ -204,22 +212,22 @@ impl Index {
             {
                 return Some(EvictionCandidate { replica, top });
             }
-            if let Some(top) = self.update_victim_key(replica) {
+            if let KeyCheck::Current(top) = self.update_victim_key(replica) {
                 return Some(EvictionCandidate { replica, top });
             }
         }
     }
 
-    /// Updates a replica's key in age order. Returns its oldest entry if the key was up to date.
-    fn update_age_key(&mut self, replica_number: u32) -> Option<HeapTop> {
+    /// Sets a replica's key in the order of expiry to its oldest entry.
+    fn update_age_key(&mut self, replica_number: u32) -> KeyCheck {
         let top = self.first_of_replica(replica_number, RankBy::Age);
         let Self { replicas, tenants, orders, .. } = self;
-        let replica = replicas.get_mut(replica_number)?;
+        let Some(replica) = replicas.get_mut(replica_number) else { return KeyCheck::Outdated };
         let ttl = tenants[replica.shared.domain.tenant.number].ttl;
         if let (Some(key), Some(top)) = (&replica.order_keys.age, &top)
             && is_current(key, top)
         {
-            return Some(top.clone());
+            return KeyCheck::Current(top.clone());
         }
         let new = top.map(|top| age_key(&replica.shared, &top));
         if let Some(old) = std::mem::replace(&mut replica.order_keys.age, new) {
@@ -228,24 +236,24 @@ impl Index {
         if let Some(new) = &replica.order_keys.age {
             orders.ages.insert(ttl, new.clone());
         }
-        None
+        KeyCheck::Outdated
     }
 
     /// Same as `update_age_key` for the eviction order at the cap, which the reserved tenant isn't part of.
-    fn update_victim_key(&mut self, replica_number: u32) -> Option<HeapTop> {
-        let tenant = &self.replicas.get(replica_number)?.shared.domain.tenant;
+    fn update_victim_key(&mut self, replica_number: u32) -> KeyCheck {
+        let tenant = &self.replicas[replica_number].shared.domain.tenant;
         if tenant.is_reserved {
-            return None;
+            return KeyCheck::Outdated;
         }
         let tenant_number = tenant.number;
         let top = self.first_of_replica(replica_number, self.tenants[tenant_number].rank_by());
         let Self { replicas, orders, .. } = self;
-        let replica = replicas.get_mut(replica_number)?;
+        let Some(replica) = replicas.get_mut(replica_number) else { return KeyCheck::Outdated };
         if let (Some(key), Some(top)) = (&replica.order_keys.victim, &top)
             && key.accesses == top.first.accesses
             && is_current(&key.age, top)
         {
-            return Some(top.clone());
+            return KeyCheck::Current(top.clone());
         }
         let new =
             top.as_ref().map(|top| VictimKey { accesses: top.first.accesses, age: age_key(&replica.shared, top) });
@@ -256,7 +264,7 @@ impl Index {
         if let Some(new) = &replica.order_keys.victim {
             orders.victims.insert(tenant_number, new.clone());
         }
-        None
+        KeyCheck::Outdated
     }
 
     /// Removes a replica from the orders, before it is removed or cleared or its tenant's policy changes.
@@ -264,7 +272,7 @@ impl Index {
         let tenant_number = self.replicas[replica_number].shared.domain.tenant.number;
         let Self { replicas, tenants, orders, .. } = self;
         let replica = &mut replicas[replica_number];
-        let ttl = tenants[replica.shared.domain.tenant.number].ttl;
+        let ttl = tenants[tenant_number].ttl;
         let order_keys = std::mem::take(&mut replica.order_keys);
         if let Some(key) = order_keys.age {
             orders.ages.remove(ttl, &key);

@@ -62,14 +62,13 @@ impl SizeOrder {
         }
     }
 
-    /// Returns the largest tenant, and its lead: the size that it must lose to drop to second place. The lead of the
-    /// only tenant is unlimited.
-    fn largest(&self) -> Option<(&SizeKey, u128)> {
+    /// Returns the size that the largest tenant must lose to drop to second place; `None` without a second tenant.
+    fn lead(&self) -> Option<u128> {
         let mut descending = self.order.iter().rev();
         let largest = descending.next()?;
-        let Some(second) = descending.next() else { return Some((largest, u128::MAX)) };
+        let second = descending.next()?;
         let wins_tie = largest.name > second.name;
-        Some((largest, largest.size - second.size + u128::from(wins_tie)))
+        Some(largest.size - second.size + u128::from(wins_tie))
     }
 }
 
@@ -81,21 +80,24 @@ impl TenantSizes {
         self.by_weight.remove(tenant);
     }
 
-    /// Returns the heaviest tenant, if it exceeds an equal share of `max_bytes`.
+    /// Returns the heaviest tenant, if it exceeds an equal share of `max_bytes`. Returns `None` without weights.
     fn heaviest_above_share(&self, max_bytes: u64) -> Option<LargestTenant> {
         if self.weights.0.is_empty() {
             return None;
         }
-        let (heaviest, lead) = self.by_weight.largest()?;
+        let heaviest = self.by_weight.order.last()?;
         let share = u128::from(max_bytes) * u128::from(WEIGHT_PER_BYTE) / self.by_weight.keys.len() as u128;
-        let excess = lead.min(heaviest.size.saturating_sub(share));
+        let above_share = heaviest.size.saturating_sub(share);
+        let excess = self.by_weight.lead().map_or(above_share, |lead| lead.min(above_share));
         let Reverse(name) = &heaviest.name;
         let entry_weight = u128::from(self.weights.of(name));
         (excess > 0).then(|| LargestTenant::new(heaviest.number, excess.div_ceil(entry_weight)))
     }
 
     fn most_entries(&self) -> Option<LargestTenant> {
-        self.by_entries.largest().map(|(largest, lead)| LargestTenant::new(largest.number, lead))
+        let largest = self.by_entries.order.last()?;
+        // The only tenant remains the largest, however much it loses.
+        Some(LargestTenant::new(largest.number, self.by_entries.lead().unwrap_or(u128::MAX)))
     }
 }
 
@@ -118,6 +120,7 @@ impl Index {
 
     /// Records that the size of a tenant has changed.
     pub(crate) fn mark_tenant_resized(&mut self, number: u32) {
+        // The flag saves a search of the set on every write.
         if !std::mem::replace(&mut self.tenants[number].is_resized, true) {
             self.tenant_sizes.changed.insert(number);
         }
@@ -126,7 +129,7 @@ impl Index {
     /// Updates the orders, and returns the largest tenant. Returns `None` if no tenant has entries.
     pub(crate) fn largest_tenant(&mut self) -> Option<LargestTenant> {
         let Self { tenant_sizes: sizes, tenants, .. } = self;
-        while let Some(&number) = sizes.changed.first() {
+        while let Some(number) = sizes.changed.pop_first() {
             sizes.remove(number);
             let Some(tenant) = tenants.get_mut(number) else { continue };
             tenant.is_resized = false;

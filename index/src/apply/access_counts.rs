@@ -9,7 +9,7 @@ use crate::store::{PositionRange, SlabPosition};
 use std::sync::Arc;
 
 impl Index {
-    /// Adds access counts to entries that still exist. Entries without tokens aren't counted.
+    /// Adds access counts to entries that still exist. The store skips entries without tokens.
     pub(crate) fn record_accesses(&mut self, entry_accesses: &EntryAccesses) {
         let EntryAccesses { tenant, model, scheme, adapter, replica, hashes, counts } = entry_accesses;
         if !settings::is_lfu(&self.policies, tenant) {
@@ -20,9 +20,8 @@ impl Index {
         let Some(replica) = self.find_replica(&guard, tenant, model, replica) else {
             return;
         };
-        let scope = tables.scope(replica.domain.id, scheme, &guard.names);
-        let partition = scope.and_then(|scope| tables.partition(scope.id, adapter, &guard.names));
-        let Some(partition) = partition else { return };
+        let Some(scope) = tables.scope(replica.domain.id, scheme, &guard.names) else { return };
+        let Some(partition) = tables.partition(scope.id, adapter, &guard.names) else { return };
 
         let mut digester =
             EntryDigester::new(&self.replicas[replica.number].name_hash, &self.partitions[partition.number].name_hash);

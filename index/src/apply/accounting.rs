@@ -11,20 +11,24 @@ use crate::store::SlabEdit;
 use std::sync::Arc;
 
 impl Index {
-    /// Counts the result of one change to a replica's entries in a partition.
+    /// Counts the result of one change to a replica's entries in a partition. Consumes the token changes that the
+    /// store has collected, and marks the slab for [`Index::split_crowded_slabs`] if necessary.
     pub(crate) fn count_edit(&mut self, replica_number: u32, partition_number: u32, edit: &SlabEdit) {
         let added = u64::from(edit.added);
         let removed = u64::from(edit.removed);
         let partition = &mut self.partitions[partition_number];
         partition.entries = partition.entries + added - removed;
         let scope_number = partition.scope;
+
         let replica = &mut self.replicas[replica_number];
         replica.forget_victim_entry();
         replica.entries = replica.entries + added - removed;
         replica.open_chains.limit_to(replica.entries);
         let shared = Arc::clone(&replica.shared);
         shared.entries.set(replica.entries);
-        if replica.clear_number.is_some() {
+
+        let are_dead = replica.clear_number.is_some();
+        if are_dead {
             self.totals.dead_entries = self.totals.dead_entries + added - removed;
         } else {
             replica.digest = replica.digest.wrapping_add(edit.digest);
@@ -44,24 +48,23 @@ impl Index {
     }
 
     /// Counts a replica's entries in a scope. The replica serves the scope from its first entry to its last.
+    /// `added` and `removed` must differ.
     fn count_in_scope(&mut self, replica: &Arc<Replica>, scope_number: u32, added: u64, removed: u64) {
+        let scope = &self.scopes[scope_number].shared;
+        scope.entries.add(added);
+        scope.entries.sub(removed);
         let in_scope = self.replicas[replica.number].scopes.entry(scope_number).or_insert(0);
         let enters_scope = *in_scope == 0;
         *in_scope = *in_scope + added - removed;
         let leaves_scope = *in_scope == 0;
         if enters_scope {
             self.add_name_bytes(replica.domain.tenant.number, REPLICA_IN_SCOPE_BYTES);
-        }
-        if leaves_scope {
+            if !self.replicas[replica.number].is_hidden {
+                self.add_serving(scope_number, replica);
+            }
+        } else if leaves_scope {
             self.replicas[replica.number].scopes.remove(&scope_number);
             self.remove_name_bytes(replica.domain.tenant.number, REPLICA_IN_SCOPE_BYTES);
-        }
-        let scope = &self.scopes[scope_number].shared;
-        scope.entries.add(added);
-        scope.entries.sub(removed);
-        if enters_scope && !self.replicas[replica.number].is_hidden {
-            self.add_serving(scope_number, replica);
-        } else if leaves_scope {
             self.remove_serving(scope_number, replica);
         }
     }

@@ -2,7 +2,7 @@
 
 use std::ops::{Index, IndexMut};
 
-/// Values by number.
+/// Values by number. Indexing panics if the number is free.
 pub(crate) struct Arena<T> {
     values: Vec<Option<T>>,
     free: Vec<u32>,
@@ -15,7 +15,8 @@ impl<T> Default for Arena<T> {
 }
 
 impl<T> Arena<T> {
-    /// Number that the next [`Arena::insert`] assigns; `None` if all 32-bit numbers are in use.
+    /// Number that the next [`Arena::insert`] assigns; `None` if all 32-bit numbers are in use. `u32::MAX` is never
+    /// assigned, so that the count of the values fits into 32 bits too.
     pub(crate) fn next_number(&self) -> Option<u32> {
         match self.free.last() {
             Some(&number) => Some(number),

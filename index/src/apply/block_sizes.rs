@@ -1,6 +1,8 @@
 //! Infers the block sizes of each scope from its entries, for lookups by token ids. `token_histogram` infers the size
 //! of each replica, and each replica *votes* for its size. The sizes with the most votes become the sizes of the scope.
 //!
+//! A *scope* is a tenant, a model and a hash scheme.
+//!
 //! The result depends only on the visible entries, never on their order of arrival or their layout in memory. It is
 //! therefore equal on all nodes and after loading a snapshot, although it is neither stored nor part of the digest.
 
@@ -17,7 +19,7 @@ const MIN_CERTAIN_LINKS: u64 = 2;
 /// The writer's state for inferring block sizes. Scopes and replicas are named by their numbers.
 #[derive(Default)]
 pub(crate) struct BlockSizes {
-    /// No histogram is empty.
+    /// A replica is removed when its histogram becomes empty.
     replicas: BTreeMap<ScopedReplica, ReplicaSize>,
     votes: BTreeMap<Candidate, Votes>,
     /// Keys of `replicas` whose histograms the current log entry has changed.
@@ -54,7 +56,8 @@ struct Votes {
 
 impl Votes {
     fn of(size: InferredSize) -> Self {
-        Self { replicas: u64::from(is_certain(size)), tokens: (size.links + 1) * u64::from(size.block_tokens) }
+        let blocks = size.links + 1;
+        Self { replicas: u64::from(is_certain(size)), tokens: blocks * u64::from(size.block_tokens) }
     }
 }
 
@@ -102,37 +105,40 @@ impl Index {
         if changes.added == changes.removed {
             return;
         }
-        let state = self.block_sizes.replicas.entry(ScopedReplica { scope, replica }).or_default();
+        let key = ScopedReplica { scope, replica };
+        let state = self.block_sizes.replicas.entry(key).or_default();
         state.histogram.add(&changes.added);
         state.histogram.remove(&changes.removed);
         if state.histogram.is_empty() {
             self.forget_block_size(scope, replica);
         } else if !state.is_changed {
             state.is_changed = true;
-            self.block_sizes.changed_replicas.push(ScopedReplica { scope, replica });
+            self.block_sizes.changed_replicas.push(key);
         }
     }
 
     /// Removes the histogram and the vote of a replica in a scope. This can't wait for the end of the log entry,
-    /// because both numbers may be reused before.
+    /// because both numbers may be reused by then.
     pub(super) fn forget_block_size(&mut self, scope: u32, replica: u32) {
-        if let Some(state) = self.block_sizes.replicas.remove(&ScopedReplica { scope, replica }) {
-            self.change_vote(scope, replica, state.inferred, None);
+        let key = ScopedReplica { scope, replica };
+        if let Some(state) = self.block_sizes.replicas.remove(&key) {
+            self.change_vote(key, state.inferred, None);
         }
     }
 
     /// Infers the sizes of the replicas and scopes that have changed, and publishes them to readers.
     pub(super) fn publish_block_sizes(&mut self) {
-        while let Some(ScopedReplica { scope, replica }) = self.block_sizes.changed_replicas.pop() {
-            let Some(state) = self.block_sizes.replicas.get_mut(&ScopedReplica { scope, replica }) else { continue };
+        while let Some(key) = self.block_sizes.changed_replicas.pop() {
+            let Some(state) = self.block_sizes.replicas.get_mut(&key) else { continue };
             state.is_changed = false;
             let new = state.histogram.infer();
             let old = std::mem::replace(&mut state.inferred, new);
-            self.change_vote(scope, replica, old, new);
+            self.change_vote(key, old, new);
         }
         while let Some(number) = self.block_sizes.changed_scopes.pop_first() {
             let Some(scope) = self.scopes.get(number) else { continue };
             let mut ranked = self.block_sizes.ranked(number);
+            // Readers see a fixed number of atomics, in which 0 marks an unused place.
             for size in &scope.shared.block_tokens {
                 size.set(ranked.next().map_or(0, u64::from));
             }
@@ -140,33 +146,33 @@ impl Index {
     }
 
     /// Replaces the vote of a replica, and publishes the replica's size if it is certain.
-    fn change_vote(&mut self, scope: u32, replica: u32, old: Option<InferredSize>, new: Option<InferredSize>) {
+    fn change_vote(&mut self, key: ScopedReplica, old: Option<InferredSize>, new: Option<InferredSize>) {
         if old == new {
             return;
         }
         if let Some(new) = new {
-            self.block_sizes.add_vote(scope, new);
+            self.block_sizes.add_vote(key.scope, new);
         }
         if let Some(old) = old {
-            self.block_sizes.remove_vote(scope, old);
+            self.block_sizes.remove_vote(key.scope, old);
         }
-        self.block_sizes.changed_scopes.insert(scope);
+        self.block_sizes.changed_scopes.insert(key.scope);
         if certain_block_tokens(old) != certain_block_tokens(new) {
-            self.publish_replica_size(scope, replica, certain_block_tokens(new));
+            self.publish_replica_size(key, certain_block_tokens(new));
         }
     }
 
-    fn publish_replica_size(&self, scope: u32, replica: u32, block_tokens: Option<u32>) {
+    fn publish_replica_size(&self, key: ScopedReplica, block_tokens: Option<u32>) {
         let published = self.tables.block_sizes.pin();
         let Some(block_tokens) = block_tokens else {
-            published.remove(&ScopedReplica { scope, replica });
+            published.remove(&key);
             return;
         };
         let size = ReplicaBlockSize {
-            scope: Arc::clone(&self.scopes[scope].shared),
-            replica: Arc::clone(&self.replicas[replica].shared),
+            scope: Arc::clone(&self.scopes[key.scope].shared),
+            replica: Arc::clone(&self.replicas[key.replica].shared),
             block_tokens,
         };
-        published.insert(ScopedReplica { scope, replica }, size);
+        published.insert(key, size);
     }
 }

@@ -1,12 +1,15 @@
 //! Removes and writes the blocks in a report of a registered engine. The result is the same as applying the blocks one
 //! by one, but they are grouped so that they occupy few slabs and change each slab only a few times.
 //!
+//! A group of a report has a *chain*, which begins a prompt, and *later blocks*, which continue prompts without naming
+//! their parents. A new later block is *unrelated* if no probable parent or child is found.
+//!
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
 //! [`crate::store`].
 
 use crate::applied::Applied;
 use crate::apply::Index;
-use crate::apply::ingest::{effective_time_us, valid_tier};
+use crate::apply::ingest::{effective_tier, effective_time_us, is_valid_group};
 use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
 use crate::delta::{EngineDelta, EntryGroup, RemovedHashes, Update};
@@ -60,6 +63,7 @@ impl Index {
             applied.refuse_replica(update.replica_id());
             return;
         }
+        // The size only serves to guess parents, so a wrong value affects nothing but the layout in memory.
         let block_tokens = i32::try_from(block_tokens).unwrap_or(0);
         let mut added = 0;
         for group in &update.entries {
@@ -79,10 +83,10 @@ impl Index {
         block_tokens: i32,
         applied: &mut Applied,
     ) -> u64 {
-        let Some(tier) = valid_tier(group).filter(|_| is_valid_name(&report.update.scheme)) else {
+        if !is_valid_group(group) || !is_valid_name(&report.update.scheme) {
             applied.refused += 1;
             return 0;
-        };
+        }
         let chain: Vec<Block<'_>> = group.chain.iter().flat_map(|chain| chain.blocks()).collect();
         let mut later: Vec<Block<'_>> = Vec::with_capacity(group.singles.len());
         for (hash, tokens) in group.singles.iter() {
@@ -97,7 +101,7 @@ impl Index {
         }
         let Some(owner) = self.ensure_owner(guard, &report.update, &group.adapter, None) else { return 0 };
         let seen_us = period::chain_seen_us(report.period_us, self.time_us);
-        let attributes = EntryAttributes { seen_us, tier, accesses: 0 };
+        let attributes = EntryAttributes { seen_us, tier: effective_tier(group), accesses: 0 };
         let mut write = GroupWrite { owner, attributes, report_id: report.sequence as u32, block_tokens };
         let mut added = self.write_chain(&write, &chain, None);
         write.attributes.seen_us = period::later_blocks_seen_us(report.period_us, self.time_us);
@@ -129,7 +133,7 @@ impl Index {
 
     /// Writes new single blocks whose parents are unknown. Returns the number of new entries.
     fn write_unrelated_blocks(&mut self, write: &GroupWrite, mut unrelated: Vec<Block<'_>>) -> u64 {
-        // If a hash occurs several times in the report, its last occurrence wins.
+        // If a hash occurs several times in the report, its last occurrence wins. The sort must be stable.
         unrelated.reverse();
         unrelated.sort_by_key(|(hash, _)| *hash);
         unrelated.dedup_by_key(|(hash, _)| *hash);
@@ -138,13 +142,13 @@ impl Index {
         if unrelated.len() < MIN_PACKED_BLOCKS {
             return unrelated.chunks(1).map(|block| self.write_chain(write, block, None)).sum();
         }
-        // In this order any two neighbours fit into one span.
+        // A span requires rising token counts, or equal counts with falling hashes.
         unrelated.sort_unstable_by_key(|(hash, tokens)| (*tokens, Reverse(*hash)));
         self.changes.record_added(&write.owner, &unrelated);
         self.write(&write.owner, &unrelated, write.attributes, None)
     }
 
-    /// Writes consecutive blocks, and remembers where they end.
+    /// Writes consecutive blocks, and remembers where they end. Returns the number of new entries.
     fn write_chain(&mut self, write: &GroupWrite, blocks: &[Block<'_>], tail: Option<ChainTail>) -> u64 {
         if blocks.is_empty() {
             return 0;

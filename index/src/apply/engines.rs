@@ -1,5 +1,7 @@
 //! Applies registrations and reports of engines. A replica is hidden from lookups exactly while its engine is
-//! registered and not active.
+//! registered and *inactive*: silent or leaving.
+//!
+//! Each registration has a higher *epoch* than the registration that it replaces. Reports of other epochs are skipped.
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -16,6 +18,8 @@ use std::sync::Arc;
 
 /// Longest time that an engine stays registered after it has said that it stops, in microseconds.
 const MAX_LEAVING_US: u64 = 180_000_000;
+/// The stored sequence number of an engine that hasn't reported since it registered.
+const BEFORE_FIRST_REPORT: u64 = 0;
 
 impl Index {
     /// Registers an engine, or replaces its registration. A repeated registration changes nothing.
@@ -33,25 +37,19 @@ impl Index {
             applied.refuse_replica(new.id.clone());
             return;
         }
-        let mut engine = RegisteredEngine {
-            // A first registration clears the replica, because entries from other producers may be stale.
-            registration: Registration { is_new_cache: true, ..new.clone() },
-            epoch: log_index,
-            registered_us: self.time_us,
-            displaced: None,
+        let engine = match &old {
+            Some(old) => renewed_engine(old, new, log_index, self.time_us),
+            None => RegisteredEngine {
+                // A first registration clears the replica, because entries from other producers may be stale.
+                registration: Registration { is_new_cache: true, ..new.clone() },
+                epoch: log_index,
+                registered_us: self.time_us,
+                displaced: None,
+            },
         };
-        let mut state = EngineState { sequence: 0, last_report_us: self.time_us, status: EngineStatus::Active };
-        if let Some(old) = old {
-            // The previous producer may have registered a new cache, and stopped before its first report.
-            engine.registration.is_new_cache = new.is_new_cache || awaits_clear(&old);
-            engine.epoch = log_index.max(old.engine.epoch + 1);
-            engine.registered_us = old.engine.registered_us;
-            state.status = old.state.load().status;
-            let old_address = &old.engine.registration.info.address;
-            if state.status == EngineStatus::Active && *old_address != new.info.address {
-                engine.displaced = Some(DisplacedEngine { address: old_address.clone(), at_us: self.time_us });
-            }
-        }
+        // An inactive engine stays hidden until its next report.
+        let status = old.map_or(EngineStatus::Active, |old| old.state.load().status);
+        let state = EngineState { sequence: BEFORE_FIRST_REPORT, last_report_us: self.time_us, status };
         self.set_engines(vec![(engine, state)]);
     }
 
@@ -60,6 +58,7 @@ impl Index {
     fn make_room_for_engine(&mut self, tenant: &str) -> bool {
         let engines = self.tables.engines.load_full();
         let limit = match self.meta.tenant_limits.max_replicas {
+            // The tenant has no limit of its own.
             0 => MAX_ENGINES,
             limit => limit as usize,
         };
@@ -82,39 +81,39 @@ impl Index {
         report: &EngineDelta,
         applied: &mut Applied,
     ) {
-        let Some(engine) = self.engine(&report.replica_id()) else {
+        let Some(shared) = self.engine(&report.replica_id()) else {
             applied.stale_reports += 1;
             return;
         };
-        let last = **engine.state.load();
-        if report.epoch != engine.engine.epoch || report.sequence <= last.sequence {
+        let last = **shared.state.load();
+        if report.epoch != shared.engine.epoch || report.sequence <= last.sequence {
             applied.stale_reports += 1;
             return;
         }
         let Update { tenant, model, replica, .. } = &report.update;
-        if report.is_cleared || awaits_clear(&engine) {
+        if report.is_cleared || awaits_clear(&shared) {
             self.apply_all_cleared(guard, tenant, model, replica, applied);
         }
         for removed in &report.removed {
             self.remove_blocks(guard, &report.update, removed);
         }
-        self.store_blocks(guard, report, engine.engine.registration.info.block_tokens, applied);
+        self.store_blocks(guard, report, shared.engine.registration.info.block_tokens, applied);
         let status = if report.is_leaving { EngineStatus::Leaving } else { EngineStatus::Active };
         let state = EngineState { sequence: report.sequence, last_report_us: self.time_us, status };
-        self.set_engine_state(&engine, state);
-        self.update_visibility(guard, &engine);
+        self.set_engine_state(&shared, state);
+        self.update_visibility(guard, &shared);
     }
 
     /// Hides an engine that the leader found silent, unless it has reported since.
     pub(crate) fn silence_engine(&mut self, silent: &SilentEngine) {
-        let Some(engine) = self.engine(&silent.id) else { return };
-        let state = **engine.state.load();
-        let is_unchanged = engine.engine.epoch == silent.epoch && state.sequence == silent.sequence;
+        let Some(shared) = self.engine(&silent.id) else { return };
+        let state = **shared.state.load();
+        let is_unchanged = shared.engine.epoch == silent.epoch && state.sequence == silent.sequence;
         if is_unchanged && state.status == EngineStatus::Active {
             let last_report_us = silent.since_us.min(self.time_us).max(state.last_report_us);
-            self.set_engine_state(&engine, EngineState { status: EngineStatus::Silent, last_report_us, ..state });
+            self.set_engine_state(&shared, EngineState { status: EngineStatus::Silent, last_report_us, ..state });
             let tables = Arc::clone(&self.tables);
-            self.update_visibility(&CatalogGuard::new(&tables), &engine);
+            self.update_visibility(&CatalogGuard::new(&tables), &shared);
         }
     }
 
@@ -142,9 +141,9 @@ impl Index {
     /// Removes registrations, and clears their replicas.
     pub(super) fn remove_engines(&mut self, guard: &CatalogGuard<'_>, engines: &[&Arc<SharedEngine>]) {
         let remaining = self.tables.engines.load().without(engines.iter().map(|engine| engine.id()));
-        for engine in engines {
-            self.digest = self.digest.wrapping_sub(digest::engine(&engine.engine, &engine.state.load()));
-            let ReplicaId { tenant, model, replica } = engine.id();
+        for shared in engines {
+            self.digest = self.digest.wrapping_sub(digest::engine(&shared.engine, &shared.state.load()));
+            let ReplicaId { tenant, model, replica } = shared.id();
             if let Some(replica) = self.find_replica(guard, tenant, model, replica) {
                 self.clear_replica(guard, &replica);
             }
@@ -187,6 +186,7 @@ impl Index {
     /// Hides a new replica if its engine is registered and not active.
     pub(crate) fn hide_if_inactive(&mut self, replica: &Arc<Replica>) {
         let engines = self.tables.engines.load();
+        // Avoids allocating the id.
         if engines.len() == 0 {
             return;
         }
@@ -234,9 +234,23 @@ impl Index {
     }
 }
 
+/// Returns the engine that results when `new` replaces the registration of `old`.
+fn renewed_engine(old: &SharedEngine, new: &Registration, log_index: u64, now_us: u64) -> RegisteredEngine {
+    // The previous producer may have registered a new cache, and stopped before its first report.
+    let is_new_cache = new.is_new_cache || awaits_clear(old);
+    let old_address = &old.engine.registration.info.address;
+    let displaces_old = old.state.load().status == EngineStatus::Active && *old_address != new.info.address;
+    RegisteredEngine {
+        registration: Registration { is_new_cache, ..new.clone() },
+        epoch: log_index.max(old.engine.epoch + 1),
+        registered_us: old.engine.registered_us,
+        displaced: displaces_old.then(|| DisplacedEngine { address: old_address.clone(), at_us: now_us }),
+    }
+}
+
 /// True if the engine has registered a new cache, and its first report, which clears the replica, is still to come.
 fn awaits_clear(shared: &SharedEngine) -> bool {
-    shared.engine.registration.is_new_cache && shared.state.load().sequence == 0
+    shared.engine.registration.is_new_cache && shared.state.load().sequence == BEFORE_FIRST_REPORT
 }
 
 pub(super) fn is_valid_registration(registration: &Registration) -> bool {

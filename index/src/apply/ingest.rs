@@ -25,11 +25,14 @@ struct TimedUpdate<'u> {
 
 /// Consecutive single entries that look like blocks of one chain. They are written together, like a reported chain,
 /// even if each is in an update of its own.
+///
+/// A run outlasts its update only if writing it can't exceed a limit, so no eviction has to follow such a late write.
+/// `source` and `owner` are set whenever `blocks` isn't empty.
 #[derive(Default)]
 pub(crate) struct PendingRun<'u> {
     /// Update of the last entry, and its time.
     source: Option<TimedUpdate<'u>>,
-    /// Replica and partition of the entries, or of the entry before them.
+    /// Owner of the entries. It is kept after a write, to save the lookup for the next entries of the same update.
     owner: Option<EntryOwner>,
     tier: i32,
     /// Difference between the token counts of neighbours; 0 for a single entry.
@@ -49,6 +52,14 @@ impl<'u> PendingRun<'u> {
             && is_same_name(&source.update.scheme, &update.scheme)
     }
 
+    /// Adds the first entry to an empty run.
+    fn start(&mut self, owner: EntryOwner, tier: i32, block: Block<'u>) {
+        self.owner = Some(owner);
+        self.tier = tier;
+        self.step = 0;
+        self.blocks.push(block);
+    }
+
     /// Adds the entry if it continues the run. Returns false if it doesn't.
     fn try_extend(&mut self, adapter: &str, tier: i32, hash: &'u [u8], tokens: i32) -> bool {
         let Some(owner) = &self.owner else { return false };
@@ -63,17 +74,19 @@ impl<'u> PendingRun<'u> {
     }
 }
 
-/// Tier of a group's entries; `None` if the group is invalid.
-pub(super) fn valid_tier(group: &EntryGroup) -> Option<i32> {
-    let EntryGroup { adapter, chain, singles, tier } = group;
+/// True if a group has entries, and its adapter and chain are valid. Single entries are checked one by one.
+pub(super) fn is_valid_group(group: &EntryGroup) -> bool {
+    let EntryGroup { adapter, chain, singles, .. } = group;
     let has_valid_entries = match chain {
         Some(chain) => chain.is_valid(MAX_HASH_BYTES, MAX_CHAIN_BLOCKS),
         None => !singles.is_empty(),
     };
-    if !has_valid_entries || adapter.len() > MAX_ID_BYTES {
-        return None;
-    }
-    Some(if *tier == 0 { DEFAULT_TIER } else { *tier })
+    has_valid_entries && adapter.len() <= MAX_ID_BYTES
+}
+
+/// Tier of a group's entries. The API sends a missing tier as 0.
+pub(super) fn effective_tier(group: &EntryGroup) -> i32 {
+    if group.tier == 0 { DEFAULT_TIER } else { group.tier }
 }
 
 impl Index {
@@ -102,7 +115,6 @@ impl Index {
             }
             Delta::Engine(report) => {
                 self.write_run(guard, run, applied);
-                run.owner = None;
                 self.finish_pending_eviction(guard);
                 self.evict_deferred(guard, applied);
                 self.apply_engine_report(guard, report, applied);
@@ -172,7 +184,7 @@ impl Index {
         }
     }
 
-    /// Removes entries after an update of a tenant has added some.
+    /// Enforces a tenant's quota and the cap, after an update has added `added` entries.
     pub(super) fn enforce_limits(&mut self, guard: &CatalogGuard<'_>, tenant: &str, added: u64, applied: &mut Applied) {
         // Purge dead entries as fast as new ones come in, so that they don't accumulate if there are no sweeps.
         applied.purged += self.purge(guard, added);
@@ -192,10 +204,11 @@ impl Index {
         applied: &mut Applied,
     ) -> u64 {
         let EntryGroup { adapter, chain, singles, .. } = group;
-        let Some(tier) = valid_tier(group) else {
+        if !is_valid_group(group) {
             applied.refused += 1;
             return 0;
-        };
+        }
+        let tier = effective_tier(group);
         let mut added = 0;
         if let Some(chain) = chain {
             added += self.write_run(guard, run, applied);
@@ -214,12 +227,8 @@ impl Index {
                 applied.refused += 1;
             } else if !run.try_extend(adapter, tier, hash, tokens) {
                 added += self.write_run(guard, run, applied);
-                let owner = self.prepare_owner(guard, source, adapter, hash, run, applied);
-                let Some(owner) = owner else { return added };
-                run.owner = Some(owner);
-                run.tier = tier;
-                run.step = 0;
-                run.blocks.push((hash, tokens));
+                let Some(owner) = self.prepare_owner(guard, source, adapter, hash, run, applied) else { return added };
+                run.start(owner, tier, (hash, tokens));
             }
         }
         added
@@ -249,7 +258,8 @@ impl Index {
     /// replicas, so they run before an update is refused.
     pub(super) fn admits_replica(&mut self, guard: &CatalogGuard<'_>, update: &Update, applied: &mut Applied) -> bool {
         let limit = self.meta.tenant_limits.max_replicas;
-        if limit == 0 {
+        let is_unlimited = limit == 0;
+        if is_unlimited {
             return true;
         }
         let is_full = |index: &Self| {
@@ -286,8 +296,8 @@ impl Index {
         let mut rest = run.blocks.as_slice();
         while let Some(&(hash, tokens)) = rest.first() {
             let parent = self.take_parent(&owner, hash, tokens);
-            // Blocks of different prompts can look like a run. A parent that is closer than the run's step reveals
-            // that.
+            // If the block is closer to its parent than to the next block, then the next block belongs to another
+            // prompt, and needs a parent of its own.
             let is_alone = parent.is_some_and(|parent| tokens - parent.tokens < run.step);
             let (blocks, later) = rest.split_at(if is_alone { 1 } else { rest.len() });
             added += self.write_open_chain(guard, &owner, blocks, attributes, parent, applied);
@@ -320,7 +330,8 @@ impl Index {
     ) -> u64 {
         let added = self.write_at_cap(guard, owner, blocks, attributes, parent, applied);
         if added > 0 {
-            self.replicas[owner.replica.number].keep_chain_open(attributes.seen_us as u32);
+            let report_id = attributes.seen_us as u32;
+            self.replicas[owner.replica.number].keep_chain_open(report_id);
         }
         added
     }
@@ -349,7 +360,7 @@ impl Index {
     }
 
     /// Finds or creates the owner of an update's entries for one adapter. `last` is the owner of the preceding entries
-    /// of the same replica, which saves looking up the names again.
+    /// of the same replica, which saves looking up the names again. Returns `None` if the index has run out of numbers.
     pub(super) fn ensure_owner(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -371,6 +382,7 @@ impl Index {
         let Event { kind, tenant, model, replica } = event;
         match kind {
             EventKind::PrefixEvicted { hash, adapter } => {
+                // In the API, an empty adapter stands for all adapters.
                 let adapter = (!adapter.is_empty()).then_some(adapter.as_str());
                 self.evict_reported(guard, event, hash, adapter);
             }
@@ -401,7 +413,7 @@ impl Index {
     }
 }
 
-/// Time of a report. Missing timestamps and those after the log entry are replaced by the time of the log entry.
-pub(super) fn effective_time_us(timestamp_us: u64, stamp_us: u64) -> u64 {
-    if timestamp_us == 0 { stamp_us } else { timestamp_us.min(stamp_us) }
+/// Time of a report. `now_us` replaces a timestamp in the future, and a missing one, which the API sends as 0.
+pub(super) fn effective_time_us(timestamp_us: u64, now_us: u64) -> u64 {
+    if timestamp_us == 0 { now_us } else { timestamp_us.min(now_us) }
 }

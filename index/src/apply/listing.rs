@@ -12,10 +12,11 @@ use crate::catalog::names::{Partition, Replica};
 use crate::store::{HashList, SlabCursor, SlabVisit, Span};
 use std::sync::Arc;
 
-/// Cost of listing an entry or of skipping a span, in steps. Passing a slab number costs one step.
+/// The work for a page is measured in *steps*. Visiting a slab costs one, and listing an entry or skipping a span
+/// costs this many.
 const STEPS_PER_ENTRY: usize = 8;
 
-/// Selects entries by their names. An empty name matches all.
+/// Selects entries by their names. As in the API, an empty name matches all: no valid name is empty.
 #[derive(Clone, Debug, Default)]
 pub struct EntryFilter {
     /// Tenant. The reserved tenant never matches.
@@ -105,25 +106,25 @@ impl Index {
     pub fn list(&self, mut listing: Listing, max_entries: usize) -> ListingPage {
         let log_index = self.applied_index;
         let mut spans = Vec::new();
-        let mut steps = max_entries.max(1).saturating_mul(STEPS_PER_ENTRY);
+        let mut steps_left = max_entries.max(1).saturating_mul(STEPS_PER_ENTRY);
         listing.cursor.follow_moves(&self.store);
-        while steps > 0 {
+        while steps_left > 0 {
             let Some(SlabVisit { slab, first_slot }) = listing.cursor.next_visit() else {
                 return ListingPage { log_index, rest: None, spans };
             };
-            steps -= 1;
+            steps_left -= 1;
             let Some(partition) = self.listed_partition(slab, &listing.filter) else { continue };
             let mut last_slot = None;
             for span in self.store.spans_from(slab, first_slot) {
-                // A visit can resume only at the first span of a replica.
-                if steps == 0 && last_slot.is_some_and(|slot| slot != span.slot) {
+                // Spans are sorted by replica slot, and a visit can resume only at the first span of a slot.
+                if steps_left == 0 && last_slot.is_some_and(|slot| slot != span.slot) {
                     listing.cursor.interrupt(slab, span.slot);
                     break;
                 }
                 last_slot = Some(span.slot);
                 let listed = self.listed_span(slab, partition, span, &listing.filter);
                 let entries = if listed.is_some() { span.len() as usize } else { 1 };
-                steps = steps.saturating_sub(entries * STEPS_PER_ENTRY);
+                steps_left = steps_left.saturating_sub(entries * STEPS_PER_ENTRY);
                 spans.extend(listed);
             }
         }

@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering;
 pub struct SnapshotLoader {
     index: Index,
     header: Option<SnapshotHeader>,
+    /// Collected from several records, and applied at the end.
     policies: PolicySet,
     /// Cleared replicas that still have entries, by the number of their ALL_CLEARED event.
     cleared: BTreeMap<u64, Arc<Replica>>,
@@ -33,7 +34,7 @@ impl SnapshotLoader {
     /// Adds the next record.
     ///
     /// # Errors
-    /// The record is invalid, or out of order.
+    /// The record is invalid, the first record isn't the header, or the header is repeated.
     pub fn push(&mut self, record: SnapshotRecord) -> Result<(), LoadError> {
         let is_header = matches!(record, SnapshotRecord::Header(_));
         let expects_header = self.header.is_none();
@@ -93,7 +94,6 @@ impl SnapshotLoader {
     }
 
     fn load_stats(&mut self, row: &StatsRow) -> Result<(), RowError> {
-        let stats = row.stats;
         check_names(&row.tenant, &row.model, &row.replica)?;
         let tables = Arc::clone(&self.index.tables);
         let guard = CatalogGuard::new(&tables);
@@ -102,7 +102,7 @@ impl SnapshotLoader {
         if replica.stats.load().is_some() {
             return Err(RowError::DuplicateStats);
         }
-        let report = StatsReport { stats, payload_us: row.payload_us, liveness_us: row.liveness_us };
+        let report = StatsReport { stats: row.stats, payload_us: row.payload_us, liveness_us: row.liveness_us };
         self.index.set_stats_report(&replica, Some(report));
         Ok(())
     }
@@ -110,6 +110,7 @@ impl SnapshotLoader {
     fn load_page(&mut self, page: &EntryPage) -> Result<(), RowError> {
         let tables = Arc::clone(&self.index.tables);
         let guard = CatalogGuard::new(&tables);
+        // Consecutive chains usually have the same replica and partition, which are then looked up once.
         let mut last_owner = None;
         page.each_chain(|entry, blocks| {
             let names = (entry.run.replica, entry.run.partition);
@@ -117,7 +118,8 @@ impl SnapshotLoader {
                 Some((last_names, owner)) if last_names == names => owner,
                 _ => self.ensure_owner(&guard, entry)?,
             };
-            if self.index.write_saved(&owner, blocks, entry.run) != blocks.len() as u64 {
+            let new_entries = self.index.write_saved(&owner, blocks, entry.run);
+            if new_entries != blocks.len() as u64 {
                 return Err(RowError::DuplicateEntry);
             }
             last_owner = Some((names, owner));

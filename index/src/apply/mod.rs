@@ -85,8 +85,9 @@ pub struct Index {
     retired_slots: VecDeque<RetiredSlot>,
     changed_lists: ChangedLists,
     block_sizes: BlockSizes,
-    /// Reusable buffers.
+    /// Reusable buffer for writes.
     edits: Vec<SlabEdit>,
+    /// Reusable buffer for reported evictions.
     positions: Vec<SlabPosition>,
     /// Evictions reported by the current batch that aren't removed from the store yet.
     pending_eviction: Option<PendingEviction>,
@@ -101,6 +102,7 @@ pub struct Index {
     pub(crate) snapshot_walk: Option<SnapshotWalk>,
     /// Numbers of the cleared replicas that still have entries, by clear number.
     cleared: BTreeMap<u64, u32>,
+    /// Cleared replicas are numbered consecutively, and purged in that order.
     pub(crate) next_clear_number: u64,
     /// The id that was last assigned to a tenant, domain, scope or partition.
     last_id: u64,
@@ -112,6 +114,7 @@ pub struct Index {
     pub(crate) time_us: u64,
     pub(crate) applied_index: u64,
     digest: u128,
+    /// All totals but `sessions`, which [`Index::totals`] fills in.
     totals: Totals,
     /// Changes of the last log entry.
     changes: RecordedChanges,
@@ -178,14 +181,7 @@ impl Index {
         self.changes.clear();
         let mut applied = Applied::default();
         match &stamped.command {
-            Command::Deltas(batches) => {
-                applied.batches.reserve(batches.len());
-                for batch in batches {
-                    let outcome = self.apply_batch(batch, &mut applied);
-                    applied.batches.push(outcome);
-                }
-                self.evict_deferred(&CatalogGuard::new(&Arc::clone(&self.tables)), &mut applied);
-            }
+            Command::Deltas(batches) => self.apply_batches(batches, &mut applied),
             Command::Sweep => self.sweep(&mut applied),
             Command::SetPolicy(policies) => self.set_policies(policies),
             Command::AccessCounts(accesses) => {
@@ -211,6 +207,16 @@ impl Index {
         applied
     }
 
+    fn apply_batches(&mut self, batches: &[Batch], applied: &mut Applied) {
+        applied.batches.reserve(batches.len());
+        for batch in batches {
+            let outcome = self.apply_batch(batch, applied);
+            applied.batches.push(outcome);
+        }
+        let tables = Arc::clone(&self.tables);
+        self.evict_deferred(&CatalogGuard::new(&tables), applied);
+    }
+
     fn apply_batch(&mut self, batch: &Batch, applied: &mut Applied) -> BatchOutcome {
         if !self.sessions.accept(batch.session, batch.sequence, self.time_us) {
             return BatchOutcome::Duplicate;
@@ -232,7 +238,7 @@ impl Index {
         BatchOutcome::Applied
     }
 
-    /// Sets the index of the last log entry and publishes the new status to readers.
+    /// Ends a log entry: publishes the replica lists, block sizes and status to readers, and frees unused memory.
     pub(crate) fn publish_status(&mut self, log_index: u64) {
         self.applied_index = log_index;
         self.publish_lists();
@@ -306,9 +312,9 @@ impl Index {
         Totals { sessions: self.sessions.len(), ..self.totals }
     }
 
-    /// True if the next Sweep should follow at once: there are dead entries, the last one reached its limit, or entries
-    /// above the cap can be evicted.
+    /// True if the next Sweep should follow at once: cleared replicas still have entries, the last Sweep exhausted a
+    /// budget, or the index exceeds its cap.
     pub fn wants_sweep(&self) -> bool {
-        !self.cleared.is_empty() || self.sweep_was_full || self.excess_entries() > 0
+        self.has_cleared_replicas() || self.sweep_was_full || self.excess_entries() > 0
     }
 }

@@ -12,8 +12,7 @@ pub(super) const MAX_BLOCK_TOKENS: i32 = 256;
 
 struct ChainEnd {
     tail: ChainTail,
-    /// Identifies the report that wrote the block: the low bits of its sequence number or its time.
-    report: u32,
+    report_id: u32,
 }
 
 /// The open chains of one replica.
@@ -26,13 +25,14 @@ pub(crate) struct OpenChains {
 }
 
 impl OpenChains {
-    /// Adds the end of a chain.
-    pub(super) fn push(&mut self, tail: ChainTail, report: u32) {
+    /// Adds the end of a chain, and forgets the oldest end if there are too many. `report_id` only has to differ
+    /// between consecutive reports, so the low bits of a sequence number or a time suffice.
+    pub(super) fn push(&mut self, tail: ChainTail, report_id: u32) {
         if self.ends.len() == MAX_CHAINS {
             self.ends.pop_front();
             self.tokens.pop_front();
         }
-        self.ends.push_back(ChainEnd { tail, report });
+        self.ends.push_back(ChainEnd { tail, report_id });
         self.tokens.push_back(tail.tokens);
     }
 
@@ -40,17 +40,19 @@ impl OpenChains {
     pub(super) fn limit_to(&mut self, entries: u64) {
         let excess = self.ends.len().saturating_sub(usize::try_from(entries).unwrap_or(usize::MAX));
         if excess > 0 {
+            // Unlike `drain`, this releases the memory.
             self.ends = self.ends.split_off(excess);
             self.tokens = self.tokens.split_off(excess);
         }
     }
 
     /// Removes and returns the end that a block with this token count probably follows, if the block size is unknown.
-    /// That is the nearest end, unless its distance exceeds the size of its own last block.
+    /// That is the nearest end among the ends that are at most one block before it.
     pub(super) fn take_nearest(&mut self, partition_number: u32, tokens: i32) -> Option<ChainTail> {
         let mut nearest = None;
         for ChainEnd { tail, .. } in &self.ends {
-            let max_distance = if tail.step > 0 { tail.step } else { MAX_BLOCK_TOKENS };
+            let is_block_size_known = tail.step > 0;
+            let max_distance = if is_block_size_known { tail.step } else { MAX_BLOCK_TOKENS };
             if (1..=max_distance).contains(&(tokens - tail.tokens)) && tail.partition_number == partition_number {
                 nearest = nearest.max(Some(tail.tokens));
             }
@@ -66,10 +68,10 @@ impl OpenChains {
         }
         let is_match = |end: &ChainEnd| end.tail.tokens == tokens && end.tail.partition_number == partition_number;
         let last = self.ends.iter().rposition(is_match)?;
-        let report = self.ends[last].report;
+        let report_id = self.ends[last].report_id;
         let mut first = last;
         for (index, end) in self.ends.range(..last).enumerate().rev() {
-            if end.report != report {
+            if end.report_id != report_id {
                 break;
             }
             if is_match(end) {

@@ -1,10 +1,9 @@
-//! Applies changes of policies and parameters.
+//! Applies changes of the tenants' policies, and of the cluster-wide parameters ([`ClusterMeta`]).
 
 use crate::apply::Index;
 use crate::apply::order::eviction_order::{StatsKey, TtlClass};
 use crate::apply::stats;
-use crate::catalog::settings;
-use crate::catalog::settings::LookupSettings;
+use crate::catalog::settings::{self, LookupSettings};
 use crate::command::ClusterMeta;
 use crate::digest;
 use crate::limits::is_valid_name;
@@ -14,6 +13,7 @@ use std::sync::Arc;
 
 impl Index {
     /// Replaces the policy set. Removes nothing: new quotas and TTLs take effect with the next update or sweep.
+    /// Policies and quotas with an invalid tenant name are dropped.
     pub(crate) fn set_policies(&mut self, new: &PolicySet) {
         let mut new = new.clone();
         new.policies.retain(|tenant, _| is_valid_name(tenant));

@@ -27,12 +27,18 @@ impl Index {
         }
         let tables = Arc::clone(&self.tables);
         let guard = CatalogGuard::new(&tables);
-        if !present {
+        if *present {
+            self.write_probe_entry(&guard, probe);
+        } else {
             self.remove_probe_entry(&guard, probe);
-            return;
         }
-        let Some(replica) = self.ensure_replica(&guard, RESERVED_TENANT, model, replica) else { return };
-        let Some(partition) = self.ensure_partition(&guard, &replica.domain, scheme, PROBE_ADAPTER) else { return };
+    }
+
+    /// Writes nothing if the index can't create the replica or the partition, so that the self-test fails.
+    fn write_probe_entry(&mut self, guard: &CatalogGuard<'_>, probe: &Probe) {
+        let Probe { replica, model, scheme, hash, .. } = probe;
+        let Some(replica) = self.ensure_replica(guard, RESERVED_TENANT, model, replica) else { return };
+        let Some(partition) = self.ensure_partition(guard, &replica.domain, scheme, PROBE_ADAPTER) else { return };
         let attributes = EntryAttributes { seen_us: self.time_us, tier: PROBE_TIER, accesses: 0 };
         self.write(&EntryOwner { replica, partition }, &[(hash, PROBE_TOKENS)], attributes, None);
     }

@@ -94,7 +94,7 @@ impl<R: Read> BackupReader<R> {
             self.read_chunk_or_end()?;
         }
         let at = self.totals.file_bytes;
-        let chunk = self.totals.chunks;
+        let chunk = self.totals.chunks - 1;
         let Some(record) = first_record(&self.raw[self.raw_offset..]) else {
             return Err(self.damaged(at, Damage::RecordBeyondChunk { chunk }));
         };

@@ -1,5 +1,6 @@
 use std::path::Path;
 
+use super::error::Damage;
 use super::*;
 use crate::log::LogPos;
 use proptest::prelude::*;
@@ -157,5 +158,12 @@ fn refuses_an_inconsistent_chunk_with_valid_checksums() {
         }
         let error = read(&odd).unwrap_err();
         assert!(matches!(error, BackupError::Damaged { .. }), "{place} = {value}: {error}");
+        if let BackupError::Damaged {
+            source: Damage::RecordBeyondChunk { chunk } | Damage::BytesAfterRecords { chunk },
+            ..
+        } = error
+        {
+            assert_eq!(chunk, 0, "the file has one chunk");
+        }
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct Device {
     hook: Option<Arc<dyn FaultHook>>,
     observer: Option<SyncObserver>,
     first_failure: OnceLock<StorageFailure>,
-    known_len_bytes: AtomicU64,
+    cached_len_bytes: AtomicU64,
 }
 
 impl Device {
@@ -51,7 +51,7 @@ impl Device {
             hook: options.fault_hook.clone(),
             observer: options.on_sync.clone(),
             first_failure: OnceLock::new(),
-            known_len_bytes: AtomicU64::new(0),
+            cached_len_bytes: AtomicU64::new(0),
         }
     }
 
@@ -61,24 +61,27 @@ impl Device {
 
     pub fn len_bytes(&self) -> io::Result<u64> {
         let len_bytes = self.file.metadata()?.len();
-        self.known_len_bytes.store(len_bytes, Ordering::Relaxed);
+        self.cached_len_bytes.store(len_bytes, Ordering::Relaxed);
         Ok(len_bytes)
     }
 
     /// Returns the length that was last read or set. It doesn't block on a stalled file system.
-    pub fn known_len_bytes(&self) -> u64 {
-        self.known_len_bytes.load(Ordering::Relaxed)
+    pub fn cached_len_bytes(&self) -> u64 {
+        self.cached_len_bytes.load(Ordering::Relaxed)
     }
 
     pub fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
         let result = self.file.read_exact_at(out, offset);
-        self.record_failure(|| format!("a read of {} bytes at {offset} of {}", out.len(), self.path.display()), result)
+        self.keep_first_failure(
+            || format!("a read of {} bytes at {offset} of {}", out.len(), self.path.display()),
+            result,
+        )
     }
 
     pub fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         let injected = self.inject_fault(|hook| hook.write(self.kind, offset, data));
         let result = injected.and_then(|()| self.file.write_all_at(data, offset));
-        self.record_failure(
+        self.keep_first_failure(
             || format!("a write of {} bytes at {offset} of {}", data.len(), self.path.display()),
             result,
         )
@@ -88,9 +91,9 @@ impl Device {
         let injected = self.inject_fault(|hook| hook.set_len(self.kind, len_bytes));
         let result = injected.and_then(|()| self.file.set_len(len_bytes));
         if result.is_ok() {
-            self.known_len_bytes.store(len_bytes, Ordering::Relaxed);
+            self.cached_len_bytes.store(len_bytes, Ordering::Relaxed);
         }
-        self.record_failure(|| format!("setting the length of {} to {len_bytes}", self.path.display()), result)
+        self.keep_first_failure(|| format!("setting the length of {} to {len_bytes}", self.path.display()), result)
     }
 
     /// Calls fdatasync. After an error the caller must stop using the file: the next fdatasync may succeed although the
@@ -111,7 +114,7 @@ impl Device {
                 hook.synced(self.kind);
             }
         }
-        self.record_failure(|| format!("a sync of {}", self.path.display()), result)
+        self.keep_first_failure(|| format!("a sync of {}", self.path.display()), result)
     }
 
     fn inject_fault(&self, call: impl FnOnce(&dyn FaultHook) -> io::Result<()>) -> io::Result<()> {
@@ -122,7 +125,7 @@ impl Device {
     }
 
     /// Passes `result` through, and keeps its error if it is the first one. `operation` describes the call.
-    fn record_failure<T>(&self, operation: impl Fn() -> String, result: io::Result<T>) -> io::Result<T> {
+    fn keep_first_failure<T>(&self, operation: impl Fn() -> String, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result {
             let _ = self.first_failure.set(StorageFailure::io(operation(), error));
         }
@@ -130,7 +133,7 @@ impl Device {
     }
 
     /// Returns the first failure of this file. Without an I/O failure, `error` is reported as corruption.
-    pub fn failure_or(&self, operation: &str, error: &dyn fmt::Display) -> StorageFailure {
+    pub fn first_failure_or_corrupt(&self, operation: &str, error: &dyn fmt::Display) -> StorageFailure {
         match self.first_failure.get() {
             Some(first) => first.clone(),
             None => StorageFailure::new(FailureKind::Corrupt, format!("{operation} of {}", self.path.display()), error),

@@ -84,13 +84,13 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<OpenedLog, OpenEr
         Ok((database, row))
     })?;
     let mut opened = OpenedLog { database, store, witness, row };
-    opened.confirm(dir)?;
+    opened.align_witness(dir)?;
     Ok(opened)
 }
 
 impl OpenedLog {
     /// Commits the unchanged state under the next sequence, and syncs the witness, so that both agree from here on.
-    fn confirm(&mut self, dir: &Path) -> Result<(), OpenError> {
+    fn align_witness(&mut self, dir: &Path) -> Result<(), OpenError> {
         let mut row = self.row.next();
         run_redb(dir, &self.store, || {
             write_batch(&self.database, &[], &mut row)?;

@@ -75,7 +75,7 @@ pub(super) struct QueueState {
     /// Size of the record bodies that are not durable yet.
     pub pending_bytes: usize,
     /// Rises with each truncation and purge, so that a reader notices when records were removed during its read.
-    pub epoch: u64,
+    pub removals: u64,
     /// Start of the commit or sync that the writer is busy with.
     pub writing_since: Option<Instant>,
     pub write_times: WriteTimes,
@@ -102,7 +102,7 @@ impl WriteQueue {
             queue: VecDeque::new(),
             next_op: 1,
             pending_bytes: 0,
-            epoch: 0,
+            removals: 0,
             writing_since: None,
             write_times: WriteTimes::default(),
             closing: false,
@@ -116,7 +116,7 @@ impl WriteQueue {
     }
 
     /// Waits until at most `limit_bytes` are pending, then locks the state.
-    pub fn lock_below(&self, limit_bytes: usize) -> Result<MutexGuard<'_, QueueState>, LogError> {
+    pub fn lock_when_not_full(&self, limit_bytes: usize) -> Result<MutexGuard<'_, QueueState>, LogError> {
         let mut state = self.lock();
         loop {
             state.check_open()?;

@@ -16,14 +16,14 @@ pub(super) struct ReadPlan {
     pub stored: Range<u64>,
     /// Records from memory.
     pub in_memory: Vec<LogRecord>,
-    /// [`QueueState::epoch`] at that moment. If it has changed after the read, the stored records may have
+    /// [`QueueState::removals`] at that moment. If it has changed after the read, the stored records may have
     /// been removed or replaced.
-    pub epoch: u64,
+    pub removals: u64,
 }
 
 /// Plans a read of the records of `range` that exist, up to about `max_bytes`.
 pub(super) fn plan(state: &QueueState, range: &Range<u64>, max_bytes: usize) -> ReadPlan {
-    let nothing = ReadPlan { stored: 0..0, in_memory: Vec::new(), epoch: state.epoch };
+    let nothing = ReadPlan { stored: 0..0, in_memory: Vec::new(), removals: state.removals };
     let (Some(first), Some(last)) = (state.first, state.log.last) else { return nothing };
     let start = range.start.max(first);
     let end = range.end.min(last.index.saturating_add(1));
@@ -32,12 +32,12 @@ pub(super) fn plan(state: &QueueState, range: &Range<u64>, max_bytes: usize) -> 
     }
     let memory_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
     let cached = (memory_from..end).map_while(|index| state.cache.get(index).cloned());
-    let in_memory = take_bytes(cached, max_bytes);
+    let in_memory = take_until_full(cached, max_bytes);
     ReadPlan { stored: start..memory_from, in_memory, ..nothing }
 }
 
 /// Takes records until their bodies reach `max_bytes`, at least one.
-pub(super) fn take_bytes(records: impl Iterator<Item = LogRecord>, max_bytes: usize) -> Vec<LogRecord> {
+pub(super) fn take_until_full(records: impl Iterator<Item = LogRecord>, max_bytes: usize) -> Vec<LogRecord> {
     let mut taken = Vec::new();
     let mut bytes = 0;
     for record in records {

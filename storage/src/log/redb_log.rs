@@ -139,7 +139,7 @@ impl RedbLog {
 
     fn read_failure(&self, error: LogDefect) -> StorageFailure {
         match error {
-            LogDefect::Database(error) => self.store.failure_or("a read", &error),
+            LogDefect::Database(error) => self.store.first_failure_or_corrupt("a read", &error),
             damaged => {
                 let operation = format!("a read of {}", self.store.path().display());
                 StorageFailure::new(FailureKind::Corrupt, operation, damaged)
@@ -163,7 +163,7 @@ impl RedbLog {
     }
 
     /// Truncates the log in memory, and returns the change for the writer; `None` if no record is removed.
-    fn plan_truncation(&self, state: &mut QueueState, index: Option<u64>) -> Result<Option<Change>, AccessError> {
+    fn truncate_in_memory(&self, state: &mut QueueState, index: Option<u64>) -> Result<Option<Change>, AccessError> {
         let (Some(first), Some(last)) = (state.first, state.log.last) else { return Ok(None) };
         let keep = index.filter(|index| *index >= first);
         match keep {
@@ -175,12 +175,12 @@ impl RedbLog {
             }
         }
         state.cache.truncate_after(keep);
-        state.epoch += 1;
+        state.removals += 1;
         Ok(Some(Change::Truncate { keep, first: state.first, last: state.log.last }))
     }
 
-    fn epoch(&self) -> u64 {
-        self.queue.lock().epoch
+    fn removals(&self) -> u64 {
+        self.queue.lock().removals
     }
 
     fn is_writer_thread(&self) -> bool {
@@ -210,7 +210,7 @@ impl LogStore for RedbLog {
     }
 
     fn append(&self, records: Vec<LogRecord>, done: OnDurable) -> Result<(), LogError> {
-        let mut state = self.queue.lock_below(self.pending_max_bytes)?;
+        let mut state = self.queue.lock_when_not_full(self.pending_max_bytes)?;
         let mut wanted = match state.log.last {
             Some(last) => last.index.checked_add(1),
             None => records.first().map(|record| record.pos.index),
@@ -250,9 +250,9 @@ impl LogStore for RedbLog {
             match self.read_store(plan.stored, max_bytes) {
                 Err(AccessError::Call(error)) => return Err(error),
                 // A truncation or purge ran during the read, so neither the records nor a failure can be trusted.
-                _ if self.epoch() != plan.epoch => continue,
+                _ if self.removals() != plan.removals => continue,
                 Err(AccessError::Store(failure)) => return Err(LogError::Failed(self.queue.fail(failure))),
-                Ok(stored) => return Ok(read::take_bytes(stored.into_iter().chain(plan.in_memory), max_bytes)),
+                Ok(stored) => return Ok(read::take_until_full(stored.into_iter().chain(plan.in_memory), max_bytes)),
             }
         }
     }
@@ -273,11 +273,11 @@ impl LogStore for RedbLog {
     }
 
     fn truncate_after(&self, index: Option<u64>) -> Result<(), LogError> {
-        self.change_and_wait(|state| self.plan_truncation(state, index))
+        self.change_and_wait(|state| self.truncate_in_memory(state, index))
     }
 
     fn purge(&self, upto: LogPos) -> Result<(), LogError> {
-        self.change_and_wait(|state| plan_purge(state, upto))
+        self.change_and_wait(|state| purge_in_memory(state, upto))
     }
 
     fn unconfirmed_records(&self) -> Vec<LogRecord> {
@@ -309,7 +309,7 @@ impl LogStore for RedbLog {
     fn stats(&self) -> LogStats {
         let state = self.queue.lock();
         LogStats {
-            disk_bytes: self.store.known_len_bytes() + WITNESS_FILE_BYTES as u64,
+            disk_bytes: self.store.cached_len_bytes() + WITNESS_FILE_BYTES as u64,
             records: state.record_count(),
             pending_bytes: state.pending_bytes as u64,
             writing_for: state.writing_since.map(|since| since.elapsed()),
@@ -326,7 +326,7 @@ impl Drop for RedbLog {
 }
 
 /// Purges the log in memory, and returns the change for the writer; `None` if the log is purged that far already.
-fn plan_purge(state: &mut QueueState, upto: LogPos) -> Result<Option<Change>, AccessError> {
+fn purge_in_memory(state: &mut QueueState, upto: LogPos) -> Result<Option<Change>, AccessError> {
     if state.log.purged.is_some_and(|purged| upto.index <= purged.index) {
         return Ok(None);
     }
@@ -345,6 +345,6 @@ fn plan_purge(state: &mut QueueState, upto: LogPos) -> Result<Option<Change>, Ac
     }
     state.log.purged = Some(upto);
     state.cache.purge(upto.index);
-    state.epoch += 1;
+    state.removals += 1;
     Ok(Some(Change::Purge { upto, first: state.first, last: state.log.last }))
 }

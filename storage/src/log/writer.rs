@@ -108,7 +108,7 @@ impl Writer {
         if closes_log(batch)
             && let Some(database) = take_database(&self.database)
         {
-            database.close().map_err(|error| self.store.failure_or("closing", &error))?;
+            database.close().map_err(|error| self.store.first_failure_or_corrupt("closing", &error))?;
             self.check_store()?;
         }
         Ok(())
@@ -120,13 +120,15 @@ impl Writer {
         let mut row = StateRow { committed, ..self.row.next() };
         {
             let database = self.database.read();
-            let database =
-                database.as_ref().ok_or_else(|| self.store.failure_or("a commit", &"the database is closed"))?;
-            write_batch(database, batch, &mut row).map_err(|error| self.store.failure_or("a commit", &error))?;
+            let database = database
+                .as_ref()
+                .ok_or_else(|| self.store.first_failure_or_corrupt("a commit", &"the database is closed"))?;
+            write_batch(database, batch, &mut row)
+                .map_err(|error| self.store.first_failure_or_corrupt("a commit", &error))?;
         }
         self.check_store()?;
         self.row = row;
-        self.witness.write(row).map_err(|error| self.witness.device().failure_or("a write", &error))?;
+        self.witness.write(row).map_err(|error| self.witness.device().first_failure_or_corrupt("a write", &error))?;
         self.witness_sync_due.get_or_insert_with(|| Instant::now() + WITNESS_SYNC_DELAY);
         Ok(())
     }
@@ -137,7 +139,7 @@ impl Writer {
     }
 
     fn sync_witness(&mut self) -> Result<(), StorageFailure> {
-        self.witness.sync().map_err(|error| self.witness.device().failure_or("a sync", &error))?;
+        self.witness.sync().map_err(|error| self.witness.device().first_failure_or_corrupt("a sync", &error))?;
         self.witness_sync_due = None;
         Ok(())
     }

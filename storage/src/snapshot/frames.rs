@@ -103,7 +103,7 @@ impl FrameReader {
     }
 
     /// Returns the number of buffered bytes after the last record that was returned.
-    pub fn rest_bytes(&self) -> usize {
+    pub fn unread_bytes(&self) -> usize {
         self.buffer.len() - self.offset
     }
 
@@ -154,7 +154,7 @@ mod tests {
                 }
             }
             prop_assert_eq!(back, records);
-            prop_assert_eq!((reader.rest_bytes(), reader.checksum()), (0, checksum));
+            prop_assert_eq!((reader.unread_bytes(), reader.checksum()), (0, checksum));
         }
     }
 
@@ -171,7 +171,7 @@ mod tests {
             let sound = loop {
                 match reader.next_record() {
                     Ok(Some(_)) => count += 1,
-                    Ok(None) => break count == 3 && reader.rest_bytes() == 0,
+                    Ok(None) => break count == 3 && reader.unread_bytes() == 0,
                     Err(_) => break false,
                 }
             };

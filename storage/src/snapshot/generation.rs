@@ -93,8 +93,8 @@ impl Generation {
         &self.stored
     }
 
-    pub(super) fn verify_files(&self) -> Result<(), SnapshotError> {
-        self.stored.verify_files(&self.path)
+    pub(super) fn clean_and_verify_files(&self) -> Result<(), SnapshotError> {
+        self.stored.clean_and_verify_files(&self.path)
     }
 
     /// Deletes the directory when the last reference is dropped.
@@ -152,7 +152,7 @@ impl SnapshotRecords {
             bytes: stored.stream_bytes,
             checksum: stored.stream_checksum,
         };
-        if found == expected && self.frames.rest_bytes() == 0 {
+        if found == expected && self.frames.unread_bytes() == 0 {
             return Ok(());
         }
         let damage = Damage::WrongTotals { found: Box::new(found), expected: Box::new(expected) };

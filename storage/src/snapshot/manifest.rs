@@ -20,7 +20,7 @@ pub(super) const MANIFEST_FILE_NAME: &str = "manifest";
 pub(super) const SLED_DIR_NAME: &str = "sled";
 const MAGIC: Magic = *b"PFSM";
 const VERSION: u16 = 1;
-const READ_BYTES: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// Description of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +99,7 @@ impl StoredManifest {
     }
 
     /// Compares all files of the database with their checksums, and deletes unknown files.
-    pub fn verify_files(&self, generation: &Path) -> Result<(), SnapshotError> {
+    pub fn clean_and_verify_files(&self, generation: &Path) -> Result<(), SnapshotError> {
         let dir = generation.join(SLED_DIR_NAME);
         let found = checksum_files(&dir)?;
         for file in &found {
@@ -131,7 +131,7 @@ impl StoredFile {
 
 /// Returns the checksums of all files in `dir` and below, sorted by name.
 pub(super) fn checksum_files(dir: &Path) -> Result<Vec<StoredFile>, SnapshotError> {
-    let mut buffer = vec![0; READ_BYTES];
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     let mut files = Vec::new();
     for path in walk(dir)?.files {
         let name = path.strip_prefix(dir).unwrap_or(&path).to_string_lossy().into_owned();

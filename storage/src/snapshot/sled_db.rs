@@ -28,15 +28,15 @@ use crate::failure::panic_text;
 use crate::snapshot::error::{Damage, SledError, SnapshotError};
 use crate::snapshot::frames::CHUNK_BYTES;
 
-const CACHE_BYTES: u64 = 8 << 20;
+const SLED_CACHE_CAPACITY_BYTES: u64 = 8 << 20;
 /// Minimum number of cached bytes at which the database is reopened.
-const REOPEN_AFTER_BYTES: u64 = 4 << 20;
+const MIN_REOPEN_AT_BYTES: u64 = 4 << 20;
 /// A large database is reopened at most this often while it is read, because the time to open it grows with its size.
 const MAX_REOPENINGS_PER_SCAN: u64 = 64;
 /// A written chunk is in memory twice: in the cache, and in a buffer until it is on disk.
 const COPIES_WRITTEN: u64 = 2;
 /// Number of chunks in one read.
-const CHUNKS_AHEAD: usize = 64;
+const CHUNKS_PER_READ: usize = 64;
 /// Number of keys that are inserted before the first of them gets its value. A leaf splits at its 17th key.
 const KEYS_AHEAD: usize = 18;
 /// Number of epochs after which sled frees what was replaced.
@@ -60,7 +60,7 @@ struct OpenSled {
     /// Bytes that were read or written since it was opened.
     cached_bytes: u64,
     /// Value of `cached_bytes` at which the database is reopened.
-    cache_limit_bytes: u64,
+    reopen_at_bytes: u64,
 }
 
 impl SledDb {
@@ -94,7 +94,7 @@ impl SledDb {
         // The first read has no lower bound, so that it also finds keys that don't belong in the database.
         let after = next.checked_sub(1).map_or(Bound::Unbounded, |last| Bound::Excluded(last.to_be_bytes()));
         run_sled(&self.path, "read", || {
-            for pair in opened.db.range((after, Bound::Unbounded)).take(CHUNKS_AHEAD) {
+            for pair in opened.db.range((after, Bound::Unbounded)).take(CHUNKS_PER_READ) {
                 let (key, value) = pair?;
                 opened.cached_bytes += value.len() as u64;
                 out.push_back((key, value));
@@ -113,7 +113,7 @@ impl SledDb {
 
     /// Returns the open database, after opening it again if its cache is full.
     fn reopen_if_cache_is_full<'a>(&self, slot: &'a mut Option<OpenSled>) -> Result<&'a mut OpenSled, SnapshotError> {
-        if let Some(full) = slot.take_if(|opened| opened.cached_bytes >= opened.cache_limit_bytes) {
+        if let Some(full) = slot.take_if(|opened| opened.cached_bytes >= opened.reopen_at_bytes) {
             full.close(&self.path)?;
             *slot = Some(OpenSled::open(&self.path)?);
         }
@@ -142,13 +142,16 @@ impl OpenSled {
     }
 
     fn open_or_create(path: &Path, file_bytes: u64) -> Result<OpenSled, SnapshotError> {
-        let cache_limit_bytes = REOPEN_AFTER_BYTES.max(file_bytes / MAX_REOPENINGS_PER_SCAN);
-        let config =
-            sled::Config::new().path(path).cache_capacity(CACHE_BYTES).mode(sled::Mode::LowSpace).flush_every_ms(None);
+        let reopen_at_bytes = MIN_REOPEN_AT_BYTES.max(file_bytes / MAX_REOPENINGS_PER_SCAN);
+        let config = sled::Config::new()
+            .path(path)
+            .cache_capacity(SLED_CACHE_CAPACITY_BYTES)
+            .mode(sled::Mode::LowSpace)
+            .flush_every_ms(None);
         let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
             match run_sled(path, "open", || config.open()) {
-                Ok(db) => return Ok(OpenSled { db, cached_bytes: 0, cache_limit_bytes }),
+                Ok(db) => return Ok(OpenSled { db, cached_bytes: 0, reopen_at_bytes }),
                 Err(SnapshotError::Database { source, .. }) if source.is_locked() && Instant::now() < deadline => {
                     thread::sleep(LOCK_POLL);
                 }

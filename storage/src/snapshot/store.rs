@@ -81,7 +81,7 @@ impl SnapshotStore {
             let mut generations = store.inner.generations.lock();
             *generations = Generations { ranked, next_number: last_number + 1 };
             generations.sort();
-            store.inner.verify_latest(&mut generations, &mut set_aside)?;
+            store.inner.set_aside_until_intact(&mut generations, &mut set_aside)?;
             generations.prune();
         }
         sync_dir(dir).map_err(SnapshotError::io(dir))?;
@@ -138,7 +138,7 @@ impl SnapshotStore {
         };
         let bad = generations.ranked.remove(at);
         let mut set_aside = vec![rename_to_bad(&self.inner.dir, bad.number(), bad.path(), reason.to_owned())?];
-        self.inner.verify_latest(&mut generations, &mut set_aside)?;
+        self.inner.set_aside_until_intact(&mut generations, &mut set_aside)?;
         Ok(set_aside)
     }
 }
@@ -181,9 +181,13 @@ impl StoreInner {
     }
 
     /// Verifies the files of the latest generation; sets it aside and goes on with the next one if it is damaged.
-    fn verify_latest(&self, generations: &mut Generations, out: &mut Vec<SetAside>) -> Result<(), SnapshotError> {
+    fn set_aside_until_intact(
+        &self,
+        generations: &mut Generations,
+        out: &mut Vec<SetAside>,
+    ) -> Result<(), SnapshotError> {
         while let Some(latest) = generations.ranked.first().cloned() {
-            match latest.verify_files() {
+            match latest.clean_and_verify_files() {
                 Ok(()) => return Ok(()),
                 Err(error) if error.is_damage() => {
                     generations.ranked.remove(0);

@@ -15,8 +15,8 @@ pub(super) struct RecordCache {
     bytes: usize,
     /// Size above which durable records are dropped.
     limit_bytes: usize,
-    /// Last operation that is durable.
-    durable_op: u64,
+    /// Operations with a lower number are durable.
+    first_pending_op: u64,
 }
 
 struct CachedRecord {
@@ -44,7 +44,7 @@ impl RecordCache {
         self.get(index).map(|record| record.pos)
     }
 
-    /// Adds a record that operation `op` appends.
+    /// Adds a record that operation `op` appends. Its index must follow that of the last record.
     pub fn push(&mut self, record: LogRecord, op: u64) {
         self.bytes += record.body.len();
         self.records.push_back(CachedRecord { record, op });
@@ -65,16 +65,16 @@ impl RecordCache {
         }
     }
 
-    /// Returns the records that are not known to be durable, in order.
+    /// Returns the pending records in order. After a failed write, some of them may be on disk.
     pub fn unconfirmed_records(&self) -> Vec<LogRecord> {
-        let unconfirmed = self.records.iter().filter(|cached| cached.op > self.durable_op);
+        let unconfirmed = self.records.iter().filter(|cached| cached.op >= self.first_pending_op);
         unconfirmed.map(|cached| cached.record.clone()).collect()
     }
 
     /// Notes that operations up to `op` are durable, and drops durable records above the size limit.
     pub fn mark_durable(&mut self, op: u64) {
-        self.durable_op = op;
-        while self.bytes > self.limit_bytes && self.records.front().is_some_and(|cached| cached.op <= self.durable_op) {
+        self.first_pending_op = op + 1;
+        while self.bytes > self.limit_bytes && self.records.front().is_some_and(|cached| cached.op <= op) {
             self.pop_front();
         }
     }

@@ -53,27 +53,35 @@ struct Slot {
     row: StateRow,
 }
 
+/// Error of opening a commit witness.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WitnessError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Defect(#[from] LogDefect),
+}
+
 impl CommitWitness {
     /// Fills a new file with the state row of an empty log; durable on return.
-    pub fn create(device: Arc<Device>, row: StateRow) -> io::Result<CommitWitness> {
+    pub fn create(device: &Device, row: StateRow) -> io::Result<()> {
         let mut bytes = vec![0; WITNESS_FILE_BYTES];
         for (counter, offset) in SLOT_OFFSETS.into_iter().enumerate() {
             bytes[offset..offset + SLOT_BYTES].copy_from_slice(&encode_slot(counter as u64, &row));
         }
         device.write_all_at(&bytes, 0)?;
-        device.sync()?;
-        Ok(CommitWitness { device, current: Slot { counter: 1, row } })
+        device.sync()
     }
 
-    /// Reads the file. The outer error is an I/O error, the inner one a defect of the content.
-    pub fn open(device: Arc<Device>) -> io::Result<Result<CommitWitness, LogDefect>> {
+    /// Reads the current slot of an existing file.
+    pub fn open(device: Arc<Device>) -> Result<CommitWitness, WitnessError> {
         let found = device.len_bytes()?;
         if found != WITNESS_FILE_BYTES as u64 {
-            return Ok(Err(LogDefect::WitnessLength { found, expected: WITNESS_FILE_BYTES as u64 }));
+            return Err(LogDefect::WitnessLength { found, expected: WITNESS_FILE_BYTES as u64 }.into());
         }
         let mut bytes = vec![0; WITNESS_FILE_BYTES];
         device.read_exact_at(&mut bytes, 0)?;
-        Ok(newest_slot(&bytes).map(|current| CommitWitness { device, current }))
+        Ok(CommitWitness { device, current: newest_slot(&bytes)? })
     }
 
     /// Returns the current state row.
@@ -105,11 +113,13 @@ pub(crate) fn is_unused(bytes: &[u8]) -> bool {
     if bytes.len() < WITNESS_FILE_BYTES || bytes.iter().all(|byte| *byte == 0) {
         return true;
     }
-    newest_slot(bytes).is_ok_and(|slot| slot.row.seq == 0)
+    newest_slot(bytes).is_ok_and(|slot| slot.row.is_initial())
 }
 
+/// Returns the current slot of a file of at least [`WITNESS_FILE_BYTES`]. A damaged slot is ignored, as a crash can
+/// tear a write. A slot of a later version is an error, because it may be the current one.
 fn newest_slot(bytes: &[u8]) -> Result<Slot, LogDefect> {
-    let slot = |offset: usize| decode_slot(bytes.get(offset..offset + SLOT_BYTES).unwrap_or_default());
+    let slot = |offset: usize| decode_slot(&bytes[offset..offset + SLOT_BYTES]);
     match (slot(SLOT_OFFSETS[0]), slot(SLOT_OFFSETS[1])) {
         (Err(later @ CodecError::UnsupportedVersion { .. }), _)
         | (_, Err(later @ CodecError::UnsupportedVersion { .. })) => Err(LogDefect::UnsupportedVersion(later)),
@@ -131,10 +141,8 @@ fn encode_slot(counter: u64, row: &StateRow) -> [u8; SLOT_BYTES] {
     slot
 }
 
+/// Decodes exactly [`SLOT_BYTES`].
 fn decode_slot(bytes: &[u8]) -> Result<Slot, CodecError> {
-    if bytes.len() != SLOT_BYTES {
-        return Err(CodecError::Torn { found: bytes.len(), expected: SLOT_BYTES });
-    }
     let mut fields = bytes;
     let mut found = Magic::default();
     fields.copy_to_slice(&mut found);

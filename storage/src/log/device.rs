@@ -65,7 +65,8 @@ impl Device {
         Ok(len_bytes)
     }
 
-    /// Returns the length that was last read or set. It doesn't block on a stalled file system.
+    /// Returns the length that was last read or set, for statistics; zero before that. It doesn't block on a stalled
+    /// file system.
     pub fn cached_len_bytes(&self) -> u64 {
         self.cached_len_bytes.load(Ordering::Relaxed)
     }
@@ -125,14 +126,15 @@ impl Device {
     }
 
     /// Passes `result` through, and keeps its error if it is the first one. `operation` describes the call.
-    fn keep_first_failure<T>(&self, operation: impl Fn() -> String, result: io::Result<T>) -> io::Result<T> {
+    fn keep_first_failure<T>(&self, operation: impl FnOnce() -> String, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result {
-            let _ = self.first_failure.set(StorageFailure::io(operation(), error));
+            self.first_failure.get_or_init(|| StorageFailure::io(operation(), error));
         }
         result
     }
 
-    /// Returns the first failure of this file. Without an I/O failure, `error` is reported as corruption.
+    /// Returns the first failure of this file. If no system call has failed, the file's content must have caused
+    /// `error`, which is then reported as corruption.
     pub fn first_failure_or_corrupt(&self, operation: &str, error: &dyn fmt::Display) -> StorageFailure {
         match self.first_failure.get() {
             Some(first) => first.clone(),

@@ -59,7 +59,7 @@ pub enum OpenError {
         file: PathBuf,
         /// Data directory with that file.
         data_dir: PathBuf,
-        /// Reason.
+        /// Defect that was found.
         defect: LogDefect,
     },
 }
@@ -172,6 +172,8 @@ pub enum LogDefect {
     },
 }
 
+/// redb has an error type for each kind of call. They also wrap I/O errors, so callers ask the file for an I/O failure
+/// before they report the defect.
 impl<E: Into<redb::Error>> From<E> for LogDefect {
     fn from(error: E) -> LogDefect {
         LogDefect::Database(Box::new(error.into()))

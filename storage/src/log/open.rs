@@ -15,7 +15,7 @@ use crate::atomic_file::sync_dir;
 use crate::codec::CodecError;
 use crate::failure::{FailureKind, StorageFailure, panic_text};
 use crate::log::LogPos;
-use crate::log::commit_witness::{CommitWitness, WITNESS_FILE_NAME};
+use crate::log::commit_witness::{CommitWitness, WITNESS_FILE_NAME, WitnessError};
 use crate::log::device::{Device, DeviceBackend};
 use crate::log::error::{LogDefect, OpenError};
 use crate::log::options::{LogFile, LogOptions};
@@ -37,22 +37,22 @@ pub(super) struct OpenedLog {
 /// Creates the files of an empty log in `dir`, durable on return.
 pub(super) fn create(dir: &Path, options: &LogOptions) -> Result<(), OpenError> {
     let row = StateRow::initial(options.store_uuid);
-    let create = |name: &str, file| {
+    let create_device = |name: &str, kind| {
         let path = dir.join(name);
-        Device::create(&path, file, options).map(Arc::new).map_err(|error| match error.kind() {
+        Device::create(&path, kind, options).map(Arc::new).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => refused(dir, name, LogDefect::Exists),
             _ => failed(format!("creating {}", path.display()), &error),
         })
     };
     let sync = || sync_dir(dir).map_err(|error| failed(format!("a sync of {}", dir.display()), &error));
-    let witness_device = create(WITNESS_FILE_NAME, LogFile::CommitWitness)?;
-    CommitWitness::create(witness_device, row)
+    let witness_device = create_device(WITNESS_FILE_NAME, LogFile::CommitWitness)?;
+    CommitWitness::create(&witness_device, row)
         .map_err(|error| failed(format!("filling {WITNESS_FILE_NAME}"), &error))?;
     sync()?;
-    let store = create(STORE_FILE_NAME, LogFile::Store)?;
+    let store = create_device(STORE_FILE_NAME, LogFile::Store)?;
     run_redb(dir, &store, || {
         let database = open_database(&store, options)?;
-        write_batch(&database, &[], &mut row.clone())?;
+        write_batch(&database, &[], &row)?;
         database.close()?;
         Ok(())
     })?;
@@ -61,18 +61,19 @@ pub(super) fn create(dir: &Path, options: &LogOptions) -> Result<(), OpenError> 
 
 /// Opens and verifies the log in `dir`.
 pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<OpenedLog, OpenError> {
-    let open = |name: &str, file| {
+    let open_device = |name: &str, kind| {
         let path = dir.join(name);
-        Device::open(&path, file, options).map(Arc::new).map_err(|error| match error.kind() {
+        Device::open(&path, kind, options).map(Arc::new).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => refused(dir, name, LogDefect::Missing),
             _ => failed(format!("opening {}", path.display()), &error),
         })
     };
-    let witness_device = open(WITNESS_FILE_NAME, LogFile::CommitWitness)?;
-    let store = open(STORE_FILE_NAME, LogFile::Store)?;
-    let witness = CommitWitness::open(witness_device)
-        .map_err(|error| failed(format!("reading {WITNESS_FILE_NAME}"), &error))?
-        .map_err(|defect| refused(dir, WITNESS_FILE_NAME, defect))?;
+    let witness_device = open_device(WITNESS_FILE_NAME, LogFile::CommitWitness)?;
+    let store = open_device(STORE_FILE_NAME, LogFile::Store)?;
+    let witness = CommitWitness::open(witness_device).map_err(|error| match error {
+        WitnessError::Io(error) => failed(format!("reading {WITNESS_FILE_NAME}"), &error),
+        WitnessError::Defect(defect) => refused(dir, WITNESS_FILE_NAME, defect),
+    })?;
     check_uuid(witness.row(), options).map_err(|defect| refused(dir, WITNESS_FILE_NAME, defect))?;
     let found = store.len_bytes().map_err(|error| failed("reading the store's length", &error))?;
     if found < MIN_STORE_BYTES {
@@ -91,9 +92,9 @@ pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<OpenedLog, OpenEr
 impl OpenedLog {
     /// Commits the unchanged state under the next sequence, and syncs the witness, so that both agree from here on.
     fn align_witness(&mut self, dir: &Path) -> Result<(), OpenError> {
-        let mut row = self.row.next();
+        let row = self.row.next();
         run_redb(dir, &self.store, || {
-            write_batch(&self.database, &[], &mut row)?;
+            write_batch(&self.database, &[], &row)?;
             Ok(())
         })?;
         self.witness
@@ -115,6 +116,7 @@ fn open_database(store: &Arc<Device>, options: &LogOptions) -> Result<Database, 
 /// caused them. An I/O error is reported as a failure, because opening may succeed later.
 fn run_redb<T>(dir: &Path, store: &Device, work: impl FnOnce() -> Result<T, LogDefect>) -> Result<T, OpenError> {
     let outcome = catch_unwind(AssertUnwindSafe(work));
+    // A read beyond the end of the file has the kind `Corrupt`: it is damage, which no later attempt cures.
     if let Some(failure) = store.first_failure()
         && failure.kind != FailureKind::Corrupt
     {
@@ -131,12 +133,12 @@ fn run_redb<T>(dir: &Path, store: &Device, work: impl FnOnce() -> Result<T, LogD
 /// Verifies the state row and all records, and returns the row.
 fn verify(database: &Database, witness: &CommitWitness, options: &LogOptions) -> Result<StateRow, LogDefect> {
     let transaction = database.begin_read()?;
-    let stored = match transaction.open_table(STATE) {
-        Ok(table) => table.get(STATE_KEY)?.map(|row| StateRow::decode(row.value())),
-        Err(redb::TableError::TableDoesNotExist(_)) => None,
-        Err(error) => return Err(error.into()),
-    };
-    let row = stored.ok_or(LogDefect::NoStateRow)?.map_err(|error| match error {
+    let table = transaction.open_table(STATE).map_err(|error| match error {
+        redb::TableError::TableDoesNotExist(_) => LogDefect::NoStateRow,
+        other => other.into(),
+    })?;
+    let stored = table.get(STATE_KEY)?.ok_or(LogDefect::NoStateRow)?;
+    let row = StateRow::decode(stored.value()).map_err(|error| match error {
         CodecError::UnsupportedVersion { .. } => LogDefect::UnsupportedVersion(error),
         _ => LogDefect::BadStateRow(error),
     })?;
@@ -178,12 +180,14 @@ fn check_records(transaction: &ReadTransaction, row: &StateRow) -> Result<(), Lo
         first.get_or_insert(pos.index);
         last = Some(pos);
     }
-    // If the log has records and was purged, its first record must follow the purge position.
-    let after_purge = row.purged.and_then(|purged| purged.index.checked_add(1));
-    let expected = if row.first.is_some() { after_purge.or(row.first) } else { None };
-    if first != row.first || first != expected {
-        return Err(LogDefect::WrongFirst { found: first, expected });
+    if first != row.first {
+        return Err(LogDefect::WrongFirst { found: first, expected: row.first });
     }
+    let after_purge = row.purged.and_then(|purged| purged.index.checked_add(1));
+    if first.is_some() && after_purge.is_some() && first != after_purge {
+        return Err(LogDefect::WrongFirst { found: first, expected: after_purge });
+    }
+    // A log without records ends at its purge position.
     let found = last.or(row.purged);
     if found != row.last {
         return Err(LogDefect::WrongLast { found, expected: row.last });

@@ -59,9 +59,9 @@ pub trait FaultHook: Send + Sync {
 pub struct LogOptions {
     /// Store uuid of the node's identity; files of another store are refused.
     pub store_uuid: u128,
-    /// Largest number of record bytes in one commit.
+    /// Record bytes up to which appends are grouped into one commit. A larger append is not split.
     pub group_max_bytes: usize,
-    /// Largest number of records in one commit.
+    /// Number of records up to which appends are grouped into one commit.
     pub group_max_records: usize,
     /// Number of pending record bytes above which `append` blocks.
     pub pending_max_bytes: usize,
@@ -71,7 +71,7 @@ pub struct LogOptions {
     pub page_cache_bytes: usize,
     /// Called once when the store fails for good.
     pub on_fatal: Option<FatalCallback>,
-    /// Called after each sync.
+    /// Called after each successful sync.
     pub on_sync: Option<SyncObserver>,
     /// Fault injection for tests.
     pub fault_hook: Option<Arc<dyn FaultHook>>,

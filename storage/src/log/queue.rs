@@ -34,15 +34,12 @@ pub(super) enum Change {
 }
 
 impl Change {
-    pub fn body_bytes(&self) -> usize {
-        match self {
-            Change::Append(records) => records.iter().map(|record| record.body.len()).sum(),
-            _ => 0,
-        }
+    fn appended(&self) -> &[LogRecord] {
+        if let Change::Append(records) = self { records } else { &[] }
     }
 
-    pub fn record_count(&self) -> usize {
-        if let Change::Append(records) = self { records.len() } else { 0 }
+    fn body_bytes(&self) -> usize {
+        self.appended().iter().map(|record| record.body.len()).sum()
     }
 }
 
@@ -64,7 +61,7 @@ pub(super) enum WriterTask {
     Stop,
 }
 
-/// The log in memory, with all queued changes applied.
+/// The log in memory, with all queued changes applied except votes: a vote is visible only once it is durable.
 pub(super) struct QueueState {
     pub log: LogState,
     /// Index of the first record; `None` without records.
@@ -74,11 +71,12 @@ pub(super) struct QueueState {
     next_op: u64,
     /// Size of the record bodies that are not durable yet.
     pub pending_bytes: usize,
-    /// Rises with each truncation and purge, so that a reader notices when records were removed during its read.
+    /// Number of truncations and purges, by which a reader notices when records were removed during its read.
     pub removals: u64,
     /// Start of the commit or sync that the writer is busy with.
     pub writing_since: Option<Instant>,
     pub write_times: WriteTimes,
+    /// Set once [`Change::Close`] is queued. No change can follow it.
     pub closing: bool,
     failure: Option<Arc<StorageFailure>>,
 }
@@ -131,7 +129,8 @@ impl WriteQueue {
         self.work.notify_one();
     }
 
-    /// Waits for the writer's next task. `witness_sync_due` is when the commit witness must be synced.
+    /// Records the duration of the writer's previous task, and waits for its next one. `witness_sync_due` is when
+    /// the commit witness must be synced.
     pub fn next_task(&self, max_bytes: usize, max_records: usize, witness_sync_due: Option<Instant>) -> WriterTask {
         let mut state = self.lock();
         if let Some(since) = state.writing_since.take() {
@@ -190,6 +189,7 @@ impl WriteQueue {
         if had_failed {
             return failure;
         }
+        // Nothing was queued while the lock was released, because `check_open` fails by now.
         let waiting = std::mem::take(&mut self.lock().queue);
         if let Some(on_fatal) = &self.on_fatal {
             on_fatal(&failure);
@@ -217,7 +217,8 @@ impl QueueState {
         self.failure.as_ref().map(|failure| LogError::Failed(failure.clone()))
     }
 
-    /// Queues a change and returns its operation number.
+    /// Queues a change and returns its operation number. Call [`Self::check_open`] first, under the same lock, and
+    /// [`WriteQueue::wake_writer`] afterwards.
     pub fn enqueue(&mut self, change: Change, done: OnDurable) -> u64 {
         let op = self.next_op;
         self.next_op += 1;
@@ -241,7 +242,7 @@ impl QueueState {
         let mut count = 0;
         for queued in &self.queue {
             bytes += queued.change.body_bytes();
-            records += queued.change.record_count();
+            records += queued.change.appended().len();
             if count > 0 && (bytes > max_bytes || records > max_records) {
                 break;
             }

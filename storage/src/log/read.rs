@@ -21,7 +21,8 @@ pub(super) struct ReadPlan {
     pub removals: u64,
 }
 
-/// Plans a read of the records of `range` that exist, up to about `max_bytes`.
+/// Plans a read of the records of `range` that exist. `max_bytes` limits only the records from memory; the caller
+/// applies it again to the combined result.
 pub(super) fn plan(state: &QueueState, range: &Range<u64>, max_bytes: usize) -> ReadPlan {
     let nothing = ReadPlan { stored: 0..0, in_memory: Vec::new(), removals: state.removals };
     let (Some(first), Some(last)) = (state.first, state.log.last) else { return nothing };
@@ -30,10 +31,11 @@ pub(super) fn plan(state: &QueueState, range: &Range<u64>, max_bytes: usize) -> 
     if start >= end {
         return nothing;
     }
+    // The cache holds the end of the log without a gap, so only the records before it come from the store.
     let memory_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
     let cached = (memory_from..end).map_while(|index| state.cache.get(index).cloned());
     let in_memory = take_until_full(cached, max_bytes);
-    ReadPlan { stored: start..memory_from, in_memory, ..nothing }
+    ReadPlan { stored: start..memory_from, in_memory, removals: state.removals }
 }
 
 /// Takes records until their bodies reach `max_bytes`, at least one.
@@ -56,26 +58,21 @@ pub(super) fn read_store(
     range: Range<u64>,
     max_bytes: usize,
 ) -> Result<Vec<LogRecord>, LogDefect> {
-    let mut expected = range.clone();
     let mut records = Vec::new();
-    let Some(last) = range.end.checked_sub(1) else { return Ok(records) };
-    let mut reader = RecordReader::new(&database.begin_read()?, range.start, last)?;
+    if range.is_empty() {
+        return Ok(records);
+    }
+    let mut reader = RecordReader::new(&database.begin_read()?, range.start, range.end - 1)?;
     let mut body = Vec::new();
     let mut bytes = 0;
-    while let Some(pos) = reader.next(&mut body)? {
-        if let Some(index) = expected.next()
-            && index != pos.index
-        {
-            return Err(LogDefect::MissingRecord { index });
-        }
+    for index in range {
+        let found = reader.next(&mut body)?;
+        let pos = found.filter(|pos| pos.index == index).ok_or(LogDefect::MissingRecord { index })?;
         bytes += body.len();
         records.push(LogRecord { pos, body: Arc::from(body.as_slice()) });
         if bytes >= max_bytes {
-            return Ok(records);
+            break;
         }
     }
-    match expected.next() {
-        Some(index) => Err(LogDefect::MissingRecord { index }),
-        None => Ok(records),
-    }
+    Ok(records)
 }

@@ -2,13 +2,15 @@
 //!
 //! A call changes the log in memory and queues the change for the writer thread. A read takes the records that are in
 //! memory from there and the rest from redb.
+//!
+//! Lock order: the queue before the database.
 
 use parking_lot::{Mutex, RwLock};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::mpsc::sync_channel;
+use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
@@ -84,27 +86,22 @@ impl RedbLog {
         })
     }
 
-    /// Queues the change that `plan` makes for the current state, and waits until it is durable. `plan` returns `None`
-    /// if there is nothing to do.
+    /// Calls `prepare` with the queue locked, queues its change, if any, and waits until the change is durable.
     fn change_and_wait(
         &self,
-        plan: impl FnOnce(&mut QueueState) -> Result<Option<Change>, AccessError>,
+        prepare: impl FnOnce(&mut QueueState) -> Result<Option<Change>, AccessError>,
     ) -> Result<(), LogError> {
-        let (sender, receiver) = sync_channel(1);
         let mut state = self.queue.lock();
         state.check_open()?;
-        match plan(&mut state) {
+        let receiver = match prepare(&mut state) {
             Ok(None) => return Ok(()),
-            Ok(Some(change)) => {
-                let done = Box::new(move |result| drop(sender.send(result)));
-                state.enqueue(change, done);
-            }
+            Ok(Some(change)) => enqueue_with_receiver(&mut state, change),
             Err(AccessError::Call(error)) => return Err(error),
             Err(AccessError::Store(failure)) => {
                 drop(state);
                 return Err(LogError::Failed(self.queue.fail(failure)));
             }
-        }
+        };
         drop(state);
         self.queue.wake_writer();
         receiver.recv().unwrap_or_else(|_| Err(self.closed_error()))
@@ -119,7 +116,7 @@ impl RedbLog {
     fn read_store(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, AccessError> {
         let guard = self.database.read();
         let Some(database) = guard.as_ref() else {
-            // The queue must not be locked while the database is.
+            // `closed_error` locks the queue.
             drop(guard);
             return Err(AccessError::Call(self.closed_error()));
         };
@@ -137,8 +134,8 @@ impl RedbLog {
         Err(AccessError::Store(failure))
     }
 
-    fn read_failure(&self, error: LogDefect) -> StorageFailure {
-        match error {
+    fn read_failure(&self, defect: LogDefect) -> StorageFailure {
+        match defect {
             LogDefect::Database(error) => self.store.first_failure_or_corrupt("a read", &error),
             damaged => {
                 let operation = format!("a read of {}", self.store.path().display());
@@ -147,7 +144,7 @@ impl RedbLog {
         }
     }
 
-    /// Returns the position of a record that exists.
+    /// Returns the position of a record that exists. Can't use [`Self::read_store`], because the queue is locked.
     fn pos_of(&self, state: &QueueState, index: u64) -> Result<LogPos, AccessError> {
         if let Some(pos) = state.cache.pos(index) {
             return Ok(pos);
@@ -157,7 +154,7 @@ impl RedbLog {
             return Err(AccessError::Call(state.failure().unwrap_or(LogError::Closed)));
         };
         self.run_read(|| {
-            let records = read::read_store(database, index..index.saturating_add(1), 0)?;
+            let records = read::read_store(database, index..index.saturating_add(1), usize::MAX)?;
             records.first().map(|record| record.pos).ok_or(LogDefect::MissingRecord { index })
         })
     }
@@ -179,10 +176,19 @@ impl RedbLog {
         Ok(Some(Change::Truncate { keep, first: state.first, last: state.log.last }))
     }
 
+    /// Queues the close, and returns the receiver of its result; `None` if the log is closing already or has failed.
+    fn begin_close(&self) -> Option<Receiver<Result<(), LogError>>> {
+        let mut state = self.queue.lock();
+        state.check_open().ok()?;
+        state.closing = true;
+        Some(enqueue_with_receiver(&mut state, Change::Close))
+    }
+
     fn removals(&self) -> u64 {
         self.queue.lock().removals
     }
 
+    /// Returns true within a callback. A callback can drop the log, and the writer must not wait for itself then.
     fn is_writer_thread(&self) -> bool {
         let writer = self.writer.lock();
         writer.as_ref().is_some_and(|handle| handle.thread().id() == thread::current().id())
@@ -211,21 +217,7 @@ impl LogStore for RedbLog {
 
     fn append(&self, records: Vec<LogRecord>, done: OnDurable) -> Result<(), LogError> {
         let mut state = self.queue.lock_when_not_full(self.pending_max_bytes)?;
-        let mut wanted = match state.log.last {
-            Some(last) => last.index.checked_add(1),
-            None => records.first().map(|record| record.pos.index),
-        };
-        for record in &records {
-            let got = record.pos.index;
-            let bytes = record.body.len();
-            if wanted != Some(got) {
-                return Err(LogError::NotContiguous { wanted: wanted.unwrap_or(u64::MAX), got });
-            }
-            if bytes > MAX_RECORD_BYTES {
-                return Err(LogError::TooLarge { pos: record.pos, bytes, limit: MAX_RECORD_BYTES });
-            }
-            wanted = got.checked_add(1);
-        }
+        check_appendable(state.log.last, &records)?;
         let op = state.enqueue(Change::Append(records.clone()), done);
         for record in records {
             state.first.get_or_insert(record.pos.index);
@@ -285,19 +277,11 @@ impl LogStore for RedbLog {
     }
 
     fn close(&self) -> Result<(), LogError> {
-        let (sender, receiver) = sync_channel(1);
-        let was_open = {
-            let mut state = self.queue.lock();
-            let was_open = !state.closing && state.failure().is_none();
-            if was_open {
-                state.closing = true;
-                let done = Box::new(move |result| drop(sender.send(result)));
-                state.enqueue(Change::Close, done);
-            }
-            was_open
-        };
+        let receiver = self.begin_close();
         self.queue.wake_writer();
-        if was_open && !self.is_writer_thread() {
+        if let Some(receiver) = receiver
+            && !self.is_writer_thread()
+        {
             let result = receiver.recv().unwrap_or_else(|_| Err(self.closed_error()));
             self.join_writer();
             return result;
@@ -308,12 +292,13 @@ impl LogStore for RedbLog {
 
     fn stats(&self) -> LogStats {
         let state = self.queue.lock();
+        let idle_until = state.writing_since.unwrap_or_else(Instant::now);
         LogStats {
             disk_bytes: self.store.cached_len_bytes() + WITNESS_FILE_BYTES as u64,
             records: state.record_count(),
             pending_bytes: state.pending_bytes as u64,
             writing_for: state.writing_since.map(|since| since.elapsed()),
-            write_time: state.write_times.usual(state.writing_since.unwrap_or_else(Instant::now)),
+            write_time: state.write_times.usual(idle_until),
         }
     }
 }
@@ -323,6 +308,29 @@ impl Drop for RedbLog {
         // A caller that needs the result calls `close` itself. Failures are reported to `on_fatal`.
         let _ = self.close();
     }
+}
+
+/// Queues a change, and returns the receiver of its result.
+fn enqueue_with_receiver(state: &mut QueueState, change: Change) -> Receiver<Result<(), LogError>> {
+    let (sender, receiver) = sync_channel(1);
+    state.enqueue(change, Box::new(move |result| drop(sender.send(result))));
+    receiver
+}
+
+/// Checks that no record is too large, and that the records follow `last` without a gap.
+fn check_appendable(mut last: Option<LogPos>, records: &[LogRecord]) -> Result<(), LogError> {
+    for LogRecord { pos, body } in records {
+        if let Some(last) = last
+            && last.index.checked_add(1) != Some(pos.index)
+        {
+            return Err(LogError::NotContiguous { wanted: last.index.saturating_add(1), got: pos.index });
+        }
+        if body.len() > MAX_RECORD_BYTES {
+            return Err(LogError::TooLarge { pos: *pos, bytes: body.len(), limit: MAX_RECORD_BYTES });
+        }
+        last = Some(*pos);
+    }
+    Ok(())
 }
 
 /// Purges the log in memory, and returns the change for the writer; `None` if the log is purged that far already.

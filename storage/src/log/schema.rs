@@ -2,14 +2,15 @@
 //!
 //! | table | key | value |
 //! |---|---|---|
-//! | `records` | index u64 | term u64, body length u32, xxh3_64 u64, then the body or its first part (little-endian) |
+//! | `records` | index u64 | term u64, body length u32, xxh3_64 u64, then the start of the body (little-endian) |
 //! | `parts` | index u64, number u32 | a further part of that record's body; numbers begin at 1 |
 //! | `state` | 0 | the state row, see `state_row` |
 //!
 //! The checksum covers index, term, length and the whole body, so a record under a wrong key is detected as well.
 //!
-//! Bodies are split into parts because redb stores a value in a power-of-two number of pages, of which almost half can
-//! be unused. Only `piece_lengths` decides where to split: a reader joins all parts of a record.
+//! A record is split into *pieces* because redb stores a value in a power-of-two number of pages, of which almost half
+//! can be unused. The pieces after the first are its *parts*. Only `piece_lengths` decides where to split: a reader
+//! joins whatever parts it finds.
 
 use std::iter;
 
@@ -78,7 +79,8 @@ impl<'t> RecordTables<'t> {
         // `append` refuses longer bodies, see `MAX_RECORD_BYTES`.
         let body_bytes = record.body.len() as u32;
         let mut pieces = piece_lengths(RECORD_HEADER_BYTES + record.body.len());
-        let first_bytes = pieces.next().unwrap_or(0).saturating_sub(RECORD_HEADER_BYTES);
+        // The first piece always contains the whole header.
+        let first_bytes = pieces.next().map_or(0, |piece| piece - RECORD_HEADER_BYTES);
         let (first, mut rest) = record.body.split_at(first_bytes);
         self.scratch.clear();
         self.scratch.reserve(RECORD_HEADER_BYTES + first.len());
@@ -97,7 +99,11 @@ impl<'t> RecordTables<'t> {
 
     /// Removes the records after `keep`; `None` removes all.
     pub fn truncate_after(&mut self, keep: Option<u64>) -> Result<(), StorageError> {
-        let Some(from) = keep.map_or(Some(0), |keep| keep.checked_add(1)) else { return Ok(()) };
+        let from = match keep {
+            None => 0,
+            Some(u64::MAX) => return Ok(()),
+            Some(keep) => keep + 1,
+        };
         self.records.retain_in(from.., |_, _| false)?;
         self.parts.retain_in((from, 0).., |_, _| false)
     }
@@ -159,6 +165,7 @@ impl RecordReader {
     fn append_parts(&mut self, index: u64, body: &mut Vec<u8>) -> Result<(), LogDefect> {
         for number in 1.. {
             self.load_next_part()?;
+            // Both tables are sorted by index, so a part with a lower index has no record.
             let Some(part) = self.next_part.take_if(|part| part.index <= index) else { break };
             if part.index != index || part.number != number || part.bytes.value().is_empty() {
                 return Err(LogDefect::BadRecord { index: part.index, reason: RecordFault::StrayPart });

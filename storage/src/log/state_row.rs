@@ -49,6 +49,11 @@ impl StateRow {
         StateRow { store_uuid, seq: 0, vote: None, last: None, purged: None, committed: None, first: None }
     }
 
+    /// Returns true if nothing was committed since the log was created.
+    pub fn is_initial(&self) -> bool {
+        self.seq == 0
+    }
+
     /// Returns the row of the next transaction.
     pub fn next(&self) -> StateRow {
         StateRow { seq: self.seq + 1, ..*self }

@@ -21,8 +21,10 @@ impl WriteTimes {
         self.ended = Some(ended);
     }
 
-    /// Returns the shorter of the two durations, so that one stall doesn't make a disk look slow. Returns zero if the
-    /// latest write ended [`MAX_IDLE`] or more before `idle_until`.
+    /// Returns the shorter of the two durations, so that one stall doesn't make a disk look slow. The result is
+    /// zero before the second write and after [`MAX_IDLE`] without a write.
+    ///
+    /// `idle_until` is the start of the running write, or the current time if there is none.
     pub fn usual(&self, idle_until: Instant) -> Duration {
         let is_recent = self.ended.is_some_and(|ended| idle_until.saturating_duration_since(ended) < MAX_IDLE);
         if is_recent { self.latest.min(self.previous) } else { Duration::ZERO }

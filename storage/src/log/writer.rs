@@ -5,7 +5,6 @@
 //! is never retried.
 
 use parking_lot::RwLock;
-use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -61,38 +60,36 @@ impl Writer {
                 }
                 WriterTask::SyncWitness => self.sync_witness()?,
                 WriterTask::Commit { batch, committed } => {
-                    if self.write_and_report(batch, committed)?.is_break() {
+                    let is_last = closes_log(&batch);
+                    self.write_and_report(batch, committed)?;
+                    if is_last {
                         return Ok(());
+                    }
+                    if self.witness_sync_due.is_some_and(|due| Instant::now() >= due) {
+                        self.sync_witness()?;
                     }
                 }
             }
         }
     }
 
-    /// Makes a batch durable and calls its callbacks. Breaks if the log is closed or has failed.
-    fn write_and_report(
-        &mut self,
-        batch: Vec<QueuedChange>,
-        committed: Option<LogPos>,
-    ) -> Result<ControlFlow<()>, StorageFailure> {
+    /// Makes a batch durable and calls its callbacks. The callbacks also learn of a failure or a panic.
+    fn write_and_report(&mut self, batch: Vec<QueuedChange>, committed: Option<LogPos>) -> Result<(), StorageFailure> {
         let result = catch_unwind(AssertUnwindSafe(|| self.make_durable(&batch, committed)))
             .unwrap_or_else(|payload| Err(StorageFailure::panicked("a commit", payload.as_ref())));
         if let Err(failure) = result {
-            let failure = self.queue.fail_and_release(failure, || release_database(&self.database));
+            // The log must have failed before the callbacks run. The second call, in `run`, has no further effect.
+            let first_failure = self.queue.fail_and_release(failure.clone(), || release_database(&self.database));
             for queued in batch {
-                (queued.done)(Err(LogError::Failed(failure.clone())));
+                (queued.done)(Err(LogError::Failed(first_failure.clone())));
             }
-            return Ok(ControlFlow::Break(()));
+            return Err(failure);
         }
-        let flow = if closes_log(&batch) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
         self.queue.mark_durable(&batch, &self.row);
         for queued in batch {
             (queued.done)(Ok(()));
         }
-        if self.witness_sync_due.is_some_and(|due| Instant::now() >= due) {
-            self.sync_witness()?;
-        }
-        Ok(flow)
+        Ok(())
     }
 
     fn make_durable(&mut self, batch: &[QueuedChange], committed: Option<LogPos>) -> Result<(), StorageFailure> {
@@ -116,14 +113,13 @@ impl Writer {
 
     /// Commits and syncs one transaction, and writes the witness without syncing it.
     fn commit(&mut self, batch: &[QueuedChange], committed: Option<LogPos>) -> Result<(), StorageFailure> {
-        let committed = committed_in_log(batch, &self.row, committed);
-        let mut row = StateRow { committed, ..self.row.next() };
+        let row = next_row(&self.row, batch, committed);
         {
             let database = self.database.read();
             let database = database
                 .as_ref()
                 .ok_or_else(|| self.store.first_failure_or_corrupt("a commit", &"the database is closed"))?;
-            write_batch(database, batch, &mut row)
+            write_batch(database, batch, &row)
                 .map_err(|error| self.store.first_failure_or_corrupt("a commit", &error))?;
         }
         self.check_store()?;
@@ -149,29 +145,43 @@ fn closes_log(batch: &[QueuedChange]) -> bool {
     batch.iter().any(|queued| matches!(queued.change, Change::Close))
 }
 
-/// Returns the committed position to store with a batch. A quorum may have committed records that are not written here
-/// yet; a stored position beyond the end of the log would prevent the next start, so the last one within the log is
-/// kept instead.
-fn committed_in_log(batch: &[QueuedChange], row: &StateRow, committed: Option<LogPos>) -> Option<LogPos> {
-    let end = batch.iter().fold(row.last, |end, queued| match &queued.change {
-        Change::Append(new) => new.last().map(|record| record.pos).or(end),
-        Change::Truncate { last, .. } | Change::Purge { last, .. } => *last,
-        Change::Vote(_) | Change::Close => end,
-    });
-    let is_in_log = |pos: &LogPos| end.is_some_and(|end| pos.index <= end.index);
-    match committed {
-        Some(pos) if !is_in_log(&pos) => row.committed.filter(is_in_log),
-        known => known,
+/// Returns the state row to store with `batch`.
+fn next_row(previous: &StateRow, batch: &[QueuedChange], committed: Option<LogPos>) -> StateRow {
+    let mut row = previous.next();
+    for queued in batch {
+        match queued.change {
+            Change::Append(ref records) => {
+                for record in records {
+                    row.first.get_or_insert(record.pos.index);
+                    row.last = Some(record.pos);
+                }
+            }
+            Change::Vote(vote) => row.vote = Some(vote),
+            Change::Truncate { first, last, .. } => row = StateRow { first, last, ..row },
+            Change::Purge { upto, first, last } => row = StateRow { first, last, purged: Some(upto), ..row },
+            Change::Close => {}
+        }
     }
+    // A quorum may have committed records that are not written here yet. A stored position beyond the end of the log
+    // would prevent the next start, so the previous position is kept instead.
+    let is_in_log = |pos: &LogPos| row.last.is_some_and(|last| pos.index <= last.index);
+    let is_beyond_log = committed.is_some_and(|pos| !is_in_log(&pos));
+    row.committed = if is_beyond_log { previous.committed.filter(is_in_log) } else { committed };
+    row
 }
 
 /// Commits changes, and the state row that results from them, in one transaction.
-pub(super) fn write_batch(database: &Database, batch: &[QueuedChange], row: &mut StateRow) -> Result<(), redb::Error> {
+pub(super) fn write_batch(database: &Database, batch: &[QueuedChange], row: &StateRow) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     {
         let mut records = RecordTables::open(&transaction)?;
         for queued in batch {
-            apply(&mut records, &queued.change, row)?;
+            match &queued.change {
+                Change::Append(new) => new.iter().try_for_each(|record| records.insert(record))?,
+                Change::Truncate { keep, .. } => records.truncate_after(*keep)?,
+                Change::Purge { upto, .. } => records.purge(upto.index)?,
+                Change::Vote(_) | Change::Close => {}
+            }
         }
         transaction.open_table(STATE)?.insert(STATE_KEY, row.encode().as_slice())?;
     }
@@ -179,35 +189,10 @@ pub(super) fn write_batch(database: &Database, batch: &[QueuedChange], row: &mut
     Ok(())
 }
 
-fn apply(records: &mut RecordTables<'_>, change: &Change, row: &mut StateRow) -> Result<(), redb::Error> {
-    match change {
-        Change::Append(new) => {
-            for record in new {
-                records.insert(record)?;
-                row.first.get_or_insert(record.pos.index);
-                row.last = Some(record.pos);
-            }
-        }
-        Change::Vote(vote) => row.vote = Some(*vote),
-        Change::Truncate { keep, first, last } => {
-            records.truncate_after(*keep)?;
-            row.first = *first;
-            row.last = *last;
-        }
-        Change::Purge { upto, first, last } => {
-            records.purge(upto.index)?;
-            row.first = *first;
-            row.last = *last;
-            row.purged = Some(*upto);
-        }
-        Change::Close => {}
-    }
-    Ok(())
-}
-
 /// Closes the database of a failed store. This must precede the report of the failure, because a node with a full disk
 /// reopens the files right away.
 fn release_database(database: &RwLock<Option<Database>>) {
+    // A panic of redb must not keep the original failure from being reported.
     let _ = catch_unwind(AssertUnwindSafe(|| drop(take_database(database))));
 }
 

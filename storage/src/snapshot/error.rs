@@ -43,6 +43,18 @@ pub enum SnapshotError {
         /// Damage that was found.
         source: Damage,
     },
+    /// The store accepts no new snapshots.
+    #[error("{}: the store is closed", path.display())]
+    StoreClosed {
+        /// Directory of the store.
+        path: PathBuf,
+    },
+    /// The database was closed, for instance by another reader after an error of its own.
+    #[error("{}: the database is closed", path.display())]
+    DatabaseClosed {
+        /// Directory of the database.
+        path: PathBuf,
+    },
     /// A record is too large.
     #[error("the record has {bytes} bytes, the limit is {limit}")]
     TooLarge {
@@ -62,7 +74,7 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Returns true if the content on disk is damaged or unreadable. After other errors another attempt may succeed.
+    /// Returns true if the content on disk is damaged or unreadable.
     pub fn is_damage(&self) -> bool {
         match self {
             SnapshotError::Io { source, .. } => {
@@ -70,7 +82,11 @@ impl SnapshotError {
                     || source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
             }
             SnapshotError::Database { source, .. } => !source.is_disk_full(),
-            _ => true,
+            SnapshotError::Manifest { .. } | SnapshotError::Damaged { .. } => true,
+            SnapshotError::StoreClosed { .. }
+            | SnapshotError::DatabaseClosed { .. }
+            | SnapshotError::TooLarge { .. }
+            | SnapshotError::WrongCount { .. } => false,
         }
     }
 
@@ -148,6 +164,6 @@ pub struct StreamTotals {
 pub struct SetAside {
     /// New path of its directory.
     pub path: PathBuf,
-    /// Damage that was found.
+    /// Explanation for the operator.
     pub reason: String,
 }

@@ -11,7 +11,7 @@ use bytes::Buf;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec::verify_checksum;
-use crate::snapshot::error::Damage;
+use crate::snapshot::error::{Damage, StreamTotals};
 
 /// Largest record in bytes.
 pub const MAX_RECORD_BYTES: usize = 1 << 20;
@@ -25,12 +25,15 @@ const HEADER_BYTES: usize = 12;
 pub(super) struct FrameWriter {
     buffer: Vec<u8>,
     hasher: Xxh3,
+    /// Number of added records.
     pub records: u64,
+    /// Size of the emitted chunks.
     pub bytes: u64,
 }
 
 impl FrameWriter {
-    /// Adds a record of at most [`MAX_RECORD_BYTES`], and calls `emit` with each chunk that is full.
+    /// Adds a record of at most [`MAX_RECORD_BYTES`], and calls `emit` with each chunk that is full. After an
+    /// error the writer must be discarded.
     pub fn put<E>(&mut self, record: &[u8], mut emit: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         let length = record.len() as u32;
         self.buffer.extend_from_slice(&length.to_le_bytes());
@@ -66,8 +69,8 @@ pub(super) struct FrameReader {
     /// Start of the next frame in `buffer`.
     offset: usize,
     hasher: Xxh3,
-    pub records: u64,
-    pub bytes: u64,
+    records: u64,
+    bytes: u64,
 }
 
 impl FrameReader {
@@ -107,9 +110,9 @@ impl FrameReader {
         self.buffer.len() - self.offset
     }
 
-    /// Returns the checksum of all chunks.
-    pub fn checksum(&self) -> u128 {
-        self.hasher.digest128()
+    /// Returns the number of returned records, with the size and checksum of all chunks.
+    pub fn totals(&self) -> StreamTotals {
+        StreamTotals { records: self.records, bytes: self.bytes, checksum: self.hasher.digest128() }
     }
 }
 
@@ -154,7 +157,7 @@ mod tests {
                 }
             }
             prop_assert_eq!(back, records);
-            prop_assert_eq!((reader.unread_bytes(), reader.checksum()), (0, checksum));
+            prop_assert_eq!((reader.unread_bytes(), reader.totals().checksum), (0, checksum));
         }
     }
 
@@ -176,7 +179,7 @@ mod tests {
                 }
             };
             assert!(!sound, "byte {at}");
-            assert_ne!(reader.checksum(), checksum);
+            assert_ne!(reader.totals().checksum, checksum);
         }
     }
 }

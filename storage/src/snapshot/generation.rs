@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use crate::atomic_file::{parent, sync_dir};
-use crate::log::LogPos;
 use crate::snapshot::error::{Damage, SnapshotError, StreamTotals};
 use crate::snapshot::frames::FrameReader;
 use crate::snapshot::manifest::{SLED_DIR_NAME, SnapshotManifest, StoredManifest};
@@ -15,7 +14,6 @@ use crate::snapshot::sled_db::{ChunkReader, SledDb};
 
 /// A complete snapshot on disk. Its directory is not deleted while a reference to it exists.
 pub struct Generation {
-    number: u64,
     path: PathBuf,
     stored: StoredManifest,
     /// Database, open while it has readers.
@@ -24,13 +22,8 @@ pub struct Generation {
 }
 
 impl Generation {
-    pub(super) fn new(number: u64, path: PathBuf, stored: StoredManifest) -> Generation {
-        Generation { number, path, stored, db: Mutex::new(Weak::new()), delete_on_drop: AtomicBool::new(false) }
-    }
-
-    /// Wraps a snapshot that is not in the store yet, in order to read it. The store numbers generations from 1.
-    pub(super) fn unpublished(path: PathBuf, stored: StoredManifest) -> Generation {
-        Generation::new(0, path, stored)
+    pub(super) fn new(path: PathBuf, stored: StoredManifest) -> Generation {
+        Generation { path, stored, db: Mutex::new(Weak::new()), delete_on_drop: AtomicBool::new(false) }
     }
 
     /// Returns the manifest.
@@ -74,19 +67,9 @@ impl Generation {
         Ok(db)
     }
 
-    /// Returns the sort key: the log position first, then the number. A snapshot that was begun earlier may be finished
-    /// later, and must not be taken for the latest.
-    pub(super) fn rank(&self) -> (Option<LogPos>, u64) {
-        (self.stored.manifest.last, self.number)
-    }
-
     /// Returns true if the database is open, or a reader is opening it. Never blocks.
     pub(super) fn has_readers(&self) -> bool {
         self.db.try_lock().is_none_or(|db| db.strong_count() > 0)
-    }
-
-    pub(super) fn number(&self) -> u64 {
-        self.number
     }
 
     pub(super) fn stored(&self) -> &StoredManifest {
@@ -120,6 +103,7 @@ pub struct SnapshotRecords {
     // Fields are dropped in this order: the database must be closed before the directory is deleted.
     chunks: ChunkReader,
     frames: FrameReader,
+    /// Set after the last record or the first error.
     ended: bool,
     generation: Arc<Generation>,
 }
@@ -145,8 +129,7 @@ impl SnapshotRecords {
 
     fn check_end(&self) -> Result<(), SnapshotError> {
         let stored = &self.generation.stored;
-        let found =
-            StreamTotals { records: self.frames.records, bytes: self.frames.bytes, checksum: self.frames.checksum() };
+        let found = self.frames.totals();
         let expected = StreamTotals {
             records: stored.manifest.records,
             bytes: stored.stream_bytes,

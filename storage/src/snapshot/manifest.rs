@@ -3,6 +3,7 @@
 //! The files are checked before sled opens them, because sled may panic, hang, or break its thread pool for the whole
 //! process over a damaged one.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -76,19 +77,20 @@ pub(super) struct StoredFile {
 }
 
 impl StoredManifest {
-    pub fn write(&self, generation: &Path) -> Result<(), SnapshotError> {
-        let path = generation.join(MANIFEST_FILE_NAME);
+    pub fn write(&self, generation_dir: &Path) -> Result<(), SnapshotError> {
+        let path = generation_dir.join(MANIFEST_FILE_NAME);
         let bytes = codec::encode(MAGIC, VERSION, self)
             .map_err(|source| SnapshotError::Manifest { path: path.clone(), source })?;
         write_atomically(&path, &bytes).map_err(SnapshotError::io(&path))
     }
 
-    pub fn read(generation: &Path) -> Result<StoredManifest, SnapshotError> {
-        let path = generation.join(MANIFEST_FILE_NAME);
+    pub fn read(generation_dir: &Path) -> Result<StoredManifest, SnapshotError> {
+        let path = generation_dir.join(MANIFEST_FILE_NAME);
         let file = File::open(&path).map_err(SnapshotError::io(&path))?;
         sync_and_drop_cache(&file).map_err(SnapshotError::io(&path))?;
         let mut bytes = Vec::new();
         let limit = codec::SMALL_BODY_LIMIT_BYTES + codec::OVERHEAD_BYTES;
+        // The extra byte makes decoding fail for a file that is too long.
         file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(SnapshotError::io(&path))?;
         codec::decode(MAGIC, VERSION..=VERSION, &bytes).map_err(|source| SnapshotError::Manifest { path, source })
     }
@@ -98,9 +100,10 @@ impl StoredManifest {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Compares all files of the database with their checksums, and deletes unknown files.
-    pub fn clean_and_verify_files(&self, generation: &Path) -> Result<(), SnapshotError> {
-        let dir = generation.join(SLED_DIR_NAME);
+    /// Deletes files that the manifest doesn't list, which sled would read unverified, and compares the others with
+    /// their checksums.
+    pub fn clean_and_verify_files(&self, generation_dir: &Path) -> Result<(), SnapshotError> {
+        let dir = generation_dir.join(SLED_DIR_NAME);
         let found = checksum_files(&dir)?;
         for file in &found {
             if !self.files.iter().any(|known| known.name == file.name) {
@@ -155,7 +158,7 @@ fn checksum_file(path: &Path, name: String, buffer: &mut [u8]) -> io::Result<Sto
     }
 }
 
-/// Syncs `dir` and all files and directories below.
+/// Syncs `dir` and all files and directories below, children before their parents.
 pub(super) fn sync_tree(dir: &Path) -> Result<(), SnapshotError> {
     let Tree { files, dirs } = walk(dir)?;
     for path in files.iter().chain(dirs.iter().rev()) {
@@ -172,21 +175,21 @@ struct Tree {
     dirs: Vec<PathBuf>,
 }
 
-fn walk(dir: &Path) -> Result<Tree, SnapshotError> {
+fn walk(root: &Path) -> Result<Tree, SnapshotError> {
     let mut files = Vec::new();
-    let mut dirs = vec![dir.to_owned()];
-    let mut at = 0;
-    while let Some(dir) = dirs.get(at).cloned() {
+    let mut dirs = Vec::new();
+    let mut unvisited = VecDeque::from([root.to_owned()]);
+    while let Some(dir) = unvisited.pop_front() {
         for entry in fs::read_dir(&dir).map_err(SnapshotError::io(&dir))? {
             let entry = entry.map_err(SnapshotError::io(&dir))?;
             let path = entry.path();
             if entry.file_type().map_err(SnapshotError::io(&path))?.is_dir() {
-                dirs.push(path);
+                unvisited.push_back(path);
             } else {
                 files.push(path);
             }
         }
-        at += 1;
+        dirs.push(dir);
     }
     files.sort();
     Ok(Tree { files, dirs })

@@ -72,8 +72,8 @@ impl SledDb {
     /// Stores a chunk under its number.
     fn put(&self, number: u64, chunk: &[u8]) -> Result<(), SnapshotError> {
         assert!(chunk.len() <= CHUNK_BYTES, "a chunk of {} bytes would become a blob file", chunk.len());
-        let mut opened = self.opened.lock();
-        let opened = self.reopen_if_cache_is_full(&mut opened)?;
+        let mut slot = self.opened.lock();
+        let opened = self.reopen_if_cache_is_full(&mut slot)?;
         opened.cached_bytes += chunk.len() as u64 * COPIES_WRITTEN;
         run_sled(&self.path, "write", || {
             opened.db.insert(number.to_be_bytes(), chunk)?;
@@ -89,8 +89,8 @@ impl SledDb {
 
     /// Appends the next chunks, beginning with number `next`, to `out`.
     fn read_ahead(&self, next: u64, out: &mut VecDeque<KeyValue>) -> Result<(), SnapshotError> {
-        let mut opened = self.opened.lock();
-        let opened = self.reopen_if_cache_is_full(&mut opened)?;
+        let mut slot = self.opened.lock();
+        let opened = self.reopen_if_cache_is_full(&mut slot)?;
         // The first read has no lower bound, so that it also finds keys that don't belong in the database.
         let after = next.checked_sub(1).map_or(Bound::Unbounded, |last| Bound::Excluded(last.to_be_bytes()));
         run_sled(&self.path, "read", || {
@@ -121,8 +121,7 @@ impl SledDb {
     }
 
     fn closed(&self) -> SnapshotError {
-        // This is no damage: another reader may have closed the database after an error of its own.
-        SnapshotError::io(&self.path)(io::Error::other("the database is closed"))
+        SnapshotError::DatabaseClosed { path: self.path.clone() }
     }
 }
 
@@ -138,11 +137,10 @@ impl OpenSled {
     fn open(path: &Path) -> Result<OpenSled, SnapshotError> {
         let file_path = path.join(LOCKED_FILE_NAME);
         let file_bytes = std::fs::metadata(&file_path).map_err(SnapshotError::io(&file_path))?.len();
-        OpenSled::open_or_create(path, file_bytes)
+        OpenSled::open_or_create(path, MIN_REOPEN_AT_BYTES.max(file_bytes / MAX_REOPENINGS_PER_SCAN))
     }
 
-    fn open_or_create(path: &Path, file_bytes: u64) -> Result<OpenSled, SnapshotError> {
-        let reopen_at_bytes = MIN_REOPEN_AT_BYTES.max(file_bytes / MAX_REOPENINGS_PER_SCAN);
+    fn open_or_create(path: &Path, reopen_at_bytes: u64) -> Result<OpenSled, SnapshotError> {
         let config = sled::Config::new()
             .path(path)
             .cache_capacity(SLED_CACHE_CAPACITY_BYTES)
@@ -185,13 +183,15 @@ impl ChunkWriter {
     /// Creates a database in `path`, which must not exist.
     pub fn create(path: &Path) -> Result<ChunkWriter, SnapshotError> {
         std::fs::create_dir(path).map_err(SnapshotError::io(path))?;
-        let db = SledDb { path: path.to_owned(), opened: Mutex::new(Some(OpenSled::open_or_create(path, 0)?)) };
+        let opened = OpenSled::open_or_create(path, MIN_REOPEN_AT_BYTES)?;
+        let db = SledDb { path: path.to_owned(), opened: Mutex::new(Some(opened)) };
         Ok(ChunkWriter { db, waiting: VecDeque::new(), written: 0 })
     }
 
-    /// Adds the next chunk.
+    /// Inserts the key of the next chunk with an empty value. The chunk itself is stored [`KEYS_AHEAD`] calls later.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
-        self.db.put(self.written + self.waiting.len() as u64, &[])?;
+        let number = self.written + self.waiting.len() as u64;
+        self.db.put(number, &[])?;
         self.waiting.push_back(chunk.to_vec());
         self.write_all_but(KEYS_AHEAD)
     }
@@ -284,7 +284,7 @@ fn check_no_blobs(path: &Path) -> Result<(), SnapshotError> {
     let blob_count = match std::fs::read_dir(&blobs) {
         Ok(entries) => entries.count(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-        Err(error) => return Err(SnapshotError::io(&blobs)(error)),
+        Err(source) => return Err(SnapshotError::Io { path: blobs, source }),
     };
     match blob_count {
         0 => Ok(()),

@@ -46,9 +46,15 @@ struct Writers {
 }
 
 struct Generations {
-    /// Sorted by [`Generation::rank`], the highest first.
-    ranked: Vec<Arc<Generation>>,
+    /// The latest first, see [`Generations::insert`].
+    ranked: Vec<NumberedGeneration>,
     next_number: u64,
+}
+
+struct NumberedGeneration {
+    /// Number in the name of its directory.
+    number: u64,
+    generation: Arc<Generation>,
 }
 
 impl SnapshotStore {
@@ -59,41 +65,26 @@ impl SnapshotStore {
     /// The directory can't be created, read or cleaned up.
     pub fn open(dir: &Path) -> Result<(SnapshotStore, Vec<SetAside>), SnapshotError> {
         fs::create_dir_all(dir).map_err(SnapshotError::io(dir))?;
-        let mut ranked = Vec::new();
-        let mut set_aside = Vec::new();
         for (number, path) in list_numbered(dir, TEMPORARY_PREFIX)? {
             tracing::info!(number, "deleting an unfinished snapshot");
             fs::remove_dir_all(&path).map_err(SnapshotError::io(&path))?;
         }
-        let mut last_number = list_numbered(dir, BAD_PREFIX)?.last().map_or(0, |(number, _)| *number);
-        for (number, path) in list_numbered(dir, GENERATION_PREFIX)? {
-            last_number = last_number.max(number);
-            match StoredManifest::read(&path) {
-                Ok(stored) => ranked.push(Arc::new(Generation::new(number, path, stored))),
-                Err(error) if error.is_damage() => {
-                    set_aside.push(rename_to_bad(dir, number, &path, error.to_string())?);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        let store = SnapshotStore::unopened(dir);
-        {
-            let mut generations = store.inner.generations.lock();
-            *generations = Generations { ranked, next_number: last_number + 1 };
-            generations.sort();
-            store.inner.set_aside_until_intact(&mut generations, &mut set_aside)?;
-            generations.prune();
-        }
+        let (mut generations, mut set_aside) = Generations::read(dir)?;
+        set_aside.extend(generations.set_aside_until_intact(dir)?);
+        generations.prune();
         sync_dir(dir).map_err(SnapshotError::io(dir))?;
-        Ok((store, set_aside))
+        Ok((SnapshotStore::new(dir, generations), set_aside))
     }
 
     /// Returns an empty store without accessing the disk, for a node that will take no snapshots.
     pub fn unopened(dir: &Path) -> SnapshotStore {
-        let generations = Mutex::new(Generations { ranked: Vec::new(), next_number: 1 });
+        SnapshotStore::new(dir, Generations::empty())
+    }
+
+    fn new(dir: &Path, generations: Generations) -> SnapshotStore {
         let inner = StoreInner {
             dir: dir.to_owned(),
-            generations,
+            generations: Mutex::new(generations),
             next_temporary: AtomicU64::new(1),
             writers: Mutex::default(),
         };
@@ -101,6 +92,7 @@ impl SnapshotStore {
     }
 
     /// Returns the error for a manifest that a later release wrote, which [`SnapshotStore::open`] would set aside.
+    /// Other errors are left for `open` to handle.
     pub fn find_later_format(dir: &Path) -> Option<SnapshotError> {
         let generations = list_numbered(dir, GENERATION_PREFIX).ok()?;
         let mut errors = generations.into_iter().filter_map(|(_, path)| StoredManifest::read(&path).err());
@@ -119,12 +111,12 @@ impl SnapshotStore {
 
     /// Returns the latest generation.
     pub fn latest(&self) -> Option<Arc<Generation>> {
-        self.inner.generations.lock().ranked.first().cloned()
+        self.inner.generations.lock().ranked.first().map(|latest| latest.generation.clone())
     }
 
     /// Returns the kept generations, the latest first.
     pub fn generations(&self) -> Vec<Arc<Generation>> {
-        self.inner.generations.lock().ranked.clone()
+        self.inner.generations.lock().ranked.iter().map(|kept| kept.generation.clone()).collect()
     }
 
     /// Sets a damaged generation aside, and then older ones until the latest one is undamaged or none is left.
@@ -133,12 +125,12 @@ impl SnapshotStore {
     /// A generation can't be renamed or read.
     pub fn set_aside(&self, generation: &Arc<Generation>, reason: &str) -> Result<Vec<SetAside>, SnapshotError> {
         let mut generations = self.inner.generations.lock();
-        let Some(at) = generations.ranked.iter().position(|known| Arc::ptr_eq(known, generation)) else {
+        let Some(at) = generations.ranked.iter().position(|known| Arc::ptr_eq(&known.generation, generation)) else {
             return Ok(Vec::new());
         };
         let bad = generations.ranked.remove(at);
-        let mut set_aside = vec![rename_to_bad(&self.inner.dir, bad.number(), bad.path(), reason.to_owned())?];
-        self.inner.set_aside_until_intact(&mut generations, &mut set_aside)?;
+        let mut set_aside = vec![rename_to_bad(&self.inner.dir, bad.number, generation.path(), reason.to_owned())?];
+        set_aside.extend(generations.set_aside_until_intact(&self.inner.dir)?);
         Ok(set_aside)
     }
 }
@@ -148,12 +140,12 @@ impl StoreInner {
     pub(super) fn create_temporary_dir(&self) -> Result<TemporaryDir, SnapshotError> {
         let writers = self.writers.lock();
         if writers.are_refused {
-            return Err(SnapshotError::io(&self.dir)(std::io::Error::other("the store is closed")));
+            return Err(SnapshotError::StoreClosed { path: self.dir.clone() });
         }
         let writer = Arc::clone(&writers.token);
         drop(writers);
         let number = self.next_temporary.fetch_add(1, Ordering::Relaxed);
-        let path = self.dir.join(format!("{TEMPORARY_PREFIX}{number:020}"));
+        let path = self.dir.join(numbered_name(TEMPORARY_PREFIX, number));
         fs::create_dir(&path).map_err(SnapshotError::io(&path))?;
         Ok(TemporaryDir { path, _writer: writer })
     }
@@ -169,46 +161,69 @@ impl StoreInner {
         generations.next_number += 1;
         // Async tasks take this lock, so it must not be held during a sync.
         drop(generations);
-        let path = self.dir.join(format!("{GENERATION_PREFIX}{number:020}"));
+        let path = self.dir.join(numbered_name(GENERATION_PREFIX, number));
         fs::rename(&temporary.path, &path).map_err(SnapshotError::io(&path))?;
         sync_dir(&self.dir).map_err(SnapshotError::io(&self.dir))?;
         let mut generations = self.generations.lock();
-        let generation = Arc::new(Generation::new(number, path, stored));
-        generations.ranked.push(generation.clone());
-        generations.sort();
+        let generation = Arc::new(Generation::new(path, stored));
+        generations.insert(number, generation.clone());
         generations.prune();
         Ok(generation)
-    }
-
-    /// Verifies the files of the latest generation; sets it aside and goes on with the next one if it is damaged.
-    fn set_aside_until_intact(
-        &self,
-        generations: &mut Generations,
-        out: &mut Vec<SetAside>,
-    ) -> Result<(), SnapshotError> {
-        while let Some(latest) = generations.ranked.first().cloned() {
-            match latest.clean_and_verify_files() {
-                Ok(()) => return Ok(()),
-                Err(error) if error.is_damage() => {
-                    generations.ranked.remove(0);
-                    out.push(rename_to_bad(&self.dir, latest.number(), latest.path(), error.to_string())?);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
     }
 }
 
 impl Generations {
-    fn sort(&mut self) {
-        self.ranked.sort_by_key(|generation| std::cmp::Reverse(generation.rank()));
+    fn empty() -> Generations {
+        Generations { ranked: Vec::new(), next_number: 1 }
+    }
+
+    /// Reads the manifests in `dir`, and sets the generations with a damaged manifest aside.
+    fn read(dir: &Path) -> Result<(Generations, Vec<SetAside>), SnapshotError> {
+        let mut generations = Generations::empty();
+        let mut set_aside = Vec::new();
+        // A damaged generation keeps its number, which therefore must not be used again.
+        if let Some((number, _)) = list_numbered(dir, BAD_PREFIX)?.last() {
+            generations.next_number = number + 1;
+        }
+        for (number, path) in list_numbered(dir, GENERATION_PREFIX)? {
+            generations.next_number = generations.next_number.max(number + 1);
+            match StoredManifest::read(&path) {
+                Ok(stored) => generations.insert(number, Arc::new(Generation::new(path, stored))),
+                Err(error) if error.is_damage() => {
+                    set_aside.push(rename_to_bad(dir, number, &path, error.to_string())?);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((generations, set_aside))
+    }
+
+    /// Adds a generation. The log position ranks before the number, because a snapshot that was begun earlier may be
+    /// finished later, and must not be taken for the latest.
+    fn insert(&mut self, number: u64, generation: Arc<Generation>) {
+        self.ranked.push(NumberedGeneration { number, generation });
+        self.ranked.sort_by_key(|kept| std::cmp::Reverse((kept.generation.manifest().last, kept.number)));
+    }
+
+    /// Verifies the files of the latest generation; sets it aside and goes on with the next one if it is damaged.
+    fn set_aside_until_intact(&mut self, dir: &Path) -> Result<Vec<SetAside>, SnapshotError> {
+        let mut set_aside = Vec::new();
+        while let Some(latest) = self.ranked.first()
+            && let Err(error) = latest.generation.clean_and_verify_files()
+        {
+            if !error.is_damage() {
+                return Err(error);
+            }
+            let bad = self.ranked.remove(0);
+            set_aside.push(rename_to_bad(dir, bad.number, bad.generation.path(), error.to_string())?);
+        }
+        Ok(set_aside)
     }
 
     /// Removes all but the latest generations. Their files are deleted once no reader uses them.
     fn prune(&mut self) {
-        for generation in self.ranked.drain(KEPT_GENERATIONS.min(self.ranked.len())..) {
-            generation.delete_on_drop();
+        for old in self.ranked.drain(KEPT_GENERATIONS.min(self.ranked.len())..) {
+            old.generation.delete_on_drop();
         }
     }
 }
@@ -233,7 +248,7 @@ impl Drop for TemporaryDir {
 
 /// Renames a damaged generation, and deletes the oldest damaged ones if there are too many.
 fn rename_to_bad(dir: &Path, number: u64, path: &Path, reason: String) -> Result<SetAside, SnapshotError> {
-    let bad_path = dir.join(format!("{BAD_PREFIX}{number:020}"));
+    let bad_path = dir.join(numbered_name(BAD_PREFIX, number));
     fs::rename(path, &bad_path).map_err(SnapshotError::io(path))?;
     let bad = list_numbered(dir, BAD_PREFIX)?;
     for (_, oldest) in &bad[..bad.len().saturating_sub(KEPT_BAD)] {
@@ -241,6 +256,11 @@ fn rename_to_bad(dir: &Path, number: u64, path: &Path, reason: String) -> Result
     }
     sync_dir(dir).map_err(SnapshotError::io(dir))?;
     Ok(SetAside { path: bad_path, reason })
+}
+
+/// Pads the number to the width of any `u64`, so that names sort like their numbers.
+fn numbered_name(prefix: &str, number: u64) -> String {
+    format!("{prefix}{number:020}")
 }
 
 /// Returns the entries of `dir` whose name is `prefix` and a number, sorted by that number.

@@ -74,12 +74,13 @@ impl SnapshotWriter {
         let stream_checksum = self.frames.finish(|chunk| self.chunks.push(chunk))?;
         self.chunks.close()?;
         let sled_dir = self.dir.path.join(SLED_DIR_NAME);
+        // Reading changes sled's files, so their checksums are filled in last.
         let mut stored =
             StoredManifest { manifest, stream_bytes: self.frames.bytes, stream_checksum, files: Vec::new() };
         read_back(&self.dir.path, &stored)?;
         stored.files = reopen_until_unchanged(&sled_dir)?;
         stored.write(&self.dir.path)?;
-        let sealed = Arc::new(Generation::unpublished(self.dir.path.clone(), stored));
+        let sealed = Arc::new(Generation::new(self.dir.path.clone(), stored));
         Ok(SealedSnapshot { sealed, dir: self.dir, store: self.store })
     }
 }
@@ -112,7 +113,7 @@ impl SealedSnapshot {
 
 /// Opens the database again, reads everything, and closes it.
 fn read_back(path: &Path, stored: &StoredManifest) -> Result<(), SnapshotError> {
-    let generation = Arc::new(Generation::unpublished(path.to_owned(), stored.clone()));
+    let generation = Arc::new(Generation::new(path.to_owned(), stored.clone()));
     let mut records = generation.records()?;
     records.try_for_each(|record| record.map(drop))?;
     records.close()

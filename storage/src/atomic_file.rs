@@ -15,6 +15,7 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Replaces the content of `path`, durable on return. After a crash the file has the old or the new content.
+/// Calls for the same path must not overlap, because they share the temporary file.
 ///
 /// # Errors
 /// An I/O error.
@@ -71,7 +72,7 @@ pub(crate) fn sync_and_drop_cache(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the directory of `path`.
+/// Returns the directory of `path`; `.` for a bare file name.
 pub(crate) fn parent(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,

@@ -19,8 +19,10 @@ pub type Magic = [u8; 4];
 pub(crate) const MAGIC_BYTES: usize = size_of::<Magic>();
 /// Bytes of an xxh3_64 checksum.
 pub(crate) const CHECKSUM_BYTES: usize = size_of::<u64>();
+const VERSION_OFFSET: usize = MAGIC_BYTES;
+const LENGTH_OFFSET: usize = VERSION_OFFSET + size_of::<u16>();
 /// Bytes of an envelope before its body.
-pub const HEADER_BYTES: usize = 10;
+pub const HEADER_BYTES: usize = LENGTH_OFFSET + size_of::<u32>();
 /// Bytes of an envelope around its body: header and checksum.
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + CHECKSUM_BYTES;
 /// Largest body of [`encode`] and [`decode`].
@@ -61,12 +63,12 @@ pub enum CodecError {
     /// The body is too large.
     #[error("body of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// Size of the body.
+        /// Size of the body. Encoding stops at the limit, and reports one byte more.
         bytes: usize,
         /// Limit of the caller.
         limit: usize,
     },
-    /// The checksum is right, but the body can't be decoded.
+    /// bincode can't encode the value, or can't decode a body whose checksum is right.
     #[error("malformed body: {0}")]
     Malformed(#[source] Arc<bincode::ErrorKind>),
     /// The body is not the only valid encoding of its value.
@@ -113,17 +115,16 @@ pub fn encode_within<T: Serialize + ?Sized>(
     value: &T,
     limit: usize,
 ) -> Result<Vec<u8>, CodecError> {
+    // The length must fit its field in the header.
     let limit = limit.min(u32::MAX as usize);
-    let too_large = |bytes| CodecError::TooLarge { bytes, limit };
-    let bytes = options(limit).serialized_size(value).map_err(|error| match *error {
-        bincode::ErrorKind::SizeLimit => too_large(limit.saturating_add(1)),
+    let body_bytes = options(limit).serialized_size(value).map_err(|error| match *error {
+        bincode::ErrorKind::SizeLimit => CodecError::TooLarge { bytes: limit.saturating_add(1), limit },
         _ => CodecError::Malformed(error.into()),
     })?;
-    let body_bytes = u32::try_from(bytes).map_err(|_| too_large(usize::MAX))?;
     let mut out = Vec::with_capacity(OVERHEAD_BYTES + body_bytes as usize);
     out.extend_from_slice(&magic);
     out.extend_from_slice(&version.to_le_bytes());
-    out.extend_from_slice(&body_bytes.to_le_bytes());
+    out.extend_from_slice(&(body_bytes as u32).to_le_bytes());
     options(limit).serialize_into(&mut out, value).map_err(|error| CodecError::Malformed(error.into()))?;
     let checksum = xxh3_64(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
@@ -140,46 +141,42 @@ pub fn encode<T: Serialize + ?Sized>(magic: Magic, version: u16, value: &T) -> R
 
 /// Returns the size of an envelope according to its header, which this function doesn't validate.
 pub fn envelope_bytes(header: &[u8; HEADER_BYTES]) -> usize {
-    let body_bytes = u32::from_le_bytes([header[6], header[7], header[8], header[9]]) as usize;
+    let body_bytes = (&header[LENGTH_OFFSET..]).get_u32_le() as usize;
     body_bytes.saturating_add(OVERHEAD_BYTES)
 }
 
-/// Checks an envelope and returns its body.
-///
-/// # Errors
-/// The bytes are too short, or have a wrong magic, version or checksum.
-pub(crate) fn open_envelope(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<&[u8], CodecError> {
-    let torn = |expected| CodecError::Torn { found: bytes.len(), expected };
-    let found = *bytes.first_chunk::<MAGIC_BYTES>().ok_or_else(|| torn(OVERHEAD_BYTES))?;
+/// Checks the magic and the version at the start of `bytes`, and returns the size of the whole envelope.
+pub(crate) fn check_header(magic: Magic, versions: RangeInclusive<u16>, bytes: &[u8]) -> Result<usize, CodecError> {
+    let torn = || CodecError::Torn { found: bytes.len(), expected: OVERHEAD_BYTES };
+    let found = *bytes.first_chunk::<MAGIC_BYTES>().ok_or_else(torn)?;
     if found != magic {
         return Err(CodecError::WrongMagic { found, expected: magic });
     }
-    let header = bytes.first_chunk::<HEADER_BYTES>().ok_or_else(|| torn(OVERHEAD_BYTES))?;
-    let version = u16::from_le_bytes([header[4], header[5]]);
+    let header = bytes.first_chunk::<HEADER_BYTES>().ok_or_else(torn)?;
+    let version = (&header[VERSION_OFFSET..]).get_u16_le();
     // The version comes before length and checksum, because a later version may have another layout.
     if !versions.contains(&version) {
         let (oldest, newest) = versions.into_inner();
         return Err(CodecError::UnsupportedVersion { found: version, oldest, newest });
     }
-    let expected = envelope_bytes(header);
-    if bytes.len() != expected {
-        return Err(torn(expected));
-    }
-    let content = verify_trailing_checksum(bytes)?;
-    Ok(&content[HEADER_BYTES..])
+    Ok(envelope_bytes(header))
 }
 
 /// Checks an envelope and decodes its body, for formats whose readable versions have the same body.
 ///
 /// # Errors
-/// As for [`open_envelope`]; or the body has more than `limit` bytes, or is not exactly one value.
+/// The magic, version, length or checksum is wrong, or the body exceeds `limit` bytes or is not exactly one value.
 pub fn decode_within<T: DeserializeOwned>(
     magic: Magic,
     versions: RangeInclusive<u16>,
     bytes: &[u8],
     limit: usize,
 ) -> Result<T, CodecError> {
-    let body = open_envelope(magic, versions, bytes)?;
+    let expected = check_header(magic, versions, bytes)?;
+    if bytes.len() != expected {
+        return Err(CodecError::Torn { found: bytes.len(), expected });
+    }
+    let body = &verify_trailing_checksum(bytes)?[HEADER_BYTES..];
     if body.len() > limit {
         return Err(CodecError::TooLarge { bytes: body.len(), limit });
     }

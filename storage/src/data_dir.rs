@@ -52,7 +52,7 @@ pub struct DataDir {
     lock: File,
 }
 
-/// Files that existed when the directory was opened.
+/// Files that existed when the directory was opened, or that [`DataDir::create`] has added since.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Presence {
     /// Commit witness of the log.
@@ -244,7 +244,7 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns which files existed when the directory was opened.
+    /// Returns which files the directory has, without accessing the disk.
     pub fn presence(&self) -> Presence {
         self.presence
     }
@@ -268,7 +268,7 @@ impl DataDir {
     /// identity.
     ///
     /// # Errors
-    /// The directory is in use, or a file can't be written.
+    /// The directory has an identity already, the uuids differ, or a file can't be written.
     pub fn create(&mut self, identity: &Identity, options: &LogOptions) -> Result<(), DataDirError> {
         if self.presence.identity {
             return Err(self.wrong_state(DirProblem::AlreadyCreated));
@@ -276,7 +276,7 @@ impl DataDir {
         if identity.store_uuid != options.store_uuid {
             return Err(self.wrong_state(DirProblem::UuidMismatch));
         }
-        // Files of an interrupted creation, newest first, so that an interruption here leaves a valid state as well.
+        // Remove the files of an interrupted creation, newest first, so that another interruption leaves a valid state.
         for name in [STORE_FILE_NAME, WITNESS_FILE_NAME] {
             let path = self.path.join(name);
             remove_durably(&path).map_err(|source| DataDirError::Io { path, source })?;
@@ -308,7 +308,7 @@ impl DataDir {
         Ok((identity, log))
     }
 
-    /// Reads the identity and opens the log, without counting a start.
+    /// Reads the identity and opens the log, like [`DataDir::load`], but without incrementing the incarnation.
     ///
     /// # Errors
     /// The identity or the log is missing, damaged or can't be read.
@@ -338,7 +338,7 @@ fn take_lock(path: &Path) -> Result<File, DataDirError> {
     let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&lock_path).map_err(io)?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|errno| match errno {
         rustix::io::Errno::WOULDBLOCK => DataDirError::InUse { path: path.to_owned() },
-        errno => DataDirError::Io { path: lock_path.clone(), source: errno.into() },
+        errno => io(errno.into()),
     })?;
     Ok(lock)
 }

@@ -62,6 +62,7 @@ impl std::error::Error for StorageFailure {}
 pub(crate) fn kind_of(error: &io::Error) -> FailureKind {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => FailureKind::DiskFull,
+        // The file is shorter than its own content says.
         io::ErrorKind::UnexpectedEof => FailureKind::Corrupt,
         _ => FailureKind::Io,
     }

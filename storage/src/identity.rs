@@ -77,7 +77,7 @@ pub enum IdentityError {
         /// Error of the system.
         source: io::Error,
     },
-    /// The content of the file is damaged, or of a later release.
+    /// The content of the file is damaged, of a later release, or too large to be read back.
     #[error("{}: {source}. {}", path.display(), remedy(path, source))]
     Unreadable {
         /// Path of the file.
@@ -143,7 +143,7 @@ impl Identity {
     /// Writes the identity to `path`, durable on return.
     ///
     /// # Errors
-    /// The file can't be written or synced.
+    /// The node id is 0, or the file can't be written or synced.
     pub fn write(&self, path: &Path) -> Result<(), IdentityError> {
         self.check(path)?;
         write(path, IDENTITY_MAGIC, self)
@@ -169,7 +169,7 @@ impl Promise {
     /// Makes the promise, durable on return. Refused if the node has made another one.
     ///
     /// # Errors
-    /// There is another promise, or the file can't be written or synced.
+    /// The members are invalid, there is another promise, or the file can't be written or synced.
     pub fn make(&self, path: &Path) -> Result<(), IdentityError> {
         let is_sorted_and_unique = self.members.is_sorted_by(|(name, _), (next_name, _)| name < next_name);
         let has_zero_id = self.members.iter().any(|(_, node_id)| *node_id == 0);
@@ -216,10 +216,10 @@ impl PeerDisks {
 }
 
 fn read<T: serde::de::DeserializeOwned>(path: &Path, magic: Magic) -> Result<Option<T>, IdentityError> {
-    let bytes =
-        read_synced(path, FILE_LIMIT_BYTES).map_err(|source| IdentityError::Io { path: path.into(), source })?;
+    let io = |source| IdentityError::Io { path: path.into(), source };
     let unreadable = |source| IdentityError::Unreadable { path: path.into(), source };
-    bytes.map(|bytes| codec::decode(magic, VERSION..=VERSION, &bytes)).transpose().map_err(unreadable)
+    let Some(bytes) = read_synced(path, FILE_LIMIT_BYTES).map_err(io)? else { return Ok(None) };
+    codec::decode(magic, VERSION..=VERSION, &bytes).map(Some).map_err(unreadable)
 }
 
 fn write<T: Serialize>(path: &Path, magic: Magic, value: &T) -> Result<(), IdentityError> {

@@ -13,11 +13,13 @@ const REFUSED_SUFFIX: &str = ".refused";
 const HELP_START: &str = "Acknowledged data may be lost";
 
 /// Prints how to replace a refused data directory: the command to run, and the flag to start the node with.
+/// Formatting accesses the file system, in order to suggest an unused name.
 #[derive(Copy, Clone, Debug)]
 pub struct RejoinHelp<'a>(pub &'a Path);
 
 impl RejoinHelp<'_> {
-    /// Returns an error message without these instructions, for a node that has no cluster to rejoin.
+    /// Returns an error message without these instructions, for a node that has no cluster to rejoin. It works on
+    /// text because several error types embed the instructions in their messages.
     pub fn strip(message: &str) -> &str {
         match message.split_once(HELP_START) {
             Some((problem, _)) => problem.trim_end_matches(['.', ' ']),
@@ -45,7 +47,8 @@ impl fmt::Display for RejoinHelp<'_> {
     }
 }
 
-/// Moves a refused data directory aside, as the instructions tell an operator to. Returns its new path.
+/// Moves a refused data directory to `DIR.refused`, and returns that path. Unlike the instructions, it tries no other
+/// name, so copies can't pile up without an operator.
 ///
 /// # Errors
 /// A directory was moved aside before, or the path is a mount point.

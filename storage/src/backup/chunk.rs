@@ -12,7 +12,8 @@ use crate::codec::{MAGIC_BYTES, Magic, verify_trailing_checksum, write_trailing_
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
 /// Largest chunk before compression: the last record may exceed [`CHUNK_BYTES`].
 pub(super) const MAX_RAW_BYTES: usize = CHUNK_BYTES + super::MAX_RECORD_BYTES + LENGTH_BYTES;
-/// Largest chunk after compression, which can make incompressible data slightly longer.
+/// Largest chunk after compression, which can make incompressible data slightly longer. The margin is well above
+/// zstd's worst case of 1/256.
 pub(super) const MAX_STORED_BYTES: usize = MAX_RAW_BYTES + MAX_RAW_BYTES / 64 + 1024;
 /// Size of the length before each record.
 pub(super) const LENGTH_BYTES: usize = 4;

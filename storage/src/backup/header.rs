@@ -55,8 +55,8 @@ impl BackupHeader {
 
     /// Reads the header at the beginning of a file. Returns its bytes too, for the checksum of the file.
     pub(super) fn read(input: &mut impl Read, path: &Path) -> Result<(BackupHeader, Vec<u8>), BackupError> {
-        let mut envelope_header = [0; HEADER_BYTES];
-        fill(input, &mut envelope_header, path, 0)?;
+        let mut bytes = vec![0; HEADER_BYTES];
+        fill(input, &mut bytes, path, 0)?;
         let unusable = |source| match source {
             CodecError::WrongMagic { found, .. } => BackupError::NotABackup { path: path.to_owned(), found },
             CodecError::UnsupportedVersion { found, oldest, newest } => {
@@ -64,24 +64,20 @@ impl BackupHeader {
             }
             other => BackupError::damaged(path, 0, Damage::Header(other)),
         };
-        // Checks magic and version. The other bytes are not read yet, so `Torn` is expected.
-        match codec::open_envelope(MAGIC, READABLE, &envelope_header) {
-            Err(CodecError::Torn { .. }) | Ok(_) => {}
-            Err(error) => return Err(unusable(error)),
-        }
-        let body_bytes = codec::envelope_bytes(&envelope_header) - OVERHEAD_BYTES;
+        let envelope_bytes = codec::check_header(MAGIC, READABLE, &bytes).map_err(unusable)?;
+        let body_bytes = envelope_bytes - OVERHEAD_BYTES;
         if body_bytes > BODY_LIMIT_BYTES {
             return Err(BackupError::damaged(path, 0, Damage::HeaderTooLarge { bytes: body_bytes }));
         }
-        let mut bytes = envelope_header.to_vec();
-        bytes.resize(body_bytes + OVERHEAD_BYTES, 0);
+        bytes.resize(envelope_bytes, 0);
         fill(input, &mut bytes[HEADER_BYTES..], path, HEADER_BYTES as u64)?;
         let header = codec::decode_within(MAGIC, READABLE, &bytes, BODY_LIMIT_BYTES).map_err(unusable)?;
         Ok((header, bytes))
     }
 }
 
-/// Fills the buffer, or returns [`BackupError::Truncated`]. `at` is the offset in the file.
+/// Fills the buffer, or returns [`BackupError::Truncated`]. `at` is the offset in the file. `read_exact`
+/// wouldn't say where the file ends.
 pub(super) fn fill(input: &mut impl Read, buffer: &mut [u8], path: &Path, at: u64) -> Result<(), BackupError> {
     let mut filled = 0;
     while filled < buffer.len() {

@@ -30,8 +30,9 @@ pub struct BackupReader<R> {
     raw_offset: usize,
     /// Number of records of the current chunk that were not returned yet.
     records_left: u32,
-    /// Counts of everything that was read so far.
+    /// Counts of everything that was read so far, including the current chunk. The checksum is set at the end.
     totals: BackupEnd,
+    /// `Some` once the whole file is verified.
     end: Option<BackupEnd>,
 }
 
@@ -151,6 +152,7 @@ impl<R: Read> BackupReader<R> {
             .decompressor
             .decompress(compressed, expected)
             .map_err(|source| Damage::Decompression { chunk, source })?;
+        // `next_record` compares bytes and records, but never sees a chunk that claims to have no records.
         let must_be_empty = head.records == 0;
         if raw.len() != expected || raw.is_empty() != must_be_empty {
             return Err(Damage::ChunkLength { chunk, found: raw.len(), expected });

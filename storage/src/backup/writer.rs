@@ -22,7 +22,7 @@ pub struct BackupWriter<W> {
     raw: Vec<u8>,
     /// Number of records in `raw`.
     raw_records: u32,
-    /// Counts of everything that was written so far.
+    /// Counts of everything that was written so far. The checksum is set at the end.
     totals: BackupEnd,
 }
 
@@ -41,7 +41,7 @@ impl<W: Write> BackupWriter<W> {
             raw_records: 0,
             totals: BackupEnd::default(),
         };
-        let header = header.encode().map_err(|error| BackupError::io(path)(io::Error::other(error)))?;
+        let header = header.encode().map_err(io::Error::other).map_err(BackupError::io(path))?;
         writer.write(&header)?;
         Ok(writer)
     }
@@ -68,6 +68,7 @@ impl<W: Write> BackupWriter<W> {
         if self.raw_records > 0 {
             self.write_chunk()?;
         }
+        // The end counts towards the file's size but not its checksum, so it bypasses `Self::write`.
         self.totals.checksum = self.file_hasher.digest128();
         self.totals.file_bytes += END_BYTES as u64;
         let end = self.totals.encode();

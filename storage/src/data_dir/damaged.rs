@@ -1,4 +1,5 @@
 //! Moves the files of a damaged data directory into a subdirectory, which also works if the directory is a mount point.
+//! Also measures those files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,8 @@ use crate::log::{STORE_FILE_NAME, WITNESS_FILE_NAME};
 /// Names of the subdirectories. Nothing deletes them, so their number is limited.
 const DAMAGED_DIR_NAMES: [&str; 3] = ["damaged-1", "damaged-2", "damaged-3"];
 
-/// The files of a node in the order in which they are moved. After an interruption, the directory is incomplete.
+/// The files of a node in the order in which they are moved. The identity is last, so that a directory is refused as
+/// incomplete after an interruption, and not taken for a new one.
 const NODE_FILE_NAMES: [&str; 6] = [
     WITNESS_FILE_NAME,
     STORE_FILE_NAME,
@@ -57,6 +59,7 @@ pub fn stored_bytes(data_dir: &Path) -> u64 {
     NODE_FILE_NAMES.iter().map(|name| tree_bytes(&data_dir.join(name))).sum()
 }
 
+/// Returns the size of a file, or of all files below a directory. Missing and unreadable files are skipped.
 fn tree_bytes(path: &Path) -> u64 {
     let Ok(metadata) = fs::symlink_metadata(path) else { return 0 };
     if !metadata.is_dir() {

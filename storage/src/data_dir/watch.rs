@@ -40,7 +40,7 @@ impl DataDirWatch {
         Self { fixed, identity: data_dir.join(IDENTITY_FILE_NAME) }
     }
 
-    /// Returns the path of a file that was deleted or replaced. Blocks on the file system.
+    /// Returns the path of a file that was deleted or replaced, or can't be examined. Blocks on the file system.
     pub fn find_missing(&self) -> Option<&PathBuf> {
         for file in &self.fixed {
             if file.id.is_none() || file_id(&file.path) != file.id {

@@ -1,7 +1,8 @@
 //! Assembles the *findings*, the current problems that the status, the overview, the doctor and the metrics show.
 //!
 //! A node sends some findings in its status. This module derives the others from the list of members and from the
-//! counts of the engines. A *silent* voter is one that doesn't answer.
+//! counts of the engines. A *silent* voter is one that doesn't answer. A *public* finding is also shown to callers
+//! without a token.
 
 use crate::finding_codes as codes;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, MemberStatus, StatusResponse};
@@ -16,6 +17,8 @@ const SLOW_WRITE: Duration = Duration::from_millis(200);
 const STALLED_WRITE: Duration = Duration::from_secs(1);
 /// A member is behind if its index is at least this stale.
 const BEHIND_MS: u64 = 5_000;
+/// The fix of a finding that has no advice beyond its problem. The wire format has no optional text.
+pub(crate) const NO_FIX: &str = "";
 
 /// Returns all findings of the node with this `status`, the worst first. Among findings of equal severity, those of
 /// the cluster come first, and those of the engines' reports last.
@@ -67,6 +70,7 @@ struct Voters<'a> {
 impl<'a> Voters<'a> {
     fn of(list: &'a ListMembersResponse) -> Self {
         let voters = list.members.iter().filter(|member| member.voter);
+        // Only the member itself reports its readiness.
         let (answering, silent) = voters.partition(|voter| voter.ready.is_some());
         Self { answering, silent }
     }
@@ -92,11 +96,11 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
         && status.members.is_empty()
         && voters.total() <= 1
     {
-        return Some(Finding::new(Severity::WritesDown, codes::DISK_FAILED, problem, ""));
+        return Some(Finding::new(Severity::WritesDown, codes::DISK_FAILED, problem, NO_FIX));
     }
     if voters.total() == 0 {
         let problem = format!("{} knows no members yet: {}", status.node_name, status.unready_reason);
-        return Some(Finding::new(Severity::NotReady, codes::NO_CLUSTER, problem, ""));
+        return Some(Finding::new(Severity::NotReady, codes::NO_CLUSTER, problem, NO_FIX));
     }
     if voters.answering.len() < voters.quorum() {
         return Some(no_quorum(voters, list));
@@ -120,32 +124,39 @@ fn outage(status: &StatusResponse, list: &ListMembersResponse, voters: &Voters<'
     None
 }
 
+/// What is known about the process of a silent voter.
+#[derive(PartialEq)]
+enum Process {
+    Stopped,
+    Running,
+    Unknown,
+}
+
+fn process_of(voter: &MemberStatus, list: &ListMembersResponse) -> Process {
+    // `cannot_call` lists only peers that are known to run.
+    if list.members.iter().any(|other| other.cannot_call.contains(&voter.name)) {
+        return Process::Running;
+    }
+    let refuses_connections = !voter.unreachable;
+    if refuses_connections {
+        return Process::Stopped;
+    }
+    // A voter with a known staleness has answered the queried node, though not the leader.
+    if voter.stale_ms.is_some() { Process::Running } else { Process::Unknown }
+}
+
 /// Says how to make `needed` of the silent voters answer.
 fn fix_for_silent(silent: &[&MemberStatus], needed: usize, list: &ListMembersResponse) -> String {
-    let mut stopped = Vec::new();
-    let mut cut_off = Vec::new();
-    let mut unconfirmed = Vec::new();
-    for &voter in silent {
-        // `cannot_call` lists only peers that are known to run.
-        let is_running = list.members.iter().any(|other| other.cannot_call.contains(&voter.name));
-        let refuses_connections = !voter.unreachable;
-        if !is_running && refuses_connections {
-            stopped.push(voter);
-            continue;
-        }
-        cut_off.push(voter);
-        // A known staleness also proves that the voter runs: it has answered the queried node, though not the leader.
-        if !is_running && voter.stale_ms.is_none() {
-            unconfirmed.push(voter);
-        }
-    }
+    let (stopped, cut_off): (Vec<&MemberStatus>, Vec<_>) =
+        silent.iter().partition(|voter| process_of(voter, list) == Process::Stopped);
+    let unknown: Vec<_> = silent.iter().copied().filter(|voter| process_of(voter, list) == Process::Unknown).collect();
     let mut steps = Vec::new();
     if !stopped.is_empty() {
         steps.push(format!("start {}", name_any(&stopped, needed)));
     }
-    if !unconfirmed.is_empty() {
-        let verb = if unconfirmed.len() == 1 { "runs" } else { "run" };
-        steps.push(format!("check that {} {verb}", name_all(&unconfirmed)));
+    if !unknown.is_empty() {
+        let verb = if unknown.len() == 1 { "runs" } else { "run" };
+        steps.push(format!("check that {} {verb}", name_all(&unknown)));
     }
     if !cut_off.is_empty() {
         steps.push(format!("check the network from {} to {}", list.seen_by, name_all(&cut_off)));
@@ -153,7 +164,8 @@ fn fix_for_silent(silent: &[&MemberStatus], needed: usize, list: &ListMembersRes
     steps.join(", and ")
 }
 
-/// True if the node at a member's address runs with another data directory than the member's.
+/// True if the node at a member's address runs with another data directory than the member's. `wrong_disk`
+/// then has the reason, as the end of a sentence that begins with the member's name.
 fn has_wrong_disk(member: &MemberStatus) -> bool {
     !member.wrong_disk.is_empty()
 }
@@ -162,18 +174,19 @@ fn no_quorum(voters: &Voters<'_>, list: &ListMembersResponse) -> Finding {
     let (intact, replaced): (Vec<&MemberStatus>, Vec<_>) =
         voters.silent.iter().partition(|voter| !has_wrong_disk(voter));
     let missing = voters.quorum() - voters.answering.len();
-    let mut problem = voters.describe();
-    let mut fix = fix_for_silent(&intact, missing, list);
-    if intact.len() < missing
-        && let Some(first) = replaced.first()
-    {
-        problem += &format!(", and {} {}", first.name, first.wrong_disk);
-        fix = format!(
-            "start {} with their original data directories; if the directories are lost, run \
-             `prefixd ctl recover --yes` on a surviving node",
-            name_all(&replaced)
-        );
-    }
+    let (problem, fix) = match replaced.first() {
+        // The voters with intact disks are too few for a quorum.
+        Some(first) if intact.len() < missing => {
+            let problem = format!("{}, and {} {}", voters.describe(), first.name, first.wrong_disk);
+            let fix = format!(
+                "start {} with their original data directories; if the directories are lost, run \
+                 `prefixd ctl recover --yes` on a surviving node",
+                name_all(&replaced)
+            );
+            (problem, fix)
+        }
+        _ => (voters.describe(), fix_for_silent(&intact, missing, list)),
+    };
     Finding::new(Severity::WritesDown, codes::NO_QUORUM, problem, fix)
 }
 
@@ -234,20 +247,22 @@ fn member_behind(member: &MemberStatus) -> Option<Finding> {
 }
 
 fn unready_member(status: &StatusResponse, member: &MemberStatus) -> Finding {
-    let mut problem = format!("{} is not ready", member.name);
-    let mut fix = String::new();
-    if member.node_id == status.node_id {
-        problem += &format!(": {}", status.unready_reason);
+    let name = &member.name;
+    let (problem, fix) = if member.node_id == status.node_id {
+        (format!("{name} is not ready: {}", status.unready_reason), NO_FIX.to_owned())
     } else {
-        fix = format!("run `prefixd ctl --admin {} status` for the reason", member.node_addr);
-    }
+        (
+            format!("{name} is not ready"),
+            format!("run `prefixd ctl --admin {} status` for the reason", member.node_addr),
+        )
+    };
     Finding::new(Severity::Degraded, codes::NODE_NOT_READY, problem, fix)
 }
 
 fn disk_problem(status: &StatusResponse, member: &MemberStatus) -> Option<Finding> {
     let (problem, fix) = match own_disk_problem(status) {
         // A stall has its own finding.
-        Some(problem) if member.node_id == status.node_id && !is_disk_stalled(member) => (problem, ""),
+        Some(problem) if member.node_id == status.node_id && !is_disk_stalled(member) => (problem, NO_FIX),
         _ if member.voter && member.low_disk_space => {
             (format!("{} answers lookups, but its disk is low on space", member.name), "free disk space on that node")
         }

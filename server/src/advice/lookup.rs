@@ -1,5 +1,7 @@
 //! Explains why a lookup returned no PREFIX_MATCH, and suggests a fix. The cause is a [`Gate`], a condition that the
 //! lookup failed, or a [gap](crate::gaps) in the entries of a replica.
+//!
+//! The input is the protobuf response of ExplainRoute, in which an absent value is 0 or empty.
 
 use crate::time_format::duration;
 use prefixd_index::Gate;
@@ -19,7 +21,7 @@ pub(crate) const UNREGISTERED_GAP_FIX: &str =
 
 /// Explains the answer to a lookup, and the blocks of its prompt that the index lacks.
 pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
-    let Some(gap) = response.gaps.first() else { return gate_advice(request, response) };
+    let Some(gap) = response.gaps.first() else { return explain_outcome(request, response) };
     let missing = format!(
         "The replica {:?} holds block {} of the prompt, but the index lacks its block {}. To match such prompts, {}.",
         gap.replica_id,
@@ -27,24 +29,26 @@ pub fn advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> 
         gap.matched_blocks + 1,
         if gap.registered { REGISTERED_GAP_FIX } else { UNREGISTERED_GAP_FIX }
     );
+    // The gap is the cause of this gate, whose own advice would only guess.
     if response.gate == Gate::NoMatch.as_str() {
         return missing;
     }
-    format!("{} {missing}", gate_advice(request, response))
+    format!("{} {missing}", explain_outcome(request, response))
 }
 
-/// Explains the gate that refused the lookup.
-fn gate_advice(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
-    if response.gate.is_empty() {
+/// Says that the lookup matched, or which gate refused it.
+fn explain_outcome(request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
+    let is_prefix_match = response.gate.is_empty();
+    if is_prefix_match {
         return "The replicas below have cached a prefix of the prompt.".into();
     }
     let Some(gate) = Gate::ALL.into_iter().find(|gate| gate.as_str() == response.gate) else {
         return "This version of prefixd doesn't recognize the gate. Use the same version as the node.".into();
     };
-    advice_for_gate(gate, request, response)
+    explain_gate(gate, request, response)
 }
 
-fn advice_for_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
+fn explain_gate(gate: Gate, request: &LookupRouteRequest, response: &ExplainRouteResponse) -> String {
     let LookupRouteRequest { tenant_id, model_id, hash_scheme, adapter_id, .. } = request;
     let known = if response.known_names.is_empty() { "none".to_owned() } else { response.known_names.join(", ") };
     match gate {
@@ -156,11 +160,12 @@ fn no_match(response: &ExplainRouteResponse) -> String {
             place.hash_scheme, place.adapter_id
         );
     }
-    if let Some(expired) = response.replicas.iter().map(|found| found.expired_us).min() {
+    // No replica holds the first block now, so any listed replica held it until it expired.
+    if let Some(expired_us) = response.replicas.iter().map(|found| found.expired_us).min() {
         return format!(
             "The first block expired {} ago, since no engine had reported it for {}. Engines must periodically \
              report their cached blocks, or the tenant needs a longer TTL.",
-            duration(expired),
+            duration(expired_us),
             duration(response.ttl_us)
         );
     }
@@ -178,6 +183,9 @@ fn no_match(response: &ExplainRouteResponse) -> String {
 }
 
 /// Returns advice if the engines use another block size than the lookup's `block_tokens`.
+///
+/// The *registered* size is the one that engines declared, the *reported* size is inferred from the entries of the
+/// other replicas, and the *matching* size is the one with which the lookup's token ids would have matched.
 fn block_size_mismatch(response: &ExplainRouteResponse, block_tokens: i32) -> Option<String> {
     let registered = NonZero::new(response.registered_block_tokens);
     let reported = NonZero::new(response.reported_block_tokens);

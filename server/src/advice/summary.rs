@@ -1,7 +1,7 @@
 //! Status summary of a cluster: its worst finding, or else OK. `prefixd ctl status`, `prefixd top`, the doctor and the
 //! pages of the HTTP ports all show it.
 
-use crate::advice::findings::{self, describe_quorum};
+use crate::advice::findings::{self, NO_FIX, describe_quorum};
 use crate::finding_codes as codes;
 use prefixd_net::escape;
 use prefixd_proto::admin::{EngineCounts, ListMembersResponse, PoolPolicy, StatusResponse};
@@ -12,8 +12,9 @@ use std::fmt;
 /// Status summary of a cluster. Its `Display` is the first line of `prefixd ctl status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatusSummary {
+    /// Ordered by severity, the worst first.
     findings: Vec<Finding>,
-    /// Describes the cluster if there is no finding.
+    /// Describes the cluster. It is shown only if `findings` is empty.
     when_healthy: String,
 }
 
@@ -30,7 +31,7 @@ impl fmt::Display for StatusSummary {
 impl StatusSummary {
     /// Status summary of a node that hasn't loaded its state.
     pub fn loading() -> Self {
-        let finding = Finding::new(Severity::NotReady, codes::NODE_STARTING, "it is loading its state", "");
+        let finding = Finding::new(Severity::NotReady, codes::NODE_STARTING, "it is loading its state", NO_FIX);
         Self { findings: vec![finding.public()], when_healthy: String::new() }
     }
 
@@ -96,17 +97,19 @@ impl StatusSummary {
         }
     }
 
-    /// The fix as a sentence; empty if there is nothing to do.
-    pub fn next_step(&self) -> String {
-        self.worst().map(|finding| sentence(&finding.fix)).unwrap_or_default()
+    /// The fix as a sentence; `None` if there is nothing to do.
+    pub fn next_step(&self) -> Option<String> {
+        let fix = &self.worst()?.fix;
+        (fix != NO_FIX).then(|| sentence(fix))
     }
 }
 
+/// Counts the engines that report, or if none does, the engines without KV events.
 fn describe_engines(engines: &EngineCounts) -> String {
     let reporting = engines.total.saturating_sub(engines.silent + engines.leaving);
     match (reporting, engines.without_events) {
         (0, 1) => "1 engine runs without KV events".to_owned(),
-        (0, listed) => format!("{listed} engines run without KV events"),
+        (0, count) => format!("{count} engines run without KV events"),
         (1, _) => "1 engine reports".to_owned(),
         _ => format!("{reporting} engines report"),
     }

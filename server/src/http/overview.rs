@@ -136,7 +136,7 @@ impl Overviews {
                 level: summary.level().to_owned(),
                 title: summary.title().to_owned(),
                 summary: summary.explanation(),
-                next_step: summary.next_step(),
+                next_step: summary.next_step().unwrap_or_default(),
             },
             findings: summary.findings().to_vec(),
             nodes: members.members.iter().map(|member| node_row(member, members.leader, &activity)).collect(),

@@ -8,36 +8,28 @@ use crate::auth::{bearer, token_hash};
 use prefixd_net::reload::Reloadable;
 use std::sync::Arc;
 
-/// Reason why a call was rejected.
-#[derive(Debug)]
+/// Why a call was rejected.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum AuthError {
-    /// The call has no valid token for this audience.
+    #[error("the call has no valid token for this audience")]
     Unauthenticated,
-    /// The token is valid, but not for this path.
+    #[error("the token is valid, but not for this path")]
     Forbidden,
-    /// The token reviewer failed.
-    Unavailable(ReviewError),
+    #[error(transparent)]
+    Unavailable(#[from] ReviewError),
 }
 
 /// Tokens that the internal HTTP port accepts.
 #[derive(Default)]
 pub struct HttpTokens {
-    policy: Option<Arc<Reloadable<TokenSet>>>,
-    controller: Option<Arc<Reloadable<TokenSet>>>,
-    reviewer: Option<TokenReviewer>,
+    pub(crate) policy: Option<Arc<Reloadable<TokenSet>>>,
+    pub(crate) controller: Option<Arc<Reloadable<TokenSet>>>,
+    pub(crate) reviewer: Option<TokenReviewer>,
 }
 
 impl HttpTokens {
-    /// Accepts the tokens of these files and of this reviewer.
-    pub fn new(
-        policy: Option<Arc<Reloadable<TokenSet>>>,
-        controller: Option<Arc<Reloadable<TokenSet>>>,
-        reviewer: Option<TokenReviewer>,
-    ) -> Self {
-        Self { policy, controller, reviewer }
-    }
-
-    /// True when no token is required.
+    /// True if no token is required. The port then skips [`Self::authorize`], which would reject every call.
     pub fn allows_everyone(&self) -> bool {
         self.policy.is_none() && self.controller.is_none() && self.reviewer.is_none()
     }
@@ -61,11 +53,10 @@ impl HttpTokens {
             return Err(AuthError::Forbidden);
         }
         let Some(reviewer) = &self.reviewer else { return Err(AuthError::Unauthenticated) };
-        match reviewer.review(audience, token).await {
-            Ok(ReviewResult::Allowed(user)) => Ok(user),
-            Ok(ReviewResult::UserNotListed) => Err(AuthError::Forbidden),
-            Ok(ReviewResult::Invalid) => Err(AuthError::Unauthenticated),
-            Err(error) => Err(AuthError::Unavailable(error)),
+        match reviewer.review(audience, token).await? {
+            ReviewResult::Allowed(user) => Ok(user),
+            ReviewResult::UserNotListed => Err(AuthError::Forbidden),
+            ReviewResult::Invalid => Err(AuthError::Unauthenticated),
         }
     }
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 const MAX_TOKENS: usize = 100_000;
 /// Maximum tenants in the file, summed over its lines.
 const MAX_TENANTS: usize = 1_000_000;
+const LOWEST_PRIORITY: u8 = 0;
 /// The names of the rights. They are rejected as bare tenants, because the line `TOKEN metrics` would otherwise grant
 /// the default rights for a tenant named "metrics".
 const RIGHT_NAMES: [&str; 5] = ["infer", "lookup", "report", "admin", "metrics"];
@@ -28,22 +29,26 @@ impl TenantTable {
     /// There is no token, too many, or an invalid line. The error never contains a token.
     pub fn parse(content: &[u8]) -> Result<Self, TokenFileError> {
         let mut table = HashMap::new();
-        let mut tenants = 0;
+        let mut tenant_count = 0;
         for (number, line) in token_lines(content)? {
             let (token, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
             let in_line = |source| TokenFileError::Line { number, source };
             check_token(token).map_err(in_line)?;
-            let key = table.entry(token_hash(token)).or_insert_with(|| Arc::new(new_key(token)));
-            tenants += add_line(Arc::make_mut(key), rest).map_err(in_line)?;
-            if table.len() > MAX_TOKENS || tenants > MAX_TENANTS {
+            let key = table.entry(token_hash(token)).or_insert_with(|| new_key(token));
+            tenant_count += add_line(key, rest).map_err(in_line)?;
+            if table.len() > MAX_TOKENS || tenant_count > MAX_TENANTS {
                 return Err(TokenFileError::TooManyTokensOrTenants {
                     max_tokens: MAX_TOKENS,
                     max_tenants: MAX_TENANTS,
                 });
             }
         }
-        set_relative_fields(&mut table);
-        if table.is_empty() { Err(TokenFileError::NoToken) } else { Ok(Self(table)) }
+        if table.is_empty() {
+            return Err(TokenFileError::NoToken);
+        }
+        mark_rivals(&mut table);
+        assign_default_priority(&mut table);
+        Ok(Self(table.into_iter().map(|(hash, key)| (hash, Arc::new(key))).collect()))
     }
 
     pub(super) fn get(&self, token: &TokenHash) -> Option<&Arc<Key>> {
@@ -51,16 +56,20 @@ impl TenantTable {
     }
 }
 
-/// Sets the fields of each key that depend on the other keys.
-fn set_relative_fields(table: &mut HashMap<TokenHash, Arc<Key>>) {
-    let has_priorities = table.values().any(|key| key.priority.is_some());
+/// Records in each key whether several clients may send inference requests, and so compete for the engines.
+fn mark_rivals(table: &mut HashMap<TokenHash, Key>) {
     let inferring = table.values().filter(|key| key.tenants.contains_key(&Right::Infer));
     let clients: HashSet<ClientId> = inferring.map(|key| key.client).collect();
-    for key in table.values_mut().map(Arc::make_mut) {
+    for key in table.values_mut() {
         key.has_rivals = clients.len() > 1;
-        // Without a priority of its own, a key could outrank the other keys through the priority header.
-        if has_priorities {
-            key.priority.get_or_insert(0);
+    }
+}
+
+/// If any key has a priority, all keys need one: a key without could outrank the others through the priority header.
+fn assign_default_priority(table: &mut HashMap<TokenHash, Key>) {
+    if table.values().any(|key| key.priority.is_some()) {
+        for key in table.values_mut() {
+            key.priority.get_or_insert(LOWEST_PRIORITY);
         }
     }
 }
@@ -81,6 +90,7 @@ fn add_line(key: &mut Key, text: &str) -> Result<usize, LineError> {
     if words.is_empty() {
         return Err(LineError::NoTenant);
     }
+    // The list may have spaces around its commas.
     let list = words.join(" ");
     for item in list.split(',') {
         grant(key, item.trim())?;
@@ -103,7 +113,8 @@ fn set_option(key: &mut Key, option: &str, value: &str) -> Result<(), LineError>
     Ok(())
 }
 
-/// Adds the rights of one `[RIGHT:]TENANT` item to a key.
+/// Adds the rights of one `[RIGHT:]TENANT` item to a key. A key without the option `name` is named after its first
+/// tenant.
 fn grant(key: &mut Key, item: &str) -> Result<(), LineError> {
     let (rights, tenant): (&[Right], _) = match item.split_once(':') {
         Some(("infer", tenant)) => (&[Right::Infer], tenant),

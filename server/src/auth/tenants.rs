@@ -1,19 +1,20 @@
 //! Checks the tokens of [`crate::auth::tenant_file`]. Without that file every caller may use every tenant.
+//!
+//! A *token* is the secret that a caller sends. Its *key* is its entry in the file: a name, rights and options.
 
 pub use prefixd_net::keys::Right;
 
 use crate::auth::tenant_file::TenantTable;
 use crate::auth::{TokenHash, bearer, token_hash};
-use prefixd_net::keys::FindKey;
+use prefixd_net::keys::{ANY_TENANT, FindKey};
 use prefixd_net::reload::Reloadable;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
-/// The tenant to authorize for a call that concerns all tenants. A token file can't name the empty tenant, so only a
-/// token for `*` passes.
-pub const ALL_TENANTS: &str = "";
+/// The tenant to authorize for a call that concerns all tenants. Only a token for the wildcard `*` passes.
+pub const ALL_TENANTS: &str = ANY_TENANT;
 
 /// Checks the tenant tokens of calls on the gRPC port, and counts the results.
 #[derive(Default)]
@@ -54,13 +55,14 @@ impl TenantTokens {
     /// # Errors
     /// UNAUTHENTICATED if the token is missing or unknown.
     pub fn authenticate(&self, headers: &HeaderMap) -> Result<CallerToken, Status> {
-        match self.known_token(headers) {
-            None if self.table.is_some() => Err(self.reject_token()),
-            token => Ok(CallerToken(token)),
+        if self.table.is_none() {
+            return Ok(CallerToken(None));
         }
+        let hash = self.known_token(headers).ok_or_else(|| self.reject_token())?;
+        Ok(CallerToken(Some(hash)))
     }
 
-    /// Returns a function that looks up the rights of a token, for the proxy. Returns `None` without a token file.
+    /// Returns a function that looks up the key of a token, for the proxy. Returns `None` without a token file.
     pub fn keys(&self) -> Option<FindKey> {
         let table = self.table.clone()?;
         Some(Arc::new(move |token| table.current().get(&token_hash(token)).cloned()))
@@ -98,10 +100,14 @@ impl TenantTokens {
             return Ok(());
         }
         self.counts.forbidden.fetch_add(1, Ordering::Relaxed);
-        Err(Status::permission_denied(match right {
-            Right::Report => "the token may not use this tenant_id for reports",
-            _ => "the token may not use this tenant_id for lookups",
-        }))
+        let purpose = match right {
+            Right::Infer => "inference",
+            Right::Lookup => "lookups",
+            Right::Report => "reports",
+            Right::Admin => "administration",
+            Right::Metrics => "metrics",
+        };
+        Err(Status::permission_denied(format!("the token may not use this tenant_id for {purpose}")))
     }
 
     /// Counts a missing or unknown token, and returns the status for the caller.

@@ -24,7 +24,7 @@ const CACHE_TTL: Duration = Duration::from_secs(10);
 const DEFAULT_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 
 /// Audience of a token, as in a Kubernetes TokenReview.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Audience {
     /// Callers of /policy.
     Policy,
@@ -77,12 +77,11 @@ pub struct TokenReviewConfig {
     pub own_token: Option<Arc<Reloadable<String>>>,
     /// Names of the allowed users.
     pub users: Vec<String>,
-    /// Timeout of a review.
+    /// Timeout of a review, including the wait for other reviews to finish.
     pub timeout: Duration,
 }
 
-/// A token and its audience.
-type CacheKey = (TokenHash, &'static str);
+type CacheKey = (TokenHash, Audience);
 
 /// The review of an allowed token.
 struct CachedReview {
@@ -135,7 +134,7 @@ impl TokenReviewer {
     /// # Errors
     /// The API server can't be reached, is too slow, or returns an error.
     pub async fn review(&self, audience: Audience, token: &str) -> Result<ReviewResult, ReviewError> {
-        let key = (token_hash(token), audience.name());
+        let key = (token_hash(token), audience);
         if let Some(user) = self.cached_user(&key) {
             return Ok(ReviewResult::Allowed(user));
         }
@@ -164,6 +163,7 @@ impl TokenReviewer {
         review.is_fresh().then(|| review.user.clone())
     }
 
+    /// Caches a review, unless the cache is full of fresh ones.
     fn add_to_cache(&self, key: CacheKey, user: &str, requested_at: Instant) {
         let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED {
@@ -238,10 +238,10 @@ mod tests {
     fn limits_the_size_of_the_cache() {
         let reviewer = reviewer(&[]);
         for i in 0..MAX_CACHED + 10 {
-            reviewer.add_to_cache((token_hash(&i.to_string()), "policy"), "good", Instant::now());
+            reviewer.add_to_cache((token_hash(&i.to_string()), Audience::Policy), "good", Instant::now());
         }
         assert_eq!(reviewer.cache.lock().len(), MAX_CACHED);
-        assert_eq!(reviewer.cached_user(&(token_hash("0"), "policy")).as_deref(), Some("good"));
-        assert_eq!(reviewer.cached_user(&(token_hash("0"), "controller")), None);
+        assert_eq!(reviewer.cached_user(&(token_hash("0"), Audience::Policy)).as_deref(), Some("good"));
+        assert_eq!(reviewer.cached_user(&(token_hash("0"), Audience::Controller)), None);
     }
 }

@@ -1,6 +1,8 @@
 //! All certificates and tokens of a node: opened before a port is bound, reloaded while the node runs. TLS is in
-//! [`prefixd_net::certificates`], the verification of tokens in [`crate::auth`].
+//! [`prefixd_net::certificates`], the verification of tokens in [`crate::auth`]. A file is identified by its flag,
+//! without the leading `--`.
 
+use crate::advice::findings::NO_FIX;
 use crate::auth::tenant_file::TenantTable;
 use crate::auth::token_file::TokenFileError;
 use crate::auth::token_review::{TokenReviewConfig, TokenReviewer};
@@ -88,6 +90,7 @@ impl Credentials {
     pub fn open(config: &Config) -> Result<Self, LoadError> {
         let settings = &config.settings;
         let mut watched = WatchedFiles::default();
+        // Validation has ensured that a port has either all of its required files or none.
         let grpc = match (settings.tls_cert_file.clone(), settings.tls_key_file.clone()) {
             (Some(cert), Some(key)) => Some(PortCertificates::grpc(cert, key, settings.tls_client_ca_file.clone())?),
             _ => None,
@@ -116,7 +119,7 @@ impl Credentials {
             grpc,
             internal,
             node,
-            http_tokens: Arc::new(HttpTokens::new(policy, controller, reviewer)),
+            http_tokens: Arc::new(HttpTokens { policy, controller, reviewer }),
             tenants: TenantTokens::new(tenants),
             api_keys,
             watched,
@@ -161,31 +164,14 @@ impl Credentials {
     /// Findings about the certificates that expire or are refused, and the files that are invalid.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for (name, port) in self.ports() {
-            let flag = port.configs.counts().flag;
-            let Some(seconds) = port.seconds_left_if_overdue() else { continue };
-            let fix = "replace the file";
-            if seconds > 0 {
-                let time = duration(seconds.unsigned_abs() * 1_000_000);
-                let problem = format!("the certificate in --{flag} expires in {time}");
-                findings.push(Finding::new(Severity::Degraded, codes::CERTIFICATE_EXPIRING, problem, fix));
-            } else {
-                let severity = if name == "grpc" { Severity::Failing } else { Severity::Degraded };
-                let problem = format!("the certificate in --{flag} has expired");
-                findings.push(Finding::new(severity, codes::CERTIFICATE_EXPIRED, problem, fix));
-            }
+        findings.extend(self.grpc.as_ref().and_then(|port| expiry_finding(port, Severity::Failing)));
+        for port in self.internal.iter().chain(&self.node) {
+            findings.extend(expiry_finding(port, Severity::Degraded));
         }
-        if let Some(failures) = self.grpc.as_ref().and_then(PortCertificates::failing_handshakes) {
-            // Any client can fail a handshake, so failures are severe only if the certificate has never worked.
-            let severity = if failures.has_certificate_worked { Severity::Degraded } else { Severity::Failing };
-            let problem = format!("{} of the last {} TLS handshakes failed", failures.failed, failures.total);
-            let fix = "check that clients trust the certificate in --tls-cert-file, and that it has the name that \
-                       they use";
-            findings.push(Finding::new(severity, codes::HANDSHAKES_FAILING, problem, fix));
-        }
+        findings.extend(self.grpc.as_ref().and_then(handshake_finding));
         for error in self.reloadables().filter_map(|value| value.error()) {
             let problem = format!("{error}; the previous content stays in use");
-            findings.push(Finding::new(Severity::Degraded, codes::FILE_REJECTED, problem, ""));
+            findings.push(Finding::new(Severity::Degraded, codes::FILE_REJECTED, problem, NO_FIX));
         }
         findings
     }
@@ -237,6 +223,29 @@ impl Credentials {
     }
 }
 
+/// Returns a finding if the certificate of a port has expired, or its renewal is overdue.
+fn expiry_finding(port: &PortCertificates, severity_if_expired: Severity) -> Option<Finding> {
+    let seconds = port.seconds_left_if_overdue()?;
+    let flag = port.configs.counts().flag;
+    let fix = "replace the file";
+    if seconds <= 0 {
+        let problem = format!("the certificate in --{flag} has expired");
+        return Some(Finding::new(severity_if_expired, codes::CERTIFICATE_EXPIRED, problem, fix));
+    }
+    let remaining_us = seconds.unsigned_abs() * 1_000_000;
+    let problem = format!("the certificate in --{flag} expires in {}", duration(remaining_us));
+    Some(Finding::new(Severity::Degraded, codes::CERTIFICATE_EXPIRING, problem, fix))
+}
+
+fn handshake_finding(grpc: &PortCertificates) -> Option<Finding> {
+    let failures = grpc.failing_handshakes()?;
+    // Any client can fail a handshake, so failures are severe only if the certificate has never worked.
+    let severity = if failures.has_certificate_worked { Severity::Degraded } else { Severity::Failing };
+    let problem = format!("{} of the last {} TLS handshakes failed", failures.failed, failures.total);
+    let fix = "check that clients trust the certificate in --tls-cert-file, and that it has the name that they use";
+    Some(Finding::new(severity, codes::HANDSHAKES_FAILING, problem, fix))
+}
+
 /// Returns the files that `config` names for these flags. Flags that are unset are skipped.
 fn configured_files(config: &Config, flags: impl IntoIterator<Item = &'static str>) -> Vec<FlagFile> {
     let file_of = |flag: &'static str| {
@@ -258,14 +267,14 @@ fn open_token_reviewer(config: &Config, watched: &mut WatchedFiles) -> Result<Op
     } else {
         None
     };
-    let config = TokenReviewConfig {
+    let review_config = TokenReviewConfig {
         ca,
         own_token: watched.open(config, "token-review-token-file", parse_own_token)?,
         users: settings.token_review_users.clone(),
         timeout: config.limits.token_review_timeout,
         url,
     };
-    Ok(Some(TokenReviewer::new(config)))
+    Ok(Some(TokenReviewer::new(review_config)))
 }
 
 /// Reads the value that [`Credentials::authorization`] would have with this configuration. Blocking.
@@ -276,6 +285,7 @@ pub fn read_authorization(config: &Config, flag: &'static str) -> Result<Option<
     Ok(ApiKey::open(config, flag)?.current_header())
 }
 
+/// Builds the Authorization header from the key file. `contents` is empty while the flag is unset.
 fn parse_authorization(contents: &[FileContent]) -> Result<Option<String>, FileError> {
     let Some(content) = contents.first() else { return Ok(None) };
     let key = parse_own_token(&content.bytes).map_err(|error| content.error(error))?;
@@ -284,7 +294,7 @@ fn parse_authorization(contents: &[FileContent]) -> Result<Option<String>, FileE
 
 /// Parses a file with one token that this node sends: its service account token, or an API key.
 fn parse_own_token(content: &[u8]) -> Result<String, TokenFileError> {
-    let token = std::str::from_utf8(content).unwrap_or_default().trim();
+    let token = std::str::from_utf8(content).map_err(|_| TokenFileError::NotUtf8)?.trim();
     let is_valid = !token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic());
     is_valid.then(|| token.to_owned()).ok_or(TokenFileError::NoToken)
 }

@@ -35,7 +35,8 @@ impl ServeArgs {
             .help("Validate the configuration, print it with the source of each value, and exit");
         for table in tables(extension) {
             for spec in table {
-                command = command.arg(argument(spec).hide_short_help(spec.group != table[0].group));
+                let is_in_first_group = spec.group == table[0].group;
+                command = command.arg(argument(spec).hide_short_help(!is_in_first_group));
             }
         }
         command.arg(config).arg(check).after_help("Run `prefixd serve --help` for more settings.")
@@ -93,5 +94,6 @@ fn argument(spec: &SettingSpec) -> Arg {
         let values = PossibleValuesParser::new(["true", "false"]);
         return argument.num_args(0..=1).default_missing_value("true").value_parser(values).hide_possible_values(true);
     }
+    // A value may be a negative number.
     argument.allow_hyphen_values(true)
 }

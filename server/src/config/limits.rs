@@ -20,22 +20,29 @@ pub(crate) const MAX_TOKEN_IDS: usize = 1 << 20;
 /// Maximum size of `prompt_text` in a lookup, and of a prompt that RenderTemplate returns.
 pub(crate) const MAX_PROMPT_BYTES: usize = MIB;
 
+// Bounds of the limits that scale with the node's memory.
+const MAX_CALLS: usize = 16_384;
+const MIN_CALLS_PER_CONNECTION: usize = 128;
+const MAX_CALLS_PER_CONNECTION: usize = 1_024;
+const MAX_INGEST_STREAMS: usize = 4_096;
+const MAX_HTTP_CONNECTIONS: usize = 512;
+
 /// Limits that no setting changes. Tests that run a node in their own process lower them to reach a limit quickly,
 /// or raise them to be independent of the machine's speed.
 #[derive(Copy, Clone, Debug)]
 pub struct FixedLimits {
     /// Maximum number of concurrent calls on the gRPC port, including streams.
     pub max_concurrent_calls: usize,
-    /// Maximum number of concurrent calls per gRPC connection.
+    /// Maximum number of concurrent calls (HTTP/2 streams) per gRPC connection.
     pub max_concurrent_streams: u32,
-    /// Maximum number of open ReportCacheState streams. The limit reserves capacity for lookups.
+    /// Maximum number of open ingest streams (ReportCacheState). The limit reserves capacity for lookups.
     pub max_ingest_streams: usize,
     /// Minimum delay between a peer becoming ready and asking clients to reconnect. It exceeds the 30 s for which DNS
     /// servers and gRPC libraries cache addresses.
     pub rebalance_delay: Duration,
-    /// Timeout of calls on the gRPC port, excluding ReportCacheState.
+    /// Timeout of calls on the gRPC port, excluding ingest streams.
     pub call_timeout: Duration,
-    /// Maximum size of the unacknowledged updates of an ingest stream. At the limit, the node pauses reading.
+    /// Maximum size of the unacknowledged reports of an ingest stream. At the limit, the node pauses reading.
     pub max_unacked_bytes: usize,
     /// Maximum time that an ingest stream waits for a complete message.
     pub ingest_idle_timeout: Duration,
@@ -60,18 +67,20 @@ impl Default for FixedLimits {
         let memory = saturating_usize(node_bytes());
         let memory_for_calls = memory / 8;
         let memory_per_http_port = memory / 32;
-        let max_concurrent_calls = (memory_for_calls / CALL_BYTES).min(16_384);
+        let max_concurrent_calls = (memory_for_calls / CALL_BYTES).min(MAX_CALLS);
+        // One connection can take only a fraction of the calls.
+        let calls_per_connection = (max_concurrent_calls / 8).clamp(MIN_CALLS_PER_CONNECTION, MAX_CALLS_PER_CONNECTION);
         Self {
             max_concurrent_calls,
-            max_concurrent_streams: (max_concurrent_calls / 8).clamp(128, 1_024) as u32,
-            max_ingest_streams: (max_concurrent_calls / 2).min(4_096),
+            max_concurrent_streams: calls_per_connection as u32,
+            max_ingest_streams: (max_concurrent_calls / 2).min(MAX_INGEST_STREAMS),
             rebalance_delay: Duration::from_secs(40),
             call_timeout: CALL_TIMEOUT,
             max_unacked_bytes: 8 * MIB,
             ingest_idle_timeout: Duration::from_secs(60),
             listing_page_timeout: Duration::from_secs(30),
             grpc_keepalive_interval: Duration::from_secs(20),
-            max_http_connections: (memory_per_http_port / CONNECTION_BYTES).min(512),
+            max_http_connections: (memory_per_http_port / CONNECTION_BYTES).min(MAX_HTTP_CONNECTIONS),
             max_tokenizations: 64,
             tokens_wait: Duration::from_millis(250),
             token_review_timeout: Duration::from_secs(5),

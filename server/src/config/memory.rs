@@ -12,7 +12,7 @@ const MIB: u64 = 1 << 20;
 const INDEX_PERCENT: u64 = 40;
 /// Share of the limit above which the memory counts as exhausted.
 const EXHAUSTED_PERCENT: u64 = 90;
-/// Memory that is assumed on systems other than Linux.
+/// Memory that is assumed if /proc/meminfo can't be read, as on systems other than Linux.
 const ASSUMED_BYTES: u64 = 4_096 * MIB;
 
 /// Minimum memory of a node.
@@ -57,13 +57,14 @@ pub fn node_bytes() -> u64 {
 }
 
 /// True if the process uses almost all of its memory. Pages of files don't count, since the kernel can reclaim them.
+/// False if the usage is unknown.
 pub fn is_exhausted() -> bool {
-    static BYTES_AT_START: LazyLock<u64> = LazyLock::new(node_bytes);
+    static CACHED_LIMIT: LazyLock<u64> = LazyLock::new(node_bytes);
     let Ok(pages) = Process::myself().and_then(|process| process.statm()) else { return false };
     let used_bytes = pages.resident.saturating_sub(pages.shared) * procfs::page_size();
     let is_near = |limit: u64| used_bytes > limit / 100 * EXHAUSTED_PERCENT;
-    // The limit may have been raised since the start.
-    is_near(*BYTES_AT_START) && is_near(node_bytes())
+    // The cached limit saves reading the cgroup files in the common case. It may have been raised since, so confirm.
+    is_near(*CACHED_LIMIT) && is_near(node_bytes())
 }
 
 /// Default of --max-index-bytes.
@@ -97,6 +98,7 @@ fn cgroup_limit(root: &Path, line: &str) -> Option<u64> {
     };
     let read_limit = |cgroup: &Path| {
         let text = read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
+        // A cgroup without a limit has no file, or the word "max".
         text.trim().parse::<u64>().ok()
     };
     Path::new(path.trim_start_matches('/')).ancestors().filter_map(read_limit).min()

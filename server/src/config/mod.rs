@@ -1,5 +1,7 @@
 //! The configuration of a node, merged from flags, environment variables, a TOML file and defaults, and validated as a
 //! whole before anything starts. To add a setting, see [`settings`]; rules between settings are in [`validate`].
+//!
+//! Settings are declared in [tables](table): one for the index service, and one for an [extension] such as the router.
 
 pub mod args;
 pub mod credentials;
@@ -124,11 +126,11 @@ impl Config {
     /// Reads and validates the configuration. `host_name` is the default for the node's name in a cluster.
     ///
     /// # Errors
-    /// Every invalid setting, by its flag.
+    /// The settings file or the policy file can't be read or parsed, or settings are invalid.
     pub fn resolve(args: &ServeArgs, host_name: Option<&str>) -> Result<Self, ConfigError> {
         let file = args.config.as_deref().map(|path| SettingsFile::read(path, &args.overrides)).transpose()?;
-        let path_and_content = file.as_ref().map(|file| (file.path.as_path(), file.first_content.as_str()));
-        let raw = sources::merge(&all_specs(args.extension), &args.overrides, path_and_content)?;
+        let text = file.as_ref().map(SettingsFile::first_text);
+        let raw = sources::merge(&all_specs(args.extension), &args.overrides, text)?;
         let running_extension = args.extension.filter(|extension| is_any_given(extension, &raw));
         let valid = validate::validate(&raw, running_extension, host_name).map_err(ConfigError::Problems)?;
         let settings = valid.settings;
@@ -168,7 +170,8 @@ impl Config {
     /// True for a single node whose extension serves clients, and which therefore keeps running without its disk.
     pub fn is_standalone(&self) -> bool {
         let outlives_disk = self.extension.as_ref().is_some_and(|extension| extension.outlives_disk);
-        outlives_disk && !self.has_other_peers() && self.bootstrap != BootstrapMode::Never
+        let is_single_node = !self.has_other_peers() && self.bootstrap != BootstrapMode::Never;
+        outlives_disk && is_single_node
     }
 
     /// True if a node with an empty data directory would join its peers, and never create a cluster beside theirs.

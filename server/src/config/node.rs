@@ -10,7 +10,7 @@ use prefixd_raft::{Limits, NodeConfig, Timing};
 use prefixd_tokenizer::TokenLimits;
 use std::time::Duration;
 
-/// Time to live of an idle ingest session. Sessions let the cluster skip updates that it has already applied.
+/// Time to live of an idle ingest session. Sessions let the cluster skip reports that it has already applied.
 const SESSION_TTL: Duration = Duration::from_hours(1);
 
 impl Config {
@@ -53,8 +53,8 @@ impl Config {
         }
     }
 
-    /// Connection limit of the gRPC port. If callers authenticate, a full port evicts a connection of the largest
-    /// caller.
+    /// Connection limit of the gRPC port. If callers authenticate, a full port evicts a connection of the caller
+    /// that has the most.
     pub fn grpc_connections(&self) -> ConnectionLimiter {
         if self.settings.tenant_token_file.is_some() || self.settings.tls_client_ca_file.is_some() {
             ConnectionLimiter::evicting_largest_caller(self.max_connections())
@@ -90,6 +90,7 @@ impl Config {
             tenant_hot_max_age_us: micros(settings.tenant_hot_max_age),
             minimum_matched_tokens: settings.minimum_matched_tokens,
             routing_floor_score: settings.routing_floor_score,
+            // The setting's range fits into a `u32`.
             block_size: settings.engine_block_size.and_then(|tokens| u32::try_from(tokens).ok()),
             match_rule: settings.match_rule,
             hides_other_tenants: settings.tenant_token_file.is_some(),

@@ -197,7 +197,7 @@ pub fn review_url(given: &str) -> Parsed<BaseUrl> {
     url_with_scheme(given).ok_or(Expected::Format("a URL such as https://kubernetes.default.svc"))
 }
 
-/// Parses the URL of an OTLP collector.
+/// Parses the URL of an OTLP collector, and returns it as it was written.
 pub fn collector_url(given: &str) -> Parsed<String> {
     url_with_scheme(given).ok_or(Expected::Format("a URL such as http://127.0.0.1:4317"))?;
     Ok(given.into())
@@ -208,6 +208,7 @@ fn url_with_scheme(given: &str) -> Option<BaseUrl> {
 }
 
 fn parse_bytes(given: &str) -> Option<usize> {
+    // "B" is a suffix of the other units, so it must be tried last.
     let with_unit = BYTE_UNITS.iter().find_map(|(name, size)| Some((given.strip_suffix(name)?, *size)));
     let (digits, unit_bytes) = with_unit.unwrap_or((given, 1));
     let count: u64 = digits.trim().replace('_', "").parse().ok()?;

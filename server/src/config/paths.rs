@@ -24,6 +24,7 @@ pub(crate) fn check_paths(config: &Config) -> anyhow::Result<()> {
 
 /// Checks that the data directory is writable, or can be created.
 pub(crate) fn check_data_dir(settings: &Settings) -> anyhow::Result<()> {
+    // If no part of a relative path exists, it is created in the working directory.
     let existing = settings.data_dir.ancestors().find(|path| path.exists());
     check_writable_dir(existing.unwrap_or(Path::new("."))).context("--data-dir")
 }
@@ -35,6 +36,7 @@ fn check_output_file(file: &Path, data_dir: &Path) -> anyhow::Result<()> {
         return check_access(file, Access::WRITE_OK);
     }
     let Some(dir) = file.parent() else { return Ok(()) };
+    // The node creates the data directory and its ancestors. The empty parent of a bare file name also passes here.
     let is_created_with_data_dir = !dir.exists() && data_dir.starts_with(dir);
     if is_created_with_data_dir { Ok(()) } else { check_writable_dir(dir) }
 }

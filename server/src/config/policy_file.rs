@@ -72,6 +72,7 @@ impl PolicyFile {
     /// Reads the file again, and parses it if it has changed. After an error, the last valid set stays in use.
     fn check(&mut self) -> Result<Check, PolicyFileError> {
         let content = read(&self.path);
+        // An `io::Error` can be neither cloned nor compared, but its kind can.
         let this_read = content.as_ref().cloned().map_err(io::Error::kind);
         if this_read == self.last_read {
             return Ok(Check::Unchanged);
@@ -83,18 +84,18 @@ impl PolicyFile {
     }
 
     /// Watches the file until the node stops. While this node leads, proposes the file's policy set if it differs from
-    /// the replicated one. `record_validity` is told whether each new content is valid.
+    /// the replicated one. Calls `record_validity(is_valid)` for the initial content and for each change.
     pub async fn run(mut self, node: Node, record_validity: impl Fn(bool), stopping: CancellationToken) {
         record_validity(true);
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stopping.run_until_cancelled(ticks.tick()).await.is_some() {
-            let checked = tokio::task::spawn_blocking(move || {
+            let task = tokio::task::spawn_blocking(move || {
                 let check = self.check();
                 (self, check)
             });
             // The check doesn't panic, and is cancelled only together with the runtime.
-            let Ok((file, check)) = checked.await else { return };
+            let Ok((file, check)) = task.await else { return };
             self = file;
             match check {
                 Ok(Check::Unchanged) => {}

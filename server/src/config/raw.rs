@@ -1,4 +1,5 @@
 //! Settings as text, before they are parsed. Each keeps its source for error messages and for `--check`.
+//! The [tables](crate::config::table) declare which keys exist.
 
 use crate::config::Problem;
 use std::collections::BTreeMap;
@@ -32,7 +33,7 @@ impl Display for Source {
 /// Text and source of one setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawSetting {
-    /// The value as the user writes it. An empty text unsets an optional setting.
+    /// The value as the user writes it. Flags and TOML have no null, so users write `""` to unset a setting.
     pub text: String,
     /// Where the value comes from.
     pub source: Source,
@@ -43,7 +44,6 @@ pub struct RawSetting {
 pub struct RawSettings(BTreeMap<&'static str, RawSetting>);
 
 impl RawSettings {
-    /// Creates the settings from their texts.
     pub(super) fn new(settings: BTreeMap<&'static str, RawSetting>) -> Self {
         Self(settings)
     }
@@ -61,7 +61,7 @@ impl RawSettings {
         })
     }
 
-    /// Returns the text of one setting, which is empty if the setting is unset.
+    /// Returns the text of one setting, as in [`RawSetting::text`]. A key that no table has counts as unset.
     pub(super) fn text(&self, key: &str) -> &str {
         self.get(key).map_or("", |setting| &setting.text)
     }
@@ -78,7 +78,7 @@ impl RawSettings {
         }
     }
 
-    /// Returns one setting.
+    /// Returns one setting; `None` if no table has the key.
     pub fn get(&self, key: &str) -> Option<&RawSetting> {
         self.0.get(key)
     }

@@ -1,13 +1,14 @@
 //! Decides what a changed settings file means for a running node. [`crate::startup::reload`] applies the result.
 //!
 //! The *running* configuration is the one in use. The *wanted* configuration is the one that a restart would produce.
+//! The *first* file is the content with which the node started.
 
 use crate::config::args::all_specs;
 use crate::config::credentials::Credentials;
 use crate::config::paths::{check_data_dir, check_paths};
 use crate::config::policy_file::PolicyFile;
 use crate::config::raw::RawSettings;
-use crate::config::sources::{Overrides, SettingsFile, merge};
+use crate::config::sources::{FileText, Overrides, SettingsFile, merge};
 use crate::config::table::{Reloading, SettingSpec};
 use crate::config::validate::validate;
 use crate::config::{Config, ConfigError, is_any_given};
@@ -22,7 +23,7 @@ pub(crate) struct Change {
     pub(crate) applied: Vec<&'static str>,
     /// Keys whose new values take effect at the next start.
     pub(crate) needs_restart: Vec<&'static str>,
-    /// Keys whose new values have no effect, each with the flag or the variable that overrides it.
+    /// One message for each edited key that a flag or an environment variable overrides.
     pub(crate) overridden: Vec<String>,
 }
 
@@ -33,52 +34,60 @@ impl Change {
     /// The content is invalid or seems incomplete.
     pub(crate) fn new(running: &Config, file: &SettingsFile, content: &str) -> anyhow::Result<Self> {
         let specs = all_specs(running.extension_settings);
-        let parse = |overrides: &Overrides, content: &str| {
-            merge(&specs, overrides, Some((&file.path, content))).map_err(one_line)
-        };
-        let wanted = parse(&file.overrides, content)?;
-        let in_file = parse(&Overrides::default(), content)?;
-        let in_first_file = parse(&Overrides::default(), &file.first_content)?;
+        let text = FileText { path: &file.path, content };
+        let wanted_values = merge(&specs, &file.overrides, Some(text)).map_err(one_line)?;
+        let edit = FileEdit::parse(&specs, file, text).map_err(one_line)?;
+        // The file may have been read while it was being written.
         if content.trim().is_empty() && !file.first_content.trim().is_empty() {
             bail!("the file is empty");
         }
-        if let Some(key) = implicitly_unset_key(&specs, &running.raw, &wanted) {
+        if let Some(key) = implicitly_unset_key(&specs, &running.raw, &wanted_values) {
             bail!("the key {key} is missing; to unset it, write {key} = \"\"");
         }
-        let wanted = running.with_values(wanted)?;
+        let wanted = running.with_values(wanted_values)?;
 
-        let mut values = running.raw.clone();
-        let mut applied = Vec::new();
-        let mut needs_restart: Vec<&SettingSpec> = Vec::new();
-        let mut overridden = Vec::new();
-        for spec in specs {
-            let key = spec.key;
-            let old = running.raw.text(key);
-            let new = wanted.raw.text(key);
-            let is_edited = !in_file.is_default(key) && in_file.get(key) != in_first_file.get(key);
-            if is_edited && in_file.text(key) != new {
-                overridden.push(describe_override(spec, &file.overrides));
-            }
-            if old == new {
-                continue;
-            }
-            if spec.reloading.allows(old, new) && !running.belongs_to_stopped_extension(key) {
-                values.copy_from(&wanted.raw, key);
-                applied.push(key);
-            } else {
-                needs_restart.push(spec);
-            }
-        }
-        for spec in running.settings_that_toggle_extension(&in_first_file, &wanted.raw) {
-            if needs_restart.iter().all(|listed| listed.key != spec.key) {
+        let changed = specs.iter().filter(|spec| running.raw.text(spec.key) != wanted.raw.text(spec.key));
+        let (applied, mut needs_restart): (Vec<&SettingSpec>, Vec<_>) =
+            changed.partition(|spec| running.can_reload(spec, &wanted));
+        for spec in running.settings_that_toggle_extension(&edit.first, &wanted.raw) {
+            if !has_key(&needs_restart, spec.key) {
                 needs_restart.push(spec);
             }
         }
         check_files_for_restart(&wanted, &needs_restart)?;
-        let needs_restart: Vec<_> = needs_restart.iter().map(|spec| spec.key).collect();
-        let conflict = |error| anyhow!("{error}, until a restart changes {}", needs_restart.join(", "));
-        let config = running.with_values(values).map_err(conflict)?;
-        Ok(Self { config, applied, needs_restart, overridden })
+
+        // The applied values must also be valid together with the old values that stay until a restart.
+        let mut values = running.raw.clone();
+        for spec in &applied {
+            values.copy_from(&wanted.raw, spec.key);
+        }
+        let conflict = |error| anyhow!("{error}, until a restart changes {}", keys(&needs_restart).join(", "));
+        let overridden = specs.iter().filter(|spec| edit.is_overridden(spec.key, &wanted));
+        Ok(Self {
+            config: running.with_values(values).map_err(conflict)?,
+            applied: keys(&applied),
+            needs_restart: keys(&needs_restart),
+            overridden: overridden.map(|spec| describe_override(spec, &file.overrides)).collect(),
+        })
+    }
+}
+
+/// The values of the first and the new file, without flags and environment variables.
+struct FileEdit {
+    first: RawSettings,
+    new: RawSettings,
+}
+
+impl FileEdit {
+    fn parse(specs: &[&SettingSpec], file: &SettingsFile, new: FileText<'_>) -> Result<Self, ConfigError> {
+        let parse = |text| merge(specs, &Overrides::default(), Some(text));
+        Ok(Self { new: parse(new)?, first: parse(file.first_text())? })
+    }
+
+    /// True if the file gives a setting a new value that even a restart wouldn't use.
+    fn is_overridden(&self, key: &str, wanted: &Config) -> bool {
+        let is_edited = !self.new.is_default(key) && self.new.get(key) != self.first.get(key);
+        is_edited && self.new.text(key) != wanted.raw.text(key)
     }
 }
 
@@ -93,7 +102,7 @@ impl Config {
     }
 
     /// Returns the settings that were added or removed, if a restart with `wanted` would start or stop the extension.
-    /// Their values may be the defaults.
+    /// Comparing values would miss them, because a setting starts the extension even if it has its default value.
     fn settings_that_toggle_extension(&self, first: &RawSettings, wanted: &RawSettings) -> Vec<&'static SettingSpec> {
         let Some(table) = self.extension_settings else { return Vec::new() };
         let would_run = is_any_given(table, wanted);
@@ -103,11 +112,21 @@ impl Config {
         table.specs.iter().filter(|spec| first.is_default(spec.key) != wanted.is_default(spec.key)).collect()
     }
 
-    /// True if `key` is a setting of an extension that doesn't run. Only a restart starts the extension.
-    fn belongs_to_stopped_extension(&self, key: &str) -> bool {
-        let Some(table) = self.extension_settings else { return false };
-        self.extension.is_none() && table.specs.iter().any(|spec| spec.key == key)
+    /// True if a setting can take its wanted value without a restart.
+    fn can_reload(&self, spec: &SettingSpec, wanted: &Self) -> bool {
+        let key = spec.key;
+        let stopped_extension = self.extension_settings.filter(|_| self.extension.is_none());
+        let would_start_extension = stopped_extension.is_some_and(|table| table.specs.iter().any(|own| own.key == key));
+        !would_start_extension && spec.reloading.allows(self.raw.text(key), wanted.raw.text(key))
     }
+}
+
+fn keys(specs: &[&SettingSpec]) -> Vec<&'static str> {
+    specs.iter().map(|spec| spec.key).collect()
+}
+
+fn has_key(specs: &[&SettingSpec], key: &str) -> bool {
+    specs.iter().any(|spec| spec.key == key)
 }
 
 /// Returns a setting in use that `wanted` omits, although only an explicit empty value may unset it.
@@ -127,18 +146,17 @@ fn describe_override(spec: &SettingSpec, overrides: &Overrides) -> String {
 
 /// Opens the files that only the next start would read, so that the node never asks for a restart that would fail.
 fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> anyhow::Result<()> {
-    let has_key = |key: &str| needs_restart.iter().any(|spec| spec.key == key);
     if !needs_restart.is_empty() {
         check_paths(wanted)?;
     }
-    if has_key("data_dir") {
+    if has_key(needs_restart, "data_dir") {
         check_data_dir(&wanted.settings)?;
     }
     // A reloadable setting needs a restart if it turns TLS, authentication or the extension on or off.
     if needs_restart.iter().any(|spec| spec.reloading != Reloading::Never) {
         Credentials::open(wanted)?;
     }
-    if has_key("policy_file")
+    if has_key(needs_restart, "policy_file")
         && let Some(path) = &wanted.settings.policy_file
     {
         PolicyFile::open(path.clone()).map_err(ConfigError::PolicyFile)?;
@@ -146,7 +164,8 @@ fn check_files_for_restart(wanted: &Config, needs_restart: &[&SettingSpec]) -> a
     Ok(())
 }
 
-/// Flattens an error to one line for the log and the status, without the excerpt that the TOML parser draws.
+/// Flattens an error to one line for the log and the status, without the excerpt that the TOML parser draws. The source
+/// is dropped, because printing the chain would bring the excerpt back.
 fn one_line(error: ConfigError) -> anyhow::Error {
     let is_excerpt = |line: &str| line.trim_start_matches(|c: char| c.is_ascii_digit() || c == ' ').starts_with('|');
     let text = error.to_string();

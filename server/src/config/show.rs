@@ -27,20 +27,16 @@ impl Config {
 
     fn toml_line(&self, spec: &SettingSpec, setting: &RawSetting) -> String {
         let key = spec.key;
-        let text = self.resolved_text(key).unwrap_or_else(|| setting.text.clone());
-        // An empty value that overrides a default must stay in the file.
-        let line = if text.is_empty() && (spec.default)().is_empty() {
-            format!("# {key} is not set")
-        } else {
-            format!("{key} = {}", toml_literal(&text))
+        let is_unset = setting.text.is_empty();
+        let has_default = !(spec.default)().is_empty();
+        let line = match self.resolved_text(key) {
+            Some(text) if is_unset => return format!("{key} = {}  # derived from other settings", toml_literal(&text)),
+            Some(text) => format!("{key} = {}", toml_literal(&text)),
+            // With a default, the empty value must stay in the file to override it.
+            None if is_unset && !has_default => format!("# {key} is not set"),
+            None => format!("{key} = {}", toml_literal(&setting.text)),
         };
-        if setting.text.is_empty() && !text.is_empty() {
-            format!("{line}  # derived from other settings")
-        } else if setting.source == Source::Default {
-            line
-        } else {
-            format!("{line}  # {}", setting.source)
-        }
+        if setting.source == Source::Default { line } else { format!("{line}  # {}", setting.source) }
     }
 
     /// Returns the value in effect, if the default of this setting is derived from other settings.

@@ -34,47 +34,71 @@ impl SettingsFile {
             Err(source) => Err(ConfigError::Read { path, source }),
         }
     }
+
+    pub(super) fn first_text(&self) -> FileText<'_> {
+        FileText { path: &self.path, content: &self.first_content }
+    }
 }
 
-/// Merges all sources. `file` is the path and the content of the TOML file.
+/// One version of the TOML file.
+#[derive(Copy, Clone)]
+pub(super) struct FileText<'a> {
+    pub(super) path: &'a Path,
+    pub(super) content: &'a str,
+}
+
+/// Takes each setting from the source with the highest precedence. The values that it overrides aren't checked.
 ///
 /// # Errors
-/// A file that isn't TOML, unknown keys, and values that are tables.
+/// A file that isn't TOML, unknown keys, and values that are tables or dates.
 pub(super) fn merge(
     specs: &[&SettingSpec],
     overrides: &Overrides,
-    file: Option<(&Path, &str)>,
+    file: Option<FileText<'_>>,
 ) -> Result<RawSettings, ConfigError> {
-    let table = match file {
-        Some((path, content)) => parse_file(specs, path, content)?,
-        None => Table::new(),
-    };
+    let file = file.map(|file| parse_file(specs, file)).transpose()?;
     let mut problems = Vec::new();
     let mut settings = BTreeMap::new();
     for spec in specs {
-        let setting = if let Some(text) = overrides.flags.get(spec.key) {
-            RawSetting { text: text.clone(), source: Source::Flag }
-        } else if let Some(text) = overrides.environment.get(spec.key) {
-            RawSetting { text: text.clone(), source: Source::Environment }
-        } else if let Some((path, _)) = file
-            && let Some(value) = table.get(spec.key)
-        {
-            let source = Source::File(path.to_owned());
-            let Some(text) = text_of(value) else {
-                problems.push(Problem::new(spec.key, &format!("must be a plain value, not a table ({source})")));
-                continue;
-            };
-            RawSetting { text, source }
-        } else {
-            RawSetting { text: (spec.default)(), source: Source::Default }
-        };
-        settings.insert(spec.key, setting);
+        match choose_source(spec, overrides, file.as_ref()) {
+            Ok(setting) => _ = settings.insert(spec.key, setting),
+            Err(problem) => problems.push(problem),
+        }
     }
     if problems.is_empty() { Ok(RawSettings::new(settings)) } else { Err(ConfigError::Problems(problems)) }
 }
 
+fn choose_source(
+    spec: &SettingSpec,
+    overrides: &Overrides,
+    file: Option<&ParsedFile<'_>>,
+) -> Result<RawSetting, Problem> {
+    if let Some(text) = overrides.flags.get(spec.key) {
+        return Ok(RawSetting { text: text.clone(), source: Source::Flag });
+    }
+    if let Some(text) = overrides.environment.get(spec.key) {
+        return Ok(RawSetting { text: text.clone(), source: Source::Environment });
+    }
+    if let Some(file) = file
+        && let Some(value) = file.table.get(spec.key)
+    {
+        let source = Source::File(file.path.to_owned());
+        return match text_of(value) {
+            Some(text) => Ok(RawSetting { text, source }),
+            None => Err(Problem::new(spec.key, &format!("must be a plain value, not a table ({source})"))),
+        };
+    }
+    Ok(RawSetting { text: (spec.default)(), source: Source::Default })
+}
+
+struct ParsedFile<'a> {
+    path: &'a Path,
+    table: Table,
+}
+
 /// Parses the TOML file, and rejects keys that aren't in `specs`.
-fn parse_file(specs: &[&SettingSpec], path: &Path, content: &str) -> Result<Table, ConfigError> {
+fn parse_file<'a>(specs: &[&SettingSpec], file: FileText<'a>) -> Result<ParsedFile<'a>, ConfigError> {
+    let FileText { path, content } = file;
     let table: Table = toml::from_str(content).map_err(|source| ConfigError::Syntax { path: path.into(), source })?;
     let mut problems = Vec::new();
     for (key, value) in &table {
@@ -88,7 +112,7 @@ fn parse_file(specs: &[&SettingSpec], path: &Path, content: &str) -> Result<Tabl
             problems.push(Problem::UnknownKey { path: path.into(), key: key.clone(), similar_key });
         }
     }
-    if problems.is_empty() { Ok(table) } else { Err(ConfigError::Problems(problems)) }
+    if problems.is_empty() { Ok(ParsedFile { path, table }) } else { Err(ConfigError::Problems(problems)) }
 }
 
 /// Returns the known key of which `unknown` is most likely a misspelling.

@@ -8,8 +8,8 @@ use crate::config::raw::RawSettings;
 pub enum Reloading {
     /// At the next reload.
     Always,
-    /// At the next reload, but only an explicit empty value unsets the setting. A file that was cut off between two
-    /// lines is valid TOML, and requests would fail without such a setting.
+    /// At the next reload, but only an explicit empty value unsets the setting. This protects a setting that requests
+    /// depend on from a half-written file, which can be valid TOML.
     UnsetExplicitly,
     /// At the next reload, if the old and the new value are both set. A reload can thus replace a certificate or a
     /// token file, but never turns TLS or authentication on or off.
@@ -19,7 +19,7 @@ pub enum Reloading {
 }
 
 impl Reloading {
-    /// True if a reload may replace the text `old` by `new`.
+    /// True if a reload may replace the text `old` by `new`. An empty text is how users write "unset".
     pub(super) fn allows(self, old: &str, new: &str) -> bool {
         match self {
             Self::Always | Self::UnsetExplicitly => true,
@@ -44,7 +44,7 @@ pub struct SettingSpec {
     pub help: &'static str,
     /// When a running node applies a new value.
     pub reloading: Reloading,
-    /// The Rust type of the value, as written in the table.
+    /// The Rust type of the value, as written in the table. It only determines the syntax of the flag.
     pub type_name: &'static str,
 }
 
@@ -66,11 +66,13 @@ impl SettingSpec {
 
     /// The placeholder for the value in the help text.
     pub(super) fn value_name(&self) -> &'static str {
+        for (suffix, name) in [("_addr", "HOST:PORT"), ("_dir", "DIR"), ("_bytes", "SIZE")] {
+            if self.key.ends_with(suffix) {
+                return name;
+            }
+        }
         let inner_type = self.type_name.trim_start_matches("Option").trim_matches(['<', '>', ' ']);
         match inner_type {
-            _ if self.key.ends_with("_addr") => "HOST:PORT",
-            _ if self.key.ends_with("_dir") => "DIR",
-            _ if self.key.ends_with("_bytes") => "SIZE",
             "bool" => "BOOL",
             "u64" => "N",
             "Duration" => "DURATION",

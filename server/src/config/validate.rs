@@ -26,12 +26,8 @@ pub(super) fn validate(
     extension: Option<&'static ExtensionSettings>,
     host_name: Option<&str>,
 ) -> Result<Valid, Vec<Problem>> {
-    let specs = all_specs(extension);
-    let mut problems: Vec<_> = specs.iter().filter_map(|spec| (spec.check)(raw).err()).collect();
-    if !problems.is_empty() {
-        return Err(problems);
-    }
-    let settings = Settings::parse(raw).map_err(|problem| vec![problem])?;
+    let settings = parse_all(raw, extension)?;
+    let mut problems = Vec::new();
     let mut requirements = None;
     if let Some(extension) = extension {
         match (extension.validate)(raw, &settings) {
@@ -48,10 +44,20 @@ pub(super) fn validate(
     check_policy_source(&settings, &mut problems);
     check_peers(&settings, &mut problems);
     let node_name = resolve_node_name(&settings, host_name);
-    match resolve_bootstrap(&settings, &mut problems) {
-        Some(bootstrap) if problems.is_empty() => Ok(Valid { settings, extension: requirements, bootstrap, node_name }),
-        _ => Err(problems),
+    match resolve_bootstrap(&settings) {
+        Ok(bootstrap) if problems.is_empty() => Ok(Valid { settings, extension: requirements, bootstrap, node_name }),
+        Ok(_) => Err(problems),
+        Err(problem) => {
+            problems.push(problem);
+            Err(problems)
+        }
     }
+}
+
+/// Parses the settings of the index service. Unlike [`Settings::parse`], reports all invalid values of both tables.
+fn parse_all(raw: &RawSettings, extension: Option<&'static ExtensionSettings>) -> Result<Settings, Vec<Problem>> {
+    let problems: Vec<_> = all_specs(extension).iter().filter_map(|spec| (spec.check)(raw).err()).collect();
+    if problems.is_empty() { Settings::parse(raw).map_err(|problem| vec![problem]) } else { Err(problems) }
 }
 
 fn check_timing(settings: &Settings, problems: &mut Vec<Problem>) {
@@ -134,6 +140,7 @@ fn check_exposure(settings: &Settings, problems: &mut Vec<Problem>) {
     if settings.insecure_disable_auth {
         return;
     }
+    // One file stands for all files of a port, because `check_tokens` and `check_certificates` reject incomplete sets.
     let needs_no_token = settings.policy_token_file.is_none() && settings.token_review_url.is_none();
     if needs_no_token && !settings.internal_addr.ip().is_loopback() {
         let reason = format!(
@@ -167,7 +174,7 @@ fn first_repeated<'a>(mut texts: impl Iterator<Item = &'a str>) -> Option<&'a st
     texts.find(|text| !seen.insert(*text))
 }
 
-/// The list needn't contain this node, which then joins the cluster of the listed peers.
+/// Rejects duplicates and too many peers. The list needn't contain this node, which then joins their cluster.
 fn check_peers(settings: &Settings, problems: &mut Vec<Problem>) {
     if let Some(name) = first_repeated(settings.peers.iter().map(|peer| peer.name.as_str())) {
         problems.push(Problem::new("peers", &format!("has the name {name} twice")));
@@ -188,20 +195,20 @@ fn resolve_node_name(settings: &Settings, host_name: Option<&str>) -> String {
     }
 }
 
-/// Returns the bootstrap mode, or adds a problem if no mode fits the settings.
-fn resolve_bootstrap(settings: &Settings, problems: &mut Vec<Problem>) -> Option<BootstrapMode> {
+fn resolve_bootstrap(settings: &Settings) -> Result<BootstrapMode, Problem> {
     let has_peers = !settings.peers.is_empty();
-    let problem = match settings.bootstrap {
-        Some(BootstrapMode::Solo) if settings.peers.len() > 1 => "solo contradicts --peers with more than one member",
-        Some(BootstrapMode::Peers) if !has_peers => "peers needs --peers",
-        Some(BootstrapMode::Never) if !has_peers => "never needs --peers, the members to ask for joining",
-        Some(mode) => return Some(mode),
-        None if has_peers => return Some(BootstrapMode::Peers),
-        None if settings.node_addr.ip().is_loopback() => return Some(BootstrapMode::Solo),
-        None => {
-            "is required without --peers when --node-addr is not a loopback address; solo creates a one-node cluster"
+    let reject = |reason| Err(Problem::new("bootstrap", reason));
+    match settings.bootstrap {
+        Some(BootstrapMode::Solo) if settings.peers.len() > 1 => {
+            reject("solo contradicts --peers with more than one member")
         }
-    };
-    problems.push(Problem::new("bootstrap", problem));
-    None
+        Some(BootstrapMode::Peers) if !has_peers => reject("peers needs --peers"),
+        Some(BootstrapMode::Never) if !has_peers => reject("never needs --peers, the members to ask for joining"),
+        Some(mode) => Ok(mode),
+        None if has_peers => Ok(BootstrapMode::Peers),
+        None if settings.node_addr.ip().is_loopback() => Ok(BootstrapMode::Solo),
+        None => reject(
+            "is required without --peers when --node-addr is not a loopback address; solo creates a one-node cluster",
+        ),
+    }
 }

@@ -121,7 +121,7 @@ impl Frontends<'_> {
         let has_tokens = self.config.settings.tenant_token_file.is_some();
         let config = ProxyConfig {
             tenant: self.settings.default_tenant.as_str().into(),
-            find_key: self.index.credentials.tenants.keys(),
+            find_key: self.index.credentials.tenants.key_finder(),
             requires_key: has_tokens && !self.settings.insecure_anonymous_clients,
             paths: self.settings.proxy_paths.clone(),
             admin: Arc::clone(self.admin),
@@ -248,7 +248,7 @@ impl Frontends<'_> {
             if !is_insecure {
                 tokens.authorize(&tokens.authenticate(headers)?, tenant, Right::Lookup)?;
             }
-            Ok(if tokens.has_token(headers) { Credential::TenantToken } else { Credential::Other })
+            Ok(if tokens.has_valid_token(headers) { Credential::TenantToken } else { Credential::Other })
         })
     }
 }

@@ -37,10 +37,9 @@ struct Counts {
 pub struct CallerToken(Option<TokenHash>);
 
 impl CallerToken {
-    /// Returns the first 64 bits of the token's hash, which identify the caller. All callers without a token share 0.
-    pub(crate) fn number(&self) -> u64 {
-        let hash = self.0.unwrap_or_default();
-        hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+    /// Returns the first 64 bits of the token's hash, which identify the caller; `None` without a token.
+    pub(crate) fn fingerprint(&self) -> Option<u64> {
+        self.0?.first_chunk().copied().map(u64::from_le_bytes)
     }
 }
 
@@ -63,7 +62,7 @@ impl TenantTokens {
     }
 
     /// Returns a function that looks up the key of a token, for the proxy. Returns `None` without a token file.
-    pub fn keys(&self) -> Option<FindKey> {
+    pub fn key_finder(&self) -> Option<FindKey> {
         let table = self.table.clone()?;
         Some(Arc::new(move |token| table.current().get(&token_hash(token)).cloned()))
     }
@@ -76,7 +75,7 @@ impl TenantTokens {
     }
 
     /// True if the headers have a token of the file.
-    pub fn has_token(&self, headers: &HeaderMap) -> bool {
+    pub fn has_valid_token(&self, headers: &HeaderMap) -> bool {
         self.known_token(headers).is_some()
     }
 

@@ -129,7 +129,8 @@ impl GrpcContext {
     fn authenticate(&self, request: &mut Request<Body>) -> Result<CallerToken, Status> {
         let token = self.tenants.authenticate(request.headers())?;
         if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
-            connection.charge_to(token.number());
+            // All connections without a token are charged to one caller.
+            connection.charge_to(token.fingerprint().unwrap_or_default());
         }
         // On a node without tokens, all calls have the default token, and each connection is its own caller.
         if token != CallerToken::default() {

@@ -49,7 +49,7 @@ pub(crate) struct DiskSpace {
     no_peer_has_space: AtomicBool,
     failures: watch::Sender<LogFailures>,
     /// The number of failures at the time when the log was last reopened. The log is closed while there are more.
-    reopened: AtomicU64,
+    recovered_failures: AtomicU64,
     /// The problem for operators, once the condition is [`DiskCondition::Failed`].
     fatal_problem: OnceLock<String>,
 }
@@ -62,7 +62,7 @@ impl DiskSpace {
             is_low: AtomicBool::new(false),
             no_peer_has_space: AtomicBool::new(false),
             failures: watch::Sender::default(),
-            reopened: AtomicU64::new(0),
+            recovered_failures: AtomicU64::new(0),
             fatal_problem: OnceLock::new(),
         }
     }
@@ -95,7 +95,7 @@ impl DiskSpace {
     }
 
     /// Records that the log failed on a full disk. Called by the log's thread before anyone else learns of the failure.
-    pub(crate) fn log_failed_disk_full(&self, why: String) {
+    pub(crate) fn record_disk_full(&self, why: String) {
         self.failures.send_modify(|failures| {
             failures.count += 1;
             failures.last_message = why;
@@ -106,7 +106,7 @@ impl DiskSpace {
     pub(crate) async fn wait_for_disk_full(&self) {
         let mut failures = self.failures.subscribe();
         // Can't fail, since `self` holds the sender.
-        _ = failures.wait_for(|failures| failures.count != self.reopened.load(SeqCst)).await;
+        _ = failures.wait_for(|failures| failures.count != self.recovered_failures.load(SeqCst)).await;
     }
 
     pub(crate) fn log_failures(&self) -> LogFailures {
@@ -114,18 +114,18 @@ impl DiskSpace {
     }
 
     /// Records that the log was reopened after this many failures.
-    pub(crate) fn log_reopened(&self, failures: u64) {
-        self.reopened.store(failures, SeqCst);
+    pub(crate) fn record_reopened(&self, failures: u64) {
+        self.recovered_failures.store(failures, SeqCst);
     }
 
     /// True from a failure of the log on a full disk until it is open again.
     pub(crate) fn is_reopening(&self) -> bool {
-        self.failures.borrow().count != self.reopened.load(SeqCst)
+        self.failures.borrow().count != self.recovered_failures.load(SeqCst)
     }
 
     /// Number of times that the log was reopened.
     pub(crate) fn reopenings(&self) -> u64 {
-        self.reopened.load(SeqCst)
+        self.recovered_failures.load(SeqCst)
     }
 
     /// Marks the disk as failed until the process ends. Only the first call has an effect, and logs the problem.
@@ -222,12 +222,12 @@ mod tests {
         assert_eq!((disk.condition(), disk.problem()), (DiskCondition::Ok, None));
         assert!(disk.update(10, 100) && !disk.update(20, 100));
         assert!(disk.problem().is_some_and(|problem| problem.contains("20 bytes free, the reserve is 100")));
-        disk.log_failed_disk_full("ENOSPC".into());
+        disk.record_disk_full("ENOSPC".into());
         assert_eq!(disk.condition(), DiskCondition::Reopening);
-        disk.log_failed_disk_full("ENOSPC again".into());
-        disk.log_reopened(1);
+        disk.record_disk_full("ENOSPC again".into());
+        disk.record_reopened(1);
         assert!(disk.is_reopening(), "the log failed again meanwhile");
-        disk.log_reopened(2);
+        disk.record_reopened(2);
         assert!(disk.update(200, 100));
         assert_eq!((disk.condition(), disk.reopenings()), (DiskCondition::Ok, 2));
     }

@@ -23,7 +23,7 @@ pub(crate) fn log_or_placeholder(log: Result<RedbLog, impl Error>, disk_space: &
         Err(error) => error.to_string(),
     };
     if !disk_space.has_failed() {
-        disk_space.log_failed_disk_full(detail.clone());
+        disk_space.record_disk_full(detail.clone());
     }
     let failure = StorageFailure { kind: FailureKind::DiskFull, operation: "opening the log".into(), detail };
     Arc::new(UnopenedLog { failure: Arc::new(failure) })
@@ -58,7 +58,7 @@ pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(),
         return Err(ReopenError::SnapshotTooOld { purged, applied });
     }
     storage.log.replace(storage.log.current().with_store(Arc::new(log)));
-    context.disk_space.log_reopened(failures);
+    context.disk_space.record_reopened(failures);
     context.waiting.send_replace(Some("starting".into()));
     storage.log_open.cancel();
     tracing::info!("opened the log after a start on a full disk");

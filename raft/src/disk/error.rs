@@ -60,7 +60,7 @@ pub(super) enum OpenDiskErrorKind {
 
 impl OpenDiskError {
     /// Wraps an error of the directory `data_dir`, with advice if its disk is full.
-    pub(super) fn of_data_dir(data_dir: &Path, error: DataDirError) -> Self {
+    pub(super) fn from_data_dir(data_dir: &Path, error: DataDirError) -> Self {
         if error.is_disk_full() {
             return Self::DiskFull { data_dir: data_dir.to_owned(), source: Box::new(error) };
         }

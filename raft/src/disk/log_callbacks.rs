@@ -38,7 +38,7 @@ impl LogCallbacks {
         LogOptions {
             on_fatal: Some(Arc::new(move |failure| {
                 if failure.kind == FailureKind::DiskFull {
-                    return disk_space.log_failed_disk_full(failure.to_string());
+                    return disk_space.record_disk_full(failure.to_string());
                 }
                 tracing::error!(%failure, "the log store failed");
                 fatal_error.send_if_modified(|error| {

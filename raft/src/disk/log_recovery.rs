@@ -67,7 +67,7 @@ async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenEr
                 let started = storage.start_raft(me.clone()).await;
                 if context.disk_space.log_failures().count == failures {
                     started?;
-                    context.disk_space.log_reopened(failures);
+                    context.disk_space.record_reopened(failures);
                     tracing::info!("reopened the log after a full disk");
                     return Ok(());
                 }
@@ -94,25 +94,25 @@ async fn open_log_again(storage: &Storage) -> Result<RaftLog, ReopenError> {
     let applied = storage.context.state.published.summary().applied;
     let snapshot = storage.snapshot_pos();
     let opened = tokio::task::spawn_blocking(move || {
-        let unsaved = failed_log.store().unconfirmed_records();
-        let store = open_store(dir, options, unsaved, applied, snapshot)?;
+        let unconfirmed = failed_log.store().unconfirmed_records();
+        let store = open_store(dir, options, unconfirmed, applied, snapshot)?;
         Ok(failed_log.with_store(Arc::new(store)))
     });
     opened.await?
 }
 
-/// Opens the store, and aligns it with the `applied` position and the newest `snapshot`. `unsaved` are the records that
+/// Opens the store, and aligns it with the `applied` position and the newest `snapshot`. `unconfirmed` are the records that
 /// the failed store hasn't confirmed. Blocking.
 fn open_store(
     dir: PathBuf,
     options: LogOptions,
-    unsaved: Vec<LogRecord>,
+    unconfirmed: Vec<LogRecord>,
     applied: Option<LogPos>,
     snapshot: Option<LogPos>,
 ) -> Result<RedbLog, ReopenError> {
     let store = RedbLog::open(&dir, options).map_err(DataDirError::Log)?;
     if let Some(applied) = applied {
-        align_log_to_state(&store, unsaved, applied, snapshot)?;
+        align_log_to_state(&store, unconfirmed, applied, snapshot)?;
     }
     Ok(store)
 }
@@ -124,7 +124,7 @@ fn open_store(
 /// up to the snapshot first: the purge after installing it was lost.
 pub(crate) fn align_log_to_state(
     store: &impl LogStore,
-    unsaved: Vec<LogRecord>,
+    unconfirmed: Vec<LogRecord>,
     applied: LogPos,
     snapshot: Option<LogPos>,
 ) -> Result<(), ReopenError> {
@@ -135,7 +135,7 @@ pub(crate) fn align_log_to_state(
     let next = store.state().last.map_or(0, |last| last.index + 1);
     if next <= applied.index {
         let lost: Vec<LogRecord> =
-            unsaved.into_iter().filter(|record| (next..=applied.index).contains(&record.pos.index)).collect();
+            unconfirmed.into_iter().filter(|record| (next..=applied.index).contains(&record.pos.index)).collect();
         let (send, receive) = sync_channel(1);
         store.append(lost, Box::new(move |result| drop(send.send(result))))?;
         receive.recv().map_err(|_| ReopenError::Closed)??;
@@ -185,8 +185,8 @@ mod tests {
         dir
     }
 
-    fn reopened(dir: &tempfile::TempDir, unsaved: Vec<LogRecord>, applied: LogPos) -> Result<RedbLog, ReopenError> {
-        open_store(dir.path().to_owned(), LogOptions::new(7), unsaved, Some(applied), Some(pos(3)))
+    fn reopened(dir: &tempfile::TempDir, unconfirmed: Vec<LogRecord>, applied: LogPos) -> Result<RedbLog, ReopenError> {
+        open_store(dir.path().to_owned(), LogOptions::new(7), unconfirmed, Some(applied), Some(pos(3)))
     }
 
     #[test]
@@ -229,9 +229,9 @@ mod tests {
             (records(7..=8), pos(8)),
             (Vec::new(), LogPos { term: 4, index: 4 }),
         ];
-        for (unsaved, applied) in cases {
+        for (unconfirmed, applied) in cases {
             let dir = log_of_five();
-            let outcome = reopened(&dir, unsaved, applied);
+            let outcome = reopened(&dir, unconfirmed, applied);
             assert!(matches!(outcome, Err(error) if !error.is_disk_full()), "{applied:?}");
         }
     }

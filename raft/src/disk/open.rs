@@ -26,7 +26,7 @@ pub(crate) fn open_disk(
     hash_seed: u64,
 ) -> Result<OpenedDisk, OpenDiskError> {
     let options = |store_uuid| callbacks.options(store_uuid, &config.limits);
-    let unusable = |error| OpenDiskError::of_data_dir(&config.data_dir, error);
+    let unusable = |error| OpenDiskError::from_data_dir(&config.data_dir, error);
     let mut data_dir = DataDir::open(&config.data_dir).map_err(unusable)?;
     if data_dir.presence().is_fresh() {
         let identity = new_identity(config);

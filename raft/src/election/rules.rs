@@ -25,7 +25,7 @@ const FAILURES_OF_DEAD_PROCESS: u32 = 2;
 /// second attempt is needed if another node has already stood in the term of the first.
 const MAX_EARLY_ELECTIONS: u32 = 2;
 /// Number of consecutive log writes in an election. The time limits grow by the duration of these writes.
-const ALLOWED_WRITES: u32 = 4;
+const WRITES_PER_ELECTION: u32 = 4;
 /// Maximum extra time for slow log writes, in multiples of `election_max`.
 const MAX_ALLOWANCE_TIMEOUTS: u32 = 4;
 /// Factor by which the disks of the other voters must be faster than a stalled one to take over.
@@ -99,7 +99,7 @@ pub(super) struct Plan {
     pub(super) leaderless: Option<Leaderless>,
     pub(super) action: Option<Action>,
     /// False while openraft's timer must not start an election.
-    pub(super) is_timer_enabled: bool,
+    pub(super) is_raft_timer_enabled: bool,
     /// Nodes to probe now.
     pub(super) probes: Vec<u64>,
     /// Longest time until the next step.
@@ -192,7 +192,7 @@ impl Rules {
         // Time beyond the planned pause is a stall of this process.
         let mut elapsed = now.saturating_duration_since(self.last_step).min(self.last_pause + TICK);
         if self.vote != Some(own.vote) {
-            self.begin_vote(own, random);
+            self.reset_for_new_vote(own, random);
             elapsed = Duration::ZERO;
         }
         // Raft handles no messages while it waits for a vote or a purge to be written.
@@ -203,9 +203,9 @@ impl Rules {
         self.timers.silent = advance(self.timers.silent, elapsed, own.contact_age);
 
         let mut plan = Plan { pause: self.timing.heartbeat, ..Plan::default() };
-        plan.is_timer_enabled = own.may_lead && !self.delays_timer(own, now);
+        plan.is_raft_timer_enabled = own.may_lead && !self.delays_raft_timer(own, now);
         match own.leader {
-            Some(_) if own.is_leader() => self.hand_over_if_stalled(own, now, &mut plan),
+            Some(_) if own.is_leader() => self.transfer_if_stalled(own, now, &mut plan),
             Some(leader) => {
                 let answer_age = self.peers.get(&leader).and_then(|peer| peer.answered_at).map(|at| now - at);
                 self.timers.unanswered = advance(self.timers.unanswered, elapsed, answer_age);
@@ -229,7 +229,7 @@ impl Rules {
     }
 
     /// Resets the timers and the probes after this node's vote has changed.
-    fn begin_vote(&mut self, own: &Observation, random: f64) {
+    fn reset_for_new_vote(&mut self, own: &Observation, random: f64) {
         if own.leader.is_some() {
             self.elections_without_leader = 0;
         } else if own.vote.voted_for == Some(own.id) && !own.vote.committed {
@@ -246,11 +246,11 @@ impl Rules {
 
     /// Extra time that a limit allows for a disk whose log writes take `write_time`.
     fn disk_allowance(&self, write_time: Duration) -> Duration {
-        write_time.saturating_mul(ALLOWED_WRITES).min(self.timing.election_max * MAX_ALLOWANCE_TIMEOUTS)
+        write_time.saturating_mul(WRITES_PER_ELECTION).min(self.timing.election_max * MAX_ALLOWANCE_TIMEOUTS)
     }
 
     /// True if this node's disk is too slow for an election to finish within openraft's timeout.
-    fn delays_timer(&self, own: &Observation, now: Instant) -> bool {
+    fn delays_raft_timer(&self, own: &Observation, now: Instant) -> bool {
         let timeout = self.timing.election_min + self.timers.jitter;
         let allowance = self.disk_allowance(own.disk.usual);
         let has_just_waited = self.waited_for_disk_at.is_some_and(|at| now - at < timeout);
@@ -347,7 +347,7 @@ impl Rules {
     }
 
     /// Plans a transfer if this leader's disk is stalled, and a quorum of other voters has much faster disks.
-    fn hand_over_if_stalled(&mut self, own: &Observation, now: Instant, plan: &mut Plan) {
+    fn transfer_if_stalled(&mut self, own: &Observation, now: Instant, plan: &mut Plan) {
         if own.disk.worst() <= self.timing.election_max {
             return;
         }

@@ -127,8 +127,8 @@ pub(crate) async fn run<V: Voter>(node: Arc<V>) {
         {
             tracing::warn!(reason, "lost the leader; an election starts if a quorum has lost it too");
         }
-        if raft.runtime_config().is_elect_enabled() != plan.is_timer_enabled {
-            raft.runtime_config().elect(plan.is_timer_enabled);
+        if raft.runtime_config().is_elect_enabled() != plan.is_raft_timer_enabled {
+            raft.runtime_config().elect(plan.is_raft_timer_enabled);
         }
         for id in plan.probes {
             let node = node.clone();

@@ -59,7 +59,7 @@ fn over_limit(writing_for: Option<Duration>, limit: Duration) -> Option<Duration
 }
 
 /// Describes a slow disk for operators; `None` if there is no problem.
-pub(crate) fn problem(writing_for: Option<Duration>, limit: Duration) -> Option<String> {
+pub(crate) fn describe_disk_stall(writing_for: Option<Duration>, limit: Duration) -> Option<String> {
     let stalled_for = over_limit(writing_for, limit)?;
     Some(format!("the disk is stalled: a write of the log has taken {:.1} s so far", stalled_for.as_secs_f64()))
 }
@@ -120,9 +120,9 @@ mod tests {
 
     #[test]
     fn reports_only_writes_over_the_limit() {
-        assert_eq!(problem(None, LIMIT), None);
-        assert_eq!(problem(Some(LIMIT), LIMIT), None);
-        let message = problem(Some(ms(2_340)), LIMIT);
+        assert_eq!(describe_disk_stall(None, LIMIT), None);
+        assert_eq!(describe_disk_stall(Some(LIMIT), LIMIT), None);
+        let message = describe_disk_stall(Some(ms(2_340)), LIMIT);
         assert_eq!(message.as_deref(), Some("the disk is stalled: a write of the log has taken 2.3 s so far"));
     }
 

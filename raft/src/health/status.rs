@@ -82,7 +82,7 @@ impl Health {
             return Some(problem);
         }
         let writing_for = self.storage.log.store().stats().writing_for;
-        stall_detector::problem(writing_for, self.context.config.timing.election_min)
+        stall_detector::describe_disk_stall(writing_for, self.context.config.timing.election_min)
     }
 
     /// Status for operators and metrics.

@@ -2,10 +2,13 @@
 //!
 //! The body of a log record is one *envelope* of [`codec`]: a value with a magic number, a version and a checksum. The
 //! magic number distinguishes commands, memberships and blank entries.
+//!
+//! Functions that serve openraft's storage traits wrap their typed errors in the `io::Error` that the traits require.
 
 mod stored_command;
 
 use crate::types::{Entry, LogId, MemberNode, Membership, Payload, Proposal};
+use openraft::error::NodeNotFound;
 use prefixd_index::command::{Command, StampedCommand};
 use prefixd_storage::codec::{self, CodecError};
 use prefixd_storage::{LogPos, LogRecord};
@@ -19,6 +22,7 @@ use stored_command::StoredCommand;
 /// Highest feature level that this release reads and writes.
 pub const FEATURE_MAX: u32 = 3;
 const COMMAND_MAGIC: [u8; 4] = *b"PXCM";
+/// Marks [`StoredMembers`] in the log, and [`ManifestMembers`] in a manifest. The location determines the layout.
 const MEMBERSHIP_MAGIC: [u8; 4] = *b"PXMB";
 const BLANK_MAGIC: [u8; 4] = *b"PXBL";
 const FORWARD_MAGIC: [u8; 4] = *b"PXFW";
@@ -26,6 +30,38 @@ const FORWARD_MAGIC: [u8; 4] = *b"PXFW";
 const VERSION: u16 = 1;
 /// Maximum size of an encoded command: the largest message of the gRPC port, and what the log adds to it.
 pub(crate) const MAX_COMMAND_BYTES: usize = 32 << 20;
+
+#[derive(Debug, thiserror::Error)]
+enum PayloadError {
+    #[error("the magic number is not that of a command, a membership or a blank entry")]
+    UnknownMagic,
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+    #[error("a stored membership is invalid: {0}")]
+    Membership(#[from] NodeNotFound<u64>),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("log record {} of term {}: {source}", pos.index, pos.term)]
+struct InvalidRecord {
+    pos: LogPos,
+    source: PayloadError,
+}
+
+/// A command as stored in the log.
+#[derive(Serialize, Deserialize)]
+struct LoggedCommand<'a> {
+    stamp_us: u64,
+    command: StoredCommand<'a>,
+}
+
+/// A membership as stored in the manifest of a snapshot.
+#[derive(Serialize, Deserialize)]
+struct ManifestMembers {
+    /// The log entry that set the membership.
+    at: Option<LogPos>,
+    members: StoredMembers,
+}
 
 /// A membership as stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,8 +80,8 @@ impl StoredMembers {
         }
     }
 
-    fn into_membership(self) -> io::Result<Membership> {
-        Membership::new(self.configs, self.nodes).map_err(|e| invalid(format!("a stored membership is invalid: {e}")))
+    fn into_membership(self) -> Result<Membership, PayloadError> {
+        Ok(Membership::new(self.configs, self.nodes)?)
     }
 }
 
@@ -58,7 +94,7 @@ fn invalid(error: impl Into<Box<dyn Error + Send + Sync>>) -> io::Error {
 /// # Errors
 /// The command is larger than 32 MiB.
 pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError> {
-    let stored = (stamped.stamp_us, StoredCommand::new(&stamped.command));
+    let stored = LoggedCommand { stamp_us: stamped.stamp_us, command: StoredCommand::new(&stamped.command) };
     codec::encode_within(COMMAND_MAGIC, VERSION, &stored, MAX_COMMAND_BYTES).map(Into::into)
 }
 
@@ -67,7 +103,8 @@ pub fn encode_command(stamped: &StampedCommand) -> Result<Arc<[u8]>, CodecError>
 /// # Errors
 /// The bytes are damaged, are not a command, or have a later version.
 pub fn decode_command(body: &[u8]) -> Result<StampedCommand, CodecError> {
-    let (stamp_us, command) = codec::decode_within(COMMAND_MAGIC, VERSION..=VERSION, body, MAX_COMMAND_BYTES)?;
+    let LoggedCommand { stamp_us, command } =
+        codec::decode_within(COMMAND_MAGIC, VERSION..=VERSION, body, MAX_COMMAND_BYTES)?;
     Ok(StampedCommand { stamp_us, command: from_stored(command)? })
 }
 
@@ -87,14 +124,13 @@ fn from_stored(command: StoredCommand<'_>) -> Result<Command, CodecError> {
 
 /// Encodes a membership for the manifest of a snapshot, with the position of its log entry.
 pub(crate) fn encode_members(at: Option<LogPos>, membership: &Membership) -> Result<Vec<u8>, CodecError> {
-    codec::encode(MEMBERSHIP_MAGIC, VERSION, &(at, StoredMembers::new(membership)))
+    codec::encode(MEMBERSHIP_MAGIC, VERSION, &ManifestMembers { at, members: StoredMembers::new(membership) })
 }
 
 /// Decodes the result of [`encode_members`].
 pub(crate) fn decode_members(bytes: &[u8]) -> io::Result<(Option<LogPos>, Membership)> {
-    let (at, members): (Option<LogPos>, StoredMembers) =
-        codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, bytes).map_err(invalid)?;
-    Ok((at, members.into_membership()?))
+    let ManifestMembers { at, members } = codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, bytes).map_err(invalid)?;
+    Ok((at, members.into_membership().map_err(invalid)?))
 }
 
 /// Encodes an entry as the body of its log record.
@@ -107,21 +143,24 @@ pub(crate) fn encode_payload(payload: &Payload) -> io::Result<Arc<[u8]>> {
     encoded.map(Into::into).map_err(invalid)
 }
 
-/// Decodes a log entry. Commands stay encoded until they are applied.
+fn decode_payload(body: Arc<[u8]>) -> Result<Payload, PayloadError> {
+    match body.first_chunk().copied() {
+        Some(COMMAND_MAGIC) => Ok(Payload::Normal(Proposal(body))),
+        Some(BLANK_MAGIC) => {
+            codec::decode::<()>(BLANK_MAGIC, VERSION..=VERSION, &body)?;
+            Ok(Payload::Blank)
+        }
+        Some(MEMBERSHIP_MAGIC) => {
+            let members: StoredMembers = codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, &body)?;
+            Ok(Payload::Membership(members.into_membership()?))
+        }
+        _ => Err(PayloadError::UnknownMagic),
+    }
+}
+
+/// Decodes a log entry. Commands stay encoded, and unchecked, until they are applied.
 pub(crate) fn decode_entry(pos: LogPos, body: Arc<[u8]>) -> io::Result<Entry> {
-    let invalid_record = |e: CodecError| invalid(format!("log record {} of term {}: {e}", pos.index, pos.term));
-    let payload = match body.get(..COMMAND_MAGIC.len()) {
-        Some(magic) if magic == COMMAND_MAGIC => Payload::Normal(Proposal(body)),
-        Some(magic) if magic == BLANK_MAGIC => {
-            codec::decode::<()>(BLANK_MAGIC, VERSION..=VERSION, &body).map_err(invalid_record)?;
-            Payload::Blank
-        }
-        _ => {
-            let members: StoredMembers =
-                codec::decode(MEMBERSHIP_MAGIC, VERSION..=VERSION, &body).map_err(invalid_record)?;
-            Payload::Membership(members.into_membership()?)
-        }
-    };
+    let payload = decode_payload(body).map_err(|source| invalid(InvalidRecord { pos, source }))?;
     Ok(Entry { log_id: LogId::new_term_index(pos.term, pos.index), payload })
 }
 
@@ -171,8 +210,8 @@ mod tests {
     #[test]
     fn rejects_a_later_version_and_names_both() {
         let later = codec::encode(COMMAND_MAGIC, 9, &stamped()).unwrap();
-        let said = decode_command(&later).unwrap_err().to_string();
-        assert!(said.contains('9') && said.contains('1'), "{said}");
+        let error = decode_command(&later).unwrap_err();
+        assert!(matches!(error, CodecError::UnsupportedVersion { found: 9, oldest: 1, newest: 1 }), "{error}");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 /// Largest log record. The default reserve holds two: one being written when the shortage is noticed, one accepted just
 /// before.
 const MAX_LOG_RECORD_BYTES: u64 = 64 << 20;
-/// Value of the field `free_bytes` before the first measurement.
+/// Value of the atomic `free_bytes` before the first measurement.
 const NOT_MEASURED: u64 = u64::MAX;
 
 /// The reserve when none is configured: space for two log records and one snapshot, which may be as large as the newest
@@ -26,7 +26,7 @@ fn resume_free_bytes(reserve_bytes: u64) -> u64 {
     reserve_bytes.saturating_add(reserve_bytes / 8)
 }
 
-fn is_low(was_low: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
+fn is_below_threshold(was_low: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
     let threshold = if was_low { resume_free_bytes(reserve_bytes) } else { reserve_bytes };
     free_bytes < threshold
 }
@@ -67,12 +67,12 @@ impl DiskSpace {
         }
     }
 
-    /// Records a measurement. Returns true if [`DiskSpace::is_low`] has changed.
+    /// Records a measurement. Returns true if [`DiskSpace::is_low`] has changed. Calls must not overlap.
     pub(crate) fn update(&self, free_bytes: u64, reserve_bytes: u64) -> bool {
         self.free_bytes.store(free_bytes, Relaxed);
         self.reserve_bytes.store(reserve_bytes, Relaxed);
         let was_low = self.is_low.load(Relaxed);
-        let is_low = is_low(was_low, free_bytes, reserve_bytes);
+        let is_low = is_below_threshold(was_low, free_bytes, reserve_bytes);
         if was_low == is_low {
             return false;
         }
@@ -113,7 +113,8 @@ impl DiskSpace {
         self.failures.borrow().clone()
     }
 
-    /// Records that the log was reopened after this many failures.
+    /// Records that the log is open again. `failures` is [`LogFailures::count`] from before the attempt, so that a
+    /// failure during the attempt stays pending.
     pub(crate) fn record_reopened(&self, failures: u64) {
         self.recovered_failures.store(failures, SeqCst);
     }
@@ -123,7 +124,7 @@ impl DiskSpace {
         self.failures.borrow().count != self.recovered_failures.load(SeqCst)
     }
 
-    /// Number of times that the log was reopened.
+    /// Number of failures from which the log has recovered by being reopened.
     pub(crate) fn reopenings(&self) -> u64 {
         self.recovered_failures.load(SeqCst)
     }
@@ -204,7 +205,7 @@ mod tests {
             (true, u64::MAX, u64::MAX, false),
         ];
         for (was_low, free, reserve, expected) in cases {
-            assert_eq!(is_low(was_low, free, reserve), expected, "{was_low} {free} {reserve}");
+            assert_eq!(is_below_threshold(was_low, free, reserve), expected, "{was_low} {free} {reserve}");
         }
     }
 

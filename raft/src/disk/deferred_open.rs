@@ -15,8 +15,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Returns the opened log, or else a placeholder that refuses every write. Unless the disk was given up, the error
-/// counts as a full disk, so that the log is opened later.
+/// Returns the opened log, or else a placeholder that refuses every write. An error means that the disk is full,
+/// and is recorded so that the log is opened later, unless `disk_space` is already marked as failed.
 pub(crate) fn log_or_placeholder(log: Result<RedbLog, impl Error>, disk_space: &DiskSpace) -> Arc<dyn LogStore> {
     let detail = match log {
         Ok(log) => return Arc::new(log),
@@ -32,16 +32,15 @@ pub(crate) fn log_or_placeholder(log: Result<RedbLog, impl Error>, disk_space: &
 /// Waits until the log can be opened for the first time, and opens it.
 pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenError> {
     let context = &storage.context;
-    let LogFailures { count: failures, last_message: why } = context.disk_space.log_failures();
+    let LogFailures { count: failure_count, last_message: why } = context.disk_space.log_failures();
     let dir = context.config.data_dir.display();
     tracing::error!(
         why,
         "started on a full disk: lookups are answered from the newest snapshot; the log will be opened once there is \
          space on the file system of {dir}"
     );
-    context
-        .waiting
-        .send_replace(Some(format!("started on a full disk, free some space on the file system of {dir}: {why}")));
+    let advice = format!("started on a full disk, free some space on the file system of {dir}: {why}");
+    context.waiting.send_replace(Some(advice));
     let log = loop {
         match try_open(storage).await {
             Ok(log) => break log,
@@ -58,23 +57,23 @@ pub(crate) async fn open(storage: &Storage, backoff: &mut Backoff) -> Result<(),
         return Err(ReopenError::SnapshotTooOld { purged, applied });
     }
     storage.log.replace(storage.log.current().with_store(Arc::new(log)));
-    context.disk_space.record_reopened(failures);
+    context.disk_space.record_reopened(failure_count);
     context.waiting.send_replace(Some("starting".into()));
-    storage.log_open.cancel();
+    storage.mark_log_opened();
     tracing::info!("opened the log after a start on a full disk");
     Ok(())
 }
 
 async fn try_open(storage: &Storage) -> Result<RedbLog, ReopenError> {
     let dir = storage.context.config.data_dir.clone();
-    let options = storage.log_callbacks.options(storage.store_uuid, &storage.context.config.limits);
+    let options = storage.log_options();
     let (identity, log) = tokio::task::spawn_blocking(move || load(&dir, options)).await??;
     storage.incarnation.store(identity.incarnation, Ordering::Relaxed);
     Ok(log)
 }
 
 /// Counts this start in the identity and opens the log, like [`prefixd_storage::DataDir::load`], but in a directory
-/// that this process has already locked. Blocking.
+/// that this process has already locked. A failed attempt may count as a start too. Blocking.
 fn load(dir: &Path, options: LogOptions) -> Result<(Identity, RedbLog), DataDirError> {
     let path = dir.join("identity");
     let Some(mut identity) = Identity::read(&path)? else {

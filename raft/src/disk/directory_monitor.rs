@@ -27,24 +27,29 @@ pub(crate) fn finding(storage: &Storage) -> Option<Finding> {
 /// Checks the files of the data directory until the node stops.
 pub(crate) async fn run(storage: Arc<Storage>) {
     let context = &storage.context;
-    let log_opened = storage.log_open.cancelled();
-    if context.stopping.run_until_cancelled(log_opened).await.is_none() {
+    if context.stopping.run_until_cancelled(storage.wait_until_log_opened()).await.is_none() {
         return;
     }
     let data_dir = context.config.data_dir.clone();
-    let Ok(watch) = tokio::task::spawn_blocking(move || Arc::new(DataDirWatch::new(&data_dir))).await else { return };
+    let Some(watch) = run_check(move || Arc::new(DataDirWatch::new(&data_dir))).await else { return };
     let mut ticker = Ticker::new(CHECK_INTERVAL, &context.stopping);
     while ticker.tick().await {
         let data_dir = context.config.data_dir.clone();
-        if let Ok(count) = tokio::task::spawn_blocking(move || count_damaged_dirs(&data_dir)).await {
+        if let Some(count) = run_check(move || count_damaged_dirs(&data_dir)).await {
             storage.damaged_dirs.store(count, Ordering::Relaxed);
         }
         let watch = watch.clone();
-        let missing = tokio::task::spawn_blocking(move || watch.find_missing().cloned()).await;
-        if let Ok(Some(path)) = missing {
+        let missing = run_check(move || watch.find_missing().cloned()).await.flatten();
+        if let Some(path) = missing {
             let help = RejoinHelp(&context.config.data_dir);
             context.fail(format!("{} was deleted or replaced while this node used it. {help}", path.display()));
             return;
         }
     }
+}
+
+/// Runs a blocking check. A check that panics says nothing about the directory, so it is logged and yields `None`.
+async fn run_check<T: Send + 'static>(check: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let result = tokio::task::spawn_blocking(check).await;
+    result.inspect_err(|error| tracing::debug!(%error, "could not check the data directory")).ok()
 }

@@ -134,7 +134,14 @@ impl ReopenError {
         match self {
             Self::Open(error) => error.is_disk_full(),
             Self::CatchUp(LogError::Failed(failure)) => failure.kind == FailureKind::DiskFull,
-            _ => false,
+            Self::CatchUp(_)
+            | Self::Panicked(_)
+            | Self::Closed
+            | Self::Diverged { .. }
+            | Self::SnapshotTooOld { .. }
+            | Self::NoCluster { .. }
+            | Self::StopRaft(_)
+            | Self::StartRaft(_) => false,
         }
     }
 }

@@ -5,10 +5,9 @@ use crate::member::choose_successor;
 use crate::membership::raft_metrics::matched;
 use crate::membership::state::MembershipState;
 use crate::runtime::Ticker;
-use crate::types::TypeConfig;
 use futures::StreamExt;
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{RaftMetrics, ServerState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +27,7 @@ pub(crate) async fn run(membership: Arc<MembershipState>) {
     }
 }
 
+/// If this node leads, records whether any other voter has space, and transfers leadership to the most current one.
 async fn hand_off_leadership(membership: &MembershipState, own_id: u64, raft: &Raft) {
     let context = &membership.context;
     let metrics = raft.metrics().borrow_watched().clone();
@@ -38,20 +38,20 @@ async fn hand_off_leadership(membership: &MembershipState, own_id: u64, raft: &R
     let statuses: Vec<_> = context.peer_statuses.ask_all(others).collect().await;
     let mut with_space = Vec::new();
     for (id, answer) in statuses {
+        // Another node may have taken over the address of the voter.
         if answer.is_ok_and(|status| status.node_id == id && !status.low_disk_space) {
             with_space.push(id);
         }
     }
     context.disk_space.set_no_peer_has_space(with_space.is_empty());
-    let successor = choose_successor(with_space.into_iter().map(|id| (id, matched(&metrics, id))));
+    let log_ends = with_space.into_iter().map(|id| (id, matched(&metrics, id)));
+    let Some(successor) = choose_successor(log_ends) else { return };
     // A voter that lacks entries can't win the election. It soon has them, since this leader proposes nothing new.
-    let Some(successor) = successor.filter(|id| has_full_log(&metrics, *id)) else { return };
+    if matched(&metrics, successor) < metrics.last_log_index {
+        return;
+    }
     tracing::warn!(successor = format!("{successor:016x}"), "low disk space on the leader: transferring leadership");
     if let Err(why) = membership.transfer_leadership(own_id, raft, successor).await {
         tracing::warn!(%why, "could not transfer leadership");
     }
-}
-
-fn has_full_log(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
-    matched(metrics, id) >= metrics.last_log_index
 }

@@ -4,7 +4,7 @@ use crate::config::Limits;
 use crate::disk_space::DiskSpace;
 use crate::node_status::Histogram;
 use parking_lot::Mutex;
-use prefixd_storage::{FailureKind, LogFile, LogOptions};
+use prefixd_storage::{FailureKind, LogFile, LogOptions, StorageFailure};
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -15,10 +15,10 @@ const FSYNC_BUCKETS: &[f64] =
 /// Receivers of what the log store reports.
 #[derive(Clone)]
 pub(crate) struct LogCallbacks {
-    /// Duration of fdatasync calls.
+    /// Durations of the fdatasync calls on the log's main file.
     pub(crate) fsync: Arc<Mutex<Histogram>>,
     pub(crate) disk_space: Arc<DiskSpace>,
-    /// The node's first fatal error, which ends the process.
+    /// The message of the node's first fatal error.
     pub(crate) fatal_error: watch::Sender<Option<String>>,
 }
 
@@ -31,22 +31,26 @@ impl LogCallbacks {
         }
     }
 
-    /// Options for opening the log. A node survives a full disk (see [`crate::disk::log_recovery`]); any other failure
-    /// of the log ends the process.
+    /// A node survives a full disk (see [`crate::disk::log_recovery`]); any other failure of the log is fatal.
+    fn record_failure(&self, failure: &StorageFailure) {
+        if failure.kind == FailureKind::DiskFull {
+            self.disk_space.record_disk_full(failure.to_string());
+            return;
+        }
+        tracing::error!(%failure, "the log store failed");
+        self.fatal_error.send_if_modified(|error| {
+            let is_first = error.is_none();
+            error.get_or_insert_with(|| failure.to_string());
+            is_first
+        });
+    }
+
+    /// Options for opening the log with these callbacks.
     pub(crate) fn options(&self, store_uuid: u128, limits: &Limits) -> LogOptions {
-        let Self { fsync, disk_space, fatal_error } = self.clone();
+        let callbacks = self.clone();
+        let fsync = self.fsync.clone();
         LogOptions {
-            on_fatal: Some(Arc::new(move |failure| {
-                if failure.kind == FailureKind::DiskFull {
-                    return disk_space.record_disk_full(failure.to_string());
-                }
-                tracing::error!(%failure, "the log store failed");
-                fatal_error.send_if_modified(|error| {
-                    let is_first = error.is_none();
-                    error.get_or_insert_with(|| failure.to_string());
-                    is_first
-                });
-            })),
+            on_fatal: Some(Arc::new(move |failure| callbacks.record_failure(failure))),
             on_sync: Some(Arc::new(move |file, took| {
                 if file == LogFile::Store {
                     fsync.lock().observe(took.as_secs_f64());
@@ -63,7 +67,6 @@ impl LogCallbacks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use prefixd_storage::StorageFailure;
 
     #[test]
     fn only_a_full_disk_does_not_end_the_process() {

@@ -7,6 +7,7 @@ use crate::disk::deferred_open;
 use crate::disk::error::ReopenError;
 use crate::disk::storage::Storage;
 use crate::retry::Backoff;
+use crate::transport::peer_identity::PeerIdentity;
 use prefixd_storage::{DataDirError, LogError, LogOptions, LogPos, LogRecord, LogStore, RedbLog};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,8 +48,7 @@ async fn keep_reopening(storage: &Storage) -> ReopenError {
 
 /// Stops Raft, retries opening the log until there is space, and starts Raft again.
 async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenError> {
-    let was_ever_open = storage.log_open.is_cancelled();
-    if !was_ever_open {
+    if !storage.was_log_opened() {
         return deferred_open::open(storage, backoff).await;
     }
     let context = &storage.context;
@@ -58,27 +58,16 @@ async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenEr
     };
     tracing::error!(why, "the disk is full: lookups continue, and the log will be reopened once there is space");
     context.raft.stop().await?;
-    let mut logged = None;
+    let mut last_warning = None;
     loop {
-        let failures = context.disk_space.log_failures().count;
-        match open_log_again(storage).await {
-            Ok(log) => {
-                storage.log.replace(log);
-                let started = storage.start_raft(me.clone()).await;
-                if context.disk_space.log_failures().count == failures {
-                    started?;
-                    context.disk_space.record_reopened(failures);
-                    tracing::info!("reopened the log after a full disk");
-                    return Ok(());
-                }
-                // The disk was full again while Raft started.
-                context.raft.stop().await?;
-            }
+        match try_restart(storage, &me).await {
+            Ok(Restart::Running) => return Ok(()),
+            Ok(Restart::DiskFullAgain) => context.raft.stop().await?,
             Err(error) if error.is_disk_full() => {
                 let why = error.to_string();
-                if logged.as_ref() != Some(&why) {
+                if last_warning.as_ref() != Some(&why) {
                     tracing::warn!(why, "not enough space to reopen the log yet (repeats suppressed)");
-                    logged = Some(why);
+                    last_warning = Some(why);
                 }
             }
             Err(error) => return Err(error),
@@ -87,22 +76,45 @@ async fn reopen(storage: &Storage, backoff: &mut Backoff) -> Result<(), ReopenEr
     }
 }
 
-async fn open_log_again(storage: &Storage) -> Result<RaftLog, ReopenError> {
+/// The outcome of starting Raft on a reopened log.
+enum Restart {
+    Running,
+    /// The log failed again meanwhile. Whatever part of Raft has started must be stopped.
+    DiskFullAgain,
+}
+
+async fn try_restart(storage: &Storage, me: &Arc<PeerIdentity>) -> Result<Restart, ReopenError> {
+    let disk_space = &storage.context.disk_space;
+    let failures_before = disk_space.log_failures().count;
+    storage.log.replace(open_replacement(storage).await?);
+    let started = storage.start_raft(me.clone()).await;
+    // This check comes first, because a start that fails on a full disk is not fatal.
+    if disk_space.log_failures().count != failures_before {
+        return Ok(Restart::DiskFullAgain);
+    }
+    started?;
+    disk_space.record_reopened(failures_before);
+    tracing::info!("reopened the log after a full disk");
+    Ok(Restart::Running)
+}
+
+/// Opens the log that replaces the failed one.
+async fn open_replacement(storage: &Storage) -> Result<RaftLog, ReopenError> {
     let dir = storage.context.config.data_dir.clone();
-    let options = storage.log_callbacks.options(storage.store_uuid, &storage.context.config.limits);
+    let options = storage.log_options();
     let failed_log = storage.log.current();
     let applied = storage.context.state.published.summary().applied;
     let snapshot = storage.snapshot_pos();
-    let opened = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         let unconfirmed = failed_log.store().unconfirmed_records();
         let store = open_store(dir, options, unconfirmed, applied, snapshot)?;
         Ok(failed_log.with_store(Arc::new(store)))
     });
-    opened.await?
+    task.await?
 }
 
-/// Opens the store, and aligns it with the `applied` position and the newest `snapshot`. `unconfirmed` are the records that
-/// the failed store hasn't confirmed. Blocking.
+/// Opens the store, and aligns it with the `applied` position and the newest `snapshot`. `unconfirmed` are the records
+/// that the failed store may not have written. Blocking.
 fn open_store(
     dir: PathBuf,
     options: LogOptions,
@@ -128,8 +140,9 @@ pub(crate) fn align_log_to_state(
     applied: LogPos,
     snapshot: Option<LogPos>,
 ) -> Result<(), ReopenError> {
-    let end = store.state().last.map(|last| last.index);
-    if let Some(snapshot) = snapshot.filter(|snapshot| end < Some(snapshot.index)) {
+    if let Some(snapshot) = snapshot
+        && store.state().last.is_none_or(|last| last.index < snapshot.index)
+    {
         store.purge(snapshot)?;
     }
     let next = store.state().last.map_or(0, |last| last.index + 1);

@@ -27,27 +27,13 @@ pub(crate) fn open_disk(
 ) -> Result<OpenedDisk, OpenDiskError> {
     let options = |store_uuid| callbacks.options(store_uuid, &config.limits);
     let unusable = |error| OpenDiskError::from_data_dir(&config.data_dir, error);
-    let mut data_dir = DataDir::open(&config.data_dir).map_err(unusable)?;
-    if data_dir.presence().is_fresh() {
-        let identity = new_identity(config);
-        data_dir.create(&identity, &options(identity.store_uuid)).map_err(unusable)?;
-    }
-    check_node_name(config, &data_dir.read_identity().map_err(unusable)?)?;
-    // The promise is only checked here, so that its damage is classified like that of the other files.
-    data_dir.promise().map_err(|error| unusable(error.into()))?;
-
-    // Opening the store would set a snapshot of a later release aside. The directory would then look damaged, and a
-    // standalone node would replace it.
-    if config.standalone
-        && let Some(error) = SnapshotStore::find_later_format(&data_dir.snapshots_path())
-    {
-        return Err(OpenDiskError::LaterSnapshotFormat(error));
-    }
+    let data_dir = open_and_check(config, callbacks)?;
     // Opening the snapshots removes incomplete ones, which may free the space that the log needs.
     let (snapshots, set_aside) = SnapshotStore::open(&data_dir.snapshots_path())?;
     log_set_aside(&set_aside);
     let (identity, log) = match data_dir.load(options) {
         Ok((identity, log)) => (identity, Ok(log)),
+        // The node starts without its log, and opens it once there is space.
         Err(error) if error.is_disk_full() => {
             let identity = data_dir.read_identity().map_err(unusable)?;
             (identity, Err(OpenDiskError::DataDir(error)))
@@ -55,7 +41,8 @@ pub(crate) fn open_disk(
         Err(error) => return Err(unusable(error)),
     };
 
-    // sled's one-time allocations cost least at the start. Loading a snapshot makes them too.
+    // sled, which stores the snapshots, allocates on its first use. Pay for that before the node serves requests. If
+    // there is a snapshot, loading it has the same effect.
     if log.is_ok()
         && snapshots.latest().is_none()
         && let Err(error) = snapshots.warm_up()
@@ -71,6 +58,27 @@ pub(crate) fn open_disk(
     loaded.set_aside += set_aside.len() as u64;
     let bootstrap_state = BootstrapState::open(IdentityFiles::Locked(data_dir))?;
     Ok(OpenedDisk { identity, bootstrap_state, log, snapshots, loaded })
+}
+
+/// Locks the data directory, initialises it if it is empty, and checks that this node can use it.
+fn open_and_check(config: &NodeConfig, callbacks: &LogCallbacks) -> Result<DataDir, OpenDiskError> {
+    let unusable = |error| OpenDiskError::from_data_dir(&config.data_dir, error);
+    let mut data_dir = DataDir::open(&config.data_dir).map_err(unusable)?;
+    if data_dir.presence().is_fresh() {
+        let identity = new_identity(config);
+        data_dir.create(&identity, &callbacks.options(identity.store_uuid, &config.limits)).map_err(unusable)?;
+    }
+    check_node_name(config, &data_dir.read_identity().map_err(unusable)?)?;
+    // `BootstrapState` reads the promise file later. Reading it here classifies its damage like that of other files.
+    data_dir.promise().map_err(|error| unusable(error.into()))?;
+    // `SnapshotStore::open` would set a snapshot of a later release aside. The directory would then look damaged,
+    // and a standalone node would replace it.
+    if config.standalone
+        && let Some(error) = SnapshotStore::find_later_format(&data_dir.snapshots_path())
+    {
+        return Err(OpenDiskError::LaterSnapshotFormat(error));
+    }
+    Ok(data_dir)
 }
 
 /// Identity for an unused data directory.

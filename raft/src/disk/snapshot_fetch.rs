@@ -54,6 +54,13 @@ enum AlignError {
     Log(#[from] LogError),
 }
 
+/// A peer's snapshot that is verified and stored on this disk.
+struct Fetched {
+    file: SnapshotFile,
+    /// The last log entry that the snapshot covers.
+    last: LogPos,
+}
+
 impl Storage {
     /// Fetches a snapshot that reaches `purged` from a peer and installs it. Keeps asking all peers until one has
     /// such a snapshot, and fails only if the installation fails.
@@ -64,10 +71,14 @@ impl Storage {
             let mut errors = Vec::new();
             for peer in context.config.peers.iter().filter(|peer| peer.name != context.config.node_name) {
                 match self.fetch_from(me, &peer.addr, purged).await {
-                    Ok(file) => {
-                        tracing::info!(peer = peer.name, bytes = file.bytes(), "fetched a snapshot from a peer");
+                    Ok(fetched) => {
+                        tracing::info!(
+                            peer = peer.name,
+                            bytes = fetched.file.bytes(),
+                            "fetched a snapshot from a peer"
+                        );
                         self.snapshot_repairs.fetched.fetch_add(1, Ordering::Relaxed);
-                        return self.install_fetched_snapshot(file, purged).await;
+                        return self.install_fetched_snapshot(fetched).await;
                     }
                     Err(why) => errors.push(format!("{}: {why}", peer.name)),
                 }
@@ -85,10 +96,10 @@ impl Storage {
         }
     }
 
-    /// Fetches the snapshot of one peer. It is on this disk and verified when this returns.
-    async fn fetch_from(&self, me: &PeerIdentity, addr: &str, purged: LogPos) -> Result<SnapshotFile, FetchError> {
+    /// Fetches the snapshot of one peer.
+    async fn fetch_from(&self, me: &PeerIdentity, addr: &str, purged: LogPos) -> Result<Fetched, FetchError> {
         let status = self.context.peer_statuses.ask(addr).await?;
-        if status.cluster_id != me.cluster_id.to_be_bytes()[..] {
+        if !me.is_in_cluster(&status.cluster_id) {
             return Err(FetchError::OtherCluster);
         }
         let _one_at_a_time = self.receive_lock.lock().await;
@@ -103,19 +114,18 @@ impl Storage {
         let file =
             snapshot_codec::receive(self.snapshots.clone(), me.cluster_id, &head.manifest, Box::pin(chunks)).await?;
         match file.0.manifest().last {
-            Some(last) if last.index >= purged.index => Ok(file),
+            Some(last) if last.index >= purged.index => Ok(Fetched { file, last }),
             last => Err(FetchError::TooOld(last)),
         }
     }
 
     /// Loads a snapshot from this disk into the index, and aligns the log to it.
-    async fn install_fetched_snapshot(&self, file: SnapshotFile, purged: LogPos) -> io::Result<()> {
+    async fn install_fetched_snapshot(&self, Fetched { file, last }: Fetched) -> io::Result<()> {
         let hash_seed = self.hash_seed;
         let store = self.log.store();
         let meta = file.meta()?;
         let index = blocking(move || {
             let index = file.load(hash_seed)?;
-            let last = file.0.manifest().last.unwrap_or(purged);
             align_log_to_snapshot(&*store, last).map_err(io::Error::other)?;
             Ok(index)
         })
@@ -149,8 +159,8 @@ impl Storage {
     }
 }
 
-/// Aligns the log with a snapshot that ends at `last`. If the log has another entry there, it and all later ones were
-/// never committed and are removed. Other entries that the snapshot doesn't cover are kept. Blocking.
+/// Aligns the log with a snapshot that ends at `last`. If the log has another entry there, that entry and all later
+/// ones were never committed, and the log is emptied. Otherwise the entries after `last` are kept. Blocking.
 fn align_log_to_snapshot(log: &dyn LogStore, last: LogPos) -> Result<(), AlignError> {
     let state = log.state();
     if state.purged.is_some_and(|purged| purged.index == last.index && purged.term != last.term) {

@@ -3,6 +3,7 @@
 use crate::disk::storage::Storage;
 use crate::disk_space::default_reserve;
 use crate::runtime::Ticker;
+use crate::state::snapshot_codec::blocking;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,9 +27,13 @@ pub(crate) async fn update(storage: &Storage) {
         return;
     }
     let path = data_dir.clone();
-    let measured = tokio::task::spawn_blocking(move || prefixd_storage::disk_free_bytes(&path)).await;
-    // Without a measurement the disk keeps its condition.
-    let Ok(Ok(free_bytes)) = measured else { return };
+    let free_bytes = match blocking(move || prefixd_storage::disk_free_bytes(&path)).await {
+        Ok(free_bytes) => free_bytes,
+        Err(error) => {
+            tracing::debug!(%error, "could not measure the free space; the disk keeps its condition");
+            return;
+        }
+    };
     let snapshot_bytes = storage.snapshots.latest().map_or(0, |generation| generation.bytes());
     let index_bytes = context.state.published.view.load().status().bytes;
     let reserve_bytes =

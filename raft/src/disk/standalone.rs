@@ -49,6 +49,7 @@ async fn open_in_time(
     run_blocking(timeout, move || open_or_replace(&config, &callbacks, hash_seed)).await?
 }
 
+/// Blocking work can't be cancelled: after a timeout it continues in the background, and its result is dropped.
 async fn run_blocking<T: Send + 'static>(
     timeout: Duration,
     work: impl FnOnce() -> T + Send + 'static,
@@ -65,19 +66,20 @@ fn open_or_replace(config: &NodeConfig, callbacks: &LogCallbacks, hash_seed: u64
         Err(error) if error.kind() == OpenDiskErrorKind::Damaged => Box::new(error),
         opened => return opened,
     };
-    let moved = match has_had_peers(&config.data_dir) {
+    let not_moved = |damage, error| OpenDiskError::NotMovedAside { damage, source: Box::new(error) };
+    match has_had_peers(&config.data_dir) {
+        Ok(false) => {}
         // With an empty directory, this node would create a second cluster beside that of its peers.
         Ok(true) => return Err(OpenDiskError::DamagedWithPeers(damage)),
-        Ok(false) => move_damaged_files(&config.data_dir),
-        Err(error) => Err(error),
-    };
-    let kept = match moved {
-        Ok(kept) => kept,
-        Err(error) => return Err(OpenDiskError::NotMovedAside { damage, source: Box::new(error) }),
+        Err(error) => return Err(not_moved(damage, error)),
+    }
+    let moved_to = match move_damaged_files(&config.data_dir) {
+        Ok(path) => path,
+        Err(error) => return Err(not_moved(damage, error)),
     };
     tracing::error!(
         damage = RejoinHelp::strip(&damage.to_string()),
-        kept = %kept.display(),
+        kept = %moved_to.display(),
         "moved the damaged files of the data directory aside, and starting with an empty index: check the disk, and \
          set policies, templates and changes to engines again"
     );

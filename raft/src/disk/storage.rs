@@ -9,7 +9,7 @@ use crate::disk::log_callbacks::LogCallbacks;
 use crate::transport::disk_history::DiskState;
 use crate::transport::limits::call_timeout;
 use crate::transport::peer_identity::PeerIdentity;
-use prefixd_storage::{LogPos, SnapshotStore};
+use prefixd_storage::{LogOptions, LogPos, SnapshotStore};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio_util::sync::CancellationToken;
@@ -23,7 +23,7 @@ pub(crate) struct Storage {
     pub(crate) store_uuid: u128,
     pub(crate) log: CurrentLog,
     pub(crate) log_callbacks: LogCallbacks,
-    /// Cancelled once the log is open. A node that was started on a full disk waits for it.
+    /// A one-time signal: cancelled when the log is first opened. A node that was started on a full disk waits for it.
     pub(crate) log_open: CancellationToken,
     pub(crate) snapshots: Arc<SnapshotStore>,
     /// The log is purged up to this position, but no local snapshot reaches it: one must be fetched from a peer.
@@ -51,6 +51,22 @@ pub(crate) struct SnapshotRepairCounts {
 }
 
 impl Storage {
+    pub(super) fn mark_log_opened(&self) {
+        self.log_open.cancel();
+    }
+
+    pub(super) fn was_log_opened(&self) -> bool {
+        self.log_open.is_cancelled()
+    }
+
+    pub(super) async fn wait_until_log_opened(&self) {
+        self.log_open.cancelled().await;
+    }
+
+    pub(super) fn log_options(&self) -> LogOptions {
+        self.log_callbacks.options(self.store_uuid, &self.context.config.limits)
+    }
+
     /// Starts a Raft instance over the log and the index as they are now.
     pub(crate) async fn start_raft(&self, me: Arc<PeerIdentity>) -> Result<Raft, StartRaftError> {
         let context = &self.context;
@@ -88,10 +104,11 @@ impl Storage {
         self.snapshot_pos().map_or(0, |pos| pos.index)
     }
 
-    /// Log index of the older of two snapshots; `None` if there is only one.
+    /// Log index of the second newest snapshot, if there is one.
     pub(crate) fn previous_snapshot_index(&self) -> Option<u64> {
         let generations = self.snapshots.generations();
-        generations.get(1)?.manifest().last.map(|pos| pos.index)
+        let [_newest, previous, ..] = generations.as_slice() else { return None };
+        previous.manifest().last.map(|pos| pos.index)
     }
 
     /// Last index that was purged from the log; 0 for none.

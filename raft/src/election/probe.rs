@@ -47,6 +47,7 @@ pub(crate) enum ProbeResult {
 }
 
 impl ProbeAnswer {
+    /// Leaves `progress`, which elections don't use, for the caller to fill in.
     pub(crate) fn to_wire(self) -> wire::ProbeResponse {
         wire::ProbeResponse {
             is_leader: self.is_leader,

@@ -72,6 +72,7 @@ impl Observation {
 /// What a voter without a leader tells the others.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Leaderless {
+    /// For the log only.
     pub(super) reason: &'static str,
     pub(super) is_candidate: bool,
     pub(super) successor: Option<u64>,
@@ -111,6 +112,7 @@ pub(super) struct Plan {
 struct PeerProbes {
     /// True while a probe is in flight.
     is_probing: bool,
+    /// When the latest probe was sent; `None` if that was before the vote changed.
     sent_at: Option<Instant>,
     /// Number of consecutive failed probes.
     failures: u32,
@@ -189,17 +191,16 @@ impl Rules {
 
     /// Advances the timers, and decides what to do. `random` is between 0 and 1.
     pub(super) fn step(&mut self, own: &Observation, now: Instant, wakeup: Wakeup, random: f64) -> Plan {
-        // Time beyond the planned pause is a stall of this process.
-        let mut elapsed = now.saturating_duration_since(self.last_step).min(self.last_pause + TICK);
-        if self.vote != Some(own.vote) {
+        let is_new_vote = self.vote != Some(own.vote);
+        if is_new_vote {
             self.reset_for_new_vote(own, random);
-            elapsed = Duration::ZERO;
         }
         // Raft handles no messages while it waits for a vote or a purge to be written.
-        if own.disk.pending > self.timing.heartbeat {
-            elapsed = Duration::ZERO;
+        let is_waiting_for_disk = own.disk.pending > self.timing.heartbeat;
+        if is_waiting_for_disk {
             self.waited_for_disk_at = Some(now);
         }
+        let elapsed = if is_new_vote || is_waiting_for_disk { Duration::ZERO } else { self.running_time(now) };
         self.timers.silent = advance(self.timers.silent, elapsed, own.contact_age);
 
         let mut plan = Plan { pause: self.timing.heartbeat, ..Plan::default() };
@@ -226,6 +227,11 @@ impl Rules {
         self.last_step = now;
         self.last_pause = plan.pause;
         plan
+    }
+
+    /// Time since the last step. Time beyond the planned pause is a stall of this process, and doesn't count.
+    fn running_time(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.last_step).min(self.last_pause + TICK)
     }
 
     /// Resets the timers and the probes after this node's vote has changed.
@@ -258,7 +264,8 @@ impl Rules {
         (has_just_waited || is_slow) && !own.other_voters().is_empty()
     }
 
-    /// Plans a probe, unless one is in flight or the last one was sent within `interval`.
+    /// Plans a probe, unless one is in flight or the last one was sent within `interval`. Shortens the pause of the
+    /// plan so that the next probe is on time.
     fn probe(&mut self, id: u64, interval: Duration, now: Instant, plan: &mut Plan) {
         let peer = self.peers.entry(id).or_default();
         let due_in = peer.sent_at.map_or(Duration::ZERO, |at| (at + interval).saturating_duration_since(now));
@@ -284,6 +291,7 @@ impl Rules {
         answers
     }
 
+    /// Probes the leader once per heartbeat, and at once to confirm the first sign of a failure.
     fn watch_leader(&mut self, leader: u64, now: Instant, wakeup: Wakeup, plan: &mut Plan) {
         let has_failed_once = self.peers.get(&leader).is_some_and(|peer| peer.failures == 1);
         let is_urgent = has_failed_once || wakeup == Wakeup::BrokenConnection;
@@ -291,17 +299,21 @@ impl Rules {
         self.probe(leader, interval, now, plan);
     }
 
-    /// Returns why this node is leaderless, if it is.
-    fn leaderless_reason(&self, own: &Observation) -> Option<&'static str> {
-        // A leader sends no heartbeats while it purges its log, and the supporters of a candidate must write their
-        // votes.
+    /// The part of [`Timers::silent`] that slow disks don't explain. A leader sends no heartbeats while it purges its
+    /// log, and the supporters of a candidate must write their votes.
+    fn unexplained_silence(&self, own: &Observation) -> Duration {
         let mut write_time = own.disk.usual;
         for Sample { answer, .. } in self.peers.values().filter_map(|peer| peer.sample) {
             if answer.is_leader || answer.successor == Some(own.id) {
                 write_time = write_time.max(answer.write_time);
             }
         }
-        let silent = self.timers.silent.saturating_sub(self.disk_allowance(write_time));
+        self.timers.silent.saturating_sub(self.disk_allowance(write_time))
+    }
+
+    /// Returns why this node is leaderless, if it is.
+    fn leaderless_reason(&self, own: &Observation) -> Option<&'static str> {
+        let silent = self.unexplained_silence(own);
         let Some(leader) = own.leader else {
             return (silent >= self.timing.heartbeat).then_some("no leader was elected");
         };
@@ -328,6 +340,7 @@ impl Rules {
         let interval =
             (self.timers.leaderless / PROBE_BACKOFF_DIVISOR).max(MIN_PROBE_INTERVAL).min(self.timing.heartbeat);
         let answers = self.probe_voters(own, interval, now, plan);
+        // A node that can't cast a vote must not count towards a leaderless quorum.
         let is_disk_stalled = own.disk.pending > self.timing.election_min;
         if is_disk_stalled || !own.is_voter() {
             return;

@@ -14,7 +14,6 @@ use openraft::storage::RaftStateMachine;
 use openraft::{Instant as _, Raft, ServerState};
 use parking_lot::Mutex;
 use prefixd_storage::Vote;
-use std::future::Future;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
@@ -93,12 +92,14 @@ pub(crate) async fn answer_vote<V: Voter>(
         // This node may still be writing its vote for the same candidate. Granting the pre-vote would make that
         // candidate abandon the election in progress.
         if node.disk_latency().pending > node.timing().heartbeat {
-            return Ok(VoteResponse::new(raft.metrics().borrow_watched().vote, None, false));
+            let granted = false;
+            return Ok(VoteResponse::new(raft.metrics().borrow_watched().vote, None, granted));
         }
         return raft.pre_vote(request).await;
     }
     if kind == VoteKind::Transfer || node.election().is_leaderless() {
-        // The message doesn't name the leader, so a late transfer can end a newer leader's lease. No read relies on it.
+        // openraft ignores the lease of the leader that this field names. The request names none, so a late transfer
+        // can end the lease of a newer leader. That is harmless, because no read relies on the lease.
         request.leadership_transfer_from = Some(raft.metrics().borrow_watched().vote);
     }
     raft.vote(request).await
@@ -135,22 +136,20 @@ pub(crate) async fn run<V: Voter>(node: Arc<V>) {
             probes.push(async move { (id, node.probe(id).await) }.boxed());
         }
         if let Some(action) = plan.action {
-            tokio::select! {
-                biased;
-                // Another task reports that Raft has ended.
-                _result = act(&raft, &own, action) => {}
-                // Raft is waiting for the disk, and the other voters must learn that this node can't lead.
-                () = node.sleep(timing.heartbeat) => {}
-            }
+            act_with_timeout(&*node, &raft, &own, action).await;
         }
+        // Don't keep a stopped instance alive during the pause.
         drop(raft);
-        wakeup = Wakeup::Routine;
-        tokio::select! {
+        wakeup = tokio::select! {
+            // A fixed order keeps the simulation deterministic.
             biased;
-            Some((id, result)) = probes.next() => rules.record_probe(id, result, node.now()),
-            () = node.election().connection_broken.notified() => wakeup = Wakeup::BrokenConnection,
-            () = node.sleep(plan.pause) => {}
-        }
+            Some((id, result)) = probes.next() => {
+                rules.record_probe(id, result, node.now());
+                Wakeup::Routine
+            }
+            () = node.election().connection_broken.notified() => Wakeup::BrokenConnection,
+            () = node.sleep(plan.pause) => Wakeup::Routine,
+        };
     }
 }
 
@@ -164,6 +163,7 @@ fn observe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> Observation
     Observation {
         id: metrics.id,
         vote: stored_vote(&metrics.vote),
+        // The metrics may still name this node after it has stopped leading.
         leader: metrics.current_leader.filter(|id| is_leader || *id != metrics.id),
         voters: metrics.membership_config.membership().get_joint_config().clone(),
         last,
@@ -173,18 +173,33 @@ fn observe<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>) -> Observation
     }
 }
 
-async fn act<C, M>(raft: &Raft<C, M>, own: &Observation, action: Action) -> Result<(), Fatal<C>>
-where
-    C: RaftTypes<Vote = RaftVote>,
-    M: RaftStateMachine<C>,
-{
-    if let Action::TransferTo(successor) = action {
-        tracing::warn!(
-            successor = format!("{successor:016x}"),
-            "the leader's disk is stalled: transferring leadership"
-        );
-        return raft.trigger().transfer_leader(successor).await;
+/// Gives up after a heartbeat. Raft is then waiting for the disk, and the next step must tell the other voters that
+/// this node can't lead.
+async fn act_with_timeout<V: Voter>(node: &V, raft: &Raft<V::Types, V::Machine>, own: &Observation, action: Action) {
+    tokio::select! {
+        biased;
+        // An error means that Raft has ended, which another task reports.
+        _result = act::<V>(raft, own, action) => {}
+        () = node.sleep(node.timing().heartbeat) => {}
     }
+}
+
+async fn act<V: Voter>(
+    raft: &Raft<V::Types, V::Machine>,
+    own: &Observation,
+    action: Action,
+) -> Result<(), Fatal<V::Types>> {
+    match action {
+        Action::Elect => elect::<V>(raft, own).await,
+        Action::TransferTo(id) => {
+            tracing::warn!(successor = format!("{id:016x}"), "the leader's disk is stalled: transferring leadership");
+            raft.trigger().transfer_leader(id).await
+        }
+    }
+}
+
+/// Starts an election, unless this node's vote has changed since the observation.
+async fn elect<V: Voter>(raft: &Raft<V::Types, V::Machine>, own: &Observation) -> Result<(), Fatal<V::Types>> {
     // The metrics don't show a vote that Raft is still writing. A new election would disrupt that vote's election.
     let vote = raft.with_raft_state(|state| stored_vote(state.vote_ref())).await?;
     // After a restart, a former leader's vote is committed only in the metrics.

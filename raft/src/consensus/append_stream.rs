@@ -27,6 +27,7 @@ const MAX_IN_FLIGHT: usize = 32;
 /// Name of the call in errors and log lines.
 const CALL_NAME: &str = "append";
 
+/// The outer error is a failed call; the inner error is a rejection by the follower.
 type Answer = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 /// Stream that openraft expects: answers in the order of the requests.
 pub(crate) type AnswerStreamResult<'s> = Result<BoxStream<'s, Answer>, RPCError<TypeConfig>>;
@@ -79,6 +80,7 @@ where
     Box::pin(async move {
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         if first.entries.is_empty() {
+            // The answers end after this request, and the rest of `input` is not sent.
             return stream_append_sequential(link, stream::iter([first]), option).await;
         }
         let (to_peer, outgoing) = mpsc::channel(MAX_IN_FLIGHT);
@@ -90,8 +92,8 @@ where
         let mut client = link.client(Purpose::Raft)?;
         let answers = match tokio::time::timeout(timeout, client.stream_append(ReceiverStream::new(outgoing))).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Err(link.status_error(CALL_NAME, &status).into()),
-            Err(_) => return Err(link.timeout_error(CALL_NAME, timeout).into()),
+            Ok(Err(status)) => return Err(link.record_error_status(CALL_NAME, &status).into()),
+            Err(_) => return Err(link.record_timeout(CALL_NAME, timeout).into()),
         };
         let sending = Some(Sending { input, to_peer });
         let session = Session { link, sending, answers, pending, waiting_since: Instant::now() };
@@ -129,7 +131,9 @@ where
                 tokio::time::sleep_until(self.waiting_since + timeout).await;
                 Some(timeout)
             };
+            // With nothing pending, `oldest_timed_out` yields `None`, which disables its branch.
             tokio::select! {
+                // An answer that has arrived takes precedence over its timeout.
                 biased;
                 received = self.answers.message() => return Some(self.handle_answer(received)),
                 request = next_request, if may_send => match request {
@@ -141,7 +145,7 @@ where
                     None => self.sending = None,
                 },
                 Some(timeout) = oldest_timed_out => {
-                    return Some(Err(self.link.timeout_error(CALL_NAME, timeout).into()));
+                    return Some(Err(self.link.record_timeout(CALL_NAME, timeout).into()));
                 }
             }
         }
@@ -149,8 +153,8 @@ where
     }
 
     fn send(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), RPCError<TypeConfig>> {
-        let message = append_to_wire(&self.link.network.me, self.link.target, rpc)?;
         let Some(Sending { to_peer, .. }) = &self.sending else { return Ok(()) };
+        let message = append_to_wire(&self.link.network.me, self.link.target, rpc)?;
         let timeout = self.link.append_timeout(&message);
         // Fails if the connection is closed; then the answers contain the error.
         _ = to_peer.try_send(message);
@@ -164,7 +168,7 @@ where
     /// Matches a received message with the oldest pending request.
     fn handle_answer(&mut self, received: Result<Option<wire::AppendEntriesResponse>, Status>) -> Answer {
         let link = self.link;
-        let message = received.map_err(|status| link.status_error(CALL_NAME, &status))?;
+        let message = received.map_err(|status| link.record_error_status(CALL_NAME, &status))?;
         let message = message.ok_or_else(|| link.call_error(CALL_NAME, "the peer closed the stream"))?;
         let request = self.pending.pop_front().ok_or_else(|| link.call_error(CALL_NAME, "answer without a request"))?;
         self.waiting_since = Instant::now();

@@ -47,6 +47,7 @@ pub(crate) struct StopTimedOut;
 #[derive(Default)]
 pub(crate) struct RaftInstance {
     current: ArcSwapOption<(Arc<PeerIdentity>, Raft)>,
+    /// Cancels the tasks of the latest instance, even if its start has failed.
     guard: Mutex<RaftInstanceGuard>,
 }
 
@@ -55,7 +56,7 @@ impl RaftInstance {
         self.current.load().as_ref().map(|current| current.as_ref().clone())
     }
 
-    /// Starts Raft with the current log and index.
+    /// Starts Raft with the current log and index. Any earlier instance must have been stopped.
     pub(crate) async fn start(
         &self,
         timing: &Timing,
@@ -84,6 +85,7 @@ impl RaftInstance {
         }
         let guard = std::mem::take(&mut *self.guard.lock());
         let released = async {
+            // `cancel` is idempotent, and returns true while any task of the instance holds the index.
             while guard.cancel() {
                 tokio::time::sleep(STOP_POLL).await;
             }

@@ -15,11 +15,14 @@ use std::sync::{Arc, OnceLock};
 /// Maximum size of the entries in one AppendEntries request. A single larger entry is still sent.
 const MAX_APPEND_BYTES: usize = 4 << 20;
 
+#[derive(Debug, thiserror::Error)]
+#[error("a log operation failed unexpectedly: {0}")]
+struct OperationPanicked(#[source] tokio::task::JoinError);
+
 /// Log for openraft. Clones share the store.
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     store: Arc<dyn LogStore>,
-    /// Index of the first committed entry that a leader replaced.
     replaced_committed: Arc<OnceLock<u64>>,
 }
 
@@ -50,7 +53,7 @@ impl RaftLog {
         let store = self.store.clone();
         tokio::task::spawn_blocking(move || call(&*store))
             .await
-            .map_err(|e| io::Error::other(format!("a log operation failed unexpectedly: {e}")))?
+            .map_err(|error| io::Error::other(OperationPanicked(error)))?
             .map_err(io::Error::other)
     }
 
@@ -155,14 +158,15 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         if self.store.has_capacity() {
             return self.store.append(records, done).map_err(io::Error::other);
         }
-        // The log's queue is full. This wait is the only backpressure, and must only block Raft.
+        // The log's queue is full. `append` then blocks as backpressure, which must not stall an async thread.
         self.blocking(move |store| store.append(records, done)).await
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        let index = last.map(|id| id.index());
-        let first_removed = index.map_or(0, |index| index + 1);
+        let last_kept = last.map(|id| id.index());
+        let first_removed = last_kept.map_or(0, |index| index + 1);
         let state = self.store.state();
+        // The saved commit index may lie beyond the end of the log.
         let last_committed = state.committed.min(state.last);
         if last_committed.is_some_and(|committed| committed.index >= first_removed) {
             tracing::error!(
@@ -171,7 +175,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             );
             self.replaced_committed.get_or_init(|| first_removed);
         }
-        self.blocking(move |store| store.truncate_after(index)).await
+        self.blocking(move |store| store.truncate_after(last_kept)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {

@@ -1,5 +1,5 @@
 //! Implements openraft's network traits: converts its requests to the messages of the node port, and sends them over a
-//! [`PeerLink`].
+//! [`PeerLink`]. openraft's `RPCOption` is ignored, because the time limit of a call depends on its size.
 
 use crate::consensus::append_stream::{self, AnswerStreamResult};
 use crate::consensus::peer_link::{Network, PeerLink, append_to_wire};
@@ -43,14 +43,15 @@ enum VoteKind {
 impl PeerLink {
     /// Sends a vote or pre-vote request.
     async fn request_vote(&self, rpc: VoteRequest<TypeConfig>, kind: VoteKind) -> VoteResult {
+        let own_vote = vote_to_wire(&rpc.vote);
+        let term = own_vote.term;
         let request = wire::VoteRequest {
             header: self.header(),
-            vote: Some(vote_to_wire(&rpc.vote)),
+            vote: Some(own_vote),
             last: rpc.last_log_id.as_ref().map(log_id_to_wire),
             pre_vote: kind == VoteKind::PreVote,
             leadership_transfer: rpc.leadership_transfer_from.is_some(),
         };
-        let term = request.vote.as_ref().map_or(0, |vote| vote.term);
         let mut client = self.client(Purpose::Requests)?;
         let answer = self.call(self.network.call_timeout, "vote", client.vote(request)).await?;
         let vote = vote_from_wire(answer.vote).ok_or_else(|| self.missing_field_error("a vote"))?;
@@ -104,17 +105,18 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let timeout = SNAPSHOT_TIMEOUT + transfer_time(snapshot.snapshot.bytes());
+        let file = snapshot.snapshot;
+        let timeout = SNAPSHOT_TIMEOUT + transfer_time(file.bytes());
         let head = wire::SnapshotHead {
             header: self.header(),
             vote: Some(vote_to_wire(&vote)),
-            manifest: snapshot.snapshot.wire_manifest().map_err(|e| Unreachable::new(&e))?.into(),
+            manifest: file.wire_manifest().map_err(|e| Unreachable::new(&e))?.into(),
         };
         let mut client = self.client(Purpose::Bulk)?;
-        let chunks = snapshot.snapshot.chunks(head, Some(self.network.snapshots.clone()));
-        let sent = self.call(timeout, "snapshot", client.install_snapshot(chunks));
+        let chunks = file.chunks(head, Some(self.network.snapshots.clone()));
+        let transfer = self.call(timeout, "snapshot", client.install_snapshot(chunks));
         let answer = tokio::select! {
-            answer = sent => answer?,
+            answer = transfer => answer?,
             closed = cancel => return Err(closed.into()),
         };
         self.record_accepted();
@@ -135,6 +137,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         };
         let mut client = self.client(Purpose::Requests)?;
         let answer = self.call(self.network.call_timeout, "transfer", client.transfer_leader(request)).await?;
+        // A refusal arrives as text, from which the typed inner error of the response can't be rebuilt.
         if !answer.accepted {
             return Err(Unreachable::new(&AnyError::error(format!("declined: {}", answer.reason))).into());
         }

@@ -46,6 +46,7 @@ impl PeersWithoutSpace {
         peers.filter(|peer| rejections.get(peer).is_some_and(is_recent)).count()
     }
 
+    /// True if no rejection is recorded, not even an expired one. A cheap check before [`Self::count`].
     pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }

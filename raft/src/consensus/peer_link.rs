@@ -53,6 +53,7 @@ pub(crate) struct Network {
 /// Calls to one node.
 pub(crate) struct PeerLink {
     pub(crate) network: Network,
+    /// Id of the node.
     pub(crate) target: u64,
     pub(crate) node: MemberNode,
 }
@@ -63,6 +64,7 @@ impl PeerLink {
         self.network.dialer.node_client(&addr, purpose).map_err(|e| Unreachable::new(&AnyError::error(e)))
     }
 
+    /// The `header` field of a request, which protobuf makes optional. Always `Some`.
     pub(crate) fn header(&self) -> Option<wire::PeerHeader> {
         Some(self.network.me.header(self.target))
     }
@@ -85,8 +87,8 @@ impl PeerLink {
                 self.record_answer();
                 Ok(response.into_inner())
             }
-            Ok(Err(status)) => Err(self.status_error(call_name, &status)),
-            Err(_) => Err(self.timeout_error(call_name, timeout)),
+            Ok(Err(status)) => Err(self.record_error_status(call_name, &status)),
+            Err(_) => Err(self.record_timeout(call_name, timeout)),
         }
     }
 
@@ -98,7 +100,7 @@ impl PeerLink {
     }
 
     /// Records that a call ended with a gRPC status, and returns the error for openraft.
-    pub(crate) fn status_error(&self, call_name: &'static str, status: &Status) -> Unreachable<TypeConfig> {
+    pub(crate) fn record_error_status(&self, call_name: &'static str, status: &Status) -> Unreachable<TypeConfig> {
         if is_no_space(status) {
             self.record_no_space(status);
             return self.call_error(call_name, status.message());
@@ -113,7 +115,7 @@ impl PeerLink {
     }
 
     /// Records that a call timed out, and returns the error for openraft.
-    pub(crate) fn timeout_error(&self, call_name: &'static str, timeout: Duration) -> Unreachable<TypeConfig> {
+    pub(crate) fn record_timeout(&self, call_name: &'static str, timeout: Duration) -> Unreachable<TypeConfig> {
         let why = format!("no answer within {timeout:?}");
         self.record_failure(call_name, FailureKind::Transient, &why);
         self.call_error(call_name, why)
@@ -124,16 +126,18 @@ impl PeerLink {
         Unreachable::new(&AnyError::error(format!("{call_name} to {} ({}): {why}", self.node.name, self.target)))
     }
 
-    /// Logs a failure, unless an equally or more serious failure was logged since the peer's last answer.
+    /// Drops the connection after a refusal. Logs the failure, unless an equally or more serious failure was logged
+    /// since the peer's last answer.
     fn record_failure(&self, call_name: &'static str, failure: FailureKind, why: &str) {
         if failure == FailureKind::Refused {
             // The connection may lead to another node by now, so the next call connects again.
             let addr = self.network.dialer.addr(&self.node.name, &self.node.addr);
             self.network.dialer.forget(&addr);
         }
-        let logged = self.network.unreachable.lock().get(&self.target).copied();
-        if logged.is_none_or(|logged| failure > logged) {
-            self.network.unreachable.lock().insert(self.target, failure);
+        let mut unreachable = self.network.unreachable.lock();
+        if unreachable.get(&self.target).is_none_or(|logged| failure > *logged) {
+            unreachable.insert(self.target, failure);
+            drop(unreachable);
             tracing::warn!(peer = self.node.name, call = call_name, why, "peer unreachable (repeats suppressed)");
         }
     }
@@ -194,12 +198,12 @@ pub(crate) fn append_to_wire(
         header: Some(me.header(target)),
         vote: Some(vote_to_wire(&rpc.vote)),
         prev: rpc.prev_log_id.as_ref().map(log_id_to_wire),
-        entries: rpc.entries.iter().map(wire_entry).collect::<Result<_, _>>()?,
+        entries: rpc.entries.iter().map(entry_to_wire).collect::<Result<_, _>>()?,
         commit: rpc.leader_commit.as_ref().map(log_id_to_wire),
     })
 }
 
-fn wire_entry(entry: &Entry) -> Result<wire::LogEntry, Unreachable<TypeConfig>> {
+fn entry_to_wire(entry: &Entry) -> Result<wire::LogEntry, Unreachable<TypeConfig>> {
     let pos = log_pos(&entry.log_id);
     let body = entry_codec::encode_payload(&entry.payload).map_err(|e| Unreachable::new(&e))?;
     Ok(wire::LogEntry { term: pos.term, index: pos.index, body: bytes::Bytes::from_owner(body) })

@@ -19,7 +19,7 @@ pub(crate) const SLICE_ENTRIES: usize = 4_096;
 /// Pause before a snapshot is started again because too many entries changed.
 pub(crate) const RESTART_PAUSE: Duration = Duration::from_millis(200);
 /// Pause before a snapshot is started again after an error.
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(5);
 
 /// State machine for openraft. Clones share everything.
 #[derive(Clone)]
@@ -27,12 +27,13 @@ pub(crate) struct StateMachine {
     pub(crate) state: ApplyHandle,
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) cluster_id: u128,
-    /// Number of entries that may change while a snapshot is written. Each retry of a snapshot doubles it.
+    /// Number of entries that may change while a snapshot is written. An attempt that exceeds this
+    /// limit is repeated with twice the limit.
     pub(crate) preimage_entries: usize,
     pub(crate) hash_seed: u64,
 }
 
-/// Applies committed entries in groups, and answers the callers that wait for them.
+/// Applies committed entries in batches, and answers the callers that wait for them.
 pub(crate) async fn apply<C, Strm>(state: &ApplyHandle, mut entries: Strm) -> io::Result<()>
 where
     C: RaftTypeConfig<R = Reply, Entry = Entry>,
@@ -53,6 +54,7 @@ where
     Ok(())
 }
 
+/// Drains both lists, which have one element for each entry.
 async fn apply_batch<C: RaftTypeConfig<R = Reply>>(
     state: &ApplyHandle,
     entries: &mut Vec<Entry>,
@@ -97,7 +99,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: SnapshotFile,
     ) -> Result<(), io::Error> {
         // Before the log can be purged, the snapshot must be in this node's own store.
-        if !self.snapshots.latest().is_some_and(|latest| Arc::ptr_eq(&latest, &snapshot.0)) {
+        let is_stored = self.snapshots.latest().is_some_and(|latest| Arc::ptr_eq(&latest, &snapshot.0));
+        if !is_stored {
             let store = self.snapshots.clone();
             let source = snapshot.clone();
             blocking(move || source.copy_to(&store)).await?;
@@ -119,6 +122,12 @@ fn instance_stopped() -> io::Error {
     io::Error::other("this Raft instance has stopped")
 }
 
+/// The outcome of one attempt to write a snapshot.
+enum Attempt {
+    Written(SnapshotFile),
+    TooManyChanges,
+}
+
 /// Writes a snapshot while log entries are applied.
 pub(crate) struct SnapshotBuilder {
     machine: StateMachine,
@@ -127,8 +136,8 @@ pub(crate) struct SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    /// Writes the records of a snapshot. Returns `None` if too many entries changed meanwhile. Blocking.
-    fn write(machine: &StateMachine, point: &SnapshotPoint) -> io::Result<Option<SnapshotFile>> {
+    /// Writes the index as it was at `point`, slice by slice. Blocking.
+    fn write(machine: &StateMachine, point: &SnapshotPoint) -> io::Result<Attempt> {
         let mut writer = machine.snapshots.begin().map_err(io::Error::other)?;
         loop {
             if machine.state.instance.is_cancelled() {
@@ -136,7 +145,7 @@ impl SnapshotBuilder {
             }
             let slice = match machine.state.next_slice(point, SLICE_ENTRIES) {
                 Ok(slice) => slice,
-                Err(SliceError::TooManyChanges) => return Ok(None),
+                Err(SliceError::TooManyChanges) => return Ok(Attempt::TooManyChanges),
                 Err(error) => return Err(io::Error::other(error)),
             };
             for record in &slice.records {
@@ -148,7 +157,7 @@ impl SnapshotBuilder {
             }
         }
         let manifest = snapshot_codec::manifest(machine.cluster_id, point, writer.records())?;
-        snapshot_codec::publish(writer, manifest).map(Some)
+        snapshot_codec::publish(writer, manifest).map(Attempt::Written)
     }
 
     /// Waits, unless the Raft instance ends.
@@ -170,17 +179,17 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             };
             let machine = self.machine.clone();
             let task_point = point.clone();
-            let written = blocking(move || Self::write(&machine, &task_point)).await;
+            let attempt = blocking(move || Self::write(&machine, &task_point)).await;
             self.machine.state.end_snapshot(&point).await;
             if self.machine.state.instance.is_cancelled() {
                 return Err(instance_stopped());
             }
-            match written {
-                Ok(Some(snapshot)) => {
+            match attempt {
+                Ok(Attempt::Written(snapshot)) => {
                     tracing::info!(index = point.at.map(|pos| pos.index), bytes = snapshot.bytes(), "wrote a snapshot");
                     return Ok(openraft::Snapshot { meta: snapshot.meta()?, snapshot });
                 }
-                Ok(None) => {
+                Ok(Attempt::TooManyChanges) => {
                     preimage_entries = preimage_entries.saturating_mul(2);
                     tracing::warn!(preimage_entries, "too many entries changed during a snapshot; starting again");
                     self.pause(RESTART_PAUSE).await?;
@@ -188,7 +197,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 // The log is intact, so the node can continue. It just can't purge the log until a snapshot succeeds.
                 Err(error) => {
                     tracing::error!(%error, "could not write a snapshot; retrying");
-                    self.pause(RETRY_PAUSE).await?;
+                    self.pause(PAUSE_AFTER_ERROR).await?;
                 }
             }
         }

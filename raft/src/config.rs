@@ -47,13 +47,14 @@ pub struct Timing {
     pub election_max: Duration,
     /// Time limit for a batch to be committed and applied on this node.
     pub propose_timeout: Duration,
-    /// Interval of background sweeps.
+    /// Interval of the sweeps, which remove expired entries.
     pub sweep_interval: Duration,
-    /// Interval of digest audits.
+    /// Interval of the audits, in which each node compares the digest of its index with the leader's.
     pub audit_interval: Duration,
     /// Staleness above which this node is not ready, if it knows of a fresher peer.
     pub max_staleness: Duration,
-    /// Time after which the leader hides a registered engine that doesn't report; 0 for the default TTL.
+    /// Time after which the leader hides a registered engine that doesn't report. As in the flag, 0 selects
+    /// the default TTL of entries.
     pub replica_timeout: Duration,
 }
 
@@ -94,7 +95,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Size of each of the log's two caches.
+    /// Size of the log's record cache, and of its page cache.
     pub(crate) fn log_cache_bytes(&self) -> usize {
         (self.memory_bytes / 64).min(32 << 20)
     }
@@ -137,9 +138,10 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// Name of this node; must be in `peers` unless that is empty.
     pub node_name: String,
-    /// All members, this node included; empty for a single node.
+    /// The peer list (`--peers`): the nodes with which this node creates or joins a cluster, itself included. Empty
+    /// for a single node.
     pub peers: Vec<Peer>,
-    /// The nodes that should be members; empty if operators change the members by hand.
+    /// The membership that the cluster should converge to. Empty if operators change the members by hand.
     pub members: Vec<Peer>,
     /// What the node does if its data directory is empty.
     pub bootstrap: BootstrapMode,

@@ -67,7 +67,7 @@ pub(crate) struct Context {
     answered_at: Mutex<BTreeMap<u64, Instant>>,
     /// Latency of the log at the last [`Context::update_progress`].
     disk_latency: Mutex<DiskLatency>,
-    /// Id of the last known leader.
+    /// Id of the last known leader, or [`NO_LEADER`].
     last_known_leader: AtomicU64,
     /// Cancelled when the node begins to stop.
     pub(crate) stopping: CancellationToken,
@@ -147,6 +147,7 @@ impl Context {
 
     /// Why there is no Raft instance.
     pub(crate) fn no_raft_reason(&self) -> String {
+        // Before the node has joined a cluster, only a permanent failure of the disk is the reason.
         let is_due_to_disk = self.identity.get().is_some() || self.disk_space.has_failed();
         if is_due_to_disk && let Some(problem) = self.disk_space.problem() {
             return problem;
@@ -177,7 +178,7 @@ impl Context {
         self.unready_reason.lock().is_none()
     }
 
-    /// See [`crate::Node::unready_reason`].
+    /// Why the node isn't ready; `None` if it is ready.
     pub(crate) fn unready_reason(&self) -> Option<String> {
         self.unready_reason.lock().clone()
     }
@@ -187,7 +188,8 @@ impl Context {
         std::mem::replace(&mut *self.unready_reason.lock(), reason)
     }
 
-    /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`].
+    /// Reports a fatal error to the owner of the node, who waits on [`crate::Node::failed`]. Only the first error
+    /// counts, and none while the node stops.
     pub(crate) fn fail(&self, why: String) {
         if self.stopping.is_cancelled() {
             return;
@@ -223,7 +225,8 @@ impl Context {
         *self.leader_contact.lock()
     }
 
-    /// See [`crate::Node::leader_silence`].
+    /// Time since the last message from a leader, or on the leader, since the last acknowledgment by a quorum. Counts
+    /// from the start of the node if there was none.
     pub(crate) fn leader_silence(&self) -> Duration {
         let since_start = Duration::from_micros(self.state.published.mono_us());
         let Some((_, raft)) = self.raft() else { return since_start };
@@ -251,7 +254,6 @@ impl Context {
         self.last_known_leader.store(id, Ordering::Relaxed);
     }
 
-    /// Id of the last known leader.
     pub(crate) fn last_known_leader(&self) -> Option<u64> {
         let id = self.last_known_leader.load(Ordering::Relaxed);
         (id != NO_LEADER).then_some(id)
@@ -272,7 +274,7 @@ impl Context {
         latest.is_some_and(|latest| latest.status.low_disk_space)
     }
 
-    /// Ids and addresses of all voters except this node.
+    /// Ids and addresses of all voters except this node; `None` while Raft is not running.
     pub(crate) fn other_voters(&self) -> Option<Vec<(u64, String)>> {
         let metrics = self.metrics()?;
         let others = metrics.membership_config.membership().voter_ids().filter(|id| *id != metrics.id);

@@ -7,6 +7,7 @@ use crate::context::Context;
 use crate::context::staleness::{CommitPoint, UNKNOWN_STALE_MS};
 use crate::election::probe::DiskLatency;
 use crate::runtime::micros;
+use crate::transport::peer_identity::PeerIdentity;
 use crate::transport::peer_statuses::POLL_INTERVAL;
 use crate::types::log_pos;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -19,11 +20,12 @@ use tokio::time::Instant;
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct FreshestPeer {
     current_at: Instant,
+    /// Duration of its recent log writes.
     write_time: Duration,
 }
 
 impl Context {
-    /// See [`crate::Node::stale_ms`].
+    /// Staleness of this node in milliseconds; [`UNKNOWN_STALE_MS`] if it has never been current.
     pub(crate) fn stale_ms(&self) -> u64 {
         self.staleness.millis(Instant::now())
     }
@@ -44,7 +46,7 @@ impl Context {
         self.config.timing.election_max.max(POLL_INTERVAL * 2)
     }
 
-    /// Records that a member has answered a probe or a status poll.
+    /// Records that a member has answered a probe or a status poll, and forgets answers that are too old to matter.
     pub(crate) fn record_answer(&self, id: u64, at: Instant) {
         let mut answers = self.answered_at.lock();
         answers.retain(|_, latest| latest.elapsed() <= self.longest_answer_gap());
@@ -70,7 +72,8 @@ impl Context {
         let samples: Vec<_> = addrs.values().filter_map(|addr| self.peer_statuses.recent(addr)).collect();
         for (name, addr) in &addrs {
             if samples.iter().any(|sample| sample.status.answering_peers.contains(name)) {
-                self.running_peers.record(name, self.peer_statuses.recent(addr).is_some(), Instant::now());
+                let answers_this_node = self.peer_statuses.recent(addr).is_some();
+                self.running_peers.record(name, answers_this_node, Instant::now());
             }
         }
     }
@@ -88,7 +91,7 @@ impl Context {
         }
     }
 
-    /// Records the answer of a member to a call that began at `asked_at`.
+    /// Records the progress with which a member answered a call that began at `asked_at`.
     pub(crate) fn record_progress(&self, progress: &wire::Progress, asked_at: Instant) {
         if let Some(index) = progress.commit_index
             && let Some(at) = asked_at.checked_sub(Duration::from_micros(progress.commit_age_us))
@@ -111,6 +114,11 @@ impl Context {
     pub(crate) fn update_progress(&self, disk: DiskLatency) {
         *self.disk_latency.lock() = disk;
         let Some(me) = self.identity.get() else { return };
+        self.record_status_polls(me);
+        self.update_staleness();
+    }
+
+    fn record_status_polls(&self, me: &PeerIdentity) {
         for addr in self.peer_addrs().values() {
             let Some(sample) = self.peer_statuses.recent(addr) else { continue };
             if !me.is_in_cluster(&sample.status.cluster_id) {
@@ -121,7 +129,9 @@ impl Context {
                 self.record_progress(&progress, sample.asked_at);
             }
         }
+    }
 
+    fn update_staleness(&self) {
         let own_point = self.commit_point_as_leader();
         let applied = self.state.published.applied_index();
         if let Some(point) = own_point {
@@ -130,7 +140,8 @@ impl Context {
         self.staleness.advance(applied);
         // The only voter of a cluster applies each write before it acknowledges it, so no client can see it stale.
         let keeps_up = Duration::from_millis(self.stale_ms()) < self.config.timing.election_min;
-        if own_point.is_some() && keeps_up && self.other_voters().is_some_and(|others| others.is_empty()) {
+        let leads_alone = own_point.is_some() && self.other_voters().is_some_and(|others| others.is_empty());
+        if leads_alone && keeps_up {
             self.staleness.hold_at_zero();
         }
     }

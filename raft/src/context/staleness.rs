@@ -34,7 +34,8 @@ pub(crate) struct CommitPoint {
 /// The staleness of a node.
 pub(crate) struct Staleness {
     origin: Instant,
-    /// Latest moment at which the node was current, in microseconds since `origin`.
+    /// Latest moment at which the node was current, in microseconds since `origin`, or [`NEVER`] or [`ALWAYS`]. It is
+    /// one atomic so that reading the staleness takes no lock.
     current_at_us: AtomicI64,
     points: Mutex<CommitPoints>,
 }
@@ -60,6 +61,7 @@ impl Staleness {
 
     /// Returns the staleness in milliseconds, at most [`UNKNOWN_STALE_MS`]. Takes no lock.
     pub(crate) fn millis(&self, now: Instant) -> u64 {
+        // The result saturates: `NEVER` yields the maximum, and `ALWAYS` a negative time, which becomes 0.
         let stale_us = self.offset_us(now).saturating_sub(self.current_at_us.load(Ordering::Acquire));
         u64::try_from(stale_us / 1_000).unwrap_or(0).min(UNKNOWN_STALE_MS)
     }

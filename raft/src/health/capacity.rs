@@ -8,21 +8,25 @@ use prefixd_index::IndexStatus;
 use prefixd_index::command::ClusterMeta;
 use prefixd_index::shares::USUAL_ENTRY_BYTES;
 
-/// An index is nearly empty below its memory limit divided by this. Most of its memory then holds names, not entries.
+/// An index that uses less than one part in this many of its memory limit is nearly empty.
 const NEARLY_EMPTY_DIVISOR: u64 = 100;
 
 /// Returns how many entries of the current average size the index can hold. `configured` is `--max-index-entries`.
 pub(super) fn capacity(meta: &ClusterMeta, configured: u64, index: &IndexStatus) -> u64 {
+    // Dead entries occupy memory until they are reclaimed.
     let entries = index.totals.entries + index.totals.dead_entries;
-    let used_bytes = index.bytes.max(1);
-    let mut fitting = (entries as f64 * meta.max_bytes as f64 / used_bytes as f64) as u64;
-    let is_nearly_empty = entries == 0 || index.bytes < meta.max_bytes / NEARLY_EMPTY_DIVISOR;
-    if is_nearly_empty {
-        fitting = fitting.max(meta.max_bytes / USUAL_ENTRY_BYTES);
-    }
     let has_reached_cap = meta.max_entries > 0 && entries >= meta.max_entries;
-    let cap = if has_reached_cap || is_half_full(index, meta.max_bytes) { meta.max_entries } else { configured };
-    lower_limit(fitting, cap)
+    let is_cap_in_effect = has_reached_cap || is_half_full(index, meta.max_bytes);
+    let entry_limit = if is_cap_in_effect { meta.max_entries } else { configured };
+    lower_limit(entries_that_fit(entries, index.bytes, meta.max_bytes), entry_limit)
+}
+
+/// Extrapolates from `entries` in `used_bytes` to `max_bytes`. Without a memory limit, the result is 0: no limit.
+fn entries_that_fit(entries: u64, used_bytes: u64, max_bytes: u64) -> u64 {
+    let extrapolated = (entries as f64 * max_bytes as f64 / used_bytes.max(1) as f64) as u64;
+    // A nearly empty index consists mostly of names, which makes its entries look too large.
+    let is_nearly_empty = entries == 0 || used_bytes < max_bytes / NEARLY_EMPTY_DIVISOR;
+    if is_nearly_empty { extrapolated.max(max_bytes / USUAL_ENTRY_BYTES) } else { extrapolated }
 }
 
 /// Returns the lower of two limits, where 0 means no limit.

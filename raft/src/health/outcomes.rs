@@ -1,5 +1,8 @@
 //! Findings about symptoms, whatever their cause: calls that mostly fail, and a log entry that stays uncommitted. Nodes
 //! exchange these *outcomes* with their statuses, so that the findings of each node cover the whole cluster.
+//!
+//! An *unsuccessful* call has either *failed*, because the node couldn't serve it, or was *refused*, because its token
+//! or message was invalid.
 
 use crate::context::Context;
 use crate::finding_codes as codes;
@@ -55,6 +58,7 @@ impl Outcomes {
         }
     }
 
+    /// Times one entry until it is committed or truncated, and then continues with the last entry of the log.
     fn observe_log(&mut self, committed: u64, last: u64, now: Instant) {
         let is_still_waiting = self.uncommitted.is_some_and(|entry| committed < entry.index && entry.index <= last);
         if !is_still_waiting {
@@ -72,6 +76,7 @@ impl Outcomes {
         let own_name = &context.config.node_name;
         let leader = context.reachable_leader();
         let mut findings = Vec::new();
+        // Only a leader waits for commits. It is not reported here if it has lost its quorum.
         if leader.is_some() {
             findings.extend(uncommitted_finding(own_name, self.uncommitted_for()));
         }
@@ -137,18 +142,15 @@ fn failing_calls_finding(kind: Kind, calls: &[NodeCalls]) -> Option<Finding> {
 /// True if the whole cluster fails most calls of a kind, or serves none. Refused calls don't count while other callers
 /// are served, because any client can cause them, for example with a wrong token.
 fn is_outage(kind: Kind, calls: &[NodeCalls]) -> bool {
-    let mut succeeded = 0;
-    let mut failed = 0;
-    let mut has_served_any = false;
-    for NodeCalls { outcomes, .. } in calls {
-        if outcomes.kind() == kind {
-            succeeded += outcomes.succeeded;
-            failed += outcomes.failed;
-        }
-        // The producers of idle engines send no reports, so any other traffic shows that the cluster is in use.
-        let is_comparable = outcomes.kind() == kind || kind == Kind::Report;
-        has_served_any |= is_comparable && outcomes.succeeded > 0;
-    }
+    let all = || calls.iter().map(|calls| &calls.outcomes);
+    let of_kind = || all().filter(|outcomes| outcomes.kind() == kind);
+    let succeeded: u64 = of_kind().map(|outcomes| outcomes.succeeded).sum();
+    let failed: u64 = of_kind().map(|outcomes| outcomes.failed).sum();
+    let has_served_any = match kind {
+        // Idle engines cause no reports, so a successful call of any kind shows that the cluster serves its callers.
+        Kind::Report => all().any(|outcomes| outcomes.succeeded > 0),
+        Kind::Lookup | Kind::Heartbeat | Kind::Other => succeeded > 0,
+    };
     failed > succeeded || !has_served_any
 }
 

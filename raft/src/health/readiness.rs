@@ -1,11 +1,10 @@
 //! Determines whether this node is ready. It first checks for faults, and then asks the [`ReadinessTracker`] whether
 //! the node has caught up.
 
-use crate::consensus::instance::Raft;
 use crate::health::readiness_tracker::{Observation, ReadinessLimits, ReadinessTracker};
 use crate::health::state::{Health, StartedTracker};
-use openraft::ServerState;
-use openraft::async_runtime::watch::WatchReceiver;
+use crate::types::TypeConfig;
+use openraft::{RaftMetrics, ServerState};
 use prefixd_storage::RejoinHelp;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -22,7 +21,7 @@ impl Health {
 
     /// Updates the readiness, and logs a change. Must be called periodically.
     pub(crate) fn update_readiness(&self) {
-        let reason = self.unready_reason();
+        let reason = self.evaluate_readiness();
         let was_ready = self.context.replace_unready_reason(reason.clone()).is_none();
         match reason {
             None if !was_ready => tracing::info!("this node is ready"),
@@ -32,7 +31,7 @@ impl Health {
     }
 
     /// Describes for operators why this node isn't ready; `None` if it is ready.
-    fn unready_reason(&self) -> Option<String> {
+    fn evaluate_readiness(&self) -> Option<String> {
         let context = &self.context;
         if context.stopping.is_cancelled() {
             return Some("stopping".into());
@@ -42,12 +41,13 @@ impl Health {
         }
         // No other node could take over the requests of a standalone node. It is therefore ready while its disk has a
         // problem, and stays ready while Raft starts afterwards.
-        let was_ready = context.is_ready();
+        let previous_reason = context.unready_reason();
+        let was_ready = previous_reason.is_none();
         if context.is_standalone() && (was_ready || self.disk_problem().is_some()) {
             return None;
         }
-        let raft = context.raft().map(|(_, raft)| raft);
-        if raft.is_none() {
+        let metrics = context.metrics();
+        if metrics.is_none() {
             let is_reopening_log = context.disk_space.is_reopening() && context.identity.get().is_some();
             if !is_reopening_log {
                 let waiting = context.waiting.borrow().clone();
@@ -55,13 +55,13 @@ impl Health {
             }
             // While the log is reopened, a node can't become ready. A ready node stays ready until it is too stale.
             if !was_ready {
-                return context.unready_reason();
+                return previous_reason;
             }
         }
         if let Some(reason) = self.membership.removal_reason() {
             return Some(reason);
         }
-        self.describe_lag(raft.as_ref())
+        self.track_lag(metrics.as_ref())
     }
 
     /// Describes why the index of this node differs from that of the cluster, if it does.
@@ -80,25 +80,19 @@ impl Health {
     }
 
     /// Advances the tracker, and describes how this node lags; `None` if it has caught up.
-    fn describe_lag(&self, raft: Option<&Raft>) -> Option<String> {
+    fn track_lag(&self, metrics: Option<&RaftMetrics<TypeConfig>>) -> Option<String> {
         let context = &self.context;
-        let mut leader_commit = context.leader_contact().commit;
-        let mut is_learner = false;
-        if let Some(raft) = raft {
-            let metrics = raft.metrics();
-            let metrics = metrics.borrow_watched();
-            is_learner = metrics.state == ServerState::Learner;
-            if metrics.state == ServerState::Leader {
-                leader_commit = metrics.cluster_committed.as_ref().map(|id| id.index());
-            }
-        }
+        let leader_commit = match metrics.filter(|metrics| metrics.state == ServerState::Leader) {
+            Some(own) => own.cluster_committed.as_ref().map(|id| id.index()),
+            None => context.leader_contact().commit,
+        };
         let mut started = self.tracker.lock();
         let Some(StartedTracker { tracker, raft_started_at }) = &mut *started else { return Some("starting".into()) };
         let lag = tracker.observe(&Observation {
             since_start: raft_started_at.elapsed(),
             applied: context.state.published.applied_index(),
             leader_commit,
-            is_learner,
+            is_learner: metrics.is_some_and(|metrics| metrics.state == ServerState::Learner),
             staleness: Duration::from_millis(context.stale_ms()),
             peer_staleness: context.peer_staleness(),
             peers_have_leader: self.membership.peers_have_leader(),

@@ -35,9 +35,9 @@ pub(super) struct Observation {
     pub(super) leader_commit: Option<u64>,
     /// True if the node has no vote.
     pub(super) is_learner: bool,
-    /// Staleness of this node.
+    /// Staleness of this node. It saturates at [`UNKNOWN_STALE_MS`] if the node has never been current.
     pub(super) staleness: Duration,
-    /// Time since any peer was known to be current.
+    /// Time since any peer was known to be current; unbounded if none ever was.
     pub(super) peer_staleness: Duration,
     /// True if another node answers this one and has contact with a leader.
     pub(super) peers_have_leader: bool,
@@ -106,6 +106,7 @@ impl ReadinessTracker {
 
     /// Processes an observation. Returns why the node isn't ready, or `None` if it is ready.
     pub(super) fn observe(&mut self, observed: &Observation) -> Option<NotCaughtUp> {
+        // Only the first commit index counts. Under steady writes, a moving target might never be reached.
         if let Some(commit) = observed.leader_commit
             && !self.has_heard_leader
         {
@@ -117,11 +118,11 @@ impl ReadinessTracker {
             Phase::Ready => self.fallen_behind(observed),
             Phase::Lagging => self.still_behind(observed),
         };
-        match (&reason, self.phase) {
-            (None, _) => self.phase = Phase::Ready,
-            (Some(_), Phase::Ready) => self.phase = Phase::Lagging,
-            (Some(_), Phase::Loading | Phase::Lagging) => {}
-        }
+        self.phase = match (reason, self.phase) {
+            (None, _) => Phase::Ready,
+            (Some(_), Phase::Loading) => Phase::Loading,
+            (Some(_), Phase::Ready | Phase::Lagging) => Phase::Lagging,
+        };
         reason
     }
 
@@ -170,6 +171,7 @@ impl ReadinessTracker {
         (is_starting || self.has_fresher_peer(observed)).then(|| NotCaughtUp::from_staleness(observed.staleness))
     }
 
+    /// True if a peer is within the limit, and at most half as stale as this node.
     fn has_fresher_peer(&self, observed: &Observation) -> bool {
         observed.peer_staleness <= self.limits.max_staleness && observed.peer_staleness <= observed.staleness / 2
     }

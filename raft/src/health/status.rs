@@ -10,25 +10,24 @@ use crate::membership::peer_calls::promise_to_wire;
 use crate::membership::promise::Promise;
 use crate::membership::raft_metrics::announced_members;
 use crate::node_status::{NodeStatus, Role};
-use crate::runtime::{resident_bytes, wall_us};
+use crate::runtime::{micros, resident_bytes, wall_us};
 use crate::transport::disk_history::{DiskState, pos_to_wire};
 use crate::types::{TypeConfig, member_to_wire};
 use openraft::{RaftMetrics, ServerState};
 use prefixd_proto::node as wire;
 use prefixd_storage::Vote;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tokio::time::Instant;
 
 impl Health {
     /// Answers the status request of a peer, and checks that the peer's disk isn't an outdated copy.
     pub(crate) fn peer_status(&self, request: &wire::PeerStatusRequest) -> wire::PeerStatusResponse {
         let context = &self.context;
-        let disk = self.membership.bootstrap_state.state();
+        let identity = self.membership.bootstrap_state.state();
         // The caller's disk is checked even before Raft runs here, because all nodes may start at the same time.
-        let is_same_cluster = disk.cluster_id.is_some_and(|id| request.cluster_id.as_ref() == id.to_be_bytes());
-        let caller = request.disk.as_ref().filter(|_| is_same_cluster).map(DiskState::from_wire);
-        let disk_rejection = caller.and_then(|disk| context.disk_history.check(&disk).err());
+        let is_same_cluster = identity.cluster_id.is_some_and(|id| request.cluster_id.as_ref() == id.to_be_bytes());
+        let caller_disk = request.disk.as_ref().filter(|_| is_same_cluster).map(DiskState::from_wire);
+        let disk_rejection = caller_disk.and_then(|state| context.disk_history.check(&state).err());
         let metrics = context.metrics();
         let summary = context.state.published.summary();
         let mut peer_names: Vec<String> = context.config.peers.iter().map(|peer| peer.name.clone()).collect();
@@ -36,16 +35,16 @@ impl Health {
         let members = match &metrics {
             Some(metrics) if has_members(metrics) => announced_members(metrics),
             // Until the log has a membership, the members are the founders that this node has agreed to.
-            _ => disk.promise.iter().flat_map(Promise::as_members).map(|member| member_to_wire(&member)).collect(),
+            _ => identity.promise.iter().flat_map(Promise::as_members).map(|member| member_to_wire(&member)).collect(),
         };
         let log = self.storage.log.store().state();
         let (term, leader) = metrics.as_ref().map_or((0, None), |metrics| saved_term_and_leader(metrics, log.vote));
         let outcomes = self.outcomes.lock().clone();
         wire::PeerStatusResponse {
             node_name: context.config.node_name.clone(),
-            node_id: disk.node_id,
-            cluster_id: disk.cluster_id.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default().into(),
-            promise: disk.promise.as_ref().map(promise_to_wire),
+            node_id: identity.node_id,
+            cluster_id: identity.cluster_id.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default().into(),
+            promise: identity.promise.as_ref().map(promise_to_wire),
             peer_names,
             wall_us: wall_us(),
             members,
@@ -89,7 +88,7 @@ impl Health {
     pub(crate) fn status(&self) -> NodeStatus {
         let Self { context, storage, .. } = self;
         let published = &context.state.published;
-        let disk = self.membership.bootstrap_state.state();
+        let identity = self.membership.bootstrap_state.state();
         // Read in this order, so that purged <= snapshot <= applied <= committed.
         let purged_index = storage.purged_index();
         let snapshot_index = storage.snapshot_index();
@@ -108,10 +107,10 @@ impl Health {
         let snapshot = storage.snapshots.latest();
         let mut status = NodeStatus {
             node_name: context.config.node_name.clone(),
-            node_id: disk.node_id,
+            node_id: identity.node_id,
             incarnation: storage.incarnation.load(Ordering::Relaxed),
             start_id: context.start_id,
-            cluster_id: disk.cluster_id,
+            cluster_id: identity.cluster_id,
             leader_changes: self.leader_changes.load(Ordering::Relaxed),
             last_log_index: log.last.map_or(0, |pos| pos.index),
             committed_index: log.committed.map_or(0, |pos| pos.index),
@@ -141,7 +140,7 @@ impl Health {
         if let Some(metrics) = metrics {
             self.add_raft_status(&mut status, &metrics, log.vote);
         }
-        // A reopened log may not know all that is committed.
+        // A reopened log may have lost its commit index, but the reported index must not decrease.
         let highest = storage.highest_committed.fetch_max(status.committed_index, Ordering::Relaxed);
         status.committed_index = status.committed_index.max(highest).max(status.applied_index);
         status
@@ -151,7 +150,6 @@ impl Health {
     fn disk_status(&self) -> NodeStatus {
         let Self { context, storage, .. } = self;
         let log_stats = storage.log.store().stats();
-        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         NodeStatus {
             log_bytes: log_stats.disk_bytes,
             log_write_pending_us: log_stats.writing_for.map_or(0, micros),

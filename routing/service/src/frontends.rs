@@ -20,7 +20,7 @@ use prefixd_routing_protocols::authority::LenientAuthority;
 use prefixd_routing_protocols::ext_proc::external_processor_server::ExternalProcessorServer;
 use prefixd_routing_protocols::tls_any_name::{self, AnyNameConfig};
 use prefixd_server::config::{Config, memory};
-use prefixd_server::grpc::MAX_OPEN_MESSAGE_BYTES;
+use prefixd_server::grpc::MAX_ANONYMOUS_MESSAGE_BYTES;
 use prefixd_server::health::{Readiness, wait_for_start};
 use prefixd_server::startup::host::{IndexService, Lifecycle, Tasks};
 use std::io;
@@ -101,7 +101,7 @@ impl Frontends<'_> {
         };
         tasks.threads.extend(threads);
         let health = health(self.index.health.readiness(), self.lifecycle.draining.clone()).await;
-        let health = Routes::new(health.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES));
+        let health = Routes::new(health.max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES));
         let mut pools = self.settings.pool_picker_addrs.iter().map(|(pool, _)| pool.clone());
         for (key, listener) in listeners {
             match key {

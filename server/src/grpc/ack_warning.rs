@@ -9,7 +9,7 @@ use prefixd_raft::{Node, Producer};
 use std::net::SocketAddr;
 
 /// The first problem with the messages of a call.
-pub(super) struct AckWarning {
+pub(super) struct WarningCollector {
     /// Address of the caller; `None` if it is unknown.
     caller: Option<SocketAddr>,
     text: Option<String>,
@@ -30,7 +30,7 @@ impl LastUpdate {
     }
 }
 
-impl AckWarning {
+impl WarningCollector {
     pub(super) fn new(caller: Option<SocketAddr>) -> Self {
         Self { caller, text: None, last_update: None }
     }
@@ -70,7 +70,7 @@ impl AckWarning {
         }
     }
 
-    /// Remembers the replica of a submitted update for [`AckWarning::finish`].
+    /// Remembers the replica of a submitted update for [`WarningCollector::finish`].
     pub(super) fn remember_replica(&mut self, update: &Update) {
         if self.last_update.as_ref().is_some_and(|last| last.matches(update)) {
             return;

@@ -25,10 +25,10 @@ const UNCOMPRESSED: u8 = 0;
 
 /// Response extension: the message to send instead of the response's own.
 #[derive(Clone)]
-pub(super) struct EncodedAnswer(Arc<CountedAnswer>);
+pub(super) struct EncodedAnswer(Arc<ChargedAnswer>);
 
 /// An encoded message with its gRPC prefix.
-struct CountedAnswer {
+struct ChargedAnswer {
     frame: Vec<u8>,
     _held: AnswerBytes,
 }
@@ -71,14 +71,14 @@ struct StateKey {
 struct SharedAnswer {
     /// Version of the state from which the answer was built.
     version: u64,
-    answer: Weak<CountedAnswer>,
+    answer: Weak<ChargedAnswer>,
 }
 
 /// The answers to GetCacheState that are being sent.
 #[derive(Default)]
-pub(super) struct CacheStates(Mutex<HashMap<StateKey, SharedAnswer>>);
+pub(super) struct SharedAnswers(Mutex<HashMap<StateKey, SharedAnswer>>);
 
-impl CacheStates {
+impl SharedAnswers {
     fn get(&self, key: &StateKey, version: u64) -> Option<EncodedAnswer> {
         let answers = self.0.lock();
         let shared = answers.get(key).filter(|shared| shared.version == version)?;
@@ -99,7 +99,7 @@ impl GrpcContext {
     /// RESOURCE_EXHAUSTED if the caller already holds too much.
     pub(super) fn encode_answer(&self, message: &impl Message, caller: Caller) -> Result<EncodedAnswer, Status> {
         let held = AnswerBytes::new(self.call_bytes.clone(), caller, message.encoded_len())?;
-        Ok(EncodedAnswer(Arc::new(CountedAnswer { frame: encode(message), _held: held })))
+        Ok(EncodedAnswer(Arc::new(ChargedAnswer { frame: encode(message), _held: held })))
     }
 
     /// Handles GetCacheState.
@@ -108,12 +108,12 @@ impl GrpcContext {
         // Both terms only grow, so the sum changes with the state. It is read first, so the answer is never older.
         let version = view.status().applied_index + view.heartbeat_count();
         let key = StateKey { tenant: request.tenant_id, model: request.model_id };
-        if let Some(answer) = self.cache_states.get(&key, version) {
+        if let Some(answer) = self.shared_answers.get(&key, version) {
             return Ok(answer);
         }
         let message = lookups::cache_state(view.cache_state(&key.tenant, &key.model));
         let answer = self.encode_answer(&message, caller)?;
-        self.cache_states.insert(key, version, &answer);
+        self.shared_answers.insert(key, version, &answer);
         Ok(answer)
     }
 }

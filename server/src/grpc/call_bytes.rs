@@ -138,7 +138,7 @@ impl RequestBytes {
             return Ok(());
         }
         let extra = bytes - charged_bytes;
-        let has_space = self.budget.with_held(|held| {
+        let has_room = self.budget.with_held(|held| {
             // Another thread may have evicted the request since the check above.
             let is_evicted = self.charged.as_ref().is_some_and(|message| !held.messages.contains_key(&message.id));
             if is_evicted || !held.make_room(&self.caller, extra, self.budget.limit_per_direction) {
@@ -150,7 +150,7 @@ impl RequestBytes {
             held.messages.insert(message.id, message.clone());
             true
         });
-        if has_space { Ok(()) } else { Err(self.budget.reject()) }
+        if has_room { Ok(()) } else { Err(self.budget.reject()) }
     }
 
     /// Returns the status for the call once the request is evicted.
@@ -186,9 +186,9 @@ impl AnswerBytes {
     /// # Errors
     /// RESOURCE_EXHAUSTED if the caller may not hold that much.
     pub(super) fn new(budget: Arc<ByteBudget>, caller: Caller, bytes: usize) -> Result<Self, Status> {
-        let has_space =
+        let has_room =
             budget.with_held(|held| held.answers.add_within_share(&caller, bytes, budget.limit_per_direction));
-        if has_space { Ok(Self { budget, caller, bytes }) } else { Err(budget.reject()) }
+        if has_room { Ok(Self { budget, caller, bytes }) } else { Err(budget.reject()) }
     }
 }
 

@@ -59,7 +59,7 @@ impl GrpcContext {
     ///
     /// # Errors
     /// Returns the deltas if the caller must wait for their commit.
-    pub(super) fn submit_early(&self, deltas: Vec<Delta>, mode: AckMode) -> Result<(), Vec<Delta>> {
+    pub(super) fn try_submit_early(&self, deltas: Vec<Delta>, mode: AckMode) -> Result<(), Vec<Delta>> {
         let AckMode::Early { connection, generation } = mode else { return Err(deltas) };
         let may_be_early = match self.default_ack {
             DefaultAck::Commit => self.are_removals(&deltas),

@@ -6,7 +6,7 @@
 
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
-use crate::grpc::ack_warning::AckWarning;
+use crate::grpc::ack_warning::WarningCollector;
 use crate::grpc::ancestors::AncestorSearch;
 use crate::grpc::drain::stopping_status;
 use crate::grpc::service::authorize;
@@ -181,7 +181,7 @@ impl EngineReporting {
         let report = report?;
         let id = report.replica_id();
         // Only for the findings: the response has no field for a warning.
-        AckWarning::new(None).add_drops(&self.node, &id.tenant, &id.model, &id.replica, &drops);
+        WarningCollector::new(None).add_drops(&self.node, &id.tenant, &id.model, &id.replica, &drops);
         // An empty report may bypass the log, so this node's count of entries could be stale.
         let has_changes = !report.is_empty();
         let result = self.submit_report(report).await?;
@@ -233,7 +233,7 @@ impl EngineReporting {
     }
 
     /// True if this node has caught up with the log, can write to its disk, and has recently heard from a leader.
-    pub fn has_leader(&self) -> bool {
+    pub fn can_accept_reports(&self) -> bool {
         let sample = self.health.sample();
         sample.ready_for.is_some() && !sample.is_read_only && sample.leader_silence() <= MAX_LEADER_SILENCE
     }

@@ -9,7 +9,7 @@
 use crate::auth::CallerToken;
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
-use crate::grpc::ack_warning::AckWarning;
+use crate::grpc::ack_warning::WarningCollector;
 use crate::grpc::drain::{drained_status, stopping_status};
 use crate::grpc::early_acks::AckMode;
 use crate::metrics::results::CallResult;
@@ -56,9 +56,9 @@ impl GrpcContext {
         stream: Streaming<Report>,
         token: CallerToken,
         mode: AckMode,
-        warning: AckWarning,
+        warnings: WarningCollector,
     ) -> Result<Ack, Status> {
-        let mut reader = ReportReader { context: self, stream, token, warning, partial: None, end: None };
+        let mut reader = ReportReader { context: self, stream, token, warnings, partial: None, end: None };
         let _open = self.metrics.ingest.open_stream();
         let drained = self.drains.stream_end();
         let mut in_flight = FuturesOrdered::new();
@@ -68,7 +68,7 @@ impl GrpcContext {
             if in_flight.is_empty()
                 && let Some(end) = reader.end.take()
             {
-                return end.map(|()| accepted(reader.warning.finish(&self.node)));
+                return end.map(|()| accepted(reader.warnings.finish(&self.node)));
             }
             let may_read = reader.is_open() && unacked_bytes < self.limits.max_unacked_bytes;
             tokio::select! {
@@ -85,8 +85,8 @@ impl GrpcContext {
                     if deltas.is_empty() {
                         continue;
                     }
-                    end_if_cancelled().await;
-                    match self.submit_early(deltas, mode) {
+                    yield_for_cancellation().await;
+                    match self.try_submit_early(deltas, mode) {
                         Ok(()) => reader.count_accepted_batch(),
                         Err(deltas) => {
                             let commit = spans::submit(&self.node, deltas, trace_threshold);
@@ -110,8 +110,8 @@ impl GrpcContext {
         let event = ingest::event(event, &mut drops);
         self.metrics.ingest.count_drops(&drops);
         if let Some(event) = event {
-            end_if_cancelled().await;
-            if let Err(deltas) = self.submit_early(vec![Delta::Event(event)], mode) {
+            yield_for_cancellation().await;
+            if let Err(deltas) = self.try_submit_early(vec![Delta::Event(event)], mode) {
                 spans::submit(&self.node, deltas, Duration::ZERO).await?;
             }
         }
@@ -124,7 +124,7 @@ struct ReportReader<'a> {
     context: &'a GrpcContext,
     stream: Streaming<Report>,
     token: CallerToken,
-    warning: AckWarning,
+    warnings: WarningCollector,
     /// A large message whose remaining parts go into the next batches.
     partial: Option<Report>,
     /// How the stream ended; `None` while more messages may come.
@@ -184,14 +184,14 @@ impl ReportReader<'_> {
         let update = report.next_update(node.max_update_bytes(), &mut drops);
         metrics.ingest.count_drops(&drops);
         let (tenant, model, replica) = report.names();
-        self.warning.add_drops(node, tenant, model, replica, &drops);
+        self.warnings.add_drops(node, tenant, model, replica, &drops);
         if let Some(update) = update.map_err(decode_failed)? {
             if let Some(contradiction) = node.view().contradiction(&update) {
                 metrics.ingest.count_contradiction();
-                self.warning.add(contradiction);
+                self.warnings.add(contradiction);
             }
-            self.warning.check_timestamp(node, &update);
-            self.warning.remember_replica(&update);
+            self.warnings.check_timestamp(node, &update);
+            self.warnings.remember_replica(&update);
             batch.bytes += update.estimated_bytes();
             batch.deltas.push(Delta::Update(update));
         }
@@ -206,6 +206,6 @@ impl ReportReader<'_> {
 
 /// Lets the HTTP/2 server drop this call if its caller has given up. After a pause of the process, a message and its
 /// cancellation arrive together, and the server looks for a cancellation only while the call is pending.
-async fn end_if_cancelled() {
+async fn yield_for_cancellation() {
     tokio::task::yield_now().await;
 }

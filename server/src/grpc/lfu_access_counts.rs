@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 /// Time between two flushes of the buffer.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum hashes in the buffer.
-const MAX_BUFFERED: usize = 65_536;
+const MAX_BUFFERED_HASHES: usize = 65_536;
 /// Maximum hashes in one command.
 const MAX_HASHES_PER_COMMAND: usize = 16_384;
 
@@ -38,7 +38,7 @@ impl AccessCounts {
         }
         let Some(mut buffer) = self.buffer.try_lock() else { return };
         let hashes: usize = accesses.iter().map(|entry_accesses| entry_accesses.hashes.len()).sum();
-        if buffer.hashes + hashes <= MAX_BUFFERED {
+        if buffer.hashes + hashes <= MAX_BUFFERED_HASHES {
             buffer.hashes += hashes;
             buffer.accesses.extend(accesses);
         }
@@ -173,7 +173,7 @@ mod tests {
         for _ in 0..10 {
             counts.record(vec![entry_accesses("a", &hashes)]);
         }
-        assert_eq!(counts.take().len(), MAX_BUFFERED / hashes.len());
+        assert_eq!(counts.take().len(), MAX_BUFFERED_HASHES / hashes.len());
         assert!(counts.take().is_empty());
     }
 }

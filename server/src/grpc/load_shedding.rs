@@ -158,7 +158,7 @@ impl GrpcContext {
             && let Some(status) = Status::from_header_map(response.headers())
             && status.code() == Code::ResourceExhausted
         {
-            return self.lookup_timeout();
+            return self.lookup_timeout_response();
         }
         response
     }
@@ -169,7 +169,7 @@ impl GrpcContext {
         if kind == CallKind::Lookup
             && let Some(slot) = self.call_slots.take_for_refusal(caller)
         {
-            return self.lookup_timeout().map(|body| ChargedBody::wrap(body, slot));
+            return self.lookup_timeout_response().map(|body| ChargedBody::wrap(body, slot));
         }
         Status::resource_exhausted("too many concurrent calls on this node; try another node").into_http()
     }
@@ -178,13 +178,13 @@ impl GrpcContext {
     fn timeout_response(&self, kind: CallKind) -> Response<Body> {
         self.metrics.connections.count_timeout(kind);
         match kind {
-            CallKind::Lookup => self.lookup_timeout(),
+            CallKind::Lookup => self.lookup_timeout_response(),
             _ => Status::deadline_exceeded("the call exceeded the server's timeout").into_http(),
         }
     }
 
     /// HTTP response to a lookup whose message wasn't read: gRPC status OK and reason TIMEOUT.
-    fn lookup_timeout(&self) -> Response<Body> {
+    fn lookup_timeout_response(&self) -> Response<Body> {
         let (message, headers) = self.time_out_unread_lookup();
         let mut response = Response::new(answers::body(answers::encode(&message).into()));
         *response.headers_mut() = headers;

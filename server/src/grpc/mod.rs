@@ -40,7 +40,7 @@ use crate::extension::Extension;
 use crate::health::HealthSampler;
 use crate::metrics::Metrics;
 use crate::metrics::samples::MetricSamples;
-use answers::CacheStates;
+use answers::SharedAnswers;
 use call_bytes::ByteBudget;
 use call_slots::CallSlots;
 use drain::{Drains, Generation};
@@ -77,7 +77,7 @@ use tower::layer::layer_fn;
 pub(crate) const MAX_PENDING_RESETS: usize = 1_024;
 
 /// Longest message for the health and reflection services, which need no token.
-pub const MAX_OPEN_MESSAGE_BYTES: usize = 1 << 10;
+pub const MAX_ANONYMOUS_MESSAGE_BYTES: usize = 1 << 10;
 /// HTTP/2 flow-control window of a stream.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// HTTP/2 flow-control window of a connection: the maximum of unread bytes that the node buffers.
@@ -103,7 +103,7 @@ pub struct GrpcContext {
     access_counts: AccessCounts,
     call_bytes: Arc<ByteBudget>,
     call_slots: CallSlots,
-    cache_states: CacheStates,
+    shared_answers: SharedAnswers,
     drains: Drains,
     /// True if a client that benefits from a [`rebalance`] has called since the last one.
     has_stubs: AtomicBool,
@@ -147,7 +147,7 @@ impl GrpcContext {
         Arc::new(Self {
             call_bytes: ByteBudget::new(config.max_call_bytes(), metrics.clone()),
             call_slots: CallSlots::new(config.limits.max_concurrent_calls),
-            cache_states: CacheStates::default(),
+            shared_answers: SharedAnswers::default(),
             drains: Drains::default(),
             has_stubs: AtomicBool::default(),
             default_ack: settings.default_ack,
@@ -302,10 +302,10 @@ async fn serve_connections(
         .add_service(service)
         .add_service(engine_reports)
         .add_service(
-            health.accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES),
+            health.accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES),
         )
-        .add_service(reflection().build_v1()?.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES))
-        .add_service(reflection().build_v1alpha()?.max_decoding_message_size(MAX_OPEN_MESSAGE_BYTES));
+        .add_service(reflection().build_v1()?.max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES))
+        .add_service(reflection().build_v1alpha()?.max_decoding_message_size(MAX_ANONYMOUS_MESSAGE_BYTES));
     let incoming = incoming.map_ok(|connection| connection.with_preface_timeout().closing_when_evicted());
     Ok(server.serve_with_incoming_shutdown(incoming, closing.cancelled_owned()).await?)
 }

@@ -8,7 +8,7 @@ use crate::auth::tenants::Right;
 use crate::auth::{ALL_TENANTS, CallerToken};
 use crate::config::limits::MAX_TOKEN_IDS;
 use crate::grpc::GrpcContext;
-use crate::grpc::ack_warning::AckWarning;
+use crate::grpc::ack_warning::WarningCollector;
 use crate::grpc::answers::EncodedAnswer;
 use crate::grpc::caller::Caller;
 use crate::grpc::deadline::LookupTimer;
@@ -177,17 +177,17 @@ impl InferenceCache for InferenceCacheService {
     async fn report_cache_state(&self, request: Request<Streaming<Report>>) -> Result<Response<wire::Ack>, Status> {
         let token = token_of(&request);
         let mode = AckMode::of(&request)?;
-        let warning = AckWarning::new(remote_addr(request.extensions()));
-        self.0.report(request.into_inner(), token, mode, warning).await.map(Response::new)
+        let warnings = WarningCollector::new(remote_addr(request.extensions()));
+        self.0.report(request.into_inner(), token, mode, warnings).await.map(Response::new)
     }
 
     async fn publish_event(&self, request: Request<wire::CacheEvent>) -> Result<Response<wire::Ack>, Status> {
         authorize(&self.0, &request, &request.get_ref().tenant_id, Right::Report)?;
         let mode = AckMode::of(&request)?;
-        let mut warning = AckWarning::new(remote_addr(request.extensions()));
-        warning.check_event(&self.0.node, request.get_ref());
+        let mut warnings = WarningCollector::new(remote_addr(request.extensions()));
+        warnings.check_event(&self.0.node, request.get_ref());
         let mut ack = self.0.publish(request.into_inner(), mode).await?;
-        ack.warning = warning.finish(&self.0.node).unwrap_or_default();
+        ack.warning = warnings.finish(&self.0.node).unwrap_or_default();
         Ok(Response::new(ack))
     }
 

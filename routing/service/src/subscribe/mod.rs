@@ -121,7 +121,7 @@ impl Subscribers {
 
     fn assign(&self, engines: &mut HashMap<String, Listed>) {
         let (listed, now) = (self.router.pools().listed_engines(), Instant::now());
-        let (has_leader, key) = (self.reporting.has_leader(), (self.router.pools().config().key)());
+        let (has_leader, key) = (self.reporting.can_accept_reports(), (self.router.pools().config().key)());
         engines.extract_if(|name, _| !listed.contains_key(name)).for_each(|(_, mut engine)| engine.stop(false));
         for (name, (url, probed, reported_by)) in &listed {
             let (name, engine) = (name.clone(), engines.entry(name.clone()).or_insert_with(|| Listed::new(now)));

@@ -4,18 +4,19 @@
 use prefixd_index::delta::Update;
 use prefixd_index::engine::ReplicaId;
 use prefixd_proto::inferencecache::CacheEvent;
-use prefixd_proto::ingest::{self, DropCounts};
+use prefixd_proto::ingest::{self, DropCounts, Report};
 use prefixd_raft::{Node, Producer};
 use std::net::SocketAddr;
 
-/// The first problem with the messages of a call.
+/// Records all problems with the messages of a call, and keeps the first as its warning.
 pub(super) struct WarningCollector {
     /// Address of the caller; `None` if it is unknown.
     caller: Option<SocketAddr>,
-    text: Option<String>,
+    warning: Option<String>,
     last_update: Option<LastUpdate>,
 }
 
+/// The replica and hash scheme of the latest update of a call.
 struct LastUpdate {
     id: ReplicaId,
     hash_scheme: String,
@@ -32,18 +33,20 @@ impl LastUpdate {
 
 impl WarningCollector {
     pub(super) fn new(caller: Option<SocketAddr>) -> Self {
-        Self { caller, text: None, last_update: None }
+        Self { caller, warning: None, last_update: None }
     }
 
     /// Sets the warning, unless there is an earlier one.
-    pub(super) fn add(&mut self, text: String) {
-        self.text.get_or_insert(text);
+    pub(super) fn add(&mut self, warning: String) {
+        self.warning.get_or_insert(warning);
     }
 
-    /// Records the dropped parts of a message from a replica.
-    pub(super) fn add_drops(&mut self, node: &Node, tenant: &str, model: &str, replica: &str, drops: &DropCounts) {
+    /// Records the dropped parts of a report.
+    pub(super) fn add_drops(&mut self, node: &Node, report: &Report, drops: &DropCounts) {
+        let (tenant, model, replica) = report.names();
         for (reason, count) in drops.iter() {
-            self.add(node.record_drops(self.producer(tenant, model, replica), reason, count));
+            let producer = self.producer(tenant, model, replica);
+            self.add(node.record_drops(producer, reason, count));
         }
     }
 
@@ -64,9 +67,8 @@ impl WarningCollector {
     /// Records an event as dropped if it is invalid.
     pub(super) fn check_event(&mut self, node: &Node, event: &CacheEvent) {
         if let Some(reason) = ingest::event_drop_reason(event) {
-            let mut drops = DropCounts::default();
-            drops.count(reason);
-            self.add_drops(node, &event.tenant_id, &event.model_id, &event.replica_id, &drops);
+            let producer = self.producer(&event.tenant_id, &event.model_id, &event.replica_id);
+            self.add(node.record_drops(producer, reason, 1));
         }
     }
 
@@ -81,8 +83,8 @@ impl WarningCollector {
     /// Returns the warning, once the updates of the call are applied. Only the last replica is checked against the
     /// index, since a stream can name any number of replicas and usually names one.
     pub(super) fn finish(self, node: &Node) -> Option<String> {
-        if self.text.is_some() {
-            return self.text;
+        if self.warning.is_some() {
+            return self.warning;
         }
         let last = self.last_update?;
         node.replica_warning(&last.id, &last.hash_scheme)

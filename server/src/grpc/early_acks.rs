@@ -45,6 +45,7 @@ impl AckMode {
             }
             return Ok(Self::Commit);
         }
+        // Without an address, later reads couldn't be matched to this write.
         let Some(connection) = remote_addr(request.extensions()) else { return Ok(Self::Commit) };
         let generation = request.extensions().get::<Generation>().copied().unwrap_or_default();
         Ok(Self::Early { connection, generation })
@@ -55,13 +56,12 @@ impl AckMode {
 pub(super) type LatestAcks = papaya::HashMap<SocketAddr, EarlyAck>;
 
 impl GrpcContext {
-    /// Queues deltas that can be acknowledged at once.
-    ///
-    /// # Errors
-    /// Returns the deltas if the caller must wait for their commit.
+    /// Queues deltas if they can be acknowledged early. Otherwise hands them back, like `try_send`, and the caller must
+    /// submit them and wait for their commit.
     pub(super) fn try_submit_early(&self, deltas: Vec<Delta>, mode: AckMode) -> Result<(), Vec<Delta>> {
         let AckMode::Early { connection, generation } = mode else { return Err(deltas) };
         let may_be_early = match self.default_ack {
+            // The flag concerns reports. Removals are acknowledged early in both modes.
             DefaultAck::Commit => self.are_removals(&deltas),
             DefaultAck::Queued => is_small_report(&deltas),
         };
@@ -73,15 +73,20 @@ impl GrpcContext {
             let Some(_open) = self.drains.hold_open(generation) else { return Err(deltas) };
             self.node.submit_early(deltas)?
         };
+        self.remember_ack(connection, ack);
+        Ok(())
+    }
+
+    fn remember_ack(&self, connection: SocketAddr, ack: EarlyAck) {
         let latest_acks = self.latest_acks.pin();
         let is_new_connection = latest_acks.insert(connection, ack).is_none();
         if is_new_connection && latest_acks.len() > PRUNE_ABOVE_CONNECTIONS {
             latest_acks.retain(|_, ack| !self.node.is_settled(*ack));
         }
-        Ok(())
     }
 
-    /// True if all deltas are evictions, or move known entries to a colder tier.
+    /// True if all deltas are evictions, or *demotions* of known entries to a colder tier. At most [`MAX_EARLY_BLOCKS`]
+    /// may be demoted.
     fn are_removals(&self, deltas: &[Delta]) -> bool {
         let mut demoted_blocks = 0;
         let mut scratch = LookupScratch::default();

@@ -2,18 +2,17 @@
 //!
 //! Each registration of a replica gets a higher *epoch*, and the index ignores reports with another epoch. This module
 //! submits a report, and then derives its result from the replica's epoch in the index. Heartbeats and most empty
-//! reports aren't logged.
+//! reports bypass the Raft log.
 
 use crate::auth::tenants::Right;
 use crate::grpc::GrpcContext;
-use crate::grpc::ack_warning::WarningCollector;
 use crate::grpc::ancestors::AncestorSearch;
 use crate::grpc::drain::stopping_status;
 use crate::grpc::service::authorize;
 use crate::health::HealthSampler;
 use crate::live::IndexLiveState;
 use crate::metrics::Metrics;
-use crate::traces::spans;
+use crate::traces::spans::submit as submit_traced;
 use prefixd_index::command::Command;
 use prefixd_index::delta::{Delta, EngineDelta, Heartbeat};
 use prefixd_index::engine::ReplicaId;
@@ -23,7 +22,7 @@ use prefixd_proto::engine::engine_reports_server::EngineReports;
 use prefixd_proto::engine::report_response::Result as ReportResult;
 use prefixd_proto::engines;
 use prefixd_proto::ingest::DropCounts;
-use prefixd_raft::Node;
+use prefixd_raft::{Node, Producer};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -31,6 +30,9 @@ use tonic::{Request, Response, Status};
 
 /// Time without a leader after which a node assumes that its index is stale.
 const MAX_LEADER_SILENCE: Duration = Duration::from_secs(2);
+
+/// The `period` in the reports of a producer that doesn't use eviction periods, and in the responses to them.
+const NO_PERIOD: u64 = 0;
 
 /// EngineReports service of one node.
 pub(super) struct EngineReportsService(pub(super) Arc<GrpcContext>);
@@ -134,6 +136,7 @@ impl EngineReporting {
         let number = registration.number;
         let former_epoch = self.node.view().epoch(&id);
         self.node.propose(Command::RegisterEngine(Box::new(registration))).await?;
+        // The command returns no result. It has succeeded if the index holds this registration's random number.
         let view = self.node.view();
         match view.engine(&id) {
             Some(summary) if summary.engine.registration.number == number => Ok(wire::RegisterResponse {
@@ -144,7 +147,7 @@ impl EngineReporting {
             Some(_) if view.epoch(&id) != former_epoch => {
                 Err(Status::aborted("another sidecar registered the same replica id at the same time"))
             }
-            _ => Err(Status::resource_exhausted(
+            Some(_) | None => Err(Status::resource_exhausted(
                 "the tenant has as many engines as --tenant-max-replicas or its share of --max-index-bytes allows",
             )),
         }
@@ -174,19 +177,21 @@ impl EngineReporting {
     pub async fn report(&self, message: wire::ReportRequest) -> Result<wire::ReportResponse, Status> {
         self.check_not_stopping()?;
         self.metrics.ingest.count_update();
-        let has_period = message.period > 0;
+        let has_period = message.period != NO_PERIOD;
         let mut drops = DropCounts::default();
         let report = engines::report(message, &mut drops);
         self.metrics.ingest.count_drops(&drops);
         let report = report?;
         let id = report.replica_id();
-        // Only for the findings: the response has no field for a warning.
-        WarningCollector::new(None).add_drops(&self.node, &id.tenant, &id.model, &id.replica, &drops);
+        for (reason, count) in drops.iter() {
+            // The response has no field for the returned warning.
+            _ = self.node.record_drops(Producer::new(&id.tenant, &id.model, &id.replica, None), reason, count);
+        }
         // An empty report may bypass the log, so this node's count of entries could be stale.
         let has_changes = !report.is_empty();
         let result = self.submit_report(report).await?;
         let entries = (has_changes && result == ReportResult::Accepted).then(|| self.node.view().entries_of(&id));
-        let period = if has_period { self.period() } else { 0 };
+        let period = if has_period { self.period() } else { NO_PERIOD };
         Ok(wire::ReportResponse { result: result.into(), period, entries })
     }
 
@@ -196,7 +201,8 @@ impl EngineReporting {
         // The stats are shared as a heartbeat instead of being logged.
         let stats = report.update.stats.take();
         if stats.is_some() || report.is_empty() {
-            // The fields that a report lacks keep the values of the last heartbeat.
+            // The fields that a report lacks keep the values of the last heartbeat. Of the two times, only the
+            // difference is sent, as the delay of the reports.
             let last = self.node.view().heartbeat(&id).unwrap_or_default();
             let heartbeat = Heartbeat { epoch, at_us: 0, current_us: 0, stats, ..last };
             self.index_live.publish_heartbeat(engines::heartbeat_message(id.clone(), &heartbeat));
@@ -204,11 +210,11 @@ impl EngineReporting {
         if report.is_empty() && !self.needs_report(&id, epoch) {
             return Ok(ReportResult::Accepted);
         }
-        spans::submit(&self.node, vec![Delta::Engine(Box::new(report))], Duration::ZERO).await?;
-        Ok(match self.epoch(&id) {
+        submit_traced(&self.node, vec![Delta::Engine(Box::new(report))], Duration::ZERO).await?;
+        Ok(match self.epoch_in_this_cluster(&id) {
             Some(current) if current == epoch => ReportResult::Accepted,
             Some(current) if current > epoch => ReportResult::Replaced,
-            _ => ReportResult::NotRegistered,
+            Some(_) | None => ReportResult::NotRegistered,
         })
     }
 
@@ -216,13 +222,13 @@ impl EngineReporting {
     /// the sidecar moves to another node.
     fn needs_report(&self, id: &ReplicaId, epoch: u64) -> bool {
         self.health.sample().leader_silence() > MAX_LEADER_SILENCE
-            || self.epoch(id).is_none()
+            || self.epoch_in_this_cluster(id).is_none()
             || self.node.view().needs_report(id, epoch)
     }
 
     /// Epoch of a replica, if it was registered in this cluster. After a restore or a recovery, the index may lack
     /// reports, so the sidecar must register again and resend all blocks.
-    fn epoch(&self, id: &ReplicaId) -> Option<u64> {
+    fn epoch_in_this_cluster(&self, id: &ReplicaId) -> Option<u64> {
         let (epoch, cluster_id) = self.node.view().epoch(id)?;
         (Some(cluster_id) == self.node.cluster_id()).then_some(epoch)
     }

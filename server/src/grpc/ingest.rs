@@ -13,7 +13,8 @@ use crate::grpc::ack_warning::WarningCollector;
 use crate::grpc::drain::{drained_status, stopping_status};
 use crate::grpc::early_acks::AckMode;
 use crate::metrics::results::CallResult;
-use crate::traces::spans;
+use crate::traces::spans::submit as submit_traced;
+use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt, TryFutureExt};
 use prefixd_index::delta::Delta;
@@ -21,6 +22,7 @@ use prefixd_proto::codec::decode_failed;
 use prefixd_proto::inferencecache::{Ack, CacheEvent};
 use prefixd_proto::ingest::{self, DropCounts, Report};
 use prefixd_proto::node::call_outcomes::Kind;
+use prefixd_raft::SubmitError;
 use std::time::Duration;
 use tonic::{Status, Streaming};
 
@@ -35,15 +37,15 @@ fn accepted(warning: Option<String>) -> Ack {
     Ack { accepted: true, reason_code: String::new(), warning: warning.unwrap_or_default() }
 }
 
-/// A batch that is being filled.
+/// Deltas that are submitted together.
 #[derive(Default)]
-struct PendingBatch {
+struct Batch {
     deltas: Vec<Delta>,
     /// Estimated size of the deltas.
     bytes: usize,
 }
 
-impl PendingBatch {
+impl Batch {
     fn is_full(&self) -> bool {
         self.bytes >= FULL_BATCH_BYTES || self.deltas.len() >= FULL_BATCH_DELTAS
     }
@@ -58,46 +60,43 @@ impl GrpcContext {
         mode: AckMode,
         warnings: WarningCollector,
     ) -> Result<Ack, Status> {
-        let mut reader = ReportReader { context: self, stream, token, warnings, partial: None, end: None };
+        let mut reader = ReportReader { context: self, stream, token, warnings, partial: None };
         let _open = self.metrics.ingest.open_stream();
         let drained = self.drains.stream_end();
-        let mut in_flight = FuturesOrdered::new();
-        let mut unacked_bytes = 0;
-        let mut trace_threshold = Duration::ZERO;
-        loop {
-            if in_flight.is_empty()
-                && let Some(end) = reader.end.take()
-            {
-                return end.map(|()| accepted(reader.warnings.finish(&self.node)));
-            }
-            let may_read = reader.is_open() && unacked_bytes < self.limits.max_unacked_bytes;
-            tokio::select! {
+        let mut pipeline = Pipeline::new(self, mode);
+        let outcome = loop {
+            let mut batch = Batch::default();
+            let state = tokio::select! {
+                // Reading comes last, so that no batch follows a failed commit, a shutdown or a drain.
                 biased;
-                Some(committed) = in_flight.next(), if !in_flight.is_empty() => {
-                    let bytes: usize = committed?;
-                    unacked_bytes -= bytes;
-                    reader.count_accepted_batch();
+                Some(committed) = pipeline.next_commit() => {
+                    committed?;
+                    self.count_accepted_batch();
+                    continue;
                 }
-                () = self.stopping.cancelled(), if reader.is_open() => return Err(stopping_status()),
-                () = drained.cancelled(), if reader.is_open() => reader.end = Some(Err(drained_status())),
-                message = reader.next_message(), if may_read => {
-                    let PendingBatch { deltas, bytes } = reader.read_batch(message);
-                    if deltas.is_empty() {
-                        continue;
-                    }
-                    yield_for_cancellation().await;
-                    match self.try_submit_early(deltas, mode) {
-                        Ok(()) => reader.count_accepted_batch(),
-                        Err(deltas) => {
-                            let commit = spans::submit(&self.node, deltas, trace_threshold);
-                            in_flight.push_back(commit.map_ok(move |_log_index| bytes));
-                            unacked_bytes += bytes;
-                            trace_threshold = SLOW_BATCH;
-                        }
-                    }
-                }
+                // A shutdown doesn't wait for the batches in flight. The status tells the producer to resend them.
+                () = self.stopping.cancelled() => return Err(stopping_status()),
+                () = drained.cancelled() => break Err(drained_status()),
+                state = reader.fill(&mut batch), if pipeline.has_room() => state,
+            };
+            let submission = pipeline.submit(batch).await;
+            match state {
+                Ok(StreamState::Open) if submission == Submission::AckedEarly => self.count_accepted_batch(),
+                Ok(StreamState::Open) => {}
+                Ok(StreamState::Finished) => break Ok(()),
+                Err(status) => break Err(status),
             }
+        };
+        // Wait even if the stream has failed, because dropping a commit can withdraw its batch.
+        while let Some(committed) = pipeline.next_commit().await {
+            committed?;
         }
+        outcome.map(|()| accepted(reader.warnings.finish(&self.node)))
+    }
+
+    /// Counts a batch of an open stream as a successful call, since the stream may stay open for days.
+    fn count_accepted_batch(&self) {
+        self.metrics.results.count(Kind::Report, CallResult::Ok);
     }
 
     /// Handles one PublishEvent call.
@@ -112,11 +111,66 @@ impl GrpcContext {
         if let Some(event) = event {
             yield_for_cancellation().await;
             if let Err(deltas) = self.try_submit_early(vec![Delta::Event(event)], mode) {
-                spans::submit(&self.node, deltas, Duration::ZERO).await?;
+                submit_traced(&self.node, deltas, Duration::ZERO).await?;
             }
         }
         Ok(accepted(None))
     }
+}
+
+/// Submits the batches of one stream, without waiting for their commits.
+struct Pipeline<'a> {
+    context: &'a GrpcContext,
+    mode: AckMode,
+    /// The pending commits. Each returns the size of its batch.
+    in_flight: FuturesOrdered<BoxFuture<'static, Result<usize, SubmitError>>>,
+    /// Total size of the batches in flight.
+    unacked_bytes: usize,
+    /// Minimum duration of a commit that is traced.
+    trace_threshold: Duration,
+}
+
+/// What [`Pipeline::submit`] did with a batch.
+#[derive(PartialEq, Eq)]
+enum Submission {
+    Empty,
+    AckedEarly,
+    InFlight,
+}
+
+impl<'a> Pipeline<'a> {
+    fn new(context: &'a GrpcContext, mode: AckMode) -> Self {
+        Self { context, mode, in_flight: FuturesOrdered::new(), unacked_bytes: 0, trace_threshold: Duration::ZERO }
+    }
+
+    fn has_room(&self) -> bool {
+        self.unacked_bytes < self.context.limits.max_unacked_bytes
+    }
+
+    async fn submit(&mut self, Batch { deltas, bytes }: Batch) -> Submission {
+        if deltas.is_empty() {
+            return Submission::Empty;
+        }
+        yield_for_cancellation().await;
+        let Err(deltas) = self.context.try_submit_early(deltas, self.mode) else { return Submission::AckedEarly };
+        let commit = submit_traced(&self.context.node, deltas, self.trace_threshold);
+        self.in_flight.push_back(commit.map_ok(move |_log_index| bytes).boxed());
+        self.unacked_bytes += bytes;
+        self.trace_threshold = SLOW_BATCH;
+        Submission::InFlight
+    }
+
+    /// Waits for the commit of the oldest batch; `None` if no batch is in flight. Cancel safe.
+    async fn next_commit(&mut self) -> Option<Result<(), SubmitError>> {
+        let committed = self.in_flight.next().await?;
+        Some(committed.map(|bytes| self.unacked_bytes -= bytes))
+    }
+}
+
+/// Whether a producer may send more messages.
+enum StreamState {
+    Open,
+    Finished,
 }
 
 /// Converts the messages of a ReportCacheState stream to batches.
@@ -127,23 +181,9 @@ struct ReportReader<'a> {
     warnings: WarningCollector,
     /// A large message whose remaining parts go into the next batches.
     partial: Option<Report>,
-    /// How the stream ended; `None` while more messages may come.
-    end: Option<Result<(), Status>>,
 }
 
 impl ReportReader<'_> {
-    fn is_open(&self) -> bool {
-        self.end.is_none()
-    }
-
-    /// Counts a batch as a successful call, since a stream may stay open for days. After the end of the stream, the
-    /// result of the call is counted instead.
-    fn count_accepted_batch(&self) {
-        if self.is_open() {
-            self.context.metrics.results.count(Kind::Report, CallResult::Ok);
-        }
-    }
-
     /// Returns the partly converted message, or else the next one of the stream. Cancel safe.
     async fn next_message(&mut self) -> Result<Option<Report>, Status> {
         if self.partial.is_some() {
@@ -154,37 +194,29 @@ impl ReportReader<'_> {
         self.stream.message().await
     }
 
-    /// Builds a batch from `first` and the messages that have already arrived.
-    fn read_batch(&mut self, first: Result<Option<Report>, Status>) -> PendingBatch {
-        let mut batch = PendingBatch::default();
-        let mut message = first;
-        loop {
-            match message {
-                Ok(Some(report)) => {
-                    if let Err(status) = self.add_part(report, &mut batch) {
-                        self.end = Some(Err(status));
-                    }
-                }
-                Ok(None) => self.end = Some(Ok(())),
-                Err(status) => self.end = Some(Err(status)),
+    /// Waits for a message, and adds it to `batch` together with those that have already arrived. After an error,
+    /// `batch` holds the preceding updates. Cancel safe.
+    async fn fill(&mut self, batch: &mut Batch) -> Result<StreamState, Status> {
+        let mut message = self.next_message().await?;
+        while let Some(report) = message {
+            self.add_part(report, batch)?;
+            if self.partial.is_some() || batch.is_full() {
+                return Ok(StreamState::Open);
             }
-            if !self.is_open() || self.partial.is_some() || batch.is_full() {
-                return batch;
-            }
-            let Some(next) = self.stream.message().now_or_never() else { return batch };
-            message = next;
+            let Some(arrived) = self.stream.message().now_or_never() else { return Ok(StreamState::Open) };
+            message = arrived?;
         }
+        Ok(StreamState::Finished)
     }
 
     /// Converts the next part of a message, and keeps the message if more parts remain.
-    fn add_part(&mut self, mut report: Report, batch: &mut PendingBatch) -> Result<(), Status> {
+    fn add_part(&mut self, mut report: Report, batch: &mut Batch) -> Result<(), Status> {
         let GrpcContext { node, metrics, tenants, .. } = self.context;
         tenants.authorize(&self.token, report.tenant(), Right::Report)?;
         let mut drops = DropCounts::default();
         let update = report.next_update(node.max_update_bytes(), &mut drops);
         metrics.ingest.count_drops(&drops);
-        let (tenant, model, replica) = report.names();
-        self.warnings.add_drops(node, tenant, model, replica, &drops);
+        self.warnings.add_drops(node, &report, &drops);
         if let Some(update) = update.map_err(decode_failed)? {
             if let Some(contradiction) = node.view().contradiction(&update) {
                 metrics.ingest.count_contradiction();

@@ -37,6 +37,9 @@ struct Counts {
 pub struct CallerToken(Option<TokenHash>);
 
 impl CallerToken {
+    /// Stands for a call without a token.
+    pub(crate) const ANONYMOUS: Self = Self(None);
+
     /// Returns the first 64 bits of the token's hash, which identify the caller; `None` without a token.
     pub(crate) fn fingerprint(&self) -> Option<u64> {
         self.0?.first_chunk().copied().map(u64::from_le_bytes)

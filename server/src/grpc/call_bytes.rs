@@ -16,9 +16,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use tonic::Status;
 
-/// Messages up to this size are not counted, so that most lookups don't touch the budget. The limits on concurrent
+/// Messages up to this size are not charged, so that most lookups don't touch the budget. The limits on concurrent
 /// calls bound them.
-const UNCOUNTED_BYTES: usize = 16 << 10;
+const UNCHARGED_BYTES: usize = 16 << 10;
 
 /// The memory budget of all calls.
 pub(super) struct ByteBudget {
@@ -47,7 +47,8 @@ struct Message {
     evicted: Arc<EvictionSignal>,
 }
 
-/// Tells the task that reads a request that the request was evicted.
+/// Tells the task that reads a request that the request was evicted. The flag guards no data, and the waker
+/// orders it for a waiting reader, so `Relaxed` suffices.
 #[derive(Default)]
 struct EvictionSignal {
     is_set: AtomicBool,
@@ -67,8 +68,8 @@ impl Held {
         Some(message)
     }
 
-    /// Evicts the messages of heavier callers until `extra` more bytes of `caller` fit within `limit`. Returns false if
-    /// they still don't fit.
+    /// Evicts messages until `extra` more bytes of `caller` fit within `limit`; false if they still don't fit. Only
+    /// callers that hold more than `caller` wants are affected, so it never evicts its own messages.
     fn make_room(&mut self, caller: &Caller, extra: usize, limit: usize) -> bool {
         let wanted = self.requests.held_by(caller) + extra;
         while self.requests.total() + extra > limit {
@@ -115,12 +116,12 @@ impl ByteBudget {
 pub(super) struct RequestBytes {
     budget: Arc<ByteBudget>,
     caller: Caller,
-    /// A copy of the entry in [`Held::messages`]; `None` until the request exceeds [`UNCOUNTED_BYTES`].
+    /// A copy of the entry in [`Held::messages`]; `None` until the request exceeds [`UNCHARGED_BYTES`].
     charged: Option<Message>,
 }
 
 impl RequestBytes {
-    /// Starts to count a request of which nothing has arrived yet.
+    /// Tracks a request of which nothing has arrived yet.
     pub(super) fn new(budget: Arc<ByteBudget>, caller: Caller) -> Self {
         Self { budget, caller, charged: None }
     }
@@ -134,7 +135,7 @@ impl RequestBytes {
             return Err(self.budget.reject());
         }
         let charged_bytes = self.charged.as_ref().map_or(0, |message| message.bytes);
-        if bytes <= charged_bytes || bytes <= UNCOUNTED_BYTES {
+        if bytes <= charged_bytes || bytes <= UNCHARGED_BYTES {
             return Ok(());
         }
         let extra = bytes - charged_bytes;
@@ -181,7 +182,7 @@ pub(super) struct AnswerBytes {
 }
 
 impl AnswerBytes {
-    /// Counts an answer.
+    /// Charges an answer.
     ///
     /// # Errors
     /// RESOURCE_EXHAUSTED if the caller may not hold that much.
@@ -201,13 +202,11 @@ impl Drop for AnswerBytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::CallerToken;
-    use tonic::Extensions;
 
     const MIB: usize = 1 << 20;
 
     fn caller(port: u16) -> Caller {
-        Caller { token: CallerToken::default(), connection: Some(([127, 0, 0, 1], port).into()) }
+        Caller::Connection(([127, 0, 0, 1], port).into())
     }
 
     fn total(budget: &ByteBudget) -> usize {
@@ -264,8 +263,8 @@ mod tests {
     #[test]
     fn small_messages_are_not_counted() {
         let budget = ByteBudget::new(2 * MIB, Arc::default());
-        let mut held = RequestBytes::new(budget.clone(), Caller::of(&Extensions::new()));
-        for (size, counted) in [(1, 0), (UNCOUNTED_BYTES, 0), (UNCOUNTED_BYTES + 1, UNCOUNTED_BYTES + 1)] {
+        let mut held = RequestBytes::new(budget.clone(), Caller::Unknown);
+        for (size, counted) in [(1, 0), (UNCHARGED_BYTES, 0), (UNCHARGED_BYTES + 1, UNCHARGED_BYTES + 1)] {
             assert!(held.grow_to(size).is_ok());
             assert_eq!(total(&budget), counted, "{size}");
         }

@@ -16,6 +16,7 @@ use tonic::{Code, Status};
 /// A running call. Dropping the value records the result, which is CANCELLED unless [`Self::finish`] was called.
 pub(super) struct CallRecord {
     pub(super) context: Arc<GrpcContext>,
+    /// Anonymous until the call is authenticated.
     pub(super) token: CallerToken,
     /// Set if the call is traced.
     pub(super) span: Option<opentelemetry::Context>,
@@ -36,11 +37,12 @@ impl CallRecord {
         let span = if method.is_traced() { spans::begin_call(request) } else { None };
         let is_dry_run = request.headers().contains_key(DRY_RUN_HEADER);
         let code = Code::Cancelled;
-        Self { context, token: CallerToken::default(), span, method, address, is_dry_run, code, result: code.into() }
+        Self { context, token: CallerToken::ANONYMOUS, span, method, address, is_dry_run, code, result: code.into() }
     }
 
     /// Ends the call with the status of its response. A [`CallResult`] in the response's extensions takes precedence.
     pub(super) fn finish(mut self, response: Response<Body>) -> Response<Body> {
+        // A call that fails before its first message has its status in the headers. Any other counts as OK.
         let status = response.headers().get(Status::GRPC_STATUS);
         self.code = status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes()));
         if self.code == Code::Internal && lacks_request(&response) {
@@ -57,6 +59,7 @@ impl CallRecord {
             && matches!(self.result, CallResult::Unauthenticated | CallResult::PermissionDenied)
     }
 
+    /// Returns the name of the token and the IP address, as far as they are known.
     fn describe_caller(&self) -> String {
         let ip = self.address.map(|address| address.ip().to_canonical().to_string()).unwrap_or_default();
         match self.context.tenants.name_of(&self.token) {
@@ -66,7 +69,8 @@ impl CallRecord {
     }
 }
 
-/// True for tonic's answer to a call that was cancelled before its message arrived.
+/// True for tonic's answer to a call that was cancelled before its message arrived. Only the text distinguishes it
+/// from other INTERNAL errors.
 fn lacks_request(response: &Response<Body>) -> bool {
     Status::from_header_map(response.headers()).is_some_and(|status| status.message().starts_with("Missing request"))
 }

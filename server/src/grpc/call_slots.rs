@@ -67,12 +67,27 @@ impl CallSlots {
             Method::Reflection => self.anonymous.charge(caller, REFLECTION_SLOTS),
             Method::Unknown => self.anonymous.charge(caller, 1),
             Method::StreamCacheEvents | Method::StreamMetrics => self.attributed.charge(caller, RESPONSE_STREAM_SLOTS),
-            Method::LookupRoute if Arc::strong_count(&self.unattributed) <= self.max_unattributed => {
+            Method::LookupRoute if self.has_unattributed_slot() => {
                 return Some(Slot::Unattributed { _count: Arc::clone(&self.unattributed) });
             }
-            _ => self.guaranteed.charge(caller, 1).or_else(|| self.attributed.charge(caller, 1)),
+            Method::LookupRoute
+            | Method::LookupPDRoute
+            | Method::RenderTemplate
+            | Method::GetCacheState
+            | Method::ReportCacheState
+            | Method::PublishEvent
+            | Method::Register
+            | Method::Report
+            | Method::Heartbeat
+            | Method::FindAncestors => self.guaranteed.charge(caller, 1).or_else(|| self.attributed.charge(caller, 1)),
         };
         Some(Slot::Attributed { _charge: charge? })
+    }
+
+    /// Threads may race between this check and their clone, which exceeds the maximum by at most one slot each.
+    fn has_unattributed_slot(&self) -> bool {
+        let clones = Arc::strong_count(&self.unattributed) - 1;
+        clones < self.max_unattributed
     }
 
     /// Takes a slot for the response to a refused lookup. Returns `None` if the caller has too many unread ones.
@@ -84,14 +99,12 @@ impl CallSlots {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tonic::Extensions;
 
     #[test]
     fn a_caller_reports_and_looks_up_although_no_shared_slot_is_free() {
         let slots = CallSlots::new(0);
-        let caller = Caller::of(&Extensions::new());
         let methods = [Method::ReportCacheState, Method::LookupRoute, Method::LookupRoute];
-        let taken = methods.map(|method| slots.take(method, caller));
+        let taken = methods.map(|method| slots.take(method, Caller::Unknown));
         assert_eq!(taken.map(|slot| slot.is_some()), [true, true, false]);
     }
 }

@@ -5,21 +5,33 @@ use prefixd_net::tls::remote_addr;
 use std::net::SocketAddr;
 use tonic::codegen::http::Extensions;
 
-/// A tenant token, or a connection if the call has no token.
+/// The party that is charged for a call.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Caller {
-    /// The default if the call has no token.
-    pub(super) token: CallerToken,
-    /// `None` if the call has a token, so that all connections with that token are one caller.
-    pub(super) connection: Option<SocketAddr>,
+pub(super) enum Caller {
+    /// All calls with this tenant token, on any connection.
+    Token(CallerToken),
+    /// The calls without a token from this remote address.
+    Connection(SocketAddr),
+    /// All calls that have neither a token nor a remote address.
+    Unknown,
 }
 
 impl Caller {
     /// Returns the caller of a request. [`super::load_shedding`] has authenticated the token in its `extensions`.
     pub(super) fn of(extensions: &Extensions) -> Self {
-        match extensions.get::<CallerToken>() {
-            Some(token) => Self { token: *token, connection: None },
-            None => Self { token: CallerToken::default(), connection: remote_addr(extensions) },
+        if let Some(&token) = extensions.get::<CallerToken>()
+            && token != CallerToken::ANONYMOUS
+        {
+            return Self::Token(token);
+        }
+        remote_addr(extensions).map_or(Self::Unknown, Self::Connection)
+    }
+
+    /// Returns the token by which the caller is authorized.
+    pub(super) fn token(self) -> CallerToken {
+        match self {
+            Self::Token(token) => token,
+            Self::Connection(_) | Self::Unknown => CallerToken::ANONYMOUS,
         }
     }
 }

@@ -18,11 +18,11 @@ use crate::grpc::request_body::{CountedBody, read_ahead};
 use crate::grpc::response_body::ChargedBody;
 use crate::metrics::connections::CallKind;
 use crate::metrics::results::CallResult;
+use futures::future::BoxFuture;
 use opentelemetry::context::FutureExt;
 use prefixd_net::tls::ConnectionSlot;
 use std::convert::Infallible;
-use std::future::{Future, ready};
-use std::pin::Pin;
+use std::future::ready;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -31,6 +31,8 @@ use tonic::codegen::Service;
 use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::{Code, Status};
+
+type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 /// Middleware that authenticates calls and applies the limits.
 #[derive(Clone)]
@@ -41,8 +43,10 @@ pub(super) struct LoadShedding<S> {
     pub(super) generation: Generation,
 }
 
-/// The resources that an admitted call holds.
+/// An admitted call and the resources that it holds.
 struct Admission {
+    method: Method,
+    caller: Caller,
     slot: Slot,
     /// Set for ReportCacheState.
     ingest_stream: Option<OpenStream>,
@@ -55,7 +59,7 @@ where
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(cx)
@@ -63,49 +67,47 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let method = Method::of(request.uri().path());
-        let context = &self.context;
-        let mut record = CallRecord::begin(Arc::clone(context), method, &request);
-        if method.needs_token() {
-            match context.authenticate(&mut request) {
-                Ok(token) => record.token = token,
-                Err(mut status) => {
-                    if method == Method::GetCacheState {
-                        context.add_discovery_headers(status.metadata_mut());
-                    }
-                    count_refusal(&request);
-                    return Box::pin(ready(Ok(record.finish(status.into_http()))));
+        let mut record = CallRecord::begin(Arc::clone(&self.context), method, &request);
+        let refusal = match self.context.authenticate(method, &mut request) {
+            Ok(token) => {
+                record.token = token;
+                let caller = Caller::of(request.extensions());
+                match self.context.admit(method, caller) {
+                    Some(admission) => return self.call_admitted(request, admission, record),
+                    None => self.context.shed_response(method.kind(), caller),
                 }
             }
-        }
-        let caller = Caller::of(request.extensions());
-        let kind = method.kind();
-        let Some(Admission { slot, ingest_stream }) = context.admit(method, caller) else {
-            count_refusal(&request);
-            return Box::pin(ready(Ok(record.finish(context.shed_response(kind, caller)))));
+            Err(status) => self.context.unauthenticated_response(method, status),
         };
-        context.detect_stub(request.headers());
-        match method {
-            Method::Reflection => request = request.map(read_ahead),
-            Method::ReportCacheState | Method::PublishEvent => _ = request.extensions_mut().insert(self.generation),
-            _ => {}
+        if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
+            connection.count_refusal();
         }
-        if request.headers().contains_key("grpc-timeout") {
-            request.extensions_mut().insert(HeadersArrived(Instant::now()));
-        }
-        let held = RequestBytes::new(context.call_bytes.clone(), caller);
-        let stream = ingest_stream.as_ref().map(|open| open.stream.clone());
-        let response = self.inner.call(request.map(|body| CountedBody::new(body, held, stream)));
+        Box::pin(ready(Ok(record.finish(refusal))))
+    }
+}
+
+impl<S> LoadShedding<S>
+where
+    S: Service<Request<CountedBody>, Response = Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
+{
+    /// Passes a call to the service, and limits its duration.
+    fn call_admitted(&mut self, request: Request<Body>, admission: Admission, record: CallRecord) -> ResponseFuture {
+        self.context.detect_stub(request.headers());
+        let request = self.prepare_request(request, &admission);
+        let handler = self.inner.call(request);
+        let Admission { method, slot, ingest_stream, .. } = admission;
         let span = record.span.clone();
-        let call: Self::Future = Box::pin(async move {
+        let call: ResponseFuture = Box::pin(async move {
             let context = &record.context;
             let response = match ingest_stream {
                 Some(open) => tokio::select! {
-                    response = response => response?,
+                    response = handler => response?,
                     response = open.ended_by_node() => response,
                 },
-                None => match tokio::time::timeout(context.limits.call_timeout, response).await {
-                    Ok(response) => context.finish_response(kind, response?),
-                    Err(_) => context.timeout_response(kind),
+                None => match tokio::time::timeout(context.limits.call_timeout, handler).await {
+                    Ok(response) => context.finish_response(method.kind(), response?),
+                    Err(_elapsed) => context.timeout_response(method.kind()),
                 },
             };
             Ok(record.finish(response).map(|body| ChargedBody::wrap(body, slot)))
@@ -115,25 +117,36 @@ where
             None => call,
         }
     }
-}
 
-/// Counts a refused call against its connection.
-fn count_refusal(request: &Request<Body>) {
-    if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
-        connection.count_refusal();
+    /// Adds the extensions that the handlers read, and charges the body to the byte budget.
+    fn prepare_request(&self, mut request: Request<Body>, admission: &Admission) -> Request<CountedBody> {
+        if admission.method == Method::Reflection {
+            request = request.map(read_ahead);
+        }
+        if matches!(admission.method, Method::ReportCacheState | Method::PublishEvent) {
+            request.extensions_mut().insert(self.generation);
+        }
+        if request.headers().contains_key("grpc-timeout") {
+            request.extensions_mut().insert(HeadersArrived(Instant::now()));
+        }
+        let held = RequestBytes::new(self.context.call_bytes.clone(), admission.caller);
+        let stream = admission.ingest_stream.as_ref().map(|open| open.stream.clone());
+        request.map(|body| CountedBody::new(body, held, stream))
     }
 }
 
 impl GrpcContext {
     /// Checks the token of a request, adds it to the extensions, and charges the connection to it.
-    fn authenticate(&self, request: &mut Request<Body>) -> Result<CallerToken, Status> {
+    fn authenticate(&self, method: Method, request: &mut Request<Body>) -> Result<CallerToken, Status> {
+        if !method.needs_token() {
+            return Ok(CallerToken::ANONYMOUS);
+        }
         let token = self.tenants.authenticate(request.headers())?;
         if let Some(connection) = request.extensions().get::<ConnectionSlot>() {
             // All connections without a token are charged to one caller.
             connection.charge_to(token.fingerprint().unwrap_or_default());
         }
-        // On a node without tokens, all calls have the default token, and each connection is its own caller.
-        if token != CallerToken::default() {
+        if token != CallerToken::ANONYMOUS {
             request.extensions_mut().insert(token);
         }
         Ok(token)
@@ -146,7 +159,7 @@ impl GrpcContext {
             Method::ReportCacheState => Some(self.ingest_streams.open(caller)?),
             _ => None,
         };
-        Some(Admission { slot, ingest_stream })
+        Some(Admission { method, caller, slot, ingest_stream })
     }
 
     /// Puts the encoded answer into a response, if there is one. A lookup above the byte budget becomes a TIMEOUT.
@@ -161,6 +174,14 @@ impl GrpcContext {
             return self.lookup_timeout_response();
         }
         response
+    }
+
+    /// Answers a call without a valid token. GetCacheState still tells operators the node's other ports.
+    fn unauthenticated_response(&self, method: Method, mut status: Status) -> Response<Body> {
+        if method == Method::GetCacheState {
+            self.add_discovery_headers(status.metadata_mut());
+        }
+        status.into_http()
     }
 
     /// Counts and answers a call that wasn't admitted.
@@ -179,7 +200,9 @@ impl GrpcContext {
         self.metrics.connections.count_timeout(kind);
         match kind {
             CallKind::Lookup => self.lookup_timeout_response(),
-            _ => Status::deadline_exceeded("the call exceeded the server's timeout").into_http(),
+            CallKind::Stream | CallKind::Other => {
+                Status::deadline_exceeded("the call exceeded the server's timeout").into_http()
+            }
         }
     }
 

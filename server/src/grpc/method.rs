@@ -1,12 +1,15 @@
 //! The methods of the gRPC port.
 
 use crate::metrics::connections::CallKind;
-use prefixd_proto::node::call_outcomes::Kind;
+use prefixd_proto::node::call_outcomes::Kind as ResultKind;
 
 /// The services whose calls belong to a tenant.
 const TENANT_SERVICES: [&str; 2] = ["/inferencecache.v1alpha1.InferenceCache", "/prefixd.engine.v1.EngineReports"];
 
 /// The method of a call. `Health` and `Reflection` each stand for all methods of their service.
+///
+/// The variants are parsed from the names in the protobuf files. Each method of [`TENANT_SERVICES`] needs a variant,
+/// because the token of an `Unknown` call isn't read.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, strum::EnumString)]
 pub(super) enum Method {
     LookupRoute,
@@ -32,6 +35,7 @@ impl Method {
         match path.rsplit_once('/') {
             Some((service, name)) if TENANT_SERVICES.contains(&service) => name.parse().unwrap_or(Self::Unknown),
             Some(("/grpc.health.v1.Health", _)) => Self::Health,
+            // The reflection service has two versions.
             Some((_, "ServerReflectionInfo")) => Self::Reflection,
             _ => Self::Unknown,
         }
@@ -48,16 +52,21 @@ impl Method {
     }
 
     /// The label in the metric of results; `None` for the services that need no token.
-    pub(super) fn result_kind(self) -> Option<Kind> {
+    pub(super) fn result_kind(self) -> Option<ResultKind> {
         match self {
-            Self::LookupRoute | Self::LookupPDRoute => Some(Kind::Lookup),
-            Self::ReportCacheState | Self::PublishEvent | Self::Register | Self::Report => Some(Kind::Report),
-            Self::Heartbeat => Some(Kind::Heartbeat),
-            _ => self.needs_token().then_some(Kind::Other),
+            Self::LookupRoute | Self::LookupPDRoute => Some(ResultKind::Lookup),
+            Self::ReportCacheState | Self::PublishEvent | Self::Register | Self::Report => Some(ResultKind::Report),
+            Self::Heartbeat => Some(ResultKind::Heartbeat),
+            Self::RenderTemplate
+            | Self::GetCacheState
+            | Self::StreamCacheEvents
+            | Self::StreamMetrics
+            | Self::FindAncestors => Some(ResultKind::Other),
+            Self::Health | Self::Reflection | Self::Unknown => None,
         }
     }
 
-    /// The label in the metrics of running, shed and late calls.
+    /// The label in the metrics of running, shed and late calls. Only two methods have a label of their own.
     pub(super) fn kind(self) -> CallKind {
         match self {
             Self::LookupRoute => CallKind::Lookup,

@@ -79,7 +79,7 @@ pub(super) async fn serve<T>(
     let token_revoked = async {
         loop {
             tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
-            if let Err(status) = context.tenants.authorize(&open.caller.token, &tenant, Right::Lookup) {
+            if let Err(status) = context.tenants.authorize(&open.caller.token(), &tenant, Right::Lookup) {
                 return status;
             }
         }

@@ -30,7 +30,7 @@ struct Sample {
     at: Instant,
     tenant: String,
     model: String,
-    /// The replica whose gap costs the most blocks.
+    /// The replica whose gap costs the most blocks; `None` if no replica has a gap.
     gap: Option<ReplicaDepth>,
 }
 
@@ -65,8 +65,8 @@ impl Default for Gaps {
 }
 
 impl Gaps {
-    /// Returns true if the caller should sample the lookup that it runs at this time.
-    pub(crate) fn should_sample(&self, now_us: u64) -> bool {
+    /// Claims the sample of the current interval. Returns false if another lookup has claimed it.
+    pub(crate) fn try_claim_sample(&self, now_us: u64) -> bool {
         let interval = now_us / SAMPLE_INTERVAL_US;
         // The load keeps most lookups from writing to the shared cache line.
         self.interval.load(Ordering::Relaxed) != interval && self.interval.swap(interval, Ordering::Relaxed) != interval
@@ -104,15 +104,16 @@ impl Gaps {
     }
 }
 
-/// Counts the samples of one model; `None` if none has a gap.
+/// Counts the samples of one model, and names the replica with the most gaps; `None` if no sample has a gap.
 fn summarize(samples: &[&Sample]) -> Option<ModelGaps> {
+    let Sample { tenant, model, .. } = samples.first()?;
     let mut gaps: Vec<&ReplicaDepth> = samples.iter().filter_map(|sample| sample.gap.as_ref()).collect();
     gaps.sort_by_key(|gap| &gap.replica);
     let by_replica = gaps.chunk_by(|a, b| a.replica == b.replica);
     let worst = by_replica.max_by_key(|gaps| gaps.len())?.first()?;
     Some(ModelGaps {
-        tenant_id: samples[0].tenant.clone(),
-        model_id: samples[0].model.clone(),
+        tenant_id: tenant.clone(),
+        model_id: model.clone(),
         lookups: samples.len() as u32,
         lookups_with_gap: gaps.len() as u32,
         replica_id: worst.replica.to_string(),

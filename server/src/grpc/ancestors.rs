@@ -25,7 +25,8 @@ use tokio::time::timeout;
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for a search on one node, including its wait for other searches.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of blocks that are compared for one orphan. Only very repetitive prompts need more.
+/// Maximum number of blocks that are compared for one orphan. Only very repetitive prompts need more, and the
+/// orphan then counts as ambiguous.
 const MAX_COMPARED_BLOCKS: usize = 1 << 20;
 /// Minimum number of equal blocks if a prompt ends inside the orphan. One block proves too little, because the last
 /// block of many prompts is the same text of a chat template.
@@ -45,12 +46,11 @@ enum NodeResult {
 }
 
 impl NodeResult {
-    /// Reads the response of a node. On the wire, an unfinished search is an empty list.
-    fn of(request: &FindAncestorsRequest, response: FindAncestorsResponse) -> Self {
-        if response.ancestors.len() == request.orphans.len() {
-            Self::Finished(response.ancestors)
-        } else {
-            Self::Unfinished
+    /// Converts the result for a peer. On the wire, an unfinished search is an empty list.
+    fn into_response(self) -> FindAncestorsResponse {
+        match self {
+            Self::Finished(ancestors) => FindAncestorsResponse { ancestors },
+            Self::Unfinished | Self::Down => FindAncestorsResponse::default(),
         }
     }
 }
@@ -72,13 +72,13 @@ impl AncestorSearch {
         search.node.add_responder(move |message| {
             let request = IndexCall::decode(message).ok()?.find_ancestors?;
             let search = weak.upgrade()?;
-            let answer = async move { search.find_locally(request).await.encode_to_vec().into() };
+            let answer = async move { search.find_locally(request).await.into_response().encode_to_vec().into() };
             Some(answer.into_stream().boxed())
         });
         search
     }
 
-    /// Includes the prompts of an extension in later searches.
+    /// Includes the prompts of an extension in later searches. Only the first call has an effect.
     pub(crate) fn set_extension(&self, extension: Weak<dyn Extension>) {
         _ = self.extension.set(extension);
     }
@@ -91,7 +91,7 @@ impl AncestorSearch {
         let peers = members.members.iter().filter(|member| peer_ids.contains_key(&member.node_id));
         let peer_searches = join_all(peers.map(|peer| self.find_on_peer(peer, &request)));
         let (local, mut results) = tokio::join!(self.find_locally(request.clone()), peer_searches);
-        results.push(NodeResult::of(&request, local));
+        results.push(local);
 
         let mut merged = nothing_found(&request.orphans);
         for result in results {
@@ -106,6 +106,7 @@ impl AncestorSearch {
 
     async fn find_on_peer(&self, peer: &MemberStatus, request: &FindAncestorsRequest) -> NodeResult {
         let call = IndexCall { find_ancestors: Some(request.clone()) };
+        // Only a peer that has answered the status poll has a readiness.
         let is_running = peer.ready.is_some();
         let limit = if is_running { SEARCH_TIMEOUT } else { PEER_TIMEOUT };
         let mut frames = match timeout(limit, self.node.call(peer.node_id, call.encode_to_vec().into())).await {
@@ -115,18 +116,22 @@ impl AncestorSearch {
         };
         let Ok(Some(frame)) = timeout(SEARCH_TIMEOUT, frames.next()).await else { return NodeResult::Unfinished };
         match FindAncestorsResponse::decode(frame) {
-            Ok(response) => NodeResult::of(request, response),
-            Err(_) => NodeResult::Unfinished,
+            Ok(response) if response.ancestors.len() == request.orphans.len() => {
+                NodeResult::Finished(response.ancestors)
+            }
+            Ok(_) | Err(_) => NodeResult::Unfinished,
         }
     }
 
-    /// Searches the prompts that this node knows. [`NodeResult::of`] interprets the response.
-    async fn find_locally(&self, request: FindAncestorsRequest) -> FindAncestorsResponse {
+    /// Searches the prompts that this node knows.
+    async fn find_locally(&self, request: FindAncestorsRequest) -> NodeResult {
         let FindAncestorsRequest { tenant_id, model_id, replica_id, orphans } = request;
         let id = ReplicaId { tenant: tenant_id, model: model_id, replica: replica_id };
         let Some(engine) = self.node.view().engine(&id).map(|summary| summary.engine.registration) else {
-            return nothing_found(&orphans);
+            return NodeResult::Finished(nothing_found(&orphans).ancestors);
         };
+        // Lookups are remembered only for engines that search. The tenant's lock comes first, so that each tenant has
+        // at most one search waiting for the node's lock.
         let tenant_lock = self.lookups.subscribe(&engine, Instant::now());
         let search = async {
             let tenant_guard = tenant_lock.lock_owned().await;
@@ -141,9 +146,14 @@ impl AncestorSearch {
                 prompts.extend(routed);
                 orphans.iter().map(|orphan| ancestors(&prompts, orphan)).collect()
             };
-            tokio::task::spawn_blocking(work).await.unwrap_or_default()
+            tokio::task::spawn_blocking(work).await
         };
-        FindAncestorsResponse { ancestors: timeout(SEARCH_TIMEOUT, search).await.unwrap_or_default() }
+        match timeout(SEARCH_TIMEOUT, search).await {
+            Ok(Ok(ancestors)) => NodeResult::Finished(ancestors),
+            // The panic hook has logged the failure.
+            Ok(Err(_panic)) => NodeResult::Unfinished,
+            Err(_elapsed) => NodeResult::Unfinished,
+        }
     }
 }
 

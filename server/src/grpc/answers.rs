@@ -22,6 +22,8 @@ use tonic::codegen::http::{HeaderMap, HeaderValue};
 
 /// First byte of the gRPC prefix of a message without compression.
 const UNCOMPRESSED: u8 = 0;
+/// The `grpc-status` of a successful call.
+const STATUS_OK: &str = "0";
 
 /// Response extension: the message to send instead of the response's own.
 #[derive(Clone)]
@@ -46,7 +48,8 @@ impl EncodedAnswer {
     }
 }
 
-/// Encodes a message with its gRPC prefix: the compression flag and the length.
+/// Encodes a message with its gRPC prefix: the compression flag and the length. The length saturates at 4 GiB,
+/// the most that gRPC can express.
 pub(super) fn encode(message: &impl Message) -> Vec<u8> {
     let length = message.encoded_len();
     let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
@@ -58,7 +61,7 @@ pub(super) fn encode(message: &impl Message) -> Vec<u8> {
 
 /// Body of a successful response with one encoded message.
 pub(super) fn body(frame: Bytes) -> Body {
-    let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
+    let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static(STATUS_OK))]);
     Body::new(Full::new(frame).with_trailers(async move { Some(Ok(trailers)) }))
 }
 
@@ -93,7 +96,7 @@ impl SharedAnswers {
 }
 
 impl GrpcContext {
-    /// Encodes an answer and counts it against the byte budget.
+    /// Encodes an answer and charges it to the byte budget.
     ///
     /// # Errors
     /// RESOURCE_EXHAUSTED if the caller already holds too much.
@@ -105,7 +108,8 @@ impl GrpcContext {
     /// Handles GetCacheState.
     pub(super) fn cache_state(&self, request: GetCacheStateRequest, caller: Caller) -> Result<EncodedAnswer, Status> {
         let view = self.node.view();
-        // Both terms only grow, so the sum changes with the state. It is read first, so the answer is never older.
+        // Both terms only grow, so the sum changes with the state. It is read before the state, so an answer is never
+        // older than its version.
         let version = view.status().applied_index + view.heartbeat_count();
         let key = StateKey { tenant: request.tenant_id, model: request.model_id };
         if let Some(answer) = self.shared_answers.get(&key, version) {

@@ -42,7 +42,8 @@ impl Drains {
         self.current.subscribe()
     }
 
-    /// Returns a guard that blocks [`Drains::mark_closing`]; `None` if this generation is already marked.
+    /// Returns a guard that blocks [`Drains::mark_closing`]; `None` if this generation is already marked. A write
+    /// that is queued under the guard therefore precedes the mark.
     pub(super) fn hold_open(&self, generation: Generation) -> Option<RwLockReadGuard<'_, Generation>> {
         let oldest_open = self.oldest_open.read();
         (generation >= *oldest_open).then_some(oldest_open)
@@ -63,7 +64,7 @@ impl Drains {
         self.stream_end.lock().clone()
     }
 
-    /// Drains the port while the node is unready, once it has been ready. Ends with the sender of `readiness`.
+    /// Drains the port while the node is unready, once it has been ready. Returns when `readiness` is closed.
     pub(super) async fn run(&self, mut readiness: watch::Receiver<Readiness>) {
         if readiness.wait_for(|now| *now == Readiness::Ready).await.is_err() {
             return;
@@ -73,6 +74,7 @@ impl Drains {
                 return;
             }
             tracing::debug!("asking the clients of the gRPC port to reconnect, because this node is not ready");
+            // Streams that begin from now on get a new token, and survive this drain.
             let stream_end = std::mem::take(&mut *self.stream_end.lock());
             self.mark_closing();
             self.close_connections();

@@ -18,7 +18,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
@@ -56,23 +57,24 @@ impl GrpcContext {
             }
             Start::NextEvent | Start::Listing | Start::MissedEvents => Cursor::after(applied_index),
         };
-        // With these headers, the client can resume on another node if the stream breaks before its first event.
+        let headers = self.resume_headers(applied_index, &cluster_id);
+        let tenant = request.tenant_id.clone();
+        let context = Arc::clone(self);
+        let stream =
+            EventStream { request, caller, cluster_id, next, is_listing: false, sender: sender.clone(), context };
+        tokio::spawn(serve(open, tenant, sender, stream.run(start)));
+        Ok(Response::from_parts(headers, ReceiverStream::new(responses), Extensions::default()))
+    }
+
+    /// Returns the headers with which a client can resume on another node if the stream breaks before its first event.
+    fn resume_headers(&self, applied_index: u64, cluster_id: &str) -> MetadataMap {
         let mut headers = HeaderMap::new();
         headers.insert(APPLIED_INDEX, applied_index.into());
         headers.insert(STALE_MS, self.node.stale_ms().into());
         if let Ok(cluster) = cluster_id.parse() {
             headers.insert(CLUSTER_HEADER, cluster);
         }
-        let tenant = request.tenant_id.clone();
-        let is_listing = start == Start::Listing;
-        let context = Arc::clone(self);
-        let stream = EventStream { request, caller, cluster_id, next, is_listing, sender: sender.clone(), context };
-        tokio::spawn(serve(open, tenant, sender, stream.run(start)));
-        Ok(Response::from_parts(
-            MetadataMap::from_headers(headers),
-            ReceiverStream::new(responses),
-            Extensions::default(),
-        ))
+        MetadataMap::from_headers(headers)
     }
 }
 
@@ -119,6 +121,7 @@ enum Sent {
 /// The position of a stream's next event in the log.
 #[derive(Copy, Clone)]
 struct Cursor {
+    /// At least 1.
     log_index: u64,
     /// Number of the log entry's events that precede the position.
     events_read: u32,
@@ -137,7 +140,7 @@ struct EventStream {
     caller: Caller,
     cluster_id: String,
     next: Cursor,
-    /// True while a listing is due or in progress.
+    /// True while a listing is in progress.
     is_listing: bool,
     sender: mpsc::Sender<Result<CacheEvent, Status>>,
     context: Arc<GrpcContext>,
@@ -145,27 +148,17 @@ struct EventStream {
 
 impl EventStream {
     async fn run(mut self, start: Start) -> Result<Infallible, Status> {
-        if start == Start::MissedEvents {
-            self.send_missed_events().await?;
+        match start {
+            Start::Listing => self.list().await?,
+            Start::MissedEvents => self.send_missed_events().await?,
+            Start::NextEvent | Start::AfterPosition => {}
         }
         let mut applied = self.context.node.watch_applied();
         loop {
-            if self.is_listing {
-                self.list().await?;
-            }
-            let next_index = self.next.log_index;
-            let next_entry = async { applied.wait_for(|index| *index >= next_index).await.map(|index| *index) };
-            let Ok(waited) = tokio::time::timeout(MAX_STALENESS, next_entry).await else {
-                self.check_staleness()?;
-                continue;
-            };
-            // Fails only when the node ends.
-            let Ok(last_index) = waited else {
-                return Err(stopping_status());
-            };
+            let last_index = self.wait_for_entry(&mut applied).await?;
             match self.send_changes(last_index).await? {
                 Sent::All => tokio::time::sleep(READ_INTERVAL).await,
-                Sent::MissedChanges if self.request.send_initial_entries => self.is_listing = true,
+                Sent::MissedChanges if self.request.send_initial_entries => self.list().await?,
                 Sent::MissedChanges => self.send_missed_events().await?,
             }
         }
@@ -175,20 +168,33 @@ impl EventStream {
         send(&self.sender, CacheEvent { missed_events: true, ..self.bookmark() }).await
     }
 
-    /// Fails on a stale node, because the client can't tell its silence from a cluster without changes.
-    fn check_staleness(&self) -> Result<(), Status> {
-        if Duration::from_millis(self.context.node.stale_ms()) > MAX_STALENESS {
-            return Err(Status::unavailable("this node is behind the cluster; continue the stream on another node"));
+    /// Waits until the stream's next log entry is applied, and returns the applied index. Fails on a stale node,
+    /// because the client can't tell its silence from a cluster without changes.
+    async fn wait_for_entry(&self, applied: &mut watch::Receiver<u64>) -> Result<u64, Status> {
+        loop {
+            match timeout(MAX_STALENESS, applied.wait_for(|index| *index >= self.next.log_index)).await {
+                Ok(Ok(index)) => return Ok(*index),
+                Ok(Err(_closed)) => return Err(stopping_status()),
+                Err(_elapsed) => {}
+            }
+            if Duration::from_millis(self.context.node.stale_ms()) > MAX_STALENESS {
+                return Err(Status::unavailable(
+                    "this node is behind the cluster; continue the stream on another node",
+                ));
+            }
         }
-        Ok(())
     }
 
     /// Sends a complete listing between its markers. Starts over if the client misses changes meanwhile.
     async fn list(&mut self) -> Result<(), Status> {
-        while self.is_listing {
+        self.is_listing = true;
+        loop {
             send(&self.sender, CacheEvent { listing_started: true, ..CacheEvent::default() }).await?;
-            self.is_listing = self.send_pages().await? == Sent::MissedChanges;
+            if self.send_pages().await? == Sent::All {
+                break;
+            }
         }
+        self.is_listing = false;
         send(&self.sender, CacheEvent { listing_finished: true, ..self.bookmark() }).await
     }
 
@@ -205,7 +211,7 @@ impl EventStream {
         while let Some(listing) = rest {
             let page = context.node.list(listing).await.map_err(|_| stopping_status())?;
             let began = Instant::now();
-            let Ok(sent) = tokio::time::timeout(allowance, self.send_page(&page)).await else {
+            let Ok(sent) = timeout(allowance, self.send_page(&page)).await else {
                 return Err(Status::resource_exhausted("you read the listing too slowly"));
             };
             allowance = allowance.saturating_sub(began.elapsed()) + PAGE_ALLOWANCE;
@@ -242,6 +248,7 @@ impl EventStream {
             for entry in &read.entries {
                 self.send_entry(entry).await?;
             }
+            // After a short read, the remaining log entries up to `last_index` have no changes.
             if read.entries.len() < LOG_ENTRIES_PER_READ {
                 self.next = Cursor::after(last_index);
             }
@@ -276,6 +283,7 @@ impl EventStream {
         CacheEvent { log_index, log_position, cluster_id: self.cluster_id.clone(), ..event }
     }
 
+    /// Applies the filters of the request. An empty filter matches everything.
     fn is_wanted(&self, change: &CacheChange) -> bool {
         let StreamEventsRequest { model_id, tenant_id, types, .. } = &self.request;
         (tenant_id.is_empty() || *change.tenant == **tenant_id)

@@ -20,7 +20,7 @@ use tonic::codegen::http::Response;
 pub(super) struct IngestStreams {
     limit: usize,
     idle_timeout: Duration,
-    open: Mutex<StreamTable>,
+    table: Mutex<StreamTable>,
     metrics: Arc<Metrics>,
 }
 
@@ -35,9 +35,17 @@ struct StreamTable {
 /// State of one stream.
 pub(super) struct IngestStream {
     caller: Caller,
-    /// When the node began to wait for the client's next message; `None` while it handles a message.
-    waiting_since: Mutex<Option<Instant>>,
+    activity: Mutex<Activity>,
     replaced: CancellationToken,
+}
+
+/// What a stream is doing. The stream that has been idle the longest sorts first.
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    /// The node waits for the client's next message.
+    IdleSince(Instant),
+    /// The node handles a message.
+    Busy,
 }
 
 /// Counts a stream as open until dropped.
@@ -49,24 +57,24 @@ pub(super) struct OpenStream {
 
 impl IngestStreams {
     pub(super) fn new(limit: usize, idle_timeout: Duration, metrics: Arc<Metrics>) -> Arc<Self> {
-        Arc::new(Self { limit, idle_timeout, open: Mutex::default(), metrics })
+        Arc::new(Self { limit, idle_timeout, table: Mutex::default(), metrics })
     }
 
     /// Opens a stream. Returns `None` if the limit is reached, and no stream can be replaced.
     pub(super) fn open(self: &Arc<Self>, caller: Caller) -> Option<OpenStream> {
-        let mut open = self.open.lock();
-        if open.streams.len() >= self.limit {
-            let replaced = open.replaceable(&caller)?;
-            if let Some(stream) = open.remove(replaced) {
+        let mut table = self.table.lock();
+        if table.streams.len() >= self.limit {
+            let replaced = table.replaceable(&caller)?;
+            if let Some(stream) = table.remove(replaced) {
                 stream.replaced.cancel();
             }
         }
-        open.last_id += 1;
-        let id = open.last_id;
-        let waiting_since = Mutex::new(Some(Instant::now()));
-        let stream = Arc::new(IngestStream { caller, waiting_since, replaced: CancellationToken::new() });
-        open.by_caller.add(&caller, 1);
-        open.streams.insert(id, stream.clone());
+        table.last_id += 1;
+        let id = table.last_id;
+        let activity = Mutex::new(Activity::IdleSince(Instant::now()));
+        let stream = Arc::new(IngestStream { caller, activity, replaced: CancellationToken::new() });
+        table.by_caller.add(&caller, 1);
+        table.streams.insert(id, stream.clone());
         Some(OpenStream { streams: self.clone(), id, stream })
     }
 }
@@ -86,51 +94,53 @@ impl StreamTable {
             return None;
         }
         let streams = self.streams.iter().filter(|(_, stream)| stream.caller == largest);
-        // Busy streams sort after all waiting streams.
-        let waits_longest = streams.min_by_key(|(_, stream)| {
-            let since = stream.waiting_since();
-            (since.is_none(), since)
-        });
-        waits_longest.map(|(id, _)| *id)
+        streams.min_by_key(|(_, stream)| stream.activity()).map(|(id, _)| *id)
     }
 }
 
 impl IngestStream {
-    fn waiting_since(&self) -> Option<Instant> {
-        *self.waiting_since.lock()
+    fn activity(&self) -> Activity {
+        *self.activity.lock()
     }
 
     /// Notes that the node has handled all messages and waits for the client.
-    pub(super) fn mark_waiting(&self) {
-        self.waiting_since.lock().get_or_insert_with(Instant::now);
+    pub(super) fn mark_idle(&self) {
+        let mut activity = self.activity.lock();
+        if *activity == Activity::Busy {
+            *activity = Activity::IdleSince(Instant::now());
+        }
     }
 
     /// Notes that a whole message, or the end of the stream, has arrived.
-    pub(super) fn mark_received(&self) {
-        *self.waiting_since.lock() = None;
+    pub(super) fn mark_busy(&self) {
+        *self.activity.lock() = Activity::Busy;
+    }
+
+    /// Waits until the stream has been idle for `timeout` without interruption.
+    async fn idle_for(&self, timeout: Duration) {
+        loop {
+            let idle = match self.activity() {
+                Activity::IdleSince(since) => since.elapsed(),
+                Activity::Busy => Duration::ZERO,
+            };
+            if idle >= timeout {
+                return;
+            }
+            tokio::time::sleep(timeout - idle).await;
+        }
     }
 }
 
 impl OpenStream {
     /// Waits until the node must end the stream. Returns the response for its client.
     pub(super) async fn ended_by_node(&self) -> Response<Body> {
-        let timeout = self.streams.idle_timeout;
-        let idle = async {
-            loop {
-                let waited = self.stream.waiting_since().map_or(Duration::ZERO, |since| since.elapsed());
-                if waited >= timeout {
-                    return;
-                }
-                tokio::time::sleep(timeout - waited).await;
-            }
-        };
         tokio::select! {
-            () = idle => {
+            () = self.stream.idle_for(self.streams.idle_timeout) => {
                 self.streams.metrics.connections.streams_idle.fetch_add(1, Relaxed);
                 let status =
                     Status::unavailable("timed out waiting for a complete message; open a new stream to send more");
                 let mut response = status.into_http();
-                // No report has failed.
+                // The metrics count the call as a success, because no report has failed.
                 response.extensions_mut().insert(CallResult::Ok);
                 response
             }
@@ -148,6 +158,6 @@ impl OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.streams.open.lock().remove(self.id);
+        self.streams.table.lock().remove(self.id);
     }
 }

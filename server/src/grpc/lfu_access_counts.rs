@@ -65,13 +65,21 @@ impl AccessCounts {
 }
 
 /// The names that identify an entry, apart from its hash.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Holder {
     tenant: String,
     model: String,
     scheme: String,
     adapter: String,
     replica: String,
+}
+
+impl Holder {
+    /// Returns `None` for a hash over 255 bytes, which can't occur in hashes that were packed before.
+    fn accesses(&self, hashes: &[Vec<u8>], counts: Vec<u32>) -> Option<EntryAccesses> {
+        let Self { tenant, model, scheme, adapter, replica } = self.clone();
+        Some(EntryAccesses { tenant, model, scheme, adapter, replica, hashes: PackedHashes::pack(hashes)?, counts })
+    }
 }
 
 type CountsByHash = BTreeMap<Vec<u8>, u32>;
@@ -93,25 +101,16 @@ fn merge(accesses: Vec<EntryAccesses>) -> BTreeMap<Holder, CountsByHash> {
 fn commands(accesses: Vec<EntryAccesses>) -> Vec<Command> {
     let mut commands = Vec::new();
     let mut pending = Vec::new();
-    let mut capacity = MAX_HASHES_PER_COMMAND;
+    let mut room = MAX_HASHES_PER_COMMAND;
     for (holder, entries) in merge(accesses) {
         let mut entries = entries.into_iter().peekable();
         while entries.peek().is_some() {
-            let (hashes, counts): (Vec<_>, Vec<_>) = entries.by_ref().take(capacity).unzip();
-            capacity -= hashes.len();
-            // pack() fails for hashes over 255 bytes; the index holds none over 128.
-            pending.extend(PackedHashes::pack(&hashes).map(|hashes| EntryAccesses {
-                tenant: holder.tenant.clone(),
-                model: holder.model.clone(),
-                scheme: holder.scheme.clone(),
-                adapter: holder.adapter.clone(),
-                replica: holder.replica.clone(),
-                hashes,
-                counts,
-            }));
-            if capacity == 0 {
+            let (hashes, counts): (Vec<_>, Vec<_>) = entries.by_ref().take(room).unzip();
+            room -= hashes.len();
+            pending.extend(holder.accesses(&hashes, counts));
+            if room == 0 {
                 commands.push(Command::AccessCounts(std::mem::take(&mut pending)));
-                capacity = MAX_HASHES_PER_COMMAND;
+                room = MAX_HASHES_PER_COMMAND;
             }
         }
     }

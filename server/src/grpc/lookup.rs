@@ -48,6 +48,7 @@ impl GrpcContext {
         mut decoder: LookupDecoder,
         caller: Caller,
     ) -> Result<LookupRouteRequest, Status> {
+        // Charged like an answer, because a message that is being decoded can't be evicted either.
         let _held = AnswerBytes::new(self.call_bytes.clone(), caller, decoder.remaining_bytes())?;
         // Can't fail: the semaphore is never closed.
         let _permit = self.long_lookups.acquire().await;
@@ -79,7 +80,7 @@ impl GrpcContext {
         (response, headers)
     }
 
-    /// Returns the answer of the index, or the gate at which the server refuses the lookup.
+    /// Returns the answer of the index, or the *gate*: the check that has refused the lookup.
     fn query_index<B: AsRef<[u8]>>(
         &self,
         view: &View,
@@ -97,6 +98,7 @@ impl GrpcContext {
         let now_us = self.node.now_us();
         SCRATCH.with_borrow_mut(|scratch| {
             view.with_answer_unless(request, now_us, &self.rank, scratch, &is_late, |answer| {
+                // An interrupted lookup has an incomplete answer.
                 if is_late() {
                     return Err(Gate::Timeout);
                 }
@@ -116,6 +118,7 @@ impl GrpcContext {
 
     /// Records a lookup in the metrics, and returns its latency in microseconds.
     fn record_outcome(&self, view: &View, model: &str, outcome: LookupOutcome, options: LookupOptions) -> i64 {
+        // Only known models become labels, so that callers can't create metric series.
         let known_model = view.has_model(model).then_some(model);
         let latency = options.timer.started.elapsed();
         if !options.is_dry_run {
@@ -127,7 +130,7 @@ impl GrpcContext {
     /// Checks a sample of the lookups for [gaps](crate::gaps).
     fn sample_gaps<B: AsRef<[u8]>>(&self, view: &View, request: &LookupRequest<'_, B>, now_us: u64) {
         let gaps = &self.reporting.index_live.gaps;
-        if !gaps.should_sample(now_us) {
+        if !gaps.try_claim_sample(now_us) {
             return;
         }
         let depths = view.depths(request, now_us, &self.rank);
@@ -166,10 +169,11 @@ impl GrpcContext {
 
 /// Returns the length of the prompt in tokens. A request can state it in three ways, of which the largest counts.
 fn prompt_tokens<B>(request: &LookupRequest<'_, B>) -> i32 {
-    let counted = request.block_token_counts.iter().fold(0, |sum: i32, count| sum.saturating_add(*count));
-    let ids = match request.prompt {
+    let in_blocks = request.block_token_counts.iter().fold(0, |sum: i32, count| sum.saturating_add(*count));
+    let id_count = match request.prompt {
         Prompt::Tokens(tokens) if request.token_ids.is_empty() => tokens.len(),
         _ => request.token_ids.len(),
     };
-    counted.max(request.prefix_token_count).max(i32::try_from(ids).unwrap_or(i32::MAX))
+    let id_count = i32::try_from(id_count).unwrap_or(i32::MAX);
+    request.prefix_token_count.max(in_blocks).max(id_count)
 }

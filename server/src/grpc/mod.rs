@@ -109,8 +109,11 @@ pub struct GrpcContext {
     has_stubs: AtomicBool,
     default_ack: DefaultAck,
     latest_acks: LatestAcks,
+    /// Enforces [`MAX_LONG_LOOKUPS`].
     long_lookups: Semaphore,
+    /// The streams of reports from producers.
     ingest_streams: Arc<IngestStreams>,
+    /// The streams of events and metrics to clients.
     open_streams: OpenStreams,
     listing_slots: ListingSlots,
     samples: MetricSamples,
@@ -119,6 +122,7 @@ pub struct GrpcContext {
     rank: RankConfig,
     limits: FixedLimits,
     max_message_bytes: usize,
+    /// Cancelled when the node accepts no more reports. The port serves until the `closing` of [`serve`].
     stopping: CancellationToken,
 }
 
@@ -208,6 +212,7 @@ pub async fn serve(
     for (incoming, runtime) in incoming.into_iter().zip(&runtimes) {
         servers.spawn_on(serve_runtime(context.clone(), health.clone(), incoming, closing.clone()), runtime);
     }
+    // Never completes, because `rebalance` doesn't. The tasks are dropped when the servers have ended.
     let background = async {
         let count_accesses = context.access_counts.run(context.node.clone(), context.stopping.clone());
         tokio::join!(
@@ -241,12 +246,14 @@ async fn serve_runtime(
         tokio::select! {
             () = pass_connections(&mut incoming, &to_server) => break,
             () = to_server.closed() => break,
+            // Dropping `to_server` makes the old server close its connections.
             Ok(()) = drains.changed() => {}
         }
         while let Some(ended) = servers.try_join_next() {
             ended??;
         }
     }
+    // Take no more connections while the running calls finish.
     drop(incoming);
     join_servers(&mut servers).await
 }

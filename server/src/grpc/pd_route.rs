@@ -11,6 +11,7 @@ use prefixd_proto::inferencecache::registered_replica::Role;
 use prefixd_proto::inferencecache::{LookupPdRouteRequest, LookupPdRouteResponse};
 use rand::seq::SliceRandom;
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 /// A separate prefill is worth the transfer of its result if at least this many tokens are uncached.
 const MIN_PREFILL_TOKENS: u32 = 512;
@@ -22,7 +23,9 @@ const MAX_SCHEMES: usize = 4;
 #[derive(Debug, Default)]
 struct Candidate {
     replica: String,
-    /// The registration, without its adapters.
+    /// The engine's address as `host:port`.
+    endpoint: String,
+    /// The registration, without its address, version and adapters.
     info: EngineInfo,
     /// Leading tokens of the prompt that the engine has cached.
     cached_tokens: u32,
@@ -52,12 +55,6 @@ impl Candidate {
     /// added, so that the load still matters for a fully cached prompt.
     fn prefill_cost(&self, prompt_tokens: u32) -> f64 {
         (f64::from(self.uncached_tokens(prompt_tokens)) + 1.0) * (self.requests + 1.0)
-    }
-
-    /// The engine's address as `host:port`.
-    fn endpoint(&self) -> String {
-        let url = self.info.address.parse::<BaseUrl>();
-        url.map(|url| format!("{}:{}", url.host(), url.port())).unwrap_or_default()
     }
 }
 
@@ -94,18 +91,18 @@ impl GrpcContext {
             decode_replica_id: decode.replica.clone(),
             transport_hint: transport_hint(&prefill.info.engine, prefill.info.bootstrap_port).into(),
             reason_code: if prefill.cached_tokens > 0 { "PREFIX_MATCH" } else { "LOAD" }.into(),
-            prefill_address: prefill.endpoint(),
+            prefill_address: prefill.endpoint.clone(),
             prefill_data_parallel_rank: prefill.info.rank,
             prefill_bootstrap_port: prefill.info.bootstrap_port,
             prefill_matched_tokens: prefill.cached_tokens,
-            decode_address: decode.endpoint(),
+            decode_address: decode.endpoint.clone(),
             decode_data_parallel_rank: decode.info.rank,
             ..Default::default()
         }
     }
 }
 
-/// Returns the contract's name of the transport that a prefill engine uses by default. `engine` is the kind in its
+/// Returns the API's name of the transport that a prefill engine uses by default. `engine` is the kind in its
 /// registration, and `bootstrap_port` is 0 if it has none.
 pub fn transport_hint(engine: &str, bootstrap_port: u32) -> &'static str {
     match engine {
@@ -125,13 +122,7 @@ fn prompt_tokens(request: &LookupPdRouteRequest) -> u32 {
 /// Returns the engines of the request's model and adapter that are active, have an address and aren't drained. An
 /// engine that reports no load is assumed to have the mean load of the others.
 fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
-    let mut requests_by_replica = HashMap::new();
-    for ReportedStats { replica, stats, .. } in view.replica_stats(&request.tenant_id, &request.model_id) {
-        if let Some(running) = stats.load.running_requests {
-            requests_by_replica
-                .insert(replica, f64::from(running) + f64::from(stats.load.waiting_requests.unwrap_or(0)));
-        }
-    }
+    let requests_by_replica = requests_by_replica(view, request);
     let mean_requests = requests_by_replica.values().sum::<f64>() / requests_by_replica.len().max(1) as f64;
     let drained = drained_engines(view, &request.tenant_id);
     let mut candidates = Vec::new();
@@ -148,7 +139,7 @@ fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
         }
         // Not a clone, because the list of adapters can be long.
         let info = EngineInfo {
-            address: info.address.clone(),
+            address: String::new(),
             engine: info.engine.clone(),
             version: String::new(),
             scheme: info.scheme.clone(),
@@ -156,9 +147,21 @@ fn candidates(view: &View, request: &LookupPdRouteRequest) -> Vec<Candidate> {
             ..*info
         };
         let requests = requests_by_replica.get(id.replica.as_str()).copied().unwrap_or(mean_requests);
-        candidates.push(Candidate { replica: id.replica.clone(), info, cached_tokens: 0, requests });
+        let endpoint = format!("{}:{}", url.host(), url.port());
+        candidates.push(Candidate { replica: id.replica.clone(), endpoint, info, cached_tokens: 0, requests });
     });
     candidates
+}
+
+/// Returns the running and waiting requests of each replica of the model that reports its load.
+fn requests_by_replica(view: &View, request: &LookupPdRouteRequest) -> HashMap<Arc<str>, f64> {
+    let mut requests = HashMap::new();
+    for ReportedStats { replica, stats, .. } in view.replica_stats(&request.tenant_id, &request.model_id) {
+        let Some(running) = stats.load.running_requests else { continue };
+        let waiting = stats.load.waiting_requests.unwrap_or(0);
+        requests.insert(replica, f64::from(running) + f64::from(waiting));
+    }
+    requests
 }
 
 /// Returns the URLs and replica ids of a tenant's engines that an operator has drained or removed.
@@ -172,7 +175,8 @@ fn drained_engines(view: &View, tenant: &str) -> BTreeSet<String> {
     names
 }
 
-/// Looks up how much of the prompt each candidate has cached.
+/// Looks up how much of the prompt each candidate has cached. A request without token ids has only the hash of its
+/// whole prefix, which is cached entirely or not at all.
 fn add_cached_tokens(candidates: &mut [Candidate], view: &View, request: &LookupPdRouteRequest, now_us: u64) {
     let schemes: BTreeSet<_> =
         candidates.iter().map(|engine| (engine.info.scheme.clone(), engine.info.block_tokens)).collect();
@@ -214,11 +218,13 @@ fn choose(candidates: &[Candidate], prompt_tokens: u32) -> Option<Choice<'_>> {
     let by_cost =
         |a: &&Candidate, b: &&Candidate| a.prefill_cost(prompt_tokens).total_cmp(&b.prefill_cost(prompt_tokens));
     let alone = candidates.iter().filter(|engine| engine.can_answer_alone()).min_by(by_cost);
-    let is_worth_a_transfer = alone.is_none_or(|engine| engine.uncached_tokens(prompt_tokens) >= MIN_PREFILL_TOKENS);
-    let cheapest_prefiller = candidates.iter().filter(|engine| engine.can_prefill()).min_by(by_cost);
-    let Some(prefill) = cheapest_prefiller.filter(|_| is_worth_a_transfer) else {
-        return alone.map(|both| Choice { prefill: both, decode: both });
-    };
+    let prefill = candidates.iter().filter(|engine| engine.can_prefill()).min_by(by_cost);
+    if let Some(alone) = alone
+        && (alone.uncached_tokens(prompt_tokens) < MIN_PREFILL_TOKENS || prefill.is_none())
+    {
+        return Some(Choice { prefill: alone, decode: alone });
+    }
+    let prefill = prefill?;
     if prefill.can_decode() {
         return Some(Choice { prefill, decode: prefill });
     }
@@ -240,6 +246,7 @@ mod tests {
             let info = EngineInfo { role: role as i32, ..EngineInfo::default() };
             candidates.push(Candidate {
                 replica: position.to_string(),
+                endpoint: String::new(),
                 info,
                 cached_tokens,
                 requests: requests.into(),

@@ -19,6 +19,7 @@ impl GrpcContext {
         let view = self.node.view();
         let deadline = timer.deadline(&view, request.tenant);
         let is_needed = request.tenant != RESERVED_TENANT && view.needs_prompt_tokens(request, &self.rank);
+        // Don't hold the view while waiting for the tokenizer.
         drop(view);
         if !is_needed || deadline::has_passed(deadline) {
             return None;
@@ -29,6 +30,7 @@ impl GrpcContext {
         if tokens == Err(TokenizeError::Late) {
             timer.expire(deadline);
         }
+        // The error is in the metrics, and the lookup proceeds without tokens.
         tokens.ok()
     }
 }

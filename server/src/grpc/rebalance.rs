@@ -11,9 +11,9 @@ use tokio::time::sleep;
 
 /// Time between two checks for newly ready peers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Range of a random factor on the delay, so that the nodes close their connections at different times.
+/// Range of a random factor on `rebalance_delay`, so that the nodes close their connections at different times.
 const JITTER: Range<f64> = 1.0..1.75;
-/// The first check waits for the delay divided by this number, to ignore the peers that start together with this node.
+/// The first check waits for `rebalance_delay` divided by this number, to ignore peers that start with this node.
 const START_DELAY_DIVISOR: u32 = 8;
 /// Part of the user agent of each stub of the gRPC project. Other clients gain nothing from a new connection, and
 /// tonic may fail a call when it receives GOAWAY.
@@ -31,7 +31,7 @@ impl GrpcContext {
         }
     }
 
-    /// Closes the connections of clients whenever a peer has become ready. Never returns.
+    /// Closes the connections of clients after a peer has become ready, if a stub has called. Never returns.
     pub(super) async fn rebalance(&self) {
         let delay = self.limits.rebalance_delay;
         sleep(delay / START_DELAY_DIVISOR).await;
@@ -42,6 +42,7 @@ impl GrpcContext {
             if ready.is_subset(&before) {
                 continue;
             }
+            // Wait until the cached DNS answers without the peer's address have expired.
             sleep(delay.mul_f64(rand::random_range(JITTER))).await;
             if !self.has_stubs.swap(false, Ordering::Relaxed) {
                 continue;

@@ -73,22 +73,22 @@ impl HttpBody for CountedBody {
         let this = &mut *self;
         let Poll::Ready(frame) = Pin::new(&mut this.inner).poll_frame(context) else {
             if let Some(stream) = &this.stream {
-                stream.mark_waiting();
+                stream.mark_idle();
             }
+            // While it waits, the request may be evicted from the byte budget.
             let status = ready!(this.held.poll_evicted(context));
             return Poll::Ready(Some(Err(status)));
         };
-        let data = match &frame {
-            Some(Ok(frame)) => frame.data_ref(),
-            _ => None,
+        let ends_message_or_body = match &frame {
+            Some(Ok(frame)) => match frame.data_ref() {
+                Some(data) => this.messages.add(data) > 0,
+                // Trailers end the body.
+                None => true,
+            },
+            Some(Err(_)) | None => true,
         };
-        let is_complete = match data {
-            Some(data) => this.messages.add(data),
-            // The body has ended.
-            None => true,
-        };
-        if is_complete && let Some(stream) = &this.stream {
-            stream.mark_received();
+        if ends_message_or_body && let Some(stream) = &this.stream {
+            stream.mark_busy();
         }
         if let Err(status) = this.held.grow_to(this.messages.largest) {
             return Poll::Ready(Some(Err(status)));
@@ -134,9 +134,9 @@ impl Write for ByteCount {
 }
 
 impl MessageSizes {
-    /// Adds received bytes. Returns true if a message is now complete.
-    fn add(&mut self, mut data: &[u8]) -> bool {
-        let mut is_complete = false;
+    /// Adds received bytes. Returns the number of messages that they complete.
+    fn add(&mut self, mut data: &[u8]) -> usize {
+        let mut completed = 0;
         while let Some((first, after_first)) = data.split_first() {
             if self.received < PREFIX_BYTES {
                 self.add_prefix_byte(*first);
@@ -148,13 +148,14 @@ impl MessageSizes {
             }
             if self.missing() == 0 {
                 *self = Self { largest: self.largest, ..Self::default() };
-                is_complete = true;
+                completed += 1;
             }
         }
+        // A decoder is charged only if it is kept for later frames.
         if self.decoder.is_some() {
             self.largest = self.largest.max(DECODER_BYTES);
         }
-        is_complete
+        completed
     }
 
     /// Bytes of the current message that haven't arrived. A lower bound until the prefix is complete.
@@ -164,10 +165,10 @@ impl MessageSizes {
 
     fn add_prefix_byte(&mut self, byte: u8) {
         let is_flag = self.received == 0;
-        if !is_flag {
+        if is_flag {
+            self.decoder = (byte == COMPRESSED).then(|| Box::new(GzDecoder::new(ByteCount::default())));
+        } else {
             self.length = (self.length << u8::BITS) | usize::from(byte);
-        } else if byte == COMPRESSED {
-            self.decoder = Some(Box::new(GzDecoder::new(ByteCount::default())));
         }
         self.received += 1;
     }
@@ -204,7 +205,7 @@ mod tests {
         encoder.write_all(&vec![0; 200_000]).unwrap();
         let compressed = encoder.finish().unwrap();
         let mut sizes = MessageSizes::default();
-        assert!(sizes.add(&[&[COMPRESSED][..], &(compressed.len() as u32).to_be_bytes(), &compressed].concat()));
+        assert_eq!(sizes.add(&[&[COMPRESSED][..], &(compressed.len() as u32).to_be_bytes(), &compressed].concat()), 1);
         assert_eq!(sizes.largest, 200_000 + compressed.len());
     }
 
@@ -218,12 +219,12 @@ mod tests {
         }
         for cut in [1, 2, 5, 8, 13, 100, body.len()] {
             let mut sizes = MessageSizes::default();
-            let complete = body.chunks(cut).filter(|part| sizes.add(part)).count();
+            let completed: usize = body.chunks(cut).map(|part| sizes.add(part)).sum();
             assert_eq!((sizes.largest, sizes.received), (300, 0), "{cut}");
-            assert!((1..=3).contains(&complete), "{cut}: {complete}");
+            assert_eq!(completed, 3, "{cut}");
         }
         let mut sizes = MessageSizes::default();
-        assert!(!sizes.add(&body[13..200]));
+        assert_eq!(sizes.add(&body[13..200]), 0);
         assert_eq!(sizes.largest, 182);
     }
 }

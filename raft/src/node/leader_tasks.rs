@@ -91,8 +91,8 @@ impl<'a> LeaderTasks<'a> {
         self.next_sweep = now + self.node.context.config.timing.sweep_interval;
         self.swept_membership = membership;
         for _ in 0..MAX_SWEEPS_IN_A_ROW {
-            let wants_another = self.node.write.propose_in_background(Command::Sweep).await;
-            if !wants_another {
+            let reply = self.node.write.propose_in_background(Command::Sweep).await;
+            if !reply.is_some_and(|reply| reply.wants_sweep) {
                 break;
             }
         }

@@ -4,6 +4,7 @@
 use crate::context::Context;
 use crate::entry_codec;
 use crate::node_status::Histogram;
+use crate::types::Reply;
 use crate::write::dispatcher::Dispatcher;
 use crate::write::early_acks::EarlyAck;
 use crate::write::error::{CommittedCommand, SubmitError, SubmitResult, Unavailable};
@@ -116,18 +117,18 @@ impl WritePath {
         Ok(committed)
     }
 
-    /// Proposes a command of a background task, if this node leads. Returns true if the command was committed and a
-    /// sweep would now remove entries. Errors are only logged: the task will try again, here or on the next leader.
-    pub(crate) async fn propose_in_background(&self, command: Command) -> bool {
+    /// Proposes a command of a background task, if this node leads. Waits for its reply, and returns `None` if it
+    /// wasn't committed in time. Errors are only logged: the task will try again, here or on the next leader.
+    pub(crate) async fn propose_in_background(&self, command: Command) -> Option<Reply> {
         let timeout = self.dispatcher.context.config.timing.propose_timeout;
         let proposed = self.dispatcher.propose_as_leader(command, BACKGROUND_COMMAND_BYTES);
         match tokio::time::timeout(timeout, proposed).await {
-            Ok(Ok(committed)) => committed.reply.wants_sweep,
+            Ok(Ok(committed)) => Some(committed.reply),
             Ok(Err(error)) => {
                 tracing::debug!(?error, "background command not committed");
-                false
+                None
             }
-            Err(_) => false,
+            Err(_) => None,
         }
     }
 

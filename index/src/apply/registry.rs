@@ -68,17 +68,16 @@ pub(crate) struct DomainState {
     /// Number of the replica in each slot. A free slot keeps the number of its last replica.
     pub(crate) slots: Vec<u32>,
     pub(crate) free_slots: Vec<u32>,
-    pub(crate) lists: DomainLists,
+    pub(crate) unpublished: DomainLists,
 }
 
 /// State of a (tenant, model, hash scheme) that only the writer needs.
 pub(crate) struct ScopeState {
     pub(crate) shared: Arc<Scope>,
-    /// Id of the domain.
-    domain: u64,
+    domain_id: u64,
     partitions: u32,
     /// Changed list of the replicas with entries that isn't published yet.
-    pub(crate) serving: Option<Vec<Arc<Replica>>>,
+    pub(crate) unpublished_serving: Option<Vec<Arc<Replica>>>,
 }
 
 /// State of a (tenant, model, hash scheme, adapter) that only the writer needs.
@@ -258,7 +257,7 @@ impl Index {
             partitions: 0,
             slots: Vec::new(),
             free_slots: Vec::new(),
-            lists: DomainLists::default(),
+            unpublished: DomainLists::default(),
         })?;
         self.tenants[tenant.number].domains += 1;
         Some(domain)
@@ -361,9 +360,9 @@ impl Index {
         guard.add_name(NameKind::Scope, domain.id, &scope.scheme, NamedItem::Scope(Arc::clone(&scope)));
         self.scopes.insert(ScopeState {
             shared: Arc::clone(&scope),
-            domain: domain.id,
+            domain_id: domain.id,
             partitions: 0,
-            serving: None,
+            unpublished_serving: None,
         })?;
         Some(scope)
     }
@@ -380,7 +379,7 @@ impl Index {
         guard.remove_name(NameKind::Partition, scope.shared.id, &partition.shared.adapter);
         scope.partitions -= 1;
         if scope.partitions == 0 {
-            guard.remove_name(NameKind::Scope, scope.domain, &scope.shared.scheme);
+            guard.remove_name(NameKind::Scope, scope.domain_id, &scope.shared.scheme);
             self.scopes.remove(partition.scope);
         }
     }

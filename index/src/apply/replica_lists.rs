@@ -65,10 +65,10 @@ impl Index {
     fn slots_mut(&mut self, replica: &Replica) -> &mut ReplicaSlots {
         let number = replica.domain.number;
         let domain = &mut self.domains[number];
-        if domain.lists.slots.is_none() {
+        if domain.unpublished.slots.is_none() {
             self.changed_lists.domains.push(number);
         }
-        domain.lists.slots.get_or_insert_with(|| (**domain.directory.slots.load()).clone())
+        domain.unpublished.slots.get_or_insert_with(|| (**domain.directory.slots.load()).clone())
     }
 
     pub(crate) fn add_reporting(&mut self, replica: &Arc<Replica>) {
@@ -82,10 +82,10 @@ impl Index {
     fn reporting_mut(&mut self, replica: &Replica) -> &mut Vec<Arc<Replica>> {
         let number = replica.domain.number;
         let domain = &mut self.domains[number];
-        if domain.lists.reporting.is_none() {
+        if domain.unpublished.reporting.is_none() {
             self.changed_lists.domains.push(number);
         }
-        domain.lists.reporting.get_or_insert_with(|| (**domain.directory.reporting.load()).clone())
+        domain.unpublished.reporting.get_or_insert_with(|| (**domain.directory.reporting.load()).clone())
     }
 
     pub(crate) fn add_serving(&mut self, scope: u32, replica: &Arc<Replica>) {
@@ -98,10 +98,10 @@ impl Index {
 
     fn serving_mut(&mut self, number: u32) -> &mut Vec<Arc<Replica>> {
         let scope = &mut self.scopes[number];
-        if scope.serving.is_none() {
+        if scope.unpublished_serving.is_none() {
             self.changed_lists.scopes.push(number);
         }
-        scope.serving.get_or_insert_with(|| (**scope.shared.serving.load()).clone())
+        scope.unpublished_serving.get_or_insert_with(|| (**scope.shared.serving.load()).clone())
     }
 
     /// Schedules the slot of a removed replica for reuse, once no reader can mistake a new replica for the old one.
@@ -143,17 +143,17 @@ impl Index {
         for number in changed.domains.drain(..) {
             // The domain may have been removed since its lists changed.
             let Some(domain) = self.domains.get_mut(number) else { continue };
-            if let Some(slots) = domain.lists.slots.take() {
+            if let Some(slots) = domain.unpublished.slots.take() {
                 domain.directory.slots.store(Arc::new(slots));
             }
-            if let Some(reporting) = domain.lists.reporting.take() {
+            if let Some(reporting) = domain.unpublished.reporting.take() {
                 domain.directory.reporting_count.set(reporting.len() as u64);
                 domain.directory.reporting.store(Arc::new(reporting));
             }
         }
         for number in changed.scopes.drain(..) {
             let Some(scope) = self.scopes.get_mut(number) else { continue };
-            if let Some(serving) = scope.serving.take() {
+            if let Some(serving) = scope.unpublished_serving.take() {
                 scope.shared.serving_count.set(serving.len() as u64);
                 scope.shared.serving.store(Arc::new(serving));
             }

@@ -250,13 +250,13 @@ pub(crate) struct Scope {
 
 impl Scope {
     /// Block sizes in tokens that were inferred from the entries, the most common first.
-    pub(crate) fn reported_block_sizes(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn inferred_block_sizes(&self) -> impl Iterator<Item = u32> {
         self.block_tokens.iter().filter_map(|size| u32::try_from(size.get()).ok()).filter(|tokens| *tokens > 0)
     }
 
     /// The most common of the inferred block sizes.
-    pub(crate) fn reported_block_tokens(&self) -> Option<u32> {
-        self.reported_block_sizes().next()
+    pub(crate) fn most_common_block_size(&self) -> Option<u32> {
+        self.inferred_block_sizes().next()
     }
 }
 
@@ -290,15 +290,15 @@ impl Partition {
     }
 
     /// Compares tenant, model, hash scheme and adapter.
-    pub(crate) fn cmp_with_tenant(&self, other: &Self) -> std::cmp::Ordering {
+    pub(crate) fn cmp_names(&self, other: &Self) -> std::cmp::Ordering {
         if Arc::ptr_eq(&self.domain, &other.domain) {
-            return self.key_order(other);
+            return self.cmp_within_tenant(other);
         }
-        self.domain.tenant.name.cmp(&other.domain.tenant.name).then_with(|| self.key_order(other))
+        self.domain.tenant.name.cmp(&other.domain.tenant.name).then_with(|| self.cmp_within_tenant(other))
     }
 
     /// Compares model, hash scheme and adapter, for the order of entries of one tenant.
-    pub(crate) fn key_order(&self, other: &Self) -> std::cmp::Ordering {
+    pub(crate) fn cmp_within_tenant(&self, other: &Self) -> std::cmp::Ordering {
         if std::ptr::eq(self, other) {
             return std::cmp::Ordering::Equal;
         }

@@ -60,16 +60,16 @@ pub struct BlockSizeConflicts {
 
 /// The block sizes with which a lookup hashes its token ids. Both lists are ascending, and never empty.
 pub(crate) struct LookupSizes {
-    /// The sizes of the active engines, or else the setting, or else the default. They are used unless `guessed`
+    /// The sizes of the active engines, or else the setting, or else the default. They are used unless `first_try`
     /// matches.
-    pub(crate) stated: Vec<u32>,
+    pub(crate) fallback: Vec<u32>,
     /// The sizes that the entries probably have. They are tried first, and their answer is used only if it is a
     /// PREFIX_MATCH.
-    pub(crate) guessed: Vec<u32>,
+    pub(crate) first_try: Vec<u32>,
 }
 
 /// Returns the block sizes for a request. `scope` is `None` if the request's scope has no entries.
-pub(crate) fn of_lookup<B>(
+pub(crate) fn lookup_sizes<B>(
     tables: &Tables,
     config: &RankConfig,
     request: &LookupRequest<'_, B>,
@@ -78,21 +78,21 @@ pub(crate) fn of_lookup<B>(
     let engines = tables.engines.load();
     let groups = engines.size_groups(request.tenant, request.model, request.scheme);
     let active = groups.iter().filter(|group| group.iter().any(|engine| !engine.is_hidden()));
-    let mut stated: Vec<u32> = active.map(|group| group[0].block_tokens()).take(MAX_BLOCK_SIZES).collect();
-    let mut guessed = stated.clone();
-    for reported in scope.into_iter().flat_map(Scope::reported_block_sizes) {
-        guessed.push(config.block_size.unwrap_or(reported));
+    let mut fallback: Vec<u32> = active.map(|group| group[0].block_tokens()).take(MAX_BLOCK_SIZES).collect();
+    let mut first_try = fallback.clone();
+    for reported in scope.into_iter().flat_map(Scope::inferred_block_sizes) {
+        first_try.push(config.block_size.unwrap_or(reported));
     }
-    if stated.is_empty() {
-        stated.push(config.block_size.unwrap_or(DEFAULT_BLOCK_TOKENS));
+    if fallback.is_empty() {
+        fallback.push(config.block_size.unwrap_or(DEFAULT_BLOCK_TOKENS));
     }
-    if guessed.is_empty() {
+    if first_try.is_empty() {
         // Try the size of an inactive engine, so that the answer can explain that only inactive engines match.
-        guessed.push(groups.first().map_or(stated[0], |group| group[0].block_tokens()));
+        first_try.push(groups.first().map_or(fallback[0], |group| group[0].block_tokens()));
     }
-    guessed.sort_unstable();
-    guessed.dedup();
-    LookupSizes { stated, guessed }
+    first_try.sort_unstable();
+    first_try.dedup();
+    LookupSizes { fallback, first_try }
 }
 
 /// Expected block size of a tenant, model and hash scheme. `scope` is `None` if they have no entries.
@@ -110,14 +110,20 @@ fn choose(
     if let Some(tokens) = config.block_size {
         return BlockSize { tokens, source: BlockSizeSource::Setting };
     }
-    if let Some(tokens) = scope.and_then(Scope::reported_block_tokens) {
+    if let Some(tokens) = scope.and_then(Scope::most_common_block_size) {
         return BlockSize { tokens, source: BlockSizeSource::Reports };
     }
     BlockSize { tokens: DEFAULT_BLOCK_TOKENS, source: BlockSizeSource::Default }
 }
 
 /// Same as [`choose`], but finds the scope by its names.
-pub(crate) fn of_names(tables: &Tables, config: &RankConfig, tenant: &str, model: &str, scheme: &str) -> BlockSize {
+pub(crate) fn expected_size(
+    tables: &Tables,
+    config: &RankConfig,
+    tenant: &str,
+    model: &str,
+    scheme: &str,
+) -> BlockSize {
     let guard = tables.names.guard();
     let domain = tables.domain(tenant, model, &guard);
     let scope = domain.and_then(|domain| tables.scope(domain.id, scheme, &guard));
@@ -125,7 +131,7 @@ pub(crate) fn of_names(tables: &Tables, config: &RankConfig, tenant: &str, model
 }
 
 /// Counts the conflicts of all replicas, and copies the names of the first `limit`.
-pub(crate) fn conflicts(tables: &Tables, config: &RankConfig, limit: usize) -> BlockSizeConflicts {
+pub(crate) fn all_conflicts(tables: &Tables, config: &RankConfig, limit: usize) -> BlockSizeConflicts {
     let sizes = tables.block_sizes.pin();
     let mut count = 0;
     let mut first = BTreeMap::new();
@@ -142,7 +148,7 @@ pub(crate) fn conflicts(tables: &Tables, config: &RankConfig, limit: usize) -> B
 }
 
 /// The conflict of one replica in a hash scheme.
-pub(crate) fn conflict_of(
+pub(crate) fn replica_conflict(
     tables: &Tables,
     config: &RankConfig,
     id: &ReplicaId,

@@ -21,7 +21,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             return depths;
         }
         let rules = LookupRules::of(self.settings.policy(self.request.tenant), self.config);
-        for block_size in self.block_sizes(Some(&names)).guessed {
+        for block_size in self.block_sizes(Some(&names)).first_try {
             let mut fingerprints = Vec::new();
             // The sizes ascend, and a prompt that fills no block of this size fills no larger block either.
             let Ok(resolved) = resolve(self.request, &rules, block_size, &mut fingerprints) else { break };

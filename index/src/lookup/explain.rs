@@ -53,7 +53,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
                 known_names: gate.map_or_else(Vec::new, |gate| known_names(self.tables, self.request, gate)),
                 known_elsewhere: Vec::new(),
                 registered_block_tokens: self.registered_block_size(),
-                reported_block_tokens: names.and_then(|names| names.scope.reported_block_tokens()),
+                reported_block_tokens: names.and_then(|names| names.scope.most_common_block_size()),
                 matching_block_tokens: None,
                 gaps,
             };

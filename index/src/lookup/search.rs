@@ -101,13 +101,13 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
             return self.answer_with_sizes(&rules, &[], scratch, on_result);
         }
         let sizes = self.block_sizes(scratch.scope_cache.find(self.tables, self.request));
-        if sizes.guessed == sizes.stated {
-            return self.answer_with_sizes(&rules, &sizes.stated, scratch, on_result);
+        if sizes.first_try == sizes.fallback {
+            return self.answer_with_sizes(&rules, &sizes.fallback, scratch, on_result);
         }
         self.guess_first(&rules, &sizes, scratch, on_result)
     }
 
-    /// Answers with the guessed block sizes if they give a match, and otherwise with the stated sizes.
+    /// Answers with `sizes.first_try` if that gives a match, and otherwise with `sizes.fallback`.
     fn guess_first<R>(
         &self,
         rules: &LookupRules,
@@ -117,11 +117,11 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     ) -> R {
         let mut spare = scratch.spare.take().unwrap_or_default();
         let without_affinity = LookupRules { affinity_routing: false, ..*rules };
-        let result = self.answer_with_sizes(&without_affinity, &sizes.guessed, scratch, |guess, guess_steps| {
+        let result = self.answer_with_sizes(&without_affinity, &sizes.first_try, scratch, |guess, guess_steps| {
             if guess.reason == Reason::PrefixMatch {
                 return on_result(guess, guess_steps);
             }
-            self.answer_with_sizes(rules, &sizes.stated, &mut spare, |answer, steps| {
+            self.answer_with_sizes(rules, &sizes.fallback, &mut spare, |answer, steps| {
                 // If the stated sizes find nothing at all, the guess has the better explanation.
                 if answer.gate == Some(Gate::NoMatch) && guess_steps.is_some() {
                     return on_result(&AnswerRef { gate: guess.gate, accesses: Vec::new(), ..*answer }, guess_steps);
@@ -185,7 +185,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
     /// Block sizes of the request's scope.
     pub(crate) fn block_sizes(&self, names: Option<&ResolvedNames>) -> LookupSizes {
         let scope = names.map(|names| &*names.scope);
-        block_size::of_lookup(self.tables, self.config, self.request, scope)
+        block_size::lookup_sizes(self.tables, self.config, self.request, scope)
     }
 
     /// Tokens of a block that the engines of the scope registered.

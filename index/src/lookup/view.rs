@@ -122,7 +122,7 @@ impl View {
 
     /// Block size that the replicas of a tenant, model and hash scheme are expected to have.
     pub fn block_size(&self, tenant: &str, model: &str, scheme: &str, config: &RankConfig) -> BlockSize {
-        block_size::of_names(&self.tables, config, tenant, model, scheme)
+        block_size::expected_size(&self.tables, config, tenant, model, scheme)
     }
 
     /// Number of replicas with entries or stats, without those of the reserved tenant.
@@ -133,12 +133,12 @@ impl View {
     /// Counts the replicas whose entries have another block size than expected, and names the first `limit`. Doesn't
     /// scan the entries.
     pub fn block_size_conflicts(&self, config: &RankConfig, limit: usize) -> BlockSizeConflicts {
-        block_size::conflicts(&self.tables, config, limit)
+        block_size::all_conflicts(&self.tables, config, limit)
     }
 
     /// Same as [`View::block_size_conflicts`] for one replica and hash scheme.
     pub fn block_size_conflict(&self, id: &ReplicaId, scheme: &str, config: &RankConfig) -> Option<BlockSizeConflict> {
-        block_size::conflict_of(&self.tables, config, id, scheme)
+        block_size::replica_conflict(&self.tables, config, id, scheme)
     }
 
     /// Lookup timeout of a tenant in milliseconds.

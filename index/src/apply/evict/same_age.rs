@@ -166,7 +166,7 @@ impl TieBreaker<'_> {
     /// Same order as [`AgeKey`](crate::apply::order::eviction_order::AgeKey).
     fn cmp(&self, other: &Self) -> Ordering {
         self.partition
-            .cmp_with_tenant(other.partition)
+            .cmp_names(other.partition)
             .then_with(|| (*self.hash).cmp(&*other.hash))
             .then_with(|| self.replica.name.cmp(&other.replica.name))
             .then_with(|| self.replica.number.cmp(&other.replica.number))

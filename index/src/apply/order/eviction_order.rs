@@ -30,7 +30,7 @@ impl Ord for AgeKey {
     fn cmp(&self, other: &Self) -> Ordering {
         self.rank()
             .cmp(&other.rank())
-            .then_with(|| self.partition.cmp_with_tenant(&other.partition))
+            .then_with(|| self.partition.cmp_names(&other.partition))
             .then_with(|| self.hash.cmp(&other.hash))
             .then_with(|| self.replica.name.cmp(&other.replica.name))
             .then_with(|| self.replica.number.cmp(&other.replica.number))

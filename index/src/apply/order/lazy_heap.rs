@@ -70,7 +70,9 @@ impl ExactKey {
 impl Ord for ExactKey {
     fn cmp(&self, other: &Self) -> Ordering {
         let by_rank = self.rank.cmp(&other.rank);
-        by_rank.then_with(|| self.partition.key_order(&other.partition)).then_with(|| self.hash.cmp(&other.hash))
+        by_rank
+            .then_with(|| self.partition.cmp_within_tenant(&other.partition))
+            .then_with(|| self.hash.cmp(&other.hash))
     }
 }
 

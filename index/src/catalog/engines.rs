@@ -1,5 +1,8 @@
 //! The registered engines, as lookups and operators see them. The writer replaces the whole catalog when a registration
-//! changes. A *scope* is a tenant, a model and a hash scheme.
+//! changes.
+//!
+//! A *scope* is a tenant, a model and a hash scheme. Its *reference* is the engine that the others should agree with:
+//! of the active engines with a known block size, the one that registered first.
 
 use crate::delta::{Heartbeat, TimedStats, Update};
 use crate::engine::{DisplacedEngine, EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
@@ -11,6 +14,14 @@ use std::sync::Arc;
 /// How long the summary of an engine warns that it has displaced another engine, in microseconds.
 const DISPLACEMENT_WARNING_US: u64 = 10 * 60 * 1_000_000;
 
+/// The names of a scope.
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ScopeNames<'a> {
+    pub(crate) tenant: &'a str,
+    pub(crate) model: &'a str,
+    pub(crate) scheme: &'a str,
+}
+
 /// Registered engine with its state, which the writer replaces with each report.
 pub(crate) struct SharedEngine {
     pub(crate) engine: RegisteredEngine,
@@ -19,13 +30,30 @@ pub(crate) struct SharedEngine {
     pub(crate) heartbeat: ArcSwapOption<Heartbeat>,
 }
 
+/// The engines of one scope that have the same block size.
+pub(crate) struct SizeGroup {
+    pub(crate) block_tokens: u32,
+    /// Sorted by the time of registration. Never empty.
+    engines: Vec<Arc<SharedEngine>>,
+}
+
+impl SizeGroup {
+    fn scope(&self) -> ScopeNames<'_> {
+        self.engines[0].scope()
+    }
+
+    /// The active engine that registered first.
+    pub(crate) fn first_active(&self) -> Option<&Arc<SharedEngine>> {
+        self.engines.iter().find(|shared| !shared.is_hidden())
+    }
+}
+
 /// All registered engines by tenant, model and replica.
 #[derive(Default)]
 pub(crate) struct EngineCatalog {
     all: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>,
-    /// The engines with a block size, in groups of one scope and one size. The groups are sorted by scope, and each
-    /// group by the time of registration.
-    size_groups: Vec<Vec<Arc<SharedEngine>>>,
+    /// The engines with a known block size, sorted by scope and then by size.
+    size_groups: Vec<SizeGroup>,
     /// All engines, sorted by scope and then by replica.
     by_scope: Vec<Arc<SharedEngine>>,
     /// Memory of all registrations.
@@ -70,24 +98,17 @@ impl EngineCatalog {
     }
 
     fn new(all: BTreeMap<Arc<ReplicaId>, Arc<SharedEngine>>) -> Self {
-        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for engine in all.values().filter(|engine| engine.block_tokens() > 0) {
-            groups.entry((engine.scope(), engine.block_tokens())).or_default().push(Arc::clone(engine));
-        }
-        let mut size_groups: Vec<_> = groups.into_values().collect();
-        for group in &mut size_groups {
-            group.sort_by_key(|engine| engine.engine.registered_us);
-        }
+        let size_groups = group_by_size(all.values());
         let mut by_scope: Vec<_> = all.values().cloned().collect();
         // The sort is stable, so the engines of a scope stay sorted by replica.
         by_scope.sort_by(|a, b| a.scope().cmp(&b.scope()));
-        let bytes = all.values().map(|engine| engine.engine.registration.counted_bytes()).sum();
+        let bytes = all.values().map(|engine| engine.registration().counted_bytes()).sum();
         Self { all, size_groups, by_scope, bytes }
     }
 
     /// Memory of a tenant's registrations.
     pub(crate) fn bytes_of(&self, tenant: &str) -> u64 {
-        self.of_tenant(tenant).map(|engine| engine.engine.registration.counted_bytes()).sum()
+        self.of_tenant(tenant).map(|engine| engine.registration().counted_bytes()).sum()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -110,44 +131,41 @@ impl EngineCatalog {
     }
 
     /// Engines of a scope, sorted by replica.
-    pub(crate) fn of_scope(&self, tenant: &str, model: &str, scheme: &str) -> &[Arc<SharedEngine>] {
-        let scope = (tenant, model, scheme);
+    pub(crate) fn of_scope(&self, scope: ScopeNames<'_>) -> &[Arc<SharedEngine>] {
         let start = self.by_scope.partition_point(|engine| engine.scope() < scope);
         let end = self.by_scope.partition_point(|engine| engine.scope() <= scope);
         &self.by_scope[start..end]
     }
 
-    /// Iterates over all engines from this tenant and model on.
+    /// Iterates over all engines from this tenant and model on. The empty name sorts first.
     fn starting_at(&self, tenant: &str, model: &str) -> impl Iterator<Item = &Arc<SharedEngine>> {
         let first = ReplicaId { tenant: tenant.to_owned(), model: model.to_owned(), replica: String::new() };
         self.all.range(first..).map(|(_, engine)| engine)
     }
 
-    /// The engines of a scope in groups of one block size, ascending by size. No group is empty.
-    pub(crate) fn size_groups(&self, tenant: &str, model: &str, scheme: &str) -> &[Vec<Arc<SharedEngine>>] {
-        let scope = (tenant, model, scheme);
-        let start = self.size_groups.partition_point(|group| group[0].scope() < scope);
-        let end = self.size_groups.partition_point(|group| group[0].scope() <= scope);
+    /// The groups of a scope, ascending by block size.
+    pub(crate) fn size_groups(&self, scope: ScopeNames<'_>) -> &[SizeGroup] {
+        let start = self.size_groups.partition_point(|group| group.scope() < scope);
+        let end = self.size_groups.partition_point(|group| group.scope() <= scope);
         &self.size_groups[start..end]
     }
 
-    /// Tokens of a block of the scope's reference engine; `None` if no engine is active.
-    pub(crate) fn block_tokens(&self, tenant: &str, model: &str, scheme: &str) -> Option<u32> {
-        self.reference(tenant, model, scheme).map(|first| first.block_tokens())
+    /// Tokens of a block of the scope's reference, if it has one.
+    pub(crate) fn block_tokens(&self, scope: ScopeNames<'_>) -> Option<u32> {
+        self.reference(scope)?.block_tokens()
     }
 
-    /// The engine that the others of its scope should agree with: the active engine that registered first.
-    fn reference(&self, tenant: &str, model: &str, scheme: &str) -> Option<&Arc<SharedEngine>> {
-        let groups = self.size_groups(tenant, model, scheme).iter();
-        let first_of_each_size = groups.filter_map(|group| group.iter().find(|engine| !engine.is_hidden()));
-        first_of_each_size.min_by_key(|engine| (engine.engine.registered_us, engine.id()))
+    fn reference(&self, scope: ScopeNames<'_>) -> Option<&Arc<SharedEngine>> {
+        let first_of_each_size = self.size_groups(scope).iter().filter_map(SizeGroup::first_active);
+        first_of_each_size.min_by_key(|shared| (shared.engine.registered_us, shared.id()))
     }
 
-    /// Returns a warning for the producer if the hash length or block size of an update differs from the engines that
-    /// are registered in its scope. Checks only the first entry.
+    /// Returns a warning for the producer if the hash length or block size of an update differs from the reference
+    /// of its scope. Checks only the first entry.
     pub(crate) fn contradiction(&self, update: &Update) -> Option<String> {
         let first = update.entries.first()?;
-        let reference = self.reference(&update.tenant, &update.model, &update.scheme)?;
+        let reference =
+            self.reference(ScopeNames { tenant: &update.tenant, model: &update.model, scheme: &update.scheme })?;
         let engine = &reference.id().replica;
         let (hash, tokens) = match &first.chain {
             Some(chain) => chain.blocks().next()?,
@@ -161,7 +179,7 @@ impl EngineCatalog {
             ));
         }
         // Only the first block of a chain reveals the block size.
-        let block_tokens = reference.block_tokens();
+        let block_tokens = reference.block_tokens()?;
         if first.chain.is_none() || u32::try_from(tokens) == Ok(block_tokens) {
             return None;
         }
@@ -173,11 +191,25 @@ impl EngineCatalog {
 
     /// Returns an engine with its current state and any conflict.
     pub(crate) fn summary(&self, shared: &SharedEngine, now_us: u64) -> EngineSummary {
-        let (tenant, model, scheme) = shared.scope();
-        let engine = shared.engine.clone();
-        let reference = if shared.is_hidden() { None } else { self.reference(tenant, model, scheme) };
-        let conflict = conflict(&engine, reference, now_us);
-        EngineSummary { engine, state: shared.live_state(), conflict }
+        let conflict = displacement_warning(&shared.engine, now_us).or_else(|| self.block_size_warning(shared));
+        EngineSummary { engine: shared.engine.clone(), state: shared.live_state(), conflict }
+    }
+
+    /// Returns a warning if an active engine has another block size than the reference of its scope.
+    fn block_size_warning(&self, shared: &SharedEngine) -> Option<String> {
+        if shared.is_hidden() {
+            return None;
+        }
+        let tokens = shared.block_tokens()?;
+        let reference = self.reference(shared.scope())?;
+        let expected = reference.block_tokens()?;
+        (tokens != expected).then(|| {
+            format!(
+                "its blocks have {tokens} tokens, but those of {} have {expected}; \
+                 start all engines of the model with the same block size",
+                reference.id().replica
+            )
+        })
     }
 
     /// Summaries of all engines by tenant, model and replica.
@@ -186,36 +218,42 @@ impl EngineCatalog {
     }
 }
 
-/// Returns a warning if an engine has recently displaced another, or has another block size than `reference`.
-fn conflict(engine: &RegisteredEngine, reference: Option<&Arc<SharedEngine>>, now_us: u64) -> Option<String> {
-    if let Some(DisplacedEngine { address, at_us }) = &engine.displaced
-        && now_us.saturating_sub(*at_us) < DISPLACEMENT_WARNING_US
-    {
-        return Some(format!(
-            "the engine at {address} reported under the same replica id; give each engine its own --replica-id"
-        ));
+fn group_by_size<'e>(engines: impl Iterator<Item = &'e Arc<SharedEngine>>) -> Vec<SizeGroup> {
+    let mut groups = BTreeMap::new();
+    for shared in engines {
+        let Some(block_tokens) = shared.block_tokens() else { continue };
+        let empty = SizeGroup { block_tokens, engines: Vec::new() };
+        groups.entry((shared.scope(), block_tokens)).or_insert(empty).engines.push(Arc::clone(shared));
     }
-    let info = &engine.registration.info;
-    let first = &reference?.engine.registration;
-    // The block size is 0 until the engine has sent an event.
-    (info.block_tokens > 0 && first.info.block_tokens != info.block_tokens).then(|| {
-        format!(
-            "its blocks have {} tokens, but those of {} have {}; start all engines of the model with the same block size",
-            info.block_tokens, first.id.replica, first.info.block_tokens
-        )
+    for group in groups.values_mut() {
+        group.engines.sort_by_key(|shared| shared.engine.registered_us);
+    }
+    groups.into_values().collect()
+}
+
+/// Returns a warning if an engine has recently displaced another.
+fn displacement_warning(engine: &RegisteredEngine, now_us: u64) -> Option<String> {
+    let DisplacedEngine { address, at_us } = engine.displaced.as_ref()?;
+    let is_recent = now_us.saturating_sub(*at_us) < DISPLACEMENT_WARNING_US;
+    is_recent.then(|| {
+        format!("the engine at {address} reported under the same replica id; give each engine its own --replica-id")
     })
 }
 
 impl SharedEngine {
-    /// Tenant, model and hash scheme.
-    fn scope(&self) -> (&str, &str, &str) {
-        let Registration { id, info, .. } = &self.engine.registration;
-        (&id.tenant, &id.model, &info.scheme)
+    pub(crate) fn registration(&self) -> &Registration {
+        &self.engine.registration
     }
 
-    /// Tokens of a block; 0 until the engine has sent an event.
-    pub(crate) fn block_tokens(&self) -> u32 {
-        self.engine.registration.info.block_tokens
+    fn scope(&self) -> ScopeNames<'_> {
+        let Registration { id, info, .. } = self.registration();
+        ScopeNames { tenant: &id.tenant, model: &id.model, scheme: &info.scheme }
+    }
+
+    /// Tokens of a block; `None` until the engine has sent an event, which the registration stores as 0.
+    fn block_tokens(&self) -> Option<u32> {
+        let tokens = self.registration().info.block_tokens;
+        (tokens > 0).then_some(tokens)
     }
 
     pub(crate) fn id(&self) -> &ReplicaId {
@@ -224,9 +262,11 @@ impl SharedEngine {
 
     /// State for readers, in which a heartbeat counts as a report.
     pub(crate) fn live_state(&self) -> EngineState {
-        let state = **self.state.load();
-        let heard_us = self.heartbeat.load().as_ref().map_or(0, |last| last.current_us);
-        EngineState { last_report_us: state.last_report_us.max(heard_us), ..state }
+        let mut state = **self.state.load();
+        if let Some(heartbeat) = &*self.heartbeat.load() {
+            state.last_report_us = state.last_report_us.max(heartbeat.current_us);
+        }
+        state
     }
 
     /// Returns the stats of the latest heartbeat.
@@ -234,7 +274,7 @@ impl SharedEngine {
         self.heartbeat.load().as_ref()?.timed_stats()
     }
 
-    /// True if lookups must not return the replica.
+    /// True if the engine isn't active, so that lookups must not return its replica.
     pub(crate) fn is_hidden(&self) -> bool {
         self.state.load().status != EngineStatus::Active
     }

@@ -26,12 +26,12 @@ impl Seed {
         (!hash.is_empty()).then(|| Self(Sha256::new_with_prefix(hash)))
     }
 
-    /// Index of the picked replica among `count` replicas sorted by id; `None` if `count` is 0.
+    /// Index of the picked replica among `count` replicas sorted by id: the first 8 bytes of the digest, big-endian,
+    /// modulo `count`. `None` if `count` is 0.
     pub(crate) fn pick(self, count: usize) -> Option<usize> {
         let digest = self.0.finalize();
-        let head: [u8; 8] = digest.get(..8)?.try_into().ok()?;
-        let picked = u64::from_be_bytes(head).checked_rem(u64::try_from(count).ok()?)?;
-        usize::try_from(picked).ok()
+        let head = u64::from_be_bytes(std::array::from_fn(|index| digest[index]));
+        head.checked_rem(count as u64).map(|picked| picked as usize)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Aggregate queries for operators: GetCacheState, the rows of GET /snapshot, and the models for metrics. They read
 //! the shared tables without locks and leave out the reserved tenant.
+//!
+//! Stats have two sources: reports in the log, and the heartbeats of registered engines, which bypass the log.
 
 use crate::catalog::engines::EngineSummary;
 use crate::catalog::names::{Domain, NamedItem, Replica, ReplicaSlots};
@@ -7,8 +9,11 @@ use crate::catalog::tables::{SeededHash, Tables};
 use crate::delta::{Stats, TimedStats};
 use crate::engine::ReplicaId;
 use crate::limits::RESERVED_TENANT;
+use crate::lookup::scratch::SHARED_READER_SLOT_HINT;
 use crate::period;
+use crate::store::DomainSlot;
 use crate::store::chain_lookup::for_each_span;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -28,7 +33,7 @@ pub struct CacheState {
 pub struct ReplicaStatus {
     /// Names.
     pub id: ReplicaId,
-    /// Hash scheme of its entries, the first one if there are several; empty if it has none.
+    /// Hash scheme of its entries, the alphabetically first if there are several; empty if it has none.
     pub scheme: Arc<str>,
     /// Number of entries.
     pub entries: u64,
@@ -120,46 +125,63 @@ pub(crate) fn replica_stats(tables: &Tables, tenant: &str, model: &str) -> Vec<R
 
 /// All replicas that have entries or stats, or are registered, by tenant, model and name.
 pub(crate) fn replicas(tables: &Tables) -> Vec<ReplicaStatus> {
-    let empty_row = |id: ReplicaId| ReplicaStatus { id, scheme: "".into(), entries: 0, stats: None, engine: None };
     let mut rows = BTreeMap::new();
-    for engine in tables.engines.load().summaries(tables.status.load().time_us) {
-        let id = engine.engine.registration.id.clone();
-        rows.insert(id.clone(), ReplicaStatus { engine: Some(engine), ..empty_row(id) });
+    for row in logged_replicas(tables) {
+        rows.insert(row.id.clone(), row);
     }
-    let guard = tables.names.guard();
-    let mut first_schemes = BTreeMap::new();
-    for (_, item) in tables.names.iter(&guard) {
-        let NamedItem::Scope(scope) = item else { continue };
-        for replica in scope.serving.load().iter() {
-            let first = first_schemes.entry((replica.domain.id, replica.number)).or_insert(&scope.scheme);
-            *first = (*first).min(&scope.scheme);
-        }
+    let catalog = tables.engines.load();
+    let now_us = tables.status.load().time_us;
+    for engine in catalog.iter() {
+        let empty = |id: &ReplicaId| ReplicaStatus {
+            id: id.clone(),
+            scheme: Arc::default(),
+            entries: 0,
+            stats: None,
+            engine: None,
+        };
+        let row = rows.entry(engine.id().clone()).or_insert_with_key(empty);
+        row.engine = Some(catalog.summary(engine, now_us));
+        row.stats = engine.live_stats().or(row.stats);
     }
-    for (_, item) in tables.names.iter(&guard) {
+    rows.into_values().collect()
+}
+
+/// The replicas that have entries or logged stats, without their registrations.
+fn logged_replicas(tables: &Tables) -> Vec<ReplicaStatus> {
+    let schemes = first_schemes(tables);
+    let mut rows = Vec::new();
+    for item in tables.names.pin().values() {
         let NamedItem::Domain(domain, directory) = item else { continue };
         if domain.tenant.is_reserved {
             continue;
         }
         for replica in directory.slots.load().iter() {
-            let id = replica.id();
-            let row = rows.entry(id.clone()).or_insert_with(|| empty_row(id));
-            if let Some(scheme) = first_schemes.get(&(domain.id, replica.number)) {
-                row.scheme = Arc::clone(scheme);
+            let report = replica.stats.load();
+            rows.push(ReplicaStatus {
+                id: replica.id(),
+                scheme: schemes.get(&replica.domain_slot()).cloned().unwrap_or_default(),
+                entries: replica.entries.get(),
+                stats: report.as_ref().map(|report| TimedStats { stats: report.stats, at_us: report.liveness_us }),
+                engine: None,
+            });
+        }
+    }
+    rows
+}
+
+/// The alphabetically first hash scheme that each replica serves.
+fn first_schemes(tables: &Tables) -> BTreeMap<DomainSlot, Arc<str>> {
+    let mut schemes = BTreeMap::new();
+    for item in tables.names.pin().values() {
+        let NamedItem::Scope(scope) = item else { continue };
+        for replica in scope.serving.load().iter() {
+            let slot = replica.domain_slot();
+            if schemes.get(&slot).is_none_or(|first| scope.scheme < *first) {
+                schemes.insert(slot, Arc::clone(&scope.scheme));
             }
-            row.entries = replica.entries.get();
-            row.stats = replica
-                .stats
-                .load()
-                .as_ref()
-                .map(|report| TimedStats { stats: report.stats, at_us: report.liveness_us });
         }
     }
-    for engine in tables.engines.load().iter() {
-        if let Some(row) = rows.get_mut(engine.id()) {
-            row.stats = engine.live_stats().or(row.stats);
-        }
-    }
-    rows.into_values().collect()
+    schemes
 }
 
 /// Number of replicas with entries or stats.
@@ -171,56 +193,97 @@ pub(crate) fn replica_count(tables: &Tables) -> u64 {
 
 /// All models with their number of distinct prefixes, sorted.
 pub(crate) fn models(tables: &Tables) -> Vec<(Arc<str>, u64)> {
-    let guard = tables.names.guard();
-    let mut models: Vec<(Arc<str>, u64)> = tables
-        .names
-        .iter(&guard)
-        .filter_map(|(_, item)| match item {
-            NamedItem::Model(model) if model.domains.get() > 0 => Some((Arc::clone(&model.name), model.prefixes.get())),
-            _ => None,
-        })
-        .collect();
+    let mut models = Vec::new();
+    for item in tables.names.pin().values() {
+        if let NamedItem::Model(model) = item
+            && model.domains.get() > 0
+        {
+            models.push((Arc::clone(&model.name), model.prefixes.get()));
+        }
+    }
     models.sort_unstable();
     models
 }
 
 /// All rows of GET /snapshot. Scans every entry.
 pub(crate) fn summary(tables: &Tables, hash_seed: u64) -> IndexSummary {
-    let mut rows: BTreeMap<(Arc<str>, Arc<str>), ReplicaSummary> = BTreeMap::new();
-    for ReplicaEntries { replica, entries, newest_us } in entries_per_replica(tables, hash_seed) {
-        let row = ensure_row(&mut rows, &replica.domain.tenant.name, &replica.name);
-        row.entries += entries;
-        row.last_event_us = row.last_event_us.max(newest_us);
+    let mut builder = SummaryBuilder::default();
+    builder.add_entries(tables, hash_seed);
+    builder.add_logged_stats(tables);
+    builder.add_heartbeats(tables);
+    IndexSummary {
+        replicas: builder.rows.into_values().collect(),
+        total_prefixes: builder.prefixes_by_tenant.values().sum(),
+        tenants: builder.prefixes_by_tenant.into_iter().collect(),
     }
-    let mut tenants: BTreeMap<Arc<str>, u64> = BTreeMap::new();
-    let guard = tables.names.guard();
-    for (_, item) in tables.names.iter(&guard) {
-        match item {
-            NamedItem::Tenant(tenant) if !tenant.is_reserved && tenant.entries.get() > 0 => {
-                tenants.insert(Arc::clone(&tenant.name), tenant.prefixes.get());
+}
+
+#[derive(Default)]
+struct SummaryBuilder {
+    /// Rows by tenant and replica.
+    rows: BTreeMap<(Arc<str>, Arc<str>), ReplicaSummary>,
+    prefixes_by_tenant: BTreeMap<Arc<str>, u64>,
+}
+
+impl SummaryBuilder {
+    fn add_entries(&mut self, tables: &Tables, hash_seed: u64) {
+        for ReplicaEntries { replica, entries, newest_us } in entries_per_replica(tables, hash_seed) {
+            let row = self.row(Arc::clone(&replica.domain.tenant.name), Arc::clone(&replica.name));
+            row.entries += entries;
+            row.last_event_us = row.last_event_us.max(newest_us);
+        }
+        for item in tables.names.pin().values() {
+            if let NamedItem::Tenant(tenant) = item
+                && !tenant.is_reserved
+                && tenant.entries.get() > 0
+            {
+                self.prefixes_by_tenant.insert(Arc::clone(&tenant.name), tenant.prefixes.get());
             }
-            NamedItem::Domain(domain, directory) if !domain.tenant.is_reserved => {
-                for replica in directory.reporting.load().iter() {
-                    let Some(report) = replica.stats.load_full() else { continue };
-                    tenants.entry(Arc::clone(&domain.tenant.name)).or_insert(domain.tenant.prefixes.get());
-                    let kept = &mut ensure_row(&mut rows, &domain.tenant.name, &replica.name).stats;
-                    prefer_latest(kept, &domain.model, report.stats, report.liveness_us);
-                }
-            }
-            _ => {}
         }
     }
-    for engine in tables.engines.load().iter() {
-        let Some(TimedStats { stats, at_us }) = engine.live_stats() else { continue };
-        let tenant = Arc::from(engine.id().tenant.as_str());
-        let model = Arc::from(engine.id().model.as_str());
-        let replica = Arc::from(engine.id().replica.as_str());
-        prefer_latest(&mut ensure_row(&mut rows, &tenant, &replica).stats, &model, stats, at_us);
-        tenants.entry(tenant).or_insert(0);
+
+    fn add_logged_stats(&mut self, tables: &Tables) {
+        for item in tables.names.pin().values() {
+            let NamedItem::Domain(domain, directory) = item else { continue };
+            let Domain { tenant, model, .. } = &**domain;
+            if tenant.is_reserved {
+                continue;
+            }
+            for replica in directory.reporting.load().iter() {
+                let Some(report) = replica.stats.load_full() else { continue };
+                let stats =
+                    LatestStats { model: Arc::clone(model), stats: report.stats, liveness_us: report.liveness_us };
+                self.row(Arc::clone(&tenant.name), Arc::clone(&replica.name)).keep_if_latest(stats);
+                self.prefixes_by_tenant.entry(Arc::clone(&tenant.name)).or_insert(tenant.prefixes.get());
+            }
+        }
     }
-    let total_prefixes = tenants.values().sum();
-    let replicas = rows.into_values().collect();
-    IndexSummary { replicas, tenants: tenants.into_iter().collect(), total_prefixes }
+
+    fn add_heartbeats(&mut self, tables: &Tables) {
+        for engine in tables.engines.load().iter() {
+            let Some(TimedStats { stats, at_us }) = engine.live_stats() else { continue };
+            let id = engine.id();
+            let tenant = Arc::from(id.tenant.as_str());
+            let stats = LatestStats { model: id.model.as_str().into(), stats, liveness_us: at_us };
+            self.row(Arc::clone(&tenant), id.replica.as_str().into()).keep_if_latest(stats);
+            self.prefixes_by_tenant.entry(tenant).or_insert(0);
+        }
+    }
+
+    /// Finds or creates a row.
+    fn row(&mut self, tenant: Arc<str>, replica: Arc<str>) -> &mut ReplicaSummary {
+        let key = (Arc::clone(&tenant), Arc::clone(&replica));
+        self.rows.entry(key).or_insert(ReplicaSummary { tenant, replica, stats: None, entries: 0, last_event_us: 0 })
+    }
+}
+
+impl ReplicaSummary {
+    fn keep_if_latest(&mut self, new: LatestStats) {
+        let new_rank = (new.liveness_us, Reverse(&new.model));
+        if self.stats.as_ref().is_none_or(|old| new_rank > (old.liveness_us, Reverse(&old.model))) {
+            self.stats = Some(new);
+        }
+    }
 }
 
 /// The totals of one replica's entries.
@@ -234,19 +297,8 @@ struct ReplicaEntries {
 /// Scans the store, and returns the totals of each replica that has visible entries.
 fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<ReplicaEntries> {
     // While this reader is pinned, no replica slot is reused.
-    let _pin = tables.store.readers.pin(0);
-    let guard = tables.names.guard();
-    let mut slots_by_partition: HashMap<u64, Arc<ReplicaSlots>, SeededHash> =
-        HashMap::with_hasher(SeededHash(hash_seed));
-    for (_, item) in tables.names.iter(&guard) {
-        if let NamedItem::Partition(partition) = item
-            && let Domain { tenant, model, .. } = &*partition.domain
-            && !tenant.is_reserved
-            && let Some((_, directory)) = tables.directory(&tenant.name, model, &guard)
-        {
-            slots_by_partition.insert(partition.id, directory.slots.load_full());
-        }
-    }
+    let _pin = tables.store.readers.pin(SHARED_READER_SLOT_HINT);
+    let slots_by_partition = slots_by_partition(tables, hash_seed);
     let mut by_replica = HashMap::with_hasher(SeededHash(hash_seed));
     for_each_span(&tables.store, |partition, span| {
         let Some(replica) = slots_by_partition.get(&partition).and_then(|slots| slots.get_any(span.slot)) else {
@@ -265,28 +317,18 @@ fn entries_per_replica(tables: &Tables, hash_seed: u64) -> Vec<ReplicaEntries> {
     by_replica.into_values().collect()
 }
 
-fn ensure_row<'r>(
-    rows: &'r mut BTreeMap<(Arc<str>, Arc<str>), ReplicaSummary>,
-    tenant: &Arc<str>,
-    replica: &Arc<str>,
-) -> &'r mut ReplicaSummary {
-    let tenant = Arc::clone(tenant);
-    let replica = Arc::clone(replica);
-    rows.entry((Arc::clone(&tenant), Arc::clone(&replica))).or_insert(ReplicaSummary {
-        tenant,
-        replica,
-        stats: None,
-        entries: 0,
-        last_event_us: 0,
-    })
-}
-
-/// Keeps the stats with the latest liveness. On a tie, those of the alphabetically first model.
-fn prefer_latest(kept: &mut Option<LatestStats>, model: &Arc<str>, stats: Stats, liveness_us: u64) {
-    let is_newer = kept
-        .as_ref()
-        .is_none_or(|kept| liveness_us > kept.liveness_us || (liveness_us == kept.liveness_us && *model < kept.model));
-    if is_newer {
-        *kept = Some(LatestStats { model: Arc::clone(model), stats, liveness_us });
+/// The replicas that the spans of each partition refer to, by partition id.
+fn slots_by_partition(tables: &Tables, hash_seed: u64) -> HashMap<u64, Arc<ReplicaSlots>, SeededHash> {
+    let guard = tables.names.guard();
+    let mut slots = HashMap::with_hasher(SeededHash(hash_seed));
+    for (_, item) in tables.names.iter(&guard) {
+        if let NamedItem::Partition(partition) = item
+            && let Domain { tenant, model, .. } = &*partition.domain
+            && !tenant.is_reserved
+            && let Some((_, directory)) = tables.directory(&tenant.name, model, &guard)
+        {
+            slots.insert(partition.id, directory.slots.load_full());
+        }
     }
+    slots
 }

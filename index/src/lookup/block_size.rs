@@ -1,13 +1,14 @@
 //! Chooses the block sizes with which token ids are hashed, and finds the replicas that report an unusual size.
 //!
-//! A *scope* is a tenant, a model and a hash scheme.
+//! A *scope* is a tenant, a model and a hash scheme. A registered engine states its block size. The size of any other
+//! replica is *inferred* from its entries.
 
+use crate::catalog::engines::ScopeNames;
 use crate::catalog::names::{ReplicaBlockSize, Scope, ScopedReplica};
 use crate::catalog::tables::Tables;
 use crate::engine::ReplicaId;
 use crate::limits::MAX_BLOCK_SIZES;
 use crate::lookup::config::RankConfig;
-use crate::lookup::request::LookupRequest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ pub enum BlockSizeSource {
     Registration,
     /// [`RankConfig::block_size`].
     Setting,
-    /// The entries of the replicas that aren't registered.
+    /// The most common inferred size.
     Reports,
     /// The default of the API contract.
     Default,
@@ -60,74 +61,66 @@ pub struct BlockSizeConflicts {
 
 /// The block sizes with which a lookup hashes its token ids. Both lists are ascending, and never empty.
 pub(crate) struct LookupSizes {
-    /// The sizes of the active engines, or else the setting, or else the default. They are used unless `first_try`
-    /// matches.
-    pub(crate) fallback: Vec<u32>,
-    /// The sizes that the entries probably have. They are tried first, and their answer is used only if it is a
-    /// PREFIX_MATCH.
+    /// The sizes that the entries probably have. Their answer is used only if it is a PREFIX_MATCH.
     pub(crate) first_try: Vec<u32>,
+    /// The sizes for any other answer: those of the active engines, or else the setting, or else the default.
+    pub(crate) fallback: Vec<u32>,
 }
 
-/// Returns the block sizes for a request. `scope` is `None` if the request's scope has no entries.
-pub(crate) fn lookup_sizes<B>(
+/// Returns the block sizes for a lookup: at most [`MAX_BLOCK_SIZES`] of active engines, and as many inferred sizes.
+/// `scope` is `None` if the scope has no entries.
+pub(crate) fn lookup_sizes(
     tables: &Tables,
     config: &RankConfig,
-    request: &LookupRequest<'_, B>,
+    names: ScopeNames<'_>,
     scope: Option<&Scope>,
 ) -> LookupSizes {
     let engines = tables.engines.load();
-    let groups = engines.size_groups(request.tenant, request.model, request.scheme);
-    let active = groups.iter().filter(|group| group.iter().any(|engine| !engine.is_hidden()));
-    let mut fallback: Vec<u32> = active.map(|group| group[0].block_tokens()).take(MAX_BLOCK_SIZES).collect();
-    let mut first_try = fallback.clone();
-    for reported in scope.into_iter().flat_map(Scope::inferred_block_sizes) {
-        first_try.push(config.block_size.unwrap_or(reported));
-    }
-    if fallback.is_empty() {
-        fallback.push(config.block_size.unwrap_or(DEFAULT_BLOCK_TOKENS));
+    let ascending_groups = engines.size_groups(names);
+    let active_groups = ascending_groups.iter().filter(|group| group.first_active().is_some());
+    let active_sizes: Vec<u32> = active_groups.map(|group| group.block_tokens).take(MAX_BLOCK_SIZES).collect();
+    let configured_size = config.block_size.unwrap_or(DEFAULT_BLOCK_TOKENS);
+
+    let mut first_try = active_sizes.clone();
+    if let Some(scope) = scope
+        && scope.most_common_block_size().is_some()
+    {
+        // The setting overrides the inferred sizes.
+        match config.block_size {
+            Some(setting) => first_try.push(setting),
+            None => first_try.extend(scope.inferred_block_sizes()),
+        }
     }
     if first_try.is_empty() {
         // Try the size of an inactive engine, so that the answer can explain that only inactive engines match.
-        first_try.push(groups.first().map_or(fallback[0], |group| group[0].block_tokens()));
+        first_try.push(ascending_groups.first().map_or(configured_size, |group| group.block_tokens));
     }
     first_try.sort_unstable();
     first_try.dedup();
-    LookupSizes { fallback, first_try }
+
+    let fallback = if active_sizes.is_empty() { vec![configured_size] } else { active_sizes };
+    LookupSizes { first_try, fallback }
 }
 
-/// Expected block size of a tenant, model and hash scheme. `scope` is `None` if they have no entries.
-fn choose(
-    tables: &Tables,
-    config: &RankConfig,
-    tenant: &str,
-    model: &str,
-    scheme: &str,
-    scope: Option<&Scope>,
-) -> BlockSize {
-    if let Some(tokens) = tables.engines.load().block_tokens(tenant, model, scheme) {
-        return BlockSize { tokens, source: BlockSizeSource::Registration };
+/// Returns the block size that the replicas of a scope are expected to have.
+pub(crate) fn expected_size(tables: &Tables, config: &RankConfig, names: ScopeNames<'_>) -> BlockSize {
+    let guard = tables.names.guard();
+    let domain = tables.domain(names.tenant, names.model, &guard);
+    let scope = domain.and_then(|domain| tables.scope(domain.id, names.scheme, &guard));
+    let known = known_size(tables, config, names, scope.map(Arc::as_ref));
+    known.unwrap_or(BlockSize { tokens: DEFAULT_BLOCK_TOKENS, source: BlockSizeSource::Default })
+}
+
+/// Returns the size from the first [`BlockSizeSource`] that has one, not counting the default.
+fn known_size(tables: &Tables, config: &RankConfig, names: ScopeNames<'_>, scope: Option<&Scope>) -> Option<BlockSize> {
+    if let Some(tokens) = tables.engines.load().block_tokens(names) {
+        return Some(BlockSize { tokens, source: BlockSizeSource::Registration });
     }
     if let Some(tokens) = config.block_size {
-        return BlockSize { tokens, source: BlockSizeSource::Setting };
+        return Some(BlockSize { tokens, source: BlockSizeSource::Setting });
     }
-    if let Some(tokens) = scope.and_then(Scope::most_common_block_size) {
-        return BlockSize { tokens, source: BlockSizeSource::Reports };
-    }
-    BlockSize { tokens: DEFAULT_BLOCK_TOKENS, source: BlockSizeSource::Default }
-}
-
-/// Same as [`choose`], but finds the scope by its names.
-pub(crate) fn expected_size(
-    tables: &Tables,
-    config: &RankConfig,
-    tenant: &str,
-    model: &str,
-    scheme: &str,
-) -> BlockSize {
-    let guard = tables.names.guard();
-    let domain = tables.domain(tenant, model, &guard);
-    let scope = domain.and_then(|domain| tables.scope(domain.id, scheme, &guard));
-    choose(tables, config, tenant, model, scheme, scope.map(|scope| &**scope))
+    let tokens = scope?.most_common_block_size()?;
+    Some(BlockSize { tokens, source: BlockSizeSource::Reports })
 }
 
 /// Counts the conflicts of all replicas, and copies the names of the first `limit`.
@@ -135,16 +128,16 @@ pub(crate) fn all_conflicts(tables: &Tables, config: &RankConfig, limit: usize) 
     let sizes = tables.block_sizes.pin();
     let mut count = 0;
     let mut first = BTreeMap::new();
-    for size in sizes.values().filter(|size| other_expected_size(tables, config, size).is_some()) {
+    for conflict in sizes.values().filter_map(|inferred| ConflictRef::detect(tables, config, inferred)) {
         count += 1;
-        let domain = &size.replica.domain;
-        first.insert([&domain.tenant.name, &domain.model, &size.replica.name, &size.scope.scheme], size);
+        let ReplicaBlockSize { replica, scope, .. } = conflict.inferred;
+        let sort_key = [&replica.domain.tenant.name, &replica.domain.model, &replica.name, &scope.scheme];
+        first.insert(sort_key, conflict);
         if first.len() > limit {
             first.pop_last();
         }
     }
-    let first = first.into_values().filter_map(|size| conflict(tables, config, size)).collect();
-    BlockSizeConflicts { first, count }
+    BlockSizeConflicts { first: first.into_values().map(ConflictRef::into_owned).collect(), count }
 }
 
 /// The conflict of one replica in a hash scheme.
@@ -159,24 +152,32 @@ pub(crate) fn replica_conflict(
     let scope = tables.scope(domain.id, scheme, &guard)?;
     let replica = tables.replica(domain.id, &id.replica, &guard)?;
     let sizes = tables.block_sizes.pin();
-    let size = sizes.get(&ScopedReplica { scope: scope.number, replica: replica.number })?;
+    let inferred = sizes.get(&ScopedReplica { scope: scope.number, replica: replica.number })?;
     // The writer may have given the numbers to another tenant in the meantime.
-    if !Arc::ptr_eq(&size.replica, replica) {
+    if !Arc::ptr_eq(&inferred.replica, replica) {
         return None;
     }
-    conflict(tables, config, size)
+    ConflictRef::detect(tables, config, inferred).map(ConflictRef::into_owned)
 }
 
-fn conflict(tables: &Tables, config: &RankConfig, size: &ReplicaBlockSize) -> Option<BlockSizeConflict> {
-    let expected = other_expected_size(tables, config, size)?;
-    let scheme = Arc::clone(&size.scope.scheme);
-    Some(BlockSizeConflict { id: size.replica.id(), scheme, block_tokens: size.block_tokens, expected })
+/// A [`BlockSizeConflict`] that borrows its names.
+struct ConflictRef<'a> {
+    inferred: &'a ReplicaBlockSize,
+    expected: BlockSize,
 }
 
-/// The block size of a replica's scope, if it differs from the replica's.
-fn other_expected_size(tables: &Tables, config: &RankConfig, size: &ReplicaBlockSize) -> Option<BlockSize> {
-    let domain = &size.replica.domain;
-    let expected = choose(tables, config, &domain.tenant.name, &domain.model, &size.scope.scheme, Some(&*size.scope));
-    // The default is no conflict: it applies only in the moment before the writer publishes a new scope's size.
-    (expected.tokens != size.block_tokens && expected.source != BlockSizeSource::Default).then_some(expected)
+impl<'a> ConflictRef<'a> {
+    /// Compares a replica's size with its scope's. A new scope has no conflicts until the writer publishes its size.
+    fn detect(tables: &Tables, config: &RankConfig, inferred: &'a ReplicaBlockSize) -> Option<Self> {
+        let domain = &inferred.replica.domain;
+        let names = ScopeNames { tenant: &domain.tenant.name, model: &domain.model, scheme: &inferred.scope.scheme };
+        let expected = known_size(tables, config, names, Some(&inferred.scope))?;
+        (expected.tokens != inferred.block_tokens).then_some(Self { inferred, expected })
+    }
+
+    fn into_owned(self) -> BlockSizeConflict {
+        let Self { inferred, expected } = self;
+        let scheme = Arc::clone(&inferred.scope.scheme);
+        BlockSizeConflict { id: inferred.replica.id(), scheme, block_tokens: inferred.block_tokens, expected }
+    }
 }

@@ -1,5 +1,7 @@
 //! Ranking settings of a node, and how a tenant's policy overrides them. The settings aren't replicated: nodes with
 //! different flags may answer differently, but their state stays equal.
+//!
+//! Names in capitals are the reason codes of the API's answers.
 
 use crate::lookup::match_rule::MatchRule;
 use crate::policy::{Strategy, TenantPolicy};

@@ -49,7 +49,7 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         let serving = scope.map(|scope| scope.serving.load());
         let serving = serving.as_ref().map_or(&[][..], |serving| serving.as_slice());
         let engines = self.tables.engines.load();
-        let registered = engines.of_scope(self.request.tenant, self.request.model, self.request.scheme);
+        let registered = engines.of_scope(self.scope_names());
         let empty = empty_engines(registered, serving);
         let candidate_count = serving.len() + empty.len();
         if candidate_count == 0 {

@@ -4,6 +4,7 @@
 //! A *scope* is a tenant, model and hash scheme, and a *partition* is one adapter in a scope. A *run* is the leading
 //! blocks of a chain that one replica holds.
 
+use crate::catalog::engines::ScopeNames;
 use crate::catalog::names::{NO_SLOTS, Replica, ReplicaSlots};
 use crate::catalog::pressure_cell::{PressureReading, TimedPressure};
 use crate::catalog::settings::LookupSettings;
@@ -182,16 +183,19 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
     }
 
+    pub(crate) fn scope_names(&self) -> ScopeNames<'_> {
+        ScopeNames { tenant: self.request.tenant, model: self.request.model, scheme: self.request.scheme }
+    }
+
     /// Block sizes of the request's scope.
     pub(crate) fn block_sizes(&self, names: Option<&ResolvedNames>) -> LookupSizes {
         let scope = names.map(|names| &*names.scope);
-        block_size::lookup_sizes(self.tables, self.config, self.request, scope)
+        block_size::lookup_sizes(self.tables, self.config, self.scope_names(), scope)
     }
 
     /// Tokens of a block that the engines of the scope registered.
     pub(crate) fn registered_block_size(&self) -> Option<u32> {
-        let LookupRequest { tenant, model, scheme, .. } = *self.request;
-        self.tables.engines.load().block_tokens(tenant, model, scheme)
+        self.tables.engines.load().block_tokens(self.scope_names())
     }
 
     /// True if `replica` holds exactly `hash`. Ignores all thresholds.
@@ -363,9 +367,8 @@ impl<B: AsRef<[u8]>> Search<'_, '_, B> {
         }
         let unknown = self.name_without_entries()?;
         // The names of an active engine are known before the engine has cached anything.
-        let LookupRequest { tenant, model, scheme, .. } = *self.request;
         let engines = self.tables.engines.load();
-        let has_active_engine = engines.of_scope(tenant, model, scheme).iter().any(|engine| !engine.is_hidden());
+        let has_active_engine = engines.of_scope(self.scope_names()).iter().any(|engine| !engine.is_hidden());
         Some(if has_active_engine { Gate::NoMatch } else { unknown })
     }
 

@@ -2,7 +2,7 @@
 //! writer. The steps of a lookup are listed in [`crate::lookup`].
 
 use crate::applied::IndexStatus;
-use crate::catalog::engines::EngineSummary;
+use crate::catalog::engines::{EngineSummary, ScopeNames};
 use crate::catalog::tables::Tables;
 use crate::delta::{Heartbeat, Update};
 use crate::engine::{EngineState, RegisteredEngine, ReplicaId};
@@ -122,7 +122,7 @@ impl View {
 
     /// Block size that the replicas of a tenant, model and hash scheme are expected to have.
     pub fn block_size(&self, tenant: &str, model: &str, scheme: &str, config: &RankConfig) -> BlockSize {
-        block_size::expected_size(&self.tables, config, tenant, model, scheme)
+        block_size::expected_size(&self.tables, config, ScopeNames { tenant, model, scheme })
     }
 
     /// Number of replicas with entries or stats, without those of the reserved tenant.

@@ -23,7 +23,7 @@ pub(crate) struct FirstEntry {
 }
 
 /// A replica, identified by the id of its domain and its slot in that domain.
-#[derive(Copy, Clone)]
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DomainSlot {
     pub(crate) domain: u64,
     pub(crate) slot: u32,

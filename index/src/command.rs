@@ -1,7 +1,8 @@
 //! Commands of the replicated log. Applying one is a pure function of the state, the timestamp and the command, so
 //! everything that the result depends on is in these types.
 //!
-//! The derived encodings are part of the log's format, see `raft/src/entry_codec/`.
+//! The derived encodings are part of the log's format, see `raft/src/entry_codec/`. That format fixes the order of
+//! fields and variants, and stores an absent limit as 0.
 
 use crate::delta::Delta;
 use crate::engine::{Registration, SilentEngine};

@@ -1,14 +1,17 @@
 //! Deltas: the changes to the index that the log stores. The `proto` crate validates the reports that producers send,
 //! and converts them to deltas. Applying a delta still accepts any value without a panic.
 //!
-//! The derived encodings are part of the log's format, see `raft/src/entry_codec/`.
+//! The derived encodings are part of the log's format, see `raft/src/entry_codec/`. Like the API, that format
+//! stores an absent time as 0 and an absent name as the empty string.
 
 use crate::engine::ReplicaId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Value of `PackedHashes::width` if the hashes have no common, positive length.
+/// Value of `PackedHashes::width` if the hashes have no common, positive length, or if there are none.
 const MIXED_WIDTHS: u8 = 0;
+/// Replaces a token count that overflows in a damaged log. Like any negative count, it makes its entry invalid.
+const INVALID_TOKENS: i32 = -1;
 
 /// A change to the index, made from a producer's report.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -66,7 +69,7 @@ pub struct SingleHashes {
 struct TokenRun {
     first: i32,
     step: i32,
-    hashes: u32,
+    len: u32,
 }
 
 /// Hashes and token counts of consecutive blocks, packed. Applying the log entry makes one index entry of each block.
@@ -168,7 +171,7 @@ impl SingleHashes {
     pub fn push(&mut self, hash: &[u8], tokens: i32) {
         self.hashes.push(hash);
         if !self.tokens.last_mut().is_some_and(|run| run.try_extend(tokens)) {
-            self.tokens.push(TokenRun { first: tokens, step: 0, hashes: 1 });
+            self.tokens.push(TokenRun { first: tokens, step: 0, len: 1 });
         }
     }
 
@@ -182,9 +185,9 @@ impl SingleHashes {
         self.hashes.is_empty()
     }
 
-    /// Iterates over the hashes and their token counts. An impossible token count of a damaged log is -1.
+    /// Iterates over the hashes and their token counts. A count that overflows is returned as negative.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], i32)> + '_ {
-        let tokens = self.tokens.iter().flat_map(|run| (0..run.hashes).map(|at| run.at(at).unwrap_or(-1)));
+        let tokens = self.tokens.iter().flat_map(|run| (0..run.len).map(|at| run.at(at).unwrap_or(INVALID_TOKENS)));
         self.hashes.iter().zip(tokens)
     }
 }
@@ -203,16 +206,16 @@ impl<'h> FromIterator<(&'h [u8], i32)> for SingleHashes {
 impl TokenRun {
     /// Appends a token count. Returns false if it doesn't continue the run.
     fn try_extend(&mut self, tokens: i32) -> bool {
-        match self.hashes {
-            1 => {
-                let Some(step) = tokens.checked_sub(self.first) else { return false };
-                self.step = step;
-            }
-            2.. if self.hashes < u32::MAX && self.at(self.hashes) == Some(tokens) => {}
-            _ => return false,
+        if self.len == 1 {
+            // The second count defines the step.
+            let Some(step) = tokens.checked_sub(self.first) else { return false };
+            self.step = step;
         }
-        self.hashes += 1;
-        true
+        let continues = self.len < u32::MAX && self.at(self.len) == Some(tokens);
+        if continues {
+            self.len += 1;
+        }
+        continues
     }
 
     /// Token count at a position; `None` if it exceeds 32 bits.

@@ -1,7 +1,9 @@
 //! Digest of the state, by which nodes check that their states are equal. It is the sum, modulo 2^128, of an XXH3-128
-//! hash of each visible entry, stats row, policy, quota, registered engine and template, so it doesn't depend on their
-//! order and can be updated with each change. docs/index/formats.md specifies the encodings; changing one requires a
-//! new version.
+//! hash of each visible entry, stats row, policy, quota, weight, registered engine and template, and of the engine
+//! overrides. So it doesn't depend on their order, and can be updated with each change.
+//!
+//! docs/index/formats.md specifies the encodings. Snapshots store the digest, so changing an encoding, even an
+//! irregular one, requires a new version.
 
 use crate::delta::{EngineLoad, Stats};
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration};
@@ -15,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_128;
 /// Version byte of every encoding.
 const VERSION: u8 = 1;
 
-// The tag with which the encoding of each kind of item begins.
+// The tag with which the encoding of each kind of item begins. 7 is unused.
 const ENTRY: u8 = 1;
 const STATS: u8 = 2;
 const POLICY: u8 = 3;
@@ -54,8 +56,8 @@ pub(crate) struct EntryFields<'a> {
 pub(crate) fn entry(replica: &NameHash, partition: &NameHash, fields: &EntryFields<'_>) -> u128 {
     let mut digest = EntryDigester::new(replica, partition);
     digest.set_attributes(fields.last_seen_us, fields.tier, fields.accesses);
-    let word = |bytes: &[u8]| bytes.iter().rev().fold(0, |word, &byte| (word << 8) | u64::from(byte));
-    digest.entry(fields.tokens, fields.hash.chunks(8).map(word), fields.hash.len())
+    let little_endian_word = |bytes: &[u8]| bytes.iter().rev().fold(0, |word, &byte| (word << 8) | u64::from(byte));
+    digest.entry(fields.tokens, fields.hash.chunks(8).map(little_endian_word), fields.hash.len())
 }
 
 /// Computes the digests of entries of one replica in one partition. Encodes the fields that they share only once.
@@ -133,7 +135,7 @@ fn encode_optional<const N: usize>(bytes: &mut Vec<u8>, value: Option<[u8; N]>) 
     bytes.extend(value.into_iter().flatten());
 }
 
-/// Digest of a registered engine.
+/// Digest of a registered engine. The encoding omits the cluster id, and has empty fields if no engine was displaced.
 pub(crate) fn engine(engine: &RegisteredEngine, state: &EngineState) -> u128 {
     let RegisteredEngine { registration, epoch, registered_us, displaced } = engine;
     let Registration { number, cluster_id: _, id, is_new_cache, info } = registration;
@@ -174,13 +176,14 @@ pub(crate) fn overrides(overrides: &EngineOverrides) -> u128 {
     let mut bytes = encode_strings(OVERRIDES, &[]);
     bytes.extend_from_slice(&overrides.revision.to_le_bytes());
     for row in &overrides.rows {
-        let (action, name, deadline_us) = match &row.action {
+        // Every action has the same fields, and leaves those empty that it lacks.
+        let (tag, name, deadline_us) = match &row.action {
             Action::Add { pool } => (0, pool.as_str(), 0),
             Action::Drain { deadline_us } => (1, "", *deadline_us),
             Action::Remove => (2, "", 0),
             Action::SetRole { role } => (3, role.as_str(), 0),
         };
-        bytes.extend(encode_strings(action, &[&row.tenant, &row.engine, name]));
+        bytes.extend(encode_strings(tag, &[&row.tenant, &row.engine, name]));
         bytes.extend_from_slice(&row.since_us.to_le_bytes());
         bytes.extend_from_slice(&deadline_us.to_le_bytes());
     }

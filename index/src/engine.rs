@@ -2,6 +2,8 @@
 //!
 //! Each registration starts a new *epoch*. A report carries its epoch and a sequence number, and the index remembers
 //! the latest of both, so a late or repeated report changes nothing.
+//!
+//! The log and snapshots store these types, which fixes their fields. Unknown numbers are 0, as in the API.
 
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +53,7 @@ pub struct EngineInfo {
     pub rank: u32,
     /// Port for transfers between prefill and decode; 0 if there is none.
     pub bootstrap_port: u32,
-    /// Tokens of a KV cache block.
+    /// Tokens of a KV cache block; 0 until the engine has sent an event.
     pub block_tokens: u32,
     /// Hash scheme of the reports.
     pub scheme: String,
@@ -62,7 +64,7 @@ pub struct EngineInfo {
 }
 
 impl Registration {
-    /// Approximate size in bytes.
+    /// Approximate size of this value in memory, in bytes, for limits on messages and records.
     pub fn estimated_bytes(&self) -> usize {
         let Self { id, info, .. } = self;
         let names = [&id.tenant, &id.model, &id.replica, &info.address, &info.engine, &info.version, &info.scheme];

@@ -68,6 +68,11 @@ pub(crate) fn later_blocks_seen_us(period_us: u64, time_us: u64) -> u64 {
     REGISTERED | period_us.min(time_us)
 }
 
+/// Limits a last-seen time to `time_us`, and keeps its bit `REGISTERED`.
+pub(crate) fn clamp_seen_us(seen_us: u64, time_us: u64) -> u64 {
+    seen_us.min((seen_us & REGISTERED) | time_us)
+}
+
 /// True if an entry with this last-seen time was reported by a registered engine.
 #[inline]
 pub(crate) fn is_registered(seen_us: u64) -> bool {

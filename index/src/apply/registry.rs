@@ -6,7 +6,10 @@
 //! - partition: (tenant, model, hash scheme, adapter)
 //!
 //! An item's *number* is its index in the writer's arena, and is reused. Its *id* is never reused. Both differ between
-//! nodes, and have no influence on results.
+//! nodes, and have no influence on results. A function that creates an item returns `None` if the numbers, or the
+//! replica slots of the domain, are exhausted.
+//!
+//! A *cleared* replica has lost its name, and is identified by a *clear number* until its *dead* entries are purged.
 
 use crate::apply::Index;
 use crate::apply::order::eviction_order::TtlClass;
@@ -38,7 +41,7 @@ pub(crate) struct TenantState {
     pub(crate) replicas: u32,
     /// Memory of the tenant's replicas and partitions.
     pub(crate) name_bytes: u64,
-    /// True if `tenant_sizes` doesn't have the current size.
+    /// True if the tenant's size in `Index::tenant_sizes` is outdated.
     pub(crate) is_resized: bool,
     /// Slabs ordered by their oldest prefix. Only kept while the tenant has a quota, from the first time it is
     /// exceeded.
@@ -144,7 +147,7 @@ impl Index {
         guard.tables.replica(domain.id, name, &guard.names).cloned()
     }
 
-    /// Finds a replica or creates it; `None` if there are too many. The caller must add entries or stats to a new one.
+    /// Finds a replica or creates it. The caller must add entries or stats to a new one.
     pub(crate) fn ensure_replica(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -233,7 +236,10 @@ impl Index {
         let number = self.domains.next_number()?;
         let tenant = self.ensure_tenant(guard, tenant)?;
         let model_counts = (!tenant.is_reserved).then(|| ensure_model(guard, model));
-        let model = model_counts.as_ref().map_or_else(|| model.into(), |model_counts| Arc::clone(&model_counts.name));
+        let model = match &model_counts {
+            Some(counts) => Arc::clone(&counts.name),
+            None => model.into(),
+        };
         let domain = Arc::new(Domain {
             id: self.new_id(),
             number,
@@ -291,7 +297,7 @@ impl Index {
         Some(tenant)
     }
 
-    /// Finds a partition or creates it; `None` if there are too many. The caller must add an entry to a new one.
+    /// Finds a partition or creates it, and caches the result. The caller must add an entry to a new one.
     pub(crate) fn ensure_partition(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -306,12 +312,12 @@ impl Index {
         {
             return Some(Arc::clone(last));
         }
-        let partition = self.find_or_create_partition(guard, domain, scheme, adapter)?;
+        let partition = self.ensure_partition_uncached(guard, domain, scheme, adapter)?;
         self.last_partition = Some(Arc::clone(&partition));
         Some(partition)
     }
 
-    fn find_or_create_partition(
+    fn ensure_partition_uncached(
         &mut self,
         guard: &CatalogGuard<'_>,
         domain: &Arc<Domain>,
@@ -397,28 +403,30 @@ impl Index {
     /// empty.
     pub(crate) fn remove_replica(&mut self, guard: &CatalogGuard<'_>, number: u32) {
         let Some(replica) = self.replicas.remove(number) else { return };
-        let shared = &replica.shared.domain;
+        let domain = &replica.shared.domain;
         self.retire_slot(&replica.shared);
-        self.remove_name_bytes(shared.tenant.number, replica.shared.counted_bytes());
-        let domain = &mut self.domains[shared.number];
-        domain.replicas -= 1;
-        if domain.replicas > 0 {
-            return;
+        self.remove_name_bytes(domain.tenant.number, replica.shared.counted_bytes());
+        self.domains[domain.number].replicas -= 1;
+        if self.domains[domain.number].replicas == 0 {
+            self.remove_domain(guard, domain);
         }
-        guard.remove_name(NameKind::Domain, shared.tenant.id, &shared.model);
-        if let Some(model) = &domain.model {
+    }
+
+    fn remove_domain(&mut self, guard: &CatalogGuard<'_>, domain: &Domain) {
+        let tenant = &domain.tenant;
+        guard.remove_name(NameKind::Domain, tenant.id, &domain.model);
+        if let Some(model) = &self.domains[domain.number].model {
             model.domains.sub(1);
             if model.domains.get() == 0 {
-                guard.remove_name(NameKind::Model, NO_PARENT, &shared.model);
+                guard.remove_name(NameKind::Model, NO_PARENT, &domain.model);
             }
         }
-        self.domains.remove(shared.number);
-        let tenant = &mut self.tenants[shared.tenant.number];
-        tenant.domains -= 1;
-        if tenant.domains == 0 {
-            guard.remove_name(NameKind::Tenant, NO_PARENT, &shared.tenant.name);
-            self.tenant_sizes.remove(shared.tenant.number);
-            self.tenants.remove(shared.tenant.number);
+        self.domains.remove(domain.number);
+        self.tenants[tenant.number].domains -= 1;
+        if self.tenants[tenant.number].domains == 0 {
+            guard.remove_name(NameKind::Tenant, NO_PARENT, &tenant.name);
+            self.tenant_sizes.remove(tenant.number);
+            self.tenants.remove(tenant.number);
         }
     }
 

@@ -6,6 +6,9 @@
 //!
 //! A list is published by replacing it as a whole. With thousands of replicas, the copy costs more than the change. So
 //! each list is copied at its first change in a log entry, and published at the end of the log entry.
+//!
+//! A slot is reused in three steps. It is *removed* with its replica, and waits for the publication. It is then
+//! *retired* until all earlier readers have finished, and *free* afterwards.
 
 use crate::apply::Index;
 use crate::catalog::names::{Replica, ReplicaSlots};
@@ -24,7 +27,7 @@ pub(crate) struct DomainLists {
 /// Changed lists and removed slots, until they are published at the end of the log entry.
 #[derive(Default)]
 pub(crate) struct ChangedLists {
-    /// Domains and scopes with changed lists.
+    /// Numbers of the domains and scopes with changed lists. A repeated number is harmless.
     domains: Vec<u32>,
     scopes: Vec<u32>,
     /// Slots in which readers still find a removed replica.

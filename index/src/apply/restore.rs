@@ -1,5 +1,8 @@
-//! Applies the steps of a [restore](crate::restore). Entries that were reported since its beginning are kept, and a
-//! registered engine receives none from the backup. An entry that another producer has removed meanwhile can return.
+//! Applies the steps of a [restore](crate::restore), while producers continue to report.
+//!
+//! Entries that were reported since the restore began are kept, and an engine that has registered in this cluster
+//! receives no entries from the backup. For other replicas, the backup can bring back an entry that was just evicted.
+//! Saved times are clamped to the present, because the clock of the backup's cluster may have been ahead.
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -8,7 +11,7 @@ use crate::apply::registry::CatalogGuard;
 use crate::apply::write::EntryOwner;
 use crate::engine::{EngineState, EngineStatus, RegisteredEngine, Registration, ReplicaId};
 use crate::limits::{MAX_ENGINES, MAX_ID_BYTES, RESERVED_TENANT, is_valid_name};
-use crate::period::{self, REGISTERED};
+use crate::period;
 use crate::restore::{RestoreAction, RestoreProgress, RestoreStep};
 use crate::rows::{EntryPage, EntryRun, PageEntry, PartitionName, ReplicaName, StatsRow};
 use crate::store::Block;
@@ -17,6 +20,8 @@ use std::sync::Arc;
 
 /// Cluster id in a restored registration. No cluster has it, so the nodes ask the producer to register again.
 const FROM_BACKUP: u128 = 0;
+/// Replaces the random number of a restored registration, so that the producer's next one isn't ignored as a repeat.
+const RESTORED_NUMBER: u64 = 0;
 
 impl Index {
     /// Applies a step, unless it is out of sequence.
@@ -56,26 +61,25 @@ impl Index {
     /// Removes the registrations from other clusters, and clears all replicas without a registration.
     fn clear_for_restore(&mut self, guard: &CatalogGuard<'_>, cluster_id: u128) {
         let engines = self.tables.engines.load_full();
-        let foreign =
-            Vec::from_iter(engines.iter().filter(|engine| engine.engine.registration.cluster_id != cluster_id));
+        let foreign = Vec::from_iter(engines.iter().filter(|engine| engine.registration().cluster_id != cluster_id));
         self.remove_engines(guard, &foreign);
-        // The order decides the clear numbers, so it must be the same on all nodes.
+        // Cleared replicas are numbered in this order, so it must be the same on all nodes.
         let mut by_name = BTreeMap::new();
         for (_, replica) in self.replicas.iter().filter(|(_, replica)| replica.clear_number.is_none()) {
             by_name.insert(replica.shared.id(), Arc::clone(&replica.shared));
         }
         for (id, replica) in by_name {
-            if self.is_restorable(&id) {
+            if self.is_restorable_replica(&id) {
                 self.clear_replica(guard, &replica);
             }
         }
     }
 
     /// True for a valid replica whose engine hasn't registered in this cluster.
-    fn is_restorable(&self, id: &ReplicaId) -> bool {
+    fn is_restorable_replica(&self, id: &ReplicaId) -> bool {
         let is_valid =
             [&id.tenant, &id.model, &id.replica].iter().all(|name| is_valid_name(name)) && id.tenant != RESERVED_TENANT;
-        is_valid && self.engine(id).is_none_or(|engine| engine.engine.registration.cluster_id == FROM_BACKUP)
+        is_valid && self.engine(id).is_none_or(|engine| engine.registration().cluster_id == FROM_BACKUP)
     }
 
     fn has_expired(&self, tenant: &str, last_seen_us: u64) -> bool {
@@ -90,8 +94,12 @@ impl Index {
             if new.len() >= room || !is_valid_registration(&saved.registration) || self.engine(id).is_some() {
                 continue;
             }
-            let registration =
-                Registration { number: 0, cluster_id: FROM_BACKUP, is_new_cache: true, ..saved.registration.clone() };
+            let registration = Registration {
+                number: RESTORED_NUMBER,
+                cluster_id: FROM_BACKUP,
+                is_new_cache: true,
+                ..saved.registration.clone()
+            };
             let engine =
                 RegisteredEngine { registration, epoch: log_index, registered_us: self.time_us, displaced: None };
             // The producer of an active engine has the usual time to report.
@@ -99,7 +107,7 @@ impl Index {
                 EngineStatus::Active => self.time_us,
                 EngineStatus::Silent | EngineStatus::Leaving => state.last_report_us.min(self.time_us),
             };
-            new.insert(id, (engine, EngineState { sequence: 0, last_report_us, status: state.status }));
+            new.insert(id, (engine, EngineState { last_report_us, status: state.status, ..Default::default() }));
         }
         self.set_engines(new.into_values().collect());
         self.hide_inactive_engines();
@@ -108,7 +116,7 @@ impl Index {
     fn restore_stats(&mut self, guard: &CatalogGuard<'_>, row: &StatsRow) {
         let StatsRow { tenant, model, replica, .. } = row;
         let id = ReplicaId { tenant: tenant.clone(), model: model.clone(), replica: replica.clone() };
-        if self.is_restorable(&id)
+        if self.is_restorable_replica(&id)
             && !self.has_expired(tenant, row.liveness_us)
             && let Some(replica) = self.ensure_replica(guard, tenant, model, replica)
             && replica.stats.load().is_none()
@@ -122,13 +130,16 @@ impl Index {
     fn restore_page(&mut self, guard: &CatalogGuard<'_>, page: &EntryPage, applied: &mut Applied) -> u64 {
         let mut added_by_tenant: BTreeMap<&str, u64> = BTreeMap::new();
         let restored = page.each_chain(|entry, blocks| {
-            if self.is_wanted(entry) {
+            if self.is_restorable_entry(entry) {
                 *added_by_tenant.entry(&entry.replica.tenant).or_default() +=
                     self.restore_chain(guard, entry, blocks, applied);
             }
             Ok(())
         });
-        applied.refused += u64::from(restored.is_err());
+        // Applying a log entry can't fail. The rest of a damaged page is skipped, and counts as one refusal.
+        if restored.is_err() {
+            applied.refused += 1;
+        }
         for (tenant, added) in &added_by_tenant {
             self.enforce_limits(guard, tenant, *added, applied);
         }
@@ -136,7 +147,7 @@ impl Index {
     }
 
     /// True if an entry is valid, is neither cleared nor expired, and belongs to a restorable replica.
-    fn is_wanted(&self, entry: &PageEntry<'_>) -> bool {
+    fn is_restorable_entry(&self, entry: &PageEntry<'_>) -> bool {
         let ReplicaName { tenant, model, replica, cleared } = entry.replica.clone();
         let id = ReplicaId { tenant, model, replica };
         // The entries of a registered engine expire only with its registration.
@@ -147,10 +158,10 @@ impl Index {
         };
         let PartitionName { scheme, adapter } = entry.partition;
         let has_valid_partition = is_valid_name(scheme) && adapter.len() <= MAX_ID_BYTES;
-        cleared.is_none() && is_current && has_valid_partition && self.is_restorable(&id)
+        cleared.is_none() && is_current && has_valid_partition && self.is_restorable_replica(&id)
     }
 
-    /// Writes `blocks` with the names and attributes of `entry`. Returns the number of new entries.
+    /// Writes the missing `blocks` with the names and attributes of `entry`. Returns the number of new entries.
     fn restore_chain(
         &mut self,
         guard: &CatalogGuard<'_>,
@@ -169,14 +180,17 @@ impl Index {
         for (hash, _) in blocks.iter() {
             self.store.prefetch(owner.replica.domain.id, hash);
         }
-        // Skip the blocks that the replica already holds, whatever their age.
-        blocks.retain(|(hash, _)| !self.has_older(&owner, hash, u64::MAX));
-        // The clock of the backup's cluster may have been ahead.
-        let latest_us = (entry.run.last_seen_us & REGISTERED) | self.time_us;
-        let run = EntryRun { last_seen_us: entry.run.last_seen_us.min(latest_us), ..*entry.run };
+        blocks.retain(|(hash, _)| !self.holds(&owner, hash));
+        let run = EntryRun { last_seen_us: period::clamp_seen_us(entry.run.last_seen_us, self.time_us), ..*entry.run };
         self.changes.record_added(&owner, blocks);
         let added = self.write_saved(&owner, blocks, &run);
         self.remove_owner_if_empty(guard, owner, blocks, applied);
         added
+    }
+
+    /// True if the owner has an entry for this hash.
+    fn holds(&self, owner: &EntryOwner, hash: &[u8]) -> bool {
+        let Some(key) = self.find_key(owner, hash) else { return false };
+        self.store.span(key.slab, owner.replica.slot, key.position).is_some()
     }
 }

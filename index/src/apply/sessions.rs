@@ -23,8 +23,9 @@ impl Sessions {
     pub(crate) fn accept(&mut self, session: u128, sequence: u64, stamp_us: u64) -> bool {
         let last = self.rows.get(&session).map(|row| row.sequence);
         let is_new = last.is_none_or(|last| sequence > last);
-        let row = SessionRow { session, sequence: last.unwrap_or(sequence).max(sequence), stamp_us };
-        self.insert(row);
+        // A repeated batch also keeps the session from expiring.
+        let highest = last.map_or(sequence, |last| last.max(sequence));
+        self.insert(SessionRow { session, sequence: highest, stamp_us });
         is_new
     }
 

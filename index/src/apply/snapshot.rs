@@ -1,4 +1,7 @@
 //! Takes a snapshot of the index in slices, while commands are applied in between.
+//!
+//! The snapshot has the state at its beginning. Everything but the entries is copied at once. Before the store changes
+//! entries that the snapshot hasn't read yet, it saves a copy of them, their *preimage*.
 
 use crate::apply::Index;
 use crate::delta::EngineLoad;
@@ -14,7 +17,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// Size in bytes at which a record is finished. Half the limit leaves room for any single item.
-const RECORD_BYTES: usize = MAX_RECORD_BYTES / 2;
+const TARGET_RECORD_BYTES: usize = MAX_RECORD_BYTES / 2;
 
 // The encoded size of each kind of item without its strings, rounded up.
 const POLICY_BYTES: usize = 80;
@@ -41,12 +44,13 @@ impl Index {
         info
     }
 
-    /// Returns the next records, after reading at most `max_entries` entries. Log entries may be applied between
-    /// slices.
+    /// Returns the next records, after reading at most `max_entries` entries. A limit of 0 counts as 1, so that every
+    /// call makes progress.
     ///
     /// # Errors
     /// Fails if no snapshot is in progress, or if too many entries have changed, which aborts the snapshot.
     pub fn snapshot_slice(&mut self, max_entries: usize) -> Result<SnapshotSlice, SnapshotAborted> {
+        // The walk is put back only if the snapshot continues.
         let mut walk = self.snapshot_walk.take().ok_or(SnapshotAborted::NotStarted)?;
         if let Some(preimages) = self.store.preimages.take_if(|preimages| preimages.has_overflowed) {
             return Err(SnapshotAborted::TooManyChanges { limit: preimages.limit });
@@ -102,7 +106,8 @@ impl Index {
         push_records(templates, size, SnapshotRecord::Templates, &mut records);
 
         let overrides = self.tables.overrides.load();
-        if overrides.revision > 0 {
+        let were_ever_set = overrides.revision > 0;
+        if were_ever_set {
             records.push_back(SnapshotRecord::EngineOverrides((**overrides).clone()));
         }
         if !self.entry_weights().0.is_empty() {
@@ -127,7 +132,7 @@ impl Index {
     }
 }
 
-/// Groups items into records of about [`RECORD_BYTES`].
+/// Groups items into records of about [`TARGET_RECORD_BYTES`].
 fn push_records<T>(
     items: impl Iterator<Item = T>,
     bytes: impl Fn(&T) -> usize,
@@ -139,7 +144,7 @@ fn push_records<T>(
     for item in items {
         size += bytes(&item);
         group.push(item);
-        if size >= RECORD_BYTES {
+        if size >= TARGET_RECORD_BYTES {
             records.push_back(record(std::mem::take(&mut group)));
             size = 0;
         }

@@ -11,7 +11,7 @@ use crate::digest;
 use std::sync::Arc;
 
 impl Index {
-    /// Replaces the stats of a replica. `at_us` is the time of the report.
+    /// Applies the stats that a replica reported at `at_us`. An older report never brings the expiry forward.
     pub(crate) fn replace_stats(&mut self, replica: &Arc<Replica>, stats: &Stats, at_us: u64) {
         self.changes.record_updated(replica);
         let liveness_us = replica.stats.load().as_ref().map_or(at_us, |old| old.liveness_us.max(at_us));
@@ -27,27 +27,27 @@ impl Index {
         }
     }
 
-    /// Replaces the stats of a replica, or removes them.
+    /// Stores or removes a report, and updates what is derived from it: digest, expiry order, lists and pressure.
     pub(crate) fn set_stats_report(&mut self, replica: &Arc<Replica>, new: Option<StatsReport>) {
         let name_hash = self.replicas[replica.number].name_hash;
+        let digest_of =
+            |report: &StatsReport| digest::stats(&name_hash, &report.stats, report.payload_us, report.liveness_us);
         let old = replica.stats.load_full();
         let ttl = self.tenants[replica.domain.tenant.number].ttl;
         if let Some(old) = &old {
-            self.digest =
-                self.digest.wrapping_sub(digest::stats(&name_hash, &old.stats, old.payload_us, old.liveness_us));
+            self.digest = self.digest.wrapping_sub(digest_of(old));
             self.orders.stats.remove(ttl, &expiry_key(replica, old));
             self.totals.stats_rows -= 1;
         }
         if let Some(new) = &new {
-            self.digest =
-                self.digest.wrapping_add(digest::stats(&name_hash, &new.stats, new.payload_us, new.liveness_us));
+            self.digest = self.digest.wrapping_add(digest_of(new));
             self.orders.stats.insert(ttl, expiry_key(replica, new));
             self.totals.stats_rows += 1;
         }
         match (&old, &new) {
             (None, Some(_)) => self.add_reporting(replica),
             (Some(_), None) => self.remove_reporting(replica),
-            _ => {}
+            (None, None) | (Some(_), Some(_)) => {}
         }
         // Store the report first: a reader that finds the pressure cell changing reads the report instead.
         replica.stats.store(new.map(Arc::new));
@@ -75,7 +75,7 @@ pub(crate) fn expiry_key(replica: &Replica, report: &StatsReport) -> StatsKey {
 
 /// Replaces NaN and infinities by 0, or by `None` in optional fields.
 fn finite(stats: &Stats) -> Stats {
-    let finite = |value: f32| if value.is_finite() { value } else { 0.0 };
+    let or_zero = |value: f32| if value.is_finite() { value } else { 0.0 };
     let load = EngineLoad { kv_usage: stats.load.kv_usage.filter(|usage| usage.is_finite()), ..stats.load };
-    Stats { hit_rate: finite(stats.hit_rate), pressure: finite(stats.pressure), load, ..*stats }
+    Stats { hit_rate: or_zero(stats.hit_rate), pressure: or_zero(stats.pressure), load, ..*stats }
 }

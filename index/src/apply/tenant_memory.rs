@@ -1,5 +1,7 @@
 //! Measures the memory of each tenant, and limits the part that the cap on entries doesn't bound: names and
 //! registrations. That part is computed from the state alone, so that all nodes refuse the same reports.
+//!
+//! The *names* of a tenant are its replicas, scopes and partitions, without their entries.
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -52,7 +54,8 @@ impl Index {
 
     /// Bytes that the names of one tenant may take; `None` for no limit.
     fn max_name_bytes(&self) -> Option<u64> {
-        let is_limited = self.meta.feature_level >= shares::FEATURE_LEVEL && self.meta.max_bytes > 0;
+        let has_memory_limit = self.meta.max_bytes > 0;
+        let is_limited = has_memory_limit && self.meta.feature_level >= shares::FEATURE_LEVEL;
         is_limited.then(|| (self.meta.max_bytes / NAME_BYTES_DIVISOR).max(MIN_NAME_BYTES))
     }
 

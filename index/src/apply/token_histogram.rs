@@ -51,7 +51,7 @@ impl TokenHistogram {
         }
     }
 
-    /// Removes one entry for each token count.
+    /// Removes one entry for each token count, and ignores counts that have no entry.
     pub(crate) fn remove(&mut self, token_counts: &[u32]) {
         let mut next = 0;
         let mut has_empty_rows = false;
@@ -83,7 +83,8 @@ impl TokenHistogram {
         self.rows.is_empty()
     }
 
-    /// The size with the most links, or the larger of two with equally many. `None` if the entries fit no size.
+    /// Returns the smallest size that links more than half of the entries. Otherwise returns the size with the most
+    /// links, the larger one on a tie. `None` if the entries fit no size.
     pub(crate) fn infer(&self) -> Option<InferredSize> {
         let rows = &self.rows[..self.rows.len().min(EXAMINED_ROWS)];
         let entries: u64 = rows.iter().map(|row| u64::from(row.entries)).sum();
@@ -124,13 +125,15 @@ fn suggested_sizes(rows: &[Row]) -> Vec<u32> {
 fn evaluate(rows: &[Row], entries: u64, block_tokens: u32) -> Option<InferredSize> {
     let mut multiples = 0;
     let mut links = 0;
-    let mut previous = Row { tokens: 0, entries: 0 };
+    let mut previous: Option<&Row> = None;
     for row in rows.iter().filter(|row| row.tokens.is_multiple_of(block_tokens)) {
         multiples += u64::from(row.entries);
-        if row.tokens - previous.tokens == block_tokens {
+        if let Some(previous) = previous
+            && row.tokens - previous.tokens == block_tokens
+        {
             links += u64::from(row.entries.min(previous.entries));
         }
-        previous = *row;
+        previous = Some(row);
     }
     let fits_most_entries = multiples * 2 >= entries;
     let has_evidence = links > 0 || USUAL_SIZES.contains(&block_tokens);

@@ -1,7 +1,8 @@
 //! Writes and removes entries, and updates counts, orders and names accordingly. Which entries are removed is decided
 //! in `evict`.
 //!
-//! A *slab* stores adjacent hashes of one partition, see [`crate::store`].
+//! A *slab* stores adjacent hashes of one partition, see [`crate::store`]. In a full index, evictions are *deferred* to
+//! the end of the log entry.
 
 use crate::applied::Applied;
 use crate::apply::Index;
@@ -16,6 +17,9 @@ use crate::store::{
 };
 use std::sync::Arc;
 
+/// Value of [`ChainTail::step`] while the size of a chain's blocks is unknown.
+const UNKNOWN_STEP: i32 = 0;
+
 /// Replica and partition of an entry.
 #[derive(Clone)]
 pub(crate) struct EntryOwner {
@@ -28,10 +32,13 @@ pub(crate) fn continues_chain(tail: &ChainTail, partition_number: u32, tokens: i
     tail.partition_number == partition_number && is_next_block(tail.tokens, tail.step, tokens)
 }
 
-/// True if `tokens` is one block more than `last_tokens`. `last_step` is the size of the last block, or 0 if unknown.
+/// True if `tokens` is one block more than `last_tokens`. `last_step` is the size of the last block.
 pub(crate) fn is_next_block(last_tokens: i32, last_step: i32, tokens: i32) -> bool {
     let step = i64::from(tokens) - i64::from(last_tokens);
-    let is_block_size = if last_step == 0 { step <= i64::from(MAX_BLOCK_TOKENS) } else { step == i64::from(last_step) };
+    let is_block_size = match last_step {
+        UNKNOWN_STEP => step <= i64::from(MAX_BLOCK_TOKENS),
+        known => step == i64::from(known),
+    };
     step > 0 && is_block_size
 }
 
@@ -103,6 +110,7 @@ impl Index {
         };
         let mut digester =
             EntryDigester::new(&self.replicas[replica_number].name_hash, &self.partitions[partition_number].name_hash);
+        // Reuse the buffer. It is moved out, because the loop below borrows `self` mutably.
         let mut edits = std::mem::take(&mut self.edits);
         edits.clear();
         let mut insertion =
@@ -143,7 +151,8 @@ impl Index {
             return 0;
         };
         self.count_edit(replica_number, partition_number, &edit);
-        if edit.removed > edit.prefixes_removed {
+        let others_still_hold_some = edit.removed > edit.prefixes_removed;
+        if others_still_hold_some {
             self.reset_prefix_bound(&shared, slab);
         }
         self.remove_if_unused(guard, replica_number, partition_number);
@@ -162,22 +171,23 @@ impl Index {
     ) -> u64 {
         let EvictionCandidate { replica, mut top } = candidate;
         let mut evicted_count = 0;
-        loop {
-            let Some(slot) = self.replicas.get(replica).map(|replica| replica.shared.slot) else {
-                return evicted_count;
-            };
+        // Each round evicts from one slab. The replica may be removed with its last entry.
+        while let Some(state) = self.replicas.get(replica) {
+            let slot = state.shared.slot;
+            // Stop at `bound`, or where the replica's next slab is due, whichever comes first.
             let slab_bound = bound.into_iter().chain(top.next).min();
             let ranges = self.store.first_entries(top.position(), slot, rank_by, slab_bound, limit - evicted_count);
             let removed = self.remove_entries(guard, replica, top.slab, &ranges);
             evicted_count += removed;
             if removed == 0 || evicted_count >= limit {
-                return evicted_count;
+                break;
             }
             match self.first_of_replica(replica, rank_by) {
                 Some(next) if bound.is_none_or(|bound| next.first.rank() < bound) => top = next,
-                _ => return evicted_count,
+                _ => break,
             }
         }
+        evicted_count
     }
 
     /// Removes a replica that has neither entries nor stats.

@@ -1,4 +1,7 @@
 //! The stats of a replica from its latest heartbeat, for lookups. Any thread may set them.
+//!
+//! The pressure and the full stats are stored independently, so they may come from different heartbeats. Each has its
+//! own time, so a reader needs no ordering between them.
 
 use crate::catalog::pressure_cell::TimedPressure;
 use crate::delta::{Heartbeat, TimedStats};
@@ -7,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
-/// Value of the packed pressure if there are no stats.
+/// Value of the packed pressure if there are no stats. No heartbeat has this value, because its time is after 1970.
 const NO_PRESSURE: u64 = 0;
 
 /// Stats outside the replicated state. Initially none.

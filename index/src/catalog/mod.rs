@@ -1,5 +1,5 @@
 //! Data that the writer shares with readers: tenants, models, scopes, partitions and replicas by name, their counts,
-//! and settings for lookups. Only the writer changes it. Readers take no lock.
+//! and settings for lookups. Only the writer changes it, apart from heartbeats. Readers take no lock.
 
 pub(crate) mod engines;
 pub(crate) mod live_stats;

@@ -1,7 +1,8 @@
 //! Tenants, models, domains, scopes, partitions and replicas, with the counters that lookups and metrics need.
 //!
 //! An item's `number` is its index in the writer's state, and is reused. Its `id` is never reused. The entries of a
-//! cleared replica are *dead* until they are purged, and all other entries are *visible*.
+//! cleared replica are *dead* until they are purged, and all other entries are *visible*. The replica of an inactive
+//! engine is *hidden*: it keeps its entries, but lookups don't return it.
 
 use crate::catalog::live_stats::LiveStats;
 use crate::catalog::pressure_cell::PressureCell;
@@ -29,7 +30,8 @@ pub(crate) enum NamedItem {
     Replica(Arc<Replica>),
 }
 
-/// Counter that the writer changes and other threads read.
+/// Counter that the writer changes and other threads read. With a single writer, a load and a store replace the more
+/// expensive read-modify-write.
 #[derive(Default)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -63,6 +65,7 @@ pub(crate) fn is_same_name(a: &str, b: &str) -> bool {
         return false;
     }
     let (Some(a_tail), Some(b_tail)) = (a.last_chunk(), b.last_chunk()) else {
+        // The names are shorter than 8 bytes.
         return a.iter().zip(b).fold(0, |differing_bits, (a, b)| differing_bits | (a ^ b)) == 0;
     };
     // Compare the last 8 bytes, and then all full groups of 8 bytes, which may overlap them.
@@ -135,7 +138,6 @@ pub(crate) struct ReplicaSlots {
 #[derive(Clone)]
 pub(crate) struct SortedReplica {
     pub(crate) replica: Arc<Replica>,
-    /// Name of the replica.
     pub(crate) name: Arc<str>,
 }
 
@@ -143,7 +145,7 @@ pub(crate) struct SortedReplica {
 pub(crate) static NO_SLOTS: ReplicaSlots =
     ReplicaSlots { sorted: Vec::new(), orders: Vec::new(), hidden: BTreeMap::new() };
 
-/// Order of an empty slot.
+/// Order of an empty or hidden slot. It is out of range for `sorted`, so lookups need only the bounds check.
 const NO_REPLICA: u32 = u32::MAX;
 
 impl ReplicaSlots {
@@ -153,13 +155,13 @@ impl ReplicaSlots {
         &self.sorted
     }
 
-    /// Order of the replica in each slot. Greater than any valid order if the slot is empty.
+    /// Order of the replica in each slot. Greater than any valid order if the slot is empty or hidden.
     #[inline]
     pub(crate) fn orders(&self) -> &[u32] {
         &self.orders
     }
 
-    /// Order of the replica in a slot; `None` if the slot is empty.
+    /// Order of the replica in a slot; `None` if the slot is empty or hidden.
     fn order(&self, slot: u32) -> Option<u32> {
         self.orders.get(slot as usize).copied().filter(|&order| order != NO_REPLICA)
     }
@@ -185,7 +187,7 @@ impl ReplicaSlots {
         self.sorted.iter().map(|sorted| &sorted.replica).chain(self.hidden.values())
     }
 
-    /// Replica in a slot.
+    /// Replica in a slot, unless it is hidden.
     #[inline]
     pub(crate) fn get(&self, slot: u32) -> Option<&SortedReplica> {
         self.by_order(self.order(slot)?)
@@ -240,11 +242,11 @@ pub(crate) struct Scope {
     pub(crate) scheme: Arc<str>,
     /// Visible entries.
     pub(crate) entries: Counter,
-    /// Replicas with visible entries, sorted by name.
+    /// Replicas that have visible entries and aren't hidden, sorted by name.
     pub(crate) serving: ArcSwap<Vec<Arc<Replica>>>,
-    /// Number of replicas with visible entries.
+    /// Length of `serving`.
     pub(crate) serving_count: Counter,
-    /// Block sizes in tokens that were inferred from the entries, the most common first; 0 in unused places.
+    /// Atomic storage of [`Scope::inferred_block_sizes`], padded with zeros.
     pub(crate) block_tokens: [Counter; MAX_BLOCK_SIZES],
 }
 
@@ -361,10 +363,12 @@ impl Replica {
     }
 }
 
-/// Stats with the time of the report and of the last keep-alive.
+/// The logged stats of a replica.
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub(crate) struct StatsReport {
     pub(crate) stats: Stats,
+    /// Time at which `stats` were reported.
     pub(crate) payload_us: u64,
+    /// Time of the latest report or keep-alive, from which the TTL runs.
     pub(crate) liveness_us: u64,
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Set if the replica has stats.
 const HAS_REPORT: u64 = 1 << 32;
-/// Set while the writer changes the cell.
+/// Set while the writer changes the cell. Never set together with [`HAS_REPORT`].
 const IS_CHANGING: u64 = 1 << 33;
 /// Lowest bit of the version, which is above the flags.
 const VERSION_STEP: u64 = 1 << 34;
@@ -44,7 +44,6 @@ impl<W: AtomicWord> Default for PressureCell<W> {
 }
 
 impl<W: AtomicWord> PressureCell<W> {
-    /// Reads the cell.
     #[inline]
     pub(crate) fn read(&self) -> PressureReading {
         let state = self.state.load(Ordering::Acquire);
@@ -53,7 +52,7 @@ impl<W: AtomicWord> PressureCell<W> {
         }
         // Acquire: a reader that sees a later time also sees below that `state` has changed.
         let at_us = self.at_us.load(Ordering::Acquire);
-        if state & IS_CHANGING != 0 || self.state.load(Ordering::Relaxed) != state {
+        if self.state.load(Ordering::Relaxed) != state {
             return PressureReading::Changing;
         }
         PressureReading::Reported(TimedPressure { pressure: f32::from_bits(state as u32), at_us })
@@ -65,6 +64,7 @@ impl<W: AtomicWord> PressureCell<W> {
         let state = match report {
             Some(TimedPressure { pressure, at_us }) => {
                 self.state.store(version | IS_CHANGING, Ordering::Relaxed);
+                // Release: pairs with the load of `at_us` in `read`.
                 self.at_us.store(at_us, Ordering::Release);
                 version | HAS_REPORT | u64::from(pressure.to_bits())
             }

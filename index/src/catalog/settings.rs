@@ -10,22 +10,23 @@ pub(crate) struct LookupSettings {
     pub(crate) default_ttl_us: u64,
 }
 
-/// Returns the TTL in a tenant's policy, in microseconds. A TTL of 0 counts as unset, and policies don't apply to the
-/// reserved tenant of the self-test.
-pub(crate) fn policy_ttl_us(policies: &PolicySet, tenant: &str) -> Option<u64> {
-    if tenant == RESERVED_TENANT {
-        return None;
-    }
-    policies.policies.get(tenant)?.ttl_us.filter(|&ttl_us| ttl_us > 0)
+/// Returns the policy that decides when a tenant's entries are removed. The reserved tenant of the self-test has none.
+fn retention_policy<'p>(set: &'p PolicySet, tenant: &str) -> Option<&'p TenantPolicy> {
+    if tenant == RESERVED_TENANT { None } else { set.policies.get(tenant) }
 }
 
-/// True if the tenant has an LFU policy.
-pub(crate) fn is_lfu(policies: &PolicySet, tenant: &str) -> bool {
-    tenant != RESERVED_TENANT
-        && policies.policies.get(tenant).is_some_and(|policy| policy.eviction == EvictionPolicy::Lfu)
+/// Returns the TTL in a tenant's policy, in microseconds. A TTL of 0 counts as unset.
+pub(crate) fn policy_ttl_us(set: &PolicySet, tenant: &str) -> Option<u64> {
+    retention_policy(set, tenant)?.ttl_us.filter(|&ttl_us| ttl_us > 0)
+}
+
+/// True if the tenant's least frequently used entries are evicted first.
+pub(crate) fn is_lfu(set: &PolicySet, tenant: &str) -> bool {
+    retention_policy(set, tenant).is_some_and(|policy| policy.eviction == EvictionPolicy::Lfu)
 }
 
 impl LookupSettings {
+    /// Returns the policy for a tenant's lookups. Unlike retention, it makes no exception for the reserved tenant.
     #[inline]
     pub(crate) fn policy(&self, tenant: &str) -> Option<&TenantPolicy> {
         self.policies.policies.get(tenant)

@@ -26,7 +26,7 @@ const HASH_MULTIPLIER: u64 = 0xd6e8_feb8_6659_fd93;
 
 /// All data that readers can access.
 pub(crate) struct Tables {
-    /// Tenants, models, domains, scopes, partitions and replicas by name.
+    /// Tenants, models, domains, scopes, partitions and replicas by name. An item always has the kind of its key.
     pub(crate) names: HashMap<NameKey, NamedItem, SeededHash>,
     /// Entries.
     pub(crate) store: Arc<SharedStore>,
@@ -46,7 +46,7 @@ pub(crate) struct Tables {
     pub(crate) settings: ArcSwap<LookupSettings>,
     /// Status after the last log entry.
     pub(crate) status: ArcSwap<IndexStatus>,
-    /// Incremented whenever a name other than a replica's is added or removed.
+    /// Incremented whenever a name other than a replica's is added or removed. Readers don't cache replicas.
     names_version: Counter,
     /// Unique id of these tables in the process, for caches.
     pub(crate) id: u64,
@@ -85,6 +85,80 @@ impl Tables {
     /// Version of the names. As long as it stays the same, cached results of resolving names are valid.
     pub(crate) fn names_version(&self) -> u64 {
         self.names_version.get()
+    }
+
+    pub(crate) fn scope<'g>(
+        &self,
+        domain_id: u64,
+        scheme: &str,
+        guard: &'g impl papaya::Guard,
+    ) -> Option<&'g Arc<Scope>> {
+        match self.names.get(&NameRef { kind: NameKind::Scope, parent: domain_id, name: scheme }, guard) {
+            Some(NamedItem::Scope(scope)) => Some(scope),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn partition<'g>(
+        &self,
+        scope_id: u64,
+        adapter: &str,
+        guard: &'g impl papaya::Guard,
+    ) -> Option<&'g Arc<Partition>> {
+        match self.names.get(&NameRef { kind: NameKind::Partition, parent: scope_id, name: adapter }, guard) {
+            Some(NamedItem::Partition(partition)) => Some(partition),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn replica<'g>(
+        &self,
+        domain_id: u64,
+        replica: &str,
+        guard: &'g impl papaya::Guard,
+    ) -> Option<&'g Arc<Replica>> {
+        match self.names.get(&NameRef { kind: NameKind::Replica, parent: domain_id, name: replica }, guard) {
+            Some(NamedItem::Replica(replica)) => Some(replica),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn tenant<'g>(&self, name: &str, guard: &'g impl papaya::Guard) -> Option<&'g Arc<Tenant>> {
+        match self.names.get(&NameRef { kind: NameKind::Tenant, parent: NO_PARENT, name }, guard) {
+            Some(NamedItem::Tenant(tenant)) => Some(tenant),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn model<'g>(&self, name: &str, guard: &'g impl papaya::Guard) -> Option<&'g Arc<Model>> {
+        match self.names.get(&NameRef { kind: NameKind::Model, parent: NO_PARENT, name }, guard) {
+            Some(NamedItem::Model(model)) => Some(model),
+            _ => None,
+        }
+    }
+
+    /// Finds the domain of a tenant and model.
+    pub(crate) fn domain<'g>(
+        &self,
+        tenant: &str,
+        model: &str,
+        guard: &'g impl papaya::Guard,
+    ) -> Option<&'g Arc<Domain>> {
+        self.directory(tenant, model, guard).map(|(domain, _)| domain)
+    }
+
+    /// Finds a domain and its replicas.
+    pub(crate) fn directory<'g>(
+        &self,
+        tenant: &str,
+        model: &str,
+        guard: &'g impl papaya::Guard,
+    ) -> Option<(&'g Arc<Domain>, &'g Arc<ReplicaDirectory>)> {
+        let tenant = self.tenant(tenant, guard)?;
+        match self.names.get(&NameRef { kind: NameKind::Domain, parent: tenant.id, name: model }, guard) {
+            Some(NamedItem::Domain(domain, directory)) => Some((domain, directory)),
+            _ => None,
+        }
     }
 }
 
@@ -161,81 +235,5 @@ impl Hasher for SeededHasher {
 
     fn finish(&self) -> u64 {
         self.0
-    }
-}
-
-impl Tables {
-    pub(crate) fn scope<'g>(
-        &self,
-        domain_id: u64,
-        scheme: &str,
-        guard: &'g impl papaya::Guard,
-    ) -> Option<&'g Arc<Scope>> {
-        match self.names.get(&NameRef { kind: NameKind::Scope, parent: domain_id, name: scheme }, guard) {
-            Some(NamedItem::Scope(scope)) => Some(scope),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn partition<'g>(
-        &self,
-        scope_id: u64,
-        adapter: &str,
-        guard: &'g impl papaya::Guard,
-    ) -> Option<&'g Arc<Partition>> {
-        match self.names.get(&NameRef { kind: NameKind::Partition, parent: scope_id, name: adapter }, guard) {
-            Some(NamedItem::Partition(partition)) => Some(partition),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn replica<'g>(
-        &self,
-        domain_id: u64,
-        replica: &str,
-        guard: &'g impl papaya::Guard,
-    ) -> Option<&'g Arc<Replica>> {
-        match self.names.get(&NameRef { kind: NameKind::Replica, parent: domain_id, name: replica }, guard) {
-            Some(NamedItem::Replica(replica)) => Some(replica),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn tenant<'g>(&self, name: &str, guard: &'g impl papaya::Guard) -> Option<&'g Arc<Tenant>> {
-        match self.names.get(&NameRef { kind: NameKind::Tenant, parent: NO_PARENT, name }, guard) {
-            Some(NamedItem::Tenant(tenant)) => Some(tenant),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn model<'g>(&self, name: &str, guard: &'g impl papaya::Guard) -> Option<&'g Arc<Model>> {
-        match self.names.get(&NameRef { kind: NameKind::Model, parent: NO_PARENT, name }, guard) {
-            Some(NamedItem::Model(model)) => Some(model),
-            _ => None,
-        }
-    }
-
-    /// Finds the domain of a tenant and model.
-    pub(crate) fn domain<'g>(
-        &self,
-        tenant: &str,
-        model: &str,
-        guard: &'g impl papaya::Guard,
-    ) -> Option<&'g Arc<Domain>> {
-        self.directory(tenant, model, guard).map(|(domain, _)| domain)
-    }
-
-    /// Finds a domain and its replicas.
-    pub(crate) fn directory<'g>(
-        &self,
-        tenant: &str,
-        model: &str,
-        guard: &'g impl papaya::Guard,
-    ) -> Option<(&'g Arc<Domain>, &'g Arc<ReplicaDirectory>)> {
-        let tenant = self.tenant(tenant, guard)?;
-        match self.names.get(&NameRef { kind: NameKind::Domain, parent: tenant.id, name: model }, guard) {
-            Some(NamedItem::Domain(domain, directory)) => Some((domain, directory)),
-            _ => None,
-        }
     }
 }

@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 
 /// Time for which a lookup is kept, and for which a subscription lasts. It must exceed the time that a prompt waits
 /// for its prefill.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const RETENTION: Duration = Duration::from_secs(60);
 /// Memory for the lookups of one tenant. Its inbox can take as much again.
 const MAX_TENANT_BYTES: usize = 4 << 20;
 /// Memory for the lookups of all tenants.
-const MAX_BYTES: usize = 16 << 20;
+const MAX_TOTAL_BYTES: usize = 16 << 20;
 /// Memory of a lookup besides its hashes and its adapter.
 const LOOKUP_OVERHEAD_BYTES: usize = 128;
 
@@ -132,7 +132,7 @@ impl Tenant {
         self.inbox.queued_bytes.fetch_sub(taken_bytes, Ordering::Relaxed);
         self.bytes += taken_bytes;
         while let Some(oldest) = self.lookups.front() {
-            let has_expired = oldest.at + KEPT_FOR < now;
+            let has_expired = oldest.at + RETENTION < now;
             if !has_expired {
                 if self.bytes <= max_bytes {
                     break;
@@ -160,7 +160,7 @@ impl RecentLookups {
         Self { dropped, ..Self::default() }
     }
 
-    /// Remembers the lookups in the scope of an engine from now on, for [`KEPT_FOR`]. Returns the
+    /// Remembers the lookups in the scope of an engine from now on, for [`RETENTION`]. Returns the
     /// [`Tenant::search_lock`].
     pub(crate) fn subscribe(&self, engine: &Registration, now: Instant) -> Arc<tokio::sync::Mutex<()>> {
         let mut tenants = self.tenants.lock();
@@ -214,7 +214,7 @@ impl RecentLookups {
         let max_bytes = max_bytes_per_tenant(tenants.len());
         for tenant in tenants.values_mut() {
             tenant.drain_inbox(max_bytes, now, &self.dropped);
-            tenant.subscribed_at.retain(|_, at| now <= *at + KEPT_FOR);
+            tenant.subscribed_at.retain(|_, at| now <= *at + RETENTION);
             tenant.publish_scopes();
         }
         tenants.retain(|_, tenant| !tenant.subscribed_at.is_empty());
@@ -229,7 +229,7 @@ impl RecentLookups {
 
 /// Divides the memory among the tenants that have subscriptions.
 fn max_bytes_per_tenant(tenants: usize) -> usize {
-    MAX_TENANT_BYTES.min(MAX_BYTES / tenants.max(1))
+    MAX_TENANT_BYTES.min(MAX_TOTAL_BYTES / tenants.max(1))
 }
 
 /// Returns the prefix hash of each block of a request, up to the first hash that isn't a [`fingerprint`].
@@ -273,7 +273,7 @@ mod tests {
         assert_eq!(recent.prompts(&engine("t"), now).len(), 1);
         assert_eq!(recent.tenants.lock()["t"].lookups.len(), 1);
 
-        recent.expire(now + 2 * KEPT_FOR);
+        recent.expire(now + 2 * RETENTION);
         assert!(recent.inboxes.load().is_empty() && recent.tenants.lock().is_empty());
     }
 

@@ -126,7 +126,7 @@ type EngineProblems = BTreeMap<[Arc<str>; 2], &'static str>;
 impl History {
     /// Returns the router's traffic on this node.
     pub(crate) fn last_hour(&self, router: &Router) -> LastHour {
-        self.traffic.until(traffic_totals(router))
+        self.traffic.last_hour(traffic_totals(router))
     }
 
     /// Observes the router, also while nobody asks for an overview. It never ends.

@@ -20,7 +20,7 @@ const KINDS: [(Kind, &str); 4] =
 /// Seconds that the outcomes cover.
 const WINDOW_SECONDS: usize = 60;
 /// Errors are persistent only if they occur in at least this many seconds. An election or a restart is shorter.
-const MIN_FAILING_SECONDS: usize = 5;
+const MIN_ERROR_SECONDS: usize = 5;
 /// Errors have ended once none has occurred for this multiple of the longest interval between two errors.
 const ENDING_PAUSE_FACTOR: usize = 3;
 
@@ -177,17 +177,17 @@ impl Window {
     /// continue.
     fn persistent_error(&self) -> Option<CallResult> {
         let errors = || CallResult::VARIANTS.iter().copied().filter(|result| *result != CallResult::Ok);
-        let mut failing_ages = Vec::new();
+        let mut error_ages = Vec::new();
         for (age, counts) in self.seconds.iter().enumerate() {
             if errors().any(|error| counts[error as usize] > 0) {
-                failing_ages.push(age);
+                error_ages.push(age);
             }
         }
-        if failing_ages.len() < MIN_FAILING_SECONDS {
+        if error_ages.len() < MIN_ERROR_SECONDS {
             return None;
         }
-        let pause = *failing_ages.first()?;
-        let longest_interval = failing_ages.windows(2).map(|ages| ages[1] - ages[0]).max()?;
+        let pause = *error_ages.first()?;
+        let longest_interval = error_ages.windows(2).map(|ages| ages[1] - ages[0]).max()?;
         let error_count: u64 = errors().map(|error| self.sum(error)).sum();
         let has_ended = pause >= ENDING_PAUSE_FACTOR * longest_interval;
         let is_majority = error_count > self.sum(CallResult::Ok);
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     /// Each character is a second: `o` has 10 successes, `x` has 10 errors, and `m` has 10 successes and 9 errors.
-    fn is_failing(seconds: &str) -> bool {
+    fn has_persistent_error(seconds: &str) -> bool {
         let mut window = Window::default();
         for second in seconds.chars() {
             let mut totals = window.totals;
@@ -222,13 +222,13 @@ mod tests {
 
     #[test]
     fn failures_count_if_they_are_most_calls_and_last() {
-        assert!(is_failing("oxxxxx"));
-        assert!(is_failing(&"x.........".repeat(5)), "rare calls");
-        assert!(is_failing(&("o".repeat(500) + &"x".repeat(31))), "successes are forgotten");
-        assert!(is_failing(&"xxxx................".repeat(3)), "bursts");
-        assert!(!is_failing("xxxx"), "an election");
-        assert!(!is_failing("mmmmmmmm"), "a minority");
-        assert!(!is_failing("xxxxxxxxxxooo"), "a repair");
-        assert!(!is_failing("xxxxxxxxxx..."), "clients that have moved to another node");
+        assert!(has_persistent_error("oxxxxx"));
+        assert!(has_persistent_error(&"x.........".repeat(5)), "rare calls");
+        assert!(has_persistent_error(&("o".repeat(500) + &"x".repeat(31))), "successes are forgotten");
+        assert!(has_persistent_error(&"xxxx................".repeat(3)), "bursts");
+        assert!(!has_persistent_error("xxxx"), "an election");
+        assert!(!has_persistent_error("mmmmmmmm"), "a minority");
+        assert!(!has_persistent_error("xxxxxxxxxxooo"), "a repair");
+        assert!(!has_persistent_error("xxxxxxxxxx..."), "clients that have moved to another node");
     }
 }

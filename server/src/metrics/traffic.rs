@@ -15,7 +15,7 @@ pub const LATENCY_BOUNDS: [f64; 16] = [
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Number of intervals in an hour.
-const INTERVALS: usize = 120;
+const INTERVALS_PER_HOUR: usize = 120;
 
 /// Totals since the start of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -134,14 +134,14 @@ impl TrafficHistory {
     /// Adds a sample, and drops the one that is an hour old.
     fn record(&self, sample: Sample) {
         let mut samples = self.0.lock();
-        if samples.len() == INTERVALS {
+        if samples.len() == INTERVALS_PER_HOUR {
             samples.pop_front();
         }
         samples.push_back(sample);
     }
 
     /// Returns the traffic between the oldest sample and the current totals.
-    pub fn until(&self, now: TrafficTotals) -> LastHour {
+    pub fn last_hour(&self, now: TrafficTotals) -> LastHour {
         last_hour(&self.0.lock(), &Sample::now(now))
     }
 }
@@ -154,7 +154,7 @@ fn last_minute(samples: &VecDeque<Sample>, now: &Sample) -> LastMinute {
 
 fn last_hour(samples: &VecDeque<Sample>, now: &Sample) -> LastHour {
     let first = &samples.front().unwrap_or(now).totals;
-    let missing = INTERVALS.saturating_sub(samples.len());
+    let missing = INTERVALS_PER_HOUR.saturating_sub(samples.len());
     // Counters of models that the index no longer has are dropped, so totals may shrink.
     let mut hour = LastHour {
         interval_s: INTERVAL.as_secs(),
@@ -283,7 +283,7 @@ impl Metrics {
 
     /// Traffic of the last hour.
     pub fn last_hour(&self) -> LastHour {
-        self.traffic.until(self.traffic_totals())
+        self.traffic.last_hour(self.traffic_totals())
     }
 
     /// Takes samples for [`Metrics::last_minute`] and [`Metrics::last_hour`]. Never ends.
@@ -310,7 +310,7 @@ mod tests {
         let history = TrafficHistory::default();
         history.record(Sample::now(totals(0)));
         history.record(Sample::now(totals(2)));
-        let hour = history.until(totals(3));
+        let hour = history.last_hour(totals(3));
         assert_eq!(
             (hour.asked.len(), &hour.asked[117..], &hour.matched[118..]),
             (120, &[0, 200, 100][..], &[100, 50][..])
@@ -320,7 +320,7 @@ mod tests {
         for n in 3..1_000 {
             history.record(Sample::now(totals(n)));
         }
-        let hour = history.until(totals(1_000));
+        let hour = history.last_hour(totals(1_000));
         assert_eq!((hour.asked.len(), hour.asked.iter().sum::<u64>(), hour.lookups), (120, 12_000, 240));
     }
 
@@ -328,7 +328,7 @@ mod tests {
     fn a_total_that_shrinks_counts_as_0() {
         let history = TrafficHistory::default();
         history.record(Sample::now(totals(9)));
-        let hour = history.until(totals(1));
+        let hour = history.last_hour(totals(1));
         assert_eq!((hour.asked.iter().sum::<u64>(), hour.lookups, hour.without_hint.len()), (0, 0, 0));
     }
 

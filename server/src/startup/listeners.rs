@@ -16,7 +16,7 @@ use std::sync::Arc;
 const BACKLOG: i32 = 4_096;
 
 /// Flags of the ports that stay open while a stopping node finishes its responses.
-const OPERATOR_PORTS: [&str; 3] = ["--http-addr", "--internal-addr", "--node-addr"];
+const NON_CLIENT_PORTS: [&str; 3] = ["--http-addr", "--internal-addr", "--node-addr"];
 
 /// A port as it is configured. Its number may be 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ impl Sockets {
 
     /// Drops the sockets for clients, gateways and producers.
     pub(super) fn close_client_ports(&mut self) {
-        self.0.retain(|(port, _)| OPERATOR_PORTS.contains(&port.flag.as_str()));
+        self.0.retain(|(port, _)| NON_CLIENT_PORTS.contains(&port.flag.as_str()));
     }
 
     fn take(&mut self, wanted: &Port) -> Option<Arc<TcpListener>> {

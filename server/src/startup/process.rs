@@ -179,7 +179,7 @@ impl<'a> Process<'a> {
                     Ok(()) => tracing::info!("SIGUSR2: starting a successor"),
                     Err(error) => tracing::error!(%error, "SIGUSR2: can't start a successor"),
                 },
-                successor = self.successors.next(self.config, &node, extension.as_deref(), &self.sockets) => {
+                successor = self.successors.accept(self.config, &node, extension.as_deref(), &self.sockets) => {
                     self.hand_over(successor).await;
                     if self.handed_over.is_none() && !stop.is_cancelled() {
                         self.take_back(stop).await;
@@ -198,7 +198,7 @@ impl<'a> Process<'a> {
         while self.handed_over.is_none() {
             let drained = async {
                 self.running.announce_stop(timeout).await;
-                while self.config.is_standalone() && awaits_successor(&self.running, timeout) {
+                while self.config.is_standalone() && should_wait_for_successor(&self.running, timeout) {
                     tokio::time::sleep(SAMPLE_INTERVAL).await;
                 }
                 self.sockets.borrow_mut().close_client_ports();
@@ -206,7 +206,7 @@ impl<'a> Process<'a> {
             };
             let successor = tokio::select! {
                 () = drained => return,
-                successor = self.successors.next(self.config, &self.running.node, None, &self.sockets) => successor,
+                successor = self.successors.accept(self.config, &self.running.node, None, &self.sockets) => successor,
             };
             self.hand_over(successor).await;
         }
@@ -243,9 +243,9 @@ impl<'a> Process<'a> {
 
     /// Starts the node again after a failed upgrade. If that fails too, the stopped node goes on serving from memory.
     async fn take_back(&mut self, stop: &CancellationToken) {
-        match self.start_again().await {
+        match self.start_instance().await {
             Ok(running) => {
-                self.replace_node(running, stop);
+                self.replace_instance(running, stop);
                 tracing::info!("took the data directory back");
             }
             Err(error) => tracing::error!(
@@ -265,12 +265,12 @@ impl<'a> Process<'a> {
             }
             Err(error) => tracing::error!(%error, "the recovery failed"),
         }
-        let running = self.start_again().await?;
-        self.replace_node(running, stop);
+        let running = self.start_instance().await?;
+        self.replace_instance(running, stop);
         Ok(())
     }
 
-    fn replace_node(&mut self, running: RunningNode, stop: &CancellationToken) {
+    fn replace_instance(&mut self, running: RunningNode, stop: &CancellationToken) {
         let former = std::mem::replace(&mut self.running, running);
         // The former instance can't write, so it must stop accepting now, not only when its task first runs.
         former.lifecycle.accepting.hand_over();
@@ -278,7 +278,7 @@ impl<'a> Process<'a> {
     }
 
     /// Starts a new instance of the node in this process, with the same ports and the current settings.
-    async fn start_again(&self) -> anyhow::Result<RunningNode> {
+    async fn start_instance(&self) -> anyhow::Result<RunningNode> {
         let config = self.running.current_config.load_full();
         let (listeners, _) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
         let live_state = Some(self.running.updates_for_successor());
@@ -320,12 +320,12 @@ async fn take_over_when_ready(running: &RunningNode, predecessor: Predecessor) -
     tokio::select! {
         _ = readiness.wait_for(|state| *state == Readiness::Ready) => {}
         () = wait_for_start(running.health.readiness()), if !predecessor.was_ready => {}
-        () = predecessor.exited() => {}
+        () = predecessor.disconnected() => {}
         failure = running.node.failed() => bail!(failure),
     }
     tokio::select! {
         served = wait_for_models(running, &predecessor.models) => served?,
-        () = predecessor.exited() => {}
+        () = predecessor.disconnected() => {}
     }
     running.lifecycle.accepting.begin();
     // systemd must know the new main process before the previous one exits.
@@ -351,7 +351,7 @@ async fn wait_for_models(running: &RunningNode, models: &[String]) -> anyhow::Re
 }
 
 /// True while a stopping node should keep its ports open for a successor: for at most a fifth of `stop_timeout`.
-fn awaits_successor(running: &RunningNode, stop_timeout: Duration) -> bool {
+fn should_wait_for_successor(running: &RunningNode, stop_timeout: Duration) -> bool {
     let wait = if running.upgrade_status().is_busy { BUSY_SUCCESSOR_WAIT } else { SUCCESSOR_WAIT };
     running.stopping_for() < wait.min(stop_timeout / 5)
 }

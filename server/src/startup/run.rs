@@ -267,16 +267,16 @@ impl RunningNode {
     }
 
     /// Leaves new connections to the successor, and serves the accepted ones until they end or `timeout` has passed.
-    /// Until `stop`, it also waits for the responses of the extension and for `earlier_process`, however long they
+    /// Until `stop`, it also waits for the responses of the extension and for `predecessor_exit`, however long they
     /// take.
-    pub(super) async fn retire(mut self, timeout: Duration, stop: CancellationToken, earlier_process: ProcessExit) {
+    pub(super) async fn retire(mut self, timeout: Duration, stop: CancellationToken, predecessor_exit: ProcessExit) {
         self.lifecycle.accepting.hand_over();
         self.lifecycle.stopping.cancel();
         let left = timeout.saturating_sub(self.stopping_for());
         _ = tokio::time::timeout(left, self.tasks.join_servers()).await;
         // The successor watches only this process. If this process exited before its own predecessor, the successor
         // could report an engine as drained while that predecessor still relays responses from it.
-        let responses = futures::future::join(self.responses_ended.cancelled(), earlier_process.wait());
+        let responses = futures::future::join(self.responses_ended.cancelled(), predecessor_exit.wait());
         let mut ended = Box::pin(stop.run_until_cancelled(responses));
         if tokio::time::timeout(CLOSE_TIMEOUT, &mut ended).await.is_err() {
             tracing::info!("waiting for the remaining responses; SIGTERM ends this process");

@@ -33,9 +33,9 @@ pub struct Telemetry {
 /// Sets up the log of a process.
 ///
 /// # Errors
-/// `level` is an invalid filter, or the process has already set up its log.
-pub fn start_logging(format: LogFormat, level: &str) -> anyhow::Result<()> {
-    let (filter, handle) = reload::Layer::new(log_filter(level)?);
+/// `directives` is an invalid filter, or the process has already set up its log.
+pub fn start_logging(format: LogFormat, directives: &str) -> anyhow::Result<()> {
+    let (filter, handle) = reload::Layer::new(log_filter(directives)?);
     let logs = tracing_subscriber::fmt::layer().with_writer(|| &*STDERR);
     let has_colors = std::io::stderr().is_terminal();
     let logs = match format {
@@ -57,10 +57,15 @@ impl Telemetry {
     /// Sets up the log of a node, and traces if `otlp_endpoint` or the `OTEL_*` variables name a collector.
     ///
     /// # Errors
-    /// `level` is an invalid filter, or the process has already set up its log.
-    pub fn start(format: LogFormat, level: &str, otlp_endpoint: Option<&str>, node_name: &str) -> anyhow::Result<Self> {
+    /// `directives` is an invalid filter, or the process has already set up its log.
+    pub fn start(
+        format: LogFormat,
+        directives: &str,
+        otlp_endpoint: Option<&str>,
+        node_name: &str,
+    ) -> anyhow::Result<Self> {
         let traces = export::start(otlp_endpoint, node_name);
-        start_logging(format, level)?;
+        start_logging(format, directives)?;
         if let Some(finding) = export::finding() {
             tracing::warn!("{finding}");
         }
@@ -111,14 +116,14 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 }
 
 /// Parses the log filter. Unless the filter names them, [`SILENCED_LIBRARIES`] are off and the audit log is on.
-pub(super) fn log_filter(level: &str) -> anyhow::Result<EnvFilter> {
-    let mut filter = EnvFilter::try_new(level).context("--log-level")?;
+pub(super) fn log_filter(directives: &str) -> anyhow::Result<EnvFilter> {
+    let mut filter = EnvFilter::try_new(directives).context("--log-level")?;
     for library in SILENCED_LIBRARIES {
-        if !level.contains(library) {
+        if !directives.contains(library) {
             filter = filter.add_directive(format!("{library}=off").parse()?);
         }
     }
-    if !level.contains(audit::TARGET) {
+    if !directives.contains(audit::TARGET) {
         filter = filter.add_directive(format!("{}=info", audit::TARGET).parse()?);
     }
     Ok(filter)

@@ -48,7 +48,7 @@ impl Predecessor {
     }
 
     /// Waits until the predecessor has exited.
-    pub(crate) async fn exited(&self) {
+    pub(crate) async fn disconnected(&self) {
         while self.channel.receive().await.is_ok() {}
     }
 

@@ -49,7 +49,7 @@ impl SuccessorListener {
     /// Offers the sockets to each process that connects, until one asks for the data directory. Then closes the
     /// socket, so that the successor can bind its address. The offer requires the successor to serve the models of
     /// `extension`. Without a socket, this never returns.
-    pub(crate) async fn next(
+    pub(crate) async fn accept(
         &mut self,
         config: &Config,
         node: &Node,

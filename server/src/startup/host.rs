@@ -1,4 +1,5 @@
-//! What a starting node gives to its [`Extension`].
+//! What a starting node gives to its [`Extension`]: the running index service, the phases of the node's life, and the
+//! owner of its tasks.
 
 use crate::config::Config;
 use crate::config::credentials::Credentials;
@@ -58,7 +59,7 @@ pub struct IndexService {
 /// The phases of a node's start and stop. The tokens are cancelled in the order of the fields.
 #[derive(Clone, Default)]
 pub struct Lifecycle {
-    /// The time during which all ports but the node port accept connections.
+    /// The time during which all ports but the one between nodes accept connections.
     pub accepting: AcceptPeriod,
     /// The node becomes unready.
     pub stopping: CancellationToken,
@@ -84,12 +85,12 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// Waits until all servers have ended, and ignores their results.
+    /// Waits until all servers have ended, and ignores their results: the node is stopping anyway.
     pub(super) async fn join_servers(&mut self) {
         while self.servers.join_next().await.is_some() {}
     }
 
-    /// Waits until all writers have ended.
+    /// Waits until all writers have ended. The panic hook logs a writer that panics.
     pub(super) async fn join_writers(&mut self) {
         while self.writers.join_next().await.is_some() {}
     }

@@ -1,4 +1,4 @@
-//! Binds all ports of the node before anything else starts, and writes their addresses to a file.
+//! Binds or inherits all ports of the node before anything else starts, and writes their addresses to a file.
 
 use crate::config::Config;
 use crate::config::table::flag_of;
@@ -18,7 +18,7 @@ const BACKLOG: i32 = 4_096;
 /// Flags of the ports that stay open while a stopping node finishes its responses.
 const NON_CLIENT_PORTS: [&str; 3] = ["--http-addr", "--internal-addr", "--node-addr"];
 
-/// A port as it is configured. Its number may be 0.
+/// A port as it is configured. The number 0 lets the system choose. Processes exchange this type in an upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Port {
     pub(super) flag: String,
@@ -31,7 +31,7 @@ pub(super) struct Port {
 pub(crate) struct Sockets(Vec<(Port, Arc<TcpListener>)>);
 
 impl Sockets {
-    /// Pairs each port with the socket that another process has passed for it.
+    /// Pairs each port with the socket that another process has passed for it. The lists must be equally long.
     pub(super) fn from_fds(ports: Vec<Port>, fds: Vec<OwnedFd>) -> Self {
         let sockets = fds.into_iter().map(|fd| Arc::new(TcpListener::from(fd)));
         Self(ports.into_iter().zip(sockets).collect())
@@ -86,8 +86,8 @@ pub struct BoundAddrs {
     pub internal: SocketAddr,
     /// gRPC between nodes.
     pub node: SocketAddr,
-    /// The ports of the extension, by the key of their setting without `_addr`. Settings with several ports are
-    /// omitted.
+    /// The ports of the extension, by the key of their setting without `_addr`. Settings with several ports lack
+    /// that suffix, and are omitted.
     #[serde(flatten)]
     pub extension: BTreeMap<String, SocketAddr>,
 }
@@ -107,33 +107,33 @@ impl Listeners {
     pub(super) fn inherit(config: &Config, inherited: &mut Sockets) -> anyhow::Result<(Self, Sockets)> {
         let settings = &config.settings;
         let mut binder = Binder { inherited, duplicates: Sockets::default() };
-        let (grpc, grpc_addr) = binder.bind("grpc_addr", settings.grpc_addr)?;
-        let (http, http_addr) = binder.bind("http_addr", settings.http_addr)?;
-        let (internal, internal_addr) = binder.bind("internal_addr", settings.internal_addr)?;
-        let (node, node_addr) = binder.bind("node_addr", settings.node_addr)?;
+        let grpc = binder.listen("grpc_addr", settings.grpc_addr)?;
+        let http = binder.listen("http_addr", settings.http_addr)?;
+        let internal = binder.listen("internal_addr", settings.internal_addr)?;
+        let node = binder.listen("node_addr", settings.node_addr)?;
         let mut bound = BoundAddrs {
-            grpc: grpc_addr,
-            http: http_addr,
-            internal: internal_addr,
-            node: node_addr,
+            grpc: grpc.local_addr()?,
+            http: http.local_addr()?,
+            internal: internal.local_addr()?,
+            node: node.local_addr()?,
             extension: BTreeMap::new(),
         };
         let mut extension = Vec::new();
         for (key, addr) in config.extension.iter().flat_map(|extension| &extension.ports) {
-            let (listener, addr) = binder.bind(key, *addr)?;
+            let listener = binder.listen(key, *addr)?;
             if let Some(name) = key.strip_suffix("_addr") {
-                bound.extension.insert(name.to_owned(), addr);
+                bound.extension.insert(name.to_owned(), listener.local_addr()?);
             }
             extension.push((*key, listener));
         }
         Ok((Self { grpc, http, internal, node, extension, bound }, binder.duplicates))
     }
 
-    /// The addresses of all ports.
-    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+    /// Returns the addresses of all ports, including those that [`BoundAddrs`] omits.
+    pub(super) fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let mut all = vec![&self.grpc, &self.http, &self.internal, &self.node];
         all.extend(self.extension.iter().map(|(_, listener)| listener));
-        all.into_iter().filter_map(|listener| listener.local_addr().ok()).collect()
+        all.into_iter().map(TcpListener::local_addr).collect()
     }
 }
 
@@ -144,24 +144,23 @@ struct Binder<'a> {
 }
 
 impl Binder<'_> {
-    /// Returns the listener for the setting with this key, and its actual address.
-    fn bind(&mut self, key: &str, addr: SocketAddr) -> anyhow::Result<(TcpListener, SocketAddr)> {
+    /// Returns the listener for the setting with this key. An error names the flag.
+    fn listen(&mut self, key: &str, addr: SocketAddr) -> anyhow::Result<TcpListener> {
         let flag = format!("--{}", flag_of(key));
-        self.listen(Port { flag: flag.clone(), addr }).with_context(|| format!("{flag} {addr}"))
+        self.inherit_or_bind(Port { flag: flag.clone(), addr }).with_context(|| format!("{flag} {addr}"))
     }
 
-    fn listen(&mut self, port: Port) -> io::Result<(TcpListener, SocketAddr)> {
+    fn inherit_or_bind(&mut self, port: Port) -> io::Result<TcpListener> {
         let socket = match self.inherited.take(&port) {
             Some(socket) => socket,
             None => Arc::new(TcpListener::bind(port.addr)?),
         };
         let listener = socket.try_clone()?;
         self.duplicates.0.push((port, socket));
-        // The default of 128 is too short for a burst of new clients.
+        // Listening again only changes the backlog. The default of 128 is too short for a burst of new clients.
         socket2::SockRef::from(&listener).listen(BACKLOG)?;
         listener.set_nonblocking(true)?;
-        let addr = listener.local_addr()?;
-        Ok((listener, addr))
+        Ok(listener)
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! In an upgrade, the old process is the *predecessor* and the new process the *successor*. Their protocol is in
 //! [`crate::startup::handover`]. A *standalone* node is a single node whose extension keeps serving without the disk.
+//! An *instance* is one [`RunningNode`]; a process starts another after a failed upgrade or a recovery.
 
 use crate::config::Config;
 use crate::config::credentials::Credentials;
@@ -84,10 +85,10 @@ async fn run(
         return Ok(Ended::Stopped);
     };
     let mut process = started?;
-    let ended = process.serve(&stop, upgrade).await;
+    let served = process.serve(&stop, upgrade).await;
     let node = process.running.node.clone();
     let stopped = process.end(stop).await;
-    if let Err(error) = &ended
+    if let Err(error) = &served
         && node.is_disk_rejected()
         && config.can_rejoin()
     {
@@ -103,7 +104,16 @@ async fn run(
             Err(error) => tracing::error!(%error, "could not move the rejected data directory aside"),
         }
     }
-    ended.and(stopped).map(|()| Ended::Stopped)
+    served?;
+    stopped?;
+    Ok(Ended::Stopped)
+}
+
+/// Which process has the node.
+enum Owner {
+    ThisProcess,
+    /// The successor serves, and receives this process's live state through the writer.
+    Successor(LiveStateWriter),
 }
 
 /// A running node, and everything needed to hand it over or to restart it.
@@ -115,9 +125,8 @@ struct Process<'a> {
     /// Shared by two futures of [`Self::drain`]: one closes the client ports, and the other offers the open ports.
     sockets: RefCell<Sockets>,
     successors: SuccessorListener,
-    /// Set once a successor serves.
-    handed_over: Option<LiveStateWriter>,
-    predecessor_exit: ProcessExit,
+    owner: Owner,
+    predecessor_exit: Option<ProcessExit>,
     /// Earlier instances of the node, which finish their responses after a failed upgrade or a recovery.
     retiring: JoinSet<()>,
 }
@@ -129,13 +138,12 @@ impl<'a> Process<'a> {
         start_extension: Option<StartExtension>,
         on_bound: OnBound,
     ) -> anyhow::Result<Self> {
-        let TakenPorts { listeners, sockets, mut predecessor } = take_ports(config).await?;
+        let TakenPorts { listeners, sockets, predecessor, live_state } = take_ports(config).await?;
         if let Some(path) = &config.settings.addr_file {
             listeners.bound.write_to(path)?;
         }
         on_bound(config, &listeners.bound);
-        let predecessor_exit = predecessor.as_ref().map(Predecessor::watch_exit).unwrap_or_default();
-        let live_state = predecessor.as_mut().and_then(|predecessor| predecessor.live_state.take());
+        let predecessor_exit = predecessor.as_ref().and_then(Predecessor::watch_exit);
         let running =
             RunningNode::start_with(config, listeners, Arc::clone(&credentials), start_extension, live_state).await?;
         let successors = SuccessorListener::listen(config).await;
@@ -156,15 +164,19 @@ impl<'a> Process<'a> {
             running,
             sockets,
             successors,
-            handed_over: None,
+            owner: Owner::ThisProcess,
             predecessor_exit,
             retiring: JoinSet::new(),
         })
     }
 
+    fn owns_node(&self) -> bool {
+        matches!(self.owner, Owner::ThisProcess)
+    }
+
     /// Serves until a successor takes over, the node fails, or the node has drained after `stop`.
     async fn serve(&mut self, stop: &CancellationToken, mut upgrade: Signal) -> anyhow::Result<()> {
-        while self.handed_over.is_none() {
+        while self.owns_node() {
             let node = self.running.node.clone();
             let extension = self.running.extension.clone();
             tokio::select! {
@@ -181,7 +193,7 @@ impl<'a> Process<'a> {
                 },
                 successor = self.successors.accept(self.config, &node, extension.as_deref(), &self.sockets) => {
                     self.hand_over(successor).await;
-                    if self.handed_over.is_none() && !stop.is_cancelled() {
+                    if self.owns_node() && !stop.is_cancelled() {
                         self.take_back(stop).await;
                     }
                 }
@@ -190,12 +202,13 @@ impl<'a> Process<'a> {
         Ok(())
     }
 
-    /// Begins to stop, and waits for the responses of the extension. A successor may still take over.
+    /// Begins to stop, and waits for the responses of the extension. A successor may still take over. If that
+    /// fails, the stop resumes: its steps can be repeated, and their deadlines count from the first attempt.
     async fn drain(&mut self) {
         tracing::info!("stopping");
         let timeout = self.config.stop_timeout();
         systemd::notify_stopping(timeout);
-        while self.handed_over.is_none() {
+        while self.owns_node() {
             let drained = async {
                 self.running.announce_stop(timeout).await;
                 while self.config.is_standalone() && should_wait_for_successor(&self.running, timeout) {
@@ -204,6 +217,7 @@ impl<'a> Process<'a> {
                 self.sockets.borrow_mut().close_client_ports();
                 self.running.drain(timeout).await;
             };
+            // The node stops in any case, so its extension sets no conditions for a successor.
             let successor = tokio::select! {
                 () = drained => return,
                 successor = self.successors.accept(self.config, &self.running.node, None, &self.sockets) => successor,
@@ -219,13 +233,14 @@ impl<'a> Process<'a> {
         }
     }
 
-    /// Releases the data directory, and waits until the successor serves or has failed.
+    /// Releases the data directory, and waits until the successor serves and becomes the [`Owner`]. After a failure,
+    /// this process listens for successors again, and the directory stays released.
     async fn hand_over(&mut self, successor: Successor) {
         match self.release_data_dir().await {
             Ok(()) => match successor.start(self.running.updates_for_successor()).await {
                 Ok(writer) => {
                     tracing::info!("the successor serves; finishing the open connections");
-                    self.handed_over = Some(writer);
+                    self.owner = Owner::Successor(writer);
                     return;
                 }
                 Err(error) => tracing::error!(%error, "the upgrade failed: see the log of the successor"),
@@ -274,13 +289,13 @@ impl<'a> Process<'a> {
         let former = std::mem::replace(&mut self.running, running);
         // The former instance can't write, so it must stop accepting now, not only when its task first runs.
         former.lifecycle.accepting.hand_over();
-        self.retiring.spawn(former.retire(self.config.stop_timeout(), stop.clone(), ProcessExit::default()));
+        self.retiring.spawn(former.retire(self.config.stop_timeout(), stop.clone(), None));
     }
 
     /// Starts a new instance of the node in this process, with the same ports and the current settings.
     async fn start_instance(&self) -> anyhow::Result<RunningNode> {
         let config = self.running.current_config.load_full();
-        let (listeners, _) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
+        let (listeners, _duplicates) = Listeners::inherit(&config, &mut self.sockets.borrow().clone())?;
         let live_state = Some(self.running.updates_for_successor());
         let running = RunningNode::start_with(
             &config,
@@ -301,11 +316,12 @@ impl<'a> Process<'a> {
         drop(self.sockets);
         self.successors.hold_until_exit();
         let timeout = self.config.stop_timeout();
-        if let Some(writer) = self.handed_over {
+        if let Owner::Successor(writer) = self.owner {
             self.running.retire(timeout, stop, self.predecessor_exit).await;
             writer.finish().await;
         } else {
             self.running.stop(timeout).await?;
+            // After a failure, no signal has told the earlier instances to end.
             stop.cancel();
         }
         while self.retiring.join_next().await.is_some() {}

@@ -55,7 +55,7 @@ pub fn catch_hangups(message: &'static str) -> io::Result<()> {
 pub(super) struct Reloader {
     /// The configuration in use.
     config: Arc<ArcSwap<Config>>,
-    /// The content that was last applied or rejected; `None` if the file couldn't be read.
+    /// The content that was last applied or rejected; `None` without a readable file.
     last_content: Option<String>,
     node: Node,
     credentials: Arc<Credentials>,
@@ -114,13 +114,14 @@ impl Reloader {
         }
     }
 
-    /// Applies the file if necessary, and records the result. A rejected file is retried at each check, because a file
-    /// or an engine that it names may have appeared since.
+    /// Applies the file if SIGHUP or an edit requests it, and records the result. A rejected file is retried at each
+    /// check, because a file or an engine that it names may have appeared since.
     async fn check(&mut self, file: SettingsFile, trigger: Trigger) {
         let Some(read_result) = self.read_settled(&file).await else { return };
         let content = read_result.as_ref().ok().cloned();
-        let is_new = trigger == Trigger::Hangup || content != self.last_content;
-        if !is_new && self.status.lock().error.is_none() {
+        let is_requested = trigger == Trigger::Hangup || content != self.last_content;
+        let was_rejected = self.status.lock().error.is_some();
+        if !is_requested && !was_rejected {
             return;
         }
         self.last_content = content;
@@ -128,36 +129,43 @@ impl Reloader {
             Ok(content) => self.apply(file, content).await,
             Err(error) => Err(error),
         };
-        let mut status = self.status.lock();
         match result {
-            Ok(change) => {
-                status.reloads += 1;
-                status.error = None;
-                status.needs_restart = change.needs_restart;
-                status.overridden = change.overridden;
-                tracing::info!(changed = change.applied.join(", "), "reloaded the settings file");
-                for finding in status.findings() {
-                    tracing::warn!("{finding}");
-                }
-            }
+            Ok(change) => self.record_success(change),
             Err(error) => {
                 let message = error_chain(&*error);
-                let is_reported = !is_new && status.error.as_ref() == Some(&message);
-                if is_reported {
-                    return;
-                }
-                status.failures += 1;
-                status.error = Some(message);
-                for finding in status.findings() {
-                    tracing::error!("{finding}");
+                let is_repetition = !is_requested && self.status.lock().error.as_ref() == Some(&message);
+                if !is_repetition {
+                    self.record_rejection(message);
                 }
             }
+        }
+    }
+
+    fn record_success(&self, change: Change) {
+        let mut status = self.status.lock();
+        status.reloads += 1;
+        status.error = None;
+        status.needs_restart = change.needs_restart;
+        status.overridden = change.overridden;
+        tracing::info!(changed = change.applied.join(", "), "reloaded the settings file");
+        for finding in status.findings() {
+            tracing::warn!("{finding}");
+        }
+    }
+
+    fn record_rejection(&self, message: String) {
+        let mut status = self.status.lock();
+        status.failures += 1;
+        status.error = Some(message);
+        for finding in status.findings() {
+            tracing::error!("{finding}");
         }
     }
 
     /// Reads the file until two consecutive reads agree, and returns the last read. Returns `None` if the file keeps
     /// changing. It compares contents instead of modification times, because Kubernetes replaces symbolic links.
     async fn read_settled(&self, file: &SettingsFile) -> Option<anyhow::Result<String>> {
+        // The last check counts as a read, so an unchanged file causes no wait.
         let mut previous = self.last_content.clone();
         for _ in 0..MAX_SETTLE_ROUNDS {
             let read_result = read(file).await;
@@ -173,12 +181,14 @@ impl Reloader {
 
     async fn apply(&self, file: SettingsFile, content: String) -> anyhow::Result<Change> {
         let old = self.config.load_full();
-        let running = Arc::clone(&old);
-        let credentials = Arc::clone(&self.credentials);
-        let prepare = move || {
-            let change = Change::new(&running, &file, &content)?;
-            let commits = credentials.prepare(&change.config)?;
-            anyhow::Ok((change, commits))
+        let prepare = {
+            let old = Arc::clone(&old);
+            let credentials = Arc::clone(&self.credentials);
+            move || {
+                let change = Change::new(&old, &file, &content)?;
+                let commits = credentials.prepare(&change.config)?;
+                anyhow::Ok((change, commits))
+            }
         };
         let (change, commits) = spawn_blocking(prepare).await??;
         let new = &change.config;
@@ -187,6 +197,7 @@ impl Reloader {
             extension.prepare_reload(&old, new).await?;
         }
 
+        // The file is accepted. From here on, only a panic can cause an error.
         for commit in commits {
             spawn_blocking(commit).await?;
         }

@@ -26,12 +26,15 @@ use tokio_util::sync::CancellationToken;
 
 /// Time limit for ending open connections after the node has stopped, and then again for sending the last traces.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a retiring process logs what it is waiting for.
+const LONG_WAIT: Duration = Duration::from_secs(2);
 /// Interval at which a stopping node checks whether reports are still in progress.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum time for which a stopping node is unready but keeps its ports open, so that gateways notice the stop.
 const MAX_NOTICE: Duration = Duration::from_secs(2);
 
-/// The shares of `--stop-timeout` for the steps of a stop. The responses in flight get the rest.
+/// The shares of `--stop-timeout` for the steps of a stop. They don't grow beyond a timeout of [`NODE_STOP_TIMEOUT`].
+/// The responses in flight get the rest.
 struct StopBudget {
     leadership_transfer: Duration,
     /// Counted from the beginning of the stop. See [`MAX_NOTICE`].
@@ -107,25 +110,25 @@ impl RunningNode {
     /// /healthz answers from the start; lookups are answered as soon as the state is loaded, even while the node isn't
     /// ready.
     ///
-    /// `predecessor` is the live state of a process that still serves. If it is given, the node accepts no connections
-    /// until the caller begins [`Lifecycle::accepting`].
+    /// `predecessor_state` is the live state of a process that still serves. If it is given, the node accepts no
+    /// connections until the caller begins [`Lifecycle::accepting`].
     pub(super) async fn start_with(
         config: &Config,
         listeners: Listeners,
         credentials: Arc<Credentials>,
         start_extension: Option<StartExtension>,
-        predecessor: Option<Frames>,
+        predecessor_state: Option<Frames>,
     ) -> anyhow::Result<Self> {
         let mut startup = Startup::new(config, credentials);
-        if predecessor.is_none() {
+        if predecessor_state.is_none() {
             startup.lifecycle.accepting.begin();
         }
-        let own_ports = listeners.addresses();
+        let own_ports = listeners.addresses()?;
         let loaded = startup.serve_http(listeners.http, listeners.internal)?;
         let index = startup.start_index(listeners.node).await?;
         let kubernetes_failures = startup.start_policy_source(&index.node).await?;
 
-        let restore = Restore::new(&index.reporting.index_live, predecessor);
+        let restore = Restore::new(&index.reporting.index_live, predecessor_state);
         let caught_up = restore.caught_up.clone();
         let restored = restore.restored.clone();
         let responses_ended = CancellationToken::new();
@@ -159,6 +162,7 @@ impl RunningNode {
         startup.complete_admin_service(&index, kubernetes_failures, extension.as_ref());
         let stopping = &startup.lifecycle.stopping;
         let current_config = Reloader::start(config, &index, extension.clone(), &startup.metrics, stopping)?;
+        // From here on, the HTTP servers answer all their paths.
         loaded.get_or_init(|| startup.loaded_node(&index, extension.clone()));
         startup.serve_grpc(listeners.grpc, &listeners.bound, &index, extension.clone())?;
         Ok(Self {
@@ -214,9 +218,9 @@ impl RunningNode {
         Ok(())
     }
 
-    /// Returns the time since the stop began. Starts that clock if it isn't running yet.
+    /// Returns the time since [`Self::announce_stop`] was first called; zero before that.
     pub(super) fn stopping_for(&self) -> Duration {
-        self.stopping_since.get_or_init(Instant::now).elapsed()
+        self.stopping_since.get().map_or(Duration::ZERO, Instant::elapsed)
     }
 
     /// First step of a stop: becomes unready, transfers leadership, and gives callers time to notice. May be repeated.
@@ -262,27 +266,24 @@ impl RunningNode {
     pub(super) async fn release_data_dir(&mut self) -> anyhow::Result<()> {
         self.health.freeze(&self.node);
         self.stop_writing(StopBudget::new(NODE_STOP_TIMEOUT).writes).await;
+        // `stop_writing` may have timed out, and no writer may outlive the lock of the directory.
         self.tasks.join_writers().await;
         Ok(self.node.release_data_dir().await?)
     }
 
     /// Leaves new connections to the successor, and serves the accepted ones until they end or `timeout` has passed.
-    /// Until `stop`, it also waits for the responses of the extension and for `predecessor_exit`, however long they
-    /// take.
-    pub(super) async fn retire(mut self, timeout: Duration, stop: CancellationToken, predecessor_exit: ProcessExit) {
+    /// Then waits for the responses of the extension and for `predecessor_exit`. Only `stop` limits that wait.
+    pub(super) async fn retire(
+        mut self,
+        timeout: Duration,
+        stop: CancellationToken,
+        predecessor_exit: Option<ProcessExit>,
+    ) {
         self.lifecycle.accepting.hand_over();
         self.lifecycle.stopping.cancel();
         let left = timeout.saturating_sub(self.stopping_for());
         _ = tokio::time::timeout(left, self.tasks.join_servers()).await;
-        // The successor watches only this process. If this process exited before its own predecessor, the successor
-        // could report an engine as drained while that predecessor still relays responses from it.
-        let responses = futures::future::join(self.responses_ended.cancelled(), predecessor_exit.wait());
-        let mut ended = Box::pin(stop.run_until_cancelled(responses));
-        if tokio::time::timeout(CLOSE_TIMEOUT, &mut ended).await.is_err() {
-            tracing::info!("waiting for the remaining responses; SIGTERM ends this process");
-            ended.as_mut().await;
-        }
-        drop(ended);
+        stop.run_until_cancelled(wait_for_responses(&self.responses_ended, predecessor_exit)).await;
         self.close().await;
     }
 
@@ -296,6 +297,23 @@ impl RunningNode {
         if let Some(extension) = self.extension.clone() {
             _ = tokio::task::spawn_blocking(move || extension.flush()).await;
         }
+    }
+}
+
+/// Waits until neither this process nor its predecessor relays a response.
+///
+/// The successor watches only this process. If this process exited before its own predecessor, the successor could
+/// report an engine as drained while that predecessor still relays responses from it.
+async fn wait_for_responses(responses_ended: &CancellationToken, predecessor_exit: Option<ProcessExit>) {
+    let mut ended = std::pin::pin!(async {
+        responses_ended.cancelled().await;
+        if let Some(exit) = predecessor_exit {
+            exit.wait().await;
+        }
+    });
+    if tokio::time::timeout(LONG_WAIT, &mut ended).await.is_err() {
+        tracing::info!("waiting for the remaining responses; SIGTERM ends this process");
+        ended.await;
     }
 }
 

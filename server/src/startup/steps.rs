@@ -1,4 +1,5 @@
-//! The steps that start the index service. [`crate::startup::run`] calls them in order.
+//! The steps that start the index service. [`crate::startup::run`] calls them in order, each once, so
+//! setting a `OnceLock` of the metrics cannot fail.
 
 use crate::advice::accuracy;
 use crate::config::credentials::Credentials;
@@ -51,7 +52,7 @@ impl<'a> Startup<'a> {
         startup
     }
 
-    /// Runs a task on this thread until the node has stopped.
+    /// Runs a task on the current runtime until the node has stopped.
     pub(super) fn spawn_until_closed(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxed, so that Tokio's task code is compiled once for all callers.
         tokio::spawn(self.lifecycle.closing.clone().run_until_cancelled_owned(task.boxed()));
@@ -71,6 +72,7 @@ impl<'a> Startup<'a> {
         let record_events = Arc::clone(&overviews).record_events();
         thread.handle().spawn(closing.clone().run_until_cancelled_owned(record_events));
 
+        // Each call creates its own count of connections.
         let public_limits = self.config.http_limits();
         let internal_limits = self.config.http_limits();
         let connections =
@@ -121,15 +123,15 @@ impl<'a> Startup<'a> {
         Ok(IndexService { node, health, credentials: Arc::clone(&self.credentials), tokenizers, reporting })
     }
 
-    /// Starts to watch the policy file or the resources in Kubernetes. Returns the record of failed Kubernetes calls.
+    /// Starts to watch the policy file or the resources in Kubernetes. Returns the record of failed Kubernetes calls,
+    /// which stays empty with any other source.
     pub(super) async fn start_policy_source(&mut self, node: &Node) -> anyhow::Result<Failures> {
         if let Some(file) = self.config.policy_file.clone() {
             let node = node.clone();
             let metrics = Arc::clone(&self.metrics);
             let stopping = self.lifecycle.stopping.clone();
-            tokio::spawn(
-                async move { file.run(node, |is_valid| metrics.policies.record_file(is_valid), stopping).await },
-            );
+            let record_validity = move |is_valid| metrics.policies.record_file(is_valid);
+            tokio::spawn(async move { file.run(node, record_validity, stopping).await });
         }
         let failures = Failures::default();
         if self.config.policy_source() == PolicySource::Kubernetes {
@@ -140,7 +142,7 @@ impl<'a> Startup<'a> {
         Ok(failures)
     }
 
-    /// Gives the node port the findings of the other parts, the node's activity, and the calls of the extension.
+    /// Connects the Raft node's admin service to the parts that start after it.
     pub(super) fn complete_admin_service(
         &self,
         index: &IndexService,
@@ -152,10 +154,16 @@ impl<'a> Startup<'a> {
         let extension = extension.map(Arc::downgrade);
         node.set_admin_extension(extension.clone().map(|extension| extension as Weak<dyn AdminExtension>));
         self.serve_activity(node, extension.clone());
+        self.serve_findings(index, kubernetes, extension);
+    }
+
+    /// Adds the findings of all other parts to the status of the Raft node.
+    fn serve_findings(&self, index: &IndexService, kubernetes: Failures, extension: Option<Weak<dyn Extension>>) {
         let settings = Arc::clone(&self.metrics.settings);
         let credentials = Arc::clone(&self.credentials);
+        // Weak, because `reporting` holds the node.
         let reporting = Arc::downgrade(&index.reporting);
-        node.set_findings(move || {
+        index.node.set_findings(move || {
             let mut findings = settings.lock().findings();
             findings.extend(credentials.findings());
             findings.extend(kubernetes.findings());
@@ -164,8 +172,8 @@ impl<'a> Startup<'a> {
                 findings.extend(extension.findings());
             }
             if let Some(reporting) = reporting.upgrade() {
-                findings
-                    .extend(accuracy::unplaced_blocks(&reporting.node.view().heartbeats(), reporting.node.now_us()));
+                let node = &reporting.node;
+                findings.extend(accuracy::unplaced_blocks(&node.view().heartbeats(), node.now_us()));
                 findings.extend(accuracy::missing_blocks(&reporting.index_live.gaps.notable()));
             }
             findings
@@ -183,6 +191,7 @@ impl<'a> Startup<'a> {
                 let activity = NodeActivity::read(&node, &metrics, extension_traffic);
                 serde_json::to_vec(&activity).ok().map(Bytes::from)
             });
+            // Only a panic, which the panic hook logs, leaves the peer without an answer.
             async move { encoding.await.ok().flatten() }.boxed()
         });
     }

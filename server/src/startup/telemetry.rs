@@ -24,13 +24,13 @@ const SILENCED_LIBRARIES: [&str; 4] = ["kube_client", "kube_runtime", "openraft"
 /// The handle through which a reload replaces the log filter of the process.
 static LOG_FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
-/// The running trace exporter.
+/// Owns the trace exporter, if tracing is on.
 #[derive(Debug)]
 pub struct Telemetry {
     traces: Option<SdkTracerProvider>,
 }
 
-/// Sets up the log of a process.
+/// Sets up the log and the panic hook of a process. `directives` is the value of `--log-level`, an [`EnvFilter`].
 ///
 /// # Errors
 /// `directives` is an invalid filter, or the process has already set up its log.
@@ -48,6 +48,7 @@ pub fn start_logging(format: LogFormat, directives: &str) -> anyhow::Result<()> 
     });
     let subscriber = tracing_subscriber::registry().with(logs).with(spans);
     subscriber.try_init().context("logging is already set up")?;
+    // `try_init` succeeds only once, so the cell is empty.
     _ = LOG_FILTER.set(handle);
     std::panic::set_hook(Box::new(log_panic));
     Ok(())
@@ -64,6 +65,7 @@ impl Telemetry {
         otlp_endpoint: Option<&str>,
         node_name: &str,
     ) -> anyhow::Result<Self> {
+        // The exporter starts first, because the subscriber needs its tracer. Its problem is logged afterwards.
         let traces = export::start(otlp_endpoint, node_name);
         start_logging(format, directives)?;
         if let Some(finding) = export::finding() {

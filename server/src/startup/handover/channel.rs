@@ -23,19 +23,9 @@ const STAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A message from the old process (the predecessor) or from the new process (the successor).
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(super) enum Message {
+pub(crate) enum Message {
     /// The predecessor offers its ports. Carries a file descriptor for each port, and then one for the live state.
-    Offer {
-        node_name: String,
-        ports: Vec<Port>,
-        is_ready: bool,
-        /// True if clients need a token.
-        #[serde(default)]
-        has_tokens: bool,
-        /// Models that the successor must serve before it takes over.
-        #[serde(default)]
-        models: Vec<String>,
-    },
+    Offer(Offer),
     /// The predecessor can't hand over.
     Refused { reason: String },
     /// The successor asks for the data directory.
@@ -44,6 +34,49 @@ pub(super) enum Message {
     Released,
     /// The successor accepts connections.
     Serving,
+}
+
+/// The predecessor's description of its node.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    pub(super) node_name: String,
+    pub(super) ports: Vec<Port>,
+    pub(super) is_ready: bool,
+    /// True if clients need a token.
+    #[serde(default)]
+    pub(super) has_tokens: bool,
+    /// Models that the successor must serve before it takes over.
+    #[serde(default)]
+    pub(super) models: Vec<String>,
+}
+
+/// Why a handover failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandoverError {
+    #[error("the other process belongs to user {uid}")]
+    OtherUser { uid: u32 },
+    #[error("the other process has ended the handover")]
+    Closed,
+    #[error("{reason}")]
+    Refused { reason: String },
+    #[error("unexpected message {0:?}")]
+    Unexpected(Message),
+    #[error("the successor was not ready within {0:?}")]
+    NotReady(Duration),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl HandoverError {
+    /// True if the other process has closed the channel, usually because it is exiting.
+    pub(super) fn is_disconnect(&self) -> bool {
+        if let Self::Io(error) = self {
+            return matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe);
+        }
+        matches!(self, Self::Closed)
+    }
 }
 
 /// Returns the socket address of the process that uses a data directory.
@@ -59,23 +92,23 @@ pub(super) async fn address(data_dir: &Path) -> io::Result<PathBuf> {
 /// A connection to another process of the same user.
 pub(super) struct Channel {
     socket: UnixSeqpacket,
-    /// `None` for a process in another PID namespace.
+    /// The id of the other process; `None` if it is in another PID namespace.
     pub(super) pid: Option<i32>,
 }
 
 impl Channel {
     /// Fails if the other process belongs to another user. Any user can connect to an abstract address.
-    pub(super) fn new(socket: UnixSeqpacket) -> io::Result<Self> {
+    pub(super) fn new(socket: UnixSeqpacket) -> Result<Self, HandoverError> {
         let peer = socket.peer_cred()?;
         if peer.uid() != rustix::process::geteuid().as_raw() {
-            return Err(io::Error::other(format!("the other process belongs to user {}", peer.uid())));
+            return Err(HandoverError::OtherUser { uid: peer.uid() });
         }
         Ok(Self { socket, pid: peer.pid() })
     }
 
-    pub(super) async fn send(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
-        let mut buffer = vec![0; ANCILLARY_BYTES];
-        let mut ancillary = AncillaryMessageWriter::new(&mut buffer);
+    pub(super) async fn send(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> Result<(), HandoverError> {
+        let mut ancillary_buffer = vec![0; ANCILLARY_BYTES];
+        let mut ancillary = AncillaryMessageWriter::new(&mut ancillary_buffer);
         if !fds.is_empty() {
             ancillary.add_fds(fds.iter().copied()).map_err(io::Error::other)?;
         }
@@ -83,11 +116,11 @@ impl Channel {
         Ok(())
     }
 
-    /// Returns the next message. The error is `ConnectionReset` if the other process has ended the connection.
-    pub(super) async fn receive(&self) -> io::Result<(Message, Vec<OwnedFd>)> {
+    /// Returns the next message with its file descriptors. A refusal is returned as an error.
+    pub(super) async fn receive(&self) -> Result<(Message, Vec<OwnedFd>), HandoverError> {
         let mut bytes = vec![0; MAX_MESSAGE_BYTES];
-        let mut buffer = vec![0; ANCILLARY_BYTES];
-        let (received, ancillary) = self.socket.recv_with_ancillary(&mut bytes, &mut buffer).await?;
+        let mut ancillary_buffer = vec![0; ANCILLARY_BYTES];
+        let (received, ancillary) = self.socket.recv_with_ancillary(&mut bytes, &mut ancillary_buffer).await?;
         let mut fds = Vec::new();
         for message in ancillary.into_messages() {
             if let OwnedAncillaryMessage::FileDescriptors(passed) = message {
@@ -96,23 +129,18 @@ impl Channel {
         }
         bytes.truncate(received.bytes_read());
         if bytes.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::ConnectionReset, "the other process has ended the handover"));
+            return Err(HandoverError::Closed);
         }
-        Ok((serde_json::from_slice(&bytes)?, fds))
+        match serde_json::from_slice(&bytes)? {
+            Message::Refused { reason } => Err(HandoverError::Refused { reason }),
+            message => Ok((message, fds)),
+        }
     }
 
-    /// Waits for a message, and fails if another one arrives.
-    pub(super) async fn wait_for(&self, expected: &Message) -> io::Result<()> {
+    /// Receives the next message, and fails unless it is `expected`.
+    pub(super) async fn wait_for(&self, expected: &Message) -> Result<(), HandoverError> {
         let (message, _) = self.receive().await?;
-        if message == *expected { Ok(()) } else { Err(unexpected(message)) }
-    }
-}
-
-/// Converts a refusal, or a message that violates the protocol, to an error.
-pub(super) fn unexpected(message: Message) -> io::Error {
-    match message {
-        Message::Refused { reason } => io::Error::other(reason),
-        other => io::Error::other(format!("unexpected message {other:?}")),
+        if message == *expected { Ok(()) } else { Err(HandoverError::Unexpected(message)) }
     }
 }
 
@@ -124,7 +152,7 @@ pub(super) async fn write_frames(stream: UnixStream, frames: Frames) {
     }
 }
 
-/// Returns the frames that [`write_frames`] sends. The stream ends at the first error.
+/// Returns the frames that [`write_frames`] sends. The stream ends at the first error, since the framing is then lost.
 pub(super) fn read_frames(fd: OwnedFd) -> io::Result<Frames> {
     let reader = LengthDelimitedCodec::builder().new_read(UnixStream::from_std(fd.into())?);
     let frames = tokio_stream::StreamExt::map_while(reader, Result::ok);
@@ -143,7 +171,9 @@ mod tests {
         for release in releases() {
             let lines = fs::read_to_string(release.join("handover.jsonl")).unwrap();
             let messages: Vec<Message> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-            let Message::Offer { node_name, ports, is_ready: true, .. } = &messages[0] else { panic!("{messages:?}") };
+            let Message::Offer(Offer { node_name, ports, is_ready: true, .. }) = &messages[0] else {
+                panic!("{messages:?}")
+            };
             let flags: Vec<&str> = ports.iter().map(|port| port.flag.as_str()).collect();
             assert_eq!(node_name, "fixture");
             assert_eq!(flags, ["--grpc-addr", "--http-addr", "--internal-addr", "--node-addr", "--proxy-addr"]);

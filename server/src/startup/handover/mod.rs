@@ -7,6 +7,8 @@
 //! | predecessor | `Released` | the data directory is unlocked; the predecessor still serves from memory |
 //! | successor | `Serving` | it is ready and accepts connections; the predecessor stops accepting |
 //!
+//! The predecessor may send `Refused` in place of either of its messages.
+//!
 //! If the connection ends before `Serving`, the predecessor keeps the node. Messages are JSON, and different releases
 //! exchange them: add only optional fields.
 

@@ -2,12 +2,11 @@
 //! *predecessor*.
 
 use crate::config::Config;
-use crate::startup::handover::channel::{self, Channel, Message};
+use crate::startup::handover::channel::{self, Channel, HandoverError, Message, Offer};
 use crate::startup::listeners::{Listeners, Port, Sockets};
 use anyhow::{Context, anyhow, bail};
 use prefixd_net::links::Frames;
 use procfs::process::Process;
-use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio_seqpacket::UnixSeqpacket;
 
@@ -25,29 +24,26 @@ pub(crate) struct Predecessor {
     pub(crate) was_ready: bool,
     /// The models that it serves.
     pub(crate) models: Vec<String>,
-    /// Its live state and all later updates, until the starting node takes the stream.
-    pub(crate) live_state: Option<Frames>,
 }
 
-/// The exit of another process. The default, and a process that can't be watched, count as exited.
-#[derive(Default)]
-pub(crate) struct ProcessExit(Option<Process>);
+/// A handle for waiting until another process has exited.
+pub(crate) struct ProcessExit(Process);
 
 impl ProcessExit {
     pub(crate) async fn wait(self) {
-        while self.0.as_ref().is_some_and(Process::is_alive) {
+        while self.0.is_alive() {
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 }
 
 impl Predecessor {
-    /// Returns a handle for the predecessor's exit, which stays usable after the handover has closed the channel.
-    pub(crate) fn watch_exit(&self) -> ProcessExit {
-        ProcessExit(self.channel.pid.and_then(|pid| Process::new(pid).ok()))
+    /// Returns a handle that outlives the channel; `None` if the predecessor isn't visible in /proc.
+    pub(crate) fn watch_exit(&self) -> Option<ProcessExit> {
+        Process::new(self.channel.pid?).ok().map(ProcessExit)
     }
 
-    /// Waits until the predecessor has exited.
+    /// Waits until the predecessor closes the channel. No further message is expected, so any is discarded.
     pub(crate) async fn disconnected(&self) {
         while self.channel.receive().await.is_ok() {}
     }
@@ -67,6 +63,8 @@ pub(crate) struct TakenPorts {
     pub(crate) sockets: Sockets,
     /// The process that passed the ports, if there is one.
     pub(crate) predecessor: Option<Predecessor>,
+    /// The live state of `predecessor` and all its later updates.
+    pub(crate) live_state: Option<Frames>,
 }
 
 /// Takes the ports and the data directory from the process that has them. Without such a process, binds the ports.
@@ -77,12 +75,14 @@ pub(crate) async fn take_ports(config: &Config) -> anyhow::Result<TakenPorts> {
     let attempts = async {
         while let Some(channel) = connect(config).await {
             match take_over(config, channel).await {
-                Err(error) if is_disconnect(&error) => tokio::time::sleep(RETRY_DELAY).await,
+                Err(error) if error.downcast_ref().is_some_and(HandoverError::is_disconnect) => {
+                    tokio::time::sleep(RETRY_DELAY).await
+                }
                 taken => return taken.with_context(in_use),
             }
         }
         let (listeners, sockets) = Listeners::inherit(config, &mut Sockets::default())?;
-        Ok(TakenPorts { listeners, sockets, predecessor: None })
+        Ok(TakenPorts { listeners, sockets, predecessor: None, live_state: None })
     };
     match tokio::time::timeout(TAKEOVER_TIMEOUT, attempts).await {
         Ok(taken) => taken,
@@ -90,13 +90,8 @@ pub(crate) async fn take_ports(config: &Config) -> anyhow::Result<TakenPorts> {
     }
 }
 
-/// True if the predecessor has closed the channel, usually because it is exiting.
-fn is_disconnect(error: &anyhow::Error) -> bool {
-    let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
-    matches!(kind, Some(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe))
-}
-
-/// Connects to the process that uses the data directory, if there is one.
+/// Connects to the process that uses the data directory, if there is one. Any failure counts as no process: if one
+/// runs after all, its lock still protects the directory.
 async fn connect(config: &Config) -> Option<Channel> {
     let address = channel::address(&config.settings.data_dir).await.ok()?;
     let socket = UnixSeqpacket::connect(address).await.ok()?;
@@ -106,32 +101,14 @@ async fn connect(config: &Config) -> Option<Channel> {
 /// Checks that this process can replace the predecessor, inherits its ports, and waits for the data directory.
 async fn take_over(config: &Config, channel: Channel) -> anyhow::Result<TakenPorts> {
     let (message, mut fds) = channel.receive().await?;
-    let Message::Offer { node_name, ports, is_ready, has_tokens, models } = message else {
-        return Err(channel::unexpected(message).into());
-    };
-    if node_name != config.node_name {
-        bail!("its --node-name is {node_name:?}");
-    }
-    if has_tokens && config.settings.tenant_token_file.is_none() {
-        bail!("it has --tenant-token-file. To serve without keys, stop the node first");
-    }
-    if let Some(model) = models.first()
-        && config.extension.is_none()
-    {
-        bail!(
-            "its router serves {model:?}, but this process has no setting of the router. To run the index service \
-             alone, stop the node first"
-        );
-    }
-    if ports.iter().all(|port| port.addr.port() == 0) {
-        bail!("it has no fixed port");
-    }
+    let Message::Offer(offer) = message else { bail!(HandoverError::Unexpected(message)) };
+    check_offer(config, &offer)?;
     // The last descriptor is the live state, and the others are the ports.
-    let Some(live_state) = fds.pop().filter(|_| fds.len() == ports.len()) else {
+    if fds.len() != offer.ports.len() + 1 {
         bail!("some of its sockets did not arrive");
-    };
-    let live_state = Some(channel::read_frames(live_state)?);
-    let mut offered = Sockets::from_fds(ports, fds);
+    }
+    let live_state = channel::read_frames(fds.remove(offer.ports.len()))?;
+    let mut offered = Sockets::from_fds(offer.ports, fds);
     let (listeners, sockets) = Listeners::inherit(config, &mut offered)?;
     // A port that is left over suggests a second node that was given this directory by mistake.
     if let Some(Port { flag, addr }) = offered.ports().next() {
@@ -139,6 +116,29 @@ async fn take_over(config: &Config, channel: Channel) -> anyhow::Result<TakenPor
     }
     channel.send(&Message::Release, &[]).await?;
     channel.wait_for(&Message::Released).await?;
-    let predecessor = Predecessor { channel, was_ready: is_ready, models, live_state };
-    Ok(TakenPorts { listeners, sockets, predecessor: Some(predecessor) })
+    let predecessor = Predecessor { channel, was_ready: offer.is_ready, models: offer.models };
+    Ok(TakenPorts { listeners, sockets, predecessor: Some(predecessor), live_state: Some(live_state) })
+}
+
+/// Checks that `config` describes the same node as the offer. In the messages, "it" is the predecessor.
+fn check_offer(config: &Config, offer: &Offer) -> anyhow::Result<()> {
+    if offer.node_name != config.node_name {
+        bail!("its --node-name is {:?}", offer.node_name);
+    }
+    if offer.has_tokens && config.settings.tenant_token_file.is_none() {
+        bail!("it has --tenant-token-file. To serve without keys, stop the node first");
+    }
+    if let Some(model) = offer.models.first()
+        && config.extension.is_none()
+    {
+        bail!(
+            "its router serves {model:?}, but this process has no setting of the router. To run the index service \
+             alone, stop the node first"
+        );
+    }
+    // Without a fixed port, a successor can't be told from a second node with the same directory.
+    if offer.ports.iter().all(|port| port.addr.port() == 0) {
+        bail!("it has no fixed port");
+    }
+    Ok(())
 }

@@ -3,7 +3,7 @@
 
 use crate::config::Config;
 use crate::extension::Extension;
-use crate::startup::handover::channel::{self, Channel, Message};
+use crate::startup::handover::channel::{self, Channel, HandoverError, Message, Offer};
 use crate::startup::listeners::Sockets;
 use futures::{FutureExt, StreamExt};
 use prefixd_net::links::Frames;
@@ -28,27 +28,36 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failed offer, which limits the log lines that another user can cause.
 const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 
-/// Limits of the models in an offer, which must fit into one message.
+/// Limits of the models in an offer, which must fit into one message. The successor doesn't wait for the others.
 const MAX_MODELS: usize = 32;
-const MAX_MODEL_BYTES: usize = 256;
+const MAX_MODEL_NAME_BYTES: usize = 256;
 
 /// The reason why no process may take over from a node with a disk problem.
 const DISK_REFUSAL: &str =
     "the running process can't close its files, since its disk is full, stalled or has failed. Stop it first";
 
-/// The socket to which successors connect. It is `None` if it couldn't be bound, and once a successor was accepted.
-pub(crate) struct SuccessorListener(Option<UnixSeqpacketListener>);
+/// The socket to which successors connect.
+pub(crate) enum SuccessorListener {
+    Open(UnixSeqpacketListener),
+    /// The address couldn't be bound, or was left to a successor.
+    Closed,
+}
 
 impl SuccessorListener {
     /// Listens for successors. If that fails, the node still runs, but can't be upgraded in place.
     pub(crate) async fn listen(config: &Config) -> Self {
-        let listener = channel::address(&config.settings.data_dir).await.and_then(UnixSeqpacketListener::bind);
-        Self(listener.inspect_err(|error| tracing::warn!(%error, "this process can't hand over to a successor")).ok())
+        match channel::address(&config.settings.data_dir).await.and_then(UnixSeqpacketListener::bind) {
+            Ok(listener) => Self::Open(listener),
+            Err(error) => {
+                tracing::warn!(%error, "this process can't hand over to a successor");
+                Self::Closed
+            }
+        }
     }
 
     /// Offers the sockets to each process that connects, until one asks for the data directory. Then closes the
     /// socket, so that the successor can bind its address. The offer requires the successor to serve the models of
-    /// `extension`. Without a socket, this never returns.
+    /// `extension`. A closed listener waits forever.
     pub(crate) async fn accept(
         &mut self,
         config: &Config,
@@ -56,16 +65,18 @@ impl SuccessorListener {
         extension: Option<&dyn Extension>,
         sockets: &RefCell<Sockets>,
     ) -> Successor {
-        let Some(listener) = &mut self.0 else { return std::future::pending().await };
+        let Self::Open(listener) = self else { return std::future::pending().await };
         loop {
             let attempt = async {
                 let socket = listener.accept().await?;
+                // Read only now, because a stopping node closes some ports while this future waits.
                 let sockets = sockets.borrow().clone();
-                tokio::time::timeout(OFFER_TIMEOUT, offer(socket, config, node, extension, sockets)).await?
+                let offering = offer(socket, config, node, extension, sockets);
+                tokio::time::timeout(OFFER_TIMEOUT, offering).await.map_err(io::Error::from)?
             };
             match attempt.await {
                 Ok(successor) => {
-                    self.0 = None;
+                    *self = Self::Closed;
                     return successor;
                 }
                 Err(error) => {
@@ -90,55 +101,57 @@ async fn offer(
     node: &Node,
     extension: Option<&dyn Extension>,
     sockets: Sockets,
-) -> io::Result<Successor> {
+) -> Result<Successor, HandoverError> {
     let channel = Channel::new(socket)?;
     let status = extension.map(Extension::upgrade_status).unwrap_or_default();
     let refusal = if node.has_disk_problem() { Some(DISK_REFUSAL) } else { status.refusal };
     if let Some(reason) = refusal {
         channel.send(&Message::Refused { reason: reason.to_owned() }, &[]).await?;
-        return Err(io::Error::other(reason));
+        return Err(HandoverError::Refused { reason: reason.to_owned() });
     }
-    let (live_state, reader) = UnixStream::pair()?;
+    let (live_state_socket, reader) = UnixStream::pair()?;
     let ports = sockets.ports().cloned().collect();
     let fds: Vec<_> = sockets.fds().chain([reader.as_fd()]).collect();
-    let models = status.models.into_iter().filter(|name| name.len() <= MAX_MODEL_BYTES).take(MAX_MODELS).collect();
+    let models = status.models.into_iter().filter(|name| name.len() <= MAX_MODEL_NAME_BYTES).take(MAX_MODELS).collect();
     let has_tokens = config.settings.tenant_token_file.is_some();
-    let offer =
-        Message::Offer { node_name: config.node_name.clone(), ports, is_ready: node.is_ready(), has_tokens, models };
-    channel.send(&offer, &fds).await?;
+    let offer = Offer { node_name: config.node_name.clone(), ports, is_ready: node.is_ready(), has_tokens, models };
+    channel.send(&Message::Offer(offer), &fds).await?;
     channel.wait_for(&Message::Release).await?;
     tracing::info!(successor = channel.pid, "handing over the node");
-    Ok(Successor { channel, live_state })
+    Ok(Successor { channel, live_state_socket })
 }
 
 /// A process that has the sockets, and waits for the data directory.
 pub(crate) struct Successor {
     channel: Channel,
-    live_state: UnixStream,
+    live_state_socket: UnixStream,
 }
 
 impl Successor {
     /// Tells the successor why it can't have the data directory.
     pub(crate) async fn refuse(self, reason: String) {
+        // A successor that has exited needs no reason.
         _ = self.channel.send(&Message::Refused { reason }, &[]).await;
     }
 
     /// Lets the successor open the data directory, and waits until it serves. A successor that takes too long is
     /// killed.
-    pub(crate) async fn start(self, live_state: Frames) -> io::Result<LiveStateWriter> {
-        let writer = LiveStateWriter::spawn(self.live_state, live_state);
+    pub(crate) async fn start(self, live_state: Frames) -> Result<LiveStateWriter, HandoverError> {
+        let writer = LiveStateWriter::spawn(self.live_state_socket, live_state);
         self.channel.send(&Message::Released, &[]).await?;
-        if let Ok(outcome) = tokio::time::timeout(START_TIMEOUT, self.channel.wait_for(&Message::Serving)).await {
-            return outcome.map(|()| writer);
+        match tokio::time::timeout(START_TIMEOUT, self.channel.wait_for(&Message::Serving)).await {
+            Ok(serving) => serving.map(|()| writer),
+            Err(_elapsed) => {
+                if let Some(pid) = self.channel.pid.and_then(Pid::from_raw) {
+                    kill_process(pid, Signal::KILL).map_err(io::Error::from)?;
+                }
+                Err(HandoverError::NotReady(START_TIMEOUT))
+            }
         }
-        if let Some(pid) = self.channel.pid.and_then(Pid::from_raw) {
-            kill_process(pid, Signal::KILL)?;
-        }
-        Err(io::Error::other(format!("the successor was not ready within {START_TIMEOUT:?}")))
     }
 }
 
-/// The task that sends the live state to a successor.
+/// The task that sends the live state to a successor. If this handle is dropped, the task ends when a write fails.
 pub(crate) struct LiveStateWriter {
     finishing: CancellationToken,
     task: JoinHandle<()>,

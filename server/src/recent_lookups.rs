@@ -1,4 +1,5 @@
-//! Remembers the hashes of recent lookups, in which a producer can find the ancestors of a stored block.
+//! Remembers the hashes of recent lookups, in which a producer can find the ancestors of a stored block: the blocks
+//! that precede it in its prompt.
 //!
 //! A node remembers a lookup only while the producer of a registered engine *subscribes* to the lookup's [`Scope`]. The
 //! hashes stay in memory, within a limit for each tenant. A lookup takes no lock: it only adds to its tenant's
@@ -27,18 +28,20 @@ const LOOKUP_OVERHEAD_BYTES: usize = 128;
 /// A prompt that an engine may have received.
 #[derive(Clone, Debug)]
 pub struct RecentPrompt {
-    /// Adapter; empty for the base model.
+    /// Adapter; empty for the base model, as in [`LookupRequest`].
     pub adapter: Arc<str>,
     /// Prefix hash of each block.
     pub hashes: Arc<[u64]>,
 }
 
-/// The engines of a tenant that can use the same hashes.
+/// The engines of a tenant that can use the same hashes. The field order sorts the block sizes of a model and scheme
+/// next to each other.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Scope {
     model: String,
     scheme: String,
-    /// Block size from the registration, which has 0 until the engine sends its first event.
+    /// Block size from the registration, which has 0 until the engine sends its first event. Until then, only
+    /// lookups that bring their own hashes are remembered.
     block_tokens: u32,
 }
 
@@ -73,19 +76,19 @@ struct Inbox {
     /// The scopes with a subscription, sorted.
     scopes: ArcSwap<Vec<Arc<Scope>>>,
     queue: mpsc::Sender<Lookup>,
+    /// Memory of the queued lookups. It bounds the queue.
     queued_bytes: AtomicUsize,
 }
 
+struct InboxFull;
+
 impl Inbox {
-    /// Returns false if the queue is full.
-    fn push(&self, lookup: Lookup, max_bytes: usize) -> bool {
-        let add = |queued: usize| Some(queued + lookup.bytes()).filter(|sum| *sum <= max_bytes);
-        let has_room = self.queued_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
-        if has_room {
-            // This fails only if the tenant no longer needs lookups.
-            _ = self.queue.send(lookup);
-        }
-        has_room
+    fn try_push(&self, lookup: Lookup, max_bytes: usize) -> Result<(), InboxFull> {
+        let reserve = |queued: usize| Some(queued + lookup.bytes()).filter(|sum| *sum <= max_bytes);
+        self.queued_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).map_err(|_| InboxFull)?;
+        // This fails only if the tenant's last subscription has expired.
+        _ = self.queue.send(lookup);
+        Ok(())
     }
 }
 
@@ -122,7 +125,8 @@ impl Tenant {
         self.inbox.scopes.store(Arc::new(self.subscribed_at.keys().cloned().collect()));
     }
 
-    /// Takes the lookups out of the queue, and forgets the oldest lookups. Counts those that don't fit in `dropped`.
+    /// Takes the lookups out of the queue, and evicts the oldest while they have expired or exceed `max_bytes`.
+    /// `dropped` counts the lookups that are evicted before they expire.
     fn drain_inbox(&mut self, max_bytes: usize, now: Instant, dropped: &AtomicU64) {
         let mut taken_bytes = 0;
         for lookup in self.queue.try_iter() {
@@ -133,10 +137,10 @@ impl Tenant {
         self.bytes += taken_bytes;
         while let Some(oldest) = self.lookups.front() {
             let has_expired = oldest.at + RETENTION < now;
+            if !has_expired && self.bytes <= max_bytes {
+                break;
+            }
             if !has_expired {
-                if self.bytes <= max_bytes {
-                    break;
-                }
                 dropped.fetch_add(1, Ordering::Relaxed);
             }
             self.bytes -= oldest.bytes();
@@ -161,7 +165,7 @@ impl RecentLookups {
     }
 
     /// Remembers the lookups in the scope of an engine from now on, for [`RETENTION`]. Returns the
-    /// [`Tenant::search_lock`].
+    /// [`Tenant::search_lock`], which the caller must hold while it searches the tenant's prompts.
     pub(crate) fn subscribe(&self, engine: &Registration, now: Instant) -> Arc<tokio::sync::Mutex<()>> {
         let mut tenants = self.tenants.lock();
         let tenant = tenants.entry(engine.id.tenant.clone()).or_default();
@@ -181,31 +185,32 @@ impl RecentLookups {
         let scopes = inbox.scopes.load();
         let wanted = (request.model, request.scheme);
         let first = scopes.partition_point(|scope| scope.model_and_scheme() < wanted);
-        // Only the hashes of token ids depend on the block size.
+        // Token ids are hashed once for each block size. A request's own hashes are stored only once, which suffices
+        // because `prompts` ignores the block size.
         let max_scopes = if request.block_hashes.is_empty() { MAX_BLOCK_SIZES } else { 1 };
-        for scope in scopes[first..].iter().take(max_scopes).filter(|scope| scope.model_and_scheme() == wanted) {
+        let matching = scopes[first..].iter().take_while(|scope| scope.model_and_scheme() == wanted);
+        for scope in matching.take(max_scopes) {
             let hashes = prefix_hashes(request, scope.block_tokens);
             let has_ancestors = hashes.len() > 1;
             if has_ancestors {
                 let prompt = RecentPrompt { adapter: request.adapter.into(), hashes: hashes.into() };
                 let lookup = Lookup { at: now, scope: Arc::clone(scope), prompt };
-                if !inbox.push(lookup, max_bytes_per_tenant(inboxes.len())) {
+                if let Err(InboxFull) = inbox.try_push(lookup, max_bytes_per_tenant(inboxes.len())) {
                     self.dropped.fetch_add(1, Ordering::Relaxed);
                 }
             }
         }
     }
 
-    /// Returns the prompts that were recently looked up in the scope of an engine.
+    /// Returns the prompts that were recently looked up for an engine's tenant, model and scheme, with any block size.
     pub(crate) fn prompts(&self, engine: &Registration, now: Instant) -> Vec<RecentPrompt> {
         let mut tenants = self.tenants.lock();
         let max_bytes = max_bytes_per_tenant(tenants.len());
         let Some(tenant) = tenants.get_mut(&engine.id.tenant) else { return Vec::new() };
         tenant.drain_inbox(max_bytes, now, &self.dropped);
-        let scope = Scope::of(engine);
-        let of_scope =
-            tenant.lookups.iter().filter(|lookup| lookup.scope.model_and_scheme() == scope.model_and_scheme());
-        of_scope.map(|lookup| lookup.prompt.clone()).collect()
+        let wanted = (engine.id.model.as_str(), engine.info.scheme.as_str());
+        let matching = tenant.lookups.iter().filter(|lookup| lookup.scope.model_and_scheme() == wanted);
+        matching.map(|lookup| lookup.prompt.clone()).collect()
     }
 
     /// Forgets old lookups, and the scopes and tenants that no longer need any.
@@ -232,7 +237,8 @@ fn max_bytes_per_tenant(tenants: usize) -> usize {
     MAX_TENANT_BYTES.min(MAX_TOTAL_BYTES / tenants.max(1))
 }
 
-/// Returns the prefix hash of each block of a request, up to the first hash that isn't a [`fingerprint`].
+/// Returns the prefix hash of each block of a request, from the first source that it has: its block hashes (up to
+/// the first that doesn't have the 8 bytes of a [`fingerprint`]), its token ids, or its tokenized prompt.
 fn prefix_hashes<B: AsRef<[u8]>>(request: &LookupRequest<'_, B>, block_tokens: u32) -> Vec<u64> {
     if !request.block_hashes.is_empty() {
         let hashes = request.block_hashes.iter().map_while(|hash| hash.as_ref().try_into().ok());

@@ -5,18 +5,25 @@ use std::time::Duration;
 
 /// The end of the year 9999, the last that RFC 3339 can express, in microseconds since the Unix epoch.
 const LAST_US: u64 = 253_402_300_799_999_999;
+/// The timestamp that the index stores for an event that hasn't occurred.
+const NEVER_US: u64 = 0;
+/// The zero value of Go's `time.Time`, which a Go client of /snapshot reads as "never".
+const GO_ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
-/// Formats microseconds since the Unix epoch as RFC 3339 in UTC. 0 means "never" and gives year 1, the zero time of Go.
+/// Formats microseconds since the Unix epoch as RFC 3339 in UTC, without trailing zeros in the fraction. 0 ("never")
+/// becomes the year 1, and times after the year 9999 are clamped.
 pub fn rfc3339(us: u64) -> String {
-    if us == 0 {
-        return "0001-01-01T00:00:00Z".into();
+    if us == NEVER_US {
+        return GO_ZERO_TIME.into();
     }
+    // chrono can represent every clamped time.
     let time = DateTime::from_timestamp_micros(us.min(LAST_US).cast_signed()).unwrap_or_default();
     let with_fraction = time.format("%Y-%m-%dT%H:%M:%S%.6f").to_string();
     format!("{}Z", with_fraction.trim_end_matches('0').trim_end_matches('.'))
 }
 
-/// Formats microseconds as whole milliseconds, seconds, minutes or hours, such as `5 min`.
+/// Formats microseconds as whole milliseconds, seconds, minutes or hours, such as `5 min`. Minutes and hours start
+/// at 2, because rounding down to 1 could halve the value.
 pub fn duration(us: u64) -> String {
     match Duration::from_micros(us).as_secs() {
         0 => format!("{} ms", us / 1_000),

@@ -26,7 +26,7 @@ impl GrpcContext {
         }
         let deadline = deadline.unwrap_or_else(|| timer.started + self.tokenizers.limits().timeout);
         let tokens = self.tokenizers.message_tokens(request.tenant, request.model, prompt, deadline.into()).await;
-        self.metrics.texts.record_tokenization(tokens.as_ref().err().copied());
+        self.metrics.texts.record_tokenization(&tokens);
         if tokens == Err(TokenizeError::Late) {
             timer.expire(deadline);
         }

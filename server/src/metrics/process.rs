@@ -40,6 +40,7 @@ pub fn read() -> ProcResult<ProcessResources> {
     })
 }
 
+/// Encodes the metrics. `process` is `None` if [`read`] failed, which omits the `process_*` metrics.
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, process: Option<ProcessResources>) -> fmt::Result {
     counter(encoder, "prefixd_log_dropped_lines", "Log lines that could not be written", STDERR.dropped_lines())?;
     let Some(process) = process else { return Ok(()) };

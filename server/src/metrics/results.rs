@@ -1,5 +1,8 @@
 //! Counts the results of the calls on the gRPC port. The counts are exported as a metric. Their sums over the last
 //! minute go into the node's status, which reports an error that clients keep receiving.
+//!
+//! Every result but OK is an *error*. An error is a *failure* if the node couldn't serve the call, and otherwise a
+//! *refusal*.
 
 use crate::metrics::family::counters;
 use parking_lot::Mutex;
@@ -14,9 +17,8 @@ use std::time::Duration;
 use strum::{EnumCount, VariantArray};
 use tonic::Code;
 
-/// The kinds of calls with their label values, in the order of their numbers.
-const KINDS: [(Kind, &str); 4] =
-    [(Kind::Other, "other"), (Kind::Lookup, "lookup"), (Kind::Report, "report"), (Kind::Heartbeat, "heartbeat")];
+/// All kinds of calls; prost generates no such list. Their numbers run from 0 without gaps, and index the counters.
+const KINDS: [Kind; 4] = [Kind::Other, Kind::Lookup, Kind::Report, Kind::Heartbeat];
 /// Seconds that the outcomes cover.
 const WINDOW_SECONDS: usize = 60;
 /// Errors are persistent only if they occur in at least this many seconds. An election or a restart is shorter.
@@ -24,7 +26,17 @@ const MIN_ERROR_SECONDS: usize = 5;
 /// Errors have ended once none has occurred for this multiple of the longest interval between two errors.
 const ENDING_PAUSE_FACTOR: usize = 3;
 
-/// What a client got: a gRPC status code, or a lookup's reason TIMEOUT.
+/// Returns the `kind` label. A new kind must also be added to [`KINDS`].
+fn kind_label(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Other => "other",
+        Kind::Lookup => "lookup",
+        Kind::Report => "report",
+        Kind::Heartbeat => "heartbeat",
+    }
+}
+
+/// What a client received: a gRPC status code, or a lookup's reason TIMEOUT.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, EnumCount, VariantArray, strum::IntoStaticStr)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub(crate) enum CallResult {
@@ -66,6 +78,10 @@ impl From<Code> for CallResult {
 }
 
 impl CallResult {
+    fn errors() -> impl Iterator<Item = Self> {
+        Self::VARIANTS.iter().copied().filter(|result| *result != Self::Ok)
+    }
+
     pub(crate) fn as_str(self) -> &'static str {
         self.into()
     }
@@ -100,7 +116,7 @@ impl ResultCounters {
         self.counts[kind as usize][result as usize].fetch_add(1, Relaxed);
     }
 
-    /// Remembers the latest caller that received a result. Does nothing if the lock is contended.
+    /// Remembers who last received a result. The caller is only an example, so this skips a contended lock.
     pub(crate) fn set_last_caller(&self, kind: Kind, result: CallResult, caller: String) {
         if let Some(mut last) = self.last_callers[kind as usize][result as usize].try_lock() {
             *last = caller;
@@ -113,7 +129,7 @@ impl ResultCounters {
 
     /// Publishes the outcomes of the last minute in the node's status, once per second. Never returns.
     pub(crate) async fn keep_publishing(&self, node: Node) {
-        let mut windows = KINDS.map(|(kind, _)| (kind, Window::default()));
+        let mut windows = KINDS.map(|kind| (kind, Window::default()));
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let mut calls = Vec::new();
@@ -132,9 +148,9 @@ impl ResultCounters {
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let mut series = Vec::new();
-        for (kind, label) in KINDS {
+        for kind in KINDS {
             for (result, count) in CallResult::VARIANTS.iter().zip(self.read(kind)) {
-                series.push(([("kind", label), ("code", result.as_str())], count));
+                series.push(([("kind", kind_label(kind)), ("code", result.as_str())], count));
             }
         }
         counters(encoder, "prefixd_grpc_results", "Results of the calls on the gRPC port", series)
@@ -164,37 +180,38 @@ impl Window {
     fn outcomes(&self, kind: Kind) -> CallOutcomes {
         let mut outcomes = CallOutcomes { kind: kind.into(), ..CallOutcomes::default() };
         for &result in CallResult::VARIANTS {
-            match result {
-                CallResult::Ok => outcomes.succeeded += self.sum(result),
-                _ if result.is_failure() => outcomes.failed += self.sum(result),
-                _ => outcomes.refused += self.sum(result),
+            let count = self.sum(result);
+            if result == CallResult::Ok {
+                outcomes.succeeded += count;
+            } else if result.is_failure() {
+                outcomes.failed += count;
+            } else {
+                outcomes.refused += count;
             }
         }
         outcomes
     }
 
-    /// Returns the most frequent error if most calls end in errors, and the errors have lasted for a while and
-    /// continue.
+    /// Returns the most frequent error, if most calls end in errors and the errors persist.
     fn persistent_error(&self) -> Option<CallResult> {
-        let errors = || CallResult::VARIANTS.iter().copied().filter(|result| *result != CallResult::Ok);
-        let mut error_ages = Vec::new();
-        for (age, counts) in self.seconds.iter().enumerate() {
-            if errors().any(|error| counts[error as usize] > 0) {
-                error_ages.push(age);
-            }
-        }
-        if error_ages.len() < MIN_ERROR_SECONDS {
-            return None;
-        }
-        let pause = *error_ages.first()?;
-        let longest_interval = error_ages.windows(2).map(|ages| ages[1] - ages[0]).max()?;
-        let error_count: u64 = errors().map(|error| self.sum(error)).sum();
-        let has_ended = pause >= ENDING_PAUSE_FACTOR * longest_interval;
+        let error_count: u64 = CallResult::errors().map(|error| self.sum(error)).sum();
         let is_majority = error_count > self.sum(CallResult::Ok);
-        if has_ended || !is_majority {
+        if !is_majority || !self.errors_persist() {
             return None;
         }
-        errors().max_by_key(|error| self.sum(*error))
+        CallResult::errors().max_by_key(|error| self.sum(*error))
+    }
+
+    /// True if errors have occurred in enough seconds, and haven't ended.
+    fn errors_persist(&self) -> bool {
+        let has_error = |age: &usize| CallResult::errors().any(|error| self.seconds[*age][error as usize] > 0);
+        let error_ages: Vec<usize> = (0..self.seconds.len()).filter(has_error).collect();
+        if error_ages.len() < MIN_ERROR_SECONDS {
+            return false;
+        }
+        let since_last_error = error_ages[0];
+        let longest_interval = error_ages.windows(2).map(|ages| ages[1] - ages[0]).max();
+        longest_interval.is_some_and(|interval| since_last_error < ENDING_PAUSE_FACTOR * interval)
     }
 }
 

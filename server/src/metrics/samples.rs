@@ -1,4 +1,4 @@
-//! The metrics page as messages, for StreamMetrics.
+//! Converts the Prometheus metrics to the protobuf messages of the StreamMetrics call, and caches them.
 
 use prefixd_net::metrics_text;
 use prefixd_proto::inferencecache::Metric;
@@ -23,6 +23,7 @@ pub struct Sample {
 /// Latest samples of all metrics.
 pub struct MetricSamples {
     registry: Arc<Registry>,
+    /// Locked during a collection, so that concurrent callers share its result.
     latest: Mutex<Option<Cached>>,
 }
 
@@ -32,12 +33,13 @@ struct Cached {
 }
 
 impl MetricSamples {
-    /// Creates samples of a registry.
+    /// Creates an empty cache for the metrics of `registry`.
     pub fn new(registry: Registry) -> Self {
         Self { registry: Arc::new(registry), latest: Mutex::default() }
     }
 
-    /// Returns samples that are at most [`MAX_AGE`] old.
+    /// Returns samples that are at most [`MAX_AGE`] old. A failed collection is logged and yields no samples, so that
+    /// the streams stay open.
     pub async fn latest(&self) -> Arc<[Sample]> {
         let mut latest = self.latest.lock().await;
         if let Some(Cached { taken_at, samples }) = &*latest
@@ -46,8 +48,9 @@ impl MetricSamples {
             return Arc::clone(samples);
         }
         let registry = Arc::clone(&self.registry);
-        let samples = tokio::task::spawn_blocking(move || collect(&registry));
-        let samples: Arc<[Sample]> = samples.await.unwrap_or_default().into();
+        let collection = tokio::task::spawn_blocking(move || collect(&registry));
+        // The panic hook logs the cause of a `JoinError`.
+        let samples: Arc<[Sample]> = collection.await.unwrap_or_default().into();
         *latest = Some(Cached { taken_at: Instant::now(), samples: Arc::clone(&samples) });
         samples
     }
@@ -56,7 +59,8 @@ impl MetricSamples {
 /// Reads all series through the text format, because a registry can only be encoded. Blocking.
 fn collect(registry: &Registry) -> Vec<Sample> {
     let mut page = String::new();
-    if prometheus_text::encode(&mut page, registry).is_err() {
+    if let Err(error) = prometheus_text::encode(&mut page, registry) {
+        tracing::debug!(%error, "could not encode the metrics");
         return Vec::new();
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -1,23 +1,14 @@
-//! Metrics of the work on texts: tokenized prompts and rendered templates.
+//! Metrics of tokenization and template rendering.
 
 use crate::metrics::family::counters_by;
 use prefixd_tokenizer::TokenizeError;
 use prometheus_client::encoding::DescriptorEncoder;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-
-/// Results of tokenizing the prompt text of a lookup, and their labels. `None` is success.
-const TOKENIZATIONS: [(Option<TokenizeError>, &str); 6] = [
-    (None, "ok"),
-    (Some(TokenizeError::UnknownModel), "unknown_model"),
-    (Some(TokenizeError::TooLong), "too_long"),
-    (Some(TokenizeError::TooMany), "too_many"),
-    (Some(TokenizeError::Late), "late"),
-    (Some(TokenizeError::Failed), "failed"),
-];
+use strum::{EnumCount, VariantArray};
 
 /// Result of RenderTemplate.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, EnumCount, VariantArray)]
 pub enum RenderResult {
     /// Rendered.
     Ok,
@@ -28,8 +19,6 @@ pub enum RenderResult {
 }
 
 impl RenderResult {
-    const ALL: [Self; 3] = [Self::Ok, Self::NotFound, Self::Error];
-
     /// Reason code of the response.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -40,19 +29,37 @@ impl RenderResult {
     }
 }
 
-/// Counters of the work on texts.
+/// The `result` label of a tokenization.
+#[derive(Copy, Clone, EnumCount, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+enum TokenizeResult {
+    Ok,
+    UnknownModel,
+    TooLong,
+    TooMany,
+    Late,
+    Failed,
+}
+
+/// Tokenizations and renderings by result.
 #[derive(Debug, Default)]
 pub struct TextCounters {
-    tokenizations: [AtomicU64; TOKENIZATIONS.len()],
-    renderings: [AtomicU64; RenderResult::ALL.len()],
+    tokenizations: [AtomicU64; TokenizeResult::COUNT],
+    renderings: [AtomicU64; RenderResult::COUNT],
 }
 
 impl TextCounters {
-    /// Counts the tokenization of a lookup's prompt, with its error if it failed.
-    pub fn record_tokenization(&self, error: Option<TokenizeError>) {
-        if let Some(position) = TOKENIZATIONS.iter().position(|(result, _)| *result == error) {
-            self.tokenizations[position].fetch_add(1, Relaxed);
-        }
+    /// Counts the tokenization of a lookup's prompt.
+    pub fn record_tokenization<T>(&self, result: &Result<T, TokenizeError>) {
+        let label = match result {
+            Ok(_) => TokenizeResult::Ok,
+            Err(TokenizeError::UnknownModel) => TokenizeResult::UnknownModel,
+            Err(TokenizeError::TooLong) => TokenizeResult::TooLong,
+            Err(TokenizeError::TooMany) => TokenizeResult::TooMany,
+            Err(TokenizeError::Late) => TokenizeResult::Late,
+            Err(TokenizeError::Failed) => TokenizeResult::Failed,
+        };
+        self.tokenizations[label as usize].fetch_add(1, Relaxed);
     }
 
     /// Counts a call of RenderTemplate.
@@ -61,11 +68,11 @@ impl TextCounters {
     }
 
     pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let labels = TOKENIZATIONS.into_iter().map(|(_, label)| label);
+        let labels = TokenizeResult::VARIANTS.iter().map(Into::into);
         let help = "Prompt texts of lookups by result of the tokenization";
         counters_by(encoder, "prefixd_tokenizations", help, "result", labels.zip(&self.tokenizations))?;
 
-        let labels = RenderResult::ALL.into_iter().map(RenderResult::as_str);
+        let labels = RenderResult::VARIANTS.iter().copied().map(RenderResult::as_str);
         let help = "RenderTemplate calls by reason_code";
         counters_by(encoder, "prefixd_render_template_calls", help, "reason_code", labels.zip(&self.renderings))
     }

@@ -1,5 +1,7 @@
 //! The traffic of the last minute and the last hour, for the overview. The counters are sampled every [`INTERVAL`], and
 //! the traffic is the difference between samples. An extension keeps a [`TrafficHistory`] of its own.
+//!
+//! Nodes exchange [`LastMinute`] and [`LastHour`] as JSON, so their field names must not change.
 
 use crate::metrics::Metrics;
 use parking_lot::Mutex;
@@ -14,10 +16,10 @@ pub const LATENCY_BOUNDS: [f64; 16] = [
 ];
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// Number of intervals in an hour.
-const INTERVALS_PER_HOUR: usize = 120;
+const INTERVALS_PER_HOUR: usize = 3_600 / INTERVAL.as_secs() as usize;
+const MICROS_PER_SECOND: f64 = 1e6;
 
-/// Totals since the start of the node.
+/// Totals since the start of the node. They shrink when a model leaves the index, so all differences saturate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrafficTotals {
     /// Prompt tokens that gateways asked about.
@@ -28,9 +30,9 @@ pub struct TrafficTotals {
     pub engines_queried: u64,
     /// The part of `engines_queried` that the engines found cached.
     pub engines_found: u64,
-    /// Number of lookups.
+    /// Number of lookups, with or without a hint.
     pub lookups: u64,
-    /// Lookups without a match by human-readable reason.
+    /// Lookups without a hint (a recommended engine), by human-readable reason.
     pub without_hint: BTreeMap<&'static str, u64>,
     /// LookupRoute calls by reason code.
     pub reason_codes: BTreeMap<&'static str, u64>,
@@ -58,7 +60,8 @@ pub struct LastMinute {
 pub struct LastHour {
     /// Length of an interval in seconds.
     pub interval_s: u64,
-    /// Prompt tokens that gateways asked about, by interval. The last interval is still in progress.
+    /// Prompt tokens that gateways asked about, by interval; 0 before the start of the node. The last interval is still
+    /// in progress.
     pub asked: Vec<u64>,
     /// The part of `asked` that a recommended engine was expected to have cached.
     pub matched: Vec<u64>,
@@ -68,7 +71,7 @@ pub struct LastHour {
     pub engines_found: u64,
     /// Lookups in the whole hour.
     pub lookups: u64,
-    /// Lookups without a match by reason, the most frequent first.
+    /// Lookups without a hint by reason, the most frequent first.
     pub without_hint: Vec<ReasonCount>,
     /// LookupRoute calls by reason code, the most frequent first.
     pub reason_codes: Vec<ReasonCount>,
@@ -109,6 +112,7 @@ impl Sample {
             latency.push(rate(before, after));
         }
         LastMinute {
+            // Each lookup is in exactly one bucket.
             lookups_per_s: latency.iter().sum(),
             reports_per_s: rate(self.totals.reports, end.totals.reports),
             latency,
@@ -140,6 +144,10 @@ impl TrafficHistory {
         samples.push_back(sample);
     }
 
+    fn last_minute(&self, now: TrafficTotals) -> LastMinute {
+        last_minute(&self.0.lock(), &Sample::now(now))
+    }
+
     /// Returns the traffic between the oldest sample and the current totals.
     pub fn last_hour(&self, now: TrafficTotals) -> LastHour {
         last_hour(&self.0.lock(), &Sample::now(now))
@@ -152,10 +160,10 @@ fn last_minute(samples: &VecDeque<Sample>, now: &Sample) -> LastMinute {
     start.rates_until(now)
 }
 
+/// Returns the traffic since the oldest sample. Each series is padded at its front to [`INTERVALS_PER_HOUR`].
 fn last_hour(samples: &VecDeque<Sample>, now: &Sample) -> LastHour {
     let first = &samples.front().unwrap_or(now).totals;
     let missing = INTERVALS_PER_HOUR.saturating_sub(samples.len());
-    // Counters of models that the index no longer has are dropped, so totals may shrink.
     let mut hour = LastHour {
         interval_s: INTERVAL.as_secs(),
         asked: vec![0; missing],
@@ -213,18 +221,20 @@ impl LastMinute {
         let mut lower_s = 0.0;
         for (upper_s, &count) in LATENCY_BOUNDS.into_iter().zip(&self.latency) {
             if count > 0.0 && rank <= count {
-                return Some(1e6 * (lower_s + (upper_s - lower_s) * rank / count));
+                let latency_s = lower_s + (upper_s - lower_s) * rank / count;
+                return Some(MICROS_PER_SECOND * latency_s);
             }
             rank -= count;
             lower_s = upper_s;
         }
-        Some(1e6 * lower_s)
+        Some(MICROS_PER_SECOND * lower_s)
     }
 }
 
 impl LastHour {
     /// Adds the traffic of another node or of an extension. Their intervals may be shifted by up to one interval.
     pub fn add(&mut self, other: &Self) {
+        // A sum starts from `Self::default()`, which has no interval.
         self.interval_s = INTERVAL.as_secs();
         add_series(&mut self.asked, &other.asked, u64::saturating_add);
         add_series(&mut self.matched, &other.matched, u64::saturating_add);
@@ -277,8 +287,7 @@ impl Metrics {
 
     /// Traffic of the last 30 to 60 seconds.
     pub fn last_minute(&self) -> LastMinute {
-        let now = Sample::now(self.traffic_totals());
-        last_minute(&self.traffic.0.lock(), &now)
+        self.traffic.last_minute(self.traffic_totals())
     }
 
     /// Traffic of the last hour.

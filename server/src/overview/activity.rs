@@ -5,6 +5,7 @@ use crate::metrics::Metrics;
 use crate::metrics::traffic::{LastHour, LastMinute};
 use crate::overview::{IndexSummary, NodeUsage, Rates};
 use futures::future::join_all;
+use prefixd_net::error_chain;
 use prefixd_raft::Node;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct NodeActivity {
     applied_index: u64,
     entries: u64,
-    /// Limit of the entries; 0 if there is none.
+    /// Limit of the entries; 0 on the wire if there is none. Read it with [`Self::entry_limit`].
     max_entries: u64,
     index_bytes: u64,
     snapshot_age_s: Option<u64>,
@@ -49,6 +50,10 @@ impl NodeActivity {
             last_minute: metrics.last_minute(),
             last_hour,
         }
+    }
+
+    fn entry_limit(&self) -> Option<u64> {
+        (self.max_entries > 0).then_some(self.max_entries)
     }
 }
 
@@ -92,7 +97,7 @@ impl ClusterActivity {
         }
         Some(IndexSummary {
             entries: most_current.entries,
-            max_entries: Some(most_current.max_entries).filter(|limit| *limit > 0),
+            max_entries: most_current.entry_limit(),
             bytes: most_current.index_bytes,
             rates: rates(&total),
         })
@@ -109,10 +114,19 @@ impl ClusterActivity {
     }
 }
 
+/// Returns the id of a member with its activity; `None` if it gives no valid answer in time.
 async fn ask_peer(node: &Node, member: u64) -> Option<(u64, NodeActivity)> {
-    let answer = tokio::time::timeout(PEER_TIMEOUT, node.activity_of(member)).await.ok()?.ok()?;
-    let activity = serde_json::from_slice(&answer).ok()?;
-    Some((member, activity))
+    let call = async {
+        let answer = tokio::time::timeout(PEER_TIMEOUT, node.activity_of(member)).await??;
+        anyhow::Ok(serde_json::from_slice(&answer)?)
+    };
+    match call.await {
+        Ok(activity) => Some((member, activity)),
+        Err(error) => {
+            tracing::debug!(member, error = error_chain(&*error), "left a peer out of the overview");
+            None
+        }
+    }
 }
 
 fn rates(traffic: &LastMinute) -> Rates {

@@ -1,5 +1,5 @@
 //! Recent changes of the nodes and the engines. A node observes their state at an interval, and each difference between
-//! two observations becomes an event.
+//! two observations becomes an event. A member or an engine that is in only one of them causes no event.
 
 use prefixd_index::engine::{EngineStatus, ReplicaId};
 use prefixd_raft::Node;
@@ -49,9 +49,16 @@ pub(crate) struct Observation {
     /// Name of this node.
     node: String,
     leader: Option<String>,
-    /// Names of the other members, each with whether this node is connected to it.
-    peers: BTreeMap<String, bool>,
+    /// The other members by name.
+    peers: BTreeMap<String, Link>,
     registrations: BTreeMap<ReplicaId, Registration>,
+}
+
+/// Whether this node receives the live state of a peer.
+#[derive(PartialEq)]
+enum Link {
+    Connected,
+    Disconnected,
 }
 
 struct Registration {
@@ -72,16 +79,18 @@ impl Observation {
     /// Reads the current state. `connected` has the ids of the peers whose live state this node receives.
     pub(crate) fn new(node: &Node, connected: &BTreeSet<u64>) -> Self {
         let status = node.status();
-        let mut now = Self { time_s: status.wall_us / 1_000_000, node: status.node_name, ..Self::default() };
+        let time_s = Duration::from_micros(status.wall_us).as_secs();
+        let mut now = Self { time_s, node: status.node_name, ..Self::default() };
         for member in status.members {
             if status.leader == Some(member.node_id) {
                 now.leader = Some(member.name.clone());
             }
             if member.node_id != status.node_id {
-                now.peers.insert(member.name, connected.contains(&member.node_id));
+                let link = if connected.contains(&member.node_id) { Link::Connected } else { Link::Disconnected };
+                now.peers.insert(member.name, link);
             }
         }
-        // A node that catches up applies registrations that are long past.
+        // An unready node may be replaying old registrations, which must not appear as new events.
         let registered = if status.ready { node.view().engines() } else { Vec::new() };
         for replica in registered {
             let registration = Registration {
@@ -104,13 +113,12 @@ impl Observation {
 
     fn changes_of_nodes(&self, before: &Self) -> Vec<Event> {
         let mut events = Vec::new();
-        for (name, is_connected) in &self.peers {
-            match (before.peers.get(name), is_connected) {
-                (Some(true), false) => {
-                    events.push(self.problem(format!("Node {name} has stopped or can't be reached.")))
-                }
-                (Some(false), true) => events.push(self.notice(format!("Node {name} has connected."))),
-                _ => {}
+        for (name, link) in &self.peers {
+            if before.peers.get(name).is_some_and(|old| old != link) {
+                events.push(match link {
+                    Link::Connected => self.notice(format!("Node {name} has connected.")),
+                    Link::Disconnected => self.problem(format!("Node {name} has stopped or can't be reached.")),
+                });
             }
         }
         if self.leader != before.leader {
@@ -147,6 +155,7 @@ impl Events {
         if self.previous.is_none() {
             self.log.push(now.notice(format!("Node {} has started.", now.node)));
         }
+        // The first observation is compared with an empty one, which announces the leader.
         let before = self.previous.take().unwrap_or_default();
         for event in [now.changes_of_engines(&before), now.changes_of_nodes(&before)].concat() {
             self.log.push(event);

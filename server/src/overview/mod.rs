@@ -1,5 +1,8 @@
 //! The JSON document of GET /overview, for the page of the internal port and `prefixd top`. An extension adds fields of
 //! its own.
+//!
+//! These types mirror the JSON that the page's script reads, so its keys and empty strings are fixed. Levels, roles
+//! and states are strings, so that a reader can display the values of an extension or of a later release.
 
 pub(crate) mod activity;
 pub mod events;
@@ -9,10 +12,10 @@ use events::Event;
 use prefixd_proto::finding::Finding;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of engines in an overview.
+/// Maximum number of [`EngineRow`]s in an overview.
 pub const MAX_ENGINES: usize = 4_096;
 
-/// The time that an extension summarizes in an overview.
+/// The period that an extension summarizes in an overview.
 #[derive(Copy, Clone, Debug)]
 pub enum Window {
     /// The last five minutes, as for the status summary.
@@ -36,7 +39,7 @@ pub struct Overview {
     pub nodes: Vec<NodeRow>,
     /// At most [`MAX_ENGINES`] replicas, sorted by tenant, model and id.
     pub engines: Vec<EngineRow>,
-    /// Number of engines, including those that `engines` omits.
+    /// Number of replicas, including those that `engines` omits.
     pub engine_count: u64,
     /// Size and current traffic of the index.
     pub index_summary: IndexSummary,
@@ -144,7 +147,7 @@ pub struct EngineRow {
     pub kv_usage: Option<f32>,
     /// Hit rate of its prefix cache, from 0 to 1.
     pub hit_rate: Option<f32>,
-    /// Number of the replica's entries in the index.
+    /// Number of the replica's blocks in the index, each of which is one entry.
     pub blocks: u64,
     /// Seconds since its last report.
     pub last_report_s: Option<u64>,

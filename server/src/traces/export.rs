@@ -24,23 +24,35 @@ use tonic::transport::{Endpoint, Uri};
 const SLOW_EXPORT: Duration = Duration::from_secs(2);
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
-static STATUS: Mutex<ExportStatus> = Mutex::new(ExportStatus { exported: 0, failed: 0, problem: None });
+static STATUS: Mutex<ExportStatus> = Mutex::new(ExportStatus { exported_spans: 0, failed_spans: 0, problem: None });
 
 struct ExportStatus {
-    exported: u64,
-    failed: u64,
-    /// What was wrong with the last export, or with the configuration.
-    problem: Option<String>,
+    exported_spans: u64,
+    failed_spans: u64,
+    /// Cleared by the next export that succeeds in time.
+    problem: Option<Problem>,
+}
+
+/// Why spans are lost.
+#[derive(Debug, thiserror::Error)]
+enum Problem {
+    #[error("tracing is off because of its configuration: {}", error_chain(.0.as_ref()))]
+    Configuration(anyhow::Error),
+    /// Keeps only the message, because the error goes back to the SDK and can't be cloned.
+    #[error("could not export spans to the OTLP collector: {message}")]
+    Failed { message: String },
+    #[error("the OTLP collector took {} s, so spans may be dropped", took.as_secs())]
+    Slow { took: Duration },
 }
 
 /// Starts the exporter if the flag or the environment asks for one. An invalid configuration becomes a [`finding`].
+/// Returns `None` if tracing stays off. A process calls this once.
 pub(crate) fn start(endpoint_flag: Option<&str>, node_name: &str) -> Option<SdkTracerProvider> {
     let destination = Destination::read(endpoint_flag, |name| std::env::var(name).ok())?;
     let exporter = match Exporter::new(destination) {
         Ok(exporter) => exporter,
         Err(error) => {
-            let error = error_chain(&*error);
-            STATUS.lock().problem = Some(format!("tracing is off because of its configuration: {error}"));
+            STATUS.lock().problem = Some(Problem::Configuration(error));
             return None;
         }
     };
@@ -56,15 +68,15 @@ pub(crate) fn tracer() -> Option<&'static SdkTracer> {
     TRACER.get()
 }
 
-/// Numbers of spans by the result of their export.
+/// Returns the number of spans for each result label of the export metric.
 pub(crate) fn counts() -> [(&'static str, u64); 2] {
     let status = STATUS.lock();
-    [("ok", status.exported), ("error", status.failed)]
+    [("ok", status.exported_spans), ("error", status.failed_spans)]
 }
 
 /// Returns a finding if the configuration is invalid, or if the last export failed or was slow.
 pub(crate) fn finding() -> Option<Finding> {
-    let problem = STATUS.lock().problem.clone()?;
+    let problem = STATUS.lock().problem.as_ref()?.to_string();
     let fix = "check the collector, --otlp-endpoint and the OTEL_ variables";
     Some(Finding::new(Severity::Degraded, codes::TRACES_LOST, problem, fix))
 }
@@ -92,7 +104,7 @@ fn resource(node_name: &str) -> Resource {
 #[derive(Debug)]
 struct Exporter {
     otlp: Arc<opentelemetry_otlp::SpanExporter>,
-    thread: PortRuntime,
+    runtime: PortRuntime,
 }
 
 impl Exporter {
@@ -100,10 +112,11 @@ impl Exporter {
         let Destination { url, protocol, timeout, ca, identity } = destination;
         // Parsed here because the SDK's error would quote the URL, which may have a password.
         let uri: Uri = url.parse()?;
-        let thread = PortRuntime::start("traces")?;
+        let runtime = PortRuntime::start("traces")?;
         let builder = opentelemetry_otlp::SpanExporter::builder();
         let otlp = if protocol == Protocol::Grpc {
-            let _on_thread = thread.handle().enter();
+            // The channel spawns its worker on the current runtime.
+            let _entered = runtime.handle().enter();
             let endpoint = Endpoint::from(uri).timeout(timeout).connect_timeout(timeout);
             let channel = endpoint.connect_with_connector_lazy(connector(ca, identity, ALPN_GRPC)?);
             builder.with_tonic().with_protocol(protocol).with_channel(channel).build()?
@@ -111,7 +124,7 @@ impl Exporter {
             let client = HyperClient::new(connector(ca, identity, ALPN_HTTP)?, timeout, None);
             builder.with_http().with_protocol(protocol).with_endpoint(url).with_http_client(client).build()?
         };
-        Ok(Self { otlp: Arc::new(otlp), thread })
+        Ok(Self { otlp: Arc::new(otlp), runtime })
     }
 }
 
@@ -120,14 +133,14 @@ impl SpanExporter for Exporter {
         let spans = batch.len() as u64;
         let began = Instant::now();
         let otlp = Arc::clone(&self.otlp);
-        let joined = self.thread.handle().spawn(async move { otlp.export(batch).await }).await;
+        let joined = self.runtime.handle().spawn(async move { otlp.export(batch).await }).await;
         let result = joined.unwrap_or_else(|error| Err(OTelSdkError::InternalFailure(error.to_string())));
         STATUS.lock().record(spans, began.elapsed(), &result);
         result
     }
 
     fn set_resource(&mut self, resource: &Resource) {
-        // The provider sets the resource before the first export.
+        // The provider sets the resource before the first export, so the `Arc` has no clone yet.
         if let Some(otlp) = Arc::get_mut(&mut self.otlp) {
             otlp.set_resource(resource);
         }
@@ -135,15 +148,16 @@ impl SpanExporter for Exporter {
 }
 
 impl ExportStatus {
+    /// Counts the spans of an export. Logs only when problems begin or end.
     fn record(&mut self, spans: u64, took: Duration, result: &OTelSdkResult) {
         let had_problem = self.problem.take().is_some();
         if let Err(error) = result {
-            self.failed += spans;
-            self.problem = Some(format!("could not export spans to the OTLP collector: {error}"));
+            self.failed_spans += spans;
+            self.problem = Some(Problem::Failed { message: error.to_string() });
         } else {
-            self.exported += spans;
+            self.exported_spans += spans;
             if took >= SLOW_EXPORT {
-                self.problem = Some(format!("the OTLP collector took {} s, so spans may be dropped", took.as_secs()));
+                self.problem = Some(Problem::Slow { took });
             }
         }
         match &self.problem {

@@ -36,13 +36,13 @@ pub(crate) fn begin_call<B>(request: &Request<B>) -> Option<Context> {
     Some(parent.with_span(span))
 }
 
-/// Ends the span of a call. `failure` names the result if the node couldn't serve the call.
-pub(crate) fn end_call(call: &Context, code: Code, failure: Option<&'static str>) {
+/// Ends the span of a call. `error_type` is given if the node couldn't serve the call, and marks the span as failed.
+pub(crate) fn end_call(call: &Context, code: Code, error_type: Option<&'static str>) {
     let span = call.span();
     span.set_attribute(KeyValue::new("rpc.grpc.status_code", code as i64));
-    if let Some(failure) = failure {
-        span.set_attribute(KeyValue::new("error.type", failure));
-        span.set_status(Status::error(failure));
+    if let Some(error_type) = error_type {
+        span.set_attribute(KeyValue::new("error.type", error_type));
+        span.set_status(Status::error(error_type));
     }
     span.end();
 }
@@ -72,7 +72,7 @@ pub(crate) fn describe_lookup(request: &LookupRouteRequest, response: &LookupRou
 }
 
 /// Calls [`Node::submit`]. If the current call is sampled and the write takes at least `min_duration`, each stage of
-/// the write becomes a span.
+/// the write becomes a span. Not an `async fn`, so that the future borrows nothing and the context is read now.
 pub(crate) fn submit(
     node: &Node,
     deltas: Vec<Delta>,

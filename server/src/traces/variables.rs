@@ -24,7 +24,7 @@ pub(super) struct Destination {
     pub(super) protocol: Protocol,
     pub(super) timeout: Duration,
     pub(super) ca: Option<FlagFile>,
-    /// The files of the client's certificate and key.
+    /// The files of the client's certificate and key, in that order. One without the other is ignored.
     pub(super) identity: Option<(FlagFile, FlagFile)>,
 }
 
@@ -32,36 +32,37 @@ impl Destination {
     /// Combines `--otlp-endpoint` with the environment. Returns `None` if tracing is off.
     pub(super) fn read(flag: Option<&str>, environment: impl Fn(&str) -> Option<String>) -> Option<Self> {
         let variables = Variables(&environment);
-        let exporters = variables.get("OTEL_TRACES_EXPORTER");
-        let selects_otlp = exporters.as_ref().is_some_and(|names| names.to_lowercase().contains("otlp"));
-        let selects_other_exporter = exporters.is_some() && !selects_otlp;
-        if variables.is_true("OTEL_SDK_DISABLED") || selects_other_exporter {
+        if variables.is_true("OTEL_SDK_DISABLED") {
+            return None;
+        }
+        let endpoint = flag.map(str::to_owned).or_else(|| variables.for_traces("OTEL_EXPORTER_OTLP_ENDPOINT"));
+        let is_enabled = match variables.get("OTEL_TRACES_EXPORTER") {
+            Some(exporters) => exporters.to_lowercase().contains("otlp"),
+            None => endpoint.is_some(),
+        };
+        if !is_enabled {
             return None;
         }
 
-        let endpoint = flag.map(str::to_owned).or_else(|| variables.for_traces("OTEL_EXPORTER_OTLP_ENDPOINT"));
+        // Only protobuf is sent over HTTP, even for `http/json`.
         let is_http = match variables.for_traces("OTEL_EXPORTER_OTLP_PROTOCOL") {
             Some(protocol) => protocol.to_lowercase().starts_with("http"),
             None => endpoint.as_deref().is_some_and(suggests_http),
         };
-        let default_port = if is_http { DEFAULT_HTTP_PORT } else { DEFAULT_GRPC_PORT };
-        let mut url = match endpoint {
+        let url = match endpoint {
             Some(url) if url.contains("://") => url,
             Some(address) if variables.is_true("OTEL_EXPORTER_OTLP_INSECURE") => format!("http://{address}"),
             Some(address) => format!("https://{address}"),
-            None if selects_otlp => format!("http://localhost:{default_port}"),
-            None => return None,
+            None if is_http => format!("http://localhost:{DEFAULT_HTTP_PORT}"),
+            None => format!("http://localhost:{DEFAULT_GRPC_PORT}"),
         };
         // The specification uses the endpoint for traces as it is, and the general endpoint as a base URL.
-        let has_whole_path = flag.is_none() && variables.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").is_some();
-        if is_http && !has_whole_path && !url.ends_with(TRACES_PATH) {
-            url = format!("{}{TRACES_PATH}", url.trim_end_matches('/'));
-        }
+        let is_base_url = flag.is_some() || variables.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").is_none();
 
         let certificate = variables.file("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE");
         let key = variables.file("OTEL_EXPORTER_OTLP_CLIENT_KEY");
         Some(Self {
-            url,
+            url: if is_http && is_base_url { with_traces_path(url) } else { url },
             protocol: if is_http { Protocol::HttpBinary } else { Protocol::Grpc },
             timeout: variables.timeout().unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT),
             ca: variables.file("OTEL_EXPORTER_OTLP_CERTIFICATE"),
@@ -92,6 +93,7 @@ impl Variables<'_> {
         self.for_traces(name).map(|path| FlagFile { flag: name, path: path.into() })
     }
 
+    /// Returns the timeout of an export. A value that isn't a positive number counts as unset.
     fn timeout(&self) -> Option<Duration> {
         let ms = self.for_traces("OTEL_EXPORTER_OTLP_TIMEOUT")?.parse().ok()?;
         (ms > 0).then(|| Duration::from_millis(ms))
@@ -114,6 +116,10 @@ pub(super) fn batch_config() -> BatchConfig {
         config = config.with_scheduled_delay(Duration::from_millis(ms).max(MIN_BATCH_DELAY));
     }
     config.build()
+}
+
+fn with_traces_path(url: String) -> String {
+    if url.ends_with(TRACES_PATH) { url } else { format!("{}{TRACES_PATH}", url.trim_end_matches('/')) }
 }
 
 /// True for a URL with the standard port of OTLP over HTTP, or with a path, which gRPC can't have.

@@ -12,14 +12,14 @@ use std::cmp::Reverse;
 
 /// First entry of a replica in a slab, in eviction order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FirstEntry {
+pub(crate) struct RankedEntry {
     pub(crate) accesses: u32,
     pub(crate) seen_us: u64,
     pub(crate) tokens: i32,
     pub(crate) hash: BlockHash,
     pub(crate) position: u32,
     /// First position of its span.
-    pub(crate) start: u32,
+    pub(crate) span_start: u32,
 }
 
 /// A replica, identified by the id of its domain and its slot in that domain.
@@ -61,7 +61,7 @@ impl EvictionRank {
     }
 }
 
-impl FirstEntry {
+impl RankedEntry {
     pub(crate) fn rank(&self) -> EvictionRank {
         EvictionRank { accesses: self.accesses, seen_us: self.seen_us, tokens: Reverse(self.tokens) }
     }
@@ -79,7 +79,7 @@ impl Store {
     ///
     /// The first entry of a span is at its last position, because [`Store::insert`] only joins entries whose token
     /// counts rise, or are equal while their hashes fall.
-    pub(crate) fn first_of(&self, slab_number: u32, replica: DomainSlot, rank_by: RankBy) -> Option<FirstEntry> {
+    pub(crate) fn first_of(&self, slab_number: u32, replica: DomainSlot, rank_by: RankBy) -> Option<RankedEntry> {
         if !self.is_in_domain(slab_number, replica.domain) {
             return None;
         }
@@ -91,7 +91,7 @@ impl Store {
         let EvictionRank { accesses, seen_us, tokens: Reverse(tokens) } = rank(&span);
         let position = span.end - 1;
         let hash = BlockHash::new(&slab.hash(position));
-        Some(FirstEntry { accesses, seen_us, tokens, hash, position, start: span.start })
+        Some(RankedEntry { accesses, seen_us, tokens, hash, position, span_start: span.start })
     }
 
     /// Returns the next entries to evict from a replica in one slab, as ascending ranges: the entry at `first`, and the
@@ -129,7 +129,7 @@ impl Store {
     }
 
     /// Spans of a replica in a slab that were last seen exactly at `seen_us`, ascending by position.
-    pub(crate) fn spans_at(
+    pub(crate) fn spans_seen_at(
         &self,
         slab_number: u32,
         replica: DomainSlot,
@@ -141,7 +141,7 @@ impl Store {
 
     /// Returns the prefixes of a slab in reverse order of eviction by a quota. A prefix has the rank of its newest
     /// entry on any replica.
-    pub(crate) fn prefixes_from_last(&self, slab_number: u32) -> Vec<FirstEntry> {
+    pub(crate) fn prefixes_by_falling_rank(&self, slab_number: u32) -> Vec<RankedEntry> {
         let Some(slab) = self.slab(slab_number) else { return Vec::new() };
         let mut newest_by_position = vec![None; slab.shape().used as usize];
         for span in self.spans(slab_number) {
@@ -155,14 +155,14 @@ impl Store {
         for (position, newest) in (0..).zip(newest_by_position) {
             let Some(NewestEntry { seen_us, tokens }) = newest else { continue };
             let hash = BlockHash::new(&slab.hash(position));
-            prefixes.push(FirstEntry { accesses: 0, seen_us, tokens, hash, position, start: position });
+            prefixes.push(RankedEntry { accesses: 0, seen_us, tokens, hash, position, span_start: position });
         }
         prefixes.sort_unstable_by(|a, b| b.rank().cmp(&a.rank()).then_with(|| b.hash.cmp(&a.hash)));
         prefixes
     }
 
     /// Returns the first entry of a slab, or `None` unless the slab has exactly one span.
-    pub(crate) fn first_of_only_span(&self, slab_number: u32) -> Option<FirstEntry> {
+    pub(crate) fn first_of_only_span(&self, slab_number: u32) -> Option<RankedEntry> {
         let mut spans = self.spans(slab_number);
         let (Some(only), None) = (spans.next(), spans.next()) else { return None };
         let domain = self.slabs.domain(self.record(slab_number)?);

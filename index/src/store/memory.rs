@@ -6,7 +6,7 @@
 //! Invariants that the `SAFETY` comments refer to:
 //!
 //! 1. An entry of `chunks` is null, or it points to `CHUNK_WORDS` initialised `AtomicU64`s that are aligned to
-//!    `CHUNK_BYTES` and are the second half of an allocation with layout `BLOCK`. It changes once, from null to the
+//!    `CHUNK_BYTES` and are the second half of an allocation with layout `CHUNK_LAYOUT`. It changes once, from null to the
 //!    pointer, in [`Memory::grow`] with release ordering. Readers load it with acquire ordering.
 //! 2. Chunks are freed only in `drop`, which has exclusive access to the region. Every reference to a word borrows
 //!    the region, so none is left by then.
@@ -43,7 +43,7 @@ pub(crate) struct Memory {
 /// Allocation for a chunk: twice its size, of which only the second half is used. An allocator may write to the
 /// beginning of an allocation (mimalloc keeps its free list there), and a page that was touched before
 /// `MADV_HUGEPAGE` stays a small one. The first half is never touched, so it costs address space and at most a page.
-const BLOCK: Layout = match Layout::from_size_align(2 * CHUNK_BYTES, CHUNK_BYTES) {
+const CHUNK_LAYOUT: Layout = match Layout::from_size_align(2 * CHUNK_BYTES, CHUNK_BYTES) {
     Ok(layout) => layout,
     Err(_) => panic!("a chunk's size is a power of two"),
 };
@@ -59,8 +59,8 @@ impl Memory {
     pub(crate) fn grow(&self, chunk: u32) -> Option<u32> {
         let chunk_pointer =
             self.chunks.get(chunk as usize).filter(|chunk_pointer| chunk_pointer.load(Ordering::Acquire).is_null())?;
-        // SAFETY: `BLOCK` has a size above 0.
-        let block = unsafe { alloc(BLOCK) };
+        // SAFETY: `CHUNK_LAYOUT` has a size above 0.
+        let block = unsafe { alloc(CHUNK_LAYOUT) };
         if block.is_null() {
             return None;
         }
@@ -78,7 +78,7 @@ impl Memory {
             Ok(_) => Some(chunk * CHUNK_GRANULES),
             Err(_) => {
                 // SAFETY: `block` was allocated above with this layout, and no pointer to it was published.
-                unsafe { dealloc(block, BLOCK) };
+                unsafe { dealloc(block, CHUNK_LAYOUT) };
                 None
             }
         }
@@ -124,12 +124,12 @@ impl Memory {
     /// Prefetches a granule.
     #[inline]
     pub(crate) fn prefetch(&self, granule: u32) {
-        self.prefetch_row::<1>(granule);
+        self.prefetch_lines::<1>(granule);
     }
 
     /// Prefetches consecutive granules.
     #[inline]
-    pub(crate) fn prefetch_row<const GRANULES: usize>(&self, granule: u32) {
+    pub(crate) fn prefetch_lines<const GRANULES: usize>(&self, granule: u32) {
         prefetch::<GRANULES, _>(self.line(granule));
     }
 }
@@ -180,10 +180,10 @@ impl Drop for Memory {
         for chunk_pointer in &mut *self.chunks {
             let words = *chunk_pointer.get_mut();
             if !words.is_null() {
-                // SAFETY: `words` is the second half of an allocation with layout `BLOCK` (invariant 1), so the
+                // SAFETY: `words` is the second half of an allocation with layout `CHUNK_LAYOUT` (invariant 1), so the
                 // subtraction yields its beginning. It is freed only here, and no reference to it is left (invariant
                 // 2).
-                unsafe { dealloc(words.cast::<u8>().sub(CHUNK_BYTES), BLOCK) };
+                unsafe { dealloc(words.cast::<u8>().sub(CHUNK_BYTES), CHUNK_LAYOUT) };
             }
         }
     }
@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(memory.words(CHUNK_GRANULES - 1, 6, 100).len(), 2, "a slice ends with its chunk");
         for granule in [0, 1, CHUNK_GRANULES, 2 * CHUNK_GRANULES, u32::MAX] {
             memory.prefetch(granule);
-            memory.prefetch_row::<3>(granule);
+            memory.prefetch_lines::<3>(granule);
             let _ = (memory.line(granule), memory.words(granule, usize::MAX / 2, usize::MAX).len());
         }
     }

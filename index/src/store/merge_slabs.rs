@@ -137,7 +137,7 @@ impl Store {
             let Some(old) = self.record(part.number).map(|record| record.granule) else { continue };
             if part.number != number {
                 self.slabs.remove(part.number);
-                self.merged += 1;
+                self.merged_slabs += 1;
                 self.moves.record(part.number, number);
             }
             let slab = Slab::at(memory, old);

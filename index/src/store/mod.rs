@@ -68,7 +68,7 @@ pub(crate) mod token_changes;
 mod update;
 pub(crate) mod work_limit;
 
-pub(crate) use eviction_rank::{DomainSlot, EvictionRank, FirstEntry, RankBy};
+pub(crate) use eviction_rank::{DomainSlot, EvictionRank, RankBy, RankedEntry};
 pub(crate) use hash_list::HashList;
 pub(crate) use insert::{ChainTail, Insertion, OnOlderEntry, OwnerIds};
 pub(crate) use positions::{PositionRange, SlabPosition};
@@ -106,7 +106,7 @@ pub(crate) struct Store {
     keys: TableWriter,
     slabs: SlabDirectory,
     /// Number of slabs that were merged into others since the last [`SlabEdit`].
-    merged: u32,
+    merged_slabs: u32,
     /// The latest splits and merges, for listings.
     moves: KeyMoves,
     /// Memory that waits to be freed, oldest first.
@@ -157,7 +157,7 @@ impl Store {
             allocator: Allocator::new(),
             keys: TableWriter::new(),
             slabs: SlabDirectory::default(),
-            merged: 0,
+            merged_slabs: 0,
             moves: KeyMoves::default(),
             retired_memory: VecDeque::new(),
             retired_granules: 0,
@@ -185,7 +185,7 @@ impl Store {
     }
 
     /// Updates [`Store::bytes_of`] after a change of a slab.
-    fn count_bytes(&mut self, slab_number: u32) {
+    fn recount_bytes(&mut self, slab_number: u32) {
         let Some(slab) = self.slab(slab_number) else { return };
         let shape = slab.shape();
         let mut granules = self.allocator.rounded(slab::granules(shape.capacity, shape.width));

@@ -47,8 +47,8 @@ fn refresh_after_a_removal_is_never_torn() {
         let writer = {
             let words = Arc::clone(&words);
             thread::spawn(move || {
-                assert!(span::change(&*words, &SPAN.cut(0, 4)));
-                assert!(span::change(&*words, &Span { seen_us: 9, ..SPAN.cut(0, 4) }));
+                assert!(span::try_change_in_place(&*words, &SPAN.cut(0, 4)));
+                assert!(span::try_change_in_place(&*words, &Span { seen_us: 9, ..SPAN.cut(0, 4) }));
             })
         };
         let seen = span::read(&*words);
@@ -67,10 +67,10 @@ fn extension_after_a_refresh_is_never_torn() {
             let words = Arc::clone(&words);
             thread::spawn(move || {
                 let mut span = Span { seen_us: 9, ..SPAN };
-                assert!(span::change(&*words, &span));
+                assert!(span::try_change_in_place(&*words, &span));
                 span = span.cut(0, 9);
-                assert!(span::change(&*words, &span));
-                assert!(span::change(&*words, &span.cut(2, 9)));
+                assert!(span::try_change_in_place(&*words, &span));
+                assert!(span::try_change_in_place(&*words, &span.cut(2, 9)));
             })
         };
         let seen = span::read(&*words);

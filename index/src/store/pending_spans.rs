@@ -191,7 +191,7 @@ impl Store {
             self.pending.put(slab_number, copy);
             return None;
         }
-        self.count_bytes(slab_number);
+        self.recount_bytes(slab_number);
         Some(())
     }
 }

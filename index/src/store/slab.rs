@@ -194,7 +194,7 @@ impl<'m> Slab<'m> {
     pub(crate) fn prefetch_spans(&self) {
         let array = self.span_array();
         if !array.is_inline() {
-            self.memory.prefetch_row::<PREFETCH_LINES>(array.granule);
+            self.memory.prefetch_lines::<PREFETCH_LINES>(array.granule);
         }
     }
 
@@ -204,7 +204,7 @@ impl<'m> Slab<'m> {
     pub(crate) fn prefetch(memory: &Memory, at: KeyLocation, width: usize) {
         memory.prefetch(at.granule);
         let first = HASHES + at.position as usize * width.div_ceil(size_of::<u64>());
-        memory.prefetch_row::<PREFETCH_LINES>(at.granule + (first / GRANULE_WORDS) as u32);
+        memory.prefetch_lines::<PREFETCH_LINES>(at.granule + (first / GRANULE_WORDS) as u32);
     }
 
     /// Words of the hashes from a position on, at most `count` hashes.

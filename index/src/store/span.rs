@@ -213,7 +213,7 @@ pub(crate) fn copy<W: AtomicWord>(from: &[W; SPAN_WORDS], to: &[W; SPAN_WORDS]) 
 
 /// Changes a published span into `new` if that takes a single word. Returns false, and changes nothing, otherwise.
 /// Only the writer may call it.
-pub(crate) fn change<W: AtomicWord>(words: &[W; SPAN_WORDS], new: &Span) -> bool {
+pub(crate) fn try_change_in_place<W: AtomicWord>(words: &[W; SPAN_WORDS], new: &Span) -> bool {
     let old = read(words);
     let is_refreshed = *new == Span { seen_us: new.seen_us, ..old };
     let is_resized = *new == old.cut(new.start, new.end);
@@ -269,12 +269,12 @@ mod tests {
         let steps = [span.cut(3, 9), span.cut(0, 9), Span { seen_us: 1, ..span.cut(0, 9) }];
         let steps = steps.into_iter().chain([Span { seen_us: 1, accesses: 3, ..span.cut(0, 9) }]);
         for new in steps {
-            assert!(change(&words, &new));
+            assert!(try_change_in_place(&words, &new));
             assert_eq!(read(&words), new);
         }
         let last = read(&words);
         for new in [Span { tier: 1, ..last }, Span { base: 0, ..last }, Span { seen_us: 2, ..last.cut(1, 9) }] {
-            assert!(!change(&words, &new));
+            assert!(!try_change_in_place(&words, &new));
             assert_eq!(read(&words), last);
         }
     }

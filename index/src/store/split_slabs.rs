@@ -104,7 +104,7 @@ impl Store {
                 record.granule = part.granule;
                 record.held = part.held;
             }
-            self.count_bytes(part.slab_number);
+            self.recount_bytes(part.slab_number);
             for (old_position, new_position) in part.old_range.iter().zip(&part.new_positions) {
                 let hash = shared.table.hash(domain, &slab.hash(old_position));
                 let old = slab.location(old_position);

@@ -158,7 +158,7 @@ impl Table {
     #[inline]
     pub(crate) fn prefetch_search(&self, memory: &Memory, hash: u64) {
         let shard = self.shard(hash);
-        memory.prefetch_row::<2>(shard.granule + shard.home_bucket(tag(hash)));
+        memory.prefetch_lines::<2>(shard.granule + shard.home_bucket(tag(hash)));
     }
 
     /// First slot with a matching tag in the home bucket: a guess, for prefetching.

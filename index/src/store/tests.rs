@@ -8,8 +8,8 @@ use crate::lookup::scoring;
 use crate::store::chain_lookup::{ChainProbe, Match};
 use crate::store::work_limit::WorkLimit;
 use crate::store::{
-    ChainTail, DomainSlot, EntryAttributes, FirstEntry, Insertion, MAX_RETIRED_GRANULES, OnOlderEntry, OwnerIds,
-    PositionRange, RankBy, SharedStore, SlabEdit, SlabPosition, Store,
+    ChainTail, DomainSlot, EntryAttributes, Insertion, MAX_RETIRED_GRANULES, OnOlderEntry, OwnerIds, PositionRange,
+    RankBy, RankedEntry, SharedStore, SlabEdit, SlabPosition, Store,
 };
 use crate::tests::{TestRng, setting};
 use std::cmp::Reverse;
@@ -229,7 +229,7 @@ impl StoreTest {
                         )
                     });
                     let found = self.store.first_of(number, DomainSlot { domain: 5, slot }, rank_by);
-                    let found = found.map(|FirstEntry { accesses, seen_us, tokens, hash, .. }| {
+                    let found = found.map(|RankedEntry { accesses, seen_us, tokens, hash, .. }| {
                         (accesses, seen_us, Reverse(tokens), hash.as_bytes().to_vec())
                     });
                     assert_eq!(found, first.min());

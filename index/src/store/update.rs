@@ -74,7 +74,7 @@ impl SpanChange<'_> {
         }
         let mut changed = (0..self.old.len()).filter(|&index| self.old[index] != self.new[index]);
         let Some(index) = changed.next() else { return false };
-        changed.next().is_none() && span::change(&spans[self.indexes.start + index], &self.new[index])
+        changed.next().is_none() && span::try_change_in_place(&spans[self.indexes.start + index], &self.new[index])
     }
 }
 
@@ -129,7 +129,7 @@ impl Store {
         if let Some(copy) = pending {
             self.keep_pending(slab_number, copy);
         }
-        self.count_bytes(slab_number);
+        self.recount_bytes(slab_number);
         edit
     }
 
@@ -166,7 +166,7 @@ impl Store {
         edit.prefixes_added = added.difference(held_by_others).len();
         edit.prefixes_removed = removed.difference(held_by_others).len();
         edit.changed = true;
-        edit.merged = std::mem::take(&mut self.merged);
+        edit.merged = std::mem::take(&mut self.merged_slabs);
         if let Some(digester) = digester {
             edit.digest = sum_digests(slab, new, range, digester).wrapping_sub(sum_digests(slab, old, range, digester));
         }

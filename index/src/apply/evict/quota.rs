@@ -10,25 +10,25 @@ use crate::apply::order::lazy_heap::{HeapTop, LazyHeap, SlabEntry};
 use crate::apply::registry::CatalogGuard;
 use crate::catalog::names::{Replica, Tenant};
 use crate::limits::RESERVED_TENANT;
-use crate::store::{EvictionRank, FirstEntry, PositionRange, RankBy, SlabEdit, Store};
+use crate::store::{EvictionRank, PositionRange, RankBy, RankedEntry, SlabEdit, Store};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Caches [`Store::prefixes_from_last`] by slab number, so that a slab whose prefixes are evicted one by one is sorted
+/// Caches [`Store::prefixes_by_falling_rank`] by slab number, so that a slab whose prefixes are evicted one by one is sorted
 /// only once. The cache must not outlive any other change of the index.
 #[derive(Default)]
-struct PrefixesBySlab(BTreeMap<u32, Vec<FirstEntry>>);
+struct PrefixesBySlab(BTreeMap<u32, Vec<RankedEntry>>);
 
 impl PrefixesBySlab {
     /// First prefix of a slab in eviction order.
-    fn first(&mut self, store: &Store, slab: u32) -> Option<FirstEntry> {
+    fn first(&mut self, store: &Store, slab: u32) -> Option<RankedEntry> {
         if let Some(first) = store.first_of_only_span(slab) {
             return Some(first);
         }
         let prefixes = self.0.entry(slab).or_default();
         // An eviction may have compacted the slab, which changes the positions.
         if prefixes.last().is_none_or(|first| !store.is_at(slab, first.position, first.hash.as_bytes())) {
-            *prefixes = store.prefixes_from_last(slab);
+            *prefixes = store.prefixes_by_falling_rank(slab);
         }
         prefixes.last().cloned()
     }
@@ -179,7 +179,7 @@ impl Index {
     ) -> Evicted {
         let Some(top) = self.first_prefix(tenant, cache) else { return Evicted::default() };
         let slots = self.store.slots_at(top.slab, top.first.position);
-        let span_has_more = top.first.start < top.first.position;
+        let span_has_more = top.first.span_start < top.first.position;
         if span_has_more && let [slot] = slots[..] {
             let ranges = self.store.first_entries(top.position(), slot, RankBy::Age, top.next, limit);
             let removed = self.remove_from_slot(guard, &top, slot, &ranges);

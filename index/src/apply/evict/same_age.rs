@@ -71,7 +71,7 @@ impl Index {
             let slabs = state.by_age.pop_until(seen_us, max_ranges);
             let has_too_many_slabs = slabs.len() as u64 > max_ranges;
             for slab in slabs {
-                for span in self.store.spans_at(slab, slot, seen_us) {
+                for span in self.store.spans_seen_at(slab, slot, seen_us) {
                     total += u64::from(span.len());
                     ranges.push(EntryRange { replica, slab, slot, span, chosen: span.len() });
                 }
@@ -92,7 +92,7 @@ impl Index {
             let EntryRange { replica, slab, slot, .. } = of_slab[0];
             // Read the spans again, since the removal from another replica may have compacted the slab.
             let mut evicted = Vec::new();
-            for (span, range) in self.store.spans_at(slab, slot, seen_us).zip(of_slab) {
+            for (span, range) in self.store.spans_seen_at(slab, slot, seen_us).zip(of_slab) {
                 if range.chosen > 0 {
                     evicted.push(PositionRange::new(span.end.saturating_sub(range.chosen), span.end));
                 }

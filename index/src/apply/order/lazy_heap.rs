@@ -6,7 +6,7 @@
 
 use crate::block_hash::BlockHash;
 use crate::catalog::names::Partition;
-use crate::store::{EvictionRank, FirstEntry, SlabPosition};
+use crate::store::{EvictionRank, RankedEntry, SlabPosition};
 use std::cmp::{Ordering, Reverse};
 use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -111,7 +111,7 @@ pub(crate) struct LazyHeap {
 pub(crate) struct SlabEntry {
     pub(crate) slab: u32,
     pub(crate) partition: Arc<Partition>,
-    pub(crate) first: FirstEntry,
+    pub(crate) first: RankedEntry,
 }
 
 /// First entry of all slabs.
@@ -119,7 +119,7 @@ pub(crate) struct SlabEntry {
 pub(crate) struct HeapTop {
     pub(crate) slab: u32,
     pub(crate) partition: Arc<Partition>,
-    pub(crate) first: FirstEntry,
+    pub(crate) first: RankedEntry,
     /// Lower bound of the entries in other slabs.
     pub(crate) next: Option<EvictionRank>,
 }

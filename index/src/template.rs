@@ -3,7 +3,7 @@
 use crate::limits::{MAX_ID_BYTES, MAX_TEMPLATE_BYTES, RESERVED_TENANT, is_valid_name};
 use serde::{Deserialize, Serialize};
 
-/// Names of a template.
+/// Identifies a template.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TemplateId {
     /// Tenant whose requests can use the template.

@@ -35,9 +35,9 @@ impl Index {
         let domain = &partition.domain;
         let tenant = domain.tenant.clone();
         let slots = &self.domains[domain.number].slots;
-        for (slot, oldest_us) in self.store.oldest_by_slot(slab) {
-            if let Some(replica) = slots.get(slot as usize).and_then(|&number| self.replicas.get_mut(number)) {
-                replica.add_slab(slab, oldest_us);
+        for oldest in self.store.oldest_by_slot(slab) {
+            if let Some(replica) = slots.get(oldest.slot as usize).and_then(|&number| self.replicas.get_mut(number)) {
+                replica.add_slab(slab, oldest.seen_us);
             }
         }
         if let Some(oldest_us) = self.store.oldest_us(slab) {

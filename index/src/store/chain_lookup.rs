@@ -20,7 +20,7 @@ use crate::store::memory;
 use crate::store::slab::Slab;
 use crate::store::span::{self, HeldRange, Span, SpanWords};
 use crate::store::table::SharedStore;
-use crate::store::work_limit::WorkLimit;
+use crate::store::work_limit::{WorkLimit, truncate_chain};
 use std::ops::Range;
 
 /// Spans to read before the next slab is prefetched: by then its table bucket has probably arrived.
@@ -162,7 +162,7 @@ impl ChainProbe {
         limit: &mut WorkLimit<'_>,
     ) -> u32 {
         let SharedStore { memory, table, .. } = shared;
-        let hashes = limit.truncate(hashes);
+        let hashes = truncate_chain(hashes);
         let mut depth = 0;
         let mut remaining = self.suffix(shared, hashes, depth);
         while let Some(hit) = remaining.and_then(|suffix| self.find(shared, suffix)) {
@@ -210,7 +210,7 @@ impl ChainProbe {
         matches: &mut Vec<Match>,
         limit: &mut WorkLimit<'_>,
     ) {
-        let hashes = limit.truncate(hashes);
+        let hashes = truncate_chain(hashes);
         matches.clear();
         let mut depth = 0;
         while let Some(suffix) = self.suffix(shared, hashes, depth) {
@@ -469,7 +469,7 @@ mod tests {
 
     #[test]
     fn overlapping_spans_of_a_replica_start_one_run() {
-        let words = |slot, end| Span::empty(slot).cut(0, end).encode(0).map(AtomicU64::new);
+        let words = |slot, end| Span::empty(slot).cut(0, end).encode().map(AtomicU64::new);
         let spans = [words(1, 2), words(1, 4), words(2, 4)];
         let mut matches = [Match::VACANT; 3];
         let run_count = start_runs_of(&spans, 0, Segment { start: 0, end: 4, depth: 0 }, &mut matches, 0);

@@ -1,6 +1,6 @@
 //! Epoch-based reclamation. A reader publishes the current epoch in a slot while it reads, and clears the slot
-//! afterwards. Memory that was retired in epoch `e` is reused once no slot holds `e` or less. Nobody blocks; a
-//! stalled reader only delays the reuse of memory.
+//! afterwards. Memory that was retired in epoch `e` is reused once no slot holds `e` or less. The writer never
+//! waits: a stalled reader only delays the reuse of memory.
 
 use crate::store::atomic_word::AtomicWord;
 #[cfg(loom)]
@@ -16,9 +16,9 @@ const UNPINNED: u64 = 0;
 
 /// Reader slot on a cache line of its own: the epoch in which its reader was pinned, or [`UNPINNED`].
 #[repr(align(64))]
-pub(crate) struct ReaderSlot<W>(pub(crate) W);
+struct ReaderSlot<W>(W);
 
-/// Global epoch and the slots of all readers.
+/// Global epoch and the slots of all readers. `W` lets tests substitute the atomics of loom.
 pub(crate) struct Readers<W = AtomicU64> {
     /// Current epoch, from 1. Only the writer advances it.
     epoch: W,
@@ -39,7 +39,7 @@ impl<W: AtomicWord> Drop for PinGuard<'_, W> {
 }
 
 impl<W: AtomicWord> Readers<W> {
-    /// Creates a set of this many slots.
+    /// Creates the given number of slots, but at least one.
     pub(crate) fn with_slots(slots: usize) -> Self {
         let slots = (0..slots.max(1)).map(|_| ReaderSlot(W::new(UNPINNED))).collect();
         Self { epoch: W::new(1), slots, used_slots: W::new(0) }
@@ -79,11 +79,12 @@ impl<W: AtomicWord> Readers<W> {
         self.epoch.load(Ordering::Relaxed)
     }
 
-    /// Advances the epoch. Memory retired in an epoch below the result is no longer used by any reader. Only the
-    /// writer may call it.
+    /// Advances the epoch, and returns the oldest pinned epoch, or the new epoch if no reader is pinned. Memory that
+    /// was retired before the returned epoch can be reused. Only the writer may call it.
     pub(crate) fn advance(&self) -> u64 {
         let epoch = self.epoch.load(Ordering::Relaxed) + 1;
         self.epoch.store(epoch, Ordering::SeqCst);
+        // Pairs with the fence in `pin`.
         fence(Ordering::SeqCst);
         let used_slots = self.used_slots.load(Ordering::SeqCst);
         let pinned = self.slots.iter().take(used_slots as usize).map(|slot| slot.0.load(Ordering::SeqCst));

@@ -10,7 +10,7 @@ use crate::store::positions::{PositionRange, SlabPosition};
 use crate::store::span::Span;
 use std::cmp::Reverse;
 
-/// First entry of a replica in a slab, in eviction order.
+/// An entry of a slab, with the values of its [`EvictionRank`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RankedEntry {
     pub(crate) accesses: u32,
@@ -18,7 +18,7 @@ pub(crate) struct RankedEntry {
     pub(crate) tokens: i32,
     pub(crate) hash: BlockHash,
     pub(crate) position: u32,
-    /// First position of its span.
+    /// First position of its span. A prefix that is ranked across replicas counts as a span of its own.
     pub(crate) span_start: u32,
 }
 
@@ -38,7 +38,7 @@ pub(crate) enum RankBy {
     Accesses,
 }
 
-/// Rank of an entry. The fields are compared in order, and the lowest rank is evicted first. Keys break ties.
+/// Rank of an entry. The fields are compared in order, and the lowest rank is evicted first. Hashes break ties.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EvictionRank {
     pub(crate) accesses: u32,
@@ -74,6 +74,12 @@ struct NewestEntry {
     tokens: i32,
 }
 
+/// The oldest last-seen time of a replica's entries in a slab.
+pub(crate) struct OldestOfSlot {
+    pub(crate) slot: u32,
+    pub(crate) seen_us: u64,
+}
+
 impl Store {
     /// Returns the first entry of a replica in a slab. Of entries with equal ranks, it has the smallest hash.
     ///
@@ -95,7 +101,7 @@ impl Store {
     }
 
     /// Returns the next entries to evict from a replica in one slab, as ascending ranges: the entry at `first`, and the
-    /// entries that rank before `bound`. Returns at most `limit` entries.
+    /// entries that rank before `bound`. Returns at most `limit` entries, but always `first`.
     pub(crate) fn first_entries(
         &self,
         first: SlabPosition,
@@ -108,6 +114,7 @@ impl Store {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).max(1);
         let mut entries = Vec::new();
         for span in self.spans_of(first.slab, slot) {
+            // Within a span, the ranks rise from the last position to the first.
             for position in span.range().iter().rev().take(limit) {
                 let rank = EvictionRank::of_entry(&span, position, rank_by);
                 if position != first.position && bound.is_some_and(|bound| rank >= bound) {
@@ -122,10 +129,7 @@ impl Store {
             });
             entries.truncate(limit);
         }
-        let mut positions: Vec<u32> = entries.into_iter().map(|(_, position)| position).collect();
-        positions.sort_unstable();
-        let runs = positions.chunk_by(|a, b| a + 1 == *b);
-        runs.map(|run| PositionRange::new(run[0], run[0] + run.len() as u32)).collect()
+        into_ranges(entries.into_iter().map(|(_, position)| position).collect())
     }
 
     /// Spans of a replica in a slab that were last seen exactly at `seen_us`, ascending by position.
@@ -139,8 +143,8 @@ impl Store {
         self.spans_of(slab_number, replica.slot).filter(move |span| is_in_domain && span.seen_us == seen_us)
     }
 
-    /// Returns the prefixes of a slab in reverse order of eviction by a quota. A prefix has the rank of its newest
-    /// entry on any replica.
+    /// Returns the prefixes of a slab so that a quota evicts the last element first. A *prefix* is a hash that any
+    /// replica holds. It has the rank of its newest entry, by [`RankBy::Age`].
     pub(crate) fn prefixes_by_falling_rank(&self, slab_number: u32) -> Vec<RankedEntry> {
         let Some(slab) = self.slab(slab_number) else { return Vec::new() };
         let mut newest_by_position = vec![None; slab.shape().used as usize];
@@ -175,14 +179,22 @@ impl Store {
     }
 
     /// Replica slots that have entries in a slab, each with its oldest last-seen time there.
-    pub(crate) fn oldest_by_slot(&self, slab_number: u32) -> Vec<(u32, u64)> {
-        let mut oldest: Vec<(u32, u64)> = Vec::new();
+    pub(crate) fn oldest_by_slot(&self, slab_number: u32) -> Vec<OldestOfSlot> {
+        let mut oldest: Vec<OldestOfSlot> = Vec::new();
+        // The spans are sorted by slot.
         for span in self.spans(slab_number) {
-            match oldest.last_mut().filter(|(slot, _)| *slot == span.slot) {
-                Some((_, seen_us)) => *seen_us = span.seen_us.min(*seen_us),
-                None => oldest.push((span.slot, span.seen_us)),
+            match oldest.last_mut() {
+                Some(last) if last.slot == span.slot => last.seen_us = last.seen_us.min(span.seen_us),
+                _ => oldest.push(OldestOfSlot { slot: span.slot, seen_us: span.seen_us }),
             }
         }
         oldest
     }
+}
+
+/// Joins distinct positions into ascending ranges.
+fn into_ranges(mut positions: Vec<u32>) -> Vec<PositionRange> {
+    positions.sort_unstable();
+    let runs = positions.chunk_by(|a, b| a + 1 == *b);
+    runs.map(|run| PositionRange::new(run[0], run[0] + run.len() as u32)).collect()
 }

@@ -21,16 +21,14 @@ impl FreeIds {
             let word = level.get(at).copied().filter(|&word| word != 0)?;
             at = at * BITS + word.trailing_zeros() as usize;
         }
-        u32::try_from(at).ok()
+        Some(at as u32)
     }
 
     pub(super) fn insert(&mut self, number: u32) {
         self.grow(number as usize / BITS + 1);
         let mut at = number as usize;
         for level in &mut self.levels {
-            if let Some(word) = level.get_mut(at / BITS) {
-                *word |= bit_of(at);
-            }
+            level[at / BITS] |= bit_of(at);
             at /= BITS;
         }
     }
@@ -43,6 +41,7 @@ impl FreeIds {
     /// none).
     pub(super) fn remove_trailing(&mut self, end: u32) -> u32 {
         let mut end = end as usize;
+        // Each round removes the part of the run that lies in one word.
         while let Some(last) = end.checked_sub(1) {
             let word_index = last / BITS;
             let Some(&word) = self.levels.first().and_then(|level| level.get(word_index)) else { break };
@@ -55,7 +54,7 @@ impl FreeIds {
             let run_mask = u64::MAX >> (BITS - run_len);
             self.clear(word_index, run_mask << (end % BITS));
         }
-        u32::try_from(end).unwrap_or(u32::MAX)
+        end as u32
     }
 
     /// Clears bits of a word, and the summary bits of words that become 0.

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 /// Hashes of the same width. Each is padded to whole words, as in a slab, so that it is copied word by word.
 pub(crate) struct HashList {
-    /// Length of each hash in bytes.
+    /// Length of each hash in bytes. It is 0 only if the list is empty.
     width: u32,
     words: Vec<[u8; 8]>,
 }
@@ -53,6 +53,7 @@ impl HashList {
     /// Iterates over the hashes, without their padding.
     #[inline]
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        // `chunks_exact` panics on a size of 0, even for an empty list.
         let hashes = self.words.chunks_exact(slab::words_per_hash(self.width).max(1));
         hashes.map(|words| &words.as_flattened()[..self.width as usize])
     }

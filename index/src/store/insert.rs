@@ -5,18 +5,18 @@
 //! [`crate::store`].
 
 use crate::digest::EntryDigester;
+use crate::store::memory::OutOfMemory;
 use crate::store::positions::{PositionRange, SlabPosition};
-use crate::store::slab::{self, PARTITION, SHAPE, SPANS, Shape, Slab};
+use crate::store::slab::{self, Shape, Slab};
 use crate::store::span_list::{Block, EntryAttributes, cut_into_spans, join, push_keeping_accesses};
 use crate::store::table::{KeyLocation, SharedStore};
 use crate::store::{SlabEdit, SlabRecord, Store};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Owner of the entries to write: partition and replica.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct OwnerIds {
-    /// Id of the domain.
+    /// Id of the domain, which is a tenant and a model.
     pub(crate) domain: u64,
     /// Id of the partition, as readers know it.
     pub(crate) partition: u64,
@@ -104,6 +104,7 @@ impl Store {
             let (first_hash, _) = blocks[0];
             start = self.find(owner.domain, owner.partition, first_hash)?;
         }
+        // `find` has matched the first block, so the insertion always advances.
         let count = self.slab(start.slab)?.matching(start.position, blocks, |(hash, _)| hash).max(1);
         let blocks = blocks.get(..count as usize)?;
         let range = PositionRange::new(start.position, start.position + count);
@@ -139,29 +140,33 @@ impl Store {
         let width = first_hash.len() as u32;
         let target = insertion.tail.and_then(|tail| self.append_target(&tail, &owner, width));
         let first = target.map_or(0, |target| target.position);
-        let count = self.count_new(&owner, blocks, (slab::max_positions(width) - first) as usize);
+        let free_positions = slab::max_positions(width) - first;
+        self.hash_new_blocks(&owner, blocks, free_positions as usize);
+        let count = self.table_hashes.len();
         let blocks = blocks.get(..count)?;
         let used = first + count as u32;
+        let shared = Arc::clone(&self.shared);
         let slab_number = match target {
             Some(target) => {
-                self.grow_slab(target.slab, used)?;
+                let slab = Slab::at(&shared.memory, self.record(target.slab)?.granule);
+                self.reserve(owner.domain, &slab, used).ok()?;
                 target.slab
             }
-            None => self.new_slab(&owner, width, used)?,
+            None => self.new_slab(&owner, width, used).ok()?,
         };
 
-        let shared = Arc::clone(&self.shared);
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
         for (position, (hash, _)) in (first..).zip(blocks) {
             slab.write_hash(position, hash);
         }
-        if first > 0 {
+        if target.is_some() {
             self.save_preimage(slab_number, &slab);
         }
         slab.publish_used(used);
         let start = SlabPosition { slab: slab_number, position: first };
         self.write_spans(insertion, start, blocks);
 
+        // The keys come last, so that a reader that finds a key also finds its hash.
         for (position, &hash) in (first..used).zip(&self.table_hashes) {
             // If the table has no memory for the key, lookups miss the entry.
             let _ = self.keys.insert(&shared, &mut self.allocator, hash, slab.location(position));
@@ -180,69 +185,66 @@ impl Store {
         (is_last && fits).then_some(SlabPosition { slab: tail.slab, position: shape.used })
     }
 
-    /// Counts up to `limit` leading `blocks` that don't exist yet, have the same width and are all different. Leaves
-    /// their table hashes in `self.table_hashes`.
-    fn count_new(&mut self, owner: &OwnerIds, blocks: &[Block<'_>], limit: usize) -> usize {
+    /// Fills `self.table_hashes` for up to `limit` leading `blocks` that don't exist yet, have the same width and are
+    /// all different. The caller must have checked that the first block doesn't exist.
+    fn hash_new_blocks(&mut self, owner: &OwnerIds, blocks: &[Block<'_>], limit: usize) {
         let hashes = &mut self.table_hashes;
         hashes.clear();
         let SharedStore { memory, table, .. } = &*self.shared;
         let width = blocks.first().map_or(0, |(hash, _)| hash.len());
         for (hash, _) in blocks.iter().take(limit).take_while(|(hash, _)| hash.len() == width) {
-            let hash = table.hash(owner.domain, hash);
-            table.prefetch(memory, hash);
-            hashes.push(hash);
+            let table_hash = table.hash(owner.domain, hash);
+            table.prefetch(memory, table_hash);
+            hashes.push(table_hash);
         }
-        // A single hash can't repeat.
-        let mut seen = (hashes.len() > 1).then(SeenHashes::new);
-        let mut count = 0;
-        for (&hash, (bytes, _)) in hashes.iter().zip(blocks) {
+        if hashes.len() <= 1 {
+            return;
+        }
+
+        let mut seen = SeenHashes::new();
+        seen.insert(0, hashes);
+        let first_known = (1..hashes.len()).find(|&index| {
+            let (block_hash, _) = blocks[index];
             let is_match = |at: KeyLocation| {
                 let slab = Slab::at(memory, at.granule);
-                slab.partition() == owner.partition && slab.holds(at.position, bytes)
+                slab.partition() == owner.partition && slab.holds(at.position, block_hash)
             };
-            let is_repeated = seen.as_mut().is_some_and(|seen| !seen.insert(count, hashes));
-            // The caller has already looked for the first block.
-            if count > 0 && (is_repeated || table.find(memory, hash, is_match).is_some()) {
-                break;
-            }
-            count += 1;
+            let is_repeated = !seen.insert(index, hashes);
+            is_repeated || table.find(memory, hashes[index], is_match).is_some()
+        });
+        if let Some(index) = first_known {
+            hashes.truncate(index);
         }
-        hashes.truncate(count);
-        count
     }
 
-    /// Moves a slab to a larger allocation if its capacity is below `positions`. Returns `None` if there is no memory.
-    fn grow_slab(&mut self, slab_number: u32, positions: u32) -> Option<()> {
-        let record = *self.record(slab_number)?;
-        let shared = Arc::clone(&self.shared);
-        let SharedStore { memory, table, .. } = &*shared;
-        let slab = Slab::at(memory, record.granule);
+    /// Moves a slab to a larger allocation if its capacity is below `positions`.
+    fn reserve(&mut self, domain: u64, slab: &Slab<'_>, positions: u32) -> Result<(), OutOfMemory> {
         let shape = slab.shape();
         if positions <= shape.capacity {
-            return Some(());
+            return Ok(());
         }
         // Grow by at least a half, so that a chain that grows block by block is rarely copied.
-        let positions = positions.max((shape.used * 3 / 2).min(slab::max_positions(shape.width)));
-        let domain = self.slabs.domain(&record);
-        let target = self.allocate_slab(slab_number, slab.partition(), shape.width, positions)?;
-        let new = Slab::at(memory, target);
-        for position in 0..shape.used {
-            slab::copy_hash(&slab, position, &new, position, shape.width);
-        }
-        // The spans don't change: copy the one in the header, or the address of the array.
-        for word in SPANS..PARTITION {
-            new.header[word].store(slab.header[word].load(Ordering::Relaxed), Ordering::Relaxed);
-        }
+        let min_capacity = (shape.used * 3 / 2).min(slab::max_positions(shape.width));
+        let granule = self.allocate_slab(shape.number, slab.partition(), shape.width, positions.max(min_capacity))?;
+        let shared = Arc::clone(&self.shared);
+        let new = Slab::at(&shared.memory, granule);
+        new.copy_hashes_from(slab, 0);
+        new.adopt_spans(slab);
         new.publish_used(shape.used);
-        if let Some(record) = self.slabs.get_mut(slab_number) {
-            record.granule = target;
+        if let Some(record) = self.slabs.get_mut(shape.number) {
+            record.granule = granule;
         }
-        for position in 0..shape.used {
-            let hash = table.hash(domain, &slab.hash(position));
-            self.keys.repoint(&shared, hash, slab.location(position), new.location(position));
-        }
+        self.repoint_keys(domain, slab, &new, 0);
         self.retire(slab.allocation());
-        Some(())
+        Ok(())
+    }
+
+    /// Points all keys of `old` to their copies in `new`, which begin at position `start`.
+    pub(super) fn repoint_keys(&mut self, domain: u64, old: &Slab<'_>, new: &Slab<'_>, start: u32) {
+        for position in 0..old.shape().used {
+            let hash = self.shared.table.hash(domain, &old.hash(position));
+            self.keys.repoint(&self.shared, hash, old.location(position), new.location(start + position));
+        }
     }
 
     /// Allocates an empty slab for at least `positions` hashes, and returns its first granule.
@@ -252,27 +254,25 @@ impl Store {
         partition: u64,
         width: u32,
         positions: u32,
-    ) -> Option<u32> {
+    ) -> Result<u32, OutOfMemory> {
         let granules = self.allocator.rounded(slab::granules(positions, width));
         let capacity = slab::capacity(granules, width);
-        let granule = self.allocator.allocate(&self.shared.memory, slab::granules(capacity, width))?;
-        let slab = Slab::at(&self.shared.memory, granule);
-        slab.header[SPANS].store(0, Ordering::Relaxed);
-        slab.header[PARTITION].store(partition, Ordering::Relaxed);
-        slab.header[SHAPE].store(Shape { number: slab_number, width, capacity, used: 0 }.encode(), Ordering::Relaxed);
-        Some(granule)
+        let memory = &self.shared.memory;
+        let granule = self.allocator.allocate(memory, slab::granules(capacity, width)).ok_or(OutOfMemory)?;
+        Slab::at(memory, granule).init(partition, Shape { number: slab_number, width, capacity, used: 0 });
+        Ok(granule)
     }
 
     /// Creates an empty slab, and returns its number.
-    fn new_slab(&mut self, owner: &OwnerIds, width: u32, positions: u32) -> Option<u32> {
-        let slab_number = self.slabs.next()?;
+    fn new_slab(&mut self, owner: &OwnerIds, width: u32, positions: u32) -> Result<u32, OutOfMemory> {
+        let slab_number = self.slabs.next().ok_or(OutOfMemory)?;
         let granule = self.allocate_slab(slab_number, owner.partition, width, positions)?;
         if let Some(preimages) = &mut self.preimages {
             preimages.save_free(slab_number);
         }
         self.slabs.set_domain(owner.partition_number, owner.domain);
         self.slabs.insert(SlabRecord { granule, partition: owner.partition_number, held: 0, bytes: 0 });
-        Some(slab_number)
+        Ok(slab_number)
     }
 }
 

@@ -6,8 +6,8 @@
 //! Invariants that the `SAFETY` comments refer to:
 //!
 //! 1. An entry of `chunks` is null, or it points to `CHUNK_WORDS` initialised `AtomicU64`s that are aligned to
-//!    `CHUNK_BYTES` and are the second half of an allocation with layout `CHUNK_LAYOUT`. It changes once, from null to the
-//!    pointer, in [`Memory::grow`] with release ordering. Readers load it with acquire ordering.
+//!    `CHUNK_BYTES` and are the second half of an allocation with layout `CHUNK_LAYOUT`. It changes once, from null to
+//!    the pointer, in [`Memory::grow`] with release ordering. Readers load it with acquire ordering.
 //! 2. Chunks are freed only in `drop`, which has exclusive access to the region. Every reference to a word borrows
 //!    the region, so none is left by then.
 //! 3. Offsets are reduced modulo the chunk's size, and slices are cut at the end of the chunk.
@@ -29,11 +29,15 @@ pub(crate) const CHUNK_WORDS: usize = 1 << 18;
 const CHUNK_BYTES: usize = CHUNK_WORDS * size_of::<u64>();
 const MAX_CHUNKS: usize = (1 << GRANULE_BITS) / CHUNK_GRANULES as usize;
 
-/// Returned for addresses outside of all chunks.
-static ZERO_LINE: [AtomicU64; GRANULE_WORDS] = [const { AtomicU64::new(0) }; GRANULE_WORDS];
+/// Returned for addresses outside of all chunks. It stays zero, because the writer stores only to allocated granules.
+static ZERO_LINE: Line = [const { AtomicU64::new(0) }; GRANULE_WORDS];
 
 /// Words of one granule.
 pub(crate) type Line = [AtomicU64; GRANULE_WORDS];
+
+/// An allocation failed, because the region is exhausted or the size exceeds a chunk.
+#[derive(Debug)]
+pub(crate) struct OutOfMemory;
 
 /// Region of shared words, in chunks of 2 MiB.
 pub(crate) struct Memory {
@@ -57,8 +61,10 @@ impl Memory {
     /// Allocates a chunk of zeroed words and returns its first granule; `None` if it exists, is beyond the limit or
     /// there is no memory.
     pub(crate) fn grow(&self, chunk: u32) -> Option<u32> {
-        let chunk_pointer =
-            self.chunks.get(chunk as usize).filter(|chunk_pointer| chunk_pointer.load(Ordering::Acquire).is_null())?;
+        let chunk_pointer = self.chunks.get(chunk as usize)?;
+        if !chunk_pointer.load(Ordering::Acquire).is_null() {
+            return None;
+        }
         // SAFETY: `CHUNK_LAYOUT` has a size above 0.
         let block = unsafe { alloc(CHUNK_LAYOUT) };
         if block.is_null() {
@@ -132,27 +138,9 @@ impl Memory {
     pub(crate) fn prefetch_lines<const GRANULES: usize>(&self, granule: u32) {
         prefetch::<GRANULES, _>(self.line(granule));
     }
-}
 
-/// Prefetches `LINES` cache lines from the address of a value on.
-#[inline]
-pub(crate) fn prefetch<const LINES: usize, T>(value: &T) {
-    let first: *const u8 = ptr::from_ref(value).cast();
-    for line in 0..LINES {
-        let address = first.wrapping_add(line * LINE_BYTES);
-        #[cfg(all(target_arch = "x86_64", not(miri)))]
-        // SAFETY: a prefetch is a hint that never faults, whatever the address. It needs SSE, which every x86-64 has.
-        unsafe {
-            std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(address.cast());
-        }
-        #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-        let _ = address;
-    }
-}
-
-impl Memory {
     /// Returns the physical memory of some granules to the system until they are used again. The caller must no
-    /// longer need their content: they may read as zeroes from now on.
+    /// longer need their content: they may read as zeroes from now on. Does nothing unless they form whole pages.
     pub(crate) fn release(&self, granule: u32, granules: u32) {
         let words = self.words(granule, 0, granules as usize * GRANULE_WORDS);
         advise(words.as_ptr().cast_mut(), size_of_val(words), Advice::Unneeded);
@@ -186,6 +174,22 @@ impl Drop for Memory {
                 unsafe { dealloc(words.cast::<u8>().sub(CHUNK_BYTES), CHUNK_LAYOUT) };
             }
         }
+    }
+}
+
+/// Prefetches `LINES` cache lines from the address of a value on.
+#[inline]
+pub(crate) fn prefetch<const LINES: usize, T>(value: &T) {
+    let first: *const u8 = ptr::from_ref(value).cast();
+    for line in 0..LINES {
+        let address = first.wrapping_add(line * LINE_BYTES);
+        #[cfg(all(target_arch = "x86_64", not(miri)))]
+        // SAFETY: a prefetch is a hint that never faults, whatever the address. It needs SSE, which every x86-64 has.
+        unsafe {
+            std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(address.cast());
+        }
+        #[cfg(not(all(target_arch = "x86_64", not(miri))))]
+        let _ = address;
     }
 }
 

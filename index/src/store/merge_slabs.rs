@@ -5,12 +5,12 @@
 //! [`crate::store`].
 
 use crate::store::insert::OwnerIds;
+use crate::store::memory::OutOfMemory;
 use crate::store::positions::PositionRange;
-use crate::store::slab::{self, Slab};
+use crate::store::slab::{self, Shape, Slab};
 use crate::store::span::{self, Span};
 use crate::store::span_list::{Block, join};
-use crate::store::table::SharedStore;
-use crate::store::{ChainTail, SlabRecord, Store};
+use crate::store::{ChainTail, Store};
 use std::sync::Arc;
 
 /// A slab with at most this many positions is short.
@@ -23,6 +23,10 @@ const MAX_COPY_FACTOR: u32 = 4;
 #[derive(Copy, Clone)]
 struct SingleSpanSlab {
     number: u32,
+    /// Address of the slab.
+    granule: u32,
+    /// Length of each hash in bytes.
+    width: u32,
     /// Number of positions.
     used: u32,
     span: Span,
@@ -47,44 +51,53 @@ impl Store {
         let Some(first) = self.single_span_slab(owner, first_slab).filter(SingleSpanSlab::is_short) else {
             return false;
         };
-        let width = self.width_of(first_slab);
-        let mut parts = Vec::new();
-        let mut total = 0;
-        if let Some(tail) = tail
-            && let Some(preceding) = self.single_span_slab(owner, tail.slab)
-            && tail.slab != first_slab
-            && tail.position + 1 == preceding.used
-            && self.width_of(tail.slab) == width
-        {
-            parts.push(preceding);
-            total = preceding.used;
-        }
+        let preceding = tail.and_then(|tail| self.slab_ending_at(owner, tail));
+        let preceding = preceding.filter(|slab| slab.number != first.number && slab.width == first.width);
+        let mut parts = Vec::from_iter(preceding);
+        let preceding_positions = total_positions(&parts);
+        self.push_short_slabs(owner, first, blocks, &mut parts);
 
-        let mut short_positions = 0;
-        let mut rest = blocks;
+        let total = total_positions(&parts);
+        let short_positions = total - preceding_positions;
+        let is_worthwhile = parts.len() > 1 && total <= short_positions * MAX_COPY_FACTOR;
+        let have_same_accesses = parts.iter().all(|part| part.span.accesses == first.span.accesses);
+        if !is_worthwhile || !have_same_accesses {
+            return false;
+        }
+        // Merging is an optimization, so it is skipped if there is no memory.
+        self.merge(owner, &parts).is_ok()
+    }
+
+    /// Appends the short slabs that `blocks` runs through completely, from `first` on, while `parts` fit into one slab.
+    fn push_short_slabs(
+        &self,
+        owner: &OwnerIds,
+        first: SingleSpanSlab,
+        mut blocks: &[Block<'_>],
+        parts: &mut Vec<SingleSpanSlab>,
+    ) {
+        let mut free_positions = slab::max_positions(first.width) - total_positions(parts);
         let mut next = Some(first);
         while let Some(part) = next {
             let is_repeated = parts.iter().any(|earlier| earlier.number == part.number);
-            let fits = part.is_short() && total + part.used <= slab::max_positions(width);
-            if is_repeated || !fits || !self.is_prefix_of(&part, rest, width) {
+            let fits = part.is_short() && part.width == first.width && part.used <= free_positions;
+            if is_repeated || !fits || !self.is_prefix_of(&part, blocks) {
                 break;
             }
             parts.push(part);
-            total += part.used;
-            short_positions += part.used;
-            rest = &rest[part.used as usize..];
-            next = rest.first().and_then(|(hash, _)| self.slab_starting_with(owner, hash));
+            free_positions -= part.used;
+            blocks = &blocks[part.used as usize..];
+            next = blocks.first().and_then(|(hash, _)| self.slab_starting_with(owner, hash));
         }
-
-        let is_worthwhile = parts.len() > 1 && total <= short_positions * MAX_COPY_FACTOR;
-        let have_same_accesses = parts.iter().all(|part| part.span.accesses == first.span.accesses);
-        is_worthwhile && have_same_accesses && self.merge(owner, &parts, total, width).is_some()
     }
 
-    /// True if the hashes of `part` have this width, and `blocks` begins with all of them.
-    fn is_prefix_of(&self, part: &SingleSpanSlab, blocks: &[Block<'_>], width: u32) -> bool {
-        let Some(slab) = self.slab(part.number) else { return false };
-        slab.shape().width == width && slab.matching(0, blocks, |(hash, _)| hash) == part.used
+    /// True if `blocks` begins with all hashes of `part`.
+    fn is_prefix_of(&self, part: &SingleSpanSlab, blocks: &[Block<'_>]) -> bool {
+        Slab::at(&self.shared.memory, part.granule).matching(0, blocks, |(hash, _)| hash) == part.used
+    }
+
+    fn slab_ending_at(&self, owner: &OwnerIds, tail: ChainTail) -> Option<SingleSpanSlab> {
+        self.single_span_slab(owner, tail.slab).filter(|slab| tail.position + 1 == slab.used)
     }
 
     fn slab_starting_with(&self, owner: &OwnerIds, hash: &[u8]) -> Option<SingleSpanSlab> {
@@ -99,58 +112,57 @@ impl Store {
         let slab = self.slab(number)?;
         let [only] = slab.spans() else { return None };
         let span = span::read(only);
-        let used = slab.shape().used;
+        let Shape { width, used, .. } = slab.shape();
         let covers_slab = span.slot == owner.slot && span.range() == PositionRange::new(0, used);
-        covers_slab.then_some(SingleSpanSlab { number, used, span })
+        covers_slab.then_some(SingleSpanSlab { number, granule: slab.granule, width, used, span })
     }
 
-    /// Merges `parts` into one slab of `total` positions. Returns `None` if there is no memory.
-    ///
-    /// The result takes the number of the oldest part, so that the heaps that order slabs by age still have a valid
-    /// lower bound for it.
-    fn merge(&mut self, owner: &OwnerIds, parts: &[SingleSpanSlab], total: u32, width: u32) -> Option<()> {
-        let number = parts.iter().min_by_key(|part| part.span.seen_us)?.number;
-        let record = *self.record(number)?;
+    /// Replaces `parts` with one slab. It takes the number of the oldest part, so that the heaps that order slabs by
+    /// age still have a valid lower bound for it.
+    fn merge(&mut self, owner: &OwnerIds, parts: &[SingleSpanSlab]) -> Result<(), OutOfMemory> {
+        let Some(oldest) = parts.iter().min_by_key(|part| part.span.seen_us) else { return Ok(()) };
         let shared = Arc::clone(&self.shared);
-        let SharedStore { memory, table, .. } = &*shared;
         for part in parts {
-            let granule = self.record(part.number)?.granule;
-            self.save_preimage(part.number, &Slab::at(memory, granule));
+            self.save_preimage(part.number, &Slab::at(&shared.memory, part.granule));
         }
-        let target = self.allocate_slab(number, owner.partition, width, total)?;
-        let new = Slab::at(memory, target);
-        let mut spans = Vec::with_capacity(parts.len());
-        let mut offset = 0;
-        for part in parts {
-            let old = self.slab(part.number)?;
-            for position in 0..part.used {
-                slab::copy_hash(&old, position, &new, offset + position, width);
-            }
-            spans.push(part.span.moved_to(offset));
-            offset += part.used;
-        }
-        join(&new, &mut spans);
-        self.finish_new_slab(&new, total, &spans)?;
+        let total = total_positions(parts);
+        let granule = self.allocate_slab(oldest.number, owner.partition, oldest.width, total)?;
+        let new = Slab::at(&shared.memory, granule);
+        self.copy_parts(parts, &new)?;
 
-        let mut position = 0;
+        let mut start = 0;
         for part in parts {
-            let Some(old) = self.record(part.number).map(|record| record.granule) else { continue };
-            if part.number != number {
+            if part.number != oldest.number {
                 self.slabs.remove(part.number);
                 self.merged_slabs += 1;
-                self.moves.record(part.number, number);
+                self.moves.record(part.number, oldest.number);
             }
-            let slab = Slab::at(memory, old);
-            for at in 0..part.used {
-                let hash = table.hash(owner.domain, &slab.hash(at));
-                self.keys.repoint(&shared, hash, slab.location(at), new.location(position));
-                position += 1;
-            }
-            self.retire_slab(&slab);
+            let old = Slab::at(&shared.memory, part.granule);
+            self.repoint_keys(owner.domain, &old, &new, start);
+            self.retire_slab(&old);
+            start += part.used;
         }
-        if let Some(merged) = self.slabs.get_mut(number) {
-            *merged = SlabRecord { granule: target, held: total, ..record };
+        if let Some(record) = self.slabs.get_mut(oldest.number) {
+            record.granule = granule;
+            record.held = total;
         }
-        Some(())
+        Ok(())
     }
+
+    /// Fills the empty slab `new` with the hashes and spans of `parts`. Frees it on failure.
+    fn copy_parts(&mut self, parts: &[SingleSpanSlab], new: &Slab<'_>) -> Result<(), OutOfMemory> {
+        let mut spans = Vec::with_capacity(parts.len());
+        let mut used = 0;
+        for part in parts {
+            new.copy_hashes_from(&Slab::at(&self.shared.memory, part.granule), used);
+            spans.push(part.span.moved_to(used));
+            used += part.used;
+        }
+        join(new, &mut spans);
+        self.finish_new_slab(new, used, &spans)
+    }
+}
+
+fn total_positions(parts: &[SingleSpanSlab]) -> u32 {
+    parts.iter().map(|part| part.used).sum()
 }

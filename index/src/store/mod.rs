@@ -174,9 +174,10 @@ impl Store {
     /// Memory of the entries in bytes, without free memory that the allocator keeps. The table counts with its average
     /// load, because it grows in steps and doesn't shrink when a few keys are removed.
     pub(crate) fn bytes(&self) -> u64 {
-        let granules =
-            self.allocator.used_granules().saturating_sub(self.retired_granules + self.shared.table.granules());
-        granules * memory::LINE_BYTES as u64 + self.keys.total() * KEY_BYTES + self.slabs.len() * SLAB_RECORD_BYTES
+        let other_granules = self.retired_granules + self.shared.table.granules();
+        let slab_granules = self.allocator.used_granules().saturating_sub(other_granules);
+        let key_bytes = self.keys.total() * KEY_BYTES;
+        slab_granules * memory::LINE_BYTES as u64 + key_bytes + self.slabs.len() * SLAB_RECORD_BYTES
     }
 
     /// The part of [`Store::bytes`] that belongs to a domain.
@@ -224,11 +225,6 @@ impl Store {
     /// Hashes in these ranges of a slab's positions.
     pub(crate) fn hashes_in(&self, slab_number: u32, ranges: &[PositionRange]) -> Option<HashList> {
         self.slab(slab_number).map(|slab| HashList::of_slab(&slab, ranges))
-    }
-
-    /// Width of a slab's hashes in bytes.
-    fn width_of(&self, slab_number: u32) -> u32 {
-        self.slab(slab_number).map_or(0, |slab| slab.shape().width)
     }
 
     /// Finds a key: its slab and position.
@@ -298,14 +294,7 @@ impl Store {
                 found.push(SlabRange { slab, range: PositionRange::single(position) });
             }
         }
-        found.sort_unstable();
-        found.dedup_by(|next, previous| {
-            let is_contiguous = next.slab == previous.slab && next.range.start <= previous.range.end;
-            if is_contiguous {
-                previous.range.end = previous.range.end.max(next.range.end);
-            }
-            is_contiguous
-        });
+        sort_and_join(&mut found);
         found
     }
 
@@ -347,7 +336,7 @@ impl Store {
         if self.retired_memory.is_empty() {
             return;
         }
-        let oldest_pinned_epoch = self.shared.readers.advance();
+        let oldest_pinned_epoch = self.advance_epoch();
         while let Some(&RetiredMemory { epoch, allocation }) = self.retired_memory.front()
             && epoch < oldest_pinned_epoch
         {
@@ -379,4 +368,16 @@ impl Store {
             self.retire(buckets);
         }
     }
+}
+
+/// Sorts ranges, and joins those that overlap or touch.
+fn sort_and_join(ranges: &mut Vec<SlabRange>) {
+    ranges.sort_unstable();
+    ranges.dedup_by(|next, previous| {
+        let is_contiguous = next.slab == previous.slab && next.range.start <= previous.range.end;
+        if is_contiguous {
+            previous.range.end = previous.range.end.max(next.range.end);
+        }
+        is_contiguous
+    });
 }

@@ -6,7 +6,8 @@
 //! [`crate::store`].
 
 use crate::store::Store;
-use crate::store::slab::{SPANS, Slab};
+use crate::store::memory::OutOfMemory;
+use crate::store::slab::{Slab, SpanArray};
 use crate::store::span::{self, Span, SpanWords};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,6 +22,7 @@ const MAX_PENDING: usize = if cfg!(test) { 64 } else { 1 << 18 };
 /// Copy of a slab's spans that isn't published yet. Removed spans are only emptied, so that the others stay where they
 /// are.
 pub(super) struct SpansCopy {
+    /// Atomic only so that the same code reads pending and published spans.
     words: Vec<SpanWords>,
     /// Number of spans without the empty ones.
     used: usize,
@@ -57,14 +59,14 @@ impl SpansCopy {
                 }
             }
             None => {
-                let encoded = new.iter().map(|span| span.encode(0).map(AtomicU64::new));
+                let encoded = new.iter().map(|span| span.encode().map(AtomicU64::new));
                 self.words.splice(indexes, encoded);
             }
         }
     }
 }
 
-/// Changed copies of the spans of slabs, by slab number.
+/// Changed copies of the spans of slabs, by slab number. Usually there are none, so the accessors check that first.
 #[derive(Default)]
 pub(super) struct PendingSpans {
     slabs: BTreeMap<u32, SpansCopy>,
@@ -114,6 +116,12 @@ impl Store {
         }
     }
 
+    /// The part of [`Store::span_words`] from a replica slot on.
+    fn span_words_from(&self, slab_number: u32, slot: u32) -> &[SpanWords] {
+        let spans = self.span_words(slab_number);
+        &spans[spans.partition_point(|words| span::slot(words) < slot)..]
+    }
+
     /// Current spans of a slab, ascending by replica slot, then start.
     pub(super) fn spans(&self, slab_number: u32) -> impl Iterator<Item = Span> + '_ {
         self.span_words(slab_number).iter().map(span::read).filter(|span| span.len() > 0)
@@ -121,17 +129,13 @@ impl Store {
 
     /// Current spans of a replica in a slab, ascending by start.
     pub(super) fn spans_of(&self, slab_number: u32, slot: u32) -> impl Iterator<Item = Span> + '_ {
-        let spans = self.span_words(slab_number);
-        let begin = spans.partition_point(|words| span::slot(words) < slot);
-        let later = spans[begin..].iter().map(span::read);
+        let later = self.span_words_from(slab_number, slot).iter().map(span::read);
         later.take_while(move |span| span.slot == slot).filter(|span| span.len() > 0)
     }
 
     /// Current spans of a slab from a replica slot on, ascending by replica slot, then start.
     pub(crate) fn spans_from(&self, slab_number: u32, slot: u32) -> impl Iterator<Item = Span> + '_ {
-        let spans = self.span_words(slab_number);
-        let begin = spans.partition_point(|words| span::slot(words) < slot);
-        spans[begin..].iter().map(span::read).filter(|span| span.len() > 0)
+        self.span_words_from(slab_number, slot).iter().map(span::read).filter(|span| span.len() > 0)
     }
 
     /// Keeps the changed spans of a slab until they are published.
@@ -155,7 +159,7 @@ impl Store {
     pub(crate) fn compact_sparse(&mut self) {
         for slab_number in std::mem::take(&mut self.pending.sparse) {
             let shared = Arc::clone(&self.shared);
-            if self.publish_pending_of(slab_number).is_some()
+            if self.publish_pending_of(slab_number).is_ok()
                 && let Some(record) = self.record(slab_number)
                 && let slab = Slab::at(&shared.memory, record.granule)
                 && slab.is_sparse(record.held)
@@ -165,33 +169,34 @@ impl Store {
         }
     }
 
-    /// Publishes the spans of a slab. `None` if there is no memory.
-    pub(super) fn publish_pending_of(&mut self, slab_number: u32) -> Option<()> {
+    /// Publishes the pending spans of a slab, if it has any.
+    pub(super) fn publish_pending_of(&mut self, slab_number: u32) -> Result<(), OutOfMemory> {
         match self.pending.take(slab_number) {
             Some(copy) => self.publish_copy(slab_number, copy),
-            None => Some(()),
+            None => Ok(()),
         }
     }
 
-    /// Publishes a copy. If there is no memory, keeps it pending and returns `None`.
-    fn publish_copy(&mut self, slab_number: u32, copy: SpansCopy) -> Option<()> {
+    /// Publishes a copy. On failure, it stays pending.
+    fn publish_copy(&mut self, slab_number: u32, copy: SpansCopy) -> Result<(), OutOfMemory> {
         let shared = Arc::clone(&self.shared);
-        let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
+        let Some(record) = self.record(slab_number) else { return Ok(()) };
+        let slab = Slab::at(&shared.memory, record.granule);
         let write = |places: &[SpanWords]| {
             let used = copy.words.iter().filter(|words| !span::is_empty(words));
             for (from, to) in used.zip(places) {
                 span::copy(from, to);
             }
         };
-        if self.publish_array(&slab, copy.used, write).is_none() {
+        if self.publish_array(&slab, copy.used, write).is_err() {
             // Lookups must not find what was removed, so they find nothing here until there is memory.
             let old = slab.span_array();
-            slab.header[SPANS].store(0, Ordering::Release);
+            slab.publish_span_array(SpanArray::EMPTY);
             self.retire_array(old);
             self.pending.put(slab_number, copy);
-            return None;
+            return Err(OutOfMemory);
         }
         self.recount_bytes(slab_number);
-        Some(())
+        Ok(())
     }
 }

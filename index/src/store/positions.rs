@@ -10,7 +10,7 @@ pub(crate) struct SlabPosition {
     pub(crate) position: u32,
 }
 
-/// The positions `start..end`. Unlike [`Range`], it is `Copy`.
+/// The positions `start..end`, with `start <= end`. Unlike [`Range`], it is `Copy`.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PositionRange {
     pub(crate) start: u32,
@@ -54,7 +54,7 @@ impl PositionRange {
     }
 }
 
-/// A set of positions, as a bitmap.
+/// A set of positions, as a bitmap of 256 bits.
 #[derive(Copy, Clone, Default, PartialEq, Eq)]
 pub(super) struct PositionSet([u64; 4]);
 
@@ -85,6 +85,12 @@ impl PositionSet {
     pub(super) fn contains(self, position: u32) -> bool {
         let bit = 1 << (position % u64::BITS);
         self.0.get((position / u64::BITS) as usize).is_some_and(|word| word & bit != 0)
+    }
+
+    /// Number of positions in the set that are below `position`.
+    #[inline]
+    pub(super) fn count_below(self, position: u32) -> u32 {
+        self.intersection(Self::of_range(PositionRange::new(0, position))).len()
     }
 
     /// Returns the smallest range that contains the set, or `None` if the set is empty.

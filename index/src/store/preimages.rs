@@ -36,10 +36,10 @@ impl SlabImage {
         Self { partition, width: shape.width as usize, bytes, spans: spans.filter(|span| span.len() > 0).collect() }
     }
 
-    /// Hash at a position.
+    /// Hash at a position, which one of the `spans` must cover.
     pub(crate) fn hash(&self, position: u32) -> &[u8] {
         let at = position as usize * self.width;
-        self.bytes.get(at..at + self.width).unwrap_or(&[])
+        &self.bytes[at..at + self.width]
     }
 
     fn words(&self) -> usize {
@@ -71,7 +71,7 @@ pub(crate) struct Preimages {
     saved: BTreeMap<u32, Preimage>,
     /// Entries that have changed before the snapshot read them.
     changed_entries: usize,
-    /// Size of all copies that were made.
+    /// Size of all copies that were made, including those that the snapshot has since read.
     copied_words: usize,
 }
 
@@ -88,7 +88,8 @@ impl Preimages {
         }
     }
 
-    /// Copies a slab before `entries` of its entries change, if the snapshot still needs it.
+    /// Copies a slab before `entries` of its entries change, if the snapshot still needs it. `copy` returns `None` if
+    /// the slab number is free.
     pub(super) fn save(&mut self, slab_number: u32, entries: usize, copy: impl FnOnce() -> Option<SlabImage>) {
         if !self.unread.contains(&slab_number) || self.has_overflowed {
             return;
@@ -122,7 +123,8 @@ impl Store {
         self.preimages.as_ref().is_some_and(|preimages| !preimages.unread.is_empty())
     }
 
-    /// Advances the snapshot by one slab number. Returns the slab that had this number when the snapshot began, if any.
+    /// Advances the snapshot by one slab number. Returns the slab that had this number when the snapshot began, or
+    /// `None` if the number was free. Call it only while [`Store::has_unread_slabs`].
     pub(crate) fn read_next_slab(&mut self) -> Option<SlabImage> {
         let preimages = self.preimages.as_mut()?;
         let slab_number = preimages.unread.next()?;

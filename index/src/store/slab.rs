@@ -5,25 +5,28 @@
 //!        spans  one span     partition  shape  hashes
 //! ```
 //!
-//! A slab with a single span keeps it in the header; otherwise word 0 has the address of a span array. Hashes are
-//! appended and never changed. See `span` for the spans, `update` for the writer's changes and `chain_lookup` for the
-//! readers.
+//! A *position* is the index of a hash, and a *span* is a range of positions that one replica holds. A slab that is
+//! created with a single span keeps it in the header; otherwise word 0 has the address of a span array. Addresses and
+//! sizes are in *granules* of 64 bytes. Hashes are appended and never changed.
+//!
+//! The `publish_*` methods store with release ordering, which pairs with the acquire loads of [`Slab::shape`] and
+//! [`Slab::span_array`]. The words that they publish can therefore be accessed with relaxed ordering.
 
 use crate::limits::MAX_HASH_BYTES;
 use crate::store::allocator::Allocation;
 use crate::store::memory::{GRANULE_WORDS, Line, Memory};
-use crate::store::span::{SPAN_WORDS, SpanWords};
+use crate::store::span::{self, SPAN_WORDS, Span, SpanWords};
 use crate::store::table::KeyLocation;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Word with the [`SpanArray`].
-pub(crate) const SPANS: usize = 0;
+const SPANS: usize = 0;
 /// First word of the span in the header.
 const INLINE: usize = 1;
 /// Word with the partition's id.
-pub(crate) const PARTITION: usize = 5;
+const PARTITION: usize = 5;
 /// Word with the [`Shape`].
-pub(crate) const SHAPE: usize = 6;
+const SHAPE: usize = 6;
 /// First word of the hashes. It is in the header's cache line, so that a short hash needs no second one.
 const HASHES: usize = 7;
 
@@ -37,6 +40,7 @@ const MAX_GRANULES: u32 = 64;
 /// Decoded [`SHAPE`] word of a slab. The number takes the upper half, and each other field one byte.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shape {
+    /// Identifies the slab for the writer, even after it has moved.
     pub(crate) number: u32,
     /// Length of each hash in bytes.
     pub(crate) width: u32,
@@ -47,7 +51,7 @@ pub(crate) struct Shape {
 }
 
 impl Shape {
-    pub(crate) fn encode(self) -> u64 {
+    fn encode(self) -> u64 {
         let lengths = (self.width << 16) | (self.capacity << 8) | self.used;
         (u64::from(self.number) << 32) | u64::from(lengths)
     }
@@ -64,7 +68,7 @@ impl Shape {
 }
 
 /// Decoded [`SPANS`] word of a slab.
-#[derive(Copy, Clone)]
+#[derive(Copy, Clone, PartialEq, Eq)]
 pub(crate) struct SpanArray {
     /// First granule of the array, unless the span [is inline](Self::is_inline).
     pub(crate) granule: u32,
@@ -73,17 +77,24 @@ pub(crate) struct SpanArray {
 }
 
 impl SpanArray {
-    /// A single span in the header.
-    pub(crate) const INLINE: Self = Self { granule: 0, len: 1 };
+    /// Stands for the header in `granule`. The allocator never returns granule 0.
+    const IN_HEADER: u32 = 0;
+    /// No spans.
+    pub(super) const EMPTY: Self = Self { granule: Self::IN_HEADER, len: 0 };
 
     /// True if no array is allocated: the slab has at most one span, which is in its header.
     #[inline]
     pub(crate) fn is_inline(self) -> bool {
-        self.granule == 0
+        self.granule == Self::IN_HEADER
     }
 
-    pub(crate) fn encode(self) -> u64 {
+    fn encode(self) -> u64 {
         (u64::from(self.granule) << 32) | self.len as u64
+    }
+
+    #[inline]
+    fn decode(word: u64) -> Self {
+        Self { granule: (word >> 32) as u32, len: word as u32 as usize }
     }
 }
 
@@ -113,7 +124,7 @@ pub(crate) fn granules(positions: u32, width: u32) -> u32 {
 pub(crate) struct Slab<'m> {
     memory: &'m Memory,
     pub(crate) granule: u32,
-    pub(crate) header: &'m Line,
+    header: &'m Line,
 }
 
 /// Hash copied out of a slab.
@@ -134,6 +145,13 @@ impl<'m> Slab<'m> {
     #[inline]
     pub(crate) fn at(memory: &'m Memory, granule: u32) -> Self {
         Self { memory, granule, header: memory.line(granule) }
+    }
+
+    /// Writes the header of a newly allocated slab without spans.
+    pub(super) fn init(&self, partition: u64, shape: Shape) {
+        self.header[SPANS].store(SpanArray::EMPTY.encode(), Ordering::Relaxed);
+        self.header[PARTITION].store(partition, Ordering::Relaxed);
+        self.header[SHAPE].store(shape.encode(), Ordering::Relaxed);
     }
 
     #[inline]
@@ -168,13 +186,24 @@ impl<'m> Slab<'m> {
 
     #[inline]
     pub(crate) fn span_array(&self) -> SpanArray {
-        let word = self.header[SPANS].load(Ordering::Acquire);
-        SpanArray { granule: (word >> 32) as u32, len: word as u32 as usize }
+        SpanArray::decode(self.header[SPANS].load(Ordering::Acquire))
     }
 
-    /// Returns the words of the span in the header.
-    pub(super) fn inline_span(&self) -> Option<&'m SpanWords> {
-        self.header[INLINE..].first_chunk()
+    /// Makes `array` the spans that readers see.
+    pub(super) fn publish_span_array(&self, array: SpanArray) {
+        self.header[SPANS].store(array.encode(), Ordering::Release);
+    }
+
+    /// Stores the only span in the header. The slab must be new, so that no reader is reading those words.
+    pub(super) fn publish_inline_span(&self, only: &Span) {
+        let (spans, _) = self.header[INLINE..].as_chunks();
+        span::write(&spans[0], only);
+        self.publish_span_array(SpanArray { granule: SpanArray::IN_HEADER, len: 1 });
+    }
+
+    /// Takes over the inline span or the span array of `from`, which this unpublished slab replaces.
+    pub(super) fn adopt_spans(&self, from: &Slab<'_>) {
+        copy_words(&from.header[SPANS..PARTITION], &self.header[SPANS..PARTITION]);
     }
 
     /// Spans of the slab, ascending by replica slot, then start.
@@ -233,6 +262,12 @@ impl<'m> Slab<'m> {
         }
     }
 
+    /// Copies all hashes of `from`, which has the same width, to the unpublished positions from `start` on.
+    pub(super) fn copy_hashes_from(&self, from: &Slab<'_>, start: u32) {
+        let Shape { used, width, .. } = from.shape();
+        copy_words(from.hash_words(0, used, width), self.hash_words(start, used, width));
+    }
+
     /// Makes the first `used` hashes visible to readers.
     pub(super) fn publish_used(&self, used: u32) {
         self.header[SHAPE].store(Shape { used, ..self.shape() }.encode(), Ordering::Release);
@@ -261,16 +296,17 @@ impl<'m> Slab<'m> {
         let shape = self.shape();
         let count = shape.used.saturating_sub(position).min(u32::try_from(items.len()).unwrap_or(u32::MAX));
         let words = self.hash_words(position, count, shape.width);
+        // The common widths get unrolled loops.
         let matched = match shape.width {
             8 => matching_words::<1, T>(words, items, bytes),
             16 => matching_words::<2, T>(words, items, bytes),
             32 => matching_words::<4, T>(words, items, bytes),
             width => {
                 let pairs = words.chunks_exact(words_per_hash(width).max(1)).zip(items);
-                let is_next = |(words, item): &(&[AtomicU64], &T)| {
+                let is_same = |(words, item): &(&[AtomicU64], &T)| {
                     bytes(item).len() == width as usize && is_same_hash(words, bytes(item))
                 };
-                pairs.take_while(is_next).count()
+                pairs.take_while(is_same).count()
             }
         };
         matched as u32
@@ -294,9 +330,9 @@ fn matching_words<const N: usize, T>(words: &[AtomicU64], items: &[T], bytes: im
         // Without black_box the compiler turns this into one branch per hash.
         std::hint::black_box(differing_bits) == 0
     };
-    let done = strides.take_while(is_same).count() * STRIDE;
-    let rest = words.iter().zip(items).skip(done).take_while(|(words, item)| difference(words, item) == 0);
-    done + rest.count()
+    let in_whole_strides = strides.take_while(is_same).count() * STRIDE;
+    let rest = words.iter().zip(items).skip(in_whole_strides).take_while(|(words, item)| difference(words, item) == 0);
+    in_whole_strides + rest.count()
 }
 
 /// Returns 0 if and only if `words` equals `hash`. Doesn't branch on their content.
@@ -328,7 +364,11 @@ pub(crate) fn padded_word(bytes: &[u8]) -> u64 {
 
 /// Copies a hash of `width` bytes to a position that isn't published yet.
 pub(super) fn copy_hash(from: &Slab<'_>, from_position: u32, to: &Slab<'_>, to_position: u32, width: u32) {
-    for (new, old) in to.hash_words(to_position, 1, width).iter().zip(from.hash_words(from_position, 1, width)) {
+    copy_words(from.hash_words(from_position, 1, width), to.hash_words(to_position, 1, width));
+}
+
+fn copy_words(from: &[AtomicU64], to: &[AtomicU64]) {
+    for (old, new) in from.iter().zip(to) {
         new.store(old.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 }

@@ -4,7 +4,8 @@
 //! Splits and merges move keys to slabs that a cursor may have passed. The store records the latest moves, and a cursor
 //! visits such slabs again. An entry that exists throughout is therefore visited at least once.
 //!
-//! A *slab* stores adjacent hashes of one partition, see [`crate::store`].
+//! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds. Spans are
+//! sorted by the *slot* that identifies the replica, see [`crate::store`].
 
 use crate::store::Store;
 use crate::store::table::SharedStore;
@@ -105,7 +106,8 @@ impl SlabCursor {
         Some(SlabVisit { slab, first_slot: 0 })
     }
 
-    /// Interrupts the visit of a slab. The next visit continues at a replica slot, since positions can change.
+    /// Interrupts the visit of a slab. The next visit continues with the replica in `slot`. A position couldn't mark
+    /// the progress, because compaction changes positions.
     pub(crate) fn interrupt(&mut self, slab: u32, slot: u32) {
         self.interrupted = Some(SlabVisit { slab, first_slot: slot });
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// Writer's record of a slab.
 #[derive(Copy, Clone)]
 pub(super) struct SlabRecord {
-    /// First granule of the slab; 0 if the number is free.
+    /// Address of the slab.
     pub(super) granule: u32,
     /// Number of the partition.
     pub(super) partition: u32,
@@ -19,7 +19,13 @@ pub(super) struct SlabRecord {
     pub(super) bytes: u32,
 }
 
-/// The record of a free number. Granule 0 is never allocated.
+impl SlabRecord {
+    fn is_free(&self) -> bool {
+        self.granule == FREE.granule
+    }
+}
+
+/// The record of a free number. Granule 0 is never allocated, and an `Option` would make each record a quarter larger.
 const FREE: SlabRecord = SlabRecord { granule: 0, partition: 0, held: 0, bytes: 0 };
 /// Spare capacity that is never released, in records.
 const SPARE_RECORDS: usize = 2_048;
@@ -41,9 +47,10 @@ pub(super) struct SlabDirectory {
 }
 
 impl SlabDirectory {
-    /// Returns the id of the domain (the tenant and model) to which a slab belongs.
+    /// Returns the id of the domain (the tenant and model) to which a slab belongs. The store calls
+    /// [`SlabDirectory::set_domain`] before it inserts the first slab of a partition.
     pub(super) fn domain(&self, record: &SlabRecord) -> u64 {
-        self.domains.get(record.partition as usize).copied().unwrap_or(0)
+        self.domains[record.partition as usize]
     }
 
     /// Sets the domain of a partition. Partition numbers are reused, so it replaces an earlier one.
@@ -81,15 +88,15 @@ impl SlabDirectory {
     /// Highest number in use plus one.
     pub(super) fn end(&self) -> u32 {
         // Can't overflow, see `next`.
-        u32::try_from(self.records.len()).unwrap_or(u32::MAX)
+        self.records.len() as u32
     }
 
     pub(super) fn get(&self, number: u32) -> Option<&SlabRecord> {
-        self.records.get(number as usize).filter(|record| record.granule != 0)
+        self.records.get(number as usize).filter(|record| !record.is_free())
     }
 
     pub(super) fn get_mut(&mut self, number: u32) -> Option<&mut SlabRecord> {
-        self.records.get_mut(number as usize).filter(|record| record.granule != 0)
+        self.records.get_mut(number as usize).filter(|record| !record.is_free())
     }
 
     /// Number that the next slab will get; `None` if all 32-bit numbers are in use.
@@ -104,9 +111,7 @@ impl SlabDirectory {
         match self.free.first() {
             Some(number) => {
                 self.free.remove(number);
-                if let Some(free_record) = self.records.get_mut(number as usize) {
-                    *free_record = record;
-                }
+                self.records[number as usize] = record;
             }
             None => {
                 // Grow by an eighth instead of doubling: this can be one of the largest vectors.
@@ -118,7 +123,7 @@ impl SlabDirectory {
         }
     }
 
-    /// Frees a number.
+    /// Frees a number, and returns its record if it was in use.
     pub(super) fn remove(&mut self, number: u32) -> Option<SlabRecord> {
         self.set_bytes(number, 0);
         let record = std::mem::replace(self.get_mut(number)?, FREE);

@@ -15,7 +15,8 @@ pub(crate) const REPLICA_SLOT_BITS: u32 = 24;
 
 /// Word with the last-seen time.
 const SEEN: usize = 0;
-/// Word with, from the highest bit: a version (24 bits), the replica slot (24), the start (8) and the end (8).
+/// Word with, from the highest bit: a version (24 bits), the replica slot (24), the start (8) and the end (8). Each
+/// change increments the version, so that a reader notices a range that has changed and changed back.
 const RANGE: usize = 1;
 /// Word with the base and the step of the token counts.
 const TOKENS: usize = 2;
@@ -28,6 +29,8 @@ const VERSION_SHIFT: u32 = SLOT_SHIFT + REPLICA_SLOT_BITS;
 
 /// The coldest tier that the API defines.
 const COLDEST_TIER: u32 = 3;
+/// The API's value for an unknown tier.
+const UNSPECIFIED_TIER: i32 = 0;
 
 /// Encoded span.
 pub(super) type SpanWords = [AtomicU64; SPAN_WORDS];
@@ -103,12 +106,17 @@ impl Span {
         Self { base, ..self.cut(start, start + self.len()) }
     }
 
-    /// Encodes the span. `version` changes with each change of the range.
-    pub(crate) fn encode(&self, version: u64) -> [u64; SPAN_WORDS] {
-        let range_word = (version << VERSION_SHIFT)
+    /// Encodes the [`RANGE`] word.
+    fn range_word(&self, version: u64) -> u64 {
+        (version << VERSION_SHIFT)
             | (u64::from(self.slot) << SLOT_SHIFT)
             | (u64::from(self.start) << START_SHIFT)
-            | u64::from(self.end);
+            | u64::from(self.end)
+    }
+
+    /// Encodes the span, with version 0.
+    pub(crate) fn encode(&self) -> [u64; SPAN_WORDS] {
+        let range_word = self.range_word(0);
         let pair = |high: u32, low: u32| (u64::from(high) << 32) | u64::from(low);
         [self.seen_us, range_word, pair(self.base as u32, self.step as u32), pair(self.tier as u32, self.accesses)]
     }
@@ -199,7 +207,7 @@ pub(crate) fn slot<W: AtomicWord>(words: &[W; SPAN_WORDS]) -> u32 {
 
 /// Writes a span that isn't published yet.
 pub(crate) fn write<W: AtomicWord>(words: &[W; SPAN_WORDS], span: &Span) {
-    for (word, value) in words.iter().zip(span.encode(0)) {
+    for (word, value) in words.iter().zip(span.encode()) {
         word.store(value, Ordering::Relaxed);
     }
 }
@@ -222,26 +230,26 @@ pub(crate) fn try_change_in_place<W: AtomicWord>(words: &[W; SPAN_WORDS], new: &
         words[SEEN].store(new.seen_us, Ordering::Release);
     } else if is_resized {
         let version = (words[RANGE].load(Ordering::Relaxed) >> VERSION_SHIFT).wrapping_add(1);
-        words[RANGE].store(new.encode(version)[RANGE], Ordering::Release);
+        words[RANGE].store(new.range_word(version), Ordering::Release);
     } else if is_accessed {
         // Relaxed is enough: chain matching ignores access counts.
-        words[TIER].store(new.encode(0)[TIER], Ordering::Relaxed);
+        words[TIER].store(new.encode()[TIER], Ordering::Relaxed);
     } else {
         return false;
     }
     true
 }
 
-/// Orders tiers from warm to cold, so that the tier of a run is the maximum over its blocks. Negative tiers are the
+/// Orders tiers from warm to cold, so that the tier of a match is the maximum over its blocks. Negative tiers are the
 /// coldest.
 pub(crate) fn coldness(tier: i32) -> u32 {
     // Reinterpreted as unsigned, a negative tier is above all positive ones.
     tier as u32
 }
 
-/// Tier on the wire for a [`coldness`]: 1 to 3, or 0 if unspecified.
+/// Tier on the wire for a [`coldness`]: tiers that the API doesn't define are reported as unspecified.
 pub(crate) fn reported_tier(coldness: u32) -> i32 {
-    if coldness <= COLDEST_TIER { coldness as i32 } else { 0 }
+    if coldness <= COLDEST_TIER { coldness as i32 } else { UNSPECIFIED_TIER }
 }
 
 #[cfg(test)]

@@ -29,34 +29,27 @@ pub(super) fn cut_into_spans(
     attributes: EntryAttributes,
     mut each: impl FnMut(Span),
 ) {
-    let mut begin = 0;
-    while let Some(&(_, first_tokens)) = blocks.get(begin) {
-        let start = position + begin as u32;
-        let step = step_to(blocks, begin + 1).filter(|step| base(first_tokens, *step, start).is_some());
-        let mut end = begin + 1;
-        while step.is_some() && step_to(blocks, end) == step {
-            end += 1;
+    let EntryAttributes { seen_us, tier, accesses } = attributes;
+    let mut start = position;
+    let mut rest = blocks;
+    while let [(_, tokens), ..] = *rest {
+        let mut span = Span { slot, start, end: start + 1, seen_us, tier, accesses, base: tokens, step: 0 };
+        let mut steps = rest.windows(2).map(|pair| step_between(pair[0], pair[1]));
+        if let Some(step) = steps.next().flatten()
+            && let Some(base) = base(tokens, step, start)
+        {
+            let equal_steps = 1 + steps.take_while(|&next| next == Some(step)).count();
+            span = Span { end: span.end + equal_steps as u32, base, step, ..span };
         }
-        let step = step.unwrap_or(0);
-        each(Span {
-            slot,
-            start,
-            end: position + end as u32,
-            seen_us: attributes.seen_us,
-            tier: attributes.tier,
-            accesses: attributes.accesses,
-            base: base(first_tokens, step, start).unwrap_or(first_tokens),
-            step,
-        });
-        begin = end;
+        each(span);
+        start = span.end;
+        rest = &rest[span.len() as usize..];
     }
 }
 
-/// Returns the rise of the token count from the previous block to the block at `index`, if both may share a span.
+/// Returns the rise of the token count from one block to the next, if both may share a span.
 #[inline]
-fn step_to(blocks: &[Block<'_>], index: usize) -> Option<i32> {
-    let (hash, tokens) = *blocks.get(index)?;
-    let (previous_hash, previous_tokens) = *blocks.get(index - 1)?;
+fn step_between((previous_hash, previous_tokens): Block<'_>, (hash, tokens): Block<'_>) -> Option<i32> {
     let step = tokens.checked_sub(previous_tokens)?;
     let keeps_eviction_order = step > 0 || (step == 0 && hash < previous_hash);
     keeps_eviction_order.then_some(step)
@@ -67,7 +60,8 @@ fn base(tokens: i32, step: i32, at: u32) -> Option<i32> {
     tokens.checked_sub(step.checked_mul(i32::try_from(at).ok()?)?)
 }
 
-/// Appends `span` to `new`. Where it overlaps the `old` spans, it is split and takes their access counts.
+/// Appends `span` to `new`. Where it overlaps the `old` spans, it is split and takes their access counts. `old`
+/// must be sorted by position.
 pub(super) fn push_keeping_accesses(span: &Span, old: &[Span], new: &mut Vec<Span>) {
     let mut next = span.start;
     for overlap in old.iter().filter_map(|old| old.part_in(span.range())) {
@@ -80,7 +74,7 @@ pub(super) fn push_keeping_accesses(span: &Span, old: &[Span], new: &mut Vec<Spa
     new.extend(span.part_from(next));
 }
 
-/// Joins neighbouring spans that one span can represent.
+/// Joins neighbouring spans that one span can represent. `spans` must be sorted by position, and none may be empty.
 pub(super) fn join(slab: &Slab<'_>, spans: &mut Vec<Span>) {
     spans.dedup_by(|next, last| match joined(slab, last, next) {
         Some(both) => {

@@ -4,6 +4,7 @@
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
 //! [`crate::store`].
 
+use crate::store::memory::OutOfMemory;
 use crate::store::positions::{PositionRange, PositionSet};
 use crate::store::slab::{self, Slab};
 use crate::store::span::{self, Span};
@@ -15,17 +16,15 @@ use std::sync::Arc;
 struct SlabPart {
     slab_number: u32,
     granule: u32,
-    /// Number of positions.
-    held: u32,
     /// The positions of the old slab that the part replaces.
     old_range: PositionRange,
-    /// The new position for each position in `old_range`, or `None` if its key is dropped.
-    new_positions: Vec<Option<u32>>,
+    /// The positions in `old_range` that have entries. The new position of each is its rank in this set.
+    kept: PositionSet,
 }
 
 impl Store {
     /// Drops the keys without entries from a slab. Unless `compacts_early` is set, it does nothing if the slab would
-    /// stay in the same size class.
+    /// stay in the same size class. The slab must have no pending spans.
     pub(super) fn compact(&mut self, slab_number: u32, slab: &Slab<'_>) {
         let Some(record) = self.record(slab_number) else { return };
         let shape = slab.shape();
@@ -34,7 +33,8 @@ impl Store {
         if new_granules >= old_granules && !self.compacts_early {
             return;
         }
-        if let Some(part) = self.copy_part(slab_number, slab, PositionRange::new(0, shape.used)) {
+        // Without memory, the slab stays as it is.
+        if let Ok(part) = self.copy_part(slab_number, slab, PositionRange::new(0, shape.used)) {
             self.replace_slab(slab_number, slab, &[part]);
         }
     }
@@ -42,14 +42,14 @@ impl Store {
     /// Splits a slab so that about as many spans start in both halves. The first half keeps the number. Returns the
     /// number of the second; `None` if only one position has entries, or there is no memory.
     pub(crate) fn split(&mut self, slab_number: u32) -> Option<u32> {
-        self.publish_pending_of(slab_number)?;
+        self.publish_pending_of(slab_number).ok()?;
         let shared = Arc::clone(&self.shared);
         let slab = Slab::at(&shared.memory, self.record(slab_number)?.granule);
         let middle = middle(&slab)?;
         let second_number = self.slabs.next()?;
         self.save_preimage(slab_number, &slab);
-        let first = self.copy_part(slab_number, &slab, PositionRange::new(0, middle))?;
-        let Some(second) = self.copy_part(second_number, &slab, PositionRange::new(middle, slab.shape().used)) else {
+        let first = self.copy_part(slab_number, &slab, PositionRange::new(0, middle)).ok()?;
+        let Ok(second) = self.copy_part(second_number, &slab, PositionRange::new(middle, slab.shape().used)) else {
             self.retire_slab(&Slab::at(&shared.memory, first.granule));
             return None;
         };
@@ -57,42 +57,37 @@ impl Store {
             preimages.save_free(second_number);
         }
         let record = *self.record(slab_number)?;
-        self.slabs.insert(SlabRecord { granule: second.granule, held: second.held, bytes: 0, ..record });
+        self.slabs.insert(SlabRecord { granule: second.granule, held: second.kept.len(), bytes: 0, ..record });
         self.replace_slab(slab_number, &slab, &[first, second]);
         self.moves.record(slab_number, second_number);
         Some(second_number)
     }
 
-    /// Copies the positions in `old_range` that have entries to a new slab. Returns `None` if there is no memory.
-    fn copy_part(&mut self, slab_number: u32, old: &Slab<'_>, old_range: PositionRange) -> Option<SlabPart> {
+    /// Copies the positions in `old_range` that have entries to a new slab.
+    fn copy_part(
+        &mut self,
+        slab_number: u32,
+        old: &Slab<'_>,
+        old_range: PositionRange,
+    ) -> Result<SlabPart, OutOfMemory> {
         let mut spans: Vec<Span> =
             old.spans().iter().filter_map(|words| span::read(words).part_in(old_range)).collect();
-        let held_positions = PositionSet::of_ranges(spans.iter().map(Span::range));
-        let mut new_positions = vec![None; old_range.len() as usize];
-        let mut held = 0;
-        for (old_position, new_position) in old_range.iter().zip(&mut new_positions) {
-            if held_positions.contains(old_position) {
-                *new_position = Some(held);
-                held += 1;
-            }
-        }
+        let kept = PositionSet::of_ranges(spans.iter().map(Span::range));
         for span in &mut spans {
-            // All positions of a span have an entry, so its range stays contiguous.
-            let new_start = new_positions[(span.start - old_range.start) as usize]?;
-            *span = span.moved_to(new_start);
+            // All positions of a span are kept, so its range stays contiguous.
+            *span = span.moved_to(kept.count_below(span.start));
         }
 
         let width = old.shape().width;
-        let granule = self.allocate_slab(slab_number, old.partition(), width, held)?;
+        let granule = self.allocate_slab(slab_number, old.partition(), width, kept.len())?;
         let shared = Arc::clone(&self.shared);
         let new = Slab::at(&shared.memory, granule);
-        for (old_position, new_position) in old_range.iter().zip(&new_positions) {
-            if let Some(new_position) = *new_position {
-                slab::copy_hash(old, old_position, &new, new_position, width);
-            }
+        let old_positions = old_range.iter().filter(|&position| kept.contains(position));
+        for (new_position, old_position) in (0..).zip(old_positions) {
+            slab::copy_hash(old, old_position, &new, new_position, width);
         }
-        self.finish_new_slab(&new, held, &spans)?;
-        Some(SlabPart { slab_number, granule, held, old_range, new_positions })
+        self.finish_new_slab(&new, kept.len(), &spans)?;
+        Ok(SlabPart { slab_number, granule, old_range, kept })
     }
 
     /// Points the keys of a slab to its parts, and retires the slab.
@@ -102,17 +97,18 @@ impl Store {
         for part in parts {
             if let Some(record) = self.slabs.get_mut(part.slab_number) {
                 record.granule = part.granule;
-                record.held = part.held;
+                record.held = part.kept.len();
             }
             self.recount_bytes(part.slab_number);
-            for (old_position, new_position) in part.old_range.iter().zip(&part.new_positions) {
+            let mut new = KeyLocation { granule: part.granule, position: 0 };
+            for old_position in part.old_range.iter() {
                 let hash = shared.table.hash(domain, &slab.hash(old_position));
                 let old = slab.location(old_position);
-                match *new_position {
-                    Some(position) => {
-                        self.keys.repoint(&shared, hash, old, KeyLocation { granule: part.granule, position })
-                    }
-                    None => self.keys.remove(&shared, &mut self.allocator, hash, old),
+                if part.kept.contains(old_position) {
+                    self.keys.repoint(&shared, hash, old, new);
+                    new.position += 1;
+                } else {
+                    self.keys.remove(&shared, &mut self.allocator, hash, old);
                 }
             }
         }
@@ -126,13 +122,15 @@ fn middle(slab: &Slab<'_>) -> Option<u32> {
     let mut starts_by_position = [0usize; slab::MAX_POSITIONS as usize + 1];
     let mut last = 0;
     for span in slab.spans().iter().map(span::read) {
-        *starts_by_position.get_mut(span.start as usize)? += 1;
+        starts_by_position[span.start as usize] += 1;
+        // Published spans are never empty.
         last = last.max(span.end - 1);
     }
     let half = slab.spans().len().div_ceil(2);
     let mut spans_before = 0;
     for position in 1..=last {
         spans_before += starts_by_position[position as usize - 1];
+        // If most spans start at the last position, that position is split off alone.
         if spans_before >= half || (spans_before > 0 && position == last) {
             return Some(position);
         }

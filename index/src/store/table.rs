@@ -6,11 +6,13 @@
 //! - A slot has the address of the key and 28 bits of its hash (the tag). The caller compares the key itself in the
 //!   slab.
 //! - The tag determines the home bucket, so resizing a shard reads no keys.
+//!
+//! One writer changes the table while readers search it. A *granule* is the 64-byte unit in which memory is addressed.
 
 use crate::limits::MAX_INDEX_BYTES;
 use crate::store::allocator::{Allocation, Allocator};
 use crate::store::epoch::Readers;
-use crate::store::memory::{CHUNK_GRANULES, GRANULE_BITS, GRANULE_WORDS, Line, Memory};
+use crate::store::memory::{CHUNK_GRANULES, GRANULE_BITS, GRANULE_WORDS, Line, Memory, OutOfMemory};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const SHARD_BITS: u32 = 12;
@@ -19,6 +21,8 @@ const TAG_BITS: u32 = 28;
 const TAG_MASK: u64 = (1 << TAG_BITS) - 1;
 /// Slots of a bucket.
 const SLOTS: usize = GRANULE_WORDS - 1;
+/// A slot without a key. No key encodes to it, because granule 0 is never allocated.
+const EMPTY_SLOT: u64 = 0;
 /// Word of a bucket with its overflow counts, a byte each.
 const OVERFLOW: usize = SLOTS;
 /// Bits of an encoded [`Shard`] that hold its number of buckets.
@@ -52,6 +56,7 @@ pub(crate) struct KeyLocation {
     pub(crate) position: u32,
 }
 
+/// Encodes a slot. From the highest bit: the granule (28 bits), the position (8) and the tag (28).
 fn encode_slot(location: KeyLocation, tag: u64) -> u64 {
     (u64::from(location.granule) << (64 - GRANULE_BITS)) | (u64::from(location.position) << TAG_BITS) | tag
 }
@@ -71,7 +76,7 @@ fn tag(hash: u64) -> u64 {
 
 /// Part of the table that readers use.
 pub(crate) struct Table {
-    /// First granule and number of buckets of each shard; 0 if it is empty.
+    /// Each word is an encoded [`Shard`].
     shards: Box<[AtomicU64; SHARDS]>,
     seed: u64,
 }
@@ -84,6 +89,9 @@ struct Shard {
 }
 
 impl Shard {
+    /// Encoding of a shard without buckets.
+    const EMPTY: u64 = 0;
+
     #[inline]
     fn decode(word: u64) -> Self {
         Self { granule: (word >> BUCKET_BITS) as u32, buckets: word as u32 & ((1 << BUCKET_BITS) - 1) }
@@ -125,7 +133,7 @@ impl Shard {
 
 impl Table {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { shards: Box::new([const { AtomicU64::new(0) }; SHARDS]), seed }
+        Self { shards: Box::new([const { AtomicU64::new(Shard::EMPTY) }; SHARDS]), seed }
     }
 
     /// Table hash of a block hash. It is seeded, because clients choose the block hashes.
@@ -209,7 +217,7 @@ impl Table {
         let shard = Shard::decode(word);
         for bucket in 0..shard.buckets {
             let slots = shard.bucket(memory, bucket)[..SLOTS].iter().map(|word| word.load(Ordering::Acquire));
-            for word in slots.filter(|&word| word != 0) {
+            for word in slots.filter(|&word| word != EMPTY_SLOT) {
                 each(decode_slot(word));
             }
         }
@@ -231,13 +239,14 @@ impl Table {
 #[inline]
 fn candidates(bucket: &Line, tag: u64) -> impl Iterator<Item = KeyLocation> {
     let slots: [u64; SLOTS] = std::array::from_fn(|at| bucket[at].load(Ordering::Acquire));
+    // Bit `i` is set if slot `i` has the tag. The iterator takes the lowest bit until none is left.
     let mut matching = slots.iter().rev().fold(0u32, |bits, slot| bits << 1 | u32::from(slot & TAG_MASK == tag));
     let with_tag = std::iter::from_fn(move || {
         let slot = *slots.get(matching.trailing_zeros() as usize)?;
         matching &= matching - 1;
         Some(slot)
     });
-    with_tag.filter(|&slot| slot != 0).map(decode_slot)
+    with_tag.filter(|&slot| slot != EMPTY_SLOT).map(decode_slot)
 }
 
 /// Returns the bit offset of a tag's overflow count. It uses the lowest bits of the tag, which are nearly independent
@@ -280,14 +289,14 @@ impl TableWriter {
         self.total
     }
 
-    /// Inserts a key that isn't in the table. Returns false if there is no memory.
+    /// Inserts a key that isn't in the table. Fails if its shard is full and can't grow.
     pub(crate) fn insert(
         &mut self,
         shared: &SharedStore,
         allocator: &mut Allocator,
         hash: u64,
         location: KeyLocation,
-    ) -> bool {
+    ) -> Result<(), OutOfMemory> {
         let SharedStore { table, memory, .. } = shared;
         let shard_number = shard_of(hash);
         let shard = table.shard(hash);
@@ -295,15 +304,15 @@ impl TableWriter {
         if shard.is_overloaded(count) {
             // Grow by a quarter.
             let buckets = shard.buckets * 5 / 4 + 1;
-            let has_grown = rebuild(shared, allocator, shard_number, buckets, &mut self.replaced);
+            let has_grown = rebuild(shared, allocator, shard_number, buckets, &mut self.replaced).is_ok();
             if !has_grown && u64::from(count) >= shard.slots() {
-                return false;
+                return Err(OutOfMemory);
             }
         }
         store_slot(memory, table.shard(hash), encode_slot(location, tag(hash)));
         self.counts[shard_number] = count;
         self.total += 1;
-        true
+        Ok(())
     }
 
     /// Removes the key that is stored at `location`.
@@ -312,20 +321,21 @@ impl TableWriter {
         let shard_number = shard_of(hash);
         let shard = table.shard(hash);
         let word = encode_slot(location, tag(hash));
-        let Some((bucket, index)) = find_slot(memory, shard, word) else {
+        let Some(FoundSlot { bucket, slot }) = find_slot(memory, shard, word) else {
             debug_assert!(false, "a key isn't at its address");
             return;
         };
-        shard.bucket(memory, bucket)[index].store(0, Ordering::Release);
+        slot.store(EMPTY_SLOT, Ordering::Release);
         change_overflow(memory, shard, tag(hash), bucket, u64::wrapping_sub);
         self.counts[shard_number] -= 1;
         self.total -= 1;
         let count = self.counts[shard_number];
         if count == 0 {
-            table.shards[shard_number].store(0, Ordering::Release);
+            table.shards[shard_number].store(Shard::EMPTY, Ordering::Release);
             self.replaced.push(shard.allocation());
         } else if shard.is_underloaded(count) {
-            rebuild(shared, allocator, shard_number, count / KEYS_PER_SHRUNK_BUCKET + 1, &mut self.replaced);
+            // Without memory, the shard keeps its size.
+            _ = rebuild(shared, allocator, shard_number, count / KEYS_PER_SHRUNK_BUCKET + 1, &mut self.replaced);
         }
     }
 
@@ -335,23 +345,26 @@ impl TableWriter {
         let shard = table.shard(hash);
         let tag = tag(hash);
         match find_slot(memory, shard, encode_slot(old, tag)) {
-            Some((bucket, index)) => {
-                shard.bucket(memory, bucket)[index].store(encode_slot(new, tag), Ordering::Release)
-            }
+            Some(found) => found.slot.store(encode_slot(new, tag), Ordering::Release),
             None => debug_assert!(false, "a key isn't at its address"),
         }
     }
 }
 
-/// Finds a slot by its value. Returns its bucket, and its index within the bucket.
-fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<(u32, usize)> {
+struct FoundSlot<'m> {
+    bucket: u32,
+    slot: &'m AtomicU64,
+}
+
+/// Finds a slot by its value.
+fn find_slot(memory: &Memory, shard: Shard, word: u64) -> Option<FoundSlot<'_>> {
     let tag = word & TAG_MASK;
     let mut bucket = shard.home_bucket(tag);
     for _ in 0..shard.buckets {
         let line = shard.bucket(memory, bucket);
-        let found = line[..SLOTS].iter().position(|slot| slot.load(Ordering::Relaxed) == word);
-        if let Some(index) = found {
-            return Some((bucket, index));
+        let found = line[..SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == word);
+        if let Some(slot) = found {
+            return Some(FoundSlot { bucket, slot });
         }
         if overflow_count(line[OVERFLOW].load(Ordering::Relaxed), tag) == 0 {
             return None;
@@ -380,7 +393,7 @@ fn store_slot(memory: &Memory, shard: Shard, word: u64) {
     let tag = word & TAG_MASK;
     let mut bucket = shard.home_bucket(tag);
     for _ in 0..shard.buckets {
-        let free = shard.bucket(memory, bucket)[..SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == 0);
+        let free = shard.bucket(memory, bucket)[..SLOTS].iter().find(|slot| slot.load(Ordering::Relaxed) == EMPTY_SLOT);
         if let Some(free) = free {
             // The overflow counts come first: otherwise a reader could stop its search before this slot.
             change_overflow(memory, shard, tag, bucket, u64::wrapping_add);
@@ -392,19 +405,19 @@ fn store_slot(memory: &Memory, shard: Shard, word: u64) {
     debug_assert!(false, "a shard is full");
 }
 
-/// Moves a shard to at least `buckets` buckets; returns false if there is no memory for them.
+/// Moves a shard to at least `buckets` buckets, and adds its old buckets to `replaced`.
 fn rebuild(
     shared: &SharedStore,
     allocator: &mut Allocator,
     shard_number: usize,
     buckets: u32,
     replaced: &mut Vec<Allocation>,
-) -> bool {
+) -> Result<(), OutOfMemory> {
     let SharedStore { table, memory, .. } = shared;
     let word = table.shards[shard_number].load(Ordering::Relaxed);
     let old = Shard::decode(word);
     let buckets = allocator.rounded(buckets);
-    let Some(granule) = allocator.allocate(memory, buckets) else { return false };
+    let granule = allocator.allocate(memory, buckets).ok_or(OutOfMemory)?;
     let new = Shard { granule, buckets };
     for bucket in 0..buckets {
         for word in new.bucket(memory, bucket) {
@@ -413,7 +426,7 @@ fn rebuild(
     }
     for bucket in 0..old.buckets {
         let slots = old.bucket(memory, bucket)[..SLOTS].iter().map(|word| word.load(Ordering::Relaxed));
-        for word in slots.filter(|&word| word != 0) {
+        for word in slots.filter(|&word| word != EMPTY_SLOT) {
             store_slot(memory, new, word);
         }
     }
@@ -421,7 +434,7 @@ fn rebuild(
     if old.buckets > 0 {
         replaced.push(old.allocation());
     }
-    true
+    Ok(())
 }
 
 /// Part of the store that readers use.
@@ -455,7 +468,7 @@ mod tests {
                 None if is_growing => {
                     let location =
                         KeyLocation { granule: 1 + rng.below(1 << 27) as u32, position: rng.below(256) as u32 };
-                    assert!(keys.insert(&shared, &mut allocator, hash, location));
+                    assert!(keys.insert(&shared, &mut allocator, hash, location).is_ok());
                     held.insert(hash, location);
                 }
                 Some(location) if rng.one_in(3) || !is_growing => {
@@ -495,7 +508,7 @@ mod tests {
 
         fn insert(&mut self, hash: u64, granule: u32) {
             let Self(shared, allocator, keys) = self;
-            assert!(keys.insert(shared, allocator, hash, KeyLocation { granule, position: 0 }));
+            assert!(keys.insert(shared, allocator, hash, KeyLocation { granule, position: 0 }).is_ok());
         }
 
         fn remove(&mut self, hash: u64, granule: u32) {

@@ -12,8 +12,8 @@ pub(crate) const MAX_RECORDED_TOKENS: u32 = 8_192;
 /// reported again is in both lists. Left out are:
 ///
 /// - hashes that can't be fingerprints because of their length, since no lookup by token ids matches them;
-/// - entries of registered engines, whose block size is known;
-/// - token counts of 0, or above [`MAX_RECORDED_TOKENS`].
+/// - entries of registered engines, whose block size is known (a bit of the last-seen time marks them);
+/// - token counts below 1 or above [`MAX_RECORDED_TOKENS`].
 #[derive(Default)]
 pub(crate) struct TokenChanges {
     pub(crate) added: Vec<u32>,
@@ -38,9 +38,11 @@ impl TokenChanges {
 
 fn push_token_counts(list: &mut Vec<u32>, spans: &[Span], range: PositionRange) {
     for span in spans.iter().filter(|span| !period::is_registered(span.seen_us)) {
-        for position in span.start.max(range.start)..span.end.min(range.end) {
-            let tokens = span.tokens(position).cast_unsigned();
-            if (1..=MAX_RECORDED_TOKENS).contains(&tokens) {
+        let Some(overlap) = span.range().intersection(range) else { continue };
+        for position in overlap.iter() {
+            if let Ok(tokens) = u32::try_from(span.tokens(position))
+                && (1..=MAX_RECORDED_TOKENS).contains(&tokens)
+            {
                 list.push(tokens);
             }
         }

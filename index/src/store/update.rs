@@ -4,18 +4,18 @@
 //! - Otherwise a new span array is written and published by storing its address; the old array is retired. For slabs
 //!   with many spans this waits until the end of the log entry, see `pending_spans`.
 //!
-//! The result is a [`SlabEdit`]. Counting is up to the caller. The functions that publish spans return `None` if there
-//! is no memory, or if the slab would exceed [`MAX_SPANS`].
+//! The result is a [`SlabEdit`]. The caller updates the index's counters from it. Exceeding [`MAX_SPANS`] counts as
+//! [`OutOfMemory`].
 //!
 //! A *slab* stores adjacent hashes of one partition, and a *span* is a range of them that one replica holds, see
 //! [`crate::store`].
 
 use crate::digest::EntryDigester;
 use crate::store::allocator::Allocation;
-use crate::store::memory::{CHUNK_WORDS, GRANULE_WORDS};
+use crate::store::memory::{CHUNK_WORDS, GRANULE_WORDS, OutOfMemory};
 use crate::store::pending_spans::SpansCopy;
 use crate::store::positions::{PositionRange, PositionSet};
-use crate::store::slab::{self, SPANS, Slab, SpanArray};
+use crate::store::slab::{self, Slab, SpanArray};
 use crate::store::span::{self, SPAN_WORDS, Span, SpanWords};
 use crate::store::span_list::join;
 use crate::store::table::SharedStore;
@@ -67,6 +67,19 @@ struct SpanChange<'s> {
 }
 
 impl SpanChange<'_> {
+    /// Counts the entries and keys that the change adds and removes. `spans` are all spans of the slab.
+    fn count_into(&self, edit: &mut SlabEdit, spans: &[SpanWords]) {
+        let old_positions = PositionSet::of_ranges(self.old.iter().map(Span::range));
+        let new_positions = PositionSet::of_ranges(self.new.iter().map(Span::range));
+        let added = new_positions.difference(old_positions);
+        let removed = old_positions.difference(new_positions);
+        let held_by_others = covered_by_others(spans, &self.indexes, added.union(removed));
+        edit.added = added.len();
+        edit.removed = removed.len();
+        edit.prefixes_added = added.difference(held_by_others).len();
+        edit.prefixes_removed = removed.difference(held_by_others).len();
+    }
+
     /// Applies the change to `spans` if it affects a single word of a single span. Returns false otherwise.
     fn try_in_place(&self, spans: &[SpanWords]) -> bool {
         if self.new.len() != self.old.len() || self.indexes.len() != self.old.len() {
@@ -120,7 +133,7 @@ impl Store {
 
         let span_change = SpanChange { slot, range, indexes, old: &old, new: &new };
         let hash_bytes = slab.shape().width;
-        let edit = self.replace(slab_number, &slab, &mut pending, &span_change, digester);
+        let edit = self.apply_change(slab_number, &slab, &mut pending, &span_change, digester);
         if edit.is_some_and(|edit| edit.changed) {
             self.token_changes.record(hash_bytes, range, &old, &new);
         }
@@ -133,8 +146,9 @@ impl Store {
         edit
     }
 
-    /// Replaces the spans of a replica. `pending` are the slab's spans if they aren't published yet.
-    fn replace(
+    /// Applies a change, and then removes the slab if it is empty, or compacts it if it is sparse. `pending` holds the
+    /// slab's unpublished spans, if any, before and after the call. Returns `None` like [`Store::edit`].
+    fn apply_change(
         &mut self,
         slab_number: u32,
         slab: &Slab<'_>,
@@ -156,15 +170,7 @@ impl Store {
             preimages.save(slab_number, range.len() as usize, copy);
         }
 
-        let old_positions = PositionSet::of_ranges(old.iter().map(Span::range));
-        let new_positions = PositionSet::of_ranges(new.iter().map(Span::range));
-        let added = new_positions.difference(old_positions);
-        let removed = old_positions.difference(new_positions);
-        let held_by_others = covered_by_others(spans, &span_change.indexes, added.union(removed));
-        edit.added = added.len();
-        edit.removed = removed.len();
-        edit.prefixes_added = added.difference(held_by_others).len();
-        edit.prefixes_removed = removed.difference(held_by_others).len();
+        span_change.count_into(&mut edit, spans);
         edit.changed = true;
         edit.merged = std::mem::take(&mut self.merged_slabs);
         if let Some(digester) = digester {
@@ -178,7 +184,7 @@ impl Store {
             self.remove_slab(slab_number, slab);
             return Some(edit);
         }
-        self.change_spans(slab, pending, span_change)?;
+        self.store_spans(slab, pending, span_change).ok()?;
         if let Some(record) = self.slabs.get_mut(slab_number) {
             record.held = held;
         }
@@ -201,21 +207,21 @@ impl Store {
         slab.is_sparse(held) || (self.compacts_early && has_lost_an_eighth)
     }
 
-    /// Changes the spans of a replica, in place if that takes a single word.
-    fn change_spans(
+    /// Stores the new spans: in place if that takes a single word, or else in a pending copy or a new array.
+    fn store_spans(
         &mut self,
         slab: &Slab<'_>,
         pending: &mut Option<SpansCopy>,
         change: &SpanChange<'_>,
-    ) -> Option<()> {
+    ) -> Result<(), OutOfMemory> {
         let &SpanChange { slot, old, new, .. } = change;
         let spans = current_spans(pending.as_ref(), slab);
         if change.try_in_place(spans) {
-            return Some(());
+            return Ok(());
         }
         let count = pending.as_ref().map_or(spans.len(), SpansCopy::used);
         if count - old.len() + new.len() > MAX_SPANS {
-            return None;
+            return Err(OutOfMemory);
         }
         if pending.is_none() {
             *pending = SpansCopy::if_many(spans);
@@ -224,32 +230,29 @@ impl Store {
             Some(copy) => copy.replace(slot, change.indexes.clone(), old.len(), new),
             None => self.publish(slab, change.indexes.clone(), new)?,
         }
-        Some(())
+        Ok(())
     }
 
-    /// Sets the length and the spans of a newly allocated slab. If there is no memory, frees it and returns `None`.
-    pub(super) fn finish_new_slab(&mut self, slab: &Slab<'_>, used: u32, spans: &[Span]) -> Option<()> {
+    /// Sets the length and the spans of a newly allocated slab. Frees the slab on failure.
+    pub(super) fn finish_new_slab(&mut self, slab: &Slab<'_>, used: u32, spans: &[Span]) -> Result<(), OutOfMemory> {
         slab.publish_used(used);
         let published = self.publish(slab, 0..0, spans);
-        if published.is_none() {
+        if published.is_err() {
             self.allocator.free(&self.shared.memory, slab.granule, slab.allocation().granules);
         }
         published
     }
 
     /// Replaces the published spans at `indexes` with `new`.
-    fn publish(&mut self, slab: &Slab<'_>, indexes: Range<usize>, new: &[Span]) -> Option<()> {
-        let array = slab.span_array();
-        let is_new_slab = array.is_inline() && array.len == 0;
-        // Only a new slab stores its span in the header, because no reader can be reading those words yet.
+    fn publish(&mut self, slab: &Slab<'_>, indexes: Range<usize>, new: &[Span]) -> Result<(), OutOfMemory> {
+        let is_new_slab = slab.span_array() == SpanArray::EMPTY;
         if is_new_slab && let [only] = new {
-            span::write(slab.inline_span()?, only);
-            slab.header[SPANS].store(SpanArray::INLINE.encode(), Ordering::Release);
-            return Some(());
+            slab.publish_inline_span(only);
+            return Ok(());
         }
         let spans = slab.spans();
-        let head = spans.get(..indexes.start)?;
-        let tail = spans.get(indexes.end..)?;
+        let head = &spans[..indexes.start];
+        let tail = &spans[indexes.end..];
         self.publish_array(slab, head.len() + new.len() + tail.len(), |places| {
             let mut places = places.iter();
             for (from, to) in head.iter().zip(places.by_ref()) {
@@ -270,16 +273,16 @@ impl Store {
         slab: &Slab<'_>,
         count: usize,
         write: impl FnOnce(&[SpanWords]),
-    ) -> Option<()> {
+    ) -> Result<(), OutOfMemory> {
         if count > MAX_SPANS {
-            return None;
+            return Err(OutOfMemory);
         }
-        let granule = self.allocator.allocate(&self.shared.memory, array_granules(count))?;
+        let granule = self.allocator.allocate(&self.shared.memory, array_granules(count)).ok_or(OutOfMemory)?;
         write(self.shared.memory.words(granule, 0, count * SPAN_WORDS).as_chunks().0);
         let old = slab.span_array();
-        slab.header[SPANS].store(SpanArray { granule, len: count }.encode(), Ordering::Release);
+        slab.publish_span_array(SpanArray { granule, len: count });
         self.retire_array(old);
-        Some(())
+        Ok(())
     }
 
     /// Retires the memory of a span array, if it has any.
@@ -315,7 +318,8 @@ impl Store {
         self.retire(slab.allocation());
     }
 
-    /// Removes a replica's entries in `ranges`, which must be sorted.
+    /// Removes a replica's entries in `ranges`, which must be sorted. Returns `None` if there are no ranges, or if
+    /// [`Store::edit`] fails.
     pub(crate) fn remove(
         &mut self,
         slab_number: u32,

@@ -1,5 +1,7 @@
 //! Limit of the work of one lookup. A small request can name blocks that thousands of replicas hold, and the same block
 //! many times.
+//!
+//! A *slab* stores adjacent hashes, and a *span* is a range of their positions that one replica holds.
 
 use crate::limits::{MAX_CHAIN_BLOCKS, MAX_SPANS_READ};
 use crate::store::positions::{PositionRange, PositionSet};
@@ -9,6 +11,11 @@ use std::collections::BTreeMap;
 const SPANS_PER_CHECK: usize = 1 << 16;
 /// Number of matched ranges that are tracked without an allocation.
 const LISTED_RANGES: usize = 8;
+
+/// Returns the part of a chain that may be looked up.
+pub(crate) fn truncate_chain<B>(hashes: &[B]) -> &[B] {
+    hashes.get(..MAX_CHAIN_BLOCKS).unwrap_or(hashes)
+}
 
 /// Work that a lookup may still do.
 pub(crate) struct WorkLimit<'i> {
@@ -30,12 +37,8 @@ impl<'i> WorkLimit<'i> {
         }
     }
 
-    /// Returns the part of a chain that may be looked up.
-    pub(crate) fn truncate<'h, B>(&self, hashes: &'h [B]) -> &'h [B] {
-        hashes.get(..MAX_CHAIN_BLOCKS).unwrap_or(hashes)
-    }
-
-    /// Deducts `spans` from the budget. Returns false if the budget is exhausted or the lookup was interrupted.
+    /// Deducts `spans` from the budget. Returns false if the budget is exhausted or the lookup was interrupted. The
+    /// caller must then stop, because an interruption isn't remembered.
     #[inline]
     pub(crate) fn charge_spans(&mut self, spans: usize) -> bool {
         self.spans_left = self.spans_left.saturating_sub(spans);
@@ -64,9 +67,9 @@ struct MatchedRange {
 /// Ranges of slab positions that a chain has matched.
 #[derive(Default)]
 struct MatchedRanges {
-    /// The first ranges, of which `count` are in use.
+    /// The first ranges, of which `listed_len` are in use.
     listed: [MatchedRange; LISTED_RANGES],
-    count: usize,
+    listed_len: usize,
     /// The positions of all further ranges, by slab.
     more: BTreeMap<u32, PositionSet>,
 }
@@ -77,16 +80,16 @@ impl MatchedRanges {
     fn add(&mut self, slab: u32, position: u32, count: u32) -> u32 {
         let wanted = PositionRange::new(position, position + count);
         let mut end = wanted.end;
-        for earlier in self.listed.iter().take(self.count) {
+        for earlier in self.listed.iter().take(self.listed_len) {
             if earlier.slab == slab && earlier.range.overlaps(wanted) {
                 end = end.min(earlier.range.start.max(position));
             }
         }
         let range = PositionRange::new(position, end);
-        match self.listed.get_mut(self.count) {
+        match self.listed.get_mut(self.listed_len) {
             Some(free) => {
                 *free = MatchedRange { slab, range };
-                self.count += 1;
+                self.listed_len += 1;
                 range.len()
             }
             None => self.add_to_map(slab, range),

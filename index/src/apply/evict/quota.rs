@@ -14,8 +14,8 @@ use crate::store::{EvictionRank, PositionRange, RankBy, RankedEntry, SlabEdit, S
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Caches [`Store::prefixes_by_falling_rank`] by slab number, so that a slab whose prefixes are evicted one by one is sorted
-/// only once. The cache must not outlive any other change of the index.
+/// Caches [`Store::prefixes_by_falling_rank`] by slab number, so that a slab whose prefixes are evicted one by one
+/// is sorted only once. The cache must not outlive any other change of the index.
 #[derive(Default)]
 struct PrefixesBySlab(BTreeMap<u32, Vec<RankedEntry>>);
 

@@ -124,7 +124,7 @@ impl Context {
             if !me.is_in_cluster(&sample.status.cluster_id) {
                 continue;
             }
-            self.record_answer(sample.status.node_id, sample.at);
+            self.record_answer(sample.status.node_id, sample.received_at);
             if let Some(progress) = sample.status.progress.or_else(|| progress_of_older_leader(&sample.status)) {
                 self.record_progress(&progress, sample.asked_at);
             }

@@ -173,7 +173,7 @@ impl Node {
         if self.is_stopping() {
             return Err(deltas);
         }
-        self.inner.write.submit_early(deltas)
+        self.inner.write.try_submit_early(deltas)
     }
 
     /// The early acknowledgment that covers all writes so far.

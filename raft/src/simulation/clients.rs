@@ -118,7 +118,7 @@ fn submit_early(world: &Arc<World>, node: &Arc<Node>, client: u64, operation: &O
     let lost_before = queues.early_acks().lost_blocks();
     let id = world.checker.lock().unwrap().issue(client, node.group, lost_before);
     let accepted_at = node.now();
-    let Ok(ack) = queues.submit_early(deltas(client, id, operation), accepted_at) else {
+    let Ok(ack) = queues.try_submit_early(deltas(client, id, operation), accepted_at) else {
         world.count("no early acknowledgment", node.id, (id, 0));
         return false;
     };

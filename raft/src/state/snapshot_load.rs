@@ -1,7 +1,7 @@
 //! Loads the state of a node from its newest valid snapshot, at a start or for a recovery.
 
 use crate::state::apply_thread::AppliedState;
-use crate::state::snapshot_codec::{SnapshotFile, set_aside};
+use crate::state::snapshot_codec::{self, SnapshotFile};
 use prefixd_storage::{Identity, LogPos, LogStore, RedbLog, RejoinHelp, SnapshotError, SnapshotStore};
 use std::path::{Path, PathBuf};
 
@@ -50,25 +50,25 @@ pub(crate) fn load_snapshot(
     hash_seed: u64,
 ) -> Result<LoadedSnapshot, SnapshotError> {
     let purged = log.and_then(|log| log.state().purged);
-    let mut invalid = 0;
+    let mut set_aside = 0;
     while let Some(generation) = snapshots.latest() {
         let state = match load_state(&SnapshotFile(generation.clone()), hash_seed) {
             Ok(state) => state,
             Err(error) => {
-                invalid += set_aside(snapshots, &generation, &error.to_string())?;
+                set_aside += snapshot_codec::set_aside(snapshots, &generation, &error.to_string())?;
                 continue;
             }
         };
         if identity.cluster_id.is_some_and(|own| own != generation.manifest().cluster_id) {
-            invalid += set_aside(snapshots, &generation, "it belongs to another cluster")?;
+            set_aside += snapshot_codec::set_aside(snapshots, &generation, "it belongs to another cluster")?;
             continue;
         }
         if state.applied.map(|pos| pos.index) < purged.map(|pos| pos.index) {
             break;
         }
-        return Ok(LoadedSnapshot { state, set_aside: invalid, missing_up_to: None });
+        return Ok(LoadedSnapshot { state, set_aside, missing_up_to: None });
     }
-    Ok(LoadedSnapshot { state: AppliedState::empty(hash_seed), set_aside: invalid, missing_up_to: purged })
+    Ok(LoadedSnapshot { state: AppliedState::empty(hash_seed), set_aside, missing_up_to: purged })
 }
 
 fn load_state(file: &SnapshotFile, hash_seed: u64) -> std::io::Result<AppliedState> {

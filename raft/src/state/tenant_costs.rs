@@ -53,16 +53,17 @@ pub(crate) struct TenantCosts {
 impl TenantCosts {
     /// Records the time that a log entry took, and divides it among its tenants in proportion to their estimated costs.
     pub(crate) fn record(&mut self, batches: &[Batch], began_us: u64, now_us: u64) {
-        let mut sizes: BTreeMap<&str, f64> = BTreeMap::new();
+        let mut blocks_by_tenant: BTreeMap<&str, f64> = BTreeMap::new();
         for delta in batches.iter().flat_map(|batch| &batch.deltas) {
             let (tenant, ..) = delta.names();
-            *sizes.entry(tenant).or_default() += cost_in_blocks(delta) as f64;
+            *blocks_by_tenant.entry(tenant).or_default() += cost_in_blocks(delta) as f64;
         }
         let entry_us = now_us.saturating_sub(began_us) as f64;
-        let estimated_us: f64 = sizes.iter().map(|(tenant, blocks)| blocks * self.us_per_block(tenant)).sum();
-        for (tenant, blocks) in sizes {
+        let estimated_us: f64 =
+            blocks_by_tenant.iter().map(|(tenant, blocks)| blocks * self.us_per_block(tenant)).sum();
+        for (tenant, blocks) in blocks_by_tenant {
             let took_us = entry_us * blocks * self.us_per_block(tenant) / estimated_us;
-            if let Some(work) = self.work(tenant, now_us) {
+            if let Some(work) = self.decayed_work(tenant, now_us) {
                 work.blocks += blocks;
                 work.took_us += took_us;
             }
@@ -71,7 +72,7 @@ impl TenantCosts {
 
     /// Records that this node submits blocks of a tenant.
     pub(crate) fn record_own(&mut self, tenant: &str, blocks: u64, now_us: u64) {
-        if let Some(work) = self.work(tenant, now_us) {
+        if let Some(work) = self.decayed_work(tenant, now_us) {
             work.own_blocks += blocks as f64;
         }
     }
@@ -94,7 +95,7 @@ impl TenantCosts {
     }
 
     /// Returns the work of a tenant, decayed until `now_us`; `None` if there is no room for another tenant.
-    fn work(&mut self, tenant: &str, now_us: u64) -> Option<&mut Work> {
+    fn decayed_work(&mut self, tenant: &str, now_us: u64) -> Option<&mut Work> {
         if now_us >= self.pruned_at_us + PRUNE_INTERVAL_US {
             self.tenants.retain(|_, work| now_us < work.updated_at_us + ACTIVE_US);
             self.pruned_at_us = now_us;

@@ -53,10 +53,8 @@ struct OwnDisk {
 #[derive(Clone, Debug)]
 pub(crate) struct PeerSample {
     pub(crate) status: Arc<wire::PeerStatusResponse>,
-    /// When it was requested.
     pub(crate) asked_at: Instant,
-    /// When it was received.
-    pub(crate) at: Instant,
+    pub(crate) received_at: Instant,
 }
 
 impl PeerStatuses {
@@ -74,7 +72,8 @@ impl PeerStatuses {
 
     /// Asks the peer at an address for its status, and remembers it.
     pub(crate) async fn ask(&self, addr: &str) -> PeerStatusResult {
-        let round_trip = self.latest.lock().get(addr).map_or(Duration::ZERO, |sample| sample.at - sample.asked_at);
+        let round_trip =
+            self.latest.lock().get(addr).map_or(Duration::ZERO, |sample| sample.received_at - sample.asked_at);
         let limit = self.timeout + (round_trip * 2).min(POLL_TIMEOUT);
         self.ask_with(addr, self.own_disk(), limit).await
     }
@@ -99,7 +98,7 @@ impl PeerStatuses {
         }
         let response = response.map_err(|_| PeerError::TimedOut(limit))?;
         let status = response?.into_inner();
-        let sample = PeerSample { status: Arc::new(status.clone()), asked_at, at: Instant::now() };
+        let sample = PeerSample { status: Arc::new(status.clone()), asked_at, received_at: Instant::now() };
         self.latest.lock().insert(addr.to_owned(), sample);
         Ok(status)
     }
@@ -120,7 +119,7 @@ impl PeerStatuses {
 
     /// The remembered status of the peer at an address, if it is recent.
     pub(crate) fn recent(&self, addr: &str) -> Option<PeerSample> {
-        self.latest.lock().get(addr).filter(|sample| sample.at.elapsed() <= MAX_RECENT_AGE).cloned()
+        self.latest.lock().get(addr).filter(|sample| sample.received_at.elapsed() <= MAX_RECENT_AGE).cloned()
     }
 
     /// True if nothing listens at the address of a peer, or a firewall rejects the connections.

@@ -117,7 +117,7 @@ pub(crate) struct FairShare {
     limit_bytes: usize,
     lanes: Mutex<HashMap<String, Lane>>,
     /// Bytes that wait in all lanes.
-    waiting_bytes: watch::Sender<usize>,
+    bytes_in_lanes: watch::Sender<usize>,
 }
 
 impl FairShare {
@@ -129,7 +129,7 @@ impl FairShare {
             runtime: Handle::current(),
             limit_bytes,
             lanes: Mutex::default(),
-            waiting_bytes: watch::Sender::new(0),
+            bytes_in_lanes: watch::Sender::new(0),
         })
     }
 
@@ -147,9 +147,9 @@ impl FairShare {
         highest_index(results).boxed()
     }
 
-    /// See [`IngestQueues::submit_early`]. Writes must not overtake the deltas that wait here, so a tenant that exceeds
+    /// See [`IngestQueues::try_submit_early`]. Writes must not overtake the deltas that wait here, so a tenant that exceeds
     /// its window gets no early acknowledgment.
-    pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
+    pub(crate) fn try_submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         let Some(first) = deltas.first() else { return Err(deltas) };
         let (tenant, ..) = first.names();
         let tenant = tenant.to_owned();
@@ -158,20 +158,20 @@ impl FairShare {
             return Err(deltas);
         }
         let blocks = deltas.iter().map(cost_in_blocks).sum();
-        let ack = self.queues.submit_early(deltas, Instant::now())?;
+        let ack = self.queues.try_submit_early(deltas, Instant::now())?;
         self.published.costs.lock().record_own(&tenant, blocks, self.published.mono_us());
         Ok(ack)
     }
 
     /// Bytes that wait or are in flight.
     pub(crate) fn waiting_bytes(&self) -> usize {
-        *self.waiting_bytes.borrow() + self.queues.waiting_bytes()
+        *self.bytes_in_lanes.borrow() + self.queues.waiting_bytes()
     }
 
     /// Waits until all submissions so far have been answered.
     pub(crate) async fn drained(&self) {
         // Can't fail: `self` holds the sender.
-        _ = self.waiting_bytes.subscribe().wait_for(|bytes| *bytes == 0).await;
+        _ = self.bytes_in_lanes.subscribe().wait_for(|bytes| *bytes == 0).await;
         self.queues.drained().await;
     }
 
@@ -200,7 +200,7 @@ impl FairShare {
             for delta in split_if_large(delta) {
                 let bytes = estimated_bytes(&delta);
                 lane.waiting_bytes += bytes;
-                self.waiting_bytes.send_modify(|waiting| *waiting += bytes);
+                self.bytes_in_lanes.send_modify(|waiting| *waiting += bytes);
                 let pending = PendingDelta { delta, withdrawn: withdrawn.clone(), timeline: timeline.clone() };
                 lane.waiting.push_back(WaitingDelta { pending, bytes, caller: None });
             }
@@ -247,7 +247,7 @@ impl FairShare {
     /// Accounts for a part that has left its lane, and passes `result` to the submissions that have deltas in it.
     fn assign_result(&self, lane: &mut Lane, part: Part, result: &PartResult) {
         lane.waiting_bytes -= part.bytes;
-        self.waiting_bytes.send_modify(|waiting| *waiting -= part.bytes);
+        self.bytes_in_lanes.send_modify(|waiting| *waiting -= part.bytes);
         for caller in part.callers {
             let mut results = std::mem::take(&mut lane.partial_results);
             results.push(result.clone());

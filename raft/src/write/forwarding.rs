@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Batches that may wait for the task.
-const QUEUE_BATCHES: usize = 64;
+/// Requests that may wait for the task.
+const QUEUE_REQUESTS: usize = 64;
 /// Maximum number of unanswered calls to the leader.
 const MAX_IN_FLIGHT: usize = 4;
 
@@ -48,7 +48,7 @@ pub(crate) struct ForwardTask {
 impl ForwardQueue {
     /// Creates the task and its handle. One call carries about `call_bytes`.
     pub(crate) fn new(call_bytes: usize) -> (Self, ForwardTask) {
-        let (send, queue) = mpsc::channel(QUEUE_BATCHES);
+        let (send, queue) = mpsc::channel(QUEUE_REQUESTS);
         (Self { queue: send }, ForwardTask { queue, call_bytes })
     }
 

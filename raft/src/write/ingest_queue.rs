@@ -109,11 +109,11 @@ pub(crate) struct IngestLimits {
 }
 
 impl IngestQueues {
-    /// Starts the queues; they run until `stopped`. `session` returns a new session id.
+    /// Starts the queues; they run until `stopped`.
     pub(crate) fn start<C: CommandSubmitter>(
         submitter: Arc<C>,
         limits: IngestLimits,
-        mut session: impl FnMut() -> u128,
+        mut new_session: impl FnMut() -> u128,
         stopped: &CancellationToken,
     ) -> Self {
         let shared = Arc::new(Shared {
@@ -133,7 +133,7 @@ impl IngestQueues {
                 is_awaited,
                 submitter: submitter.clone(),
                 shared: shared.clone(),
-                session: session(),
+                session: new_session(),
                 sequence: 0,
                 carried_over: None,
             };
@@ -191,7 +191,7 @@ impl IngestQueues {
     ///
     /// # Errors
     /// Returns the deltas if they can't be acknowledged early.
-    pub(crate) fn submit_early(&self, deltas: Vec<Delta>, now: Instant) -> Result<EarlyAck, Vec<Delta>> {
+    pub(crate) fn try_submit_early(&self, deltas: Vec<Delta>, now: Instant) -> Result<EarlyAck, Vec<Delta>> {
         let Some(first) = deltas.first() else { return Err(deltas) };
         let queue = queue_of(first);
         let is_one_replica = deltas.iter().all(|delta| delta.names() == first.names());
@@ -278,7 +278,7 @@ struct PendingBatch {
     /// The callers that wait for the outcome.
     replies: Vec<oneshot::Sender<SubmitResult>>,
     /// The submissions that were acknowledged early.
-    writes: Vec<OpenWrite>,
+    acknowledged: Vec<OpenWrite>,
 }
 
 impl PendingBatch {
@@ -287,7 +287,7 @@ impl PendingBatch {
         self.bytes += submission.bytes;
         match submission.caller {
             Caller::Waiting(reply) => self.replies.push(reply),
-            Caller::Acknowledged(write) => self.writes.push(write),
+            Caller::Acknowledged(write) => self.acknowledged.push(write),
         }
     }
 
@@ -320,11 +320,11 @@ impl<C: CommandSubmitter> IngestQueue<C> {
     async fn run(mut self) {
         while let Some(first) = self.next().await {
             if let Caller::Acknowledged(write) = &first.caller {
-                self.wait_for_more(write.accepted_at).await;
+                self.wait_until_due(write.accepted_at).await;
             }
             let mut batch = self.gather(first);
             // The time limit of a write begins with its acknowledgment, which bounds how late it can be applied.
-            let began = match batch.writes.first() {
+            let began = match batch.acknowledged.first() {
                 Some(write) => write.accepted_at,
                 None => self.submitter.now(),
             };
@@ -332,7 +332,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
             self.sequence += 1;
             let outcome = self.commit(&batch, deadline).await;
             if let Err(error) = &outcome
-                && !batch.writes.is_empty()
+                && !batch.acknowledged.is_empty()
             {
                 self.give_up_writes(&mut batch, error);
             }
@@ -350,7 +350,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
 
     /// Waits until a write is due, or until a caller waits for this queue. All queues send at the same times, so that
     /// their batches can share a log entry.
-    async fn wait_for_more(&self, accepted_at: Instant) {
+    async fn wait_until_due(&self, accepted_at: Instant) {
         let age = self.submitter.now().saturating_duration_since(accepted_at);
         let clock_when_accepted = match self.submitter.queued_reports_clock_us() {
             Some(now_us) => Duration::from_micros(now_us).saturating_sub(age),
@@ -417,13 +417,13 @@ impl<C: CommandSubmitter> IngestQueue<C> {
                 batch.add(next);
             }
         }
-        let blocks = self.shared.early_acks.record_loss(&batch.writes);
+        let blocks = self.shared.early_acks.record_loss(&batch.acknowledged);
         tracing::warn!(blocks, %error, "gave up acknowledged writes; their entries may be stale or missing");
     }
 
     /// Answers the callers once this node has applied the batch. The queue continues meanwhile.
     fn answer(&self, batch: PendingBatch, outcome: SubmitResult, deadline: Instant) {
-        let PendingBatch { replies, writes, .. } = batch;
+        let PendingBatch { replies, acknowledged, .. } = batch;
         let submitter = self.submitter.clone();
         let shared = self.shared.clone();
         self.submitter.spawn(async move {
@@ -431,8 +431,8 @@ impl<C: CommandSubmitter> IngestQueue<C> {
                 Ok(index) if !submitter.applied(index, deadline).await => Err(Unavailable::NotApplied.into()),
                 other => other,
             };
-            let answered = replies.len() + writes.len();
-            shared.early_acks.settle(writes);
+            let answered = replies.len() + acknowledged.len();
+            shared.early_acks.settle(acknowledged);
             for reply in replies {
                 // The caller may have given up.
                 _ = reply.send(outcome.clone());

@@ -78,11 +78,11 @@ impl WritePath {
 
     /// Queues the deltas of one replica for a caller that doesn't wait for their commit. Returns the deltas instead if
     /// this node doesn't expect to commit them promptly.
-    pub(crate) fn submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
+    pub(crate) fn try_submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         if !self.expects_prompt_commit() {
             return Err(deltas);
         }
-        self.ingest.submit_early(deltas)
+        self.ingest.try_submit_early(deltas)
     }
 
     fn expects_prompt_commit(&self) -> bool {

@@ -27,7 +27,7 @@ impl Clocks for Dispatcher {
 
         let mut clocks = Vec::new();
         for sample in others.iter().filter_map(|(_, addr)| statuses.recent(addr)) {
-            let age_us = u64::try_from(sample.at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            let age_us = u64::try_from(sample.received_at.elapsed().as_micros()).unwrap_or(u64::MAX);
             clocks.push(sample.status.wall_us.saturating_add(age_us));
         }
         clocks.push(wall_us());

@@ -62,7 +62,7 @@ fn submit(queues: &IngestQueues, deltas: Vec<Delta>) -> impl Future<Output = Sub
 }
 
 fn submit_early(queues: &IngestQueues) -> Option<EarlyAck> {
-    queues.submit_early(vec![delta("r")], Instant::now()).ok()
+    queues.try_submit_early(vec![delta("r")], Instant::now()).ok()
 }
 
 /// Returns a delta of another tenant, in another queue.
@@ -192,9 +192,9 @@ async fn open_removals_are_limited_in_number_and_age() {
         submit_early(&queues).unwrap();
     }
     assert_eq!(submit_early(&queues), None);
-    assert!(queues.submit_early(vec![of_other_tenant()], Instant::now()).is_ok());
+    assert!(queues.try_submit_early(vec![of_other_tenant()], Instant::now()).is_ok());
     tokio::time::sleep(MAX_OPEN_TIME).await;
-    assert!(queues.submit_early(vec![of_other_tenant()], Instant::now()).is_err());
+    assert!(queues.try_submit_early(vec![of_other_tenant()], Instant::now()).is_err());
     gate.add_permits(1_000);
     queues.drained().await;
     assert!(submit_early(&queues).is_some());
@@ -249,11 +249,11 @@ async fn an_update_behind_an_open_eviction_of_its_hash_waits_for_its_commit() {
         let singles = [(hash, 64)].into_iter().collect();
         let entries = vec![EntryGroup { adapter: "".into(), tier: 2, chain: None, singles }];
         let update = Update { entries, ..crate::suite::empty_update("r") };
-        queues.submit_early(vec![Delta::Update(update)], Instant::now())
+        queues.try_submit_early(vec![Delta::Update(update)], Instant::now())
     };
     let kind = EventKind::PrefixEvicted { hash: b"evicted".to_vec(), adapter: String::new() };
     let event = Event { kind, replica: "r".into(), tenant: "t".into(), model: "m".into() };
-    let eviction = queues.submit_early(vec![Delta::Event(event)], Instant::now()).unwrap();
+    let eviction = queues.try_submit_early(vec![Delta::Event(event)], Instant::now()).unwrap();
     assert!(demote(b"evicted").is_err());
     assert!(demote(b"other").is_ok());
     queues.flush(eviction).await;

@@ -19,13 +19,13 @@ pub struct EntryChanges {
 }
 
 impl EntryChanges {
-    /// The changes, in the same order on all nodes.
+    /// The changes, in the same order on all nodes. The first reader sorts them, which spares the apply thread.
     pub fn sorted(&self) -> &[CacheChange] {
         self.sorted.get_or_init(|| self.recorded.sorted())
     }
 }
 
-/// Changes after a log index.
+/// A page of the history, from a requested log index on.
 pub struct LatestChanges {
     /// Set if requested changes are no longer kept: the last log index whose changes are missing.
     pub missing_until: Option<u64>,
@@ -44,7 +44,7 @@ struct RetainedChanges {
     entries: VecDeque<Arc<EntryChanges>>,
     changes: usize,
     bytes: usize,
-    /// Log index up to which changes are missing.
+    /// Log index up to which changes are missing, inclusive.
     missing_until: u64,
 }
 
@@ -58,7 +58,8 @@ impl ChangeHistory {
         *self.retained.lock() = RetainedChanges { missing_until: index, ..RetainedChanges::default() };
     }
 
-    /// Adds the changes of a log entry, and drops the oldest entries that exceed the limits.
+    /// Adds the changes of a log entry, and drops the oldest entries that exceed the limits. `index` must be
+    /// higher than in the previous call, because [`Self::since`] uses a binary search.
     pub(crate) fn push(&self, index: u64, recorded: RecordedChanges) {
         if recorded.is_empty() {
             return;

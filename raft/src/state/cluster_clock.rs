@@ -55,7 +55,9 @@ impl ClusterTimeSource {
         self.time_us
     }
 
-    /// Advances `mono_us` and returns the uncorrected cluster time.
+    /// Advances `mono_us` and returns the uncorrected cluster time. The caller must update `time_us`, which still holds
+    /// the lower bound for the next timestamp.
+    #[must_use]
     fn advance(&mut self, mono_us: u64) -> u64 {
         let passed = mono_us.saturating_sub(self.mono_us);
         self.mono_us += passed;
@@ -77,6 +79,8 @@ pub(crate) fn median_wall_us(walls_us: &[u64], voters: usize) -> Option<u64> {
 
 /// Current cluster time for lookups: the last applied timestamp plus the time since then. Lock-free, with one writer
 /// (the apply thread) and any number of readers. It never runs backwards.
+///
+/// That guarantee rests on `highest_us` alone, and no other data is published, so relaxed ordering suffices.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock {
     /// Last applied timestamp minus the monotonic clock at that time.
@@ -96,6 +100,7 @@ impl ClusterClock {
     pub(crate) fn now_us(&self, mono_us: u64) -> u64 {
         let candidate = mono_us.wrapping_add_signed(self.offset_us.load(Ordering::Relaxed));
         let highest = self.highest_us.load(Ordering::Relaxed);
+        // Avoids a contended write if the time hasn't advanced.
         if candidate <= highest {
             return highest;
         }

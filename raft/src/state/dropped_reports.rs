@@ -31,6 +31,11 @@ pub(crate) enum DropCause {
 }
 
 impl DropCause {
+    /// All causes, in the order of their findings.
+    fn all() -> impl Iterator<Item = Self> {
+        DropReason::ALL.into_iter().map(Self::Invalid).chain([Self::ReplicaLimit, Self::Expired])
+    }
+
     /// The name in logs and findings. For an invalid report, it is also the label of `prefixd_ingest_drops_total`.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
@@ -42,15 +47,16 @@ impl DropCause {
 
     /// What the owner of the producer or the operator should do.
     pub(crate) fn fix(self) -> String {
-        let reason = match self {
-            Self::Invalid(reason) => reason,
-            Self::ReplicaLimit => {
-                return "raise --tenant-max-replicas, or keep the replica id of an engine when it restarts. \
-                        A tenant with thousands of adapters or hash schemes needs a larger --max-index-bytes"
-                    .into();
-            }
-            Self::Expired => return "set timestamp_us to the current Unix time in microseconds, or to 0".into(),
-        };
+        match self {
+            Self::Invalid(reason) => Self::fix_of_invalid(reason),
+            Self::ReplicaLimit => "raise --tenant-max-replicas, or keep the replica id of an engine when it restarts. \
+                                   A tenant with thousands of adapters or hash schemes needs a larger --max-index-bytes"
+                .into(),
+            Self::Expired => "set timestamp_us to the current Unix time in microseconds, or to 0".into(),
+        }
+    }
+
+    fn fix_of_invalid(reason: DropReason) -> String {
         match reason {
             DropReason::EmptyReplica => "set replica_id in each update and event".into(),
             DropReason::EmptyTenant => "set tenant_id in each update and event".into(),
@@ -111,7 +117,7 @@ impl Record {
 /// The recent drops. All times are cluster time in microseconds, so that replaying an old log revives no finding.
 #[derive(Default)]
 pub(crate) struct DroppedReports {
-    /// In the order of their last drops.
+    /// Ordered by last drop, oldest first.
     records: Vec<Record>,
     last_log_us: Option<u64>,
 }
@@ -123,7 +129,10 @@ impl DroppedReports {
         self.records.retain(|record| record.is_recent(now_us));
         let mut record = Record { producer, cause, count, last_us: now_us };
         match self.records.iter().position(|old| old.cause == cause && old.producer == record.producer) {
-            Some(at) => record.count = count.saturating_add(self.records.remove(at).count),
+            Some(position) => {
+                let previous = self.records.remove(position);
+                record.count = count.saturating_add(previous.count);
+            }
             None => self.make_room(&record.producer.id.tenant),
         }
         self.records.push(record);
@@ -164,8 +173,7 @@ impl DroppedReports {
     /// One finding for each cause, which names the producers with the most drops.
     pub(crate) fn findings(&self, now_us: u64) -> Vec<Finding> {
         let mut findings = Vec::new();
-        let invalid = DropReason::ALL.into_iter().map(DropCause::Invalid);
-        for cause in invalid.chain([DropCause::ReplicaLimit, DropCause::Expired]) {
+        for cause in DropCause::all() {
             let mut records: Vec<&Record> = self.recent(cause, now_us).collect();
             if records.is_empty() {
                 continue;

@@ -1,5 +1,5 @@
 //! What the apply thread publishes for readers: the view of the index, the cluster time, recent digests and counters.
-//! Readers never wait for a job of that thread.
+//! Readers never wait for a *job* of that thread, such as applying entries: the locks here are held only briefly.
 
 use crate::state::change_history::ChangeHistory;
 use crate::state::cluster_clock::ClusterClock;
@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::AtomicBool;
 use tokio::sync::watch;
 
-/// State and counters for status and metrics, published after each job.
+/// State and counters for status and metrics, published after each job. The counters start with the process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StateSummary {
     pub(crate) applied: Option<LogPos>,
@@ -38,8 +38,11 @@ pub(crate) struct StateSummary {
     pub(crate) audit_mismatches: u64,
     /// Log index of the last differing digest.
     pub(crate) last_mismatch: Option<u64>,
+    /// Batches that were skipped because they were already applied.
     pub(crate) duplicate_batches: u64,
+    /// Updates that were ignored because their tenant has too many replicas.
     pub(crate) refused_updates: u64,
+    /// Engine reports that were skipped because a later report or registration was already applied.
     pub(crate) stale_reports: u64,
     pub(crate) evictions: EvictionCounts,
 }
@@ -47,7 +50,8 @@ pub(crate) struct StateSummary {
 /// Returns the process's monotonic clock in microseconds, from any origin.
 pub(crate) type MonotonicClock = Box<dyn Fn() -> u64 + Send + Sync>;
 
-/// State that readers see.
+/// The state that the apply thread shares. The fields are updated one by one, so two of them may reflect different log
+/// indexes.
 pub(crate) struct Published {
     pub(crate) view: ArcSwap<View>,
     pub(crate) clock: ClusterClock,

@@ -30,15 +30,31 @@ pub(crate) const CHUNK_TIMEOUT: Duration = transfer_time((CHUNK_BYTES + MAX_RECO
 /// Chunks that are read ahead.
 const CHUNKS_AHEAD: usize = 4;
 
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// A snapshot is readable, but isn't the expected snapshot.
+#[derive(Debug, thiserror::Error)]
+enum Mismatch {
+    #[error("the snapshot has digest {found:032x}, expected {expected:032x}")]
+    Digest { found: u128, expected: u128 },
+    #[error("the snapshot belongs to cluster {found:032x}")]
+    Cluster { found: u128 },
+    #[error("the snapshot ended after {found} of {expected} records")]
+    Records { found: u64, expected: u64 },
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("a blocking call failed: {0}")]
+struct BlockingCallFailed(#[source] tokio::task::JoinError);
+
+/// Wraps any failure to read, write or verify a snapshot, because openraft's storage traits require an [`io::Error`].
+fn io_error(error: impl Into<BoxError>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
 /// Snapshot on disk. It isn't deleted while a handle exists.
 #[derive(Clone)]
 pub(crate) struct SnapshotFile(pub(crate) Arc<Generation>);
-
-type BoxError = Box<dyn Error + Send + Sync>;
-
-fn invalid(error: impl Into<BoxError>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, error)
-}
 
 impl SnapshotFile {
     /// Total size of the records.
@@ -57,7 +73,7 @@ impl SnapshotFile {
     }
 
     /// Streams the whole snapshot in chunks. A blocking thread reads a few chunks ahead. If the snapshot is
-    /// unreadable, it is set aside in `store`, so that the next request gets another one.
+    /// damaged and its `store` is given, it is set aside, so that the next request gets another snapshot.
     pub(crate) fn chunks(
         &self,
         head: wire::SnapshotHead,
@@ -75,16 +91,16 @@ impl SnapshotFile {
 
     /// Copies the snapshot into a store. Blocking.
     pub(crate) fn copy_to(&self, store: &SnapshotStore) -> io::Result<SnapshotFile> {
-        let mut writer = store.begin().map_err(invalid)?;
-        for record in self.0.records().map_err(invalid)? {
-            writer.put(&record.map_err(invalid)?).map_err(invalid)?;
+        let mut writer = store.begin().map_err(io_error)?;
+        for record in self.0.records().map_err(io_error)? {
+            writer.put(&record.map_err(io_error)?).map_err(io_error)?;
         }
         publish(writer, self.0.manifest().clone())
     }
 
     /// Builds the index from the snapshot. Blocking.
     pub(crate) fn load(&self, hash_seed: u64) -> io::Result<Index> {
-        load(self.0.records().map_err(invalid)?, self.0.manifest(), hash_seed)
+        load(self.0.records().map_err(io_error)?, self.0.manifest(), hash_seed)
     }
 }
 
@@ -114,46 +130,6 @@ fn send_chunks(
     Ok(())
 }
 
-/// Metadata for openraft, from a manifest.
-pub(crate) fn meta(manifest: &SnapshotManifest) -> io::Result<SnapshotMeta> {
-    let (at, membership) = entry_codec::decode_members(&manifest.membership)?;
-    Ok(SnapshotMeta {
-        last_log_id: manifest.last.map(log_id),
-        last_membership: StoredMembership::new(at.map(log_id), membership),
-    })
-}
-
-/// Builds the index from records. Returns an error if its digest isn't that of the manifest.
-pub(crate) fn load<E: Into<BoxError>>(
-    records: impl IntoIterator<Item = Result<Vec<u8>, E>>,
-    manifest: &SnapshotManifest,
-    hash_seed: u64,
-) -> io::Result<Index> {
-    let mut loader = SnapshotLoader::new(hash_seed);
-    for record in records {
-        let record = decode_record(&record.map_err(invalid)?)?;
-        loader.push(record).map_err(invalid)?;
-    }
-    loader.finish(manifest.last.map_or(0, |pos| pos.index), manifest.digest).map_err(invalid)
-}
-
-/// Returns an error if the digest of the records isn't the expected one.
-pub(crate) fn verify_digest<E: Into<BoxError>>(
-    records: impl IntoIterator<Item = Result<Vec<u8>, E>>,
-    expected: u128,
-) -> io::Result<()> {
-    let mut digest = RecordDigest::default();
-    for record in records {
-        let record = decode_record(&record.map_err(invalid)?)?;
-        digest.push(&record).map_err(invalid)?;
-    }
-    let found = digest.finish();
-    if found != expected {
-        return Err(invalid(format!("the snapshot has digest {found:032x}, expected {expected:032x}")));
-    }
-    Ok(())
-}
-
 /// Handles a snapshot that became unreadable while it was sent. The stream then has fewer records than the manifest
 /// says, so the receiver refuses it.
 fn handle_unreadable(store: Option<&SnapshotStore>, generation: &Arc<Generation>, error: &SnapshotError) {
@@ -180,37 +156,77 @@ pub(crate) fn log_set_aside(generations: &[SetAside]) {
     }
 }
 
+/// Metadata for openraft, from a manifest.
+pub(crate) fn meta(manifest: &SnapshotManifest) -> io::Result<SnapshotMeta> {
+    let (at, membership) = entry_codec::decode_members(&manifest.membership)?;
+    Ok(SnapshotMeta {
+        last_log_id: manifest.last.map(log_id),
+        last_membership: StoredMembership::new(at.map(log_id), membership),
+    })
+}
+
+/// Builds the index from records. Returns an error if its digest isn't that of the manifest.
+pub(crate) fn load<E: Into<BoxError>>(
+    records: impl IntoIterator<Item = Result<Vec<u8>, E>>,
+    manifest: &SnapshotManifest,
+    hash_seed: u64,
+) -> io::Result<Index> {
+    let mut loader = SnapshotLoader::new(hash_seed);
+    for record in records {
+        let record = decode_record(&record.map_err(io_error)?)?;
+        loader.push(record).map_err(io_error)?;
+    }
+    loader.finish(manifest.last.map_or(0, |pos| pos.index), manifest.digest).map_err(io_error)
+}
+
+/// Returns an error if the digest of the records isn't the expected one.
+pub(crate) fn verify_digest<E: Into<BoxError>>(
+    records: impl IntoIterator<Item = Result<Vec<u8>, E>>,
+    expected: u128,
+) -> io::Result<()> {
+    let mut digest = RecordDigest::default();
+    for record in records {
+        let record = decode_record(&record.map_err(io_error)?)?;
+        digest.push(&record).map_err(io_error)?;
+    }
+    let found = digest.finish();
+    if found != expected {
+        return Err(io_error(Mismatch::Digest { found, expected }));
+    }
+    Ok(())
+}
+
 /// Encodes a manifest for the network.
 pub(crate) fn encode_manifest(manifest: &SnapshotManifest) -> io::Result<Vec<u8>> {
-    codec::encode(MANIFEST_MAGIC, VERSION, manifest).map_err(invalid)
+    codec::encode(MANIFEST_MAGIC, VERSION, manifest).map_err(io_error)
 }
 
 /// Decodes a manifest from the network.
 pub(crate) fn decode_manifest(bytes: &[u8]) -> io::Result<SnapshotManifest> {
-    codec::decode(MANIFEST_MAGIC, VERSION..=VERSION, bytes).map_err(invalid)
+    codec::decode(MANIFEST_MAGIC, VERSION..=VERSION, bytes).map_err(io_error)
+}
+
+/// Encodes a record of the index.
+pub(crate) fn encode_record(record: &SnapshotRecord) -> io::Result<Vec<u8>> {
+    codec::encode_within(RECORD_MAGIC, VERSION, record, MAX_RECORD_BYTES).map_err(io_error)
 }
 
 /// Decodes a record of a generation or a backup.
 pub(crate) fn decode_record(bytes: &[u8]) -> io::Result<SnapshotRecord> {
-    codec::decode_within(RECORD_MAGIC, VERSION..=VERSION, bytes, MAX_RECORD_BYTES).map_err(invalid)
+    codec::decode_within(RECORD_MAGIC, VERSION..=VERSION, bytes, MAX_RECORD_BYTES).map_err(io_error)
 }
 
 /// Makes a written snapshot the latest generation, if its digest is that of the manifest. Blocking.
 pub(crate) fn publish(writer: SnapshotWriter, manifest: SnapshotManifest) -> io::Result<SnapshotFile> {
     let expected = manifest.digest;
-    let sealed = writer.seal(manifest).map_err(invalid)?;
-    verify_digest(sealed.records().map_err(invalid)?, expected)?;
-    sealed.publish().map(SnapshotFile).map_err(invalid)
-}
-
-/// Encodes a record of the index.
-pub(crate) fn encode_record(record: &SnapshotRecord) -> io::Result<Vec<u8>> {
-    codec::encode_within(RECORD_MAGIC, VERSION, record, MAX_RECORD_BYTES).map_err(invalid)
+    let sealed = writer.seal(manifest).map_err(io_error)?;
+    verify_digest(sealed.records().map_err(io_error)?, expected)?;
+    sealed.publish().map(SnapshotFile).map_err(io_error)
 }
 
 /// Creates the manifest of a snapshot that was begun at `point`, and has `records` records.
 pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, records: u64) -> io::Result<SnapshotManifest> {
-    let membership = entry_codec::encode_members(point.membership_at, &point.membership).map_err(invalid)?;
+    let membership = entry_codec::encode_members(point.membership_at, &point.membership).map_err(io_error)?;
     Ok(SnapshotManifest {
         cluster_id,
         last: point.at,
@@ -221,8 +237,11 @@ pub(crate) fn manifest(cluster_id: u128, point: &SnapshotPoint, records: u64) ->
     })
 }
 
-/// Receives a snapshot and stores it as a generation. Returns an error unless its cluster, number of records,
-/// checksum and digest are right, or if the sender stalls for [`CHUNK_TIMEOUT`].
+/// Receives the chunks after the first, which had the `manifest`, and stores them as a generation.
+///
+/// # Errors
+/// The cluster, the number of records, a checksum or the digest is wrong; the stream fails or stalls for
+/// [`CHUNK_TIMEOUT`]; or the disk fails.
 pub(crate) async fn receive<E: Into<BoxError>>(
     store: Arc<SnapshotStore>,
     cluster_id: u128,
@@ -231,25 +250,25 @@ pub(crate) async fn receive<E: Into<BoxError>>(
 ) -> io::Result<SnapshotFile> {
     let manifest = decode_manifest(manifest)?;
     if manifest.cluster_id != cluster_id {
-        return Err(invalid(format!("the snapshot belongs to cluster {:032x}", manifest.cluster_id)));
+        return Err(io_error(Mismatch::Cluster { found: manifest.cluster_id }));
     }
-    let mut writer = blocking(move || store.begin().map_err(invalid)).await?;
+    let mut writer = blocking(move || store.begin().map_err(io_error)).await?;
     let mut records = 0u64;
     let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer stopped sending the snapshot");
     while let Some(chunk) = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await.map_err(stalled)? {
-        let chunk = chunk.map_err(invalid)?;
+        let chunk = chunk.map_err(io_error)?;
         records += chunk.records.len() as u64;
         writer = blocking(move || put_all(writer, &chunk.records)).await?;
     }
     if records != manifest.records {
-        return Err(invalid(format!("the snapshot ended after {records} of {} records", manifest.records)));
+        return Err(io_error(Mismatch::Records { found: records, expected: manifest.records }));
     }
     blocking(move || publish(writer, manifest)).await
 }
 
 fn put_all(mut writer: SnapshotWriter, records: &[bytes::Bytes]) -> io::Result<SnapshotWriter> {
     for record in records {
-        writer.put(record).map_err(invalid)?;
+        writer.put(record).map_err(io_error)?;
     }
     Ok(writer)
 }
@@ -258,7 +277,7 @@ fn put_all(mut writer: SnapshotWriter, records: &[bytes::Bytes]) -> io::Result<S
 pub(crate) async fn blocking<T: Send + 'static>(
     call: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(call).await.map_err(|e| io::Error::other(format!("a blocking call failed: {e}")))?
+    tokio::task::spawn_blocking(call).await.map_err(|error| io::Error::other(BlockingCallFailed(error)))?
 }
 
 #[cfg(test)]

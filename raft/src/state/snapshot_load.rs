@@ -39,7 +39,7 @@ impl LoadedSnapshot {
 }
 
 /// Loads the newest valid snapshot, and sets newer, invalid snapshots aside. Returns an empty state if no snapshot
-/// covers the purged part of the log. If the log isn't open yet, the caller must check that coverage later. Blocking.
+/// covers the purged part of the log. Without a `log`, the caller must check that coverage later. Blocking.
 ///
 /// # Errors
 /// An invalid snapshot can't be set aside.
@@ -51,6 +51,7 @@ pub(crate) fn load_snapshot(
 ) -> Result<LoadedSnapshot, SnapshotError> {
     let purged = log.and_then(|log| log.state().purged);
     let mut set_aside = 0;
+    // Setting a snapshot aside makes an older snapshot the latest.
     while let Some(generation) = snapshots.latest() {
         let state = match load_state(&SnapshotFile(generation.clone()), hash_seed) {
             Ok(state) => state,
@@ -63,7 +64,9 @@ pub(crate) fn load_snapshot(
             set_aside += snapshot_codec::set_aside(snapshots, &generation, "it belongs to another cluster")?;
             continue;
         }
-        if state.applied.map(|pos| pos.index) < purged.map(|pos| pos.index) {
+        let covers_purged = purged.is_none_or(|purged| state.applied.is_some_and(|last| last.index >= purged.index));
+        if !covers_purged {
+            // The older snapshots end even earlier.
             break;
         }
         return Ok(LoadedSnapshot { state, set_aside, missing_up_to: None });

@@ -61,6 +61,7 @@ impl TenantCosts {
         let entry_us = now_us.saturating_sub(began_us) as f64;
         let estimated_us: f64 =
             blocks_by_tenant.iter().map(|(tenant, blocks)| blocks * self.us_per_block(tenant)).sum();
+        // Each delta has a cost, so `estimated_us` is above 0 in this loop.
         for (tenant, blocks) in blocks_by_tenant {
             let took_us = entry_us * blocks * self.us_per_block(tenant) / estimated_us;
             if let Some(work) = self.decayed_work(tenant, now_us) {
@@ -83,18 +84,21 @@ impl TenantCosts {
         measured.map_or(ASSUMED_US_PER_BLOCK, |work| work.took_us / work.blocks)
     }
 
-    /// Share of a tenant's blocks that come through this node.
+    /// Share of a tenant's blocks that come through this node, from 0 to 1.
     pub(crate) fn own_share(&self, tenant: &str) -> f64 {
         let Some(work) = self.tenants.get(tenant) else { return 0.0 };
+        // Blocks are submitted before they are applied, so `blocks` can be below `own_blocks`, or even 0.
         (work.own_blocks / work.blocks.max(1.0)).min(1.0)
     }
 
-    /// True if any other tenant is active.
+    /// True if any other tenant is active. An inactive tenant counts until a later measurement prunes it.
     pub(crate) fn has_others(&self, tenant: &str) -> bool {
-        self.tenants.len() > usize::from(self.tenants.contains_key(tenant))
+        let own_records = usize::from(self.tenants.contains_key(tenant));
+        self.tenants.len() > own_records
     }
 
-    /// Returns the work of a tenant, decayed until `now_us`; `None` if there is no room for another tenant.
+    /// Prunes inactive tenants if that is due, and returns the work of `tenant` as of `now_us`. Adds an unknown tenant,
+    /// or returns `None` if there is no room for it.
     fn decayed_work(&mut self, tenant: &str, now_us: u64) -> Option<&mut Work> {
         if now_us >= self.pruned_at_us + PRUNE_INTERVAL_US {
             self.tenants.retain(|_, work| now_us < work.updated_at_us + ACTIVE_US);

@@ -104,7 +104,8 @@ impl fmt::Display for Reply {
 pub struct MemberNode {
     /// Name of the member.
     pub name: String,
-    /// host:port of its node port; a peer list overrides it.
+    /// host:port of its node port; a peer list overrides it. Stored as empty in the first membership, which must be
+    /// identical on all founders.
     pub addr: String,
 }
 
@@ -116,6 +117,7 @@ pub(crate) fn log_pos(id: &LogId) -> LogPos {
     LogPos { term: id.committed_leader_id().term, index: id.index() }
 }
 
+/// Converts a stored vote; `None` if it names no candidate, which openraft can't represent.
 pub(crate) fn raft_vote(vote: Vote) -> Option<RaftVote> {
     let node = vote.voted_for?;
     if vote.committed { Some(RaftVote::new_committed(vote.term, node)) } else { Some(RaftVote::new(vote.term, node)) }
@@ -144,14 +146,14 @@ pub(crate) fn log_id_from_wire(pos: Option<wire::LogPos>) -> Option<LogId> {
 }
 
 /// All members, learners included, sorted by name.
-pub(crate) fn members_to_wire(membership: &Membership) -> Vec<wire::Member> {
+fn members_of(membership: &Membership) -> Vec<Member> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    let mut members: Vec<wire::Member> = membership
+    let mut members: Vec<Member> = membership
         .nodes()
-        .map(|(id, node)| wire::Member {
+        .map(|(id, node)| Member {
             node_id: *id,
             name: node.name.clone(),
-            node_addr: node.addr.clone(),
+            addr: node.addr.clone(),
             voter: voters.contains(id),
         })
         .collect();
@@ -161,8 +163,12 @@ pub(crate) fn members_to_wire(membership: &Membership) -> Vec<wire::Member> {
 
 /// All members of the effective membership, learners included, sorted by name.
 pub(crate) fn current_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<Member> {
-    let members = members_to_wire(metrics.membership_config.membership());
-    members.into_iter().map(member_from_wire).collect()
+    members_of(metrics.membership_config.membership())
+}
+
+/// All members, learners included, sorted by name.
+pub(crate) fn members_to_wire(membership: &Membership) -> Vec<wire::Member> {
+    members_of(membership).iter().map(member_to_wire).collect()
 }
 
 pub(crate) fn member_from_wire(member: wire::Member) -> Member {

@@ -7,7 +7,7 @@ use crate::member::Member;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// Maximum number of former addresses that are kept.
+/// Maximum number of former addresses. It only bounds the memory: the excess is dropped by name, not by age.
 const MAX_FORMER_ADDRESSES: usize = 64;
 
 /// Former addresses of members, and the current ones.
@@ -18,7 +18,7 @@ pub(crate) struct AddressBook(Mutex<Addresses>);
 struct Addresses {
     /// The latest membership, by node id.
     members: BTreeMap<u64, NamedAddress>,
-    /// Maps a former address to the current address. Founders begin with an empty address, which is mapped too.
+    /// Maps a former address to the current address. Never contains a chain of redirects.
     redirects: BTreeMap<NamedAddress, String>,
 }
 
@@ -32,6 +32,11 @@ impl NamedAddress {
     fn new(name: &str, addr: &str) -> Self {
         Self { name: name.to_owned(), addr: addr.to_owned() }
     }
+
+    /// The first membership of a cluster stores empty addresses. They are redirected like any other address.
+    fn is_unset(&self) -> bool {
+        self.addr.is_empty()
+    }
 }
 
 impl Addresses {
@@ -43,6 +48,16 @@ impl Addresses {
             }
         }
         self.redirects.insert(former, new_addr.to_owned());
+    }
+
+    fn prune_redirects(&mut self) {
+        // An address that is in use again must not be redirected.
+        for current in self.members.values() {
+            self.redirects.remove(current);
+        }
+        while self.redirects.len() > MAX_FORMER_ADDRESSES {
+            self.redirects.pop_first();
+        }
     }
 }
 
@@ -60,22 +75,17 @@ impl AddressBook {
             if let Some(former) = addresses.members.remove(id)
                 && former.addr != current.addr
             {
-                has_moved |= !former.addr.is_empty();
+                has_moved |= !former.is_unset();
                 addresses.redirect(former, &current.addr);
             }
         }
-        // An address that is in use again must not be redirected.
-        for current in members.values() {
-            addresses.redirects.remove(current);
-        }
-        while addresses.redirects.len() > MAX_FORMER_ADDRESSES {
-            addresses.redirects.pop_first();
-        }
         addresses.members = members;
+        addresses.prune_redirects();
         has_moved
     }
 
-    /// Returns the current address of the member `name`, which once had the address `known`.
+    /// Returns the current address of the member `name`, which once had the address `known`. That is `known`
+    /// itself unless the member has moved.
     pub(crate) fn current_address(&self, name: &str, known: &str) -> String {
         let known = NamedAddress::new(name, known);
         self.0.lock().redirects.get(&known).cloned().unwrap_or(known.addr)

@@ -19,16 +19,18 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
+use tower::service_fn;
 
 /// Maximum size of a message on the node port.
 pub(crate) const MAX_NODE_MESSAGE_BYTES: usize = 64 << 20;
 /// Time limit of opening a TCP connection, and then of the TLS handshake. A name lookup continues beyond it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of cached channels. Above it, all are closed and opened again when needed.
+/// Maximum number of cached channels. Above it, the cache is emptied; channels in use stay open.
 const MAX_CHANNELS: usize = 256;
 
 /// Kind of calls on a channel. Each kind has its own connection, so that large transfers don't delay heartbeats.
@@ -61,7 +63,8 @@ impl Dialer {
     }
 
     /// Returns the address at which to call a member. The peer list takes precedence over `announced`, the member's
-    /// address in the current or an earlier membership. The result is empty if neither has an address.
+    /// address in the current or an earlier membership. A missing address is empty, as in the stored membership, and
+    /// calls to it fail with [`PeerError::NoAddress`].
     pub(crate) fn addr(&self, name: &str, announced: &str) -> String {
         match self.listed.get(name) {
             Some(listed) => listed.clone(),
@@ -96,32 +99,17 @@ impl Dialer {
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        let resolver = self.resolver.clone();
-        let target = addr.to_owned();
-        let stall_timeout = if purpose == Purpose::Bulk { BULK_STALL_TIMEOUT } else { STALL_TIMEOUT };
-        let channel = match self.tls.clone() {
-            Some(config) => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-                let resolver = resolver.clone();
-                let target = target.clone();
-                let config = config();
-                async move {
-                    let tcp = connect(&resolver, &target, stall_timeout).await?;
-                    let handshake = tls::handshake(tcp, &target, None, config);
-                    let stream = within_connect_timeout("no TLS handshake", handshake).await;
-                    let stream = stream.inspect_err(|_| resolver.distrust(&target))?;
-                    io::Result::Ok(TokioIo::new(CheckedStream::new(stream, stall_timeout)))
-                }
-            })),
-            None => endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-                let resolver = resolver.clone();
-                let target = target.clone();
-                async move {
-                    let tcp = connect(&resolver, &target, stall_timeout).await?;
-                    io::Result::Ok(TokioIo::new(CheckedStream::new(tcp, stall_timeout)))
-                }
-            })),
+        let stall_timeout = match purpose {
+            Purpose::Bulk => BULK_STALL_TIMEOUT,
+            Purpose::Raft | Purpose::Requests | Purpose::Live => STALL_TIMEOUT,
         };
-        Ok(channel)
+        let connector = Connector { resolver: self.resolver.clone(), addr: addr.to_owned(), stall_timeout };
+        Ok(match self.tls.clone() {
+            Some(tls) => {
+                endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| connector.clone().tls(tls.clone())))
+            }
+            None => endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| connector.clone().plain())),
+        })
     }
 
     /// Drops the channels to an address at which the wrong node has answered. The next connection prefers another IP
@@ -131,7 +119,7 @@ impl Dialer {
         self.channels.lock().retain(|(cached, _), _| cached != addr);
     }
 
-    /// The names of peers whose lookups take more than a second.
+    /// The names of peers whose DNS lookups are slow.
     pub(crate) fn slow_lookups(&self) -> Vec<SlowLookup> {
         self.resolver.slow_lookups(Instant::now())
     }
@@ -143,11 +131,36 @@ impl Dialer {
     }
 }
 
-async fn connect(resolver: &Resolver, target: &str, stall_timeout: Duration) -> io::Result<TcpStream> {
-    let tcp = within_connect_timeout("no connection", resolver.connect(target)).await?;
-    tcp.set_nodelay(true)?;
-    limit_stalls(&SockRef::from(&tcp), stall_timeout);
-    Ok(tcp)
+/// Opens the connections of one channel.
+#[derive(Clone)]
+struct Connector {
+    resolver: Arc<Resolver>,
+    addr: String,
+    stall_timeout: Duration,
+}
+
+impl Connector {
+    async fn plain(self) -> io::Result<TokioIo<CheckedStream<TcpStream>>> {
+        let tcp = self.tcp().await?;
+        Ok(TokioIo::new(CheckedStream::new(tcp, self.stall_timeout)))
+    }
+
+    async fn tls(self, current_config: ClientTls) -> io::Result<TokioIo<CheckedStream<impl AsyncRead + AsyncWrite>>> {
+        let config = current_config();
+        let tcp = self.tcp().await?;
+        let handshake = tls::handshake(tcp, &self.addr, None, config);
+        let stream = within_connect_timeout("no TLS handshake", handshake).await;
+        // The IP address may belong to another host by now.
+        let stream = stream.inspect_err(|_| self.resolver.distrust(&self.addr))?;
+        Ok(TokioIo::new(CheckedStream::new(stream, self.stall_timeout)))
+    }
+
+    async fn tcp(&self) -> io::Result<TcpStream> {
+        let tcp = within_connect_timeout("no connection", self.resolver.connect(&self.addr)).await?;
+        tcp.set_nodelay(true)?;
+        limit_stalls(&SockRef::from(&tcp), self.stall_timeout);
+        Ok(tcp)
+    }
 }
 
 async fn within_connect_timeout<T>(failure: &str, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {

@@ -14,14 +14,15 @@ use tokio::time::{Instant, Sleep};
 
 /// Wraps the connection of an HTTP/2 client, which sends a ping after [`PING_INTERVAL`] of silence.
 ///
-/// The first write after a read starts a timer, and any received byte stops it. Reads fail once the timer exceeds the
-/// stall timeout plus the time to drain the [`Backlog`].
+/// Any received byte *answers* all earlier writes. Reads fail once a write is unanswered for the stall timeout plus the
+/// time to drain the [`Backlog`].
 pub(crate) struct CheckedStream<S> {
     stream: S,
     stall_timeout: Duration,
     /// Time of the first write after the last read.
     unanswered_since: Option<Instant>,
     backlog: Backlog,
+    /// Wakes the reader for the next check.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -71,6 +72,7 @@ impl<S> CheckedStream<S> {
             if waited >= limit {
                 return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {limit:.1?}")));
             }
+            // An answer can shrink the limit down to `stall_timeout`, so never sleep longer than that.
             self.timer.as_mut().reset(now + (limit - waited).min(self.stall_timeout));
         }
     }
@@ -96,6 +98,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CheckedStream<S> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes))?;
         let now = Instant::now();
         let since = *self.unanswered_since.get_or_insert(now);
+        // After `PING_INTERVAL` of silence the ping has been written, and later bytes can't delay it.
         let is_ahead_of_ping = now - since <= PING_INTERVAL;
         if is_ahead_of_ping {
             self.backlog.bytes += written;

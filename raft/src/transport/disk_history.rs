@@ -35,7 +35,7 @@ pub(crate) struct DiskState {
     pub(crate) is_starting: bool,
 }
 
-/// The evidence that a disk is an outdated copy.
+/// The evidence that a disk is an outdated copy. `known` is from the history, and `stored` from the disk.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OutdatedDisk {
     #[error("it is an older copy of a disk that was started {starts} times, or another process runs with a copy of it")]
@@ -60,6 +60,7 @@ impl DiskHistory {
         if disk.is_starting && disk.vote_term < record.vote_term {
             return Err(OutdatedDisk::LostVote { known: record.vote_term, stored: disk.vote_term });
         }
+        // Positions compare by term and then by index, as in an election. `None`, an empty log, is the lowest.
         if disk.is_starting && disk.last < record.committed {
             let index = |pos: Option<LogPos>| pos.map_or(0, |pos| pos.index);
             return Err(OutdatedDisk::LostEntries { known: index(record.committed), stored: index(disk.last) });
@@ -89,10 +90,11 @@ impl DiskHistory {
         if metrics.state == ServerState::Leader {
             self.record_vote(metrics.id, metrics.current_term);
         }
-        let committed = metrics.cluster_committed.as_ref().map(log_pos);
+        let Some(committed) = metrics.cluster_committed.as_ref().map(log_pos) else { return };
+        // Only a leader has replication metrics.
         for (id, matched) in metrics.replication.iter().flatten() {
-            if let Some(pos) = matched.as_ref().map(log_pos).min(committed) {
-                self.record_committed(*id, pos);
+            if let Some(matched) = matched {
+                self.record_committed(*id, log_pos(matched).min(committed));
             }
         }
     }
@@ -135,6 +137,7 @@ impl DiskHistory {
     }
 }
 
+/// Returns the record of a disk. A new record has no start, vote or entry, so any started disk passes its check.
 fn record_of(records: &mut BTreeMap<u64, PeerDisk>, node_id: u64) -> &mut PeerDisk {
     records.entry(node_id).or_insert(PeerDisk { node_id, ..Default::default() })
 }

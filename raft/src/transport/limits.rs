@@ -28,7 +28,7 @@ pub(crate) fn call_timeout(timing: &Timing) -> Duration {
     timing.election_max * CALL_ELECTION_TIMEOUTS
 }
 
-/// Time to transfer `bytes` at [`MIN_RATE`].
+/// Time to transfer `bytes` at [`MIN_RATE`], rounded down to seconds.
 pub(crate) const fn transfer_time(bytes: u64) -> Duration {
     Duration::from_secs(bytes / MIN_RATE)
 }

@@ -21,8 +21,10 @@ use tokio::time::Instant;
 
 /// Interval of the requests to each peer.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time limit of a poll. It also bounds the number of polls in flight.
+/// Time limit of a poll. Polls overlap, so it also bounds their number; the answer that arrives last is remembered.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time limit of the other requests grows by this multiple of the peer's last round trip.
+const ROUND_TRIP_FACTOR: u32 = 2;
 /// Age up to which a remembered status counts as recent.
 const MAX_RECENT_AGE: Duration = Duration::from_secs(2);
 
@@ -74,7 +76,7 @@ impl PeerStatuses {
     pub(crate) async fn ask(&self, addr: &str) -> PeerStatusResult {
         let round_trip =
             self.latest.lock().get(addr).map_or(Duration::ZERO, |sample| sample.received_at - sample.asked_at);
-        let limit = self.timeout + (round_trip * 2).min(POLL_TIMEOUT);
+        let limit = self.timeout + (round_trip * ROUND_TRIP_FACTOR).min(POLL_TIMEOUT);
         self.ask_with(addr, self.own_disk(), limit).await
     }
 
@@ -91,7 +93,9 @@ impl PeerStatuses {
         };
         let mut client = self.dialer.node_client(addr, Purpose::Requests)?;
         let response = tokio::time::timeout(limit, client.peer_status(request)).await;
-        if matches!(&response, Ok(Err(error)) if is_connection_refused(error)) {
+        if let Ok(Err(error)) = &response
+            && is_connection_refused(error)
+        {
             self.refusing.lock().insert(addr.to_owned());
         } else {
             self.refusing.lock().remove(addr);
@@ -127,7 +131,7 @@ impl PeerStatuses {
         self.refusing.lock().contains(addr)
     }
 
-    /// Asks the peers at `addrs` for their status, and forgets all other addresses.
+    /// Asks the peers at `addrs` for their status, refreshes their DNS lookups, and forgets all other addresses.
     pub(crate) async fn poll(&self, addrs: Vec<String>) {
         self.latest.lock().retain(|addr, _| addrs.contains(addr));
         self.refusing.lock().retain(|addr| addrs.contains(addr));

@@ -64,16 +64,21 @@ struct FinishedLookup {
     error: Option<Arc<io::Error>>,
 }
 
-/// A name whose lookup takes more than a second.
+/// A name whose lookup takes longer than [`SLOW_LOOKUP`].
 #[derive(Clone, Debug)]
 pub(crate) struct SlowLookup {
     /// host:port of the peer.
     pub(crate) name: String,
     /// Time that the lookup took, or has taken so far.
     pub(crate) duration: Duration,
-    pub(crate) is_pending: bool,
-    /// Why the lookup has failed, if it has.
-    pub(crate) error: Option<Arc<io::Error>>,
+    state: LookupState,
+}
+
+#[derive(Clone, Debug)]
+enum LookupState {
+    Pending,
+    Succeeded,
+    Failed(Arc<io::Error>),
 }
 
 impl Host {
@@ -83,6 +88,16 @@ impl Host {
         addresses.extend(self.source);
         addresses.sort_by_key(|addr| Some(*addr) == self.suspect);
         addresses
+    }
+
+    fn finish_lookup(&mut self, started: Instant, result: io::Result<Vec<SocketAddr>>) {
+        let mut lookup = FinishedLookup { ended: Instant::now(), duration: started.elapsed(), error: None };
+        match result {
+            Ok(addresses) => self.resolved = addresses,
+            Err(error) => lookup.error = Some(Arc::new(error)),
+        }
+        self.pending_since = None;
+        self.last_lookup = Some(lookup);
     }
 
     /// The error of the last lookup, unless another lookup is in flight.
@@ -100,10 +115,11 @@ impl Host {
             && last.duration > SLOW_LOOKUP
             && now.saturating_duration_since(last.ended) < REPORT_PERIOD
         {
-            return Some(SlowLookup { name, duration: last.duration, is_pending: false, error: last.error.clone() });
+            let state = last.error.clone().map_or(LookupState::Succeeded, LookupState::Failed);
+            return Some(SlowLookup { name, duration: last.duration, state });
         }
         let duration = now.saturating_duration_since(self.pending_since?);
-        (duration > SLOW_LOOKUP).then_some(SlowLookup { name, duration, is_pending: true, error: None })
+        (duration > SLOW_LOOKUP).then_some(SlowLookup { name, duration, state: LookupState::Pending })
     }
 }
 
@@ -162,7 +178,7 @@ impl Resolver {
                 tried_at.insert(addr, Instant::now());
                 attempts.push(TcpStream::connect(addr));
             }
-            // Give up once no attempt is in flight and no address is due.
+            // Without an attempt in flight, give up if anything has failed. Otherwise keep waiting for the lookup.
             if attempts.is_empty()
                 && let Some(error) = connect_error.take().or_else(|| host.lock().lookup_error())
             {
@@ -192,6 +208,7 @@ impl Resolver {
             hosts.clear();
         }
         let new_host = || {
+            // An IP address resolves to itself, and is never looked up.
             let resolved = Vec::from_iter(target.parse::<SocketAddr>().ok());
             Arc::new(Mutex::new(Host { resolved, ..Host::default() }))
         };
@@ -214,16 +231,7 @@ impl Resolver {
         let host = host.clone();
         tokio::task::spawn_blocking(move || {
             let result = lookup(&target);
-            let mut host = host.lock();
-            let error = match result {
-                Ok(addresses) => {
-                    host.resolved = addresses;
-                    None
-                }
-                Err(error) => Some(Arc::new(error)),
-            };
-            host.pending_since = None;
-            host.last_lookup = Some(FinishedLookup { ended: Instant::now(), duration: started.elapsed(), error });
+            host.lock().finish_lookup(started, result);
         });
     }
 }
@@ -236,10 +244,10 @@ fn is_ip_address(target: &str) -> bool {
 pub(crate) fn finding(lookups: &[SlowLookup]) -> Option<Finding> {
     let slowest = lookups.iter().max_by_key(|lookup| lookup.duration)?;
     let seconds = slowest.duration.as_secs_f64();
-    let outcome = match &slowest.error {
-        Some(error) => format!("failed after {seconds:.1} s ({error})"),
-        None if slowest.is_pending => format!("has had no answer for {seconds:.1} s"),
-        None => format!("took {seconds:.1} s"),
+    let outcome = match &slowest.state {
+        LookupState::Failed(error) => format!("failed after {seconds:.1} s ({error})"),
+        LookupState::Pending => format!("has had no answer for {seconds:.1} s"),
+        LookupState::Succeeded => format!("took {seconds:.1} s"),
     };
     let problem = format!("DNS is slow or down: the name lookup of {} {outcome}", slowest.name);
     let fix = "check the name servers in /etc/resolv.conf; the known addresses of peers stay in use";

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// Longest gap between two signs of a peer that keeps running.
 const MAX_GAP: Duration = Duration::from_secs(2);
-/// Time that this node gets to reconnect to a peer that has started. It must also exceed the time for which others
+/// Time that this node gets to reconnect to a peer that has started. It must also cover the time for which others
 /// still report a stopped peer, which is twice the age of a [recent](super::peer_statuses::PeerStatuses::recent)
 /// status.
 const RECONNECT_TIME: Duration = Duration::from_secs(4);
@@ -29,6 +29,7 @@ impl RunningPeers {
     /// Records a sign that a known peer runs. `is_answering` is true if the peer has recently answered this node.
     pub(crate) fn record(&self, name: &str, is_answering: bool, now: Instant) {
         let mut peers = self.0.lock();
+        // A gap ends a series, so that a restarted peer gets the full time to reconnect.
         peers.retain(|_, signs| now.saturating_duration_since(signs.last) <= MAX_GAP);
         let signs = peers.entry(name.to_owned()).or_insert(Signs { first: now, last: now, last_answering: None });
         signs.last = now;

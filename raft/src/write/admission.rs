@@ -40,6 +40,7 @@ impl Dispatcher {
         if context.peers_without_space.is_empty() {
             return Ok(());
         }
+        // Without Raft there are no voters to count, and the proposal itself fails.
         let Some((_, raft)) = context.raft() else { return Ok(()) };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -68,7 +69,10 @@ impl Dispatcher {
         let Command::SetPolicy(policies) = command else { return false };
         let Some((_, raft)) = self.context.raft() else { return false };
         let is_current = || self.context.state.published.view.load().policies() == *policies;
-        // Only the comparison after the linearizable read is reliable. The first one saves that read for a change.
-        is_current() && raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok() && is_current()
+        if !is_current() {
+            return false;
+        }
+        // The view may be stale, so a match must be confirmed after a linearizable read.
+        raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok() && is_current()
     }
 }

@@ -1,4 +1,6 @@
 //! Sends a command to the leader: to the local proposer if this node leads, else over the network.
+//! [`Dispatcher`] implements the traits through which the tasks of the write path reach Raft and the peers. The
+//! simulation has its own implementations.
 
 use crate::config::DefaultAck;
 use crate::context::Context;
@@ -16,7 +18,7 @@ use crate::write::submitter::CommandSubmitter;
 use crate::write::timeline::LeaderTimes;
 use crate::write::timestamps::Timestamps;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::metrics::RaftServerMetrics;
+use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::type_config::alias::WatchReceiverOf;
 use prefixd_index::command::Command;
 use prefixd_proto::node as wire;
@@ -116,26 +118,19 @@ impl CommandSubmitter for Dispatcher {
         let Some((me, raft)) = self.context.raft() else {
             return Err(Unavailable::NotReplicating { status: self.context.no_raft_reason() }.into());
         };
-        let mut metrics = raft.metrics();
-        let known = metrics.borrow_watched().current_leader;
-        let leader = match known {
-            Some(leader) => leader,
-            None => {
-                let wait_until = deadline.min(Instant::now() + LEADER_WAIT);
-                _ = tokio::time::timeout_at(wait_until, metrics.changed()).await;
-                metrics.borrow_watched().current_leader.ok_or(ProposeError::NotLeader(None))?
-            }
-        };
-        if leader != me.node_id {
-            let Command::Deltas(batches) = command else { return self.forward(leader, command, deadline).await };
+        let leader = current_leader(raft.metrics(), deadline).await.ok_or(ProposeError::NotLeader(None))?;
+        if leader == me.node_id {
+            let proposed = tokio::time::timeout_at(deadline, self.propose_as_leader(command, bytes)).await;
+            return proposed.map_err(|_| Unavailable::NoQuorum)?;
+        }
+        match command {
             // Refused callers continue on another node, so their deltas must not reach the leader later.
-            return tokio::select! {
+            Command::Deltas(batches) => tokio::select! {
                 result = self.forward_queue.send(leader, batches, bytes, deadline) => result,
                 error = self.next_refusal() => Err(ProposeError::Submit(error)),
-            };
+            },
+            unbatched => self.forward(leader, unbatched, deadline).await,
         }
-        let proposed = tokio::time::timeout_at(deadline, self.propose_as_leader(command, bytes)).await;
-        proposed.unwrap_or_else(|_| Err(Unavailable::NoQuorum.into()))
     }
 
     async fn applied(&self, index: u64, deadline: Instant) -> bool {
@@ -145,14 +140,16 @@ impl CommandSubmitter for Dispatcher {
     }
 
     fn next_leader(&self) -> impl Future<Output = ()> + Send {
+        // The leader is read before the first poll, so that a change until then counts too.
         let metrics = self.context.raft().map(|(_, raft)| raft.server_metrics());
         let leader = metrics.as_ref().and_then(|metrics| metrics.borrow_watched().current_leader);
         async move {
             if let Some(metrics) = metrics
-                && another_leader(metrics, leader).await
+                && another_leader(metrics, leader).await.is_ok()
             {
                 return;
             }
+            // Without Raft, this node learns of no further leader.
             std::future::pending().await
         }
     }
@@ -163,7 +160,6 @@ impl LeaderForwarder for Dispatcher {
         let Some((me, raft)) = self.context.raft() else { return Err(ProposeError::NotLeader(None)) };
         let addr = self.context.addr_of(&raft.metrics().borrow_watched(), leader);
         let addr = addr.ok_or(ProposeError::NotLeader(None))?;
-        // The full metrics change with each entry and would wake each pending call.
         let leader_changed = another_leader(raft.server_metrics(), Some(leader));
         let command = entry_codec::encode_forward(&command).map_err(Rejected::Codec)?;
         let client = self.context.dialer.node_client(&addr, Purpose::Requests);
@@ -198,6 +194,7 @@ fn result_from_wire(response: wire::ForwardResponse) -> ProposeResult {
                 apply: Duration::from_micros(response.apply_us),
             },
         }),
+        // An outcome that this release doesn't know decodes as `Unspecified`, and is retried.
         Outcome::NotLeader | Outcome::Unspecified => Err(ProposeError::NotLeader(response.leader)),
         Outcome::QueueFull => Err(QueueFull::FromLeader(response.reason).into()),
         Outcome::Unavailable => Err(Unavailable::FromLeader(response.reason).into()),
@@ -206,18 +203,29 @@ fn result_from_wire(response: wire::ForwardResponse) -> ProposeResult {
     }
 }
 
-/// Waits until a node other than `leader` leads. Returns false if Raft ends first.
+/// Returns the leader. If none is known, waits for one change of the metrics, at most for [`LEADER_WAIT`].
+async fn current_leader(
+    mut metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+    deadline: Instant,
+) -> Option<u64> {
+    if let Some(leader) = metrics.borrow_watched().current_leader {
+        return Some(leader);
+    }
+    _ = tokio::time::timeout_at(deadline.min(Instant::now() + LEADER_WAIT), metrics.changed()).await;
+    metrics.borrow_watched().current_leader
+}
+
+/// Waits until a node other than `leader` leads, or Raft stops. It watches the server metrics, because the full
+/// metrics change with each entry and would wake each pending call.
 async fn another_leader(
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     leader: Option<u64>,
-) -> bool {
+) -> Result<(), Unavailable> {
     loop {
         let current = metrics.borrow_watched().current_leader;
         if current.is_some() && current != leader {
-            return true;
+            return Ok(());
         }
-        if metrics.changed().await.is_err() {
-            return false;
-        }
+        metrics.changed().await.map_err(|_| Unavailable::RaftStopped)?;
     }
 }

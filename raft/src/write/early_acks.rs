@@ -8,7 +8,7 @@
 use crate::config::DefaultAck;
 use crate::write::error::{CommittedCommand, SubmitError};
 use parking_lot::Mutex;
-use prefixd_index::delta::{Delta, Event, EventKind, Update};
+use prefixd_index::delta::{Delta, Event, EventKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ pub(super) const MAX_OPEN_BLOCKS: u64 = 4_096;
 /// A node stops acknowledging early while a write has been open for this long.
 pub(crate) const MAX_OPEN_TIME: Duration = Duration::from_secs(1);
 
-/// The number of an early acknowledgment. Later acknowledgments of a node have higher numbers.
+/// The number of an early acknowledgment. A node counts from 1; the default precedes all writes, and is always settled.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EarlyAck(u64);
 
@@ -34,11 +34,19 @@ pub(super) struct OpenWrite {
     evictions: Vec<Eviction>,
 }
 
-/// The eviction of a hash by a write in an ingest queue.
+/// The eviction of a hash by a write in an ingest queue. The queue stands for the replica: confusing two replicas of
+/// one queue only makes a caller wait for its commit.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Eviction {
     queue: usize,
     hash: Vec<u8>,
+}
+
+impl Eviction {
+    fn of(queue: usize, delta: &Delta) -> Option<Self> {
+        let Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, .. }) = delta else { return None };
+        Some(Self { queue, hash: hash.clone() })
+    }
 }
 
 /// When and into which ingest queue an open write was accepted.
@@ -63,15 +71,22 @@ struct State {
     open_blocks: BTreeMap<String, u64>,
     /// The latest open write that evicts each hash.
     open_evictions: BTreeMap<Eviction, EarlyAck>,
-    /// True if the latest batch of any queue wasn't committed.
+    /// True if the batch that ended last, in whichever queue, wasn't committed.
     is_failing: bool,
     lost_blocks: u64,
 }
 
 impl State {
-    /// True if an update names a hash with an open eviction. The index still has that entry, so the update seems to
-    /// only move it to another tier. But the eviction is applied first, and the update then adds the entry again.
-    fn restores_evicted_entry(&self, queue: usize, update: &Update) -> bool {
+    fn commits_promptly(&self, now: Instant) -> bool {
+        let oldest = self.open.values().next();
+        let is_slow = oldest.is_some_and(|oldest| now.saturating_duration_since(oldest.at) >= MAX_OPEN_TIME);
+        !self.is_failing && !is_slow
+    }
+
+    /// True if a delta updates a hash with an open eviction. The index still has that entry, so the update was taken
+    /// for a move to another tier. But the eviction is applied first, so the update adds an entry.
+    fn restores_evicted_entry(&self, queue: usize, delta: &Delta) -> bool {
+        let Delta::Update(update) = delta else { return false };
         for group in &update.entries {
             let chained = group.chain.iter().flat_map(|chain| chain.blocks());
             for (hash, _) in chained.chain(group.singles.iter()) {
@@ -96,25 +111,16 @@ impl EarlyAcks {
         let (tenant, ..) = deltas.first()?.names();
         let blocks = deltas.iter().map(counted_blocks).sum();
         let mut state = self.state.lock();
-        let oldest = state.open.values().next();
-        let is_slow = oldest.is_some_and(|oldest| now.saturating_duration_since(oldest.at) >= MAX_OPEN_TIME);
         let open_blocks = state.open_blocks.get(tenant).unwrap_or(&0) + blocks;
-        if state.is_failing || is_slow || open_blocks > MAX_OPEN_BLOCKS {
+        if !state.commits_promptly(now) || open_blocks > MAX_OPEN_BLOCKS {
             return None;
         }
         let may_add_entries = default_ack == DefaultAck::Queued;
-        let mut evictions = Vec::new();
-        for delta in deltas {
-            match delta {
-                Delta::Event(Event { kind: EventKind::PrefixEvicted { hash, .. }, .. }) => {
-                    evictions.push(Eviction { queue, hash: hash.clone() });
-                }
-                Delta::Update(update) if !may_add_entries && state.restores_evicted_entry(queue, update) => {
-                    return None;
-                }
-                _ => {}
-            }
+        if !may_add_entries && deltas.iter().any(|delta| state.restores_evicted_entry(queue, delta)) {
+            return None;
         }
+
+        let evictions: Vec<_> = deltas.iter().filter_map(|delta| Eviction::of(queue, delta)).collect();
         let ack = EarlyAck(state.last.0 + 1);
         state.last = ack;
         state.open.insert(ack, Acceptance { at: now, queue });
@@ -137,7 +143,7 @@ impl EarlyAcks {
         blocks
     }
 
-    /// Closes writes, and wakes the readers that wait for them.
+    /// Settles writes, and wakes the readers that wait for them.
     pub(super) fn settle(&self, writes: Vec<OpenWrite>) {
         if writes.is_empty() {
             return;
@@ -194,7 +200,7 @@ impl EarlyAcks {
     }
 }
 
-/// Number of blocks that a delta counts as.
+/// Number of blocks that a delta counts toward [`MAX_OPEN_BLOCKS`]. At least 1, which also limits the open deltas.
 fn counted_blocks(delta: &Delta) -> u64 {
     match delta {
         Delta::Update(update) => update.blocks().max(1) as u64,

@@ -142,5 +142,8 @@ pub(crate) struct CommittedCommand {
 /// Result of one attempt to commit a command.
 pub(crate) type ProposeResult = Result<CommittedCommand, ProposeError>;
 
+/// The log index of a submission that wrote nothing. Waiting for it to be applied ends at once.
+pub(crate) const NOTHING_WRITTEN: u64 = 0;
+
 /// The highest log index that contains a delta of a submission, or why the submission failed.
 pub(crate) type SubmitResult = Result<u64, SubmitError>;

@@ -8,7 +8,7 @@
 use crate::state::published::Published;
 use crate::state::tenant_costs::cost_in_blocks;
 use crate::write::early_acks::EarlyAck;
-use crate::write::error::{QueueFull, SubmitResult, Unavailable};
+use crate::write::error::{NOTHING_WRITTEN, QueueFull, SubmitResult, Unavailable};
 use crate::write::ingest_queue::{IngestQueues, PendingDelta, estimated_bytes};
 use futures::future::{BoxFuture, FutureExt, Shared, try_join_all};
 use parking_lot::Mutex;
@@ -29,17 +29,21 @@ const MIN_OWN_SHARE: f64 = 0.2;
 const MIN_WAITING_LANES: usize = 2;
 /// Target size of the updates into which a large update is split, in blocks.
 const SPLIT_BLOCKS: usize = 1_024;
+/// An update above this cost in blocks is large.
+const MAX_UNSPLIT_BLOCKS: u64 = 2 * SPLIT_BLOCKS as u64;
 
 /// The result of a part, shared by all submissions that have deltas in it.
 type PartResult = Shared<BoxFuture<'static, SubmitResult>>;
+/// Receives the results of all parts that have deltas of one submission.
+type Caller = oneshot::Sender<Vec<PartResult>>;
 
 /// A delta in a lane.
 struct WaitingDelta {
     pending: PendingDelta,
     /// Estimated size in the log.
     bytes: usize,
-    /// Set on the last delta of a submission. Receives the results of all parts with deltas of that submission.
-    caller: Option<oneshot::Sender<Vec<PartResult>>>,
+    /// Set on the last delta of a submission.
+    caller: Option<Caller>,
 }
 
 /// Consecutive deltas that leave a lane together.
@@ -49,7 +53,7 @@ struct Part {
     blocks: u64,
     bytes: usize,
     /// The callers whose submissions end in this part.
-    callers: Vec<oneshot::Sender<Vec<PartResult>>>,
+    callers: Vec<Caller>,
     /// True if the submission of the last delta continues in the next part.
     ends_within_submission: bool,
 }
@@ -83,28 +87,62 @@ struct Lane {
     parts_in_flight: usize,
     /// Estimated time to apply the parts in flight.
     in_flight_us: f64,
-    /// Duration of the last commit.
+    /// Duration of the last commit. A new lane starts at 0, and so with the smallest window.
     commit_us: f64,
 }
 
 impl Lane {
     fn has_waiting(&self) -> bool {
-        self.waiting_bytes > 0
+        !self.waiting.is_empty()
+    }
+
+    /// Appends a submission, which must not be empty. Returns the number of bytes that it adds.
+    fn push_submission(&mut self, deltas: Vec<PendingDelta>, caller: Caller) -> usize {
+        let mut added_bytes = 0;
+        for PendingDelta { delta, withdrawn, timeline } in deltas {
+            for delta in split_if_large(delta) {
+                let bytes = estimated_bytes(&delta);
+                added_bytes += bytes;
+                let pending = PendingDelta { delta, withdrawn: withdrawn.clone(), timeline: timeline.clone() };
+                self.waiting.push_back(WaitingDelta { pending, bytes, caller: None });
+            }
+        }
+        if let Some(last) = self.waiting.back_mut() {
+            last.caller = Some(caller);
+        }
+        self.waiting_bytes += added_bytes;
+        added_bytes
+    }
+
+    /// Divides the time of a commit among the waiting lanes, and then among the nodes that receive the tenant's
+    /// reports. `own_share` is the fraction that this node receives.
+    fn window_us(&self, waiting_lanes: usize, own_share: f64) -> f64 {
+        // One more share is reserved for the tenants that have no waiting deltas.
+        let shares = waiting_lanes.max(MIN_WAITING_LANES) + 1;
+        (self.commit_us * own_share.max(MIN_OWN_SHARE) / shares as f64).clamp(MIN_WINDOW_US, MAX_WINDOW_US)
     }
 
     /// Takes as many deltas as fit into the window, and at least one if nothing is in flight.
     fn take_part(&mut self, window_us: f64, us_per_block: f64) -> Part {
-        let mut part = Part::default();
-        while let Some(next) = self.waiting.pop_front() {
+        let may_join = |part: &Part, next: &WaitingDelta| {
             let is_idle = self.parts_in_flight == 0 && part.deltas.is_empty();
             let blocks = part.blocks + cost_in_blocks(&next.pending.delta);
-            let fits = self.in_flight_us + blocks as f64 * us_per_block <= window_us;
-            if !is_idle && !fits {
-                self.waiting.push_front(next);
-                break;
-            }
+            is_idle || self.in_flight_us + blocks as f64 * us_per_block <= window_us
+        };
+        let mut part = Part::default();
+        while let Some(next) = self.waiting.pop_front_if(|next| may_join(&part, next)) {
             part.push(next);
         }
+        self.waiting_bytes -= part.bytes;
+        part
+    }
+
+    fn take_all(&mut self) -> Part {
+        let mut part = Part::default();
+        for waiting in self.waiting.drain(..) {
+            part.push(waiting);
+        }
+        self.waiting_bytes = 0;
         part
     }
 }
@@ -115,8 +153,9 @@ pub(crate) struct FairShare {
     published: Arc<Published>,
     runtime: Handle,
     limit_bytes: usize,
+    /// By tenant. A lane exists while it has waiting deltas or parts in flight. Locked before `published.costs`, and
+    /// held while deltas enter the queues, which keeps them in order.
     lanes: Mutex<HashMap<String, Lane>>,
-    /// Bytes that wait in all lanes.
     bytes_in_lanes: watch::Sender<usize>,
 }
 
@@ -138,6 +177,7 @@ impl FairShare {
         let mut by_tenant: BTreeMap<String, Vec<PendingDelta>> = BTreeMap::new();
         for pending in deltas {
             let (tenant, ..) = pending.delta.names();
+            // Unlike `entry`, this copies the name only once for each tenant.
             match by_tenant.get_mut(tenant) {
                 Some(deltas) => deltas.push(pending),
                 None => _ = by_tenant.insert(tenant.to_owned(), vec![pending]),
@@ -147,8 +187,8 @@ impl FairShare {
         highest_index(results).boxed()
     }
 
-    /// See [`IngestQueues::try_submit_early`]. Writes must not overtake the deltas that wait here, so a tenant that exceeds
-    /// its window gets no early acknowledgment.
+    /// See [`IngestQueues::try_submit_early`]. Writes must not overtake the deltas that wait here, so a tenant that
+    /// exceeds its window gets no early acknowledgment.
     pub(crate) fn try_submit_early(&self, deltas: Vec<Delta>) -> Result<EarlyAck, Vec<Delta>> {
         let Some(first) = deltas.first() else { return Err(deltas) };
         let (tenant, ..) = first.names();
@@ -184,7 +224,7 @@ impl FairShare {
         let lane_bytes = lanes.get(&tenant).map_or(0, |lane| lane.waiting_bytes);
         let bytes: usize = deltas.iter().map(|pending| estimated_bytes(&pending.delta)).sum();
         let is_alone = lane_bytes == 0 && !self.published.costs.lock().has_others(&tenant);
-        // The queues reject a submission that can never fit.
+        // An oversized submission overtakes nothing: it is passed on only for the queues to reject it.
         if is_alone || bytes > self.limit_bytes {
             let blocks = deltas.iter().map(|pending| cost_in_blocks(&pending.delta)).sum();
             self.published.costs.lock().record_own(&tenant, blocks, self.published.mono_us());
@@ -195,20 +235,9 @@ impl FairShare {
             return std::future::ready(Err(QueueFull::TenantBytes.into())).boxed();
         }
 
-        let lane = lanes.entry(tenant.clone()).or_default();
-        for PendingDelta { delta, withdrawn, timeline } in deltas {
-            for delta in split_if_large(delta) {
-                let bytes = estimated_bytes(&delta);
-                lane.waiting_bytes += bytes;
-                self.bytes_in_lanes.send_modify(|waiting| *waiting += bytes);
-                let pending = PendingDelta { delta, withdrawn: withdrawn.clone(), timeline: timeline.clone() };
-                lane.waiting.push_back(WaitingDelta { pending, bytes, caller: None });
-            }
-        }
         let (caller, results) = oneshot::channel();
-        if let Some(last) = lane.waiting.back_mut() {
-            last.caller = Some(caller);
-        }
+        let added_bytes = lanes.entry(tenant.clone()).or_default().push_submission(deltas, caller);
+        self.bytes_in_lanes.send_modify(|waiting| *waiting += added_bytes);
         self.send_next_part(&mut lanes, &tenant);
         Box::pin(async move {
             let results = results.await.map_err(|_| Unavailable::Stopping)?;
@@ -219,14 +248,11 @@ impl FairShare {
     /// Moves as many deltas of a tenant to the ingest queues as its window allows.
     fn send_next_part(self: &Arc<Self>, lanes: &mut HashMap<String, Lane>, tenant: &str) {
         let waiting_lanes = lanes.values().filter(|lane| lane.has_waiting()).count();
-        // One more share is reserved for the tenants that have no waiting deltas.
-        let shares = waiting_lanes.max(MIN_WAITING_LANES) + 1;
         let Some(lane) = lanes.get_mut(tenant) else { return };
 
         let mut costs = self.published.costs.lock();
         let us_per_block = costs.us_per_block(tenant);
-        let own_share = costs.own_share(tenant).max(MIN_OWN_SHARE);
-        let window_us = (lane.commit_us * own_share / shares as f64).clamp(MIN_WINDOW_US, MAX_WINDOW_US);
+        let window_us = lane.window_us(waiting_lanes, costs.own_share(tenant));
         let mut part = lane.take_part(window_us, us_per_block);
         if part.deltas.is_empty() {
             return;
@@ -246,7 +272,6 @@ impl FairShare {
 
     /// Accounts for a part that has left its lane, and passes `result` to the submissions that have deltas in it.
     fn assign_result(&self, lane: &mut Lane, part: Part, result: &PartResult) {
-        lane.waiting_bytes -= part.bytes;
         self.bytes_in_lanes.send_modify(|waiting| *waiting -= part.bytes);
         for caller in part.callers {
             let mut results = std::mem::take(&mut lane.partial_results);
@@ -269,13 +294,10 @@ impl FairShare {
         lane.commit_us = self.published.mono_us().saturating_sub(part.began_us) as f64;
         if has_failed {
             // The waiting deltas get the same error now. Otherwise their parts would time out one after the other.
-            let mut rest = Part::default();
-            for waiting in lane.waiting.drain(..) {
-                rest.push(waiting);
-            }
+            let rest = lane.take_all();
             self.assign_result(lane, rest, &part.result);
         }
-        if lane.waiting.is_empty() && lane.parts_in_flight == 0 {
+        if !lane.has_waiting() && lane.parts_in_flight == 0 {
             lanes.remove(&part.tenant);
         } else {
             self.send_next_part(&mut lanes, &part.tenant);
@@ -286,13 +308,13 @@ impl FairShare {
 /// Returns the highest log index of some results, or their first error.
 async fn highest_index(results: Vec<impl Future<Output = SubmitResult>>) -> SubmitResult {
     let indexes = try_join_all(results).await?;
-    Ok(indexes.into_iter().max().unwrap_or(0))
+    Ok(indexes.into_iter().max().unwrap_or(NOTHING_WRITTEN))
 }
 
 /// Splits a large update into consecutive updates, of which the last has the stats. A chain stays whole, and so does
 /// the report of an engine.
 fn split_if_large(delta: Delta) -> Vec<Delta> {
-    let is_large = cost_in_blocks(&delta) > 2 * SPLIT_BLOCKS as u64;
+    let is_large = cost_in_blocks(&delta) > MAX_UNSPLIT_BLOCKS;
     let mut template = match delta {
         Delta::Update(update) if is_large => update,
         other => return vec![other],

@@ -5,9 +5,10 @@
 use crate::runtime::Runtime;
 use crate::write::error::{ProposeResult, Unavailable};
 use crate::write::in_flight::InFlight;
-use crate::write::linger::{FOLLOWER_LINGER, FOLLOWER_WINDOW, are_engine_reports, linger, rest_of_window};
+use crate::write::linger::{FOLLOWER_LINGER, FOLLOWER_WINDOW, are_engine_reports, recv_until, rest_of_window};
 use prefixd_index::command::{Batch, Command};
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -75,15 +76,14 @@ impl ForwardTask {
     pub(crate) async fn run<R: LeaderForwarder>(mut self, forwarder: Arc<R>) {
         let mut waiting: VecDeque<Request> = VecDeque::new();
         let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
-        while in_flight.wait(&mut self.queue, |request| waiting.push_back(request)).await {
+        while in_flight.wait(&mut self.queue, |request| waiting.push_back(request)).await.is_continue() {
             if in_flight.count() == 0
                 && let Some(time) = linger_time(&*forwarder, &waiting)
             {
-                let take = |request| {
+                let mut timer = pin!(forwarder.sleep(time));
+                while let Some(request) = recv_until(&mut self.queue, &mut timer).await {
                     waiting.push_back(request);
-                    true
-                };
-                linger(&*forwarder, time, &mut self.queue, take).await;
+                }
             }
             while in_flight.has_room()
                 && in_flight.is_large_enough(waiting.iter().map(|request| request.bytes).sum())
@@ -110,30 +110,26 @@ fn linger_time(runtime: &impl Runtime, waiting: &VecDeque<Request>) -> Option<Du
     has_only_engine_reports.then_some(FOLLOWER_LINGER)
 }
 
-/// Combines the oldest requests for the same leader into a call of up to `call_bytes`. Requests whose caller has given
-/// up are dropped.
+/// Combines the oldest requests for the same leader into a call. Only a single request can exceed `call_bytes`.
+/// Requests whose caller has given up are dropped.
 fn next_call(waiting: &mut VecDeque<Request>, call_bytes: usize) -> Option<Call> {
-    let mut call: Option<Call> = None;
-    while let Some(request) = waiting.front() {
-        if call.as_ref().is_some_and(|call| !call.can_take(request, call_bytes)) {
-            break;
-        }
-        let Some(request) = waiting.pop_front() else { break };
-        if request.reply.is_closed() {
-            continue;
-        }
-        let call = call.get_or_insert_with(|| Call::new(request.leader, request.deadline));
-        call.bytes = call.bytes.saturating_add(request.bytes);
-        call.deadline = call.deadline.max(request.deadline);
-        call.batches.extend(request.batches);
-        call.replies.push(request.reply);
+    let mut first = waiting.pop_front()?;
+    while first.reply.is_closed() {
+        first = waiting.pop_front()?;
     }
-    call
+    let mut call = Call::new(first);
+    while let Some(request) = waiting.pop_front_if(|request| call.can_take(request, call_bytes)) {
+        if !request.reply.is_closed() {
+            call.add(request);
+        }
+    }
+    Some(call)
 }
 
 /// Requests that are combined into one call to the leader.
 struct Call {
     leader: u64,
+    /// The latest deadline of the requests. [`ForwardQueue::send`] enforces the earlier ones.
     deadline: Instant,
     batches: Vec<Batch>,
     bytes: usize,
@@ -141,8 +137,16 @@ struct Call {
 }
 
 impl Call {
-    fn new(leader: u64, deadline: Instant) -> Self {
-        Self { leader, deadline, batches: Vec::new(), bytes: 0, replies: Vec::new() }
+    fn new(first: Request) -> Self {
+        let Request { leader, batches, bytes, deadline, reply } = first;
+        Self { leader, deadline, batches, bytes, replies: vec![reply] }
+    }
+
+    fn add(&mut self, request: Request) {
+        self.bytes = self.bytes.saturating_add(request.bytes);
+        self.deadline = self.deadline.max(request.deadline);
+        self.batches.extend(request.batches);
+        self.replies.push(request.reply);
     }
 
     fn can_take(&self, request: &Request, max_bytes: usize) -> bool {

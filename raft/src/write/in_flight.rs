@@ -1,6 +1,8 @@
-//! Counts the requests that a loop has in flight, up to a limit. A guard ends the count on drop, so panics and
-//! cancellations are covered.
+//! Limits the requests in flight of a batching loop, which receives *items* from a queue and combines them into
+//! *requests*. A request ends when its guard is dropped, which covers panics and cancellation. The counts change only
+//! in [`InFlight::begin`] and [`InFlight::wait`].
 
+use std::ops::ControlFlow;
 use tokio::sync::mpsc;
 
 /// Requests in flight of one loop.
@@ -51,14 +53,15 @@ impl InFlight {
 
     /// Counts a new request. The limit must allow it.
     pub(crate) fn begin(&mut self, bytes: usize) -> InFlightGuard {
+        debug_assert!(self.has_room());
         self.count += 1;
         self.bytes += bytes;
         InFlightGuard { ended_tx: self.ended_tx.clone(), bytes }
     }
 
-    /// Waits until a request has ended or an item was received, and then takes all items that are in the queue.
-    /// Returns false once the queue is closed.
-    pub(crate) async fn wait<T>(&mut self, queue: &mut mpsc::Receiver<T>, mut take: impl FnMut(T)) -> bool {
+    /// Waits until a request has ended or an item was received, and then passes all queued items to `take`.
+    /// Breaks once the queue is closed.
+    pub(crate) async fn wait<T>(&mut self, queue: &mut mpsc::Receiver<T>, mut take: impl FnMut(T)) -> ControlFlow<()> {
         tokio::select! {
             biased;
             Some(bytes) = self.ended_rx.recv() => {
@@ -67,13 +70,13 @@ impl InFlight {
             }
             item = queue.recv() => match item {
                 Some(item) => take(item),
-                None => return false,
+                None => return ControlFlow::Break(()),
             },
         }
         while let Ok(item) = queue.try_recv() {
             take(item);
         }
-        true
+        ControlFlow::Continue(())
     }
 }
 
@@ -95,14 +98,14 @@ mod tests {
         drop(dropped);
         assert_eq!((in_flight.count(), in_flight.bytes), (2, 7));
         for left in [(1, 4), (0, 0)] {
-            assert!(in_flight.wait(&mut queue, |_: u8| ()).await);
+            assert!(in_flight.wait(&mut queue, |_: u8| ()).await.is_continue());
             assert_eq!((in_flight.count(), in_flight.bytes), left);
         }
         assert!(send.try_send(7).is_ok() && send.try_send(8).is_ok());
         let mut came = Vec::new();
-        assert!(in_flight.wait(&mut queue, |item| came.push(item)).await);
+        assert!(in_flight.wait(&mut queue, |item| came.push(item)).await.is_continue());
         assert_eq!(came, [7, 8]);
         drop(send);
-        assert!(!in_flight.wait(&mut queue, |_| ()).await);
+        assert!(in_flight.wait(&mut queue, |_| ()).await.is_break());
     }
 }

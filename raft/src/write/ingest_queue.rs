@@ -2,12 +2,13 @@
 //! one batch in flight, identified by (session, sequence). If the answer is lost, the batch is sent again under the
 //! same number before any later one. Otherwise a retry could restore entries that were evicted in between.
 //!
-//! Writes that were [acknowledged early](crate::write::early_acks) wait briefly for more deltas, since no caller waits
-//! for them.
+//! A batch consists of *submissions*, each with the deltas of one caller. A submission that was
+//! [acknowledged early](crate::write::early_acks) is called a *write*. No caller waits for it, so it is delayed briefly
+//! to share its batch.
 
 use crate::config::DefaultAck;
 use crate::write::early_acks::{EarlyAck, EarlyAcks, OpenWrite};
-use crate::write::error::{QueueFull, Rejected, SubmitError, SubmitResult, Unavailable};
+use crate::write::error::{NOTHING_WRITTEN, QueueFull, Rejected, SubmitError, SubmitResult, Unavailable};
 use crate::write::linger::{QUEUED_INTERVAL, time_in_interval};
 use crate::write::submitter::{CommandSubmitter, submit_with_retry};
 use crate::write::timeline::Timeline;
@@ -26,6 +27,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 const QUEUES: usize = 64;
 /// Submissions that may wait in a queue. There is also a limit in bytes.
 const QUEUE_SUBMISSIONS: usize = 8_192;
+/// Slots of a queue that are reserved for callers that wait.
+const RESERVED_SUBMISSIONS: usize = QUEUE_SUBMISSIONS / 2;
 /// Writes are acknowledged early only while the queues hold at most their limit in bytes divided by this.
 const EARLY_ACK_BYTES_DIVISOR: usize = 4;
 /// Estimated size of a delta without its hashes.
@@ -82,7 +85,7 @@ pub(crate) struct IngestQueues {
 
 struct QueueHandle {
     submissions: mpsc::Sender<Submission>,
-    /// True while a caller waits for a submission that the queue hasn't taken yet.
+    /// Ends the delay of a write. Set when a caller begins to wait for this queue, and cleared for each batch.
     is_awaited: watch::Sender<bool>,
 }
 
@@ -139,7 +142,6 @@ impl IngestQueues {
             };
             let stopped = stopped.clone();
             submitter.spawn(async move {
-                // The queue was either cancelled, or all of its senders were dropped.
                 _ = stopped.run_until_cancelled(queue.run()).await;
             });
         }
@@ -178,7 +180,7 @@ impl IngestQueues {
     ) -> impl Future<Output = SubmitResult> + Send + 'static + use<> {
         let enqueued = self.enqueue(deltas);
         async move {
-            let mut index = 0;
+            let mut index = NOTHING_WRITTEN;
             for receive in enqueued? {
                 let outcome = receive.await.map_err(|_| Unavailable::Stopping)?;
                 index = index.max(outcome?);
@@ -198,7 +200,7 @@ impl IngestQueues {
         let bytes: usize = deltas.iter().map(estimated_bytes).sum();
         // Early acknowledgments leave room for the callers that wait.
         let has_room = self.waiting_bytes() + bytes <= self.shared.limits.queue_bytes / EARLY_ACK_BYTES_DIVISOR;
-        let has_free_slots = self.queues[queue].submissions.capacity() > QUEUE_SUBMISSIONS / 2;
+        let has_free_slots = self.queues[queue].submissions.capacity() > RESERVED_SUBMISSIONS;
         if !is_one_replica || !has_room || !has_free_slots {
             return Err(deltas);
         }
@@ -208,6 +210,7 @@ impl IngestQueues {
         };
         let ack = write.ack;
         let (deltas, withdrawal) = PendingDelta::of_caller(deltas);
+        // An acknowledged write is never withdrawn.
         withdrawal.disarm();
         self.shared.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.shared.unanswered.send_modify(|unanswered| *unanswered += 1);
@@ -217,15 +220,8 @@ impl IngestQueues {
 
     /// Adds all deltas to their queues, or none. Returns a receiver for each queue that got deltas.
     fn enqueue(&self, deltas: Vec<PendingDelta>) -> Result<Vec<oneshot::Receiver<SubmitResult>>, SubmitError> {
-        let mut by_queue: BTreeMap<usize, SizedDeltas> = BTreeMap::new();
-        let mut total = 0;
-        for pending in deltas {
-            let bytes = estimated_bytes(&pending.delta);
-            total += bytes;
-            let group = by_queue.entry(queue_of(&pending.delta)).or_default();
-            group.deltas.push(pending);
-            group.bytes += bytes;
-        }
+        let by_queue = group_by_queue(deltas);
+        let total: usize = by_queue.values().map(|group| group.bytes).sum();
         let Shared { limits, waiting_bytes, unanswered, .. } = &*self.shared;
         let limit = limits.queue_bytes;
         if total > limit {
@@ -250,6 +246,16 @@ impl IngestQueues {
         }
         Ok(outcomes)
     }
+}
+
+fn group_by_queue(deltas: Vec<PendingDelta>) -> BTreeMap<usize, SizedDeltas> {
+    let mut by_queue: BTreeMap<usize, SizedDeltas> = BTreeMap::new();
+    for pending in deltas {
+        let group = by_queue.entry(queue_of(&pending.delta)).or_default();
+        group.bytes += estimated_bytes(&pending.delta);
+        group.deltas.push(pending);
+    }
+    by_queue
 }
 
 /// Returns the queue of a delta's replica. The result may differ between processes.
@@ -277,7 +283,7 @@ struct PendingBatch {
     bytes: usize,
     /// The callers that wait for the outcome.
     replies: Vec<oneshot::Sender<SubmitResult>>,
-    /// The submissions that were acknowledged early.
+    /// The submissions that were acknowledged early, oldest first.
     acknowledged: Vec<OpenWrite>,
 }
 
@@ -354,6 +360,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         let age = self.submitter.now().saturating_duration_since(accepted_at);
         let clock_when_accepted = match self.submitter.queued_reports_clock_us() {
             Some(now_us) => Duration::from_micros(now_us).saturating_sub(age),
+            // Without a clock that the nodes share, align the queues of this node with each other.
             None => accepted_at.saturating_duration_since(self.shared.started_at),
         };
         let due = accepted_at + (QUEUED_INTERVAL - time_in_interval(clock_when_accepted));
@@ -367,6 +374,7 @@ impl<C: CommandSubmitter> IngestQueue<C> {
 
     /// Joins the waiting submissions into one batch.
     fn gather(&mut self, first: Submission) -> PendingBatch {
+        // Cleared first, so that a submission that arrives after the loop keeps its signal.
         self.is_awaited.send_replace(false);
         let mut batch = PendingBatch::default();
         batch.add(first);
@@ -380,13 +388,12 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         batch
     }
 
-    /// Commits a batch. If all its callers have given up, sends nothing and returns log index 0, which is always
-    /// applied.
+    /// Commits a batch, unless all its callers have given up.
     ///
     /// An attempt that has begun continues without its callers. Its work counts against the limits until it ends.
     async fn commit(&self, batch: &PendingBatch, deadline: Instant) -> SubmitResult {
         if batch.is_withdrawn() {
-            return Ok(0);
+            return Ok(NOTHING_WRITTEN);
         }
         let command = || {
             let deltas = batch.wanted_deltas();
@@ -406,12 +413,13 @@ impl<C: CommandSubmitter> IngestQueue<C> {
         Ok(committed.index)
     }
 
-    /// Counts the writes of a failed batch as lost. The submissions that wait behind them fail too, because
-    /// their success would imply that the earlier writes were committed.
+    /// Moves all queued submissions into a failed batch, and counts its writes as lost. The queued submissions must
+    /// fail too, because their success would imply that the earlier writes were committed.
     fn give_up_writes(&mut self, batch: &mut PendingBatch, error: &SubmitError) {
         if let Some(carried_over) = self.carried_over.take() {
             batch.add(carried_over);
         }
+        // Bounded by the current length, because callers may keep submitting.
         for _ in 0..self.submissions.len() {
             if let Ok(next) = self.submissions.try_recv() {
                 batch.add(next);
@@ -422,15 +430,16 @@ impl<C: CommandSubmitter> IngestQueue<C> {
     }
 
     /// Answers the callers once this node has applied the batch. The queue continues meanwhile.
-    fn answer(&self, batch: PendingBatch, outcome: SubmitResult, deadline: Instant) {
+    fn answer(&self, batch: PendingBatch, mut outcome: SubmitResult, deadline: Instant) {
         let PendingBatch { replies, acknowledged, .. } = batch;
         let submitter = self.submitter.clone();
         let shared = self.shared.clone();
         self.submitter.spawn(async move {
-            let outcome = match outcome {
-                Ok(index) if !submitter.applied(index, deadline).await => Err(Unavailable::NotApplied.into()),
-                other => other,
-            };
+            if let Ok(index) = outcome
+                && !submitter.applied(index, deadline).await
+            {
+                outcome = Err(Unavailable::NotApplied.into());
+            }
             let answered = replies.len() + acknowledged.len();
             shared.early_acks.settle(acknowledged);
             for reply in replies {

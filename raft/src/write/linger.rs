@@ -59,26 +59,15 @@ pub(crate) fn reporting_replicas(command: &Command) -> impl Iterator<Item = &str
     };
     batches.iter().flat_map(|batch| &batch.deltas).filter_map(|delta| match delta {
         Delta::Engine(report) => Some(report.update.replica.as_str()),
-        _ => None,
+        Delta::Update(_) | Delta::Event(_) => None,
     })
 }
 
-/// Passes the items of `queue` to `take`, until `time` has passed or `take` returns false.
-pub(crate) async fn linger<T>(
-    runtime: &impl Runtime,
-    time: Duration,
-    queue: &mut mpsc::Receiver<T>,
-    mut take: impl FnMut(T) -> bool,
-) {
-    let mut timer = std::pin::pin!(runtime.sleep(time));
-    loop {
-        let item = tokio::select! {
-            biased;
-            Some(item) = queue.recv() => item,
-            () = &mut timer => return,
-        };
-        if !take(item) {
-            return;
-        }
+/// Receives the next item of `queue`, or returns `None` once `timer` has expired and the queue is empty.
+pub(crate) async fn recv_until<T>(queue: &mut mpsc::Receiver<T>, timer: impl Future<Output = ()>) -> Option<T> {
+    tokio::select! {
+        biased;
+        Some(item) = queue.recv() => Some(item),
+        () = timer => None,
     }
 }

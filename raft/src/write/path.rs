@@ -59,6 +59,7 @@ impl WritePath {
         deltas: Vec<Delta>,
         timeline: Option<&Timeline>,
     ) -> Result<impl Future<Output = SubmitResult> + Send + 'static + use<>, SubmitError> {
+        // Subscribe before the check, so that no refusal is missed in between.
         let refused = self.dispatcher.next_refusal();
         self.dispatcher.check_local()?;
         let (mut deltas, withdrawal) = PendingDelta::of_caller(deltas);
@@ -99,7 +100,7 @@ impl WritePath {
     }
 
     /// Commits a command, and waits until it is applied on this node. `deadline` can only shorten the configured
-    /// timeout.
+    /// timeout. Unlike deltas, a command is attempted even while this node refuses writes.
     pub(crate) async fn propose(
         &self,
         command: Command,
@@ -132,7 +133,7 @@ impl WritePath {
         }
     }
 
-    /// Bytes in the ingest queues.
+    /// Bytes of the deltas that wait or are in flight.
     pub(crate) fn queue_bytes(&self) -> usize {
         self.ingest.waiting_bytes()
     }

@@ -11,8 +11,8 @@ use crate::types::{Proposal, Reply};
 use crate::write::error::{CommittedCommand, ProposeError, ProposeResult, QueueFull, Rejected, Unavailable};
 use crate::write::in_flight::InFlight;
 use crate::write::linger::{
-    LEADER_LINGER, LEADER_WINDOW, REPORT_SPACING, SMALL_ENTRY_BYTES, SMALL_ENTRY_SPACING, are_engine_reports, linger,
-    reporting_replicas, rest_of_window,
+    LEADER_LINGER, LEADER_WINDOW, REPORT_SPACING, SMALL_ENTRY_BYTES, SMALL_ENTRY_SPACING, are_engine_reports,
+    recv_until, reporting_replicas, rest_of_window,
 };
 use crate::write::timeline::LeaderTimes;
 use openraft::RaftTypeConfig;
@@ -23,6 +23,7 @@ use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use prefixd_index::command::{Command, StampedCommand};
 use std::collections::{BTreeSet, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -34,6 +35,8 @@ use tokio::time::Instant;
 const QUEUE_COMMANDS: usize = 4_096;
 /// Maximum number of log entries that are proposed but not applied.
 const MAX_IN_FLIGHT: usize = 4;
+/// An entry is large, and is no longer delayed, from its target size divided by this.
+const LARGE_ENTRY_DIVISOR: usize = 4;
 /// Upper bounds of the buckets of the latency histogram, in seconds.
 const LATENCY_BUCKETS: &[f64] = &[0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
@@ -63,10 +66,11 @@ pub(crate) struct Proposer {
 
 /// Proposer task; must be run once.
 pub(crate) struct ProposerTask {
+    pending: PendingEntries,
     queue: mpsc::Receiver<QueuedCommand>,
     waiting_bytes: Arc<AtomicUsize>,
     latency: Arc<Mutex<Histogram>>,
-    entry_bytes: usize,
+    last_report_entry: Option<ReportEntry>,
 }
 
 impl Proposer {
@@ -78,7 +82,8 @@ impl Proposer {
         let latency = Arc::new(Mutex::new(Histogram::new(LATENCY_BUCKETS)));
         let proposer =
             Self { queue: send, waiting_bytes: waiting_bytes.clone(), limit_bytes, latency: latency.clone() };
-        (proposer, ProposerTask { queue, waiting_bytes, latency, entry_bytes })
+        let pending = PendingEntries { entries: VecDeque::new(), entry_bytes };
+        (proposer, ProposerTask { pending, queue, waiting_bytes, latency, last_report_entry: None })
     }
 
     /// Commits a command of about `bytes` bytes, and waits until it is applied here. Fails unless this node leads.
@@ -98,13 +103,13 @@ impl Proposer {
         receive.await.unwrap_or_else(|_| Err(Unavailable::Stopping.into()))
     }
 
-    /// Latencies of all proposals since the start.
+    /// Latencies of the successful proposals since the start.
     pub(crate) fn latency(&self) -> Histogram {
         self.latency.lock().clone()
     }
 }
 
-/// Commands that will share a log entry, with their callers.
+/// The commands of one future log entry: either any number of [`Command::Deltas`], or one other command.
 struct PendingEntry {
     commands: Vec<QueuedCommand>,
     bytes: usize,
@@ -116,53 +121,101 @@ impl PendingEntry {
         self.commands.first().is_some_and(|queued| matches!(queued.command, Command::Deltas(_)))
     }
 
-    fn reporting_replicas(&self) -> impl Iterator<Item = &str> {
-        self.commands.iter().flat_map(|queued| reporting_replicas(&queued.command))
-    }
-
     /// Combines the commands into one, and returns it with the channels of their callers; `None` without commands.
     fn into_command(self) -> Option<(Command, Vec<oneshot::Sender<ProposeResult>>)> {
         let mut replies = Vec::with_capacity(self.commands.len());
-        let mut combined: Option<Command> = None;
-        for mut queued in self.commands {
-            match (&mut combined, &mut queued.command) {
-                (Some(Command::Deltas(batches)), Command::Deltas(more)) => batches.append(more),
-                _ => combined = Some(queued.command),
-            }
-            replies.push(queued.reply);
+        let mut commands = self.commands.into_iter();
+        let QueuedCommand { mut command, reply, .. } = commands.next()?;
+        replies.push(reply);
+        for next in commands {
+            let (Command::Deltas(batches), Command::Deltas(more)) = (&mut command, next.command) else {
+                unreachable!("only deltas share an entry");
+            };
+            batches.extend(more);
+            replies.push(next.reply);
         }
-        combined.map(|command| (command, replies))
+        Some((command, replies))
     }
 }
 
-/// The last log entry that has waited for reports of engines.
-#[derive(Default)]
-struct LastReports {
-    sent_at: Option<Instant>,
+/// The entries that aren't proposed yet, oldest first. Only the last entry can grow.
+struct PendingEntries {
+    entries: VecDeque<PendingEntry>,
+    /// Target size of an entry.
+    entry_bytes: usize,
+}
+
+impl PendingEntries {
+    /// Adds a command to the last entry if both have deltas and the entry has room. Otherwise starts a new entry.
+    fn add(&mut self, queued: QueuedCommand) {
+        let bytes = queued.bytes;
+        let has_only_engine_reports =
+            matches!(&queued.command, Command::Deltas(batches) if are_engine_reports(batches));
+        if matches!(queued.command, Command::Deltas(_))
+            && let Some(last) = self.entries.back_mut()
+            && last.has_deltas()
+            && last.bytes.saturating_add(bytes) <= self.entry_bytes
+        {
+            last.bytes += bytes;
+            last.has_only_engine_reports &= has_only_engine_reports;
+            last.commands.push(queued);
+        } else {
+            self.entries.push_back(PendingEntry { commands: vec![queued], bytes, has_only_engine_reports });
+        }
+    }
+
+    /// Takes the oldest entry if it should be proposed now.
+    fn pop_ready(&mut self, in_flight: &InFlight) -> Option<PendingEntry> {
+        // While entries are in flight, only an entry that can't grow is worth an additional write on every node.
+        let can_grow = self.entries.len() == 1 && self.entries[0].bytes < self.entry_bytes;
+        let is_ready = in_flight.count() == 0 || (in_flight.has_room() && !can_grow);
+        if is_ready { self.entries.pop_front() } else { None }
+    }
+
+    /// Returns the entry that may be delayed for more reports: it has deltas, isn't large, and has no entry behind it.
+    fn delayable(&self) -> Option<&PendingEntry> {
+        let entry = self.entries.front()?;
+        let is_large = entry.bytes >= self.entry_bytes / LARGE_ENTRY_DIVISOR;
+        (self.entries.len() == 1 && entry.has_deltas() && !is_large).then_some(entry)
+    }
+
+    fn may_wait_for_engine_reports(&self) -> bool {
+        self.delayable().is_some_and(|entry| entry.has_only_engine_reports)
+    }
+
+    fn may_wait_for_late_replicas(&self) -> bool {
+        self.delayable().is_some_and(|entry| entry.has_only_engine_reports && entry.bytes < SMALL_ENTRY_BYTES)
+    }
+
+    fn reporting_replicas(&self) -> impl Iterator<Item = &str> {
+        let commands = self.entries.iter().flat_map(|entry| &entry.commands);
+        commands.flat_map(|queued| reporting_replicas(&queued.command))
+    }
+}
+
+/// A log entry that has waited for engine reports.
+struct ReportEntry {
+    proposed_at: Instant,
     replicas: BTreeSet<String>,
 }
 
-impl LastReports {
-    /// Time until `spacing` has passed since the entry was sent.
-    fn time_left(&self, runtime: &impl Runtime, spacing: Duration) -> Duration {
-        let Some(sent_at) = self.sent_at else { return Duration::ZERO };
-        spacing.saturating_sub(runtime.now().saturating_duration_since(sent_at))
+impl ReportEntry {
+    /// Time until `spacing` has passed since the entry was proposed.
+    fn time_left(&self, spacing: Duration, now: Instant) -> Duration {
+        (self.proposed_at + spacing).saturating_duration_since(now)
     }
 }
 
 impl ProposerTask {
     /// Runs until the last handle is dropped.
     pub(crate) async fn run(mut self, node: Arc<impl RaftWriter>) {
-        let mut pending: VecDeque<PendingEntry> = VecDeque::new();
         let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
-        let mut last_reports = LastReports::default();
-        while in_flight.wait(&mut self.queue, |queued| add_command(&mut pending, queued, self.entry_bytes)).await {
+        while in_flight.wait(&mut self.queue, |queued| self.pending.add(queued)).await.is_continue() {
             if in_flight.count() == 0 {
-                self.wait_for_queued_reports(&*node, &mut pending).await;
-                self.wait_for_engine_reports(&*node, &mut pending, &mut last_reports).await;
+                self.wait_for_queued_reports(&*node).await;
+                self.wait_for_engine_reports(&*node).await;
             }
-            while self.may_send(&pending, &in_flight) {
-                let Some(entry) = pending.pop_front() else { break };
+            while let Some(entry) = self.pending.pop_ready(&in_flight) {
                 let bytes = entry.bytes;
                 let stamp_us = node.timestamp().await;
                 if let Some(writing) = self.prepare_write(&node, entry, stamp_us) {
@@ -176,84 +229,68 @@ impl ProposerTask {
         }
     }
 
-    /// Size from which an entry is sent without waiting for more reports.
-    fn large_entry_bytes(&self) -> usize {
-        self.entry_bytes / 4
-    }
-
-    /// Adds the deltas that arrive while the nodes send their queued reports, until the entry is large.
-    async fn wait_for_queued_reports(&mut self, runtime: &impl Runtime, pending: &mut VecDeque<PendingEntry>) {
-        let entry_bytes = self.entry_bytes;
-        let large_entry_bytes = self.large_entry_bytes();
-        let has_room = |pending: &VecDeque<PendingEntry>| {
-            pending.len() == 1 && pending[0].has_deltas() && pending[0].bytes < large_entry_bytes
-        };
-        if has_room(pending)
+    /// Delays the pending entry during the window in which the nodes send their queued reports.
+    async fn wait_for_queued_reports(&mut self, runtime: &impl Runtime) {
+        if self.pending.delayable().is_some()
             && let Some(time) = rest_of_window(runtime, LEADER_WINDOW)
         {
-            let take = |queued| {
-                add_command(pending, queued, entry_bytes);
-                has_room(pending)
-            };
-            linger(runtime, time, &mut self.queue, take).await;
+            self.collect_while(runtime, time, |pending| pending.delayable().is_some()).await;
         }
     }
 
-    /// Adds the commands that arrive until the next entry with reports of engines is due. Returns at once if anything
-    /// else waits.
-    async fn wait_for_engine_reports(
-        &mut self,
-        runtime: &impl Runtime,
-        pending: &mut VecDeque<PendingEntry>,
-        last: &mut LastReports,
-    ) {
-        let entry_bytes = self.entry_bytes;
-        let large_entry_bytes = self.large_entry_bytes();
-        if !is_one_report_entry_below(pending, large_entry_bytes) {
+    /// Delays an entry of engine reports until [`REPORT_SPACING`] after the previous such entry.
+    async fn wait_for_engine_reports(&mut self, runtime: &impl Runtime) {
+        if !self.pending.may_wait_for_engine_reports() {
             return;
         }
-        let time = last.time_left(runtime, REPORT_SPACING).max(LEADER_LINGER);
-        let take = |queued| {
-            add_command(pending, queued, entry_bytes);
-            is_one_report_entry_below(pending, large_entry_bytes)
+        let time = match &self.last_report_entry {
+            Some(previous) => previous.time_left(REPORT_SPACING, runtime.now()).max(LEADER_LINGER),
+            None => LEADER_LINGER,
         };
-        linger(runtime, time, &mut self.queue, take).await;
-
-        // A small entry waits longer, but only for the replicas of the previous entry. A producer has one report in
-        // flight, so nothing more can be expected once all of them have reported again.
-        let mut awaited = std::mem::take(&mut last.replicas);
-        for replica in pending.iter().flat_map(PendingEntry::reporting_replicas) {
-            awaited.remove(replica);
+        self.collect_while(runtime, time, PendingEntries::may_wait_for_engine_reports).await;
+        if let Some(previous) = self.last_report_entry.take() {
+            self.wait_for_late_replicas(runtime, previous).await;
         }
-        let small_entry_bytes = SMALL_ENTRY_BYTES.min(large_entry_bytes);
-        let time = last.time_left(runtime, SMALL_ENTRY_SPACING);
-        if !time.is_zero() && !awaited.is_empty() && is_one_report_entry_below(pending, small_entry_bytes) {
-            let take = |queued: QueuedCommand| {
-                for replica in reporting_replicas(&queued.command) {
-                    awaited.remove(replica);
-                }
-                add_command(pending, queued, entry_bytes);
-                !awaited.is_empty() && is_one_report_entry_below(pending, small_entry_bytes)
-            };
-            linger(runtime, time, &mut self.queue, take).await;
-        }
-
-        last.sent_at = Some(runtime.now());
-        last.replicas = pending.iter().flat_map(PendingEntry::reporting_replicas).map(str::to_owned).collect();
+        let replicas = self.pending.reporting_replicas().map(str::to_owned).collect();
+        self.last_report_entry = Some(ReportEntry { proposed_at: runtime.now(), replicas });
     }
 
-    /// True if the oldest pending entry should be proposed now.
-    fn may_send(&self, pending: &VecDeque<PendingEntry>, in_flight: &InFlight) -> bool {
-        match pending.front() {
-            None => false,
-            Some(_) if in_flight.count() == 0 => true,
-            // Only an entry that can't grow any further is worth an additional write on every node.
-            Some(first) => in_flight.has_room() && (pending.len() > 1 || first.bytes >= self.entry_bytes),
+    /// Delays a small entry further, for the replicas of the `previous` entry that haven't reported again. The other
+    /// replicas have nothing to add, because a producer has only one report in flight.
+    async fn wait_for_late_replicas(&mut self, runtime: &impl Runtime, previous: ReportEntry) {
+        let time = previous.time_left(SMALL_ENTRY_SPACING, runtime.now());
+        let mut late = previous.replicas;
+        for replica in self.pending.reporting_replicas() {
+            late.remove(replica);
+        }
+        if time.is_zero() || late.is_empty() || !self.pending.may_wait_for_late_replicas() {
+            return;
+        }
+        let mut timer = pin!(runtime.sleep(time));
+        while let Some(queued) = recv_until(&mut self.queue, &mut timer).await {
+            for replica in reporting_replicas(&queued.command) {
+                late.remove(replica);
+            }
+            self.pending.add(queued);
+            if late.is_empty() || !self.pending.may_wait_for_late_replicas() {
+                break;
+            }
+        }
+    }
+
+    /// Adds the commands that arrive within `time`, as long as `may_wait` holds.
+    async fn collect_while(&mut self, runtime: &impl Runtime, time: Duration, may_wait: fn(&PendingEntries) -> bool) {
+        let mut timer = pin!(runtime.sleep(time));
+        while may_wait(&self.pending)
+            && let Some(queued) = recv_until(&mut self.queue, &mut timer).await
+        {
+            self.pending.add(queued);
         }
     }
 
     /// Returns a future that writes an entry to the log. Commands whose caller has given up are dropped: the caller
-    /// was told that it failed, and a leader that was isolated for long must not commit them later.
+    /// was told that it failed, and a leader that was isolated for long must not commit them later. Returns `None` if
+    /// no command is left.
     fn prepare_write<N: RaftWriter>(
         &self,
         node: &Arc<N>,
@@ -286,28 +323,6 @@ impl ProposerTask {
             }
         })
     }
-}
-
-/// True if exactly one entry is pending, and it has only reports of engines and is smaller than `max_bytes`.
-fn is_one_report_entry_below(pending: &VecDeque<PendingEntry>, max_bytes: usize) -> bool {
-    pending.len() == 1 && pending[0].has_only_engine_reports && pending[0].bytes < max_bytes
-}
-
-/// Adds a command to the last entry if both have deltas and the entry has room. Otherwise starts a new entry.
-fn add_command(pending: &mut VecDeque<PendingEntry>, queued: QueuedCommand, entry_bytes: usize) {
-    let bytes = queued.bytes;
-    let has_only_engine_reports = matches!(&queued.command, Command::Deltas(batches) if are_engine_reports(batches));
-    if matches!(queued.command, Command::Deltas(_))
-        && let Some(last) = pending.back_mut()
-        && last.has_deltas()
-        && last.bytes.saturating_add(bytes) <= entry_bytes
-    {
-        last.bytes += bytes;
-        last.has_only_engine_reports &= has_only_engine_reports;
-        last.commands.push(queued);
-        return;
-    }
-    pending.push_back(PendingEntry { commands: vec![queued], bytes, has_only_engine_reports });
 }
 
 /// Writes a proposal through Raft.
@@ -402,15 +417,16 @@ mod tests {
 
     #[test]
     fn small_entries_wait_for_those_in_flight() {
-        let (_proposer, task) = Proposer::new(10_000, 100_000);
-        let entry =
-            |bytes| VecDeque::from([PendingEntry { commands: Vec::new(), bytes, has_only_engine_reports: false }]);
+        let is_ready = |bytes, in_flight: &InFlight| {
+            let entry = PendingEntry { commands: Vec::new(), bytes, has_only_engine_reports: false };
+            PendingEntries { entries: [entry].into(), entry_bytes: 10_000 }.pop_ready(in_flight).is_some()
+        };
         let mut in_flight = InFlight::new(MAX_IN_FLIGHT);
-        assert!(task.may_send(&entry(1), &in_flight), "an idle cluster sends at once");
+        assert!(is_ready(1, &in_flight), "an idle cluster sends at once");
         let _guards: Vec<_> = (1..MAX_IN_FLIGHT).map(|_| in_flight.begin(1)).collect();
-        assert!(!task.may_send(&entry(9_999), &in_flight));
-        assert!(task.may_send(&entry(10_000), &in_flight));
+        assert!(!is_ready(9_999, &in_flight));
+        assert!(is_ready(10_000, &in_flight));
         let _last = in_flight.begin(1);
-        assert!(!task.may_send(&entry(10_000), &in_flight), "the limit holds for full entries too");
+        assert!(!is_ready(10_000, &in_flight), "the limit holds for full entries too");
     }
 }

@@ -13,6 +13,10 @@ use tokio::time::Instant;
 const MAX_OBSERVATION_GAP: Duration = Duration::from_millis(500);
 /// The time limits grow by this multiple of a healthy peer's log write time, to allow for slow disks.
 const WRITE_TIME_FACTOR: u32 = 4;
+/// A node is behind only if its staleness is at least this multiple of a peer's.
+const BEHIND_FACTOR: u32 = 2;
+/// Additional heartbeat intervals in which the cluster can replace a leader that no follower can call.
+const REPLACEMENT_HEARTBEATS: u32 = 2;
 
 /// The reason why a node refuses writes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,6 +27,7 @@ pub enum Refusal {
     Behind,
     #[error("this node can't call the leader; use another node")]
     LeaderUnreachable,
+    /// Set by the caller while it has nothing to observe.
     #[error("this node belongs to no cluster yet; use another node")]
     NoCluster,
 }
@@ -30,6 +35,7 @@ pub enum Refusal {
 /// The state of this node at one moment.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Observation {
+    /// [`UNKNOWN_STALE_MS`] if this node has never been current.
     pub(crate) staleness: Duration,
     /// Time since any peer was known to be current.
     pub(crate) peer_staleness: Duration,
@@ -48,8 +54,8 @@ pub(crate) struct RefusalRules {
     observed_at: Instant,
     /// The start, or the end of the last pause of this process.
     running_since: Instant,
-    behind_since: Option<Instant>,
-    unreachable_since: Option<Instant>,
+    behind: ConditionTimer,
+    unreachable: ConditionTimer,
     refusal: Option<Refusal>,
 }
 
@@ -60,58 +66,69 @@ impl RefusalRules {
             started_at: now,
             observed_at: now,
             running_since: now,
-            behind_since: None,
-            unreachable_since: None,
+            behind: ConditionTimer::default(),
+            unreachable: ConditionTimer::default(),
             refusal: None,
         }
     }
 
     /// Advances the timers, and returns why the node refuses writes, if it does.
     pub(crate) fn observe(&mut self, own: &Observation, now: Instant) -> Option<Refusal> {
-        let Timing { heartbeat, election_min, election_max, propose_timeout, .. } = self.timing;
         if now - self.observed_at > MAX_OBSERVATION_GAP {
             self.running_since = now;
         }
         self.observed_at = now;
 
-        let is_a_peer_current = own.peer_staleness < election_max;
-        let is_much_staler = own.staleness >= election_min && own.staleness >= own.peer_staleness * 2;
-        let is_behind = is_a_peer_current && is_much_staler;
-        let behind_for = time_while(is_behind, &mut self.behind_since, now);
-        let is_unreachable = is_a_peer_current && own.is_leader_unreachable;
-        let unreachable_for = time_while(is_unreachable, &mut self.unreachable_since, now);
+        let fault = self.detect_fault(own, now);
+        // After a start or a pause, the peers need time to answer. Meanwhile a refusal can continue, but not begin.
+        let has_just_resumed = now - self.running_since < self.timing.election_max;
+        if self.refusal.is_some() || !has_just_resumed {
+            self.refusal = fault;
+        }
+        self.refusal
+    }
 
-        // The nodes of a cluster don't start at the same moment.
-        let was_never_current = own.staleness >= Duration::from_millis(UNKNOWN_STALE_MS);
-        let awaits_peers = was_never_current && now - self.started_at < propose_timeout;
+    fn detect_fault(&mut self, own: &Observation, now: Instant) -> Option<Refusal> {
+        let Timing { heartbeat, election_min, election_max, .. } = self.timing;
+        let is_a_peer_current = own.peer_staleness < election_max;
+        let is_much_staler = own.staleness >= election_min && own.staleness >= own.peer_staleness * BEHIND_FACTOR;
+        let behind_for = self.behind.update(is_a_peer_current && is_much_staler, now);
+        let unreachable_for = self.unreachable.update(is_a_peer_current && own.is_leader_unreachable, now);
+
         let is_stale = own.staleness >= election_max;
-        let behind_limit = election_min + own.peer_write_time * WRITE_TIME_FACTOR;
-        // The extra heartbeats give the cluster time to replace a leader that no follower can call.
-        let unreachable_limit = behind_limit + heartbeat * 2;
-        // After a start or a pause, the peers need time to answer.
-        let has_just_resumed = now - self.running_since < election_max;
-        self.refusal = if self.refusal.is_none() && has_just_resumed {
-            None
-        } else if is_stale && !own.reaches_quorum && !awaits_peers {
+        let limit = election_min + own.peer_write_time * WRITE_TIME_FACTOR;
+        if is_stale && !own.reaches_quorum && !self.awaits_start_of_peers(own, now) {
             Some(Refusal::CutOff)
-        } else if is_stale && behind_for >= behind_limit {
+        } else if is_stale && behind_for >= limit {
             Some(Refusal::Behind)
-        } else if unreachable_for >= unreachable_limit {
+        } else if unreachable_for >= limit + heartbeat * REPLACEMENT_HEARTBEATS {
             Some(Refusal::LeaderUnreachable)
         } else {
             None
-        };
-        self.refusal
+        }
+    }
+
+    /// The nodes of a cluster don't start at the same moment, so the first node isn't considered cut off at once.
+    fn awaits_start_of_peers(&self, own: &Observation, now: Instant) -> bool {
+        let was_never_current = own.staleness >= Duration::from_millis(UNKNOWN_STALE_MS);
+        was_never_current && now - self.started_at < self.timing.propose_timeout
     }
 }
 
-/// Returns for how long a condition has held. `since` remembers when it began.
-fn time_while(condition: bool, since: &mut Option<Instant>, now: Instant) -> Duration {
-    if !condition {
-        *since = None;
-        return Duration::ZERO;
+/// Measures for how long a condition has held without interruption.
+#[derive(Default)]
+struct ConditionTimer {
+    since: Option<Instant>,
+}
+
+impl ConditionTimer {
+    fn update(&mut self, holds: bool, now: Instant) -> Duration {
+        if !holds {
+            self.since = None;
+            return Duration::ZERO;
+        }
+        now - *self.since.get_or_insert(now)
     }
-    now - *since.get_or_insert(now)
 }
 
 #[cfg(test)]

@@ -29,6 +29,9 @@ pub(crate) trait CommandSubmitter: Runtime {
 }
 
 /// Submits a command until it is committed or `deadline` has passed. `command` returns the command of each attempt.
+///
+/// # Errors
+/// The error of the last attempt. A failed attempt may still be committed, so the command must be safe to repeat.
 pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     submitter: &C,
     command: impl Fn() -> Command,
@@ -39,6 +42,7 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
     let mut last_error = SubmitError::Unavailable(Unavailable::NotSent);
     // The process may have been paused at any point, so the time is checked before each attempt.
     while submitter.now() < deadline {
+        // Created first, so that it also notices an election during the attempt.
         let next_leader = submitter.next_leader();
         last_error = match submitter.submit_once(command(), bytes, deadline).await {
             Ok(committed) => return Ok(committed),
@@ -47,7 +51,7 @@ pub(crate) async fn submit_with_retry<C: CommandSubmitter>(
                 return Err(error);
             }
             Err(ProposeError::NotLeader(_)) => Unavailable::NoLeader.into(),
-            Err(ProposeError::Submit(error)) => error,
+            Err(ProposeError::Submit(error @ (SubmitError::QueueFull(_) | SubmitError::Unavailable(_)))) => error,
         };
         let pause = backoff.pause(submitter.random_fraction());
         if submitter.now() + pause >= deadline {

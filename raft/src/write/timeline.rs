@@ -1,12 +1,15 @@
 //! The times at which a write passes its stages, for traces. The leader measures each log entry and returns durations.
 //! The node that received the write converts them to times on its own clock.
+//!
+//! The stages are `queue` (waiting on this node), `leader` (reaching the leader and waiting there), `commit` and
+//! `apply`.
 
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Durations on the leader. They are zero if its release doesn't measure them.
+/// Durations on the leader. Protobuf decodes them as zero if the leader's release doesn't send them.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct LeaderTimes {
     /// From the proposal of the log entry until a quorum has stored it.
@@ -33,7 +36,8 @@ impl Timeline {
         *self.0.lock() = vec![Stage { name: "leader", start: at }];
     }
 
-    /// Records the answer of the leader. Its durations are counted back from the end of the `call`.
+    /// Records the answer of the leader. Its durations are counted back from the end of the `call`, at most to its
+    /// start. The time on the network therefore counts toward the `leader` stage.
     pub(super) fn committed(&self, call: Range<Instant>, times: LeaderTimes) {
         let count_back = |end: Instant, duration: Duration| end - duration.min(end.duration_since(call.start));
         let committed_at = count_back(call.end, times.apply);
@@ -45,8 +49,7 @@ impl Timeline {
         ];
     }
 
-    /// Divides the time of the `whole` write into the stages that it has reached, and returns the name and the time of
-    /// each: `queue`, `leader`, `commit` and `apply`.
+    /// Divides the time of the `whole` write into the stages that it has reached, with their names.
     pub fn stages(&self, whole: Range<Instant>) -> Vec<(&'static str, Range<Instant>)> {
         let mut stages = Vec::new();
         let mut current = Stage { name: "queue", start: whole.start };

@@ -23,7 +23,7 @@ pub(crate) trait Clocks: Runtime {
     fn median_wall_clock(&self) -> impl Future<Output = Option<u64>> + Send;
 }
 
-/// Creates timestamps, for one task at a time.
+/// Creates timestamps. The lock is held while the voters are asked, so that no timestamp precedes their answer.
 #[derive(Default)]
 pub(crate) struct Timestamps {
     leader_term: Mutex<LeaderTerm>,
@@ -32,7 +32,7 @@ pub(crate) struct Timestamps {
 /// The clock of the latest term in which this node has proposed a command.
 #[derive(Default)]
 struct LeaderTerm {
-    /// Term that `time_source` was created in.
+    /// Term that `time_source` was created in. Raft's initial term, 0, has no leader.
     term: u64,
     time_source: ClusterTimeSource,
 }
@@ -47,18 +47,26 @@ impl Timestamps {
             let time_source = ClusterTimeSource::new(published.now_us(), published.mono_us());
             *leader_term = LeaderTerm { term, time_source };
         }
-        while leader_term.time_source.wants_median() && node.term() == term {
-            if let Some(median_us) = node.median_wall_clock().await {
-                leader_term.time_source.set_median(median_us, node.published().mono_us());
-            } else if node.published().now_us() > 0 {
-                // Cluster time continues without a correction; the next call tries again.
-                break;
-            } else {
-                // A new cluster has no time yet and must not start at 0. Without a quorum nothing is committed
-                // anyway.
-                node.sleep(CLOCK_PAUSE).await;
-            }
-        }
+        leader_term.catch_up(node).await;
         leader_term.time_source.stamp(node.wall_us(), node.published().mono_us())
+    }
+}
+
+impl LeaderTerm {
+    /// Steps the clock forward to the median of the voters, once in a term.
+    async fn catch_up(&mut self, node: &impl Clocks) {
+        while self.time_source.wants_median() && node.term() == self.term {
+            if let Some(median_us) = node.median_wall_clock().await {
+                self.time_source.set_median(median_us, node.published().mono_us());
+                return;
+            }
+            let has_cluster_time = node.published().now_us() > 0;
+            if has_cluster_time {
+                // Cluster time continues without the step; the next command tries again.
+                return;
+            }
+            // A new cluster must not start at the Unix epoch. Waiting costs nothing: a commit needs a quorum too.
+            node.sleep(CLOCK_PAUSE).await;
+        }
     }
 }

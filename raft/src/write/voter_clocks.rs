@@ -1,6 +1,6 @@
 //! Wall clocks of the voters, from the statuses that this node has of its peers.
 
-use crate::runtime::wall_us;
+use crate::runtime::{micros, wall_us};
 use crate::state::cluster_clock::median_wall_us;
 use crate::state::published::Published;
 use crate::write::dispatcher::Dispatcher;
@@ -25,24 +25,21 @@ impl Clocks for Dispatcher {
         let voters = others.len() + 1;
         let statuses = &self.context.peer_statuses;
 
-        let mut clocks = Vec::new();
-        for sample in others.iter().filter_map(|(_, addr)| statuses.recent(addr)) {
-            let age_us = u64::try_from(sample.received_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-            clocks.push(sample.status.wall_us.saturating_add(age_us));
-        }
-        clocks.push(wall_us());
-        if let Some(median_us) = median_wall_us(&clocks, voters) {
+        // A recent status tells a peer's clock without a call, once its age is added.
+        let recent = others.iter().filter_map(|(_, addr)| statuses.recent(addr));
+        let estimated = recent.map(|sample| sample.status.wall_us.saturating_add(micros(sample.received_at.elapsed())));
+        if let Some(median_us) = median_with_own_clock(estimated.collect(), voters) {
             return Some(median_us);
         }
 
         // The recent statuses don't cover a quorum, so ask the voters now.
         let answers: Vec<_> = statuses.ask_all(others).collect().await;
-        let mut clocks = vec![wall_us()];
-        for (_, answer) in answers {
-            if let Ok(status) = answer {
-                clocks.push(status.wall_us);
-            }
-        }
-        median_wall_us(&clocks, voters)
+        let answered = answers.into_iter().filter_map(|(_, answer)| answer.ok());
+        median_with_own_clock(answered.map(|status| status.wall_us).collect(), voters)
     }
+}
+
+fn median_with_own_clock(mut clocks_us: Vec<u64>, voters: usize) -> Option<u64> {
+    clocks_us.push(wall_us());
+    median_wall_us(&clocks_us, voters)
 }

@@ -42,7 +42,7 @@ pub use config::{BootstrapMode, DefaultAck, Limits, NodeConfig, Peer, Timing};
 pub use context::staleness::UNKNOWN_STALE_MS;
 pub use entry_codec::{FEATURE_MAX, decode_command, encode_command};
 pub use member::Member;
-pub use membership::change_rules::MEMBERS_MAX;
+pub use membership::change_rules::MAX_MEMBERS;
 pub use node::Node;
 pub use node::admin_extension::AdminExtension;
 pub use node::live_channel::MemberCallError;

@@ -3,13 +3,13 @@
 use crate::consensus::instance::Raft;
 use crate::member::Member;
 use crate::membership::change_rules::{
-    Change, Decision, FoundNode, LeaderView, MAX_MEMBER_LAG, ResolvedChange, decide_change, fault_tolerance,
+    Change, Decision, FoundNode, LeaderView, MAX_MEMBER_LAG, ResolvedChange, decide_change, describe_fault_tolerance,
 };
 use crate::membership::commit::{self, CommitError};
 use crate::membership::leader_transfer::TransferError;
 use crate::membership::peer_calls::peer_answer;
 use crate::membership::peers::AskError;
-use crate::membership::raft_metrics::{heard_ids, is_changing, is_newly_elected};
+use crate::membership::raft_metrics::{is_changing, is_newly_elected, reachable_ids};
 use crate::membership::state::MembershipState;
 use crate::types::{MemberNode, RaftTypes, TypeConfig, current_members};
 use futures::future::join_all;
@@ -89,11 +89,11 @@ impl MembershipState {
         }
         let members = current_members(&metrics);
         let decision = self.with_leader_view(&metrics, |view| {
-            let mut heard = view.heard.to_vec();
+            let mut reachable = view.reachable.to_vec();
             if let Some(answering) = &answering {
-                heard.retain(|id| answering.contains(id));
+                reachable.retain(|id| answering.contains(id));
             }
-            decide_change(&LeaderView { heard: &heard, ..view.clone() }, &change)
+            decide_change(&LeaderView { reachable: &reachable, ..view.clone() }, &change)
         });
         tracing::info!(?request, ?decision, "membership change requested");
         match decision {
@@ -184,7 +184,7 @@ impl MembershipState {
             leader: metrics.id,
             members: &current_members(metrics),
             is_changing: is_changing(metrics),
-            heard: &heard_ids(metrics, config.timing.election_max),
+            reachable: &reachable_ids(metrics, config.timing.election_max),
             low_on_space: &low_on_space,
             matched: &matched,
             last_log_index: metrics.last_log_index.unwrap_or(0),
@@ -237,7 +237,7 @@ where
         }
         Change::RemoveVoter(id) => {
             commit::change_voters(raft, ChangeMembers::RemoveVoters(BTreeSet::from([*id]))).await?;
-            let tolerance = fault_tolerance(voters.saturating_sub(1));
+            let tolerance = describe_fault_tolerance(voters.saturating_sub(1));
             Ok(format!("{} is no longer a member; {tolerance}", describe_member(members, *id)))
         }
         Change::RemoveLearner(id) => {
@@ -247,7 +247,7 @@ where
         Change::Promote { add, remove } => {
             commit::promote(raft, *add, remove).await?;
             let replaced = members.iter().filter(|member| member.voter && remove.contains(&member.node_id)).count();
-            let tolerance = fault_tolerance(voters + 1 - replaced);
+            let tolerance = describe_fault_tolerance(voters + 1 - replaced);
             Ok(format!("{} is a voter now; {tolerance}", describe_member(members, *add)))
         }
         Change::UpdateAddress(Member { node_id, name, addr, .. }) => {

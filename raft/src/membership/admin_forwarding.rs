@@ -63,13 +63,13 @@ impl MembershipState {
         origin: Origin,
         timeout: Option<Duration>,
     ) -> Result<wire::ChangeResponse, Status> {
-        let until = Instant::now() + time_limit(self.context.config.timing.propose_timeout, timeout);
+        let deadline = Instant::now() + time_limit(self.context.config.timing.propose_timeout, timeout);
         let mut attempts = Attempts::default();
         loop {
             let attempt = match self.leader() {
                 Leader::ThisNode => self.try_as_leader(&request, origin, &mut attempts).await,
                 _ if origin == Origin::Peer => return Err(self.not_leader_error()),
-                Leader::Other { id, addr } => self.try_forwarding(&request, id, addr, until, &mut attempts).await,
+                Leader::Other { id, addr } => self.try_forwarding(&request, id, addr, deadline, &mut attempts).await,
                 Leader::Unknown => Attempt::Failed(self.no_leader_error()),
             };
             let error = match attempt {
@@ -80,7 +80,7 @@ impl MembershipState {
             if let Some(response) = self.completed_transfer(&request, &attempts) {
                 return Ok(response);
             }
-            if Instant::now() + PAUSE >= until || self.context.stopping.is_cancelled() {
+            if Instant::now() + PAUSE >= deadline || self.context.stopping.is_cancelled() {
                 // openraft keeps naming a leader that is gone. The missing leader is then the cause of the failed call.
                 return Err(if self.context.reachable_leader().is_none() { self.no_leader_error() } else { error });
             }
@@ -110,16 +110,16 @@ impl MembershipState {
         request: &ChangeRequest,
         leader: u64,
         mut addr: String,
-        until: Instant,
+        deadline: Instant,
         attempts: &mut Attempts,
     ) -> Attempt {
         attempts.first_leader.get_or_insert(leader);
-        let mut answer = self.forward_to_leader(&addr, request, until).await;
+        let mut answer = self.forward_to_leader(&addr, request, deadline).await;
         if answer.as_ref().is_err_and(is_retryable)
             && let Some(new_addr) = self.requested_address(request, leader)
         {
             addr = new_addr;
-            answer = self.forward_to_leader(&addr, request, until).await;
+            answer = self.forward_to_leader(&addr, request, deadline).await;
         }
         match answer {
             Ok(response) => Attempt::Done(response),
@@ -195,10 +195,10 @@ impl MembershipState {
         &self,
         addr: &str,
         request: &ChangeRequest,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<wire::ChangeResponse, Status> {
         let mut client = self.admin_client(addr)?;
-        let left = until.saturating_duration_since(Instant::now());
+        let left = deadline.saturating_duration_since(Instant::now());
         let forwarded = true;
         let answer = async {
             match request.clone() {
@@ -221,7 +221,7 @@ impl MembershipState {
                 }
             }
         };
-        match tokio::time::timeout_at(until, answer).await {
+        match tokio::time::timeout_at(deadline, answer).await {
             Ok(answer) => answer.map(Response::into_inner),
             Err(_) => Err(Status::unavailable(format!("the leader at {addr} did not answer in time"))),
         }
@@ -231,12 +231,12 @@ impl MembershipState {
         wire::ChangeResponse {
             message: done.message,
             changed: done.changed,
-            members: self.members(),
+            members: self.member_rows(),
             leader: self.context.reachable_leader(),
         }
     }
 
-    pub(super) fn members(&self) -> Vec<wire::MemberStatus> {
+    pub(super) fn member_rows(&self) -> Vec<wire::MemberStatus> {
         let metrics = self.context.metrics();
         metrics.map(|metrics| list_members(&metrics, &self.context.dialer)).unwrap_or_default()
     }

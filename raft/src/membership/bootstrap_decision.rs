@@ -142,7 +142,7 @@ pub fn decide(identity: &NodeIdentity, disk: &DiskState, answers: &Answers, fres
         return Action::Start { initial_members };
     }
     let seen = Observations { identity, disk, answers };
-    if let Some(reason) = seen.copied_disk() {
+    if let Some(reason) = seen.describe_copied_disk() {
         return Action::Stop { reason };
     }
     if identity.bootstrap == BootstrapMode::Solo {
@@ -151,7 +151,7 @@ pub fn decide(identity: &NodeIdentity, disk: &DiskState, answers: &Answers, fres
     let clusters = seen.clusters();
     let mut ids = clusters.keys();
     match (ids.next(), ids.next()) {
-        (None, _) => new_cluster::bootstrap_with_members(&seen, fresh_cluster_id),
+        (None, _) => new_cluster::bootstrap(&seen, fresh_cluster_id),
         (Some(cluster_id), None) => existing_cluster::join_existing(&seen, *cluster_id),
         (Some(_), Some(_)) => existing_cluster::join_one_of_several(&seen),
     }
@@ -182,7 +182,7 @@ impl Observations<'_> {
     }
 
     /// Peers without an answer, with the reasons; `None` if all answered.
-    fn unanswered(&self) -> Option<String> {
+    fn describe_unanswered(&self) -> Option<String> {
         let others = self.identity.peer_names.iter().filter(|name| **name != self.identity.name);
         let unanswered: Vec<String> = others
             .filter_map(|name| match self.answers.get(name) {
@@ -203,7 +203,7 @@ impl Observations<'_> {
     }
 
     /// Describes the problem if a peer runs with a copy of this node's disk.
-    fn copied_disk(&self) -> Option<String> {
+    fn describe_copied_disk(&self) -> Option<String> {
         let twin = self.answered().find(|answer| answer.node_id == self.disk.node_id)?;
         Some(format!(
             "{} answers with this node's own id {:016x}: a data directory was copied; empty one of the two \

@@ -63,8 +63,8 @@ pub(super) enum Refusal<'a> {
     // Removing a member.
     #[error("{name} is the last voter and can't be removed; to shut down the cluster, stop its nodes")]
     LastVoter { name: &'a str },
-    #[error("without {name} {}", describe_quorum_loss(*voters_left, silent))]
-    QuorumLoss { name: &'a str, voters_left: usize, silent: Vec<&'a str> },
+    #[error("without {name} {}", describe_quorum_loss(*voters_left, unreachable))]
+    QuorumLoss { name: &'a str, voters_left: usize, unreachable: Vec<&'a str> },
 
     // Changing an address.
     #[error("the address of {name} comes from --peers: change it there on each node and restart the nodes")]
@@ -112,17 +112,17 @@ fn end_sentence(error: &AskError) -> String {
     if message.ends_with('?') { message } else { message + "." }
 }
 
-/// Describes a cluster of `voters_left` voters, of which those named in `silent` don't answer.
-fn describe_quorum_loss(voters_left: usize, silent: &[&str]) -> String {
+/// Describes a cluster of `voters_left` voters, of which those named in `unreachable` don't answer.
+fn describe_quorum_loss(voters_left: usize, unreachable: &[&str]) -> String {
     let quorum = quorum(voters_left);
-    let all_silent = silent.join(" and ");
-    let any_silent = silent.join(" or ");
-    let verb = if silent.len() == 1 { "does" } else { "do" };
-    // Removing a silent voter instead would leave one more voter that answers.
-    let answering = voters_left - silent.len();
+    let all_unreachable = unreachable.join(" and ");
+    let any_unreachable = unreachable.join(" or ");
+    let verb = if unreachable.len() == 1 { "does" } else { "do" };
+    // Removing an unreachable voter instead would leave one more voter that answers.
+    let answering = voters_left - unreachable.len();
     let alternative = if answering + 1 >= quorum { ", or remove it instead" } else { "" };
     format!(
-        "{voters_left} voters are left and {quorum} of them must answer, but {all_silent} {verb} not answer: the \
-         cluster would lose its quorum. Start {any_silent} first{alternative}"
+        "{voters_left} voters are left and {quorum} of them must answer, but {all_unreachable} {verb} not answer: the \
+         cluster would lose its quorum. Start {any_unreachable} first{alternative}"
     )
 }

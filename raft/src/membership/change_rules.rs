@@ -10,7 +10,7 @@ use crate::membership::promise::is_valid_name;
 use std::collections::BTreeMap;
 
 /// Maximum number of members, learners included.
-pub const MEMBERS_MAX: usize = 15;
+pub const MAX_MEMBERS: usize = 15;
 /// Log entries by which a member may lag behind the leader and still count as caught up.
 pub const MAX_MEMBER_LAG: u64 = 5_000;
 
@@ -25,7 +25,7 @@ pub struct LeaderView<'a> {
     /// A membership change is in progress: joint, or not committed.
     pub is_changing: bool,
     /// Members that answered within the longest election timeout, and the leader itself.
-    pub heard: &'a [u64],
+    pub reachable: &'a [u64],
     /// Members whose disks are low on space: they accept no log entries and can't lead.
     pub low_on_space: &'a [u64],
     /// Last log index known to be on the disk of each member.
@@ -184,8 +184,8 @@ impl<'a> LeaderView<'a> {
         if found.feature_max < self.feature_level {
             return Err(Refusal::OldRelease { addr, level: self.feature_level, feature_max: found.feature_max });
         }
-        if self.members.len() >= MEMBERS_MAX {
-            return Err(Refusal::TooManyMembers { max: MEMBERS_MAX });
+        if self.members.len() >= MAX_MEMBERS {
+            return Err(Refusal::TooManyMembers { max: MAX_MEMBERS });
         }
         let member = Member { node_id: id, name: name.to_owned(), addr: addr.to_owned(), voter: false };
         Ok(Decision::Commit(Change::AddLearner(member)))
@@ -219,10 +219,10 @@ impl<'a> LeaderView<'a> {
         if remaining.is_empty() {
             return Err(Refusal::LastVoter { name });
         }
-        let silent = remaining.iter().filter(|voter| !self.is_reachable(voter.node_id));
-        let silent: Vec<&str> = silent.map(|voter| voter.name.as_str()).collect();
-        if remaining.len() - silent.len() < quorum(remaining.len()) {
-            return Err(Refusal::QuorumLoss { name, voters_left: remaining.len(), silent });
+        let unreachable = remaining.iter().filter(|voter| !self.is_reachable(voter.node_id));
+        let unreachable: Vec<&str> = unreachable.map(|voter| voter.name.as_str()).collect();
+        if remaining.len() - unreachable.len() < quorum(remaining.len()) {
+            return Err(Refusal::QuorumLoss { name, voters_left: remaining.len(), unreachable });
         }
         if member.node_id == self.leader {
             return self.transfer_to_successor();
@@ -235,7 +235,7 @@ impl<'a> LeaderView<'a> {
         if member.voter {
             return Ok(Decision::Unchanged(format!("{name} is a voter already")));
         }
-        self.check_caught_up(member)?;
+        self.check_eligible(member)?;
         let old_disks = self.members.iter().filter(|other| other.name == *name && other.node_id != member.node_id);
         let old_ids: Vec<u64> = old_disks.map(|old| old.node_id).collect();
         if let Some(&id) = old_ids.iter().find(|id| self.is_reachable(**id)) {
@@ -276,7 +276,7 @@ impl<'a> LeaderView<'a> {
         if !member.voter {
             return Err(Refusal::NotVoter { name });
         }
-        self.check_caught_up(member)?;
+        self.check_eligible(member)?;
         Ok(Decision::TransferLeader(member.node_id))
     }
 
@@ -293,12 +293,12 @@ impl<'a> LeaderView<'a> {
         let eligible = self
             .voters()
             .filter(|voter| voter.node_id != self.leader && !excluded.contains(&voter.node_id))
-            .filter(|voter| self.check_caught_up(voter).is_ok());
+            .filter(|voter| self.check_eligible(voter).is_ok());
         choose_successor(eligible.map(|voter| (voter.node_id, self.matched.get(&voter.node_id))))
     }
 
     /// Checks that a member answers, has disk space, and lags by at most `max_lag` log entries.
-    fn check_caught_up(&self, member: &'a Member) -> Result<(), Refusal<'a>> {
+    fn check_eligible(&self, member: &'a Member) -> Result<(), Refusal<'a>> {
         let name = &member.name;
         if !self.is_reachable(member.node_id) {
             return Err(Refusal::Unreachable { name });
@@ -319,12 +319,12 @@ impl<'a> LeaderView<'a> {
     }
 
     fn is_reachable(&self, id: u64) -> bool {
-        id == self.leader || self.heard.contains(&id)
+        id == self.leader || self.reachable.contains(&id)
     }
 }
 
 /// Describes how many voters can fail.
-pub fn fault_tolerance(voters: usize) -> String {
+pub fn describe_fault_tolerance(voters: usize) -> String {
     let failures = voters.saturating_sub(quorum(voters));
     let noun = if voters == 1 { "voter" } else { "voters" };
     format!("{voters} {noun} now; the cluster tolerates the loss of {failures}")

@@ -7,7 +7,7 @@ use crate::membership::commit::{self, CommitError};
 use crate::membership::join_rules::{JoinChange, JoinStep, JoinView, next_join_step, stale_learners};
 use crate::membership::peer_calls::join_answer_to_wire;
 use crate::membership::peers::{JoinAnswer, JoinRequest};
-use crate::membership::raft_metrics::{heard_ids, is_changing, is_newly_elected, matched};
+use crate::membership::raft_metrics::{is_changing, is_newly_elected, matched, reachable_ids};
 use crate::membership::state::MembershipState;
 use crate::types::{MemberNode, RaftTypes, cluster_id_from_wire, current_members, members_to_wire};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -68,7 +68,7 @@ impl MembershipState {
             peer_names: &peer_names,
             members: &members,
             is_changing: is_changing(&metrics),
-            heard: &heard_ids(&metrics, config.timing.election_max),
+            reachable: &reachable_ids(&metrics, config.timing.election_max),
             matched: matched(&metrics, request.node_id),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             max_lag: MAX_MEMBER_LAG,
@@ -159,7 +159,7 @@ where
         return Ok(());
     }
     let stale: BTreeSet<u64> =
-        stale_learners(&current_members(&metrics), &heard_ids(&metrics, recent)).into_iter().collect();
+        stale_learners(&current_members(&metrics), &reachable_ids(&metrics, recent)).into_iter().collect();
     if stale.is_empty() {
         return Ok(());
     }

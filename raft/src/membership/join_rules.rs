@@ -20,7 +20,7 @@ pub struct JoinView<'a> {
     /// A membership change is in progress: joint, or not committed.
     pub is_changing: bool,
     /// Members that answered the leader within the longest election timeout.
-    pub heard: &'a [u64],
+    pub reachable: &'a [u64],
     /// Last log index known to be on the joining node's disk.
     pub matched: Option<u64>,
     /// The leader's last log index.
@@ -71,7 +71,7 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
     }
     let old_disks: Vec<&Member> =
         view.members.iter().filter(|member| member.name == joiner.name && member.node_id != joiner.node_id).collect();
-    if let Some(alive) = old_disks.iter().find(|member| view.heard.contains(&member.node_id)) {
+    if let Some(alive) = old_disks.iter().find(|member| view.reachable.contains(&member.node_id)) {
         let Member { name, node_id: id, .. } = alive;
         return JoinStep::Busy(format!("the name {name} is held by the disk {id:016x}, which is still active"));
     }
@@ -90,12 +90,12 @@ pub fn next_join_step(view: &JoinView<'_>, joiner: &JoinRequest) -> JoinStep {
 
 /// Learners to remove: lost disks that were never promoted, and whose name now belongs to a newer disk. The leader must
 /// check this periodically, because a slow join can add such a disk after it was replaced.
-pub fn stale_learners(members: &[Member], heard: &[u64]) -> Vec<u64> {
-    let is_heard = |member: &Member| heard.contains(&member.node_id);
+pub fn stale_learners(members: &[Member], reachable: &[u64]) -> Vec<u64> {
+    let is_reachable = |member: &Member| reachable.contains(&member.node_id);
     let has_active_voter =
-        |name: &str| members.iter().any(|other| other.name == name && other.voter && is_heard(other));
-    let silent_learners = members.iter().filter(|member| !member.voter && !is_heard(member));
-    silent_learners.filter(|learner| has_active_voter(&learner.name)).map(|learner| learner.node_id).collect()
+        |name: &str| members.iter().any(|other| other.name == name && other.voter && is_reachable(other));
+    let unreachable_learners = members.iter().filter(|member| !member.voter && !is_reachable(member));
+    unreachable_learners.filter(|learner| has_active_voter(&learner.name)).map(|learner| learner.node_id).collect()
 }
 
 /// Why a node can never join with its current name and disk.
@@ -155,7 +155,7 @@ fn step_for_new_name(view: &JoinView<'_>, joiner: &JoinRequest) -> Option<JoinSt
 
 fn has_quorum(view: &JoinView<'_>) -> bool {
     let voters = || view.members.iter().filter(|member| member.voter);
-    voters().filter(|voter| view.heard.contains(&voter.node_id)).count() >= quorum(voters().count())
+    voters().filter(|voter| view.reachable.contains(&voter.node_id)).count() >= quorum(voters().count())
 }
 
 #[cfg(test)]

@@ -68,7 +68,7 @@ impl MembershipState {
         let context = &self.context;
         let cluster_id =
             self.bootstrap_state.state().cluster_id.map(|id| id.to_be_bytes().to_vec()).unwrap_or_default();
-        let mut members = self.members();
+        let mut members = self.member_rows();
         if let Some(metrics) = context.metrics() {
             for row in &mut members {
                 if row.node_id == metrics.id {

@@ -28,9 +28,9 @@ pub(crate) fn announced_members<C: RaftTypes>(metrics: &RaftMetrics<C>) -> Vec<w
 }
 
 /// Ids of this node and of the members that answered a heartbeat within `recent`.
-pub(crate) fn heard_ids<C: RaftTypes>(metrics: &RaftMetrics<C>, recent: Duration) -> Vec<u64> {
-    let heard = metrics.heartbeat.iter().flatten();
-    heard
+pub(crate) fn reachable_ids<C: RaftTypes>(metrics: &RaftMetrics<C>, recent: Duration) -> Vec<u64> {
+    let reachable = metrics.heartbeat.iter().flatten();
+    reachable
         .filter(|(_, at)| at.as_ref().is_some_and(|at| at.elapsed() <= recent))
         .map(|(id, _)| *id)
         .chain([metrics.id])

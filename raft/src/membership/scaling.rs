@@ -3,7 +3,7 @@
 //! removed.
 
 use crate::membership::admin_changes::ChangeRequest;
-use crate::membership::raft_metrics::heard_ids;
+use crate::membership::raft_metrics::reachable_ids;
 use crate::membership::state::MembershipState;
 use crate::runtime::Ticker;
 use crate::types::current_members;
@@ -28,16 +28,16 @@ impl MembershipState {
     pub(crate) async fn remove_unwanted_members(self: Arc<Self>) {
         let timing = &self.context.config.timing;
         let mut ticker = Ticker::new(timing.election_min, &self.context.stopping);
-        let mut silent_since = BTreeMap::new();
+        let mut unreachable_since = BTreeMap::new();
         while ticker.tick().await {
-            let silent = self.silent_unwanted_members();
-            silent_since.retain(|id, _| silent.contains(id));
-            for id in silent {
-                let silent_for = silent_since.entry(id).or_insert_with(Instant::now).elapsed();
-                if silent_for < timing.election_max * GONE_AFTER_TIMEOUTS {
+            let unreachable = self.unreachable_unwanted_members();
+            unreachable_since.retain(|id, _| unreachable.contains(id));
+            for id in unreachable {
+                let unreachable_for = unreachable_since.entry(id).or_insert_with(Instant::now).elapsed();
+                if unreachable_for < timing.election_max * GONE_AFTER_TIMEOUTS {
                     continue;
                 }
-                silent_since.remove(&id);
+                unreachable_since.remove(&id);
                 match self.apply_change_on_leader(&ChangeRequest::Remove(format!("{id:016x}"))).await {
                     Ok(done) => tracing::info!("following --members: {}", done.message),
                     Err(error) => tracing::warn!(%error, "could not remove a member that --members doesn't list"),
@@ -48,13 +48,13 @@ impl MembershipState {
 
     /// Returns the ids of the unwanted members that no node has heard from recently. A list that names none of the
     /// current members describes another cluster, and is ignored.
-    fn silent_unwanted_members(&self) -> Vec<u64> {
+    fn unreachable_unwanted_members(&self) -> Vec<u64> {
         let context = &self.context;
         let Some(metrics) = context.metrics() else { return Vec::new() };
         if !context.is_leader() {
             return Vec::new();
         }
-        let heard = heard_ids(&metrics, context.config.timing.election_max);
+        let reachable = reachable_ids(&metrics, context.config.timing.election_max);
         let mut staying = self.wanted_names();
         let members = current_members(&metrics);
         if !members.iter().any(|member| staying.contains(&member.name)) {
@@ -64,6 +64,6 @@ impl MembershipState {
         staying.extend(context.answering_peers());
         staying.extend(context.running_peers.not_answering(Instant::now()));
         let unwanted = members.into_iter().filter(|member| !staying.contains(&member.name));
-        unwanted.map(|member| member.node_id).filter(|id| !heard.contains(id)).collect()
+        unwanted.map(|member| member.node_id).filter(|id| !reachable.contains(id)).collect()
     }
 }

@@ -8,7 +8,7 @@ use crate::membership::commit::CommitError;
 use crate::membership::join_leader;
 use crate::membership::join_rules::{JoinChange, JoinStep, JoinView, next_join_step};
 use crate::membership::peers::{AskError, JoinAnswer, JoinRequest};
-use crate::membership::raft_metrics::{heard_ids, is_changing, is_newly_elected, matched};
+use crate::membership::raft_metrics::{is_changing, is_newly_elected, matched, reachable_ids};
 use crate::simulation::executor;
 use crate::simulation::hosts;
 use crate::simulation::network::call;
@@ -53,8 +53,8 @@ impl Node {
             return Outcome::Failed;
         }
         let members = current_members(&metrics);
-        let mut heard = heard_ids(&metrics, timing().election_max);
-        heard.retain(|id| answering.as_ref().is_none_or(|answering| answering.contains(id)));
+        let mut reachable = reachable_ids(&metrics, timing().election_max);
+        reachable.retain(|id| answering.as_ref().is_none_or(|answering| answering.contains(id)));
         let replication = metrics.replication.iter().flatten();
         let matched: BTreeMap<u64, u64> =
             replication.filter_map(|(id, pos)| Some((*id, pos.as_ref()?.index()))).collect();
@@ -64,7 +64,7 @@ impl Node {
                 leader: self.id,
                 members: &members,
                 is_changing: is_changing(&metrics),
-                heard: &heard,
+                reachable: &reachable,
                 low_on_space: &[],
                 matched: &matched,
                 last_log_index: metrics.last_log_index.unwrap_or(0),
@@ -124,7 +124,7 @@ impl Node {
                 peer_names: &self.world.hosts.peer_names(self.disk.host),
                 members: &members,
                 is_changing: is_changing(&metrics),
-                heard: &heard_ids(&metrics, timing().election_max),
+                reachable: &reachable_ids(&metrics, timing().election_max),
                 matched: matched(&metrics, ask.node_id),
                 last_log_index: metrics.last_log_index.unwrap_or(0),
                 max_lag: MAX_LAG,

@@ -6,7 +6,7 @@ use crate::config::extension::{ExtensionSettings, Requirements};
 use crate::config::raw::RawSettings;
 use crate::config::settings::Settings;
 use prefixd_proto::policy::PolicySource;
-use prefixd_raft::{BootstrapMode, MEMBERS_MAX};
+use prefixd_raft::{BootstrapMode, MAX_MEMBERS};
 use std::collections::BTreeSet;
 
 /// Settings that are valid as a whole, with the defaults that depend on other settings.
@@ -182,8 +182,8 @@ fn check_peers(settings: &Settings, problems: &mut Vec<Problem>) {
     if let Some(addr) = first_repeated(settings.peers.iter().map(|peer| peer.addr.as_str())) {
         problems.push(Problem::new("peers", &format!("has the address {addr} twice")));
     }
-    if settings.peers.len() > MEMBERS_MAX {
-        problems.push(Problem::new("peers", &format!("has more than {MEMBERS_MAX} members")));
+    if settings.peers.len() > MAX_MEMBERS {
+        problems.push(Problem::new("peers", &format!("has more than {MAX_MEMBERS} members")));
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) fn bootstrap_single(seen: &Observations<'_>, fresh_cluster_id: u128) 
 
 /// Next action of a node while no answer shows a cluster. Wanted members outside the peer list take no part in the
 /// creation, but they must answer, because one of them may have the last disk of a cluster.
-pub(super) fn bootstrap_with_members(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
+pub(super) fn bootstrap(seen: &Observations<'_>, fresh_cluster_id: u128) -> Action {
     let mut peer_answers = Answers::new();
     for (name, answer) in seen.answers {
         if seen.identity.peer_names.contains(name) {
@@ -59,10 +59,10 @@ fn bootstrap_with_peers(seen: &Observations<'_>, fresh_cluster_id: u128) -> Acti
     if seen.identity.peer_names.is_empty() {
         return Action::Stop { reason: "--bootstrap=peers needs --peers".into() };
     }
-    if let Some(reason) = peer_list_mismatch(seen) {
+    if let Some(reason) = describe_peer_list_mismatch(seen) {
         return Action::Stop { reason };
     }
-    if let Some(unanswered) = seen.unanswered() {
+    if let Some(unanswered) = seen.describe_unanswered() {
         return Action::Wait { reason: format!("creating a cluster requires all peers; no answer from {unanswered}") };
     }
     match coordinator(seen) {
@@ -85,10 +85,10 @@ fn continue_with_promise(seen: &Observations<'_>, held: &Promise) -> Action {
         };
     }
     let may_create = seen.identity.bootstrap == BootstrapMode::Peers;
-    if may_create && let Some(reason) = peer_list_mismatch(seen) {
+    if may_create && let Some(reason) = describe_peer_list_mismatch(seen) {
         return Action::Stop { reason };
     }
-    let unanswered = seen.unanswered();
+    let unanswered = seen.describe_unanswered();
     if unanswered.is_none()
         && let Some((name, id)) = held.members().iter().find(|(name, id)| seen.current_id(name) != Some(*id))
     {
@@ -142,7 +142,7 @@ fn coordinator<'a>(seen: &Observations<'a>) -> Option<&'a str> {
 }
 
 /// Describes the first peer whose peer list has other names than the list of this node.
-fn peer_list_mismatch(seen: &Observations<'_>) -> Option<String> {
+fn describe_peer_list_mismatch(seen: &Observations<'_>) -> Option<String> {
     let other = seen.answered().find(|answer| answer.peer_names != seen.identity.peer_names)?;
     Some(format!(
         "{} was started with other --peers ({}) than this node ({}); a cluster is founded only by nodes with the same \
@@ -157,7 +157,7 @@ fn peer_list_mismatch(seen: &Observations<'_>) -> Option<String> {
 fn describe_missing_cluster(seen: &Observations<'_>) -> String {
     let text = "no peer is a member of a cluster, and this node may not create a cluster (--bootstrap=never, or not in \
          --peers)";
-    match seen.unanswered() {
+    match seen.describe_unanswered() {
         Some(unanswered) => format!("{text}; no answer from {unanswered}"),
         None => text.into(),
     }

@@ -15,16 +15,17 @@ fn members(text: &str) -> Vec<Member> {
     text.split_whitespace().map(member).collect()
 }
 
-/// Decision of leader 1. The members in `heard` answer and have the whole log, except those in `behind`.
-fn decide(text: &str, heard: &[u64], behind: &[u64], change: &ResolvedChange) -> Decision {
+/// Decision of leader 1. The members in `reachable` answer and have the whole log, except those in `behind`.
+fn decide(text: &str, reachable: &[u64], behind: &[u64], change: &ResolvedChange) -> Decision {
     let members = members(text);
-    let matched = heard.iter().map(|id| (*id, if behind.contains(id) { LAST - MAX_LAG - 1 } else { LAST })).collect();
+    let matched =
+        reachable.iter().map(|id| (*id, if behind.contains(id) { LAST - MAX_LAG - 1 } else { LAST })).collect();
     let view = LeaderView {
         cluster_id: CLUSTER,
         leader: 1,
         members: &members,
         is_changing: false,
-        heard,
+        reachable,
         low_on_space: &[],
         matched: &matched,
         last_log_index: LAST,
@@ -67,8 +68,8 @@ fn removes_members() {
         ("a1 b2 c3 c9?", &[1, 2, 9], &[], "c", "the name of 2 disks (0000000000000003, 0000000000000009)"),
         ("a1 b2 c3", &[1, 2, 3], &[], "z", "\"z\" is not a member of cluster 00000000000000000000000000000007, which"),
     ];
-    for (text, heard, behind, member_name, expected) in rows {
-        let said = format!("{:?}", decide(text, heard, behind, &remove(member_name)));
+    for (text, reachable, behind, member_name, expected) in rows {
+        let said = format!("{:?}", decide(text, reachable, behind, &remove(member_name)));
         assert!(said.replace('\\', "").contains(expected), "remove {member_name} of {text}: {said}");
     }
 }
@@ -95,8 +96,8 @@ fn promotes_members_and_transfers_leadership() {
         ("a1 b2 c3", &[1], &[], any.clone(), "no other voter answers"),
         ("a1 d4?", &[1, 4], &[], any, "the leader is the only voter"),
     ];
-    for (text, heard, behind, change, expected) in rows {
-        let said = format!("{:?}", decide(text, heard, behind, &change));
+    for (text, reachable, behind, change, expected) in rows {
+        let said = format!("{:?}", decide(text, reachable, behind, &change));
         assert!(said.contains(expected), "{change:?} of {text}: {said}");
     }
 }
@@ -111,7 +112,7 @@ fn adds_members() {
     let other_port =
         ResolvedChange::Add { name: "d".into(), addr: "host:9090".into(), found: Err(AskError::unreachable("is it?")) };
     let promised = PeerState::Promised(crate::membership::promise::Promise::new(9, vec![("d".into(), 4)]).unwrap());
-    let many: Vec<String> = (1..=MEMBERS_MAX).map(|i| format!("{}{i}", char::from(b'a' + i as u8))).collect();
+    let many: Vec<String> = (1..=MAX_MEMBERS).map(|i| format!("{}{i}", char::from(b'a' + i as u8))).collect();
     let many = many.join(" ");
     let rows = [
         ("a1 b2", add("d", "d", 4, PeerState::Empty, 2), "AddLearner(Member { node_id: 4, name: \"d\""),
@@ -154,7 +155,7 @@ fn updates_addresses() {
         leader: 1,
         members: &members,
         is_changing: false,
-        heard: &[1],
+        reachable: &[1],
         low_on_space: &[],
         matched: &matched,
         last_log_index: LAST,
@@ -200,7 +201,7 @@ fn allows_one_change_at_a_time() {
         leader: 1,
         members: &members,
         is_changing: true,
-        heard: &[1, 2, 3, 4],
+        reachable: &[1, 2, 3, 4],
         low_on_space: &[],
         matched: &matched,
         last_log_index: 5,
@@ -238,7 +239,7 @@ fn keeps_a_quorum_in_every_small_cluster() {
             let ids = |wanted: &dyn Fn(u32) -> bool| -> Vec<u64> {
                 (0..size).filter(|i| wanted(state(*i).1)).map(|i| u64::from(i) + 1).collect()
             };
-            let (heard, behind) = (ids(&|s| s > 0), ids(&|s| s == 1));
+            let (reachable, behind) = (ids(&|s| s > 0), ids(&|s| s == 1));
             for i in 0..size {
                 let name = char::from(b'a' + i as u8).to_string();
                 for change in [
@@ -246,25 +247,25 @@ fn keeps_a_quorum_in_every_small_cluster() {
                     ResolvedChange::Promote(name.clone()),
                     ResolvedChange::TransferLeader(Some(name.clone())),
                 ] {
-                    check(&text.join(" "), &heard, &behind, u64::from(i) + 1, &change);
+                    check(&text.join(" "), &reachable, &behind, u64::from(i) + 1, &change);
                     run += 1;
                 }
             }
-            check(&text.join(" "), &heard, &behind, 0, &ResolvedChange::TransferLeader(None));
+            check(&text.join(" "), &reachable, &behind, 0, &ResolvedChange::TransferLeader(None));
         }
     }
     assert!(run > 20_000, "{run}");
 }
 
-fn check(text: &str, heard: &[u64], behind: &[u64], about: u64, change: &ResolvedChange) {
+fn check(text: &str, reachable: &[u64], behind: &[u64], about: u64, change: &ResolvedChange) {
     let all = members(text);
-    let decision = decide(text, heard, behind, change);
+    let decision = decide(text, reachable, behind, change);
     let is_voter = |id: u64| all.iter().any(|m| m.node_id == id && m.voter);
-    let able = |id: u64| id == 1 || (heard.contains(&id) && !behind.contains(&id));
+    let able = |id: u64| id == 1 || (reachable.contains(&id) && !behind.contains(&id));
     let quorum_after = |gone: u64, new: u64| {
         let voters: Vec<u64> =
             all.iter().filter(|m| (m.voter || m.node_id == new) && m.node_id != gone).map(|m| m.node_id).collect();
-        let answering = voters.iter().filter(|id| **id == 1 || heard.contains(id)).count();
+        let answering = voters.iter().filter(|id| **id == 1 || reachable.contains(id)).count();
         !voters.is_empty() && answering * 2 > voters.len()
     };
     let ok = match (&decision, change) {
@@ -297,12 +298,12 @@ fn check(text: &str, heard: &[u64], behind: &[u64], about: u64, change: &Resolve
         }
         _ => false,
     };
-    assert!(ok, "{change:?} of {text}, heard {heard:?}, behind {behind:?}: {decision:?}");
+    assert!(ok, "{change:?} of {text}, reachable {reachable:?}, behind {behind:?}: {decision:?}");
 }
 
 #[test]
 fn describes_fault_tolerance() {
-    assert_eq!(fault_tolerance(1), "1 voter now; the cluster tolerates the loss of 0");
-    assert_eq!(fault_tolerance(3), "3 voters now; the cluster tolerates the loss of 1");
-    assert_eq!(fault_tolerance(5), "5 voters now; the cluster tolerates the loss of 2");
+    assert_eq!(describe_fault_tolerance(1), "1 voter now; the cluster tolerates the loss of 0");
+    assert_eq!(describe_fault_tolerance(3), "3 voters now; the cluster tolerates the loss of 1");
+    assert_eq!(describe_fault_tolerance(5), "5 voters now; the cluster tolerates the loss of 2");
 }

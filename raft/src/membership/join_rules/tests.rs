@@ -23,7 +23,7 @@ fn joiner(text: &str) -> JoinRequest {
 struct Case {
     members: &'static str,
     joiner: &'static str,
-    heard: &'static [u64],
+    reachable: &'static [u64],
     matched: Option<u64>,
     expected: JoinStep,
 }
@@ -37,7 +37,7 @@ fn run(case: &Case) -> JoinStep {
         peer_names: &names,
         members: &members,
         is_changing: false,
-        heard: case.heard,
+        reachable: case.reachable,
         matched: case.matched,
         last_log_index: 1_000,
         max_lag: 10,
@@ -68,8 +68,8 @@ fn plans_the_steps_of_a_join() {
         // The node is a voter already.
         ("a1 b2 c3", "c3", &[1, 2], None, AlreadyVoter),
     ];
-    for (members, joiner, heard, matched, expected) in cases {
-        let case = Case { members, joiner, heard, matched, expected };
+    for (members, joiner, reachable, matched, expected) in cases {
+        let case = Case { members, joiner, reachable, matched, expected };
         assert_eq!(run(&case), case.expected, "{joiner} into {members}");
     }
 }
@@ -86,8 +86,8 @@ fn rejects_or_postpones_joins() {
         ("a1 b2 c3 c9?", "c9", &[1, 2, 3, 9], "is still active"),
         ("a1 b2 c3 c9?", "c10", &[1, 2, 9], "is still active"),
     ];
-    for (members, joiner, heard, part) in cases {
-        let step = run(&Case { members, joiner, heard, matched: None, expected: AlreadyVoter });
+    for (members, joiner, reachable, part) in cases {
+        let step = run(&Case { members, joiner, reachable, matched: None, expected: AlreadyVoter });
         let (Refuse(reason) | Busy(reason)) = &step else { panic!("{joiner} into {members}: {step:?}") };
         assert!(reason.contains(part), "{joiner} into {members}: {reason}");
         let may_pass = ["is still active", "no member has the name e"].contains(&part);
@@ -104,7 +104,7 @@ fn allows_one_change_and_one_cluster() {
         peer_names: &[],
         members: &members,
         is_changing: true,
-        heard: &[],
+        reachable: &[],
         matched: None,
         last_log_index: 0,
         max_lag: 0,
@@ -127,8 +127,8 @@ fn finds_stale_learners() {
         ("a1 b2 d4?", &[1, 2], &[]),
         ("a1 a7? b2 b8? c3", &[1, 2, 3], &[7, 8]),
     ];
-    for (text, heard, expected) in rows {
-        assert_eq!(stale_learners(&members(text), heard), expected, "{text}, heard of {heard:?}");
+    for (text, reachable, expected) in rows {
+        assert_eq!(stale_learners(&members(text), reachable), expected, "{text}, reachable {reachable:?}");
     }
 }
 
@@ -153,7 +153,7 @@ fn removed_members_do_not_rejoin_by_themselves() {
             peer_names: &names,
             members: &members,
             is_changing: false,
-            heard: &[1, 2, 4],
+            reachable: &[1, 2, 4],
             matched: Some(10),
             last_log_index: 10,
             max_lag: 0,
